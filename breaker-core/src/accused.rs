@@ -5,7 +5,7 @@
 use crate::{
     evidence::Rule,
     time::Timestamp,
-    window::{Seen, Window},
+    window::{Window, slot_start},
 };
 
 /// The property that failing requests have in common.
@@ -113,9 +113,9 @@ pub(crate) fn blame(
         let bad = rule.bad_of(own);
         let began = one
             .window
-            .first_with(|seen| rule.bad_of(rule.of(seen)) > 0)?;
+            .oldest_slot(|seen| rule.bad_of(rule.of(seen)) > 0)?;
         let others = seen.without(&one.window);
-        let others = rule.score(&others, began.max(since));
+        let others = rule.score(&others, slot_start(began).max(since));
         let counts = bad > 0 && one.known_share(seen, since) < NEARLY_ALL;
         (counts && others.nats < rule.lean()).then_some(Blamed {
             kind: one.kind,
@@ -129,12 +129,4 @@ pub(crate) fn blame(
     worst
         .filter(|one| 2 * one.bad >= all)
         .max_by_key(|one| one.bad)
-}
-
-impl Window {
-    /// Start of the first slot of which this is true.
-    fn first_with(&self, is: impl Fn(Seen) -> bool) -> Option<Timestamp> {
-        let found = self.seen().find(|(_, seen)| is(*seen));
-        found.map(|(index, _)| crate::window::slot_start(index))
-    }
 }

@@ -209,6 +209,15 @@ impl Rule {
         self.of(window.seen_since(since))
     }
 
+    /// The oldest slot that may have a bad outcome by this rule.
+    pub(crate) fn first_bad(&self, window: &Window) -> Option<u64> {
+        window.oldest_slot(|seen| match self.reason {
+            TripReason::OverloadRate => seen.counts.failures + seen.counts.overloads > 0,
+            TripReason::SlowCallRate => seen.counts.slow + seen.overdue > 0,
+            _ => seen.counts.failures > 0,
+        })
+    }
+
     /// Log-likelihood ratio of `bad` of `requests`, in nats.
     pub fn nats(&self, requests: u64, bad: u64) -> f64 {
         bad as f64 * self.bad + requests.saturating_sub(bad) as f64 * self.good
@@ -223,43 +232,48 @@ impl Rule {
     /// Scores the outcomes in `window` since `since`.
     pub fn score(&self, window: &Window, since: Timestamp) -> Score {
         let bar = (CONVICT_SCORE, self.volume);
-        self.scan(window.newest_first_without(None), since, bar)
+        self.scan(window, None, since, bar)
     }
 
     /// Scores the outcomes in `window` since `since`, without `part` of them.
     pub fn score_without(&self, window: &Window, part: &Window, since: Timestamp) -> Score {
-        self.confirm(window.newest_first_without(Some(part)), since)
+        self.confirm(window, Some(part), since)
     }
 
     /// Scores a `window` that lacks the worst witnesses.
     pub(crate) fn confirms(&self, window: &Window, since: Timestamp) -> Score {
-        self.confirm(window.newest_first_without(None), since)
+        self.confirm(window, None, since)
     }
 
-    fn confirm(
-        &self,
-        newest_first: impl Iterator<Item = (u64, Seen)> + Clone,
-        since: Timestamp,
-    ) -> Score {
+    fn confirm(&self, window: &Window, without: Option<&Window>, since: Timestamp) -> Score {
         let bar = (CONFIRM_SCORE, (self.volume * 2).div_ceil(3));
-        self.scan(newest_first, since, bar)
+        self.scan(window, without, since, bar)
     }
 
     /// The scan over every onset: sums are integers, so that equal traffic gives
     /// equal scores whatever the order it was added in.
     fn scan(
         &self,
-        newest_first: impl Iterator<Item = (u64, Seen)> + Clone,
+        window: &Window,
+        without: Option<&Window>,
         since: Timestamp,
         bar: (f64, u64),
     ) -> Score {
+        let Some(first_bad) = self.first_bad(window) else {
+            return Score::default();
+        };
         let first = first_slot(since);
+        let newest_first = window.newest_oldest_slotout(without);
         let slots = newest_first.take_while(|(index, _)| *index >= first);
         let slots = slots.map(|(index, seen)| (index, self.of(seen)));
         let mut best = Score::default();
         let (mut requests, mut bad) = (0_u64, 0_u64);
         let mut late = Late::new(self.forgives);
         for (index, counts) in slots.clone() {
+            // An earlier onset only adds served requests.
+            if index < first_bad && requests >= bar.1 {
+                break;
+            }
             late.add(
                 index,
                 (requests, bad),

@@ -163,6 +163,9 @@ impl Slot {
     }
 }
 
+/// Slots that [`Window::add`] tries one by one.
+const NEAR_END: usize = 12;
+
 /// The widest sum with a place for each slot: a minute's.
 const DENSE: u64 = 3_000;
 
@@ -204,7 +207,12 @@ impl Window {
             return;
         }
         let slot = Slot::new(at.as_millis() / SLOT_MS, seen);
-        let place = self.slots.partition_point(|known| known.index < slot.index);
+        // Most belong near the end, where a search from there touches least memory.
+        let is_older = |known: &Slot| known.index < slot.index;
+        let place = match self.slots.iter().rev().take(NEAR_END).position(is_older) {
+            Some(newer) => self.slots.len() - newer,
+            None => self.slots.partition_point(is_older),
+        };
         match self.slots.get_mut(place) {
             Some(known) if known.index == slot.index => known.add(slot),
             _ => {
@@ -250,6 +258,9 @@ impl Window {
     /// than a second. Slots further ahead than `keep`, which only a clock that
     /// jumped back leaves, are forgotten as well.
     pub fn compact(&mut self, now: Timestamp, keep: Duration) {
+        if self.is_empty() {
+            return;
+        }
         let end = |index: u64| (index / MERGED + 1) * MERGED * SLOT_MS;
         let ahead = (now + keep).as_millis() / SLOT_MS;
         while self.slots.back().is_some_and(|slot| slot.index > ahead) {
@@ -292,7 +303,7 @@ impl Window {
 
     /// Slots without those of `part`, newest first. `part` must be one of the
     /// windows this one is the sum of.
-    pub(crate) fn newest_first_without<'a>(
+    pub(crate) fn newest_oldest_slotout<'a>(
         &'a self,
         part: Option<&'a Self>,
     ) -> impl Iterator<Item = (u64, Seen)> + Clone + 'a {
@@ -323,7 +334,7 @@ impl Window {
     /// The sum without `part`, which must be one of the windows in it.
     pub fn without(&self, part: &Self) -> Self {
         let mut slots: VecDeque<_> = self
-            .newest_first_without(Some(part))
+            .newest_oldest_slotout(Some(part))
             .filter(|(_, seen)| *seen != Seen::default())
             .map(|(index, seen)| Slot::new(index, seen))
             .collect();
@@ -350,6 +361,12 @@ impl Window {
     pub fn has_trouble(&self) -> bool {
         let bad = |slot: &Slot| slot.failures | slot.overloads | slot.slow | slot.overdue;
         self.slots.iter().any(|slot| bad(slot) > 0)
+    }
+
+    /// The index of the oldest slot of which `is` holds.
+    pub(crate) fn oldest_slot(&self, is: impl Fn(Seen) -> bool) -> Option<u64> {
+        let found = self.slots.iter().find(|slot| is(slot.seen()));
+        found.map(|slot| slot.index)
     }
 
     /// No traffic at all.

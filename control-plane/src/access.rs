@@ -29,7 +29,7 @@ pub use self::{
     guard::{Guard, Guarded},
     oidc::{Oidc, RoleRule},
     peer::{Peer, Proof},
-    pki::{Pki, changed},
+    pki::Pki,
     refusals::{Refusals, RefusedCaller},
     revoking::{Subject, change, run},
 };

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, Timestamp};
+use breaker_core::{AgentId, PopId, Timestamp};
 
 use crate::{
     agents::{Duplicate, Identity, KNOWN_FOR, SILENCE},
@@ -31,16 +31,14 @@ struct Known {
     replicas: Vec<(ReplicaId, Presence)>,
     /// When they were listed.
     learned: Timestamp,
-    /// Every agent of the last minute that said no goodbye, with its last message.
-    agents: BTreeMap<AgentId, LastMessage>,
+    /// Connected agents by POP.
+    population: BTreeMap<PopId, u32>,
+    /// The last message of each listed agent.
+    heard: Vec<Timestamp>,
+    /// The same of agents that only a replica listed which is gone.
+    orphans: BTreeMap<AgentId, Timestamp>,
     /// Their cached number, as each report needs it.
     counted: Option<(Timestamp, (u32, u32))>,
-}
-
-#[derive(Debug)]
-struct LastMessage {
-    at: Timestamp,
-    by: ReplicaId,
 }
 
 impl Peers {
@@ -52,35 +50,32 @@ impl Peers {
     /// All agents with the replica that serves them, by id; of an agent that two
     /// replicas list, where its last message arrived.
     pub fn agents(&self) -> Vec<(ReplicaId, AgentPresence)> {
-        let mut agents = BTreeMap::<AgentId, (ReplicaId, AgentPresence)>::new();
-        for (replica, presence) in self.replicas() {
-            for agent in presence.agents.into_iter().filter(is_connected) {
-                let held = agents.get(&agent.agent);
-                if held.is_none_or(|(_, held)| held.heard < agent.heard) {
-                    agents.insert(agent.agent.clone(), (replica.clone(), agent));
-                }
-            }
-        }
-        agents.into_values().collect()
+        let known = self.lock();
+        let connected = latest(&known.replicas, is_connected).into_iter();
+        connected.map(|(r, a)| (r.clone(), a.clone())).collect()
+    }
+
+    /// Connected agents by POP.
+    pub(crate) fn population(&self) -> BTreeMap<PopId, u32> {
+        self.lock().population.clone()
+    }
+
+    /// Whether no live replica's name sorts before this one.
+    pub(crate) fn is_first(&self, me: &ReplicaId) -> bool {
+        self.lock().replicas.iter().all(|(name, _)| name >= me)
     }
 
     /// Lost agents that did not come back, by the replica that served them last.
     pub fn lost(&self, now: Timestamp) -> Vec<(ReplicaId, AgentPresence)> {
-        let connected = self.agents();
-        let mut lost = BTreeMap::<AgentId, (ReplicaId, AgentPresence)>::new();
-        for (replica, presence) in self.replicas() {
-            let gone = |a: &AgentPresence| !is_connected(a) && now.since(a.heard) >= SILENCE;
-            for agent in presence.agents.into_iter().filter(gone) {
-                let held = lost.get(&agent.agent);
-                if held.is_none_or(|(_, held)| held.heard < agent.heard) {
-                    lost.insert(agent.agent.clone(), (replica.clone(), agent));
-                }
-            }
-        }
-        for (_, agent) in connected {
-            lost.remove(&agent.agent);
-        }
-        lost.into_values().collect()
+        let known = self.lock();
+        let gone = |a: &AgentPresence| !is_connected(a) && now.since(a.heard) >= SILENCE;
+        let is_back = |agent: &AgentId| {
+            let mut lists = known.replicas.iter();
+            lists.any(|(_, presence)| listed(presence, agent).is_some_and(is_connected))
+        };
+        let lost = latest(&known.replicas, gone).into_iter();
+        let lost = lost.filter(|(_, a)| !is_back(&a.agent));
+        lost.map(|(r, a)| (r.clone(), a.clone())).collect()
     }
 
     /// When a replica was last known to live.
@@ -124,7 +119,8 @@ impl Peers {
             return counts;
         }
         let count = |age: Duration| {
-            let within = known.agents.values().filter(|h| now.since(h.at) <= age);
+            let all = known.heard.iter().chain(known.orphans.values());
+            let within = all.filter(|at| now.since(**at) <= age);
             u32::try_from(within.count()).unwrap_or(u32::MAX)
         };
         let counts = (count(KNOWN_FOR), count(SILENCE));
@@ -157,34 +153,51 @@ impl Peers {
     }
 
     fn learn(&self, replicas: Vec<(ReplicaId, Presence)>, now: Timestamp) {
-        let mut known = self.lock();
-        for (replica, presence) in &replicas {
-            for agent in &presence.agents {
-                let by = replica.clone();
-                let newer = |held: &LastMessage| held.at <= agent.heard;
-                if known.agents.get(&agent.agent).is_none_or(newer) {
-                    let last = LastMessage {
-                        at: agent.heard,
-                        by,
-                    };
-                    known.agents.insert(agent.agent.clone(), last);
-                }
-            }
+        let mut population = BTreeMap::<PopId, u32>::new();
+        for (_, agent) in latest(&replicas, is_connected) {
+            *population.entry(agent.pop.clone()).or_default() += 1;
         }
-        // Gone from a live replica's list: it said goodbye there.
-        let listed: BTreeSet<(&ReplicaId, &AgentId)> = replicas
-            .iter()
-            .flat_map(|(r, p)| p.agents.iter().map(move |a| (r, &a.agent)))
-            .collect();
-        let live: BTreeSet<&ReplicaId> = replicas.iter().map(|(r, _)| r).collect();
-        known.agents.retain(|agent, last| {
-            let said_goodbye = live.contains(&last.by) && !listed.contains(&(&last.by, agent));
-            !said_goodbye && now.since(last.at) <= KNOWN_FOR
+        let all = latest(&replicas, |_| true).into_iter();
+        let heard = all.map(|(_, agent)| agent.heard).collect();
+        let mut known = self.lock();
+        let before = std::mem::take(&mut known.replicas);
+        // An agent that is gone from a live replica's list said goodbye there.
+        let is_gone = |replica: &ReplicaId| replicas.iter().all(|(live, _)| live != replica);
+        if before.iter().any(|(replica, _)| is_gone(replica)) {
+            let all = latest(&before, |_| true).into_iter();
+            let orphans = all.filter(|(replica, _)| is_gone(replica));
+            known
+                .orphans
+                .extend(orphans.map(|(_, a)| (a.agent.clone(), a.heard)));
+        }
+        known.orphans.retain(|agent, at| {
+            let is_listed = replicas.iter().any(|(_, p)| listed(p, agent).is_some());
+            !is_listed && now.since(*at) <= KNOWN_FOR
         });
         known.replicas = replicas;
+        known.population = population;
+        known.heard = heard;
         known.learned = now;
         known.counted = None;
+        // Reports do not wait while the old lists are freed.
+        drop(known);
     }
+}
+
+/// The agents that `keep` selects, by id; of one that several replicas list, the latest entry.
+fn latest(
+    replicas: &[(ReplicaId, Presence)],
+    keep: impl Fn(&AgentPresence) -> bool,
+) -> Vec<(&ReplicaId, &AgentPresence)> {
+    let lists = replicas.iter();
+    let all = lists.flat_map(|(replica, p)| p.agents.iter().map(move |agent| (replica, agent)));
+    let mut all: Vec<_> = all.filter(|(_, agent)| keep(agent)).collect();
+    // Each list is sorted.
+    if replicas.len() > 1 {
+        all.sort_by(|(_, a), (_, b)| a.agent.cmp(&b.agent).then(b.heard.cmp(&a.heard)));
+        all.dedup_by(|(_, a), (_, b)| a.agent == b.agent);
+    }
+    all
 }
 
 /// An agent in a replica's list, which is sorted.
@@ -227,18 +240,28 @@ pub async fn refresh(plane: &Plane) {
         .ask("heartbeat", plane.store.heartbeat(presence))
         .await
     {
+        let has_others = replicas.iter().any(|(name, _)| *name != plane.name);
         plane.peers.learn(replicas, now);
-        settle_moved(plane);
+        if has_others {
+            settle_moved(plane);
+            forget_moved(plane);
+        }
         report_lost(plane, now).await;
     }
 }
 
-/// Writes an event about lost agents, unless they came back here or elsewhere.
-async fn report_lost(plane: &Plane, now: Timestamp) {
-    let agents = plane.peers.agents().into_iter();
-    let others = agents.filter(|(replica, _)| *replica != plane.name);
-    let elsewhere: BTreeSet<AgentId> = others.map(|(_, agent)| agent.agent).collect();
+/// Forgets lost agents that are connected to another replica.
+fn forget_moved(plane: &Plane) {
+    let known = plane.peers.lock();
+    let agents = latest(&known.replicas, is_connected).into_iter();
+    let others = agents.filter(|(replica, _)| **replica != plane.name);
+    let elsewhere: BTreeSet<AgentId> = others.map(|(_, a)| a.agent.clone()).collect();
+    drop(known);
     plane.agents.forget_moved(|agent| elsewhere.contains(agent));
+}
+
+/// Writes an event about lost agents that did not come back.
+async fn report_lost(plane: &Plane, now: Timestamp) {
     let lost = plane.agents.newly_lost(now);
     if lost.is_empty() {
         return;
@@ -273,12 +296,10 @@ fn settle_moved(plane: &Plane) {
 
 #[cfg(test)]
 mod tests {
-    use breaker_core::PopId;
-
     use super::*;
 
     #[test]
-    fn agents_that_moved_here_are_a_share_of_their_old_replica() {
+    fn agents_that_move_between_replicas_are_counted_once() {
         let at = Timestamp::from_millis;
         let agent = |name: &str, heard| AgentPresence {
             agent: AgentId::new(name).expect("a name"),
@@ -306,5 +327,23 @@ mod tests {
         // Two seconds later, its figures are still there.
         let moved = peers.moved(&ReplicaId::new("one"), is_here, at(12_000));
         assert_eq!(moved, BTreeMap::from([(ReplicaId::new("two"), 0.5)]));
+        assert_eq!(peers.coverage(at(10_000)), (3, 2), "each counts once");
+        assert_eq!(peers.population().into_values().sum::<u32>(), 3);
+
+        // Agents of a replica that is gone stay known for a minute.
+        peers.learn(Vec::new(), at(20_000));
+        assert_eq!(peers.coverage(at(20_000)), (3, 0));
+        let third = |agents| {
+            let presence = Presence {
+                agents,
+                ..Presence::default()
+            };
+            vec![(ReplicaId::new("three"), presence)]
+        };
+        peers.learn(third(vec![agent("a", 21_000)]), at(21_000));
+        assert_eq!(peers.coverage(at(21_000)), (3, 1));
+        peers.learn(third(Vec::new()), at(22_000));
+        assert_eq!(peers.coverage(at(22_000)), (2, 0), "a said goodbye");
+        assert_eq!(peers.coverage(at(80_000)), (0, 0));
     }
 }

@@ -182,15 +182,6 @@ impl Pki {
     }
 }
 
-/// Waits for new certificates; for ever without any.
-pub async fn changed(pki: &mut Option<watch::Receiver<Arc<Current>>>) {
-    match pki {
-        // The sender lives in the plane: no errors.
-        Some(pki) => drop(pki.changed().await),
-        None => std::future::pending().await,
-    }
-}
-
 type Failed = Box<dyn std::error::Error + Send + Sync>;
 
 fn create(folder: &Folder) -> Result<(), Failed> {

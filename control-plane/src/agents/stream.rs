@@ -1,54 +1,59 @@
-//! One agent's stream: hello, then two halves that run side by side. The reading
-//! half takes in what the agent saw; the writing half sends what has changed
-//! since it last sent. It holds one message, so a slow agent costs no memory:
-//! what it has not read yet is merged in the table.
+//! One agent's stream: hello, then two halves. The reading half is a task that takes in what the
+//! agent saw. The writing half is the response's body: it makes a message when the connection has
+//! room for one, so a slow agent costs no memory: what it has not read yet is merged in the table.
 
 pub mod asking;
 mod demand;
 mod hello;
+mod hello_limit;
 pub mod pace;
 mod reading;
+mod triggers;
 mod writing;
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
-use futures_util::{FutureExt, StreamExt, stream::FuturesUnordered};
-use tokio::sync::{Notify, mpsc};
+use futures_util::{Stream, StreamExt};
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Extensions, Response, Status, Streaming};
 use tonic_types::StatusExt;
 
 use crate::{
     access::{Peer, Who},
-    agents::wire::{self, Inbound, Outbound},
+    agents::{
+        Session,
+        wire::{self, Inbound, Outbound},
+    },
     plane::Plane,
 };
 
-pub use hello::HelloLimit;
-
-/// Messages between the writing half and the connection: one on its way.
-const OUTBOUND_WAITING: usize = 1;
-
-/// Heartbeats go out this often to agents that do not answer.
-const HEARTBEAT: Duration = Duration::from_secs(1);
-
-/// How long a refused agent has to read the reason.
-const LAST_WORDS: Duration = Duration::from_secs(1);
+pub use hello_limit::HelloLimit;
+pub(super) use writing::Writer;
 
 /// Answers one `Connect` of an agent that is believed.
 pub async fn connect(
     plane: Arc<Plane>,
     inbound: Streaming<Inbound>,
 ) -> Result<Response<ReceiverStream<Outbound>>, Status> {
-    connect_from(plane, &Extensions::new(), inbound).await
+    let mut writer = connect_from(plane, &Extensions::new(), inbound).await?;
+    let (outbound, receiver) = mpsc::channel(1);
+    tokio::spawn(async move {
+        while let Ok(place) = outbound.reserve().await
+            && let Some(message) = writer.next().await
+        {
+            place.send(message);
+        }
+    });
+    Ok(Response::new(ReceiverStream::new(receiver)))
 }
 
 /// Answers one `Connect`, by what the request's `extensions` say of its caller.
-pub async fn connect_from(
+pub(super) async fn connect_from(
     plane: Arc<Plane>,
     extensions: &Extensions,
-    mut inbound: Streaming<Inbound>,
-) -> Result<Response<ReceiverStream<Outbound>>, Status> {
+    mut inbound: impl Stream<Item = Result<Inbound, Status>> + Unpin + Send + 'static,
+) -> Result<Writer, Status> {
     let (hello, first) = hello::receive(&mut inbound).await?;
     let name = hello.agent.clone();
     let known = extensions.get::<Who>().and_then(Who::known);
@@ -61,43 +66,36 @@ pub async fn connect_from(
         }
     }
     let accepted = accepted?;
-    let (outbound, receiver) = mpsc::channel(OUTBOUND_WAITING);
-    tokio::spawn(run(plane, accepted, inbound, outbound));
-    Ok(Response::new(ReceiverStream::new(receiver)))
-}
-
-async fn run(
-    plane: Arc<Plane>,
-    accepted: hello::Accepted,
-    inbound: Streaming<Inbound>,
-    outbound: mpsc::Sender<Outbound>,
-) {
     let session = accepted.session.clone();
     // A heartbeat that finds no room is answered by the next one.
-    let (answers, answered) = mpsc::channel(1);
-    let news = Notify::new();
-    // Each half is polled only when it has something to do.
-    let mut halves = FuturesUnordered::new();
-    halves.push(reading::run(&plane, &session, inbound, answers).boxed());
-    let writing = writing::run(&plane, accepted, &outbound, answered, &news);
-    halves.push(writing.map(|()| reading::End::Lost).boxed());
-    let noticing = writing::notice(&plane, &session, &outbound, &news);
-    halves.push(noticing.map(|()| reading::End::Lost).boxed());
-    let end = halves.next().await.unwrap_or(reading::End::Lost);
-    drop(halves);
+    let (heartbeats, to_answer) = mpsc::channel(1);
+    let (mut refusal, refused) = oneshot::channel();
+    let writer = Writer::new(plane.clone(), accepted, to_answer, refused);
+    tokio::spawn(async move {
+        let end = tokio::select! {
+            biased;
+            end = reading::run(&plane, &session, inbound, heartbeats) => end,
+            () = refusal.closed() => reading::End::Lost,
+        };
+        leave(&plane, &session, &end);
+        if let reading::End::Refused(status) = end {
+            // A peer that is gone needs no explanation.
+            let _ = refusal.send(status);
+        }
+    });
+    Ok(writer)
+}
+
+fn leave(plane: &Plane, session: &Session, end: &reading::End) {
     if matches!(end, reading::End::Silent) {
         session.lose();
     }
     plane
         .agents
-        .leave(&session, matches!(end, reading::End::Goodbye));
+        .leave(session, matches!(end, reading::End::Goodbye));
     // Unless it has a newer stream already.
     if plane.agents.get(&session.who.agent).is_none() {
         plane.figures.forget(&session.who.agent);
     }
     tracing::info!(agent = %session.who.agent, pop = %session.who.pop, %end, "an agent left");
-    if let reading::End::Refused(status) = end {
-        // A peer that does not read needs no explanation.
-        let _ = tokio::time::timeout(LAST_WORDS, outbound.send(Err(status))).await;
-    }
 }

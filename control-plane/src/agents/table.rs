@@ -187,6 +187,8 @@ impl Table {
         let before = inner.entries.insert(name.clone(), entry);
         let before = before.map(|entry| entry.sequence);
         inner.change(before, Changed::Backend(name.clone()));
+        // The first streams send it while the others are woken.
+        drop(inner);
         self.changed.send_replace(sequence);
     }
 
@@ -220,6 +222,7 @@ impl Table {
         let before = inner.services.insert(name.clone(), entry);
         let before = before.map(|steered| steered.sequence);
         inner.change(before, Changed::Service(name.clone()));
+        drop(inner);
         if urgency == Urgency::Now {
             self.changed.send_replace(sequence);
         }
@@ -311,12 +314,6 @@ impl Table {
         }
     }
 
-    /// Whether there are such changes after `told`.
-    pub fn has_news(&self, told: Option<Position>, changes: Changes) -> bool {
-        let newest = self.lock().newest();
-        told.is_none_or(|told| told.of(changes) < newest.of(changes))
-    }
-
     /// Such changes after `told`, encoded, and how far the stream is told then; everything for
     /// `None`. `None` if nothing changed.
     pub fn news(
@@ -337,7 +334,7 @@ impl Table {
         };
         let since = told.map(|told| told.of(changes));
         let sequence = newest.of(changes);
-        if since == Some(sequence) {
+        if since >= Some(sequence) {
             return None;
         }
         inner.shared.retain(|s| now.since(s.at) <= SHARED_FOR);

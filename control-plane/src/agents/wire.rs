@@ -2,6 +2,8 @@
 //! encoded once and shared by all streams. The generated server would encode
 //! the same message again for each of them.
 
+mod requests;
+
 use std::{
     convert::Infallible,
     pin::Pin,
@@ -9,30 +11,23 @@ use std::{
     task::{self, ready},
 };
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, header};
 use hyper::body::{Body, Frame};
 use prost::Message;
 use rampmeter_api::v1;
-use tokio_stream::{Stream, wrappers::ReceiverStream};
-use tonic::{
-    Code, Status, Streaming,
-    codec::{BufferSettings, DecodeBuf, Decoder},
-    server::NamedService,
-};
+use tokio_stream::Stream;
+use tonic::{Code, Status, server::NamedService};
 
 use crate::{agents::stream, plane::Plane};
-
-/// Largest message of an agent. A report may have [`REPORT_LIMIT`]; a hello
-/// carries every decision that the agent holds.
-const MESSAGE_LIMIT: usize = 4 << 20;
+use requests::Requests;
 
 /// Largest report: some thousand backends with a full window each second.
 pub const REPORT_LIMIT: usize = 256 << 10;
 
-/// Buffer for an agent's messages, which grows for larger ones.
-const READ_AT_FIRST: usize = 512;
+/// Before each message of gRPC: whether it is compressed, and its length.
+const PREFIX: usize = 5;
 
 /// Messages up to this size are sent in one piece with their length.
 const COPIED: usize = 4 << 10;
@@ -52,6 +47,27 @@ pub struct Inbound {
 }
 
 impl Inbound {
+    /// Decodes a stream's first message.
+    fn first(whole: Bytes) -> Result<Self, Status> {
+        let first = FirstRequest::decode(&whole[..]).map_err(unreadable)?;
+        let hello = first.hello.map(v1::Hello::from);
+        Ok(Self {
+            size: whole.len(),
+            message: hello.map(v1::connect_request::Message::Hello),
+            whole,
+        })
+    }
+
+    /// Decodes any other.
+    fn later(bytes: &[u8]) -> Result<Self, Status> {
+        let request = v1::ConnectRequest::decode(bytes).map_err(unreadable)?;
+        Ok(Self {
+            size: bytes.len(),
+            message: request.message,
+            whole: Bytes::new(),
+        })
+    }
+
     /// What the agent holds, as its hello says. That is left until the agent is let in.
     pub(super) fn held(&self) -> Result<HeldDecisions, Status> {
         let request = FirstRequestHeld::decode(self.whole.clone()).map_err(unreadable)?;
@@ -162,11 +178,10 @@ async fn connect(
         return Err(Status::unimplemented("compressed messages are not read"));
     }
     let (head, body) = request.into_parts();
-    let inbound =
-        Streaming::new_request(ConnectRequests::default(), body, None, Some(MESSAGE_LIMIT));
+    let inbound = Requests::new(body);
     let outbound = stream::connect_from(plane, &head.extensions, inbound).await?;
     let answer = Answer {
-        outbound: outbound.into_inner(),
+        outbound,
         rest: None,
         ended: false,
     };
@@ -179,7 +194,7 @@ async fn connect(
 /// Messages as gRPC frames them, then the status. Nothing is kept between messages: tonic's own
 /// encoder keeps a buffer as large as the largest, for each agent.
 struct Answer {
-    outbound: ReceiverStream<Outbound>,
+    outbound: stream::Writer,
     /// A message whose length was sent.
     rest: Option<Bytes>,
     ended: bool,
@@ -223,7 +238,7 @@ impl Body for Answer {
 fn framed(message: Bytes) -> (Bytes, Option<Bytes>) {
     let size = message.len();
     let copied = size <= COPIED;
-    let mut first = BytesMut::with_capacity(5 + if copied { size } else { 0 });
+    let mut first = BytesMut::with_capacity(PREFIX + if copied { size } else { 0 });
     first.put_u8(0);
     // No message is nearly as long.
     first.put_u32(u32::try_from(size).unwrap_or(u32::MAX));
@@ -238,40 +253,6 @@ fn framed(message: Bytes) -> (Bytes, Option<Bytes>) {
 
 fn unreadable(error: prost::DecodeError) -> Status {
     Status::invalid_argument(format!("not a ConnectRequest: {error}"))
-}
-
-#[derive(Default)]
-struct ConnectRequests {
-    begun: bool,
-}
-
-impl Decoder for ConnectRequests {
-    type Item = Inbound;
-    type Error = Status;
-
-    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Inbound>, Status> {
-        let size = from.remaining();
-        if !std::mem::replace(&mut self.begun, true) {
-            let whole = from.copy_to_bytes(size);
-            let first = FirstRequest::decode(whole.clone()).map_err(unreadable)?;
-            let hello = first.hello.map(v1::Hello::from);
-            return Ok(Some(Inbound {
-                size,
-                message: hello.map(v1::connect_request::Message::Hello),
-                whole,
-            }));
-        }
-        let request = v1::ConnectRequest::decode(from).map_err(unreadable)?;
-        Ok(Some(Inbound {
-            size,
-            message: request.message,
-            whole: Bytes::new(),
-        }))
-    }
-
-    fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(READ_AT_FIRST, READ_AT_FIRST)
-    }
 }
 
 #[cfg(test)]

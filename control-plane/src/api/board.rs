@@ -110,14 +110,20 @@ impl Board {
 
     /// Backends for which an agent's evidence stands alone.
     pub fn suspect_for(&self, agent: &AgentId) -> Vec<String> {
-        let board = self.read();
-        let suspected = board.iter().filter(|(_, seen)| {
-            let evidence = seen.evidence.as_ref();
-            evidence.is_some_and(|e| e.suspects.iter().any(|s| s.agent == *agent))
-        });
-        suspected
-            .map(|(name, _)| name.as_str().to_owned())
-            .collect()
+        self.suspects().remove(agent).unwrap_or_default()
+    }
+
+    /// The same of all agents.
+    pub(crate) fn suspects(&self) -> BTreeMap<AgentId, Vec<String>> {
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for (name, seen) in self.read().iter() {
+            for suspect in seen.evidence.iter().flat_map(|e| &e.suspects) {
+                all.entry(suspect.agent.clone())
+                    .or_default()
+                    .push(name.as_str().to_owned());
+            }
+        }
+        all
     }
 
     /// Whether one more backend may open now, by the blast-radius limit.

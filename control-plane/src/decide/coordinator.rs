@@ -122,7 +122,7 @@ impl Coordinator {
             let first = due.into_iter().flatten().min();
             let wake = first.unwrap_or_else(|| Instant::now() + CALM);
             tokio::select! {
-                () = tokio::time::sleep_until(wake) => self.round().await,
+                () = reach(wake) => self.round().await,
                 () = plane.mailbox.arrived() => {}
                 hint = hints.next() => self.hinted(hint).await,
                 () = until_set(&plane.ending) => return,
@@ -383,6 +383,14 @@ impl Coordinator {
     /// Time until a point on the store's clock.
     fn until(&self, at: Timestamp) -> Duration {
         self.plane.clock.now().until(at)
+    }
+}
+
+/// Waits until `at`. A timer would add up to a millisecond to what is due already.
+async fn reach(at: Instant) {
+    match at > Instant::now() {
+        true => tokio::time::sleep_until(at).await,
+        false => tokio::task::coop::consume_budget().await,
     }
 }
 

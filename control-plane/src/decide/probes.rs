@@ -76,14 +76,17 @@ pub async fn run(plane: &Plane) {
     let mut assigned = BTreeMap::<AgentId, Arc<Assignment>>::new();
     loop {
         let latest = look(plane);
-        if latest != survey {
+        let changed = latest != survey;
+        if changed {
             survey = latest;
             assigned = assign(&survey.endpoints, &survey.agents)
                 .into_iter()
                 .map(|(agent, probed)| (agent, Arc::new(Assignment::of(&probed))))
                 .collect();
         }
-        send(plane, &assigned);
+        if changed || !assigned.is_empty() {
+            send(plane, &assigned);
+        }
         if !pause(plane, LOOK).await {
             return;
         }

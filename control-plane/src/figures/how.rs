@@ -61,11 +61,9 @@ impl How {
         }
     }
 
-    /// Forgets what is old. Returns whether anything is left.
-    pub(super) fn is_recent(&mut self, now: Timestamp) -> bool {
+    pub(super) fn forget(&mut self, now: Timestamp) {
         let oldest = seconds(now).saturating_sub(SPAN.as_secs());
         self.0.retain(|(second, _)| *second > oldest);
-        !self.0.is_empty()
     }
 
     pub(super) fn failures(&self) -> FailureCounts {

@@ -13,8 +13,7 @@ use rampmeter_api::{
 };
 
 use super::{
-    AgentFigures, BackendFigures, Figures, SPAN, load::directed, rates::Demand, rates::Lately,
-    seconds, services::oldest,
+    AgentFigures, BackendFigures, Figures, SPAN, load::directed, rates::Demand, services::oldest,
 };
 
 /// Most requests of one agent for one backend in one slot: a million a second.
@@ -136,27 +135,20 @@ impl BackendFigures {
         now: Timestamp,
         cut: &mut Noted,
     ) -> bool {
+        let pop = self.pop(pop);
         let of_agent = self.agents.entry(agent.clone());
         let of_agent = of_agent.or_insert_with(|| AgentFigures {
-            pop: pop.clone(),
-            window: Window::default(),
-            metered: Window::default(),
-            lately: Lately::default(),
+            pop,
             budget: (BUDGET, now),
-            in_flight: 0,
             busy: now,
-            waiting: 0,
-            queued: 0,
-            is_open: false,
-            last_report: now,
-            retry_after: None,
-            accused: Vec::new(),
+            ..AgentFigures::default()
         });
-        if of_agent.pop != *pop {
-            self.totals.remove(&of_agent.pop);
-            self.totals.remove(pop);
-            of_agent.pop = pop.clone();
+        if of_agent.pop != pop {
+            self.pops[of_agent.pop].total = None;
+            self.pops[pop].total = None;
+            of_agent.pop = pop;
         }
+        of_agent.compact(self.compacted);
         of_agent.last_report = now;
         of_agent.in_flight = u64::from(wire.in_flight);
         if wire.in_flight > 0 {
@@ -170,12 +162,9 @@ impl BackendFigures {
             of_agent.lately.add(second, demand);
             self.rates.add(second, demand);
         }
-        match self.how.get_mut(pop) {
-            Some(how) => how.record(wire, now),
-            None => self.how.entry(pop.clone()).or_default().record(wire, now),
-        }
-        let total = self.totals.get_mut(pop);
-        let trouble = of_agent.record_slots(wire, now, total, cut);
+        let pop = &mut self.pops[pop];
+        pop.how.record(wire, now);
+        let trouble = of_agent.record_slots(wire, now, pop.total.as_mut(), cut);
         of_agent.record_accused(wire, now, cut);
         of_agent.record_metered(wire, now, cut);
         self.record_latency(wire, now, cut);
@@ -184,25 +173,9 @@ impl BackendFigures {
 
     fn record_latency(&mut self, wire: &v1::BackendReport, now: Timestamp, cut: &mut Noted) {
         let Some(sent) = &wire.latency else { return };
-        let buckets = match histogram::from_histogram(sent) {
-            Ok(buckets) => buckets,
-            Err(error) => return cut.note(|| format!("{}: {error}", wire.backend)),
-        };
-        if self
-            .latency
-            .back()
-            .is_none_or(|(second, _)| *second < seconds(now))
-        {
-            self.latency
-                .push_back((seconds(now), histogram::Buckets::new()));
-        }
-        while self.latency.len() > SPAN.as_secs() as usize {
-            self.latency.pop_front();
-        }
-        if let Some((_, sum)) = self.latency.back_mut() {
-            for (bucket, count) in buckets {
-                *sum.entry(bucket).or_default() += count.min(COUNT_LIMIT);
-            }
+        match histogram::from_histogram(sent) {
+            Ok(buckets) => self.latency.add(buckets, now),
+            Err(error) => cut.note(|| format!("{}: {error}", wire.backend)),
         }
     }
 }
@@ -266,6 +239,10 @@ impl AgentFigures {
             let counts = seen.as_slow();
             trouble |= counts.failures + counts.overloads + counts.slow > 0;
             let at = now - Duration::from_millis(u64::from(slot.age_ms));
+            if seen != Seen::default() {
+                self.newest = self.newest.max(at);
+            }
+            self.has_trouble |= trouble || seen.late > 0;
             self.window.add(at, seen);
             if let Some(total) = &mut total {
                 total.add(at, seen);

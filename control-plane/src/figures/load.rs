@@ -31,14 +31,9 @@ impl BackendFigures {
             .iter()
             .max_by_key(|(id, agent)| (limited(agent), *id));
         let busiest = busiest.filter(|_| self.agents.len() > 1).map(|(id, _)| id);
-        let mut sum = Window::default();
-        for (id, agent) in &self.agents {
-            match Some(id) == busiest {
-                true => sum.merge(&without_limited(&agent.metered)),
-                false => sum.merge(&agent.metered),
-            }
-        }
-        sum
+        let others = self.agents.iter().filter(|(id, _)| Some(*id) != busiest);
+        let own = busiest.map(|id| without_limited(&self.agents[id].metered));
+        Window::sum(others.map(|(_, agent)| &agent.metered).chain(&own))
     }
 }
 

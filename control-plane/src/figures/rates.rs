@@ -70,7 +70,8 @@ pub(super) struct Rates(VecDeque<(u64, Demand)>);
 
 impl Rates {
     pub(super) fn add(&mut self, second: u64, demand: Demand) {
-        let place = self.0.partition_point(|(known, _)| *known < second);
+        let before = self.0.iter().rposition(|(known, _)| *known < second);
+        let place = before.map_or(0, |at| at + 1);
         match self.0.get_mut(place) {
             Some((same, sum)) if *same == second => *sum += demand,
             _ => self.0.insert(place, (second, demand)),

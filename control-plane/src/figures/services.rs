@@ -15,6 +15,7 @@ use std::{
 };
 
 use breaker_core::{AgentId, ByPriority, PopId, Timestamp, ids::ServiceName, plan::RegionOrder};
+use indexmap::IndexMap;
 use rampmeter_api::{convert::steering::from_by_priority, v1};
 
 use super::{
@@ -58,7 +59,7 @@ pub struct Services(Mutex<Inner>);
 
 #[derive(Debug, Default)]
 struct Inner {
-    agents: HashMap<AgentId, Reporting>,
+    agents: IndexMap<AgentId, Reporting>,
     services: HashMap<ServiceName, ServiceFigures>,
     /// When `agents` was last rid of those that are gone.
     cleaned: Timestamp,
@@ -125,7 +126,9 @@ impl Services {
     ) -> Taken {
         let mut taken = Taken::default();
         let mut inner = self.lock();
-        let before = inner.agents.get(agent).copied();
+        let found = inner.agents.get_full(agent);
+        let index = found.map_or(inner.agents.len(), |(index, ..)| index);
+        let before = found.map(|(.., before)| *before);
         let covers = covers(report);
         let mut reporting = Reporting::again(before, covers, now);
         let from = reporting.covered_since(before, covers, now);
@@ -149,7 +152,9 @@ impl Services {
                 Some(all) => of_service.believe(agent, (from, now), demand, &all, &mut taken.cut),
                 None => demand,
             };
-            of_service.record(agent, pop, from, now, demand);
+            let wanting = of_service.wanting(agent, pop);
+            wanting.index = index;
+            wanting.add(from, now, demand);
             of_service.record_callers(callers, from, now);
         }
         inner.agents.insert(agent.clone(), reporting);
@@ -266,14 +271,7 @@ impl ServiceFigures {
         scaled(said, most / rate)
     }
 
-    fn record(
-        &mut self,
-        agent: &AgentId,
-        pop: &PopId,
-        from: Timestamp,
-        now: Timestamp,
-        demand: ByPriority,
-    ) {
+    fn wanting(&mut self, agent: &AgentId, pop: &PopId) -> &mut Wanting {
         let wanting = self
             .agents
             .entry(agent.clone())
@@ -281,7 +279,7 @@ impl ServiceFigures {
         if wanting.pop != *pop {
             wanting.pop = pop.clone();
         }
-        wanting.add(from, now, demand);
+        wanting
     }
 
     fn record_callers(&mut self, callers: CallerView, from: Timestamp, now: Timestamp) {
@@ -301,7 +299,8 @@ impl ServiceFigures {
 
     fn add_callers(&mut self, callers: CallerView, at: Timestamp) {
         let slot = at.as_millis() / SLOT_MS;
-        let place = self.callers.partition_point(|(before, _)| *before < slot);
+        let before = self.callers.iter().rposition(|(known, _)| *known < slot);
+        let place = before.map_or(0, |at| at + 1);
         match self.callers.get_mut(place) {
             Some((same, sum)) if *same == slot => *sum += callers,
             _ => self.callers.insert(place, (slot, callers)),
@@ -327,13 +326,13 @@ impl ServiceFigures {
 
     fn origins(
         &mut self,
-        reporting: &HashMap<AgentId, Reporting>,
+        reporting: &IndexMap<AgentId, Reporting>,
         order: impl Fn(&PopId) -> RegionOrder,
         now: Timestamp,
     ) -> BTreeMap<RegionOrder, ByPriority> {
         let mut pops = BTreeMap::<&PopId, ByPriority>::new();
         for (agent, wanting) in &mut self.agents {
-            if let Some(reporting) = reporting.get(agent) {
+            if let Some(reporting) = wanting.find(agent, reporting) {
                 let (from, to) = reporting.span(now);
                 let rate = wanting.rate(from, to);
                 wanting.show(rate.total());

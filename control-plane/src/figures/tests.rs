@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use breaker_core::{AgentId, BackendName, BreakerPolicy, PopId, Timestamp, evidence::Baseline};
+use breaker_core::{
+    AgentId, BackendName, BreakerPolicy, Counts, PopId, PopView, Timestamp, Window,
+    evidence::Baseline,
+};
 use rampmeter_api::{convert::duration, v1};
 
 use super::{
@@ -318,4 +321,40 @@ fn what_gateways_do_about_a_backend_by_themselves_adds_up() {
     assert_eq!((view.queued, view.open_locally), (7, 1));
     // A second, over the last ten.
     assert_eq!((view.retries_milli, view.client_gone_milli), (2_000, 4_000));
+}
+
+proptest::proptest! {
+    /// Windows without trouble are compacted late, and sums are kept up by each report.
+    #[test]
+    fn a_view_is_the_same_as_one_of_all_windows_summed_anew(
+        steps in proptest::collection::vec((0..4_usize, 100..3000_u64, 0..2500_u32, 0..12_u32), 1..60),
+    ) {
+        let agents = ["a", "b", "c", "d"].map(|name| AgentId::new(name).expect("a name"));
+        let (figures, policy) = (Figures::default(), BreakerPolicy::default());
+        let mut windows: [Window; 4] = Default::default();
+        let mut now = NOW;
+        for (agent, pause, age, kind) in steps {
+            // Whole tenths of a second: an agent and its last slot expire together.
+            now = now + Duration::from_millis(pause / 100 * 100);
+            if kind == 0 {
+                figures.forget(&agents[agent]);
+                windows[agent] = Window::default();
+            } else {
+                let failures = u32::from(kind < 3);
+                record(&figures, agents[agent].as_str(), report(vec![slot(age, 2, failures)]), now);
+                let counts = Counts { requests: 2, failures: failures.into(), ..Counts::default() };
+                windows[agent].record(now - Duration::from_millis(age.into()), counts);
+            }
+            for window in &mut windows {
+                window.compact(now, policy.window);
+            }
+            let Some(pop) = view(&figures, now).and_then(|mut view| view.fleet.pops.pop()) else {
+                assert!(windows.iter().all(Window::is_empty));
+                continue;
+            };
+            let (all, since) = (agents.iter().zip(&windows), Timestamp::default());
+            let anew = PopView::of_agents(pop.pop, all, &policy, Baseline::default(), since);
+            assert_eq!((pop.agents, pop.total, pop.worst), (anew.agents, anew.total, anew.worst));
+        }
+    }
 }

@@ -4,11 +4,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    slice,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use breaker_core::{BackendName, PopId, breaker::StateName};
+use breaker_core::{AgentId, BackendName, PopId, breaker::StateName};
 use rampmeter_api::v1;
 use tokio::{sync::Notify, time::Instant};
 
@@ -16,10 +17,10 @@ use crate::plane::Plane;
 
 /// Agents that were asked about a backend report on it more often for longer than
 /// this, so they need not be asked again sooner.
-pub const AGAIN_AFTER: Duration = Duration::from_secs(5);
+const AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// But so soon where a decision waits for nothing else. Thousands of answers take nearly as long.
-pub const AGAIN_SOON: Duration = Duration::from_millis(250);
+const AGAIN_SOON: Duration = Duration::from_millis(250);
 
 /// So many agents are asked at once.
 const FEW: usize = 300;
@@ -31,33 +32,56 @@ const FIRST: (usize, usize) = (4, 3);
 /// When the others are asked, if the backend has not opened: the throttle needs all.
 const OTHERS_AFTER: Duration = Duration::from_millis(150);
 
-/// Asks the agents that use these backends what they saw of them, unless that was asked within
-/// `again`.
-pub fn ask(plane: &Arc<Plane>, backends: &[BackendName], again: Duration) {
-    let due = plane.asked.due_after(again, backends);
-    if due.is_empty() {
+/// Asks about backends that refuse requests, so that the throttle knows what they serve. Of many
+/// agents none is asked at once: the answers would be too early to show that a backend is down, and
+/// would delay those that do.
+pub(super) fn for_throttle(plane: &Arc<Plane>, backends: &[BackendName]) {
+    for name in plane.asked.due(backends) {
+        if plane.figures.count_users(&name) <= FEW {
+            for_verdict(plane, &name);
+            continue;
+        }
+        ask_later(plane, name, |plane, name| {
+            let is_due = plane.asked.is_due_soon(name);
+            if is_due {
+                plane.figures.users(name)
+            } else {
+                Vec::new()
+            }
+        });
+    }
+}
+
+/// Asks about a backend that would open if nobody has been served since the last reports.
+pub(crate) fn for_verdict(plane: &Arc<Plane>, name: &BackendName) {
+    if !plane.asked.is_due_soon(name) {
         return;
     }
-    let users = plane.figures.users(&due).into_iter();
-    let users = users.filter_map(|(agent, names)| Some((plane.agents.get(&agent)?, names)));
-    let (first, others) = in_turns(users.collect(), |(session, _)| &session.who.pop);
-    for (session, names) in first {
-        session.asking.put(&names);
+    let (first, others) = in_turns(plane.figures.users(name), |(_, pop)| pop);
+    ask(plane, name, &first);
+    if !others.is_empty() {
+        ask_later(plane, name.clone(), |_, _| others);
     }
-    if others.is_empty() {
-        return;
+}
+
+fn ask(plane: &Plane, name: &BackendName, users: &[(AgentId, PopId)]) {
+    for session in users.iter().filter_map(|(id, _)| plane.agents.get(id)) {
+        session.asking.put(slice::from_ref(name));
     }
+}
+
+/// Asks after [`OTHERS_AFTER`], unless the backend has opened by then.
+fn ask_later(
+    plane: &Arc<Plane>,
+    name: BackendName,
+    users: impl FnOnce(&Plane, &BackendName) -> Vec<(AgentId, PopId)> + Send + 'static,
+) {
     let plane = plane.clone();
     tokio::spawn(async move {
         tokio::time::sleep(OTHERS_AFTER).await;
-        let serves = |name: &BackendName| {
-            let seen = plane.board.get(name);
-            seen.is_none_or(|seen| seen.breaker.fleet.state() == StateName::Closed)
-        };
-        if due.iter().any(serves) {
-            for (session, names) in others {
-                session.asking.put(&names);
-            }
+        let seen = plane.board.get(&name);
+        if seen.is_none_or(|seen| seen.breaker.fleet.state() == StateName::Closed) {
+            ask(&plane, &name, &users(&plane, &name));
         }
     });
 }
@@ -77,27 +101,37 @@ fn in_turns<User>(users: Vec<User>, pop: impl Fn(&User) -> &PopId) -> (Vec<User>
 
 /// When this replica last asked about each backend.
 #[derive(Debug, Default)]
-pub struct Asked(Mutex<BTreeMap<BackendName, Instant>>);
+pub struct Asked {
+    for_throttle: Times,
+    at_all: Times,
+}
 
 impl Asked {
     /// Returns those of `backends` that agents should be asked about now.
     pub fn due(&self, backends: &[BackendName]) -> Vec<BackendName> {
-        self.due_after(AGAIN_AFTER, backends)
+        let is_due = |name: &&BackendName| self.for_throttle.take(name, AGAIN_AFTER);
+        backends.iter().filter(is_due).cloned().collect()
     }
 
-    /// Returns those of `backends` that were not asked about within `again`, and takes note that they
-    /// are now.
-    fn due_after(&self, again: Duration, backends: &[BackendName]) -> Vec<BackendName> {
+    fn is_due_soon(&self, name: &BackendName) -> bool {
+        self.at_all.take(name, AGAIN_SOON)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Times(Mutex<BTreeMap<BackendName, Instant>>);
+
+impl Times {
+    /// Whether a backend was not asked about within `again`. If so, it is now.
+    fn take(&self, name: &BackendName, again: Duration) -> bool {
         let mut asked = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        asked.retain(|_, at| now.duration_since(*at) < AGAIN_AFTER);
-        let is_due = |name: &&BackendName| {
-            let asked = asked.get(*name);
-            asked.is_none_or(|at| now.duration_since(*at) >= again)
-        };
-        let due: Vec<_> = backends.iter().filter(is_due).cloned().collect();
-        asked.extend(due.iter().map(|name| (name.clone(), now)));
-        due
+        asked.retain(|_, at| now.duration_since(*at) < again);
+        let is_due = !asked.contains_key(name);
+        if is_due {
+            asked.insert(name.clone(), now);
+        }
+        is_due
     }
 }
 
@@ -150,12 +184,20 @@ mod tests {
         assert_eq!(asked(600), (162, 42, 396));
     }
 
-    #[test]
-    fn a_backend_is_asked_about_again_after_its_time() {
+    #[tokio::test(start_paused = true)]
+    async fn a_backend_is_asked_about_again_after_its_time() {
         let asked = Asked::default();
         let names = ["pay/east", "pay/west"].map(|name| BackendName::parse(name).expect("a name"));
         assert_eq!(asked.due(&names[..1]), names[..1]);
         assert_eq!(asked.due(&names), names[1..]);
-        assert_eq!(asked.due_after(Duration::ZERO, &names), names);
+        assert!(
+            asked.is_due_soon(&names[0]),
+            "a verdict does not wait for that"
+        );
+        assert!(!asked.is_due_soon(&names[0]));
+        tokio::time::advance(AGAIN_SOON).await;
+        assert!(asked.is_due_soon(&names[0]) && asked.due(&names).is_empty());
+        tokio::time::advance(AGAIN_AFTER).await;
+        assert_eq!(asked.due(&names), names);
     }
 }

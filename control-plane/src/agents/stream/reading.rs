@@ -3,15 +3,16 @@
 use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
 
 use breaker_core::{BackendName, breaker::StateName, ids::ServiceName};
+use futures_util::{Stream, TryStreamExt};
 use rampmeter_api::{
     convert::{duration_up_to, words},
     v1::{self, connect_request::Message},
 };
 use tokio::{
     sync::mpsc,
-    time::{Instant, timeout},
+    time::{Instant, sleep_until},
 };
-use tonic::{Status, Streaming};
+use tonic::Status;
 
 use super::{asking, demand};
 use crate::{
@@ -72,7 +73,7 @@ struct Reader<'a> {
 pub(super) async fn run(
     plane: &Arc<Plane>,
     session: &Session,
-    mut inbound: Streaming<Inbound>,
+    mut inbound: impl Stream<Item = Result<Inbound, Status>> + Unpin,
     answers: mpsc::Sender<u64>,
 ) -> End {
     let mut reader = Reader {
@@ -84,14 +85,31 @@ pub(super) async fn run(
         cut_logged: false,
     };
     let mut last_message = Instant::now();
+    // Set again when it fires, which is cheaper than with each message.
+    let silence = sleep_until(last_message + SILENCE);
+    tokio::pin!(silence);
     loop {
-        let message = match timeout(SILENCE, inbound.message()).await {
-            Err(_) => return End::Silent,
-            Ok(Err(status)) if status.code() == tonic::Code::InvalidArgument => {
+        let received = tokio::select! {
+            biased;
+            () = &mut silence => {
+                if last_message.elapsed() >= SILENCE {
+                    return End::Silent;
+                }
+                // The writing half cannot end the stream of an agent that does not read.
+                if !session.dismissed.borrow().is_empty() {
+                    return End::Lost;
+                }
+                silence.as_mut().reset(last_message + SILENCE);
+                continue;
+            }
+            received = inbound.try_next() => received,
+        };
+        let message = match received {
+            Err(status) if status.code() == tonic::Code::InvalidArgument => {
                 return End::Refused(status);
             }
-            Ok(Err(_) | Ok(None)) => return End::Lost,
-            Ok(Ok(Some(message))) => message,
+            Err(_) | Ok(None) => return End::Lost,
+            Ok(Some(message)) => message,
         };
         if std::mem::replace(&mut last_message, Instant::now()).elapsed() >= SILENCE {
             // This process was stalled, so the message is old.
@@ -199,7 +217,7 @@ impl Reader<'_> {
         };
         let metered: Vec<_> = overloaded.iter().filter(metered).cloned().collect();
         if !metered.is_empty() {
-            asking::ask(self.plane, &metered, asking::AGAIN_AFTER);
+            asking::for_throttle(self.plane, &metered);
         }
     }
 

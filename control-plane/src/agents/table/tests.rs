@@ -247,7 +247,11 @@ fn streams_are_not_woken_for_mere_figures() {
     assert!(wakes(&table, planned(1, 100.0, 1.0)));
     let (_, told) = table.news(None, Changes::All, NOW).expect("a snapshot");
     assert!(!wakes(&table, planned(2, 200.0, 1.0)));
-    assert!(!table.has_news(Some(told), Changes::Urgent));
+    assert!(
+        table
+            .news(Some(told), Changes::Urgent, Timestamp::default())
+            .is_none()
+    );
     let (frame, _) = table.news(Some(told), Changes::All, NOW).expect("news");
     assert_eq!(decisions(frame).services.len(), 1);
     assert!(wakes(&table, planned(3, 200.0, 0.5)), "requests move");
@@ -255,7 +259,11 @@ fn streams_are_not_woken_for_mere_figures() {
     let thousand: Vec<_> = (0..1000).map(|_| table.watch()).collect();
     let (_, told) = table.news(None, Changes::All, NOW).expect("a snapshot");
     assert!(!wakes(&table, planned(5, 200.0, 0.7)));
-    assert!(table.has_news(Some(told), Changes::Urgent));
+    assert!(
+        table
+            .news(Some(told), Changes::Urgent, Timestamp::default())
+            .is_some()
+    );
     assert!(wakes(&table, planned(6, 200.0, 0.3)));
     drop(thousand);
 }
@@ -288,7 +296,12 @@ fn streams_that_know_other_figures_share_one_message_about_an_outage() {
     assert_eq!(decisions(rest).services.len(), 2, "the figures follow");
     publish(&table, "pay/east", &closed(3));
     let (_, first) = urgent(first).expect("news");
-    assert!(!table.has_news(Some(first), Changes::All), "it knows all");
+    assert!(
+        table
+            .news(Some(first), Changes::All, Timestamp::default())
+            .is_none(),
+        "it knows all"
+    );
     table.publish_service(&names[0], &planned(3, 200.0, 0.5));
     table.publish_service(&names[0], &planned(4, 300.0, 0.5));
     let (moved, _) = urgent(first).expect("news");

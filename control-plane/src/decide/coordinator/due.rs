@@ -7,7 +7,7 @@ use std::{
 
 use tokio::time::Instant;
 
-use super::{HOT, SPACING};
+use super::{CALM, HOT, SPACING};
 
 /// Entries due this soon are included, to share one call to the store.
 const NEARLY: Duration = Duration::from_millis(2);
@@ -15,12 +15,17 @@ const NEARLY: Duration = Duration::from_millis(2);
 /// Looking takes at most a third of the time.
 const SHARE: u32 = 3;
 
+/// Looks at one name within [`CALM`] that need no spacing: see [`Due::hurry`].
+const HURRIED: u8 = 16;
+
 /// Names by the time at which they are due.
 #[derive(Debug)]
 pub(super) struct Due<Name> {
     entries: BTreeMap<Name, Entry>,
     /// Those that are due at some time, the first first.
     order: BTreeSet<(Instant, Name)>,
+    /// Of them, those that something has happened to.
+    urged: BTreeSet<Name>,
     /// Least time between two looks at one.
     spacing: Duration,
 }
@@ -29,6 +34,8 @@ pub(super) struct Due<Name> {
 struct Entry {
     due: Option<Instant>,
     looked: Option<Instant>,
+    /// Looks without spacing since a moment.
+    hurried: Option<(Instant, u8)>,
 }
 
 impl<Name> Default for Due<Name> {
@@ -36,6 +43,7 @@ impl<Name> Default for Due<Name> {
         Self {
             entries: BTreeMap::new(),
             order: BTreeSet::new(),
+            urged: BTreeSet::new(),
             spacing: SPACING,
         }
     }
@@ -50,7 +58,21 @@ impl<Name: Ord + Clone> Due<Name> {
 
     /// Due now, but not too soon after the last look.
     pub(super) fn urge(&mut self, name: Name, now: Instant) {
+        self.urged.insert(name.clone());
         self.at(name, now);
+    }
+
+    /// The next report may decide, so its look need not wait for the spacing.
+    pub(super) fn hurry(&mut self, name: &Name, now: Instant) {
+        let Some(entry) = self.entries.get_mut(name) else {
+            return;
+        };
+        let lately = entry.hurried.filter(|(since, _)| now < *since + CALM);
+        let (since, looks) = lately.unwrap_or((now, 0));
+        if looks < HURRIED {
+            entry.hurried = Some((since, looks + 1));
+            entry.looked = None;
+        }
     }
 
     /// Due at `at`, or before if it already is.
@@ -74,48 +96,63 @@ impl<Name: Ord + Clone> Due<Name> {
         self.order.first().map(|(at, _)| *at)
     }
 
-    /// Takes at most `limit` that are due, or nearly, the longest due first.
+    /// Takes at most `limit` that are due, or nearly, the longest due first. Urged ones go before
+    /// the others and without them, unless one has waited for [`HOT`].
     pub(super) fn take(&mut self, now: Instant, limit: usize) -> Vec<Name> {
+        let is_due = |at: Instant| at <= now + NEARLY;
         let mut taken = Vec::new();
-        while taken.len() < limit
-            && self
-                .order
-                .first()
-                .is_some_and(|(at, _)| *at <= now + NEARLY)
-            && let Some((_, name)) = self.order.pop_first()
-        {
-            let entry = self.entries.entry(name.clone()).or_default();
-            (entry.due, entry.looked) = (None, Some(now));
-            taken.push(name);
+        if self.next().is_some_and(|first| now < first + HOT) {
+            let due = |name: &Name| self.entries.get(name).and_then(|entry| entry.due);
+            let urged = self
+                .urged
+                .iter()
+                .filter(|name| due(name).is_some_and(is_due));
+            taken.extend(urged.take(limit).cloned());
+        }
+        if taken.is_empty() {
+            let due = self.order.iter().take_while(|(at, _)| is_due(*at));
+            taken.extend(due.take(limit).map(|(_, name)| name.clone()));
+        }
+        for name in &taken {
+            self.look(name, now);
         }
         taken
+    }
+
+    /// It is looked at, and due no more.
+    fn look(&mut self, name: &Name, now: Instant) {
+        self.urged.remove(name);
+        let entry = self.entries.entry(name.clone()).or_default();
+        entry.looked = Some(now);
+        if let Some(due) = entry.due.take() {
+            self.order.remove(&(due, name.clone()));
+        }
     }
 
     /// Takes one that is not due yet along with others, unless it was looked at less
     /// than `spacing` ago, or is unknown.
     pub(super) fn take_along(&mut self, name: &Name, spacing: Duration, now: Instant) -> bool {
-        let Some(entry) = self.entries.get_mut(name) else {
+        let Some(entry) = self.entries.get(name) else {
             return false;
         };
         if entry.looked.is_some_and(|looked| now < looked + spacing) {
             return false;
         }
-        if let Some(due) = entry.due.take() {
-            self.order.remove(&(due, name.clone()));
-        }
-        entry.looked = Some(now);
+        self.look(name, now);
         true
     }
 
     /// Keeps only these: an agent may name any backend in a trial's result.
     pub(super) fn retain(&mut self, keep: impl Fn(&Name) -> bool) {
         self.entries.retain(|name, _| keep(name));
+        self.urged.retain(&keep);
         self.order.retain(|(_, name)| keep(name));
     }
 
     /// Forgets everything.
     pub(super) fn clear(&mut self) {
         self.entries.clear();
+        self.urged.clear();
         self.order.clear();
     }
 }
@@ -143,6 +180,20 @@ mod tests {
         assert_eq!(due.next(), Some(start + SPACING));
         assert_eq!(due.take(start + SPACING, 10), [name("a/x")]);
         assert_eq!(due.next(), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_few_looks_a_second_skip_the_spacing_when_a_decision_is_near() {
+        let mut due = Due::default();
+        for now in [Instant::now(), Instant::now() + CALM] {
+            let looks = (0..100).filter(|_| {
+                due.urge(name("a/x"), now);
+                let looks = !due.take(now, 1).is_empty();
+                due.hurry(&name("a/x"), now);
+                looks
+            });
+            assert_eq!(looks.count(), 1 + usize::from(HURRIED));
+        }
     }
 
     #[tokio::test(start_paused = true)]
@@ -184,6 +235,17 @@ mod tests {
         assert!(!due.take_along(&name("a/x"), spacing, soon));
         assert!(due.take_along(&name("a/x"), spacing, start + spacing));
         assert!(!due.take_along(&name("unknown/x"), spacing, start));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failing_backend_goes_before_calm_ones_but_does_not_starve_them() {
+        let mut due = Due::default();
+        let start = Instant::now();
+        due.at(name("calm/x"), start);
+        due.urge(name("failing/x"), start + SPACING);
+        assert_eq!(due.take(start + SPACING, 9), [name("failing/x")]);
+        due.urge(name("failing/x"), start + HOT);
+        assert_eq!(due.take(start + HOT, 9), ["calm/x", "failing/x"].map(name));
     }
 
     #[tokio::test(start_paused = true)]

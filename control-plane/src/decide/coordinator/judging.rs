@@ -1,6 +1,6 @@
 //! Judges one backend: ended trials, evidence, new trials.
 
-use std::{slice, time::Duration};
+use std::time::Duration;
 
 use breaker_core::{
     Breaker, BreakerPolicy, Circuit, Timestamp, Verdict,
@@ -9,10 +9,11 @@ use breaker_core::{
     queue::Slowness,
     vantage::{awaits_reports, judge},
 };
+use tokio::time::Instant;
 
 use super::{CALM, Coordinator, HOT, SPACING};
 use crate::{
-    agents::stream::asking::{self, AGAIN_SOON},
+    agents::stream::asking,
     api::board::Seen,
     clock::jitter,
     config::Fleet,
@@ -57,6 +58,9 @@ impl Coordinator {
         let checked = service.is_some_and(|(service, _)| service.health_check.is_some());
         let idle = figures.is_idle() && !checked;
         let is_slow = !matches!(slowness, Slowness::None);
+        if is_about_to_open(&known.breaker, &verdict, now) {
+            self.due.hurry(&known.name, Instant::now());
+        }
         let next = self.next_look(&known.breaker, &verdict, is_slow, idle, wake_at);
         self.plane.board.show(
             &known.name,
@@ -124,7 +128,7 @@ impl Coordinator {
             Self::may_open_for_slowness(&mut verdict, slowness, policy);
             let is_closed = known.breaker.fleet.state() == StateName::Closed;
             if is_closed && !verdict.fleet && awaits_reports(&figures.fleet, policy, since, now) {
-                asking::ask(&self.plane, slice::from_ref(&known.name), AGAIN_SOON);
+                asking::for_verdict(&self.plane, &known.name);
             }
             let opens = verdict.fleet || !verdict.pops.is_empty();
             let load = figures.load(&verdict.evidence.suspects, since, now);
@@ -208,4 +212,12 @@ impl Coordinator {
             .collect();
         self.plane.append(known.name.clone(), news).await;
     }
+}
+
+/// Whether a closed backend has just begun to fail, and only more witnesses are missing.
+fn is_about_to_open(breaker: &Breaker, verdict: &Verdict, now: Timestamp) -> bool {
+    let score = &verdict.evidence.overall;
+    breaker.fleet.state() == StateName::Closed
+        && score.nats >= CONVICT_SCORE
+        && now.since(score.onset) <= HOT
 }

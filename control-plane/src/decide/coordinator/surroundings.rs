@@ -95,10 +95,7 @@ impl Coordinator {
         let fresh = |counted: Instant| counted.elapsed() < COUNTED;
         if !population.counted.is_some_and(fresh) {
             population.counted = Some(Instant::now());
-            population.pops.clear();
-            for (_, agent) in self.plane.peers.agents() {
-                *population.pops.entry(agent.pop).or_default() += 1;
-            }
+            population.pops = self.plane.peers.population();
         }
         for pop in &mut figures.fleet.pops {
             pop.connected = population.pops.get(&pop.pop).copied().unwrap_or_default();
@@ -170,8 +167,7 @@ impl Coordinator {
             _ => return Ok(()),
         };
         // Only one replica meters, or they would keep correcting each other.
-        let replicas = self.plane.peers.replicas();
-        if replicas.iter().any(|(name, _)| *name < self.plane.name) {
+        if !self.plane.peers.is_first(&self.plane.name) {
             return Ok(());
         }
         for _ in 0..ATTEMPTS {

@@ -2,7 +2,8 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use breaker_core::{ByPriority, PopId, Timestamp};
+use breaker_core::{AgentId, ByPriority, PopId, Timestamp};
+use indexmap::IndexMap;
 
 /// Reports closer together than this are kept as one, so that an agent costs a
 /// dozen entries at any rate of reporting.
@@ -12,6 +13,8 @@ const STRETCH: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub(super) struct Wanting {
     pub(super) pop: PopId,
+    /// Where the agent was among all that report: saves hashing its name at each look.
+    pub(super) index: usize,
     /// Oldest first.
     pub(super) stretches: VecDeque<Stretch>,
     /// Requests a second as shown to other replicas and the planner, the last two
@@ -33,9 +36,20 @@ impl Wanting {
     pub(super) fn of(pop: &PopId) -> Self {
         Self {
             pop: pop.clone(),
+            index: 0,
             stretches: VecDeque::new(),
             shown: [0.0; 2],
         }
+    }
+
+    /// The agent's entry among all that report.
+    pub(super) fn find<'a, T>(
+        &self,
+        agent: &AgentId,
+        all: &'a IndexMap<AgentId, T>,
+    ) -> Option<&'a T> {
+        let same = all.get_index(self.index).filter(|(id, _)| *id == agent);
+        same.map(|(_, entry)| entry).or_else(|| all.get(agent))
     }
 
     pub(super) fn add(&mut self, from: Timestamp, to: Timestamp, demand: ByPriority) {

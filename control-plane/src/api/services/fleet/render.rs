@@ -16,7 +16,7 @@ use crate::{
     decide::probes,
     peers,
     plane::Plane,
-    store::{AgentPresence, FileStanding, ReplicaId, ReplicaView, ServiceView},
+    store::{FileStanding, ReplicaId, ReplicaView, ServiceView},
 };
 
 /// A backend; `None` before the coordinator has looked at it.
@@ -94,19 +94,15 @@ pub(super) fn agents(plane: &Plane) -> Vec<v1::Agent> {
         .into_iter()
         .filter(peers::is_connected);
     let mut agents: Vec<_> = own.map(|agent| (plane.name.clone(), agent)).collect();
-    for (replica, agent) in plane.peers.agents() {
-        let known = agents.iter().any(|(_, a)| a.agent == agent.agent);
-        if replica != plane.name && !known {
-            agents.push((replica, agent));
-        }
-    }
-    let is_back = |agent: &AgentPresence| agents.iter().any(|(_, a)| a.agent == agent.agent);
-    let mut lost = plane.peers.lost(now);
-    lost.retain(|(_, agent)| !is_back(agent));
-    agents.extend(lost);
+    let others = plane.peers.agents().into_iter();
+    agents.extend(others.filter(|(replica, _)| *replica != plane.name));
+    agents.extend(plane.peers.lost(now));
+    // The first entry of each agent stays.
     agents.sort_by(|(_, a), (_, b)| a.agent.cmp(&b.agent));
+    agents.dedup_by(|(_, a), (_, b)| a.agent == b.agent);
+    let mut suspects = plane.board.suspects();
     let rendered = agents.into_iter().map(|(replica, agent)| {
-        let suspect_for = plane.board.suspect_for(&agent.agent);
+        let suspect_for = suspects.remove(&agent.agent).unwrap_or_default();
         v1::Agent {
             lost: !peers::is_connected(&agent),
             name: agent.agent.as_str().to_owned(),

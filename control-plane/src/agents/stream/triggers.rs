@@ -1,0 +1,115 @@
+//! What makes the writing half send, besides decisions. Each source is polled only after it woke,
+//! so a decision for thousands of agents touches none of them.
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::{
+    FutureExt, StreamExt,
+    stream::{BoxStream, SelectAll, unfold},
+};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time::{Instant, sleep},
+};
+use tokio_stream::wrappers::{ReceiverStream, WatchStream};
+use tonic::Status;
+
+use crate::{
+    agents::{Grant, Session},
+    decide::probes::Assignment,
+    plane::Plane,
+};
+
+/// An agent that was silent for this long gets a heartbeat, and has time to answer before it is
+/// lost.
+const QUIET: Duration = Duration::from_secs(2);
+
+/// Every agent gets one this often, to measure the round trip.
+const MEASURED: Duration = Duration::from_secs(10);
+
+/// Heartbeats go out this often to agents that do not answer.
+const HEARTBEAT: Duration = Duration::from_secs(1);
+
+pub(super) enum Trigger {
+    /// The configuration or the fleet's identity changed, decisions may be sent, or the agent must go.
+    State,
+    /// The certificate authorities changed.
+    Authority,
+    Probes(Option<Arc<Assignment>>),
+    Trial(Grant),
+    Quotas,
+    /// Reports are wanted.
+    Ask,
+    /// A heartbeat is due.
+    Ping,
+    /// The agent's heartbeat needs its answer.
+    Pong(u64),
+    /// Time to look for decisions that wake no stream.
+    Tick,
+    /// The reading half has ended, perhaps by refusing a message.
+    End(Option<Box<Status>>),
+}
+
+type Source = BoxStream<'static, Trigger>;
+
+pub(super) type Triggers = SelectAll<Source>;
+
+/// The triggers of one stream, from now on.
+pub(super) fn all(
+    plane: &Arc<Plane>,
+    session: &Arc<Session>,
+    granted: mpsc::Receiver<Grant>,
+    heartbeats: mpsc::Receiver<u64>,
+    refused: oneshot::Receiver<Status>,
+) -> Triggers {
+    let quotas = unfold(session.clone(), |session| async {
+        session.quotas.filled().await;
+        Some((Trigger::Quotas, session))
+    });
+    let asks = unfold(session.clone(), |session| async {
+        session.asking.filled().await;
+        Some((Trigger::Ask, session))
+    });
+    let probes = WatchStream::new(session.probes.subscribe());
+    let end = refused.map(|status| Trigger::End(status.ok().map(Box::new)));
+    let mut all = Triggers::from_iter([
+        state(&plane.fleet),
+        state(&plane.settled),
+        state(&plane.identity),
+        state(&plane.ending),
+        state(&session.dismissed),
+        probes.map(Trigger::Probes).boxed(),
+        ReceiverStream::new(granted).map(Trigger::Trial).boxed(),
+        ReceiverStream::new(heartbeats).map(Trigger::Pong).boxed(),
+        quotas.boxed(),
+        asks.boxed(),
+        timer(plane.clone(), session.clone()),
+        end.into_stream().boxed(),
+    ]);
+    if let Some(pki) = &plane.access.pki {
+        let changes = WatchStream::from_changes(pki.changes());
+        all.push(changes.map(|_| Trigger::Authority).boxed());
+    }
+    all
+}
+
+fn state<T: Clone + Send + Sync + 'static>(value: &watch::Sender<T>) -> Source {
+    let changes = WatchStream::from_changes(value.subscribe());
+    changes.map(|_| Trigger::State).boxed()
+}
+
+/// A heartbeat or a tick at least every [`QUIET`]. The first heartbeat measures the round trip soon.
+fn timer(plane: Arc<Plane>, session: Arc<Session>) -> Source {
+    let start = (plane, session, QUIET, None::<Instant>);
+    let timer = unfold(start, |(plane, session, wait, pinged)| async move {
+        sleep(wait).await;
+        let silent = plane.clock.now().since(session.heard());
+        let is_measured = pinged.is_some_and(|at| at.elapsed() < MEASURED);
+        let (trigger, wait, pinged) = match silent < QUIET && is_measured {
+            true => (Trigger::Tick, QUIET - silent, pinged),
+            false => (Trigger::Ping, HEARTBEAT, Some(Instant::now())),
+        };
+        Some((trigger, (plane, session, wait, pinged)))
+    });
+    timer.boxed()
+}

@@ -1,0 +1,151 @@
+//! Splits a request's body into an agent's messages. Nothing is kept between messages: tonic's
+//! decoder keeps a buffer as large as the hello, for each agent.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use bytes::{Buf, Bytes, BytesMut};
+use futures_util::Stream;
+use http_body::Body as _;
+use tonic::{Status, body::Body};
+
+use super::{Inbound, PREFIX};
+
+/// Largest message of an agent: a hello carries every decision that the agent holds.
+const MESSAGE_LIMIT: usize = 4 << 20;
+
+/// An agent's messages. Not to be polled after an error.
+pub(super) struct Requests {
+    body: Body,
+    /// The rest of the last frame.
+    unread: Bytes,
+    /// The start of a prefix or message that spans frames.
+    partial: BytesMut,
+    /// Length of the message whose prefix was read.
+    length: Option<usize>,
+    is_first: bool,
+}
+
+impl Requests {
+    pub(super) fn new(body: Body) -> Self {
+        Self {
+            body,
+            unread: Bytes::new(),
+            partial: BytesMut::new(),
+            length: None,
+            is_first: true,
+        }
+    }
+
+    /// The next message, if all of it has arrived.
+    fn message(&mut self) -> Result<Option<Inbound>, Status> {
+        if self.length.is_none() {
+            self.length = self.read(PREFIX).map(length).transpose()?;
+        }
+        let Some(bytes) = self.length.and_then(|length| self.read(length)) else {
+            return Ok(None);
+        };
+        self.length = None;
+        match std::mem::take(&mut self.is_first) {
+            true => Inbound::first(bytes).map(Some),
+            false => Inbound::later(&bytes).map(Some),
+        }
+    }
+
+    /// The next `count` bytes; `None` if the frame ends before.
+    fn read(&mut self, count: usize) -> Option<Bytes> {
+        let missing = count - self.partial.len();
+        let part = match missing < self.unread.len() {
+            true => self.unread.split_to(missing),
+            // Releases the connection's buffer.
+            false => std::mem::take(&mut self.unread),
+        };
+        if part.len() == count {
+            return Some(part);
+        }
+        self.partial.extend_from_slice(&part);
+        (self.partial.len() == count).then(|| std::mem::take(&mut self.partial).freeze())
+    }
+}
+
+fn length(mut prefix: Bytes) -> Result<usize, Status> {
+    if prefix.get_u8() != 0 {
+        return Err(Status::internal("compressed messages are not read"));
+    }
+    match prefix.get_u32() as usize {
+        length @ ..=MESSAGE_LIMIT => Ok(length),
+        length => Err(Status::out_of_range(format!(
+            "a message has {length} bytes: allowed are {MESSAGE_LIMIT}"
+        ))),
+    }
+}
+
+impl Stream for Requests {
+    type Item = Result<Inbound, Status>;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        loop {
+            if let Some(message) = self.message()? {
+                return Poll::Ready(Some(Ok(message)));
+            }
+            let Some(frame) = ready!(Pin::new(&mut self.body).poll_frame(context)) else {
+                return Poll::Ready(None);
+            };
+            self.unread = frame?.into_data().unwrap_or_default();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{TryStreamExt, stream};
+    use http_body::Frame;
+    use http_body_util::StreamBody;
+    use prost::Message as _;
+    use rampmeter_api::v1::{self, connect_request::Message};
+    use tonic::Code;
+
+    use super::*;
+    use crate::agents::wire::framed;
+
+    fn in_frames(bytes: &[u8], size: usize) -> Requests {
+        let frame = |part| Ok::<_, Status>(Frame::data(Bytes::copy_from_slice(part)));
+        let frames: Vec<_> = bytes.chunks(size).map(frame).collect();
+        Requests::new(Body::new(StreamBody::new(stream::iter(frames))))
+    }
+
+    #[tokio::test]
+    async fn messages_are_the_same_in_frames_of_any_size_and_leave_no_buffer() {
+        let sent = [
+            Some(Message::Hello(v1::Hello {
+                agent: "a1".to_owned(),
+                ..v1::Hello::default()
+            })),
+            Some(Message::Heartbeat(v1::Heartbeat { nonce: 7 })),
+            None,
+        ];
+        let encode = |message| framed(v1::ConnectRequest { message }.encode_to_vec().into()).0;
+        let bytes = sent.clone().map(encode).concat();
+        for size in 1..=bytes.len() {
+            let mut requests = in_frames(&bytes, size);
+            let read = (&mut requests).map_ok(|inbound| inbound.message);
+            let read: Vec<_> = read.try_collect().await.expect("valid");
+            assert_eq!(read, sent, "frames of {size} bytes");
+            assert_eq!(requests.partial.capacity(), 0);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_message_that_is_too_large_compressed_or_garbage_is_refused() {
+        for (bytes, code) in [
+            (&[0, 0, 0x40, 0, 1][..], Code::OutOfRange),
+            (&[1, 0, 0, 0, 0], Code::Internal),
+            (&[0, 0, 0, 0, 1, 0xff], Code::InvalidArgument),
+        ] {
+            let read = in_frames(bytes, 3).try_next().await;
+            assert_eq!(read.expect_err("invalid").code(), code);
+        }
+    }
+}

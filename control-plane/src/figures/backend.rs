@@ -1,0 +1,358 @@
+//! One backend's figures, and the view of them that is judged.
+//!
+//! Each report adds to its POP's sum. A view reads the sums, and the windows of those agents only that
+//! saw trouble: the others may be thousands.
+
+use std::time::Duration;
+
+use breaker_core::{
+    Accused, AgentId, BreakerPolicy, FleetView, PopId, PopView, Timestamp, Window, accused,
+    breaker::TrialCandidate, evidence::Baseline,
+};
+use indexmap::IndexMap;
+
+use super::{
+    CANDIDATES_TOLD, SPAN,
+    how::{self, How},
+    latency::{self, Latency},
+    load,
+    rates::{self, Lately, Rates},
+};
+use crate::store::ReplicaView;
+
+/// A backend's Retry-After counts for this long after it was seen.
+const RETRY_AFTER_SPAN: Duration = Duration::from_secs(10);
+
+/// What is old is forgotten this often: a look at thousands of agents takes no longer for it.
+const FORGET_EVERY: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Default)]
+pub(super) struct BackendFigures {
+    pub(super) agents: IndexMap<AgentId, AgentFigures>,
+    /// Every POP that has reported since the backend was last idle.
+    pub(super) pops: Vec<PopFigures>,
+    /// Demand of all agents, those included that have left.
+    pub(super) rates: Rates,
+    /// The last compaction of the sums.
+    pub(super) compacted: Compaction,
+    /// Refused requests since a moment, which is at most half a second ago.
+    pub(super) refusing: (Timestamp, u32),
+    pub(super) latency: Latency,
+}
+
+#[derive(Debug)]
+pub(super) struct PopFigures {
+    pub(super) name: PopId,
+    /// The sum of its agents' windows; `None`: summed at the next look.
+    pub(super) total: Option<Window>,
+    /// How requests went, agents included that have left.
+    pub(super) how: How,
+}
+
+/// The arguments of [`Window::compact`].
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Compaction {
+    at: Timestamp,
+    keep: Duration,
+}
+
+/// Sums over all agents of a backend.
+#[derive(Debug, Default)]
+struct Sums {
+    waiting: u64,
+    queued: u64,
+    in_flight: u64,
+    open_locally: u32,
+    is_metered: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct AgentFigures {
+    /// Index of its POP.
+    pub(super) pop: usize,
+    /// Without trouble it lags behind its POP's sum: [`compact`](Self::compact) it before any use.
+    pub(super) window: Window,
+    /// The window has a bad outcome.
+    pub(super) has_trouble: bool,
+    /// Time of its newest outcome.
+    pub(super) newest: Timestamp,
+    /// What the throttle, the ramp and its limit refused; the latter are its
+    /// overloads.
+    pub(super) metered: Window,
+    pub(super) lately: Lately,
+    /// Requests it may still claim, and as of when.
+    pub(super) budget: (u64, Timestamp),
+    pub(super) in_flight: u64,
+    /// When it was last known to have a request in flight.
+    pub(super) busy: Timestamp,
+    pub(super) waiting: u64,
+    pub(super) queued: u64,
+    /// Its own breaker is open.
+    pub(super) is_open: bool,
+    pub(super) last_report: Timestamp,
+    pub(super) retry_after: Option<(Timestamp, Duration)>,
+    pub(super) accused: Vec<Accused>,
+    /// Time of the last compaction that the window had.
+    pub(super) compacted: Timestamp,
+}
+
+impl AgentFigures {
+    /// Gives its window the same slots as its POP's sum, so that it can be subtracted.
+    pub(super) fn compact(&mut self, like: Compaction) {
+        if std::mem::replace(&mut self.compacted, like.at) != like.at {
+            self.window.compact(like.at, like.keep);
+            self.has_trouble = self.has_trouble && self.window.has_trouble();
+        }
+    }
+}
+
+/// What a view needs of one POP's agents.
+#[derive(Default)]
+struct PopAgents<'a> {
+    /// Those that saw trouble.
+    witnesses: Vec<(&'a AgentId, &'a Window)>,
+    /// One with traffic, in case it is the only one.
+    any: Option<(&'a AgentId, &'a Window)>,
+    /// The last report of each with traffic, and of those without trouble.
+    heard: Vec<Timestamp>,
+    heard_well: Vec<Timestamp>,
+    accused: Vec<Accused>,
+}
+
+impl BackendFigures {
+    /// The index of a POP.
+    pub(super) fn pop(&mut self, name: &PopId) -> usize {
+        let known = self.pops.iter().position(|pop| pop.name == *name);
+        known.unwrap_or_else(|| {
+            self.pops.push(PopFigures {
+                name: name.clone(),
+                total: None,
+                how: How::default(),
+            });
+            self.pops.len() - 1
+        })
+    }
+
+    /// Removes an agent with all that it reported.
+    pub(super) fn remove(&mut self, agent: &AgentId) {
+        if let Some(gone) = self.agents.swap_remove(agent) {
+            self.pops[gone.pop].total = None;
+        }
+    }
+
+    pub(super) fn forget(&mut self, keep: Duration, now: Timestamp) {
+        let before = self.compacted;
+        // The clock may have jumped back.
+        if now >= before.at && now.since(before.at) < FORGET_EVERY {
+            return;
+        }
+        self.compacted = Compaction { at: now, keep };
+        // Only a later compaction of the same span includes an earlier one.
+        let includes = now > before.at && keep == before.keep;
+        for pop in &mut self.pops {
+            pop.how.forget(now);
+            if let Some(total) = &mut pop.total {
+                total.compact(now, keep);
+            }
+        }
+        for at in (0..self.agents.len()).rev() {
+            let agent = &mut self.agents[at];
+            if now.since(agent.last_report) > keep {
+                self.agents.swap_remove_index(at);
+                continue;
+            }
+            if !includes {
+                agent.compact(before);
+            }
+            if !includes || agent.has_trouble || now.since(agent.newest) >= keep {
+                agent.compact(self.compacted);
+            }
+            agent.metered.compact(now, keep);
+            agent.forget_accused(keep, now);
+        }
+        self.rates.forget(now);
+        self.latency.forget(now);
+    }
+
+    /// Sums the windows of POPs that are new, or that an agent has left.
+    fn sum_missing(&mut self) {
+        if self.pops.iter().all(|pop| pop.total.is_some()) {
+            return;
+        }
+        let mut windows = vec![Vec::new(); self.pops.len()];
+        for agent in self.agents.values_mut() {
+            if self.pops[agent.pop].total.is_none() {
+                agent.compact(self.compacted);
+                windows[agent.pop].push(&agent.window);
+            }
+        }
+        for (pop, windows) in self.pops.iter_mut().zip(windows) {
+            pop.total
+                .get_or_insert_with(|| Window::sum(windows.iter().copied()));
+        }
+    }
+
+    /// The largest and the second largest Retry-After that agents saw lately.
+    fn retry_after(&self, now: Timestamp) -> [Option<Duration>; 2] {
+        let fresh =
+            |(at, wait): (Timestamp, Duration)| (now.since(at) <= RETRY_AFTER_SPAN).then_some(wait);
+        let agents = self.agents.values();
+        let mut waits: Vec<_> = agents
+            .filter_map(|a| a.retry_after.and_then(fresh))
+            .collect();
+        waits.sort_unstable_by(|a, b| b.cmp(a));
+        [waits.first().copied(), waits.get(1).copied()]
+    }
+
+    pub(super) fn view(
+        &mut self,
+        policy: &BreakerPolicy,
+        baseline: Baseline,
+        since: Timestamp,
+        now: Timestamp,
+    ) -> ReplicaView {
+        self.sum_missing();
+        let pops = self.pop_views(policy, baseline, since);
+        let sums = self.sums();
+        let demand = self.rates.over(SPAN, now);
+        let [max_retry_after, second_retry_after] = self.retry_after(now);
+        let took = self.pops.iter().map(|pop| pop.how.took(now));
+        let [took_us, usual_us, timed] = took.fold([0; 3], how::added);
+        ReplicaView {
+            fleet: FleetView {
+                pops,
+                baseline,
+                ..FleetView::default()
+            },
+            max_retry_after,
+            second_retry_after,
+            took_us,
+            usual_us,
+            timed,
+            waiting: sums.waiting,
+            demand_milli: per_second_milli(demand.wanted),
+            rejected_milli: per_second_milli(demand.rejected),
+            retries_milli: per_second_milli(demand.retries),
+            client_gone_milli: per_second_milli(demand.client_gone),
+            queued: sums.queued,
+            open_locally: sums.open_locally,
+            in_flight: sums.in_flight,
+            latency: latency::sum([&self.latency], 0),
+            candidates: self.candidates(now, CANDIDATES_TOLD),
+            directed: load::per_second(demand.directed, now),
+            accepted: load::accepted(self.pops.iter().flat_map(|pop| &pop.total), now),
+            metered: match sums.is_metered {
+                true => self.metered(),
+                false => Window::default(),
+            },
+            ..ReplicaView::default()
+        }
+    }
+
+    /// One pass over the agents: there may be thousands, and each look sums them.
+    fn sums(&self) -> Sums {
+        let mut sums = Sums::default();
+        for agent in self.agents.values() {
+            sums.waiting += agent.waiting;
+            sums.queued += agent.queued;
+            sums.in_flight += agent.in_flight;
+            sums.open_locally += u32::from(agent.is_open);
+            sums.is_metered |= !agent.metered.is_empty();
+        }
+        sums
+    }
+
+    /// The views of POPs with agents, by name.
+    fn pop_views(
+        &self,
+        policy: &BreakerPolicy,
+        baseline: Baseline,
+        since: Timestamp,
+    ) -> Vec<PopView> {
+        let views = self
+            .pops
+            .iter()
+            .zip(self.by_pop())
+            .filter_map(|(pop, agents)| {
+                let (mut agents, total) = (agents?, pop.total.clone()?);
+                let count = agents.heard.len();
+                let mut alone;
+                if let (1, Some((id, window)), []) = (count, agents.any, &agents.witnesses[..]) {
+                    alone = window.clone();
+                    if self.agents[id].compacted != self.compacted.at {
+                        alone.compact(self.compacted.at, self.compacted.keep);
+                    }
+                    agents.witnesses.push((id, &alone));
+                }
+                let name = pop.name.clone();
+                let view = PopView::of_total(
+                    name,
+                    total,
+                    count,
+                    &agents.witnesses,
+                    policy,
+                    baseline,
+                    since,
+                );
+                Some(PopView {
+                    failures: pop.how.failures(),
+                    accused: agents.accused,
+                    ..view.heard(agents.heard).partly_heard(agents.heard_well)
+                })
+            });
+        let mut views: Vec<_> = views.collect();
+        views.sort_unstable_by(|a, b| a.pop.cmp(&b.pop));
+        views
+    }
+
+    /// By the index of the POP; `None` where it has no agent.
+    fn by_pop(&self) -> Vec<Option<PopAgents<'_>>> {
+        let mut pops: Vec<Option<PopAgents<'_>>> = self.pops.iter().map(|_| None).collect();
+        for (id, agent) in &self.agents {
+            let pop = pops[agent.pop].get_or_insert_default();
+            accused::merge(&mut pop.accused, &agent.accused);
+            if agent.window.is_empty() {
+                continue;
+            }
+            pop.any = Some((id, &agent.window));
+            pop.heard.push(agent.last_report);
+            match agent.has_trouble {
+                true => pop.witnesses.push((id, &agent.window)),
+                false => pop.heard_well.push(agent.last_report),
+            }
+        }
+        pops
+    }
+
+    /// Agents that want the backend, most demand first.
+    pub(super) fn candidates(&self, now: Timestamp, at_most: usize) -> Vec<TrialCandidate> {
+        let span = rates::LATELY.as_secs_f64();
+        let lately = self.agents.iter().map(|(id, agent)| {
+            let (wanted, idempotent) = agent.lately.sum(now);
+            (wanted, idempotent, id, agent.pop)
+        });
+        let mut wanting: Vec<_> = lately.filter(|(wanted, ..)| *wanted > 0).collect();
+        let most_first = |a: &(u64, u64, &AgentId, _), b: &(u64, u64, &AgentId, _)| {
+            b.0.cmp(&a.0).then_with(|| a.2.cmp(b.2))
+        };
+        if wanting.len() > at_most {
+            wanting.select_nth_unstable_by(at_most, most_first);
+            wanting.truncate(at_most);
+        }
+        wanting.sort_unstable_by(most_first);
+        let candidates =
+            wanting
+                .into_iter()
+                .map(|(wanted, idempotent, agent, pop)| TrialCandidate {
+                    agent: agent.clone(),
+                    pop: self.pops[pop].name.clone(),
+                    demand: wanted as f64 / span,
+                    idempotent: idempotent as f64 / span,
+                });
+        candidates.collect()
+    }
+}
+
+fn per_second_milli(count: u64) -> u64 {
+    count.saturating_mul(1000) / SPAN.as_secs()
+}

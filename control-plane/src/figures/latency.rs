@@ -1,0 +1,52 @@
+//! One backend's latencies, by the second.
+
+use std::collections::VecDeque;
+
+use breaker_core::{Timestamp, histogram::BUCKETS};
+use rampmeter_api::convert::histogram::Buckets;
+
+use super::{SPAN, intake::COUNT_LIMIT, seconds};
+
+/// Buckets with their counts, in order.
+type Sparse = Vec<(u32, u32)>;
+
+/// One histogram for each second of [`SPAN`], newest last.
+#[derive(Debug, Default)]
+pub(super) struct Latency(VecDeque<(u64, Sparse)>);
+
+impl Latency {
+    /// Adds a checked histogram.
+    pub(super) fn add(&mut self, buckets: Buckets, now: Timestamp) {
+        if self.0.back().is_none_or(|(at, _)| *at < seconds(now)) {
+            self.forget(now);
+            self.0.push_back((seconds(now), Sparse::new()));
+        }
+        let Some((_, sum)) = self.0.back_mut() else {
+            return;
+        };
+        for (bucket, count) in buckets {
+            let count = count.min(COUNT_LIMIT) as u32;
+            match sum.binary_search_by_key(&bucket, |(bucket, _)| *bucket) {
+                Ok(at) => sum[at].1 = sum[at].1.saturating_add(count),
+                Err(at) => sum.insert(at, (bucket, count)),
+            }
+        }
+    }
+
+    pub(super) fn forget(&mut self, now: Timestamp) {
+        let oldest = seconds(now).saturating_sub(SPAN.as_secs());
+        self.0.retain(|(second, _)| *second > oldest);
+    }
+}
+
+/// The sum over backends, from the second `since` on.
+pub(super) fn sum<'a>(backends: impl IntoIterator<Item = &'a Latency>, since: u64) -> Sparse {
+    let mut all = [0_u32; BUCKETS];
+    let seconds = backends.into_iter().flat_map(|latency| &latency.0);
+    let seconds = seconds.filter(|(second, _)| *second >= since);
+    for (bucket, count) in seconds.flat_map(|(_, sparse)| sparse) {
+        let sum = &mut all[*bucket as usize];
+        *sum = sum.saturating_add(*count);
+    }
+    (0..).zip(all).filter(|(_, count)| *count > 0).collect()
+}
