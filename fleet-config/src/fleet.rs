@@ -202,8 +202,10 @@ pub(crate) struct ServiceRead<'a> {
 impl ServiceRead<'_> {
     fn into_service(self) -> Service {
         let settings = self.settings;
+        let mut routes: Vec<_> = self.routes.into_iter().map(|(_, route)| route).collect();
+        routes.shrink_to_fit();
         Service {
-            routes: self.routes.into_iter().map(|(_, route)| route).collect(),
+            routes,
             backends: self
                 .backends
                 .into_iter()

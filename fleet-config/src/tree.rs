@@ -214,6 +214,7 @@ impl<'de> Visitor<'de> for ValueVisitor {
         while let Some(item) = items.next_element()? {
             list.push(item);
         }
+        list.shrink_to_fit();
         Ok(Value::List(list))
     }
 
@@ -226,6 +227,7 @@ impl<'de> Visitor<'de> for ValueVisitor {
                 node,
             });
         }
+        map.shrink_to_fit();
         Ok(Value::Map(map))
     }
 }

@@ -3,7 +3,7 @@
 //! started with.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, RefCell, RefMut},
     collections::{BTreeMap, HashMap},
     rc::Rc,
     sync::Arc,
@@ -114,7 +114,8 @@ pub(crate) struct Retries {
     /// There is another region.
     pub(crate) regions: bool,
     cores: usize,
-    budget: RefCell<Budget>,
+    /// Made with the first request, as many services have none.
+    budget: RefCell<Option<Box<Budget>>>,
 }
 
 impl Retries {
@@ -134,20 +135,24 @@ impl Retries {
         nth < self.settings.max_retries
     }
 
+    fn budget(&self) -> RefMut<'_, Box<Budget>> {
+        RefMut::map(self.budget.borrow_mut(), Option::get_or_insert_default)
+    }
+
     /// A request came.
     pub(crate) fn request(&self, second: u64) {
-        self.budget.borrow_mut().request(second);
+        self.budget().request(second);
     }
 
     /// Takes a retry out of the budget, if one is left.
     pub(crate) fn take(&self, second: u64) -> bool {
         let percent = self.settings.budget_percent;
-        self.budget.borrow_mut().take(second, percent, self.cores)
+        self.budget().take(second, percent, self.cores)
     }
 
     /// It was not made.
     pub(crate) fn give_back(&self, second: u64) {
-        self.budget.borrow_mut().give_back(second);
+        self.budget().give_back(second);
     }
 }
 
@@ -293,15 +298,17 @@ fn retries(
         Some(_) => return None,
         None => Retry::default(),
     };
-    let mut upstreams = before.iter().flat_map(|table| table.upstreams.values());
-    let same = upstreams.find(|upstream| upstream.name.service() == name.as_str());
-    let budget = same.and_then(|same| Some(same.retries.as_ref()?.budget.borrow().clone()));
+    let budget = before.and_then(|table| {
+        let region = table.snapshot.services.get(name)?.regions.first()?;
+        let retries = table.upstream(region.index)?.retries.as_ref()?;
+        retries.budget.borrow().clone()
+    });
     Some(Rc::new(Retries {
         settings,
         configured: service.retry.is_some(),
         regions,
         cores,
-        budget: RefCell::new(budget.unwrap_or_default()),
+        budget: RefCell::new(budget),
     }))
 }
 

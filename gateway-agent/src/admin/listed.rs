@@ -12,14 +12,14 @@ const USUAL: usize = 1000;
 /// Once listed for its requests, a backend stays. `all`: `/metrics/all` is asked for.
 pub(super) fn backends(control: &Control, all: bool) -> impl Iterator<Item = &Watched> {
     let all = all || control.backends.len() <= USUAL;
-    let backends = control.backends.values();
+    let backends = control.backends.values().map(Box::as_ref);
     backends.filter(move |watched| all || is_used(watched.counters()) || !watched.is_quiet())
 }
 
 /// The same for services.
 pub(super) fn services(control: &Control, all: bool) -> impl Iterator<Item = &Steered> {
     let all = all || control.services.len() <= USUAL;
-    let services = control.services.values();
+    let services = control.services.values().map(Box::as_ref);
     services.filter(move |steered| all || is_used(steered.counters()))
 }
 

@@ -116,7 +116,8 @@ impl RecentRequests {
 pub(crate) struct Moved {
     /// There are some.
     any: AtomicBool,
-    urls: [MovedUrl; MAX_MOVED],
+    /// Made for the first one.
+    urls: OnceLock<Box<[MovedUrl; MAX_MOVED]>>,
 }
 
 #[derive(Debug, Default)]
@@ -166,7 +167,8 @@ impl Moved {
     /// Moves a URL, if there is room for it. Called by the control side only.
     pub(crate) fn add(&self, url: u64, now: Timestamp, pause: Duration) -> bool {
         let known = self.find(url).is_some() || url == 0;
-        let free = self.urls.iter().find(|moved| moved.url.load(Relaxed) == 0);
+        let urls = self.urls.get_or_init(Box::default);
+        let free = urls.iter().find(|moved| moved.url.load(Relaxed) == 0);
         let Some(moved) = free.filter(|_| !known) else {
             return false;
         };
@@ -181,7 +183,7 @@ impl Moved {
     /// Removes URLs without requests for a whole pause after one could have tried. Returns how
     /// many are left. Called by the control side only.
     pub(crate) fn sweep(&self, now: Timestamp) -> usize {
-        for moved in &self.urls {
+        for moved in self.urls() {
             let (until, pause) = (moved.until_ms.load(Relaxed), moved.pause_ms.load(Relaxed));
             if now.as_millis() >= until + pause {
                 moved.url.store(0, Relaxed);
@@ -196,13 +198,17 @@ impl Moved {
 
     /// How many there are.
     pub(crate) fn count(&self) -> usize {
-        let urls = self.urls.iter();
+        let urls = self.urls().iter();
         urls.filter(|moved| moved.url.load(Relaxed) != 0).count()
+    }
+
+    fn urls(&self) -> &[MovedUrl] {
+        self.urls.get().map_or(&[], |urls| &urls[..])
     }
 
     fn find(&self, url: u64) -> Option<&MovedUrl> {
         let is_it = |moved: &&MovedUrl| moved.url.load(Acquire) == url;
-        self.urls.iter().find(is_it).filter(|_| url != 0)
+        self.urls().iter().find(is_it).filter(|_| url != 0)
     }
 }
 

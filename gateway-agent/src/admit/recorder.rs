@@ -270,10 +270,30 @@ impl Counters {
     }
 }
 
+/// The last reading of some counts. It takes no room while they are zero, as most of thousands of
+/// backends have no requests at one agent.
+#[derive(Debug, Default)]
+pub(crate) struct Reading(Option<Box<Counters>>);
+
+impl Reading {
+    pub(crate) fn new(counters: Counters) -> Self {
+        Self((!counters.is_zero()).then(|| Box::new(counters)))
+    }
+
+    pub(crate) fn get(&self) -> Counters {
+        self.0.as_deref().copied().unwrap_or_default()
+    }
+
+    pub(crate) fn set(&mut self, counters: Counters) {
+        **self.0.get_or_insert_default() = counters;
+    }
+}
+
 /// One core's counts.
 #[derive(Debug)]
 pub struct Counts {
-    counts: [AtomicU64; TALLIES],
+    /// Made with the first count.
+    counts: OnceLock<Box<[AtomicU64; TALLIES]>>,
     mark: Mark,
 }
 
@@ -287,7 +307,7 @@ impl Counts {
     /// Counts that set this mark.
     pub(crate) fn marking(mark: Mark) -> Self {
         Self {
-            counts: [const { AtomicU64::new(0) }; TALLIES],
+            counts: OnceLock::new(),
             mark,
         }
     }
@@ -298,14 +318,20 @@ impl Counts {
     }
 
     fn add(&self, tally: Tally, count: u64) {
-        self.counts[tally as usize].fetch_add(count, Relaxed);
+        self.counts.get_or_init(zeros)[tally as usize].fetch_add(count, Relaxed);
         self.mark.set();
     }
 
     /// The counts so far.
     pub fn read(&self) -> Counters {
-        Counters(std::array::from_fn(|i| self.counts[i].load(Relaxed)))
+        self.counts.get().map_or_else(Counters::default, |counts| {
+            Counters(std::array::from_fn(|i| counts[i].load(Relaxed)))
+        })
     }
+}
+
+fn zeros<const N: usize>() -> Box<[AtomicU64; N]> {
+    Box::new([const { AtomicU64::new(0) }; N])
 }
 
 /// One core's counts for one backend, and its latencies.
@@ -348,8 +374,7 @@ impl Recorder {
     /// Counts a completed request's latency.
     pub(crate) fn latency(&self, latency: Duration) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
-        let empty = || Box::new([const { AtomicU64::new(0) }; histogram::BUCKETS]);
-        let latency = self.latency.get_or_init(empty);
+        let latency = self.latency.get_or_init(zeros);
         latency[histogram::bucket(micros)].fetch_add(1, Relaxed);
         self.latency_sum_us.fetch_add(micros, Relaxed);
     }

@@ -169,6 +169,10 @@ impl Endpoints {
     /// Closes connections that have idled for too long. Evicts stalled clients if requests
     /// found no slot since the last call.
     pub(crate) fn sweep(&self) {
+        // Pools are made for the first request.
+        if self.view.borrow().seen.is_none() {
+            return;
+        }
         self.refresh();
         let missed = self.live.missed.load(Relaxed);
         let lately = missed.wrapping_sub(self.missed.replace(missed));

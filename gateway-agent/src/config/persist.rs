@@ -3,6 +3,7 @@
 use std::{io, time::Duration};
 
 use breaker_core::AgentId;
+use prost::Message as _;
 use rampmeter_api::v1;
 use tokio::{sync::watch, time::interval};
 
@@ -70,29 +71,44 @@ pub async fn keep(control: Shared, dir: StateDir, mut stop: watch::Receiver<bool
 struct Changed {
     name: Option<AgentId>,
     config: Option<v1::Config>,
-    decisions: Option<v1::Decisions>,
+    /// An encoded [`v1::Decisions`].
+    decisions: Option<Vec<u8>>,
 }
 
 fn take(control: &mut Control) -> Changed {
     let unsaved = std::mem::take(&mut control.unsaved);
-    let config = control.yaml.clone().filter(|_| unsaved.config);
+    let config = control.yaml.as_ref().filter(|_| unsaved.config).cloned();
     let config = config.map(|(revision, yaml)| v1::Config {
         revision,
         yaml,
         ..v1::Config::default()
     });
-    let now = control.clock.now();
-    let decisions = unsaved.decisions.then(|| v1::Decisions {
-        decisions: control.decisions.to_wire(now),
-        services: control.steerings.to_wire(now),
-        fleet: control.fleet.clone(),
-        ..v1::Decisions::default()
-    });
+    let decisions = unsaved.decisions.then(|| encode_decisions(control));
     Changed {
         name: unsaved.name.then(|| control.identity.agent.clone()),
         config,
         decisions,
     }
+}
+
+/// Encodes them one by one, as thousands take many times their bytes when they are not encoded.
+/// Messages in a row read as one with all their entries.
+fn encode_decisions(control: &Control) -> Vec<u8> {
+    let now = control.clock.now();
+    let backends = control.decisions.wire(now).map(|decision| v1::Decisions {
+        decisions: vec![decision],
+        ..v1::Decisions::default()
+    });
+    let services = control.steerings.wire(now).map(|decision| v1::Decisions {
+        services: vec![decision],
+        ..v1::Decisions::default()
+    });
+    let fleet = v1::Decisions {
+        fleet: control.fleet.clone(),
+        ..v1::Decisions::default()
+    };
+    let parts = backends.chain(services).chain([fleet]);
+    parts.flat_map(|part| part.encode_to_vec()).collect()
 }
 
 impl Changed {
@@ -110,7 +126,7 @@ impl Changed {
         let name = self.name.as_ref().map(|name| dir.keep_name(name));
         let config = self.config.as_ref().map(|config| dir.save(CONFIG, config));
         let decisions = self.decisions.as_ref();
-        let decisions = decisions.map(|decisions| dir.save(DECISIONS, decisions));
+        let decisions = decisions.map(|decisions| dir.save_encoded(DECISIONS, decisions));
         let [name, config, decisions] =
             [name, config, decisions].map(|written| written.and_then(Result::err));
         let failed = Unsaved {

@@ -97,14 +97,18 @@ impl StateDir {
     /// # Errors
     /// When it cannot be written; the one before it is still there.
     pub fn save(&self, name: &str, message: &impl Message) -> io::Result<()> {
-        let body = message.encode_to_vec();
+        self.save_encoded(name, &message.encode_to_vec())
+    }
+
+    /// As [`save`](Self::save).
+    pub(crate) fn save_encoded(&self, name: &str, body: &[u8]) -> io::Result<()> {
         let head = format!(
             "{MAGIC} {} {} {:016x}\n",
             unix_ms(),
             body.len(),
-            checksum(&body)
+            checksum(body)
         );
-        self.replace(name, &[head.as_bytes(), &body].concat())
+        self.replace(name, &[head.as_bytes(), body].concat())
     }
 
     /// The message kept last; `None`, with a warning, if it is damaged.

@@ -48,7 +48,7 @@ impl Versioned for Steering {
 /// The newest decision about each backend, or service.
 #[derive(Debug)]
 pub struct Decisions<N, D> {
-    held: BTreeMap<N, Held<D>>,
+    held: BTreeMap<N, Box<Held<D>>>,
 }
 
 impl<N, D> Default for Decisions<N, D> {
@@ -106,7 +106,7 @@ impl<N: Ord + Borrow<str>, D: Versioned> Decisions<N, D> {
             applied_unix_ms,
             confirmed,
         };
-        self.held.insert(name, held);
+        self.held.insert(name, Box::new(held));
         offer
     }
 
@@ -142,26 +142,33 @@ impl<N: Ord + Borrow<str>, D: Versioned> Decisions<N, D> {
 
     /// The held decision of this name.
     pub fn get(&self, name: &str) -> Option<&Held<D>> {
-        self.held.get(name)
+        self.held.get(name).map(Box::as_ref)
     }
 }
 
 impl Decisions<BackendName, Decision> {
     /// All decisions with their age at `now`, for Hello and the disk.
     pub fn to_wire(&self, now: Timestamp) -> Vec<v1::Decision> {
-        self.held
-            .values()
-            .map(|held| to_wire(&held.decision, now))
-            .collect()
+        self.wire(now).collect()
+    }
+
+    /// The same one by one.
+    pub(crate) fn wire(&self, now: Timestamp) -> impl Iterator<Item = v1::Decision> {
+        let held = self.held.values();
+        held.map(move |held| to_wire(&held.decision, now))
     }
 }
 
 impl Decisions<ServiceName, Steering> {
     /// All decisions with their age at `now`, for Hello and the disk.
     pub fn to_wire(&self, now: Timestamp) -> Vec<v1::ServiceDecision> {
+        self.wire(now).collect()
+    }
+
+    /// The same one by one.
+    pub(crate) fn wire(&self, now: Timestamp) -> impl Iterator<Item = v1::ServiceDecision> {
         let held = self.held.iter();
-        held.map(|(name, held)| steering::service_decision(name, &held.decision, now))
-            .collect()
+        held.map(move |(name, held)| steering::service_decision(name, &held.decision, now))
     }
 }
 

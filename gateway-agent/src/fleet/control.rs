@@ -69,9 +69,10 @@ pub struct Control {
     /// Unix time in hours, for requests.
     hour: Arc<AtomicU64>,
     pub(crate) decisions: Decisions<BackendName, Decision>,
-    pub(crate) backends: BTreeMap<BackendName, Watched>,
+    /// Boxed, as a map's nodes are half empty.
+    pub(crate) backends: BTreeMap<BackendName, Box<Watched>>,
     pub(crate) steerings: Decisions<ServiceName, Steering>,
-    pub(crate) services: BTreeMap<ServiceName, Steered>,
+    pub(crate) services: BTreeMap<ServiceName, Box<Steered>>,
     pub(crate) valid_for: Duration,
     /// Name of the decisions' fleet; empty until a control plane sends it.
     pub(crate) fleet: String,
@@ -255,7 +256,7 @@ impl Control {
                     watched.set_policy(service);
                     watched
                 }
-                None => Watched::new(backend.clone(), service, now),
+                None => Box::new(Watched::new(backend.clone(), service, now)),
             };
             self.backends.insert(backend.name.clone(), watched);
         }
@@ -284,7 +285,7 @@ impl Control {
                     steered.renew(service.clone());
                     steered
                 }
-                None => Steered::new(service.clone(), now),
+                None => Box::new(Steered::new(service.clone(), now)),
             };
             self.services.insert(name.clone(), steered);
         }
@@ -485,7 +486,7 @@ impl Control {
                 .filter_map(|name| services.get(name))
         };
         let urgent = awake().any(|watched| watched.pending.is_urgent())
-            || awake_services().any(Steered::is_urgent);
+            || awake_services().any(|steered| steered.is_urgent());
         let urgent = urgent && self.pace.allow(now);
         let hot = link.hot;
         // Calm ones report together, in one message.
@@ -495,7 +496,7 @@ impl Control {
         };
         let calm_of = |watched: &Watched| {
             let service = services.get(watched.backend.name.service());
-            match service.is_some_and(Steered::rehearses) {
+            match service.is_some_and(|steered| steered.rehearses()) {
                 true => hot,
                 false => calm,
             }

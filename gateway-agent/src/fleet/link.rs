@@ -52,8 +52,8 @@ pub(crate) enum Due {
 /// Where reports come from.
 #[derive(Debug)]
 pub(crate) struct Sources<'a> {
-    pub(crate) backends: &'a mut BTreeMap<BackendName, Watched>,
-    pub(crate) services: &'a mut BTreeMap<ServiceName, Steered>,
+    pub(crate) backends: &'a mut BTreeMap<BackendName, Box<Watched>>,
+    pub(crate) services: &'a mut BTreeMap<ServiceName, Box<Steered>>,
 }
 
 /// Messages that were queued.

@@ -53,8 +53,8 @@ pub struct Local {
     window: Window,
     lease: Option<Arc<Lease>>,
     /// The policy in force; a different one while no other region admits requests.
-    policy: BreakerPolicy,
-    configured: BreakerPolicy,
+    policy: Arc<BreakerPolicy>,
+    pub(super) configured: Arc<BreakerPolicy>,
     /// It opened while the control plane was away, which is back and has the backend closed.
     outdated: bool,
     /// When to evaluate again without traffic.
@@ -66,12 +66,13 @@ pub struct Local {
 impl Local {
     /// A closed breaker without evidence.
     pub fn new(policy: &BreakerPolicy, now: Timestamp) -> Self {
+        let policy = Arc::new(policy.clone());
         Self {
             breaker: Breaker::new(0, now),
             window: Window::default(),
             lease: None,
             policy: policy.clone(),
-            configured: policy.clone(),
+            configured: policy,
             outdated: false,
             wake_at: None,
             dirty: false,
@@ -100,8 +101,8 @@ impl Local {
 
     /// Applies another policy from now on.
     pub fn set_policy(&mut self, policy: &BreakerPolicy) {
-        self.policy = policy.clone();
-        self.configured = policy.clone();
+        self.configured = Arc::new(policy.clone());
+        self.policy = self.configured.clone();
         self.dirty = true;
     }
 
@@ -154,7 +155,7 @@ impl Local {
         let mild = moment.alone || self.outdated;
         if mild != self.policy.is_alone {
             self.policy = match mild {
-                true => self.configured.alone(),
+                true => Arc::new(self.configured.alone()),
                 false => self.configured.clone(),
             };
             self.dirty = true;
@@ -180,7 +181,7 @@ impl Local {
             // Learned slowness only makes other regions preferred (see `is_slow`), as the agent
             // itself may be slow.
             slow_call_factor: 0.0,
-            ..self.policy.clone()
+            ..(*self.policy).clone()
         };
         let view = self.view(moment, since);
         let verdict = judge(&view, &policy, since, moment.now);

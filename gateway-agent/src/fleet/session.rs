@@ -40,6 +40,9 @@ const UNANSWERED: u32 = 3;
 /// The longest time over which a control plane may spread acknowledgements.
 const ACKNOWLEDGED_WITHIN: Duration = Duration::from_secs(5);
 
+/// An acknowledgement that finds the queue half full waits this long, and then names the newest.
+const ACKNOWLEDGE_AGAIN: Duration = Duration::from_millis(20);
+
 /// Time for the last messages of an agent that stops.
 const FAREWELL: Duration = Duration::from_secs(1);
 
@@ -58,6 +61,8 @@ pub(crate) struct Session<'a> {
     heartbeat_after: Duration,
     /// When decisions must be acknowledged, if some were not yet.
     acknowledge_at: Option<Instant>,
+    /// It was granted a quota, which lasts two seconds from its last message.
+    has_quota: bool,
 }
 
 /// The queue is full: the control plane does not read.
@@ -106,6 +111,7 @@ impl<'a> Session<'a> {
             acknowledge_within: within.unwrap_or_default(),
             heartbeat_after: after.unwrap_or_default().max(HEARD_LATELY),
             acknowledge_at: None,
+            has_quota: false,
         }
     }
 
@@ -158,8 +164,14 @@ impl<'a> Session<'a> {
     fn is_busy(&self) -> bool {
         let control = self.control.lock();
         let now = control.clock.now();
+        // Calm reports are a little more than a heartbeat apart.
+        let within = if self.has_quota {
+            HEARTBEAT
+        } else {
+            2 * HEARTBEAT
+        };
         self.activity.received.elapsed() < self.heartbeat_after
-            && control.reported_within(HEARTBEAT, now)
+            && control.reported_within(within, now)
     }
 
     /// Queues a message. A full queue holds several seconds of messages.
@@ -192,6 +204,7 @@ impl<'a> Session<'a> {
             Down::Heartbeat(beat) if self.activity.is_mine(beat.nonce) => Ok(()),
             Down::Heartbeat(beat) => self.say(Up::Heartbeat(beat)),
             Down::QuotaGrant(grant) => {
+                self.has_quota = true;
                 let mut control = self.control.lock();
                 let now = control.clock.now();
                 control.lend(&grant, now);
@@ -268,6 +281,11 @@ impl<'a> Session<'a> {
 
     /// Names all that this agent applied, and why it refuses a configuration, if it does.
     fn acknowledge(&mut self) -> Result<(), Deaf> {
+        // Hundreds of decisions may arrive before the connection gets to write.
+        if self.up.capacity() < self.up.max_capacity() / 2 {
+            self.acknowledge_at = Some(Instant::now() + ACKNOWLEDGE_AGAIN);
+            return Ok(());
+        }
         self.acknowledge_at = None;
         let (config_revision, config_error) = {
             let control = self.control.lock();

@@ -8,7 +8,7 @@ use rampmeter_api::v1;
 use crate::{
     admit::{
         quota::Grant,
-        recorder::{Counters, Tally},
+        recorder::{Counters, Reading, Tally},
         service::Service,
         way::{Course, Directions, Way},
     },
@@ -29,7 +29,7 @@ pub struct Steered {
     pub service: Arc<Service>,
     slots: Slots,
     rhythm: Rhythm,
-    read: Counters,
+    read: Reading,
     /// End and start of the last suspension.
     stood_still: Option<(Timestamp, Timestamp)>,
     /// The time that the counts of the last report cover.
@@ -48,7 +48,7 @@ impl Steered {
         Self {
             slots: Slots::default(),
             rhythm: Rhythm::default(),
-            read: service.counters(),
+            read: Reading::new(service.counters()),
             stood_still: None,
             covered: Duration::ZERO,
             tidied: now,
@@ -65,7 +65,7 @@ impl Steered {
 
     /// Counts since the start.
     pub fn counters(&self) -> Counters {
-        self.read
+        self.read.get()
     }
 
     /// The way in force.
@@ -78,11 +78,11 @@ impl Steered {
         self.tidy(now);
         self.stood_still = stood_still;
         let read = self.service.counters();
-        let delta = read.since(&self.read);
+        let delta = read.since(&self.read.get());
         if delta.is_zero() {
             return;
         }
-        self.read = read;
+        self.read.set(read);
         self.slots.add(now, &delta);
         let failed = delta.get(Tally::Failed) > 0;
         let refused = delta.get(Tally::Refused) + delta.get(Tally::OverQuota) > 0;

@@ -39,9 +39,9 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(3);
 /// HTTP/2 keepalive: ping after this long, give up after that.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(10));
 
-/// Least and largest bound of the wait before a reconnect, which is random below a bound that
-/// grows fourfold. After a restart, a control plane waits a second for its agents before it trusts an
-/// empty store.
+/// The wait before a reconnect is random: below the first bound until every address was tried, then
+/// below the second. After a restart, a control plane waits a second for its agents before it trusts
+/// an empty store.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 
 /// Wait after an error that a retry will not fix, such as a duplicate name.
@@ -341,8 +341,7 @@ impl Dialer {
 
 /// Largest wait after this many failed rounds over all addresses.
 fn backoff(rounds: u32) -> Duration {
-    let grown = BACKOFF.0.saturating_mul(4u32.saturating_pow(rounds));
-    grown.min(BACKOFF.1)
+    if rounds == 0 { BACKOFF.0 } else { BACKOFF.1 }
 }
 
 pub(crate) fn go_away(go: &v1::GoAway) -> End {

@@ -4,7 +4,7 @@
 use std::{collections::VecDeque, sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use breaker_core::{
-    BreakerPolicy, ByPriority, Circuit, Mix, Mode, PopId, Timestamp,
+    ByPriority, Circuit, Mix, Mode, PopId, Timestamp,
     breaker::{Happening, StateName, TrialOutcome},
     explain,
     histogram::BUCKETS,
@@ -18,7 +18,7 @@ use crate::{
         backend::Backend,
         blame::Blame,
         lease::Lease,
-        recorder::{Counters, Tally},
+        recorder::{Counters, Reading, Tally},
         stance::{Inputs, Rule, Stance, ruling},
     },
     clock::unix_ms,
@@ -84,10 +84,9 @@ pub struct Watched {
     pub state: StateName,
     /// Its latest changes, oldest first.
     pub changes: VecDeque<Change>,
-    policy: BreakerPolicy,
     /// Longest time a request takes.
     total: Duration,
-    read: Counters,
+    read: Reading,
     /// The backend's own, as long as evidence counts.
     retry_after: Duration,
     retry_after_at: Timestamp,
@@ -112,9 +111,8 @@ impl Watched {
             leases: Vec::new(),
             state: StateName::Closed,
             changes: VecDeque::new(),
-            policy: service.breaker.clone(),
             total: service.timeouts.total,
-            read: total(&backend),
+            read: Reading::new(total(&backend)),
             retry_after: Duration::ZERO,
             retry_after_at: now,
             idempotent_at: None,
@@ -129,9 +127,8 @@ impl Watched {
     /// The configuration changed.
     pub fn set_policy(&mut self, service: &Service) {
         self.total = service.timeouts.total;
-        if self.policy != service.breaker {
-            self.policy = service.breaker.clone();
-            self.local.set_policy(&self.policy);
+        if *self.local.configured != service.breaker {
+            self.local.set_policy(&service.breaker);
         }
     }
 
@@ -146,7 +143,7 @@ impl Watched {
 
     /// Counts since the start.
     pub fn counters(&self) -> Counters {
-        self.read
+        self.read.get()
     }
 
     /// The stance in force.
@@ -168,15 +165,15 @@ impl Watched {
 
     fn count(&mut self, now: Timestamp) -> bool {
         let read = total(&self.backend);
-        let delta = read.since(&self.read);
+        let delta = read.since(&self.read.get());
         if delta.is_zero() {
             return false;
         }
-        self.read = read;
+        self.read.set(read);
         let cells = self.backend.cells.iter();
         let wanted = cells.map(|cell| cell.recorder.take_retry_after()).max();
         let wanted = wanted.unwrap_or_default();
-        let counts_still = now.since(self.retry_after_at) < self.policy.window;
+        let counts_still = now.since(self.retry_after_at) < self.local.configured.window;
         if !wanted.is_zero() || !counts_still {
             (self.retry_after, self.retry_after_at) = (wanted, now);
         }
@@ -202,9 +199,12 @@ impl Watched {
                 parts.fold((0, 0), |(a, b), (x, y)| (a + x, b + y))
             });
         }
-        self.blame.expire(now, self.policy.window);
-        for url in self.blame.failing_alone(&self.policy) {
-            if live.moved.add(url, now, self.policy.open_duration) {
+        self.blame.expire(now, self.local.configured.window);
+        for url in self.blame.failing_alone(&self.local.configured) {
+            if live
+                .moved
+                .add(url, now, self.local.configured.open_duration)
+            {
                 let url = format_args!("{url:016x}");
                 tracing::info!(backend = %live.name, %url, "one URL fails alone: another region is asked first");
             }
@@ -249,7 +249,7 @@ impl Watched {
     ) -> bool {
         let waiting = match ruling(decision, pop, now) {
             Circuit::Open { .. } | Circuit::HalfOpen { .. } => {
-                decision.mode(self.policy.mode, now) == Mode::Enforce
+                decision.mode(self.local.configured.mode, now) == Mode::Enforce
             }
             Circuit::Closed { .. } => false,
         };
@@ -291,7 +291,7 @@ impl Watched {
             decision: context.held.map(|held| &held.decision),
             fresh,
             pop: &context.identity.pop,
-            policy: &self.policy,
+            policy: &self.local.configured,
             local: self.local.circuit(),
             leases: &self.leases,
             local_lease: self.local.lease(),
@@ -309,7 +309,7 @@ impl Watched {
     fn move_local(&mut self, context: &Context<'_>, fresh: bool) {
         let now = context.now;
         let decision = context.held.map(|held| &held.decision);
-        let configured = self.policy.mode;
+        let configured = self.local.configured.mode;
         let mode = decision.map_or(configured, |decision| decision.mode(configured, now));
         let ruling = decision.map(|decision| ruling(decision, &context.identity.pop, now));
         let fleet_holds = matches!(
@@ -351,7 +351,7 @@ impl Watched {
         let metered = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
         if !metered && self.local.is_slow(now) {
             let avoid = &self.backend.live.avoid;
-            if avoid.leave_alone(now, self.policy.open_duration) && !context.alone {
+            if avoid.leave_alone(now, self.local.configured.open_duration) && !context.alone {
                 tracing::info!(backend = %self.backend.name, "it is much slower than usual here: another region is asked first");
             }
         }
@@ -416,8 +416,8 @@ impl Watched {
 
     /// Requests that wait for a response's header.
     fn waiting(&self) -> u32 {
-        let waited = self.read.get(Tally::Waited);
-        let waits = self.read.get(Tally::Waits).wrapping_sub(waited);
+        let waited = self.read.get().get(Tally::Waited);
+        let waits = self.read.get().get(Tally::Waits).wrapping_sub(waited);
         u32::try_from(waits).unwrap_or_default()
     }
 

@@ -106,6 +106,21 @@ async fn an_agent_identifies_itself_and_obeys_what_it_receives() {
 }
 
 #[tokio::test]
+async fn hundreds_of_decisions_at_once_do_not_end_the_stream() {
+    let mut plane = Plane::start().await;
+    let agent = Client::start(&[plane.address]);
+    let mut call = plane.call().await;
+    call.greet().await;
+    call.configure(7, fleet("")).await;
+    for sequence in 1..=1000 {
+        call.say(decisions(sequence, decision(sequence, closed())))
+            .await;
+    }
+    while call.acknowledged().await.decisions_sequence < 1000 {}
+    assert_eq!(agent.control.lock().status.streams, 1);
+}
+
+#[tokio::test]
 async fn a_bad_configuration_is_answered_with_its_errors_and_the_old_one_stays() {
     let mut plane = Plane::start().await;
     let agent = Client::start(&[plane.address]);
