@@ -43,11 +43,15 @@ pub(crate) struct Agent {
     pub(crate) id: String,
     pub(crate) pop: PopId,
     services: Vec<Service>,
+    /// Their places in the fleet file, close together for searching.
+    indexes: Vec<usize>,
     chance: Chance,
     every: Intervals,
     ticks: Ticks,
     pace: Pace,
     last_turn: Micros,
+    /// Nothing is to be done before.
+    next_turn: Micros,
     /// Something happened that is told before the next tick.
     wants_turn: bool,
     /// In the order of their answers.
@@ -65,16 +69,19 @@ impl Agent {
             used.insert(chance.number() as usize % names.services.len());
         }
         let rate = load.requests / used.len() as f64;
-        let services = used.into_iter();
+        let indexes = Vec::from_iter(used);
+        let services = indexes.iter().copied();
         Self {
             id: format!("agent-{index:05}"),
             pop: names.pops[index % names.pops.len()].clone(),
             services: services.map(|i| Service::new(i, rate, i == 0)).collect(),
+            indexes,
             ticks: Ticks::new(&mut chance),
             chance,
             every: INTERVALS,
             pace: Pace::default(),
             last_turn: 0,
+            next_turn: 0,
             wants_turn: false,
             pending: VecDeque::new(),
             results: Vec::new(),
@@ -85,6 +92,7 @@ impl Agent {
 
     /// What requests will meet has changed.
     pub(crate) fn expect(&mut self, phases: &Phases, now: Micros) {
+        self.next_turn = 0;
         for position in 0..self.services.len() {
             self.catch_up(position, phases, now);
             let arrivals = &mut self.services[position].arrivals;
@@ -104,6 +112,7 @@ impl Agent {
             next_calm: 0,
         };
         self.sequence = 0;
+        self.next_turn = 0;
     }
 
     /// Obeys decisions. Returns whether the target's first region is shut now by one of them.
@@ -136,6 +145,7 @@ impl Agent {
             if region == 0 && gate != Gate::Shut {
                 self.give_back(position);
             }
+            self.plan(position, now);
             shuts_target |= (index, region) == (0, 0) && gate == Gate::Shut;
         }
         for wire in &decided.services {
@@ -147,6 +157,7 @@ impl Agent {
             if self.services[position].first_share != share {
                 self.catch_up(position, phases, now);
                 self.services[position].first_share = share;
+                self.plan(position, now);
             }
         }
         shuts_target
@@ -160,9 +171,11 @@ impl Agent {
             };
             let position = self.position(index).unwrap_or_else(|| {
                 self.services.push(Service::new(index, 0.0, false));
+                self.indexes.push(index);
                 self.services.len() - 1
             });
             self.services[position].regions[region].rhythm.asked(now);
+            self.next_turn = 0;
             self.wants_turn = true;
         }
     }
@@ -192,26 +205,41 @@ impl Agent {
         };
         self.catch_up(position, phases, now);
         self.services[position].lease = Some(lease);
+        self.plan(position, now);
     }
 
     /// When [`turn`](Self::turn) has something to do.
-    pub(crate) fn next_turn(&self, now: Micros) -> Micros {
-        let mut reports = NEVER;
-        let mut events = self.pending.front().map_or(NEVER, |first| first.answered);
-        for service in &self.services {
-            let due = service.due(now, self.every);
-            reports = due.into_iter().fold(reports, Micros::min);
-            events = events.min(service.next_event(now));
-            if service.is_urgent() {
-                reports = 0;
-            }
-        }
-        let after_last = self.last_turn + 1;
-        self.ticks.next(reports.max(after_last)).min(events)
+    pub(crate) fn next_turn(&self) -> Micros {
+        self.next_turn
+    }
+
+    /// Brings the next turn forward to when this service needs one.
+    fn plan(&mut self, position: usize, now: Micros) {
+        let service = &self.services[position];
+        let report = match service.is_urgent() {
+            true => 0,
+            false => service
+                .due(now, self.every)
+                .into_iter()
+                .fold(NEVER, Micros::min),
+        };
+        let report = self.ticks.next(report.max(self.last_turn + 1));
+        let answer = self.pending.front().map_or(NEVER, |first| first.answered);
+        let event = service.next_event(now).min(answer);
+        self.next_turn = self.next_turn.min(report).min(event);
     }
 
     /// Lives until `now`. Messages to the control plane are added to `up`.
     pub(crate) fn turn(&mut self, names: &Names, phases: &Phases, now: Micros, up: &mut Vec<Up>) {
+        if now < self.next_turn {
+            return;
+        }
+        self.work(names, phases, now, up);
+        self.next_turn = NEVER;
+        (0..self.services.len()).for_each(|position| self.plan(position, now));
+    }
+
+    fn work(&mut self, names: &Names, phases: &Phases, now: Micros, up: &mut Vec<Up>) {
         for position in 0..self.services.len() {
             if self.services[position].next_event(now) <= now {
                 self.catch_up(position, phases, now);
@@ -275,7 +303,7 @@ impl Agent {
     }
 
     fn position(&self, index: usize) -> Option<usize> {
-        self.services.iter().position(|used| used.index == index)
+        self.indexes.iter().position(|used| *used == index)
     }
 
     fn catch_up(&mut self, position: usize, phases: &Phases, now: Micros) {
@@ -310,6 +338,7 @@ impl Agent {
     }
 
     fn end_trial(&mut self, lease: Lease, outcome: v1::TrialOutcome) {
+        self.next_turn = 0;
         self.results.push(v1::TrialResult {
             backend: lease.backend,
             lease_id: lease.id,
@@ -368,7 +397,7 @@ mod tests {
         fn live(&mut self, until: Micros) -> Vec<Up> {
             let mut up = Vec::new();
             while self.now < until {
-                self.now = self.agent.next_turn(self.now).clamp(self.now + 1, until);
+                self.now = self.agent.next_turn().clamp(self.now + 1, until);
                 let (names, phases) = (&self.names, &self.phases);
                 self.agent.turn(names, phases, self.now, &mut up);
             }

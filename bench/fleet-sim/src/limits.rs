@@ -8,7 +8,11 @@ use crate::{
 
 /// Sets the limits that hold for a fleet of this size.
 pub(crate) fn apply(options: &Options, scenario: Scenario, section: &mut Section) {
-    if !options.check || options.agents > 10_000 || options.backends > 200 {
+    let backends = match scenario {
+        Scenario::Restart if options.agents <= 1000 => 2000,
+        _ => 200,
+    };
+    if !options.check || options.agents > 10_000 || options.backends > backends {
         return;
     }
     let is_small = options.agents <= 3000;

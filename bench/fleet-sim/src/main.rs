@@ -47,6 +47,9 @@ use crate::{
     world::World,
 };
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     let options = Options::parse();
     if let Err(why) = options.check() {

@@ -48,6 +48,7 @@ impl Rhythm {
 
     /// The control plane asked.
     pub(crate) fn asked(&mut self, now: Micros) {
+        self.told = 0;
         self.prompt_until = now + PROMPT_FOR;
         self.hot_until = now + HOT_FOR;
     }

@@ -3,6 +3,7 @@
 
 use std::{net::Ipv4Addr, sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
+use breaker_core::shed::ShedKey;
 use rampmeter_api::{
     convert::duration,
     v1::{self, connect_request::Message as Up, connect_response::Message as Down},
@@ -25,7 +26,7 @@ use crate::{
 /// For a connection, and again for Welcome.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Least wait before the next attempt, and the largest bound of the random one.
+/// Bounds of the random wait before the next attempt: until every address was tried, and after that.
 const BACKOFF: (Micros, Micros) = (100 * MS, SECOND);
 
 /// Wait after a refusal that names none.
@@ -71,6 +72,7 @@ pub(crate) struct Session {
     /// It had all decisions once.
     holds: bool,
     config_revision: u64,
+    config_hash: u64,
     decisions_sequence: u64,
     /// When its newest decisions were applied.
     applied: Micros,
@@ -98,6 +100,7 @@ impl Session {
             attempts: 0,
             holds: false,
             config_revision: 0,
+            config_hash: 0,
             decisions_sequence: 0,
             applied: 0,
             acknowledge_within: 0,
@@ -122,16 +125,13 @@ impl Session {
                 End::Later(wait, why) => {
                     self.world.error(why);
                     let wait = wait.clamp(BACKOFF.0, MAX_WAIT) as f64;
-                    (wait * (0.5 + self.chance.share())) as Micros
+                    (wait * (1.0 + self.chance.share() / 10.0)) as Micros
                 }
                 End::Lost(why) => {
                     self.world.error(why);
                     let rounds = self.attempts / addresses.len() as u32;
                     self.attempts += 1;
-                    let bound = BACKOFF
-                        .0
-                        .saturating_mul(4_u64.saturating_pow(rounds))
-                        .min(BACKOFF.1);
+                    let bound = if rounds == 0 { BACKOFF.0 } else { BACKOFF.1 };
                     (bound as f64 * self.chance.share()) as Micros
                 }
             };
@@ -171,9 +171,9 @@ impl Session {
             Ok(Ok(None)) => return End::Lost("the stream ended before Welcome".to_owned()),
             Ok(Ok(Some((first, size)))) => {
                 self.world.sums.received.add(size);
-                match first.message {
-                    Some(Down::Welcome(welcome)) => self.welcome(&welcome),
-                    Some(Down::GoAway(go)) => return go_away(&go),
+                match &first.message {
+                    Some(Down::Welcome(welcome)) => self.welcome(welcome),
+                    Some(Down::GoAway(go)) => return go_away(go),
                     _ => return End::Lost("the first message was no Welcome".to_owned()),
                 }
             }
@@ -209,6 +209,7 @@ impl Session {
             config_revision: self.config_revision,
             address: format!("10.0.{}.{}:8080", self.index / 250, self.index % 250),
             fleet,
+            config_hash: self.config_hash,
             ..v1::Hello::default()
         };
         let size = stream.send_hello(&hello, &held)?;
@@ -246,7 +247,7 @@ impl Session {
                 if unanswered >= UNANSWERED {
                     return End::Lost(format!("{UNANSWERED} heartbeats had no answer"));
                 }
-                let is_busy = now < heard + self.heartbeat_after && now < reported + HEARTBEAT;
+                let is_busy = now < heard + self.heartbeat_after && now < reported + 2 * HEARTBEAT;
                 if !is_busy {
                     up.push(Up::Heartbeat(v1::Heartbeat { nonce }));
                     nonce += 1;
@@ -274,9 +275,12 @@ impl Session {
                     }
                 }
             }
-            let wake = self.agent.next_turn(now).min(beat);
+            let wake = self.agent.next_turn().min(beat);
             let wake = wake.min(self.acknowledge_at);
-            timer.as_mut().reset(world.instant(wake).into());
+            let deadline = world.instant(wake).into();
+            if timer.deadline() != deadline {
+                timer.as_mut().reset(deadline);
+            }
             // Receiving comes first: it also sends what waits.
             let received = tokio::select! {
                 biased;
@@ -300,10 +304,10 @@ impl Session {
             world.sums.received.add(size);
             heard = world.now();
             unanswered = 0;
-            match message.message {
+            match &message.message {
                 Some(Down::Heartbeat(beat)) if (first_nonce..nonce).contains(&beat.nonce) => {}
-                Some(Down::Heartbeat(beat)) => up.push(Up::Heartbeat(beat)),
-                Some(Down::GoAway(go)) => return go_away(&go),
+                Some(Down::Heartbeat(beat)) => up.push(Up::Heartbeat(*beat)),
+                Some(Down::GoAway(go)) => return go_away(go),
                 Some(message) => self.take(message, heard, sync, &mut up),
                 // Of a newer control plane.
                 None => {}
@@ -311,24 +315,27 @@ impl Session {
         }
     }
 
-    fn take(&mut self, message: Down, now: Micros, sync: &mut Sync, up: &mut Vec<Up>) {
+    fn take(&mut self, message: &Down, now: Micros, sync: &mut Sync, up: &mut Vec<Up>) {
         let world = self.world.clone();
         let names = &world.names;
         let phases = &self.situation.phases;
         let was_complete = sync.is_complete();
         match message {
-            Down::Welcome(welcome) => return self.welcome(&welcome),
+            Down::Welcome(welcome) => return self.welcome(welcome),
             Down::Config(config) => {
                 self.config_revision = config.revision;
+                if !config.unchanged {
+                    self.config_hash = ShedKey::of(config.yaml.as_bytes()).bits();
+                }
                 self.acknowledge_at = now;
                 sync.configured = true;
             }
             Down::Decisions(decided) => {
-                if self.agent.decide(&decided, names, phases, now) {
+                if self.agent.decide(decided, names, phases, now) {
                     let shut = &world.marks[self.index].shut;
                     shut.fetch_min(now, Relaxed);
                 }
-                world.held().keep(&decided, now);
+                world.held().keep(decided, now);
                 self.decisions_sequence = self.decisions_sequence.max(decided.sequence);
                 self.applied = now;
                 let wait = self.acknowledge_within as f64 * (0.5 + 0.5 * self.chance.share());
@@ -336,8 +343,8 @@ impl Session {
                 sync.decided |= decided.complete;
                 self.holds |= decided.complete;
             }
-            Down::TrialGrant(grant) => return self.agent.grant(grant, names, phases, now),
-            Down::ReportNow(ask) => return self.agent.report_now(&ask, names, now),
+            Down::TrialGrant(grant) => return self.agent.grant(grant.clone(), names, phases, now),
+            Down::ReportNow(ask) => return self.agent.report_now(ask, names, now),
             // There are no quotas and no health checks; the others were handled before.
             _ => return,
         }

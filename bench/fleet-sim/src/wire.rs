@@ -2,9 +2,11 @@
 //! all of it, without the queues and tasks of a general client, so that thousands stay cheap.
 
 use std::{
+    cell::RefCell,
     future::{Future as _, poll_fn},
     net::{Ipv4Addr, SocketAddr},
     pin::Pin,
+    sync::Arc,
     task::{Context, Poll, ready},
 };
 
@@ -43,7 +45,13 @@ enum Answer {
 }
 
 /// A message and its size.
-pub(crate) type Received = (v1::ConnectResponse, usize);
+pub(crate) type Received = (Arc<v1::ConnectResponse>, usize);
+
+thread_local! {
+    /// The last decisions, encoded and decoded. Real agents decode the same bytes side by side, each
+    /// on its machine; here they would wait for each other.
+    static LAST: RefCell<(Vec<u8>, Arc<v1::ConnectResponse>)> = RefCell::default();
+}
 
 impl Stream {
     /// Connects from an address of this machine, and begins the call.
@@ -184,14 +192,26 @@ fn take_frame(unread: &mut BytesMut) -> Result<Option<Received>, Status> {
     if unread.len() < size {
         return Ok(None);
     }
-    let frame = unread.split_to(size).freeze();
+    let message = decode(&unread[PREFIX..size])?;
+    unread.advance(size);
     if unread.is_empty() {
-        // The memory goes with the message.
         *unread = BytesMut::new();
     }
-    let message = v1::ConnectResponse::decode(&frame[PREFIX..]);
-    let message = message.map_err(|error| Status::internal(error.to_string()))?;
     Ok(Some((message, size)))
+}
+
+fn decode(bytes: &[u8]) -> Result<Arc<v1::ConnectResponse>, Status> {
+    LAST.with_borrow_mut(|last| {
+        if last.0 == bytes {
+            return Ok(last.1.clone());
+        }
+        let message = v1::ConnectResponse::decode(bytes);
+        let message = Arc::new(message.map_err(|error| Status::internal(error.to_string()))?);
+        if let Some(v1::connect_response::Message::Decisions(_)) = message.message {
+            *last = (bytes.to_vec(), message.clone());
+        }
+        Ok(message)
+    })
 }
 
 #[cfg(test)]
@@ -212,7 +232,7 @@ mod tests {
         assert!(take_frame(&mut unread).expect("valid").is_none());
         unread.unsplit(rest.split());
         let taken = take_frame(&mut unread).expect("valid").expect("complete");
-        assert_eq!(taken.0, message);
+        assert_eq!(*taken.0, message);
         assert!(unread.is_empty());
     }
 }
