@@ -38,9 +38,13 @@ pub struct Io<'a> {
 
 impl Io<'_> {
     pub(crate) fn eye(&self) -> Eye {
+        // Only a terminal shows colour.
+        let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
+        let size = size.filter(|size| self.colour && size.ws_col > 0);
         Eye {
             now: SystemTime::now(),
             colour: self.colour,
+            width: size.map(|size| size.ws_col.into()),
         }
     }
 

@@ -97,7 +97,7 @@ pub(crate) async fn past(
 ) -> Result<(), Failure> {
     let past = wanted.list(client).await?;
     io.answer(output, &past, |past, eye| {
-        view::table(past.events.iter()).render(eye.colour)
+        view::table(past.events.iter(), "", eye)
     })?;
     if past.events.is_empty() {
         writeln!(io.notes, "{}", wanted.none())?;

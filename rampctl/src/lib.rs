@@ -16,6 +16,7 @@ mod top;
 mod user;
 mod view;
 mod words;
+mod wrap;
 
 pub use cli::{Cli, Command, Output, Proof};
 pub use commands::{Interrupt, Io, run};

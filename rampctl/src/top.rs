@@ -117,7 +117,7 @@ pub(crate) async fn show(
                 next = Instant::now();
             }
             () = sleep_until(next) => {
-                let eye = Eye { now: SystemTime::now(), colour };
+                let eye = Eye { now: SystemTime::now(), colour, width: None };
                 terminal.draw(|frame| {
                     screen.size = frame.area().as_size();
                     draw::picture(frame, &fleet, &screen, eye);

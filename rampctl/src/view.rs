@@ -1,5 +1,5 @@
 //! Answers as people read them. Pure: the output depends only on the message, the time and
-//! whether there is colour.
+//! the terminal.
 
 pub(crate) mod access;
 pub(crate) mod agents;
@@ -23,4 +23,6 @@ use std::time::SystemTime;
 pub(crate) struct Eye {
     pub(crate) now: SystemTime,
     pub(crate) colour: bool,
+    /// Columns of the terminal; `None`: lines may have any length.
+    pub(crate) width: Option<usize>,
 }

@@ -10,12 +10,13 @@ use super::{
     condition,
     fleet::Fleet,
     screen::{Page, Screen},
-    text::{line, look, page, wrap},
+    text::{line, look, page},
 };
 use crate::{
     style::{Tone, Word},
     view::Eye,
     words,
+    wrap::wrap,
 };
 
 /// From this age on, the picture is not live.

@@ -201,6 +201,7 @@ fn without_answers_the_last_picture_stays_and_says_since_when() {
         &mut Screen::default(),
         (80, 24),
         Eye {
+            width: None,
             now: later,
             ..eye()
         },

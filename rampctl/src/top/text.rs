@@ -5,7 +5,10 @@ use ratatui::{
     text::{Line, Span},
 };
 
-use crate::style::{self, Tone, Word};
+use crate::{
+    style::{self, Tone, Word},
+    wrap::wrap,
+};
 
 /// The same as in tables. Without colour, brightness stays.
 pub(super) fn look(tone: Tone, colour: bool) -> Style {
@@ -33,81 +36,4 @@ pub(super) fn line(words: &[Word], colour: bool) -> Line<'static> {
 pub(super) fn page(text: &str, width: usize) -> Vec<Vec<Word>> {
     let lines = text.lines().map(style::words);
     lines.flat_map(|line| wrap(&line, width)).collect()
-}
-
-/// Breaks a line between words. What follows is indented as the line's second column, or as the
-/// line, so that tables stay readable.
-pub(super) fn wrap(line: &[Word], width: usize) -> Vec<Vec<Word>> {
-    let chars = line
-        .iter()
-        .flat_map(|word| word.text().chars().map(|char| (char, word.tone())));
-    let chars: Vec<_> = chars.collect();
-    let mut rest = chars.as_slice();
-    let indent = hanging(rest).filter(|column| *column <= width / 2);
-    let indent = vec![(' ', Tone::Plain); indent.unwrap_or_default()];
-    let mut lines = Vec::new();
-    let mut start = [].as_slice();
-    loop {
-        let room = width.saturating_sub(start.len()).max(1);
-        if rest.len() <= room {
-            lines.push(words(start.iter().chain(rest)));
-            return lines;
-        }
-        let space = rest[..=room].iter().rposition(|(char, _)| *char == ' ');
-        // A column's padding is no place to break before.
-        let is_text = |at: &usize| rest[..*at].iter().any(|(char, _)| *char != ' ');
-        let end = space.filter(is_text).unwrap_or(room);
-        lines.push(words(start.iter().chain(&rest[..end])));
-        let skipped = rest[end..].iter().take_while(|(char, _)| *char == ' ');
-        rest = &rest[end + skipped.count()..];
-        start = &indent;
-    }
-}
-
-/// After the first two spaces that follow a text, or where the text begins.
-fn hanging(line: &[(char, Tone)]) -> Option<usize> {
-    let is_space = |at: usize| line.get(at).is_some_and(|(char, _)| *char == ' ');
-    let text = (0..line.len()).find(|at| !is_space(*at))?;
-    let gap = (text..line.len()).find(|at| is_space(*at) && is_space(at + 1));
-    let column = gap.and_then(|gap| (gap..line.len()).find(|at| !is_space(*at)));
-    Some(column.unwrap_or(text))
-}
-
-fn words<'a>(chars: impl Iterator<Item = &'a (char, Tone)>) -> Vec<Word> {
-    let mut all: Vec<(String, Tone)> = Vec::new();
-    for (char, tone) in chars {
-        match all.last_mut().filter(|(_, last)| last == tone) {
-            Some((text, _)) => text.push(*char),
-            None => all.push((char.to_string(), *tone)),
-        }
-    }
-    let words = all.into_iter().map(|(text, tone)| Word::new(text, tone));
-    words.collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn long_lines_go_on_below_their_second_column() {
-        for (line, width, expected) in [
-            ("short", 9, &["short"][..]),
-            ("one two three", 8, &["one two", "three"]),
-            ("one two three", 7, &["one two", "three"]),
-            ("unbroken", 5, &["unbro", "ken"]),
-            (
-                "why   it failed and failed",
-                18,
-                &["why   it failed", "      and failed"],
-            ),
-            ("   so it is", 8, &["   so it", "   is"]),
-            ("", 5, &[""]),
-        ] {
-            let lines = wrap(&[Word::plain(line)], width);
-            let text = |line: &Vec<Word>| line.iter().map(Word::text).collect::<String>();
-            let lines: Vec<_> = lines.iter().map(text).collect();
-            assert_eq!(lines, expected, "{line:?} in {width}");
-        }
-    }
 }

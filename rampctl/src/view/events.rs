@@ -1,38 +1,77 @@
-//! Events, a line each.
+//! Events, a line each. Where a terminal is too narrow for that, summaries go below their lines.
 
 use rampmeter_api::v1::{Event, EventKind};
 
 use crate::{
-    style::{Tone, Word},
+    style::{self, Tone, Word},
     table::{self, Table},
     view::Eye,
     words,
+    wrap::wrap,
 };
 
-/// In the order given.
-pub(crate) fn table<'a>(events: impl Iterator<Item = &'a Event>) -> Table {
-    let mut table = Table::new(&["TIME (UTC)", "ABOUT", "SCOPE", "WHAT", "SUMMARY"]);
-    for event in events {
-        table.row([
-            words::clock(event.event_time).into(),
-            about(event).into(),
-            words::scope(event.scope(), &event.subject).into(),
-            what(event),
-            Word::plain(&event.summary),
-        ]);
+/// In the order given, each line after `indent`.
+pub(crate) fn table<'a>(
+    events: impl Iterator<Item = &'a Event> + Clone,
+    indent: &str,
+    eye: Eye,
+) -> String {
+    let headings = ["TIME (UTC)", "ABOUT", "SCOPE", "WHAT", "SUMMARY"];
+    let mut wide = Table::new(&headings);
+    for event in events.clone() {
+        let [time, about, scope, what] = cells(event);
+        wide.row([time, about, scope, what, Word::plain(&event.summary)]);
     }
-    table
+    let mut out = String::new();
+    wide.write(&mut out, indent, eye.colour);
+    let Some(width) = exceeded(&out, eye) else {
+        return out;
+    };
+    let mut narrow = Table::new(&headings[..4]);
+    events.clone().for_each(|event| narrow.row(cells(event)));
+    let summaries = events.map(|event| summary(event, indent, width));
+    let below = [String::new()].into_iter().chain(summaries);
+    let narrow = narrow.render(eye.colour);
+    let rows = narrow.lines().zip(below);
+    rows.map(|(row, below)| format!("{indent}{row}\n{below}"))
+        .collect()
 }
 
-/// One event on a line of its own, while events are followed.
+/// One event by itself, while events are followed.
 pub(crate) fn line(event: &Event, eye: Eye) -> String {
-    let columns = [
-        (words::clock(event.event_time).into(), 25),
-        (about(event).into(), 26),
-        (words::scope(event.scope(), &event.subject).into(), 16),
-        (what(event), 24),
-    ];
-    table::line(&columns, &Word::plain(&event.summary), eye.colour)
+    let columns: Vec<_> = cells(event).into_iter().zip([25, 26, 16, 24]).collect();
+    let wide = table::line(&columns, &Word::plain(&event.summary), eye.colour);
+    let Some(width) = exceeded(&wide, eye) else {
+        return wide;
+    };
+    let mut narrow = Table::plain();
+    narrow.row(cells(event));
+    narrow.render(eye.colour) + &summary(event, "", width)
+}
+
+fn cells(event: &Event) -> [Word; 4] {
+    [
+        words::clock(event.event_time).into(),
+        about(event).into(),
+        words::scope(event.scope(), &event.subject).into(),
+        what(event),
+    ]
+}
+
+/// The terminal's width, if a line of `text` is longer.
+fn exceeded(text: &str, eye: Eye) -> Option<usize> {
+    let length = |line| style::words(line).iter().map(Word::width).sum::<usize>();
+    eye.width
+        .filter(|width| text.lines().any(|line| length(line) > *width))
+}
+
+fn summary(event: &Event, indent: &str, width: usize) -> String {
+    let text = Word::plain(format_args!("{indent}    {}", event.summary));
+    let lines = wrap(&[text], width);
+    let lines = lines
+        .iter()
+        .flat_map(|line| line.iter().map(Word::text).chain(["\n"]));
+    lines.collect()
 }
 
 /// The backend, or the service where it was decided for all of it.

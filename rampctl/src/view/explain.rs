@@ -38,7 +38,7 @@ pub(crate) fn with_plan(answer: &ExplainBackendResponse, plan: Option<&Plan>, ey
     if !answer.history.is_empty() {
         out += "\nHistory\n";
         let oldest_first = answer.history.iter().rev();
-        events::table(oldest_first).write(&mut out, "  ", eye.colour);
+        out += &events::table(oldest_first, "  ", eye);
     }
     out
 }

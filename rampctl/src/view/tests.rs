@@ -26,6 +26,7 @@ pub(crate) fn lasting(ms: u64) -> Option<prost_types::Duration> {
 
 pub(crate) fn eye() -> Eye {
     Eye {
+        width: None,
         now: SystemTime::UNIX_EPOCH + Duration::from_millis(NOW_MS as u64),
         colour: false,
     }
@@ -430,7 +431,7 @@ fn agents_show_their_errors() {
 
 #[test]
 fn events_are_listed_or_followed() {
-    let listed = events::table([suspect(), opened()].iter()).render(false);
+    let listed = events::table([suspect(), opened()].iter(), "", eye());
     insta::assert_snapshot!(listed, @r"
     TIME (UTC)               ABOUT             SCOPE         WHAT             SUMMARY
     2026-11-23 13:02:11.500  search/eu-west    AGENT iad1-c  SUSPECT_VANTAGE  only iad1-c sees failures
@@ -443,6 +444,27 @@ fn events_are_listed_or_followed() {
     insta::assert_snapshot!(followed, @r"
     2026-11-23 13:02:11.500  search/eu-west            AGENT iad1-c    SUSPECT_VANTAGE         only iad1-c sees failures
     2026-11-23 14:02:00.000  payments/us-east          FLEET           CLOSED → OPEN           11 of 11 requests refused since 14:01:59
+    ");
+}
+
+#[test]
+fn in_a_narrow_terminal_the_summary_of_an_event_goes_below_it() {
+    let eye = Eye {
+        width: Some(80),
+        ..eye()
+    };
+    let mut long = opened();
+    long.summary += ", in 3 of 3 POPs; the next trial is in 30 s";
+    let listed = events::table([suspect(), long].iter(), "", eye);
+    insta::assert_snapshot!(listed + &events::line(&suspect(), eye), @r"
+    TIME (UTC)               ABOUT             SCOPE         WHAT
+    2026-11-23 13:02:11.500  search/eu-west    AGENT iad1-c  SUSPECT_VANTAGE
+        only iad1-c sees failures
+    2026-11-23 14:02:00.000  payments/us-east  FLEET         CLOSED → OPEN
+        11 of 11 requests refused since 14:01:59, in 3 of 3 POPs; the next trial is
+        in 30 s
+    2026-11-23 13:02:11.500  search/eu-west  AGENT iad1-c  SUSPECT_VANTAGE
+        only iad1-c sees failures
     ");
 }
 

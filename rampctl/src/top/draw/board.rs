@@ -14,10 +14,11 @@ use crate::{
         condition::{self, Condition, Shape},
         fleet::{Fleet, service_of},
         screen::{Page, Screen},
-        text::{line, wrap},
+        text::line,
     },
     view::{Eye, events},
     words,
+    wrap::wrap,
 };
 
 /// Lines of the chosen backend's story: a title, two of why, one of each other answer.

@@ -14,9 +14,10 @@ use crate::{
     top::{
         condition::Shape,
         form::{Form, Input, Step},
-        text::{line, wrap},
+        text::line,
     },
     view::Eye,
+    wrap::wrap,
 };
 
 /// Columns of a form with its border.
