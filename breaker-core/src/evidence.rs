@@ -263,7 +263,7 @@ impl Rule {
             return Score::default();
         };
         let first = first_slot(since);
-        let newest_first = window.newest_oldest_slotout(without);
+        let newest_first = window.newest_first_without(without);
         let slots = newest_first.take_while(|(index, _)| *index >= first);
         let slots = slots.map(|(index, seen)| (index, self.of(seen)));
         let mut best = Score::default();

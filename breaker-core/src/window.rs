@@ -303,7 +303,7 @@ impl Window {
 
     /// Slots without those of `part`, newest first. `part` must be one of the
     /// windows this one is the sum of.
-    pub(crate) fn newest_oldest_slotout<'a>(
+    pub(crate) fn newest_first_without<'a>(
         &'a self,
         part: Option<&'a Self>,
     ) -> impl Iterator<Item = (u64, Seen)> + Clone + 'a {
@@ -334,7 +334,7 @@ impl Window {
     /// The sum without `part`, which must be one of the windows in it.
     pub fn without(&self, part: &Self) -> Self {
         let mut slots: VecDeque<_> = self
-            .newest_oldest_slotout(Some(part))
+            .newest_first_without(Some(part))
             .filter(|(_, seen)| *seen != Seen::default())
             .map(|(index, seen)| Slot::new(index, seen))
             .collect();

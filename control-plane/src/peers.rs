@@ -171,8 +171,8 @@ impl Peers {
                 .extend(orphans.map(|(_, a)| (a.agent.clone(), a.heard)));
         }
         known.orphans.retain(|agent, at| {
-            let is_listed = replicas.iter().any(|(_, p)| listed(p, agent).is_some());
-            !is_listed && now.since(*at) <= KNOWN_FOR
+            let mut entries = replicas.iter().filter_map(|(_, p)| listed(p, agent));
+            !entries.any(|entry| entry.heard >= *at) && now.since(*at) <= KNOWN_FOR
         });
         known.replicas = replicas;
         known.population = population;

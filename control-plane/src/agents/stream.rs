@@ -1,6 +1,6 @@
 //! One agent's stream: hello, then two halves. The reading half is a task that takes in what the
 //! agent saw. The writing half is the response's body: it makes a message when the connection has
-//! room for one, so a slow agent costs no memory: what it has not read yet is merged in the table.
+//! taken the last, so a slow agent costs no memory: what it has not read yet is merged in the table.
 
 pub mod asking;
 mod demand;

@@ -1,5 +1,5 @@
-//! The writing half: what changed since it last wrote. The connection polls it when it has room, so
-//! times in a message are fresh, and a decision reaches the socket without a task or queue between.
+//! The writing half: what changed since it last wrote. The connection polls it for one message at a
+//! time, so a decision reaches the socket without a queue in between.
 
 use std::{
     collections::VecDeque,

@@ -99,19 +99,15 @@ impl<Name: Ord + Clone> Due<Name> {
     /// Takes at most `limit` that are due, or nearly, the longest due first. Urged ones go before
     /// the others and without them, unless one has waited for [`HOT`].
     pub(super) fn take(&mut self, now: Instant, limit: usize) -> Vec<Name> {
-        let is_due = |at: Instant| at <= now + NEARLY;
+        let due = self.order.iter().take_while(|(at, _)| *at <= now + NEARLY);
+        let due = due.map(|(_, name)| name);
         let mut taken = Vec::new();
         if self.next().is_some_and(|first| now < first + HOT) {
-            let due = |name: &Name| self.entries.get(name).and_then(|entry| entry.due);
-            let urged = self
-                .urged
-                .iter()
-                .filter(|name| due(name).is_some_and(is_due));
-            taken.extend(urged.take(limit).cloned());
+            let urged = due.clone().filter(|name| self.urged.contains(name));
+            taken.extend(urged.take(limit.min(self.urged.len())).cloned());
         }
         if taken.is_empty() {
-            let due = self.order.iter().take_while(|(at, _)| is_due(*at));
-            taken.extend(due.take(limit).map(|(_, name)| name.clone()));
+            taken.extend(due.take(limit).cloned());
         }
         for name in &taken {
             self.look(name, now);
@@ -246,6 +242,9 @@ mod tests {
         assert_eq!(due.take(start + SPACING, 9), [name("failing/x")]);
         due.urge(name("failing/x"), start + HOT);
         assert_eq!(due.take(start + HOT, 9), ["calm/x", "failing/x"].map(name));
+        due.urge(name("z/x"), start + HOT);
+        due.urge(name("a/x"), start + HOT + SPACING);
+        assert_eq!(due.take(start + HOT + SPACING, 1), [name("z/x")]);
     }
 
     #[tokio::test(start_paused = true)]
