@@ -6,14 +6,11 @@ mod file;
 mod history;
 mod leaving;
 mod steering;
+mod warnings;
 
 use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
 
-use breaker_core::{
-    Timestamp,
-    ids::{PopId, ServiceName},
-    shed::ShedKey,
-};
+use breaker_core::{Timestamp, ids::ServiceName, shed::ShedKey};
 use bytes::Bytes;
 use fleet_config::{ConfigErrors, FleetConfig};
 use prost::Message;
@@ -27,7 +24,7 @@ pub use steering::settings;
 use crate::{
     events::{self, Caller},
     plane::Plane,
-    store::{self, AgentPresence, ConfigChange, ConfigRecord, PutConfig, ReplicaId, StoreError},
+    store::{self, ConfigChange, ConfigRecord, PutConfig, StoreError},
 };
 
 /// A configuration in force.
@@ -242,10 +239,9 @@ pub async fn apply(
     }
     let mut text = text.into_owned();
     let digest = history::digest(&text);
-    let mut warnings = stranded(&plane.peers.agents(), &config);
+    let mut warnings = warnings::all(plane, current, &config);
     let mut kept = InUse::default();
     if let Some(live) = current {
-        warnings.extend(too_small(plane, live, &config));
         let in_use = InUse::dropped(plane, &live.config, &config);
         let agreed = in_use.is_empty() || submission.caller.broke_glass;
         match (agreed, submission.is_on_disk(), validate_only) {
@@ -269,7 +265,7 @@ pub async fn apply(
         changes: changes.clone(),
         applied,
         digest,
-        warnings,
+        warnings: warnings.clone(),
         kept,
     };
     if validate_only || current.is_some_and(|f| f.yaml == text) {
@@ -277,7 +273,13 @@ pub async fn apply(
     }
     let summed_up = in_words(&changes);
     let next = record(plane, current, &submission, &config, text, summed_up);
-    let summary = summary(plane, current, &next, &submission, &changes);
+    let mut summary = summary(plane, current, &next, &submission, &changes);
+    // Whoever saves a file gets no answer.
+    if submission.is_on_disk() && !warnings.is_empty() {
+        let warnings = in_words(&warnings);
+        tracing::warn!(source, "{warnings}");
+        summary = format!("{summary}. Warning: {warnings}");
+    }
     let mut event = events::of_config(plane, v1::EventKind::ConfigApplied, summary, source);
     submission.caller.sign(&mut event);
     let news = vec![Bytes::from(event.encode_to_vec())];
@@ -293,29 +295,6 @@ pub async fn apply(
             expected: revision,
         }),
     }
-}
-
-/// Services whose new capacity is below what callers want now.
-fn too_small(plane: &Plane, live: &Fleet, next: &FleetConfig) -> Vec<String> {
-    let capacity = |config: &FleetConfig, name: &ServiceName| {
-        let regions = config.services.get(name)?.backends.values();
-        regions
-            .map(|region| region.capacity_rps)
-            .sum::<Option<f64>>()
-    };
-    let shrunk = next.services.keys().filter_map(|name| {
-        let takes = capacity(next, name)?;
-        let seen = plane.board.services.get(name.as_str())?;
-        let wanted = seen.figures.demand().total();
-        let is_new = capacity(&live.config, name) != Some(takes);
-        (is_new && takes < wanted).then(|| {
-            format!(
-                "callers want {wanted:.0} requests/s of {name}, and its capacity_rps add up to \
-                 {takes}: the rest is shed"
-            )
-        })
-    });
-    shrunk.collect()
 }
 
 /// One line about a change: revision, actor, and the change by hand that it undoes.
@@ -347,24 +326,6 @@ fn summary(
         submission.by(plane),
         in_words(changes)
     )
-}
-
-/// Agents that a file would cut off, as it does not have their POP.
-fn stranded(agents: &[(ReplicaId, AgentPresence)], next: &FleetConfig) -> Vec<String> {
-    let mut pops = BTreeMap::<&PopId, usize>::new();
-    for (_, agent) in agents {
-        if !next.pops.contains_key(&agent.pop) {
-            *pops.entry(&agent.pop).or_default() += 1;
-        }
-    }
-    let warnings = pops.into_iter().map(|(pop, count)| {
-        let agents = if count == 1 { "agent is" } else { "agents are" };
-        format!(
-            "{count} connected {agents} of POP {pop}, which the file does not have: they are cut off, \
-             and go on with the last configuration that they had"
-        )
-    });
-    warnings.collect()
 }
 
 /// The text as the next revision.

@@ -1,6 +1,34 @@
 //! Breaks long lines for a terminal.
 
-use crate::style::{Tone, Word};
+use crate::style::{self, Tone, Word};
+
+/// Breaks each line of a view's text.
+pub(crate) fn text(text: &str, width: usize, colour: bool) -> String {
+    let mut out = String::new();
+    for line in text
+        .lines()
+        .flat_map(|line| wrap(&style::words(line), width))
+    {
+        for word in line {
+            word.write(&mut out, 0, colour);
+        }
+        out += "\n";
+    }
+    out
+}
+
+/// As [`wrap`], in `most` lines. If more would follow, the last ends with an ellipsis.
+pub(crate) fn cut(line: &[Word], width: usize, most: usize) -> Vec<Vec<Word>> {
+    let mut lines = wrap(line, width);
+    if lines.len() > most {
+        lines = wrap(line, width.saturating_sub(1));
+        lines.truncate(most);
+        if let Some(last) = lines.last_mut() {
+            last.push(Word::plain("…"));
+        }
+    }
+    lines
+}
 
 /// Breaks a line between words. What follows is indented as the line's second column, or as the
 /// line, so that tables stay readable.
@@ -55,6 +83,13 @@ fn words<'a>(chars: impl Iterator<Item = &'a (char, Tone)>) -> Vec<Word> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_line_that_is_cut_says_so() {
+        let line = [Word::plain("one two three")];
+        assert_eq!(cut(&line, 8, 1), [["one two", "…"].map(Word::plain)]);
+        assert_eq!(cut(&line, 13, 1), [line]);
+    }
 
     #[test]
     fn long_lines_go_on_below_their_second_column() {

@@ -79,6 +79,7 @@ async fn a_drained_region_is_empty_at_once_and_comes_back_when_the_drain_is_clea
     );
     let summary = replica.explained(WEST).await.summary;
     assert!(summary.contains("ada drains us-west"), "{summary}");
+    assert!(!summary.contains("admits 100 %"), "{summary}");
     let drain = replica.backend(WEST).await.drain.expect("readers see it");
     assert_eq!(drain.actor, "ada");
     assert_eq!(replica.backend(EAST).await.drain, None);
@@ -99,6 +100,25 @@ async fn a_drained_region_is_empty_at_once_and_comes_back_when_the_drain_is_clea
     assert!(ended.summary.contains("it is spliced"), "{}", ended.summary);
     let again = operator.clear_drain(clear("us-west")).await;
     assert_eq!(again.expect_err("none").code(), Code::FailedPrecondition);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renaming_a_service_warns_that_its_drain_is_left_behind() {
+    let replica = settled(STEERED).await;
+    let mut operator = replica.operator().await;
+    operator
+        .drain_region(drain("us-west"))
+        .await
+        .expect("valid");
+    let renamed = v1::ApplyConfigRequest {
+        yaml: STEERED.replace("pay:", "payments:"),
+        validate_only: true,
+        ..v1::ApplyConfigRequest::default()
+    };
+    let checked = operator.apply_config(renamed).await.expect("valid");
+    let warning = "ada drains us-west, but payments/us-west is new and gets requests: \
+                   `rampctl drain us-west --service payments` stops that";
+    assert_eq!(checked.into_inner().warnings, [warning]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

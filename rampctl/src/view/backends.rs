@@ -31,7 +31,7 @@ pub(crate) fn render(backends: &[Backend], eye: Eye) -> String {
             Word::plain(&backend.name),
             words::state(backend.state()),
             mode(backend),
-            words::admission(backend.admission()),
+            admission(backend),
             words::ago(backend.state_time, eye.now).into(),
             words::rate(traffic.requests_per_second).into(),
             failing(&traffic),
@@ -40,7 +40,23 @@ pub(crate) fn render(backends: &[Backend], eye: Eye) -> String {
             note(backend, eye).into(),
         ]);
     }
-    table.render(eye.colour)
+    let mut out = table.render(eye.colour);
+    // Scripts get the table alone.
+    if eye.width.is_some() {
+        Word::new("Rates, FAILING and P99 cover the last 10 s.", Tone::Faint)
+            .write(&mut out, 0, eye.colour);
+        out += "\n";
+    }
+    out
+}
+
+/// A drained backend gets nothing, whatever its breaker admits.
+pub(crate) fn admission(backend: &Backend) -> Word {
+    words::admission(if backend.drain.is_some() {
+        0.0
+    } else {
+        backend.admission()
+    })
 }
 
 /// Modes that an operator forces stand out.

@@ -6,8 +6,7 @@ use crate::{
     style::{self, Tone, Word},
     table::{self, Table},
     view::Eye,
-    words,
-    wrap::wrap,
+    words, wrap,
 };
 
 /// In the order given, each line after `indent`.
@@ -67,11 +66,7 @@ fn exceeded(text: &str, eye: Eye) -> Option<usize> {
 
 fn summary(event: &Event, indent: &str, width: usize) -> String {
     let text = Word::plain(format_args!("{indent}    {}", event.summary));
-    let lines = wrap(&[text], width);
-    let lines = lines
-        .iter()
-        .flat_map(|line| line.iter().map(Word::text).chain(["\n"]));
-    lines.collect()
+    wrap::text(text.text(), width, false)
 }
 
 /// The backend, or the service where it was decided for all of it.

@@ -13,7 +13,7 @@ use crate::{
         backends::{mode, note},
         events, plans,
     },
-    words,
+    words, wrap,
 };
 
 pub(crate) fn render(answer: &ExplainBackendResponse, eye: Eye) -> String {
@@ -26,6 +26,9 @@ pub(crate) fn with_plan(answer: &ExplainBackendResponse, plan: Option<&Plan>, ey
     Word::plain(&answer.summary).write(&mut out, 0, eye.colour);
     out += "\n\n";
     facts(answer, plan, eye).write(&mut out, "", eye.colour);
+    if let Some(width) = eye.width {
+        out = wrap::text(&out, width, eye.colour);
+    }
     let status = answer.backend.iter().flat_map(|b| &b.endpoint_status);
     let status: Vec<_> = status.collect();
     if !status.is_empty() {

@@ -232,6 +232,7 @@ fn a_drained_backend_says_who_drained_it_until_when_and_why() {
         backends::note(&drained, eye()),
         "drained by ana, ends in 9m: CHG-7"
     );
+    assert_eq!(backends::admission(&drained).text(), "0%");
 }
 
 #[test]

@@ -18,7 +18,7 @@ use crate::{
     },
     view::{Eye, events},
     words,
-    wrap::wrap,
+    wrap::cut,
 };
 
 /// Lines of the chosen backend's story: a title, two of why, one of each other answer.
@@ -179,13 +179,8 @@ fn story(
             Word::new(name, Tone::Faint),
             Word::plain(format!("  {answer}")),
         ];
-        let wrapped = wrap(&words, width.into());
-        lines.extend(
-            wrapped
-                .iter()
-                .take(most)
-                .map(|words| line(words, eye.colour)),
-        );
+        let wrapped = cut(&words, width.into(), most);
+        lines.extend(wrapped.iter().map(|words| line(words, eye.colour)));
     }
     lines
 }
@@ -201,7 +196,7 @@ fn happened(fleet: &Fleet, width: u16, eye: Eye) -> Vec<Line<'static>> {
             fit(&what, what.width() + 2),
             Word::plain(&event.summary),
         ];
-        let lines = wrap(&words, width.into()).into_iter().take(2);
+        let lines = cut(&words, width.into(), 2).into_iter();
         lines.map(|words| line(&words, eye.colour))
     });
     let title = Line::raw("Events (UTC)").style(Modifier::BOLD);

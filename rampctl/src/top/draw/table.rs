@@ -101,7 +101,7 @@ fn cells(backend: &Backend, is: Condition) -> [Word; 6] {
     [
         Word::plain(format_args!("  {}", backend.name)),
         is.badge(),
-        words::admission(backend.admission()),
+        backends::admission(backend),
         words::rate(traffic.requests_per_second).into(),
         backends::failing(&traffic),
         words::wire_duration(traffic.latency_p99).into(),

@@ -57,6 +57,7 @@ pub(super) async fn explain(
     let history = plane.events(query).await.unwrap_or_default();
     let health = health(fleet, name, seen.as_ref().map(|s| &s.figures));
     let (next, next_time) = next(breaker, policy, health.hopeless, now);
+    let backend = render::backend(plane, fleet, name);
     // First, as a drill or a drain explains failures.
     let mut text = services::done_to(plane, name, now);
     text.push_str(&summary(
@@ -65,6 +66,7 @@ pub(super) async fn explain(
         policy,
         last_transition.as_ref(),
         evidence.as_ref(),
+        backend.as_ref().is_some_and(|b| b.drain.is_some()),
         now,
     ));
     if let Some(seen) = &seen {
@@ -79,7 +81,7 @@ pub(super) async fn explain(
     text.push_str(&health.text);
     Ok(v1::ExplainBackendResponse {
         summary: text,
-        backend: render::backend(plane, fleet, name),
+        backend,
         last_transition,
         evidence,
         next,
@@ -97,6 +99,7 @@ fn summary(
     policy: &BreakerPolicy,
     last: Option<&v1::Event>,
     evidence: Option<&v1::Evidence>,
+    is_drained: bool,
     now: Timestamp,
 ) -> String {
     let mut text = match forced(breaker) {
@@ -107,7 +110,7 @@ fn summary(
             now.until(over.expires).as_secs_f64(),
             over.reason
         ),
-        None => decided(name, breaker, policy, last, now),
+        None => decided(name, breaker, policy, last, is_drained, now),
     };
     // While nothing passes, the figures are those of the last transition.
     let live = breaker.admission(policy, None, now) > 0.0;
@@ -162,11 +165,12 @@ fn decided(
     breaker: &Breaker,
     policy: &BreakerPolicy,
     last: Option<&v1::Event>,
+    is_drained: bool,
     now: Timestamp,
 ) -> String {
     let circuit = &breaker.fleet;
     let mut text = format!("{name} is {}", circuit.state().as_str());
-    if matches!(circuit, Circuit::Closed { .. }) {
+    if matches!(circuit, Circuit::Closed { .. }) && !is_drained {
         let throttle = breaker.throttle.map_or(1.0, |t| t.admission);
         let share = circuit.admission(now).min(throttle) * 100.0;
         text.push_str(&format!(", admits {share:.0} % of requests"));
@@ -376,7 +380,7 @@ mod tests {
                 summary: "6 of 6 requests failed".into(),
                 ..v1::Evidence::default()
             };
-            let text = summary(&name, &breaker, &policy, None, Some(&evidence), now);
+            let text = summary(&name, &breaker, &policy, None, Some(&evidence), false, now);
             text.contains("Now: 6 of 6 requests failed.")
         };
         let closed = Breaker::new(1, now).fleet;
@@ -423,7 +427,7 @@ mod tests {
                 ..Breaker::new(1, now)
             };
             assert_eq!(
-                summary(&name, &breaker, &policy, None, None, now),
+                summary(&name, &breaker, &policy, None, None, false, now),
                 format!("pay/us-east admits {met} by ada for another 600 s: the database moves.")
             );
             let (next, at) = next(&breaker, &policy, None, now);
