@@ -19,7 +19,13 @@ const SOON: Duration = Duration::from_secs(15);
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_with_a_broken_path_and_most_of_the_traffic_convicts_nobody_but_itself() {
     let _alone = alone().await;
-    let (fleet, backend) = fleet().await;
+    // Its own breaker stops it at the least evidence that convicts, which is too little for the
+    // control plane if a served request lands in the same slot there. Its trials add the rest.
+    let often = |file: FleetFile| {
+        file.breaker("open_duration", "1s")
+            .breaker("max_open_duration", "1s")
+    };
+    let (fleet, backend) = fleet(often).await;
     let broken_agent = "pop0-0";
     let mut targets = fleet.targets();
     for target in targets
@@ -87,7 +93,7 @@ async fn an_agent_with_a_broken_path_and_most_of_the_traffic_convicts_nobody_but
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pop_with_a_broken_path_gets_a_decision_of_its_own() {
     let _alone = alone().await;
-    let (fleet, backend) = fleet().await;
+    let (fleet, backend) = fleet(|file| file).await;
     let in_pop0: Vec<_> = fleet
         .agents
         .iter()
@@ -145,12 +151,15 @@ async fn a_pop_with_a_broken_path_gets_a_decision_of_its_own() {
     );
 }
 
-async fn fleet() -> (Fleet, ScriptedBackend) {
+async fn fleet(with: impl FnOnce(FleetFile) -> FleetFile) -> (Fleet, ScriptedBackend) {
     let backend = ScriptedBackend::local("us-east")
         .await
         .expect("a free port");
     let file = FleetFile::new(4, &["us-east"]).service("pay", &[("us-east", backend.address())]);
-    (Fleet::start(&file, 5).await.expect("a fleet"), backend)
+    (
+        Fleet::start(&with(file), 5).await.expect("a fleet"),
+        backend,
+    )
 }
 
 async fn break_after_calm(
