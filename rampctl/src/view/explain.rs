@@ -10,7 +10,7 @@ use crate::{
     table::Table,
     view::{
         Eye,
-        backends::{mode, note},
+        backends::{admission, mode, note},
         events, plans,
     },
     words, wrap,
@@ -61,7 +61,7 @@ fn facts(answer: &ExplainBackendResponse, plan: Option<&Plan>, eye: Eye) -> Tabl
                 mode(backend)
             },
         );
-        fact("admission", words::admission(backend.admission()));
+        fact("admission", admission(backend));
         if let Some(share) = backend.throttle {
             fact("throttle", Word::new(throttle(share), Tone::Warn));
         }
