@@ -485,15 +485,17 @@ async fn a_file_at_the_cap_passes_through_all_parts_and_one_beyond_is_refused_by
         .operator()
         .await
         .max_decoding_message_size(usize::MAX);
-    operator.apply_config(apply(&large)).await.expect("applied");
-    let running = operator.get_config(v1::GetConfigRequest::default()).await;
-    let running = running.expect("a file").into_inner();
-    assert!(running.yaml == large, "the file comes back as it was");
     let received = agent.find(|down| match down {
         Down::Config(config) if config.revision == 2 => Some(config.yaml.len()),
         _ => None,
     });
-    assert_eq!(received.await, cap);
+    // The agent answers heartbeats meanwhile, as a busy machine reads the file for seconds.
+    let (applied, received) = tokio::join!(operator.apply_config(apply(&large)), received);
+    applied.expect("applied");
+    assert_eq!(received, cap);
+    let running = operator.get_config(v1::GetConfigRequest::default()).await;
+    let running = running.expect("a file").into_inner();
+    assert!(running.yaml == large, "the file comes back as it was");
     large.push('#');
     let refused = operator.apply_config(apply(&large)).await;
     let refused = refused.expect_err("too large");

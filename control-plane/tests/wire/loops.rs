@@ -25,29 +25,34 @@ async fn crew(replica: &Replica) -> Vec<Agent> {
     crew
 }
 
-/// Every agent sees failures only, a few at a time, until the breaker opens.
-async fn fail(crew: &mut [Agent]) -> u32 {
-    let mut failed = 0;
-    for round in 0.. {
-        assert!(round < 50, "100 failures and still not open");
+/// Each agent reports served requests. Waits until they count, as streams overtake each other.
+async fn serve(replica: &Replica, agents: &mut [Agent], each: u32) {
+    for agent in agents.iter_mut() {
+        agent.report(EAST, each, 0).await;
+    }
+    let all = u64::from(each) * agents.len() as u64;
+    soon("the served requests count", async || {
+        let outcomes = replica.backend(EAST).await.traffic?.outcomes?;
+        (outcomes.requests() == all).then_some(())
+    })
+    .await;
+}
+
+/// Opens the breaker with three failures of each agent: too few for one POP whose reports come first.
+async fn fail(crew: &mut [Agent]) {
+    for _ in 0..3 {
         for agent in crew.iter_mut() {
             agent.report(EAST, 1, 1).await;
-            failed += 1;
-        }
-        let open = crew[0].state(EAST, BreakerState::Open);
-        if timeout(Duration::from_millis(30), open).await.is_ok() {
-            break;
         }
     }
-    failed
+    crew[0].state(EAST, BreakerState::Open).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failures_seen_in_two_pops_open_the_breaker_for_every_agent() {
     let replica = Replica::alone(FLEET).await;
     let mut crew = crew(&replica).await;
-    let failed = fail(&mut crew).await;
-    assert!(failed <= 16, "{failed} failures to decide");
+    fail(&mut crew).await;
     for agent in &mut crew[1..] {
         let decision = agent.state(EAST, BreakerState::Open).await;
         assert_eq!(decision.version.expect("set").revision, 1);
@@ -169,6 +174,7 @@ async fn next_grant(crew: &mut [Agent]) -> (usize, v1::TrialGrant) {
 async fn a_lone_failing_agent_opens_nothing_and_is_named() {
     let replica = Replica::alone(FLEET).await;
     let mut crew = crew(&replica).await;
+    serve(&replica, &mut crew, 2).await;
     for _ in 0..20 {
         crew[0].report(EAST, 5, 5).await;
         for agent in &mut crew[1..] {
@@ -229,10 +235,8 @@ async fn one_broken_pop_is_decided_for_that_pop_alone() {
     for pop in ["iad1", "sin1", "gru1"] {
         fine.push(replica.agent(pop, pop).await);
     }
+    serve(&replica, &mut fine, 50).await;
     for _ in 0..10 {
-        for agent in &mut fine {
-            agent.report(EAST, 5, 0).await;
-        }
         for agent in &mut broken {
             agent.report(EAST, 3, 3).await;
         }

@@ -49,7 +49,8 @@ async fn failures_split_over_two_replicas_make_one_decision_for_all() {
     for agent in &mut agents {
         agent.state(EAST, BreakerState::Closed).await;
     }
-    for _ in 0..5 {
+    // Too few for one replica or one POP, in whatever order they arrive.
+    for _ in 0..3 {
         for agent in &mut agents {
             agent.report(EAST, 1, 1).await;
         }
