@@ -178,6 +178,11 @@ impl Rule {
         }
     }
 
+    /// Whether the throttle meters what this rule counts.
+    pub(crate) const fn is_metered(&self) -> bool {
+        self.metered
+    }
+
     /// The rules in force, in the order in which they are evaluated.
     pub fn all(policy: &BreakerPolicy, baseline: Baseline) -> Vec<Self> {
         TripReason::RATES

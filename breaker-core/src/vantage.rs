@@ -5,6 +5,7 @@
 //! POP is judged without the agent that accuses most, and the fleet without the POP that does.
 //! An agent that accuses alone is a suspect, and its samples are taken out of the fleet's sums.
 
+mod unreported;
 mod view;
 
 use std::borrow::Cow;
@@ -132,7 +133,7 @@ fn judge_by(
     let all = all.reduce(|[a, b], [c, d]| [a.min(c), b.min(d)]);
     let mut judged: Vec<PopJudged<'_>> = active
         .iter()
-        .map(|pop| PopJudged::new(&rule.known_until(heard(pop), now), pop, since))
+        .map(|pop| PopJudged::new(&rule.known_until(heard(pop), now), pop, since, now))
         .collect();
     let rule = &rule.known_until(all.unwrap_or([now; 2]), now).forgiving();
 
@@ -146,7 +147,8 @@ fn judge_by(
                 .map(|p| rule.score_without(&sum, &p.trusted, since)),
         ),
     };
-    let may_convict = judged.len() > 1 && score.failing && rule.score(&sum, since).failing;
+    let may_convict =
+        judged.len() > 1 && score.failing && convicts(rule, &sum, &active, since, now);
     if may_convict && votes(&judged) < needed {
         let more = (MORE_POPS.0 * judged.len() as f64).ceil() as usize;
         count_single_witnesses(rule, &mut judged, needed + more.max(MORE_POPS.1), since);
@@ -166,7 +168,8 @@ fn judge_by(
     let overall = Window::sum(active.iter().map(|pop| &pop.total));
     let blamed = blame(rule, &overall, &active, since);
     convicted &= blamed.is_none();
-    let thin = convicted && coverage < policy.min_coverage;
+    let thin = convicted
+        && (coverage < policy.min_coverage || unreported::may_lack_pops(view, &active, since, now));
     let fleet = convicted && !thin;
     let mut failures = FailureCounts::default();
     active.iter().for_each(|pop| failures += pop.failures);
@@ -177,9 +180,13 @@ fn judge_by(
     }
     let mut pops: Vec<PopEvidence> = judged.into_iter().map(|p| p.evidence).collect();
     let lone = |pop: &PopId| active.iter().any(|p| p.pop == *pop && p.has_lone_witness());
+    // Where requests fail everywhere, some POP is the worst for a moment by chance.
+    let fails_everywhere = active.len() > 1 && votes >= needed && !convicted;
+    let is_early =
+        |p: &PopEvidence| fails_everywhere && unreported::is_recent(p.score.onset, &active, now);
     let failing = pops
         .iter()
-        .filter(|p| p.failing && !fleet && blamed.is_none() && !lone(&p.pop));
+        .filter(|p| p.failing && !fleet && blamed.is_none() && !lone(&p.pop) && !is_early(p));
     let failing = failing.map(|p| p.pop.clone()).collect();
     pops.sort_by(|a, b| {
         let order = b.score.cmp_strength(&a.score);
@@ -207,6 +214,18 @@ fn judge_by(
             failures,
         },
     }
+}
+
+/// Whether what the agents of `pops` have `seen` convicts, also beside what they have yet to report.
+fn convicts(
+    rule: &Rule,
+    seen: &Window,
+    pops: &[&PopView],
+    since: Timestamp,
+    now: Timestamp,
+) -> bool {
+    let score = rule.score(seen, since);
+    score.failing && !unreported::may_outweigh(rule, &score, pops, now)
 }
 
 fn votes(judged: &[PopJudged<'_>]) -> usize {
@@ -272,7 +291,7 @@ struct PopJudged<'a> {
 }
 
 impl<'a> PopJudged<'a> {
-    fn new(rule: &Rule, view: &'a PopView, since: Timestamp) -> Self {
+    fn new(rule: &Rule, view: &'a PopView, since: Timestamp, now: Timestamp) -> Self {
         let everyone = rule.total(&view.total, since).requests;
         let others = |w: &Witness| everyone.saturating_sub(rule.total(&w.window, since).requests);
         let worst = view
@@ -300,7 +319,7 @@ impl<'a> PopJudged<'a> {
                 score,
                 agents: view.agents,
                 votes_failing,
-                failing: score.failing && rule.score(&view.total, since).failing,
+                failing: score.failing && convicts(rule, &view.total, &[view], since, now),
                 left_out: left_out.map(|w| w.agent.clone()),
             },
             suspect: suspect.map(|(w, score)| Suspect {

@@ -3,7 +3,7 @@
 mod sim;
 
 use breaker_core::{BreakerPolicy, breaker::Happening};
-use sim::{Setup, World, secs};
+use sim::{Setup, World, ms, secs};
 
 /// Share of the requests that callers lose over a minute, and how often a breaker
 /// opened, where a backend fails this share from the tenth second on.
@@ -47,5 +47,20 @@ fn with_another_region_a_steady_part_below_the_threshold_opens_nothing_either() 
         let opened: usize = runs.iter().map(|(_, opened)| opened).sum();
         println!("{share}: opened {opened} times in 20 minutes");
         assert!(opened <= 1, "{share}: {runs:?}");
+    }
+}
+
+/// One instance of twenty dies. Its failures are reported before the successes of the others.
+#[test]
+fn a_small_part_that_begins_to_fail_opens_nothing_in_a_large_fleet() {
+    for (agents, pops, rate) in [(200, 2, 2000.0), (300, 20, 2000.0), (1000, 20, 10_000.0)] {
+        for seed in 1..=4 {
+            let onset = secs(3) + ms(seed * 213);
+            let fault = move |_, now| if now >= onset { 0.05 } else { 0.0 };
+            let mut world = World::new(Setup::even(seed, agents, pops, rate), Box::new(fault));
+            world.run_until(onset + secs(2));
+            let opened = world.transitions().len();
+            assert_eq!(opened, 0, "{agents} agents, seed {seed}");
+        }
     }
 }

@@ -32,11 +32,23 @@ fn seen(requests: &[Counts]) -> Window {
 /// The verdict on the traffic of one agent of POP `fra`, with so many agents connected there and
 /// so many known everywhere.
 fn judged(window: &Window, connected: u32, known: u32, accused: Vec<Accused>) -> Verdict {
+    judged_of(&["f1"], window, connected, known, accused)
+}
+
+/// The same where several agents of that POP saw the same.
+fn judged_of(
+    agents: &[&str],
+    window: &Window,
+    connected: u32,
+    known: u32,
+    accused: Vec<Accused>,
+) -> Verdict {
     let policy = BreakerPolicy::default();
-    let agent = AgentId::new("f1").expect("a valid name");
+    let id = |name: &&str| AgentId::new(name).expect("a valid name");
+    let agents: Vec<_> = agents.iter().map(id).collect();
     let pop = PopId::new("fra").expect("a valid name");
     let (baseline, since) = (Baseline::default(), Timestamp::default());
-    let agents = [(&agent, window)].into_iter();
+    let agents = agents.iter().map(|agent| (agent, window));
     let pop = PopView {
         connected,
         accused,
@@ -63,6 +75,24 @@ fn the_only_agent_that_uses_a_region_opens_it_for_itself_alone() {
     assert_eq!(verdict.pops.len(), 1);
     // It is the whole fleet.
     assert!(judged(&window, 1, 1, Vec::new()).fleet);
+}
+
+#[test]
+fn the_first_pop_to_report_on_a_quiet_region_opens_it_for_itself_until_others_could_report() {
+    let judged = |slots, known| {
+        judged_of(
+            &["f1", "f2"],
+            &seen(&vec![FAILED; slots]),
+            2,
+            known,
+            Vec::new(),
+        )
+    };
+    let verdict = judged(10, 5);
+    assert!(!verdict.fleet);
+    assert_eq!(verdict.pops.len(), 1);
+    assert!(judged(70, 5).fleet, "no other POP uses it");
+    assert!(judged(10, 2).fleet, "there is no other POP");
 }
 
 fn accused(kind: AccusedKind, window: Window, share: f64) -> Accused {

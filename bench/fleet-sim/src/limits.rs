@@ -39,7 +39,7 @@ pub(crate) fn apply(options: &Options, scenario: Scenario, section: &mut Section
             section.limit("attempts_per_agent", 3.0);
         }
         Scenario::Noise => section.limit("cpu_ratio", 1.3),
-        Scenario::Burst => section.limit("openings", 0.0),
+        Scenario::Burst | Scenario::Partial => section.limit("openings", 0.0),
         Scenario::Calm | Scenario::Degraded | Scenario::Flapping | Scenario::CutOff => {}
     }
 }

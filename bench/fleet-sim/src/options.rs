@@ -97,6 +97,8 @@ pub(crate) enum Scenario {
     Dead,
     /// 30 % of the requests to one backend fail
     Degraded,
+    /// 10 % of the requests to one backend begin to fail: it must not open
+    Partial,
     /// One backend fails and recovers every few seconds
     Flapping,
     /// The control planes are killed and started again

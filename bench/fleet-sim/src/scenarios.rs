@@ -69,6 +69,7 @@ impl Lab {
             Scenario::Restart => vec![self.restart().await?],
             Scenario::CutOff => vec![self.cut_off().await],
             Scenario::Noise => self.noise().await,
+            Scenario::Partial => vec![self.partial().await?],
             Scenario::Burst => vec![self.burst().await?],
         };
         for section in &mut sections {
@@ -339,22 +340,37 @@ impl Lab {
     }
 
     async fn burst(&self) -> Result<Section, String> {
-        let mut section =
-            Section::new("quiet backends get many requests at once, of which 1 % fail");
+        let quiet = Phase {
+            target_rate: Some(0.0),
+            ..Phase::CALM
+        };
+        let title = "quiet backends get many requests at once, of which 1 % fail";
+        self.count_openings(title, quiet, 0.01).await
+    }
+
+    async fn partial(&self) -> Result<Section, String> {
+        let title = "10 % of the requests to a busy backend begin to fail";
+        self.count_openings(title, self.busy_target(), 0.1).await
+    }
+
+    /// Goes from `before` to a busy backend with this share `failing`, several times.
+    async fn count_openings(
+        &self,
+        title: &str,
+        before: Phase,
+        failing: f64,
+    ) -> Result<Section, String> {
+        let mut section = Section::new(title);
         let mut opened = 0;
         for _ in 0..BURSTS {
-            let quiet = Phase {
-                target_rate: Some(0.0),
-                ..Phase::CALM
-            };
-            self.settle(quiet).await;
+            self.settle(before).await;
             let begin = self.world.now() + NOTICE;
             let busy = Phase {
                 from: begin,
-                failing: 0.01,
+                failing,
                 ..self.busy_target()
             };
-            self.announce(vec![quiet, busy]);
+            self.announce(vec![before, busy]);
             let end = begin + BURST_FOR;
             sleep(Duration::from_micros(end.saturating_sub(self.world.now()))).await;
             opened += self.openings(begin).await?.len();
