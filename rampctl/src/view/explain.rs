@@ -86,7 +86,8 @@ fn facts(answer: &ExplainBackendResponse, plan: Option<&Plan>, eye: Eye) -> Tabl
         }
     }
     if !answer.next.is_empty() {
-        let when = words::until(answer.next_time, eye.now);
+        let names_time = answer.next.starts_with("HALF_OPEN in ");
+        let when = words::until(answer.next_time, eye.now).filter(|_| !names_time);
         let when = when.map(|when| format!(" ({when})")).unwrap_or_default();
         fact("next", format!("{}{when}", answer.next).into());
     }

@@ -8,7 +8,7 @@ import { byName, percent, rate, regionOf, serviceOf } from './words.js';
 const DRAWN = 16;
 
 /** Sizes in the drawing's own units. */
-const [WIDTH, ROW, GAP, BAR, TEXT] = [420, 30, 12, 7, 92];
+const [WIDTH, ROW, GAP, BAR, TEXT] = [420, 30, 18, 7, 92];
 
 /** Requests a second by POP and region. They spill where the POP prefers another region. */
 function all() {
@@ -93,7 +93,7 @@ function drawing(found) {
   const sum = drawn.reduce((all, flow) => all + flow.home + flow.spilled, 0);
   const label = drawn.map((flow) => `${flow.pop} to ${flow.region} ${rate(flow.home + flow.spilled)}/s`).join(', ');
   return [
-    h('svg', { viewBox: `0 -8 ${WIDTH} ${height + 16}`, role: 'img', 'aria-label': label },
+    h('svg', { viewBox: `0 -8 ${WIDTH} ${height + 26}`, role: 'img', 'aria-label': label },
       ribbons, [...pops.values()].map(end(from, from - 10, 'end')),
       [...regions.values()].map(end(to - BAR, to + 10, 'start'))),
     h('p', { class: spilled ? 'warn' : 'faint' }, spilled
