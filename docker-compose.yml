@@ -126,6 +126,12 @@ services:
   prometheus:
     image: prom/prometheus:v3.5.0
     restart: unless-stopped
+    command:
+      - --config.file=/etc/prometheus/prometheus.yml
+      - --storage.tsdb.path=/prometheus
+      # For the alerts' links to the runbook.
+      - --web.console.templates=/etc/prometheus/consoles
+      - --web.external-url=http://localhost:9090
     volumes: ["./deploy/prometheus:/etc/prometheus:ro"]
     ports: ["127.0.0.1:9090:9090"]
   grafana:

@@ -1,5 +1,5 @@
 # Recording and alert rules for one fleet. severity `critical` is for a pager, `warning` for the next working day.
-# runbook_url is a path in Rampmeter's repository: put the address where your people read it in front of each.
+# Prometheus serves the runbook itself, also while Rampmeter is down: copy consoles/ to its --web.console.templates.
 # Tested by `promtool test rules tests.yml`.
 groups:
   - name: rampmeter-requests
@@ -21,7 +21,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.service }} fail or are refused"
-          runbook_url: docs/runbook.md#requests-fail
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#requests-fail"
 
       - alert: RampmeterNoRoomElsewhere
         expr: |
@@ -31,7 +31,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.backend_name }} is open, and the other regions of {{ $labels.service }} have no room for all of its requests"
-          runbook_url: docs/runbook.md#no-room-elsewhere
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#no-room-elsewhere"
 
       - alert: RampmeterPlanWaits
         expr: max by (service) (rampmeter_control_plan_proposed) == 1
@@ -39,7 +39,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Traffic of {{ $labels.service }} moves only when somebody approves the new plan"
-          runbook_url: docs/runbook.md#plan-waits
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#plan-waits"
 
       - alert: RampmeterBackendOpen
         expr: max by (service, backend_name) (rampmeter_control_backend_state{state="CLOSED"}) == 0
@@ -47,7 +47,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.backend_name }} has not recovered for 10 minutes"
-          runbook_url: docs/runbook.md#backend-open
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#backend-open"
 
   - name: rampmeter-fleet
     rules:
@@ -59,7 +59,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "No agent in POP {{ $labels.pop }} answers"
-          runbook_url: docs/runbook.md#pop-without-agent
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#pop-without-agent"
 
       - alert: RampmeterNothingDecides
         expr: max(rampmeter_agent_stream_up) == 0 or max(rampmeter_control_store_up) == 0
@@ -67,7 +67,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The control plane or its store is away: no backend is opened or closed for the fleet"
-          runbook_url: docs/runbook.md#nothing-decides
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#nothing-decides"
 
       - alert: RampmeterStoreUnreachable
         expr: rampmeter_control_store_up == 0 and on () max(rampmeter_control_store_up) == 1
@@ -75,7 +75,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Control plane {{ $labels.instance }} does not reach the store, though others do"
-          runbook_url: docs/runbook.md#nothing-decides
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#nothing-decides"
 
       - alert: RampmeterProcessDown
         # Of what answered within a day, so that job names do not matter.
@@ -86,7 +86,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The agent or control plane at {{ $labels.instance }} does not answer"
-          runbook_url: docs/runbook.md#process-down
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#process-down"
 
       - alert: RampmeterAgentCutOff
         expr: |
@@ -96,7 +96,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} has no connection to the control plane and decides alone"
-          runbook_url: docs/runbook.md#agent-cut-off
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#agent-cut-off"
 
       - alert: RampmeterAgentFileRefused
         expr: |
@@ -106,7 +106,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} refuses its newest fleet file, host file or certificate, and keeps the one before"
-          runbook_url: docs/runbook.md#agent-file-refused
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#agent-file-refused"
 
       - alert: RampmeterFleetFileNotInForce
         expr: rampmeter_control_config_refused == 1 or rampmeter_control_config_file_differs == 1
@@ -114,7 +114,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The fleet file on control plane {{ $labels.instance }} is refused, or is not the one in force"
-          runbook_url: docs/runbook.md#fleet-file-not-in-force
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#fleet-file-not-in-force"
 
       - alert: RampmeterCertificateNotRenewed
         # Programs renew theirs at half of its life.
@@ -127,4 +127,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The certificate of the agent or control plane at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          runbook_url: docs/runbook.md#certificate-not-renewed
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#certificate-not-renewed"

@@ -55,7 +55,7 @@ tests:
           - exp_labels: {severity: critical, service: pay}
             exp_annotations:
               summary: 10% of the requests to pay fail or are refused
-              runbook_url: docs/runbook.md#requests-fail
+              runbook_url: /consoles/rampmeter-runbook.html#requests-fail
       - {alertname: RampmeterRequestsFail, eval_time: 14m, exp_alerts: []}
 
   - name: a backend is open and nowhere else has room
@@ -75,7 +75,7 @@ tests:
           - exp_labels: {severity: critical, service: pay, backend_name: pay/us-east}
             exp_annotations:
               summary: pay/us-east is open, and the other regions of pay have no room for all of its requests
-              runbook_url: docs/runbook.md#no-room-elsewhere
+              runbook_url: /consoles/rampmeter-runbook.html#no-room-elsewhere
       - {alertname: RampmeterBackendOpen, eval_time: 9m, exp_alerts: []}
       - alertname: RampmeterBackendOpen
         eval_time: 11m
@@ -83,11 +83,11 @@ tests:
           - exp_labels: {severity: warning, service: pay, backend_name: pay/us-east}
             exp_annotations:
               summary: pay/us-east has not recovered for 10 minutes
-              runbook_url: docs/runbook.md#backend-open
+              runbook_url: /consoles/rampmeter-runbook.html#backend-open
           - exp_labels: {severity: warning, service: search, backend_name: search/us-east}
             exp_annotations:
               summary: search/us-east has not recovered for 10 minutes
-              runbook_url: docs/runbook.md#backend-open
+              runbook_url: /consoles/rampmeter-runbook.html#backend-open
 
   - name: a plan waits for approval
     interval: 15s
@@ -101,7 +101,7 @@ tests:
           - exp_labels: {severity: critical, service: pay}
             exp_annotations:
               summary: Traffic of pay moves only when somebody approves the new plan
-              runbook_url: docs/runbook.md#plan-waits
+              runbook_url: /consoles/rampmeter-runbook.html#plan-waits
       - {alertname: RampmeterPlanWaits, eval_time: 8m, exp_alerts: []}
 
   - name: the only agent of a POP is gone
@@ -120,14 +120,14 @@ tests:
           - exp_labels: {severity: critical, pop: fra1}
             exp_annotations:
               summary: No agent in POP fra1 answers
-              runbook_url: docs/runbook.md#pop-without-agent
+              runbook_url: /consoles/rampmeter-runbook.html#pop-without-agent
       - alertname: RampmeterProcessDown
         eval_time: 9m
         exp_alerts:
           - exp_labels: {severity: warning, job: a, instance: a}
             exp_annotations:
               summary: The agent or control plane at a does not answer
-              runbook_url: docs/runbook.md#process-down
+              runbook_url: /consoles/rampmeter-runbook.html#process-down
       - {alertname: RampmeterNothingDecides, eval_time: 9m, exp_alerts: []}
 
   - name: the store is away from every control plane
@@ -143,7 +143,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: "The control plane or its store is away: no backend is opened or closed for the fleet"
-              runbook_url: docs/runbook.md#nothing-decides
+              runbook_url: /consoles/rampmeter-runbook.html#nothing-decides
       - {alertname: RampmeterStoreUnreachable, eval_time: 9m, exp_alerts: []}
 
   - name: no agent reaches a control plane
@@ -174,14 +174,14 @@ tests:
           - exp_labels: {severity: warning, job: c, instance: c1}
             exp_annotations:
               summary: Control plane c1 does not reach the store, though others do
-              runbook_url: docs/runbook.md#nothing-decides
+              runbook_url: /consoles/rampmeter-runbook.html#nothing-decides
       - alertname: RampmeterAgentCutOff
         eval_time: 6m
         exp_alerts:
           - exp_labels: {severity: warning, agent: agent-a, pop: fra1, job: a, instance: a}
             exp_annotations:
               summary: Agent agent-a in fra1 has no connection to the control plane and decides alone
-              runbook_url: docs/runbook.md#agent-cut-off
+              runbook_url: /consoles/rampmeter-runbook.html#agent-cut-off
 
   - name: files are refused
     interval: 15s
@@ -200,18 +200,18 @@ tests:
           - exp_labels: {severity: warning, agent: agent-a, pop: fra1, job: a, instance: a}
             exp_annotations:
               summary: Agent agent-a in fra1 refuses its newest fleet file, host file or certificate, and keeps the one before
-              runbook_url: docs/runbook.md#agent-file-refused
+              runbook_url: /consoles/rampmeter-runbook.html#agent-file-refused
       - alertname: RampmeterFleetFileNotInForce
         eval_time: 6m
         exp_alerts:
           - exp_labels: {severity: warning, job: c, instance: c1}
             exp_annotations:
               summary: The fleet file on control plane c1 is refused, or is not the one in force
-              runbook_url: docs/runbook.md#fleet-file-not-in-force
+              runbook_url: /consoles/rampmeter-runbook.html#fleet-file-not-in-force
           - exp_labels: {severity: warning, job: c, instance: c2}
             exp_annotations:
               summary: The fleet file on control plane c2 is refused, or is not the one in force
-              runbook_url: docs/runbook.md#fleet-file-not-in-force
+              runbook_url: /consoles/rampmeter-runbook.html#fleet-file-not-in-force
 
   - name: a certificate is not renewed
     interval: 15s
@@ -229,4 +229,4 @@ tests:
           - exp_labels: {severity: warning, job: a, instance: a}
             exp_annotations:
               summary: The certificate of the agent or control plane at a expires in -1m 20s
-              runbook_url: docs/runbook.md#certificate-not-renewed
+              runbook_url: /consoles/rampmeter-runbook.html#certificate-not-renewed
