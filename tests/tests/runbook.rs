@@ -23,18 +23,11 @@ h2:target { padding-left: .5rem; border-left: .3rem solid #e8710a; }
 fn page() -> String {
     let mut events: Vec<_> = Parser::new(RUNBOOK).collect();
     for at in 0..events.len() {
-        match &mut events[at..] {
-            [
-                Event::Start(Tag::Heading { id, .. }),
-                Event::Text(title),
-                ..,
-            ] => {
-                *id = Some(title.to_lowercase().replace(' ', "-").into());
-            }
-            [Event::Start(Tag::Link { dest_url, .. }), ..] if dest_url.ends_with("/rules.yml") => {
-                *dest_url = "../rules".into();
-            }
-            _ => {}
+        let [this, Event::Text(title), ..] = &mut events[at..] else {
+            continue;
+        };
+        if let Event::Start(Tag::Heading { id, .. }) = this {
+            *id = Some(title.to_lowercase().replace(' ', "-").into());
         }
     }
     let mut page = HEAD.to_owned();
