@@ -17,7 +17,10 @@ use tokio::time::Instant;
 use crate::{
     config::host::Host,
     dice::unit,
-    serve::{client_socket::REFUSED, interim::Interim, refused::Refused, tunnel::Tunnel},
+    serve::{
+        client_socket::REFUSED, idle::LAST_REQUEST, interim::Interim, refused::Refused,
+        tunnel::Tunnel,
+    },
 };
 
 /// What a frame of a long piece of an answer has at least: h2 cuts them to 16 KiB, and to what
@@ -203,6 +206,14 @@ impl Activity {
         let later = now + shortest.max(LOOK_AT_LEAST_EVERY);
         let next = [unread, due].into_iter().flatten().min();
         Health::Fine(next.map_or(later, |due| due.min(later)))
+    }
+
+    /// Whether the client has had its time for a last request since a `drain` began. Over HTTP/1
+    /// that time begins when the answer before has been written.
+    pub(crate) fn last_request_is_late(&self, drain: Instant, now: Instant) -> bool {
+        let is_written = self.rests() && self.writing.stuck_since.get().is_none();
+        let is_idle = is_written && self.since.get() + LAST_REQUEST <= now;
+        drain + LAST_REQUEST <= now && (self.http2 || is_idle)
     }
 
     /// Whether a new request would exceed the core's limit.

@@ -1,24 +1,24 @@
 //! One client's connection, HTTP/1 or HTTP/2, from its first byte to its last.
 //!
 //! hyper-util's builder can detect the protocol as well, but it waits for the first bytes
-//! without a time-out and has no setting for HTTP/1's header size. One timer for each
-//! connection checks all time-outs of reading and writing. It is set to the earliest possible
-//! expiry, so requests never set timers.
+//! without a time-out and has no setting for HTTP/1's header size.
+
+mod driver;
 
 use std::{
     convert::Infallible,
-    future::{poll_fn, ready},
+    future::ready,
     io,
     panic::{AssertUnwindSafe, catch_unwind},
     pin::{Pin, pin},
     rc::Rc,
-    task::{Context, Poll, Waker},
+    task::{Context, Poll},
 };
 
 use bytes::{Bytes, BytesMut};
 use fleet_config::HostLimits;
 use futures_util::{FutureExt, future::Either};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use http_body::{Body as _, Frame, SizeHint};
 use hyper::{
     body::Incoming,
@@ -28,16 +28,13 @@ use hyper::{
     },
     service::service_fn,
 };
-use hyper_util::{
-    rt::{TokioIo, TokioTimer},
-    server::graceful::GracefulConnection,
-};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    task::coop::has_budget_remaining,
-    time::{Duration, Instant, sleep_until, timeout},
+    time::{Duration, Instant, timeout},
 };
 
+use self::driver::{Ended, drive};
 use crate::{
     backend::relay::Broken,
     core::Core,
@@ -54,12 +51,12 @@ use crate::{
         broken_call, headers, hints, proxy,
     },
     serve::{
-        activity::{Activity, Health, RunningRequest},
+        activity::{Activity, RunningRequest},
         client_body::{LINGER, LINGER_IDLE},
         client_socket::ClientSocket,
         connection_limit::AddressSlot,
         drain::Drain,
-        idle::{LAST_REQUEST, Rest},
+        idle::Rest,
         interim::{Interim, Unanswered},
         opening::{Arrived, Opened, open},
         stalled_streams::Streams,
@@ -146,7 +143,7 @@ impl ConnectionState {
     ) -> impl Future<Output = Result<Response<Tracked>, Infallible>> + use<> {
         let runs = RunningRequest::new(activity);
         let mut asked = Asked::new(request);
-        let grpc = asked.grpc;
+        let (grpc, version) = (asked.grpc, asked.parts.version);
         let interim = activity.interim.as_ref();
         let unanswered = interim.and_then(|interim| before_answer(interim, &mut asked));
         let refused = activity.refusal(&asked.parts.method);
@@ -177,6 +174,7 @@ impl ConnectionState {
                 }
                 Some(tunnel) => runs.ends_in(tunnel),
             }
+            announce_end(&mut response, runs.activity(), version);
             Ok(tracked(*response, runs, grpc))
         })
     }
@@ -292,16 +290,23 @@ fn run_in_stream(mut tunnel: Box<Tunnel>, runs: RunningRequest, drain: &Rc<Drain
     });
 }
 
-/// Wraps an answer's body to track its request.
-fn tracked(mut response: Response<Body>, runs: RunningRequest, grpc: bool) -> Response<Tracked> {
-    runs.answers();
-    let activity = runs.activity();
+/// Ends HTTP on the connection with this answer, if it is the last one. `version` is the request's.
+fn announce_end(response: &mut Response<Body>, activity: &Activity, version: Version) {
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         activity.switch();
     } else if activity.closes_after_answer() {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(header::CONNECTION, close);
     }
+    if version == Version::HTTP_10 && response.headers().contains_key(header::CONNECTION) {
+        // Or hyper makes `close, keep-alive` of it.
+        *response.version_mut() = version;
+    }
+}
+
+/// Wraps an answer's body to track its request.
+fn tracked(response: Response<Body>, runs: RunningRequest, grpc: bool) -> Response<Tracked> {
+    runs.answers();
     // A body with a length has no trailers.
     let trailers = grpc && !response.headers().contains_key(header::CONTENT_LENGTH);
     response.map(|body| Tracked {
@@ -342,112 +347,6 @@ fn http2_builder(streams: Streams, limits: &HostLimits) -> http2::Builder<Stream
         .max_send_buf_size(H2_SEND_BUFFER)
         .max_pending_accept_reset_streams(H2_PENDING_RESETS);
     builder
-}
-
-/// Why driving a connection ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ended {
-    /// It is open and idle.
-    Resting,
-    /// It ended normally after its last answer.
-    Whole,
-    /// It broke, or a time-out expired.
-    Cut,
-    /// A header of HTTP/1 did not come in time.
-    Late,
-}
-
-/// Result of polling a connection.
-enum AfterPoll {
-    /// A drain has begun.
-    Drains,
-    Over(Ended),
-    /// A last request came.
-    Busy,
-    /// The timer has expired.
-    Look,
-}
-
-/// Drives a connection, enforces its time-outs, and closes it gracefully on drain.
-async fn drive<C: GracefulConnection>(
-    mut connection: Pin<&mut C>,
-    activity: &Activity,
-    drain: &Drain,
-) -> Ended {
-    let mut bell = pin!(drain.bell());
-    let mut look = pin!(sleep_until(Instant::now()));
-    // The waker registered with these two, so that they are not polled each time, which would
-    // be expensive.
-    let mut registered: Option<Waker> = None;
-    let mut draining = false;
-    let mut last_call = false;
-    loop {
-        let turn = poll_fn(|cx| {
-            // Checked first, so that a response sent now announces the close.
-            if !draining && drain.has_begun() {
-                return Poll::Ready(AfterPoll::Drains);
-            }
-            if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
-                // Errors are ignored, as its requests have recorded their outcomes.
-                return Poll::Ready(AfterPoll::Over(ended.map_or(Ended::Cut, |()| Ended::Whole)));
-            }
-            if last_call && !activity.rests() {
-                return Poll::Ready(AfterPoll::Busy);
-            }
-            let known = registered
-                .as_ref()
-                .is_some_and(|registered| registered.will_wake(cx.waker()));
-            if known && !look.is_elapsed() {
-                return Poll::Pending;
-            }
-            let rang = !draining && bell.as_mut().poll(cx).is_ready();
-            let looked = look.as_mut().poll(cx);
-            // With tokio's budget used up, no waker was registered.
-            registered = has_budget_remaining().then(|| cx.waker().clone());
-            match looked {
-                _ if rang => Poll::Ready(AfterPoll::Drains),
-                Poll::Ready(()) => Poll::Ready(AfterPoll::Look),
-                Poll::Pending => Poll::Pending,
-            }
-        });
-        match turn.await {
-            AfterPoll::Drains => {
-                draining = true;
-                last_call = activity.rests();
-                match last_call {
-                    true => {
-                        activity.close_after_answer();
-                        look.as_mut().reset(Instant::now() + LAST_REQUEST);
-                    }
-                    false => connection.as_mut().graceful_shutdown(),
-                }
-            }
-            AfterPoll::Over(ended) => return ended,
-            AfterPoll::Busy => {
-                connection.as_mut().graceful_shutdown();
-                last_call = false;
-            }
-            AfterPoll::Look => {
-                let now = Instant::now();
-                if std::mem::take(&mut last_call) {
-                    connection.as_mut().graceful_shutdown();
-                }
-                match activity.check(now) {
-                    Health::Resting(_) if !draining => return Ended::Resting,
-                    Health::Fine(next) | Health::Resting(next) => look.as_mut().reset(next),
-                    Health::Late => return Ended::Late,
-                    Health::Dead => return Ended::Cut,
-                    Health::Idle if draining => return Ended::Cut,
-                    Health::Idle => {
-                        connection.as_mut().graceful_shutdown();
-                        draining = true;
-                        look.as_mut().reset(now + GOODBYE);
-                    }
-                }
-            }
-        }
-        registered = None;
-    }
 }
 
 /// A body that keeps its request running.

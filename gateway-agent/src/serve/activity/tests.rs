@@ -227,3 +227,21 @@ fn updates_of_both_windows_for_each_frame_of_a_download_are_no_flood() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_time_for_a_last_request_begins_when_a_slow_reader_has_its_answer() {
+    let activity = activity(false);
+    let drain = Instant::now();
+    let is_late_after = async |time| {
+        tokio::time::advance(time).await;
+        activity.last_request_is_late(drain, Instant::now())
+    };
+    let running = RunningRequest::new(&activity);
+    assert!(!is_late_after(LAST_REQUEST).await);
+    drop(running);
+    activity.wrote(None);
+    assert!(!is_late_after(LAST_REQUEST).await);
+    activity.wrote(Some(LEAST_PROGRESS));
+    assert!(!is_late_after(LAST_REQUEST / 2).await);
+    assert!(is_late_after(LAST_REQUEST / 2).await);
+}

@@ -10,7 +10,7 @@ use crate::{
 };
 use arc_swap::ArcSwap;
 use http_body_util::{BodyExt, Empty};
-use std::sync::Arc;
+use std::{future::poll_fn, sync::Arc};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
     net::{TcpListener, TcpStream},

@@ -4,7 +4,7 @@ use std::{io, net::SocketAddr};
 
 use super::{
     GET, OK,
-    rig::{Rig, Scripted, Wire, within},
+    rig::{Rig, Scripted, Wire, field, within},
 };
 use crate::{
     admit::recorder::Tally,
@@ -53,6 +53,54 @@ async fn a_request_on_its_way_as_a_drain_begins_is_answered() {
     let answer = client.rest().await;
     assert!(answer.contains("\r\nconnection: close\r\n"), "{answer}");
     assert!(answer.ends_with("\r\n\r\nok"), "{answer}");
+    rig.ended().await;
+}
+
+#[tokio::test]
+async fn a_drain_promises_no_keep_alive_to_a_client_of_http_1_0() {
+    let request = "GET / HTTP/1.0\r\nconnection: keep-alive\r\n\r\n";
+    let (rig, mut client, mut upstream) = Rig::with_request("", request).await;
+    rig.drain();
+    rig.closed().await;
+    upstream.write(OK).await;
+    assert_eq!(field(&client.rest().await, "connection"), "close");
+}
+
+/// Returns a client whose answer began before a drain, and ended after idle connections were closed.
+async fn answered_across_a_drain() -> (Rig, Wire, Wire) {
+    let (rig, mut idle, mut upstream) = Rig::with_request("", GET).await;
+    upstream.write(OK).await;
+    idle.until("ok").await;
+    let mut client = rig.client().await;
+    client.write(GET).await;
+    upstream.head().await;
+    upstream
+        .write("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nfirst")
+        .await;
+    client.until("first").await;
+    rig.drain();
+    assert_eq!(idle.rest().await, "");
+    upstream.write("last").await;
+    client.until("last").await;
+    (rig, client, upstream)
+}
+
+#[tokio::test]
+async fn an_answer_that_began_before_a_drain_may_be_followed_by_a_request() {
+    let (rig, mut client, mut upstream) = answered_across_a_drain().await;
+    client.write(GET).await;
+    upstream.head().await;
+    upstream.write(OK).await;
+    let answer = client.rest().await;
+    assert!(answer.contains("\r\nconnection: close\r\n"), "{answer}");
+    assert!(answer.ends_with("\r\n\r\nok"), "{answer}");
+    rig.ended().await;
+}
+
+#[tokio::test]
+async fn a_connection_that_becomes_idle_in_a_drain_is_closed() {
+    let (rig, mut client, _upstream) = answered_across_a_drain().await;
+    assert_eq!(client.rest().await, "");
     rig.ended().await;
 }
 

@@ -368,3 +368,14 @@ async fn a_drain_lets_a_tunnel_that_is_no_websocket_go_on() {
     client.close_after(&mut upstream).await;
     rig.ended().await;
 }
+
+#[tokio::test]
+async fn a_101_during_a_drain_still_says_connection_upgrade() {
+    let (rig, mut client, mut upstream) = Rig::with_request(CHAT, &offer("")).await;
+    rig.drain();
+    rig.closed().await;
+    upstream.write(SWITCHED).await;
+    assert_eq!(field(&client.head().await, "connection"), "upgrade");
+    client.write("hello").await;
+    assert_eq!(upstream.until("hello").await, "hello");
+}
