@@ -116,8 +116,21 @@ fn summary(
     let live = breaker.admission(policy, None, now) > 0.0;
     if let (true, Some(evidence)) = (live, evidence) {
         text.push_str(&format!(" Now: {}.", evidence.summary));
+        text.push_str(&low_coverage(evidence, policy));
     }
     text
+}
+
+/// Says so if POPs see failures while too few agents report for a decision of the fleet.
+fn low_coverage(evidence: &v1::Evidence, policy: &BreakerPolicy) -> String {
+    if evidence.pops_failing == 0 || evidence.coverage >= policy.min_coverage {
+        return String::new();
+    }
+    format!(
+        " Only {:.0} % of the agents report, and {:.0} % must to open it for the fleet (breaker.min_coverage).",
+        (evidence.coverage * 100.0).floor(),
+        policy.min_coverage * 100.0
+    )
 }
 
 fn failures(seen: &Seen) -> FailureCounts {
@@ -392,6 +405,24 @@ mod tests {
         assert!(has_figures(&closed, Mode::Enforce));
         assert!(!has_figures(&open, Mode::Enforce));
         assert!(has_figures(&open, Mode::Shadow), "its traffic flows");
+    }
+
+    #[test]
+    fn failures_that_too_few_agents_report_name_the_setting() {
+        let said = |pops_failing, coverage| {
+            let evidence = v1::Evidence {
+                pops_failing,
+                coverage,
+                ..v1::Evidence::default()
+            };
+            low_coverage(&evidence, &BreakerPolicy::default())
+        };
+        assert_eq!(
+            said(2, 0.499),
+            " Only 49 % of the agents report, and 50 % must to open it for the fleet (breaker.min_coverage)."
+        );
+        assert_eq!(said(2, 0.5), "");
+        assert_eq!(said(0, 0.2), "");
     }
 
     #[test]
