@@ -1,7 +1,7 @@
 //! One function for each command: ask, then print.
 
 mod config;
-mod drill;
+pub(crate) mod drill;
 mod identity;
 pub(crate) mod read;
 pub(crate) mod steer;

@@ -8,6 +8,7 @@ mod draw;
 mod feed;
 mod fleet;
 mod form;
+mod report;
 mod screen;
 mod terminal;
 #[cfg(test)]
@@ -61,14 +62,14 @@ pub(crate) async fn show(
     let all = read::fleet(&client).await?;
     let colour = io.colour;
     let (news, mut heard) = mpsc::unbounded_channel();
-    let (explain, explained) = watch::channel(String::new());
+    let (open, topic) = watch::channel(None);
     let connected = watch::Sender::new(client);
     let client = connected.subscribe();
     let mut feed = pin!(
         Feed {
             news,
             client: connected,
-            explained,
+            topic,
             colour,
         }
         .follow()
@@ -103,11 +104,11 @@ pub(crate) async fn show(
                         }
                         None => {}
                     }
-                    explain.send_if_modified(|name| {
-                        let is_other = name != screen.explained();
-                        screen.explained().clone_into(name);
-                        is_other
-                    });
+                    if open.borrow().as_ref() != screen.topic() {
+                        // What was printed of it earlier is out of date.
+                        fleet.printed = None;
+                        open.send_replace(screen.topic().cloned());
+                    }
                 }
                 next = next.min(terminal.drawn + PAUSE);
             }

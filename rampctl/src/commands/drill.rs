@@ -201,7 +201,10 @@ pub(super) async fn list(
 }
 
 /// The drill that runs, or the last one, of each service or of one.
-async fn last_of_each(client: &Client, service: String) -> Result<ListDrillsResponse, Failure> {
+pub(crate) async fn last_of_each(
+    client: &Client,
+    service: String,
+) -> Result<ListDrillsResponse, Failure> {
     let request = client.request(ListDrillsRequest { service });
     client.answer(client.fleet().list_drills(request).await)
 }

@@ -87,7 +87,7 @@ pub(super) async fn show_services(
     })
 }
 
-pub(super) async fn show_service(
+pub(crate) async fn show_service(
     client: &Client,
     output: Output,
     io: &mut Io<'_>,

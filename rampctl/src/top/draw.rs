@@ -2,15 +2,15 @@
 
 mod board;
 mod over;
+mod report;
 mod table;
 
 use ratatui::{Frame, layout::Rect, style::Modifier, text::Line};
 
 use super::{
-    condition,
     fleet::Fleet,
     screen::{Page, Screen},
-    text::{line, look, page},
+    text::{line, look},
 };
 use crate::{
     style::{Tone, Word},
@@ -25,9 +25,9 @@ const LIVE: u64 = 4;
 pub(super) fn picture(frame: &mut Frame<'_>, fleet: &Fleet, screen: &Screen, eye: Eye) {
     let area = frame.area();
     match &screen.page {
-        Page::Explanation { name, top } => explanation(frame, fleet, screen, name, *top, eye),
+        Page::Report(shown) => report::report(frame, fleet, screen, shown, eye),
         Page::Help => over::help(frame, area, eye),
-        Page::Fleet | Page::Finding => board::board(frame, area, fleet, screen, eye),
+        Page::Fleet => board::board(frame, area, fleet, screen, eye),
     }
     if let Some(form) = &screen.form {
         over::form(frame, area, form, eye);
@@ -108,38 +108,7 @@ fn keys(screen: &Screen, keys: &str, eye: Eye) -> Line<'static> {
     }
 }
 
-fn explanation(
-    frame: &mut Frame<'_>,
-    fleet: &Fleet,
-    screen: &Screen,
-    name: &str,
-    top: usize,
-    eye: Eye,
-) {
-    let mut area = frame.area();
-    let is = fleet.backends.get(name).map(condition::Condition::of);
-    let badge = is.map_or_else(Word::default, condition::Condition::badge);
-    let title = vec![Word::plain(name), Word::plain("  "), badge];
-    let title = spread(title, age(fleet, eye), area.width);
-    let title = line(&title, eye.colour).style(Modifier::BOLD);
-    write(frame, take(&mut area, 1), [title]);
-    let notice = silence(fleet, area.width, eye);
-    write(frame, take(&mut area, notice.len()), notice);
-    let height = area.height.saturating_sub(1);
-    let body = take(&mut area, height.into());
-    let text = match &fleet.explained {
-        (of, text) if of == name => text.as_str(),
-        _ => "Asking the control plane…",
-    };
-    let all = page(text, body.width.into());
-    // Fewer lines than when it was scrolled, perhaps.
-    let top = top.min(all.len().saturating_sub(1));
-    let shown = all.iter().skip(top).map(|words| line(words, eye.colour));
-    write(frame, body, shown);
-    let more = match all.len().saturating_sub(top + usize::from(body.height)) {
-        0 => String::new(),
-        lines => format!("{} below  ", words::count(lines as u32, "line")),
-    };
-    let text = format!("{more}↑↓ scroll  o override  d drain  u undo  Esc back");
-    write(frame, area, [keys(screen, &text, eye)]);
+/// The last line while a search is typed.
+fn typed(search: &str) -> Line<'static> {
+    Line::raw(format!("/{search}▏  Enter keep  Esc show all"))
 }

@@ -11,16 +11,21 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{fleet::News, printed, reason};
+use super::{
+    fleet::{EVENTS, News},
+    printed, reason,
+    report::Topic,
+};
 use crate::{
     cli::Output,
     client::Client,
     commands::{
-        Io,
+        Io, drill,
         read::{self, PAGE_SIZE},
     },
     failure::Failure,
     follow::{self, Wanted},
+    view::drills,
 };
 
 /// First and longest pause before another attempt. It is short again after an answer for longer.
@@ -41,8 +46,8 @@ pub(super) struct Feed {
     pub(super) news: mpsc::UnboundedSender<News>,
     /// The one that answers; changes are made with it, too.
     pub(super) client: watch::Sender<Client>,
-    /// The backend that is explained on the screen; empty: none.
-    pub(super) explained: watch::Receiver<String>,
+    /// The report on the screen.
+    pub(super) topic: watch::Receiver<Option<Topic>>,
     pub(super) colour: bool,
 }
 
@@ -113,7 +118,7 @@ impl Feed {
             service: String::new(),
             since: None,
             until: None,
-            limit: 100,
+            limit: EVENTS as _,
         };
         let tell = &mut |event| {
             self.tell(News::Event(Box::new(event)));
@@ -126,17 +131,17 @@ impl Feed {
         for part in [Part::Backends, Part::Fleet, Part::Services] {
             self.ask(client, part).await?;
         }
-        let mut explained = self.explained.clone();
+        let mut topic = self.topic.clone();
         let mut turns = TURNS.into_iter().cycle();
         loop {
-            let name = explained.borrow_and_update().clone();
-            let requests = match name.is_empty() {
-                true => 0,
-                false => self.explain(client, name).await?,
+            let open = topic.borrow_and_update().clone();
+            let requests = match open {
+                None => 0,
+                Some(open) => self.print(client, open).await?,
             };
-            rest(requests, &mut explained).await;
+            rest(requests, &mut topic).await;
             let part = turns.next().unwrap_or(Part::Backends);
-            rest(self.ask(client, part).await?, &mut explained).await;
+            rest(self.ask(client, part).await?, &mut topic).await;
         }
     }
 
@@ -158,34 +163,53 @@ impl Feed {
             }
             Part::Fleet => {
                 let fleet = read::fleet(client).await?;
-                let agents = read::list_agents(client, None).await?.agents;
-                let requests = 1 + pages(agents.len());
+                let agents = read::list_agents(client, None).await?;
+                let requests = 1 + pages(agents.agents.len());
                 self.tell(News::Fleet(fleet, agents));
                 requests
             }
         })
     }
 
-    /// As `rampctl explain`.
-    async fn explain(&self, client: &Client, name: String) -> Result<usize, Failure> {
-        let explain = async |io: &mut Io<'_>| {
-            read::show_explanation(client, Output::Table, io, name.clone()).await
+    /// Runs the command for a topic, if it needs one. Returns how many requests it took.
+    async fn print(&self, client: &Client, topic: Topic) -> Result<usize, Failure> {
+        let (requests, result) = match topic.clone() {
+            Topic::Agents | Topic::Events => return Ok(0),
+            Topic::Backend(name) => {
+                let command = async |io: &mut Io<'_>| {
+                    read::show_explanation(client, Output::Table, io, name).await
+                };
+                (2, printed(self.colour, command).await)
+            }
+            Topic::Service(name) => {
+                let command = async |io: &mut Io<'_>| {
+                    read::show_service(client, Output::Table, io, name).await
+                };
+                (1, printed(self.colour, command).await)
+            }
+            Topic::ByHand => {
+                let last = drill::last_of_each(client, String::new()).await;
+                (1, last.map(|last| drills::brief(&last.drills, self.colour)))
+            }
         };
-        let text = match printed(self.colour, explain).await {
+        let text = match result {
             Err(failure @ Failure::Unreachable { .. }) => return Err(failure),
             Err(failure) => failure.to_string(),
             Ok(text) => text,
         };
-        self.tell(News::Explained(name, text));
-        Ok(2)
+        self.tell(News::Printed(topic, text));
+        Ok(requests)
     }
 }
 
 /// Longest rest: figures of a large fleet would be old otherwise.
 const LONGEST_REST: usize = 3;
 
-/// A second for each request, unless another backend is to be explained.
-async fn rest(requests: usize, explained: &mut watch::Receiver<String>) {
+/// A second for each request, unless another page is opened.
+async fn rest(requests: usize, topic: &mut watch::Receiver<Option<Topic>>) {
     let pause = Duration::from_secs(requests.min(LONGEST_REST) as u64);
-    let _ = timeout(pause, explained.changed()).await;
+    if let Ok(Ok(())) = timeout(pause, topic.changed()).await {
+        // The next rest ends at once, too, until the topic is read.
+        topic.mark_changed();
+    }
 }

@@ -5,9 +5,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use rampmeter_api::v1::{Agent, Backend, Event, GetFleetResponse, Service};
+use rampmeter_api::v1::{Backend, Event, GetFleetResponse, ListAgentsResponse, Service};
 
-use super::condition::Condition;
+use super::{condition::Condition, report::Topic};
 
 /// How far back the figures of each backend go.
 pub(super) const PAST: Duration = Duration::from_secs(5 * 60);
@@ -16,7 +16,7 @@ pub(super) const PAST: Duration = Duration::from_secs(5 * 60);
 const FIGURES: usize = 300;
 
 /// Events that are kept, the newest.
-const EVENTS: usize = 100;
+pub(super) const EVENTS: usize = 100;
 
 /// What a control plane said, or that none does.
 #[derive(Debug)]
@@ -27,11 +27,11 @@ pub(super) enum News {
     Backend(Box<Backend>),
     /// It exists no more.
     Removed(String),
-    Fleet(GetFleetResponse, Vec<Agent>),
+    Fleet(GetFleetResponse, ListAgentsResponse),
     Services(Vec<Service>),
     Event(Box<Event>),
-    /// What `rampctl explain` says of a backend, or why it says nothing.
-    Explained(String, String),
+    /// What the command for a topic prints, or why it fails.
+    Printed(Topic, String),
     /// No control plane answers, and why.
     Silent(String),
     /// It answers, but not what is asked for, and why.
@@ -44,11 +44,11 @@ pub(super) struct Fleet {
     pub(super) all: GetFleetResponse,
     pub(super) backends: BTreeMap<String, Backend>,
     pub(super) services: BTreeMap<String, Service>,
-    pub(super) agents: Vec<Agent>,
+    pub(super) agents: ListAgentsResponse,
     /// Newest first.
     pub(super) events: VecDeque<Event>,
-    /// The backend that was explained last, and the explanation.
-    pub(super) explained: (String, String),
+    /// The last topic that was asked for, and what its command printed.
+    pub(super) printed: Option<(Topic, String)>,
     /// The last answer.
     pub(super) heard: Option<SystemTime>,
     /// Why there is none now.
@@ -92,7 +92,7 @@ impl Fleet {
                 self.services = named.collect();
             }
             News::Event(event) => self.add(*event),
-            News::Explained(name, text) => self.explained = (name, text),
+            News::Printed(topic, text) => self.printed = Some((topic, text)),
             News::Silent(_) | News::Refused(_) => {}
         }
     }
@@ -154,16 +154,13 @@ impl Fleet {
     /// Backends that the filter lets through; services with the most urgent backend first, and
     /// each service's backends in the same way.
     pub(super) fn rows(&self, filter: &str) -> Vec<(&Backend, Condition)> {
-        let filter = filter.to_lowercase();
-        let wanted: Vec<_> = filter.split_whitespace().collect();
         let mut urgency: BTreeMap<&str, u8> = BTreeMap::new();
         let mut rows = Vec::with_capacity(self.backends.len());
         for backend in self.backends.values() {
             let condition = Condition::of(backend);
             let of_service = urgency.entry(service_of(&backend.name)).or_insert(u8::MAX);
             *of_service = condition.rank.min(*of_service);
-            let text = format!("{} {}", backend.name, condition.word).to_lowercase();
-            if wanted.iter().all(|word| text.contains(word)) {
+            if matches(filter, &format!("{} {}", backend.name, condition.word)) {
                 rows.push((backend, condition));
             }
         }
@@ -173,6 +170,12 @@ impl Fleet {
         });
         rows
     }
+}
+
+/// Whether `text` has all words of a search, in any case.
+pub(super) fn matches(search: &str, text: &str) -> bool {
+    let (search, text) = (search.to_lowercase(), text.to_lowercase());
+    search.split_whitespace().all(|word| text.contains(word))
 }
 
 /// `payments` of `payments/us-east`.

@@ -1,17 +1,20 @@
 //! What the operator looks at, and what keys do. Pure: a key goes in, a wish may come out.
 
+use std::time::SystemTime;
+
 use ratatui::{
     crossterm::event::{KeyCode, KeyEvent, KeyModifiers},
     layout::Size,
 };
 
 use super::{
-    fleet::Fleet,
+    fleet::{Fleet, service_of},
     form::{Change, Done, Form, Kind, edit},
-    text,
+    report::{Report, Topic},
 };
+use crate::view::Eye;
 
-/// Lines of an explanation that are not its own: its title, and the keys.
+/// Lines of a report that are not its own: its title, and the keys.
 pub(super) const FRAME: u16 = 2;
 
 /// What covers the fleet.
@@ -19,13 +22,7 @@ pub(super) const FRAME: u16 = 2;
 pub(super) enum Page {
     #[default]
     Fleet,
-    /// The filter is typed.
-    Finding,
-    /// Why a backend is as it is, scrolled by so many lines.
-    Explanation {
-        name: String,
-        top: usize,
-    },
+    Report(Report),
     Help,
 }
 
@@ -34,6 +31,8 @@ pub(super) struct Screen {
     pub(super) size: Size,
     pub(super) page: Page,
     pub(super) filter: String,
+    /// Keys go to the filter, or to a report's search.
+    pub(super) is_typing: bool,
     /// The chosen backend; empty: the first, whichever it is.
     pub(super) chosen: String,
     pub(super) form: Option<Form>,
@@ -49,12 +48,22 @@ pub(super) enum Wish {
 }
 
 impl Screen {
-    /// The backend to explain; empty: none.
-    pub(super) fn explained(&self) -> &str {
+    /// The topic of the open report.
+    pub(super) fn topic(&self) -> Option<&Topic> {
         match &self.page {
-            Page::Explanation { name, .. } => name,
-            _ => "",
+            Page::Report(report) => Some(&report.topic),
+            _ => None,
         }
+    }
+
+    /// The pages of Tab, with the service on the screen or that of the chosen backend.
+    pub(super) fn tabs(&self, fleet: &Fleet) -> Vec<Option<Topic>> {
+        if let Some(Topic::Backend(name) | Topic::Service(name)) = self.topic() {
+            return Topic::tabs(Some(service_of(name)));
+        }
+        let rows = fleet.rows(&self.filter);
+        let mut names = rows.iter().map(|(one, _)| one.name.as_str());
+        Topic::tabs(names.nth(self.position(names.clone())).map(service_of))
     }
 
     /// Where the chosen backend is among the rows.
@@ -92,25 +101,49 @@ impl Screen {
         }
         self.said.clear();
         match &self.page {
-            Page::Finding => self.find(key),
+            _ if self.is_typing => self.find(key),
             Page::Help => self.page = Page::Fleet,
-            Page::Explanation { .. } => self.read(key, fleet),
+            _ if matches!(key.code, KeyCode::Tab | KeyCode::BackTab) => self.turn(key.code, fleet),
+            _ if matches!(key.code, KeyCode::Char('?' | 'h')) => self.page = Page::Help,
+            Page::Report(_) => self.read(key, fleet),
             Page::Fleet => return self.choose(key, fleet),
         }
         None
     }
 
+    /// Opens the next page, or the one before.
+    fn turn(&mut self, code: KeyCode, fleet: &Fleet) {
+        let mut tabs = self.tabs(fleet);
+        let at = tabs.iter().position(|tab| tab.as_ref() == self.topic());
+        let step = if code == KeyCode::Tab {
+            1
+        } else {
+            tabs.len() - 1
+        };
+        let next = tabs.swap_remove((at.unwrap_or(0) + step) % tabs.len());
+        self.page = next.map(Report::new).map_or(Page::Fleet, Page::Report);
+    }
+
     fn find(&mut self, key: KeyEvent) {
-        match key.code {
-            KeyCode::Enter => self.page = Page::Fleet,
-            KeyCode::Esc => {
-                self.filter.clear();
-                self.page = Page::Fleet;
+        // The place in the list is given up, as it may be hidden now.
+        let words = match &mut self.page {
+            Page::Report(report) => {
+                report.top = 0;
+                &mut report.search
             }
-            _ => edit(&mut self.filter, key),
+            _ => {
+                self.chosen.clear();
+                &mut self.filter
+            }
+        };
+        match key.code {
+            KeyCode::Enter => self.is_typing = false,
+            KeyCode::Esc => {
+                words.clear();
+                self.is_typing = false;
+            }
+            _ => edit(words, key),
         }
-        // What was chosen may be hidden now.
-        self.chosen.clear();
     }
 
     fn choose(&mut self, key: KeyEvent, fleet: &Fleet) -> Option<Wish> {
@@ -122,13 +155,10 @@ impl Screen {
         match key.code {
             KeyCode::Esc if !self.filter.is_empty() => self.filter.clear(),
             KeyCode::Char('q') | KeyCode::Esc => return Some(Wish::Leave),
-            KeyCode::Char('/') => self.page = Page::Finding,
-            KeyCode::Char('?' | 'h') => self.page = Page::Help,
+            KeyCode::Char('/') => self.is_typing = true,
             KeyCode::Enter | KeyCode::Char('e') if !name.is_empty() => {
-                self.page = Page::Explanation {
-                    name: name.to_owned(),
-                    top: 0,
-                };
+                self.chosen = name.to_owned();
+                self.page = Page::Report(Report::new(Topic::Backend(name.to_owned())));
             }
             code if !name.is_empty() => match step(code, page, names.len()) {
                 Some(step) => {
@@ -144,31 +174,31 @@ impl Screen {
     }
 
     fn read(&mut self, key: KeyEvent, fleet: &Fleet) {
-        let Page::Explanation { name, top } = &mut self.page else {
+        let Page::Report(report) = &mut self.page else {
             return;
         };
-        let lines = text::page(&fleet.explained.1, self.size.width.into()).len();
+        let eye = Eye {
+            now: fleet.heard.unwrap_or(SystemTime::UNIX_EPOCH),
+            colour: false,
+            width: None,
+        };
+        let lines = report.lines(fleet, self.size.width.into(), eye).len();
         let shown = usize::from(self.size.height.saturating_sub(FRAME)).max(1);
-        match step(key.code, shown, lines) {
-            Some(step) => {
-                // The notice of an outage takes some lines.
-                let shown = if fleet.silent.is_some() { 1 } else { shown };
-                *top = top
-                    .saturating_add_signed(step)
-                    .min(lines.saturating_sub(shown));
-            }
-            None if matches!(
-                key.code,
-                KeyCode::Esc | KeyCode::Char('q' | 'e') | KeyCode::Enter
-            ) =>
-            {
-                self.chosen = std::mem::take(name);
+        if let Some(step) = step(key.code, shown, lines) {
+            // The notice of an outage takes some lines.
+            let shown = if fleet.silent.is_some() { 1 } else { shown };
+            let last = lines.saturating_sub(shown);
+            report.top = report.top.saturating_add_signed(step).min(last);
+            return;
+        }
+        match (key.code, report.topic.clone()) {
+            (KeyCode::Esc, _) if !report.search.is_empty() => report.search.clear(),
+            (KeyCode::Esc | KeyCode::Char('q' | 'e') | KeyCode::Enter, _) => {
                 self.page = Page::Fleet;
             }
-            None => {
-                let name = name.clone();
-                self.ask(key.code, &name, fleet);
-            }
+            (KeyCode::Char('/'), topic) => self.is_typing = topic.has_search(),
+            (code, Topic::Backend(name)) => self.ask(code, &name, fleet),
+            _ => {}
         }
     }
 

@@ -1,5 +1,7 @@
 //! Pictures of a fleet at one moment, and what keys do.
 
+mod reports;
+
 use rampmeter_api::v1::*;
 use ratatui::{
     Terminal,
@@ -12,6 +14,7 @@ use super::{
     draw,
     fleet::{Fleet, News},
     form::{Change, Step},
+    report::Topic,
     screen::{Screen, Wish},
 };
 use crate::view::{
@@ -80,7 +83,10 @@ fn fleet() -> Fleet {
                 problems: vec!["POP sin1 has no agent".into()],
                 ..GetFleetResponse::default()
             },
-            vec![behind],
+            ListAgentsResponse {
+                agents: vec![behind],
+                ..ListAgentsResponse::default()
+            },
         ),
     );
     for event in [suspect(), opened(), suspect()] {
@@ -140,7 +146,7 @@ fn what_is_broken_comes_first_and_is_told() {
 
 
 
-    ↑↓ move  Enter explain  / find  o override  d drain  u undo  ? help  q leave
+    Tab pages  Enter explain  / find  o override  d drain  u undo  ? help  q leave
     ");
 }
 
@@ -187,7 +193,7 @@ fn a_wide_terminal_shows_notes_and_more_events() {
 
 
 
-    ↑↓ move  Enter explain  / find  o override  d drain  u undo  ? help  q leave
+    Tab pages  Enter explain  / find  o override  d drain  u undo  ? help  q leave
     ");
 }
 
@@ -223,9 +229,10 @@ fn an_explanation_is_scrolled_to_its_end_and_no_further() {
     let mut fleet = fleet();
     let mut screen = Screen::default();
     press(&mut screen, &fleet, "\n");
-    assert_eq!(screen.explained(), "payments/us-east");
+    let topic = Topic::Backend("payments/us-east".into());
+    assert_eq!(screen.topic(), Some(&topic));
     let lines: Vec<_> = (1..=30).map(|n| format!("fact {n}")).collect();
-    let news = News::Explained("payments/us-east".into(), lines.join("\n"));
+    let news = News::Printed(topic, lines.join("\n"));
     fleet.hear(news, eye().now);
     picture(&fleet, &mut screen, (40, 8), eye());
     press(&mut screen, &fleet, "Gjjk");
@@ -240,7 +247,7 @@ fn an_explanation_is_scrolled_to_its_end_and_no_further() {
     1 line below  ↑↓ scroll  o override  d d
     ");
     press(&mut screen, &fleet, "\x1b");
-    assert_eq!(screen.explained(), "");
+    assert_eq!(screen.topic(), None);
 }
 
 #[test]
@@ -261,7 +268,7 @@ fn a_filter_finds_names_and_states() {
     assert_eq!(names("half pay"), ["payments/us-west"]);
     let mut screen = Screen::default();
     press(&mut screen, &fleet, "/auth\n\n");
-    assert_eq!(screen.explained(), "auth/us-east");
+    assert_eq!(screen.topic().map(Topic::title), Some("auth/us-east"));
 }
 
 #[test]
@@ -299,7 +306,7 @@ fn an_override_is_asked_for_confirmed_and_made() {
 
 
 
-    ↑↓ move  Enter explain  / find  o override  d drain  u undo  ? help  q leave
+    Tab pages  Enter explain  / find  o override  d drain  u undo  ? help  q leave
     ");
     let Some(Wish::Change(Change::Override(over))) = press(&mut screen, &fleet, "y") else {
         panic!("no override");
@@ -382,7 +389,7 @@ fn a_thousand_backends_scroll_and_no_size_is_too_small() {
     press(&mut screen, &fleet, "G");
     assert!(picture(&fleet, &mut screen, (80, 24), eye()).contains("service-999/us-east"));
     for size in [(1, 1), (10, 3), (30, 10), (79, 5)] {
-        for keys in ["", "o", "\x1b?", "x\n"] {
+        for keys in ["", "o", "\x1b?", "x\n", "\t", "\t", "\t", "\t"] {
             press(&mut screen, &fleet, keys);
             picture(&fleet, &mut screen, size, eye());
         }

@@ -24,11 +24,6 @@ pub(crate) fn render(agents: &[Agent], eye: Eye) -> String {
         "NOTE",
     ]);
     for agent in agents {
-        let in_sync = match (agent.lost, agent.in_sync) {
-            (true, _) => Word::new("LOST", Tone::Bad),
-            (false, true) => Word::new("yes", Tone::Good),
-            (false, false) => Word::new("no", Tone::Warn),
-        };
         table.row([
             Word::plain(&agent.name),
             Word::plain(&agent.pop),
@@ -46,11 +41,36 @@ pub(crate) fn render(agents: &[Agent], eye: Eye) -> String {
                 measured => words::wire_duration(measured).into(),
             },
             Word::plain(agent.config_revision),
-            in_sync,
+            sync(agent),
             note(agent),
         ]);
     }
     table.render(eye.colour)
+}
+
+/// Fewer columns, for a narrow terminal.
+pub(crate) fn brief(agents: &[&Agent], eye: Eye) -> String {
+    let mut table = Table::new(&["AGENT", "POP", "SYNC", "HEARD", "CONFIG", "VERSION", "NOTE"]);
+    for agent in agents {
+        table.row([
+            Word::plain(&agent.name),
+            Word::plain(&agent.pop),
+            sync(agent),
+            words::wire_duration(agent.last_heard).into(),
+            Word::plain(agent.config_revision),
+            Word::plain(&agent.version),
+            note(agent),
+        ]);
+    }
+    table.render(eye.colour)
+}
+
+fn sync(agent: &Agent) -> Word {
+    match (agent.lost, agent.in_sync) {
+        (true, _) => Word::new("LOST", Tone::Bad),
+        (false, true) => Word::new("yes", Tone::Good),
+        (false, false) => Word::new("no", Tone::Warn),
+    }
 }
 
 /// Of a long error, what fits on a line; `-o json` has it whole.

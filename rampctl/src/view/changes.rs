@@ -9,7 +9,10 @@ use rampmeter_api::v1::{
 use crate::{
     style::{Tone, Word},
     table,
-    view::{Eye, backends::note},
+    view::{
+        Eye,
+        backends::{admission, note},
+    },
     words,
 };
 
@@ -68,11 +71,10 @@ fn line(backend: &Backend, eye: Eye) -> String {
         version => format!("decision {version}; {}", note(backend, eye)),
     };
     let note = note.trim_end_matches("; ");
-    let admission = words::admission(backend.admission());
     row(
         &backend.name,
         words::state(backend.state()),
-        admission,
+        admission(backend),
         note,
         eye,
     )

@@ -35,6 +35,25 @@ pub(crate) fn table<'a>(drills: impl IntoIterator<Item = &'a Drill>) -> Table {
     table
 }
 
+/// Three lines each, for a narrow terminal.
+pub(crate) fn brief(drills: &[Drill], colour: bool) -> String {
+    if drills.is_empty() {
+        return "No drills.\n".to_owned();
+    }
+    let mut table = Table::new(&["DRILL", "WHAT"]);
+    for drill in drills {
+        let Drill { actor, reason, .. } = drill;
+        let start = words::clock(drill.start_time);
+        table.row([state(drill.state()), what(drill).into()]);
+        table.row([
+            Word::default(),
+            format!("{start} UTC by {actor}: {reason}").into(),
+        ]);
+        table.row([Word::default(), Word::new(&drill.id, Tone::Faint)]);
+    }
+    table.render(colour)
+}
+
 /// One, with its report.
 pub(crate) fn render(answer: &GetDrillResponse, eye: Eye) -> String {
     let drill = answer.drill.clone().unwrap_or_default();

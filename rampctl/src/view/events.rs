@@ -28,9 +28,15 @@ pub(crate) fn table<'a>(
     };
     let mut narrow = Table::new(&headings[..4]);
     events.clone().for_each(|event| narrow.row(cells(event)));
+    let narrow = narrow.render(eye.colour);
+    if exceeded(&narrow, eye).is_some() {
+        // One long name would break every row.
+        return events
+            .map(|event| unaligned(event, indent, width, eye))
+            .collect();
+    }
     let summaries = events.map(|event| summary(event, indent, width));
     let below = [String::new()].into_iter().chain(summaries);
-    let narrow = narrow.render(eye.colour);
     let rows = narrow.lines().zip(below);
     rows.map(|(row, below)| format!("{indent}{row}\n{below}"))
         .collect()
@@ -43,9 +49,13 @@ pub(crate) fn line(event: &Event, eye: Eye) -> String {
     let Some(width) = exceeded(&wide, eye) else {
         return wide;
     };
-    let mut narrow = Table::plain();
-    narrow.row(cells(event));
-    narrow.render(eye.colour) + &summary(event, "", width)
+    unaligned(event, "", width, eye)
+}
+
+fn unaligned(event: &Event, indent: &str, width: usize, eye: Eye) -> String {
+    let mut row = Table::plain();
+    row.row(cells(event));
+    indent.to_owned() + &row.render(eye.colour) + &summary(event, indent, width)
 }
 
 fn cells(event: &Event) -> [Word; 4] {

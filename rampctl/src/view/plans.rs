@@ -81,15 +81,15 @@ fn goes_to(origin: &OriginPlan) -> String {
 fn regions(regions: &[RegionFigures]) -> Table {
     let mut table = Table::new(&["REGION", "PLANNED/S", "CAPACITY/S", "ADMISSION", "NOTE"]);
     for region in regions {
-        let note = match region.drained {
-            true => Word::new("drained", Tone::Warn),
-            false => Word::default(),
+        let (admission, note) = match region.drained {
+            true => (0.0, Word::new("drained", Tone::Warn)),
+            false => (region.admission, Word::default()),
         };
         table.row([
             Word::plain(&region.region),
             words::rate(region.planned_per_second).into(),
             capacity(region).into(),
-            words::admission(region.admission),
+            words::admission(admission),
             note,
         ]);
     }

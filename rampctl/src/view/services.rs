@@ -60,10 +60,16 @@ pub(crate) fn refused_before(services: &[Service]) -> String {
 
 /// `us-east CLOSED, us-west OPEN`.
 fn regions(backends: &[&Backend]) -> Word {
-    let all_pass = backends.iter().all(|backend| backend.admission() >= 1.0);
+    let all_pass = backends
+        .iter()
+        .all(|backend| backend.admission() >= 1.0 && backend.drain.is_none());
+    let state = |backend: &Backend| match backend.drain {
+        Some(_) => "drained",
+        None => backend.state().word(),
+    };
     let regions: Vec<_> = backends
         .iter()
-        .map(|backend| format!("{} {}", region(backend), backend.state().word()))
+        .map(|backend| format!("{} {}", region(backend), state(backend)))
         .collect();
     let tone = if all_pass { Tone::Good } else { Tone::Warn };
     Word::new(regions.join(", "), tone)
@@ -190,7 +196,7 @@ fn states(answer: &GetServiceResponse, eye: Eye) -> Table {
         table.row([
             Word::plain(region),
             words::state(backend.state()),
-            words::admission(backend.admission()),
+            backends::admission(backend),
             words::rate(traffic.requests_per_second).into(),
             rate.unwrap_or("-".to_owned()).into(),
             figures

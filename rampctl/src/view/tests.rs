@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use prost_types::Timestamp;
 use rampmeter_api::v1::*;
 
-use super::{Eye, agents, backends, changes, events, explain, status};
+use super::{Eye, agents, backends, changes, events, explain, services, status};
 
 /// 2026-11-23 14:02:11.500 UTC.
 const NOW_MS: i64 = 1_795_442_531_500;
@@ -233,6 +233,15 @@ fn a_drained_backend_says_who_drained_it_until_when_and_why() {
         "drained by ana, ends in 9m: CHG-7"
     );
     assert_eq!(backends::admission(&drained).text(), "0%");
+    let service = Service {
+        backends: vec![drained.name.clone()],
+        ..Service::default()
+    };
+    let listed = services::list(&[service], std::slice::from_ref(&drained), eye());
+    assert!(listed.contains(" drained"), "{listed}");
+    let change = Some(watch_backends_response::Change::Backend(drained));
+    let watched = changes::Shown::default().line(WatchBackendsResponse { change }, eye());
+    assert!(watched.is_some_and(|line| line.contains(" 0% ")));
 }
 
 #[test]
@@ -467,6 +476,19 @@ fn in_a_narrow_terminal_the_summary_of_an_event_goes_below_it() {
     2026-11-23 13:02:11.500  search/eu-west  AGENT iad1-c  SUSPECT_VANTAGE
         only iad1-c sees failures
     ");
+}
+
+#[test]
+fn one_long_name_does_not_widen_other_events_in_a_narrow_terminal() {
+    let eye = Eye {
+        width: Some(80),
+        ..eye()
+    };
+    let mut long = suspect();
+    long.subject = "iad1-9ce05a0043128886".into();
+    let listed = events::table([opened(), long].iter(), "", eye);
+    let first = "2026-11-23 14:02:00.000  payments/us-east  FLEET  CLOSED → OPEN";
+    assert_eq!(listed.lines().next(), Some(first));
 }
 
 #[test]

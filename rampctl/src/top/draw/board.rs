@@ -6,14 +6,14 @@ use ratatui::{Frame, layout::Rect, style::Modifier, text::Line};
 use super::{
     age, keys, silence, spread,
     table::{self, fit},
-    take, write,
+    take, typed, write,
 };
 use crate::{
     style::{Tone, Word},
     top::{
         condition::{self, Condition, Shape},
         fleet::{Fleet, service_of},
-        screen::{Page, Screen},
+        screen::Screen,
         text::line,
     },
     view::{Eye, events},
@@ -59,11 +59,11 @@ pub(super) fn board(
         write(frame, take(&mut rest, STORY), story);
     }
     write(frame, rest, happened(fleet, width, eye));
-    let line = match (&screen.page, screen.filter.as_str()) {
-        (Page::Finding, filter) => Line::raw(format!("/{filter}▏  Enter keep  Esc show all")),
+    let line = match (screen.is_typing, screen.filter.as_str()) {
+        (true, filter) => typed(filter),
         (_, "") => keys(
             screen,
-            "↑↓ move  Enter explain  / find  o override  d drain  u undo  ? help  q leave",
+            "Tab pages  Enter explain  / find  o override  d drain  u undo  ? help  q leave",
             eye,
         ),
         (_, filter) => {
@@ -137,7 +137,7 @@ fn figures(fleet: &Fleet) -> Vec<Word> {
 
 /// What an operator should look at besides backends.
 fn problems(fleet: &Fleet, room: usize) -> Vec<Vec<Word>> {
-    let agents = fleet.agents.iter().filter_map(condition::trouble);
+    let agents = fleet.agents.agents.iter().filter_map(condition::trouble);
     let all = fleet.all.problems.iter().cloned().chain(agents);
     let mut all: Vec<_> = all.collect();
     if all.len() > room {

@@ -23,12 +23,16 @@ use crate::{
 /// Columns of a form with its border.
 const WIDTH: u16 = 76;
 
-const KEYS: [(&str, &str); 9] = [
+const KEYS: [(&str, &str); 10] = [
     ("↑ ↓ j k", "choose a backend; also PgUp, PgDn, Home, End"),
     ("Enter e", "why it is in its state, and what happens next"),
     (
+        "Tab",
+        "next page: its service's traffic, agents, events, changes by hand",
+    ),
+    (
         "/",
-        "show only backends with these words: \"open\", \"payments\"",
+        "show only backends, agents or events with these words: \"open\"",
     ),
     ("o", "override its breaker for a while"),
     ("d", "drain its region for a while"),

@@ -1,0 +1,156 @@
+//! The pages beside the fleet's: scrolling text about one topic. Pure.
+
+use rampmeter_api::v1::{Agent, Event};
+
+use super::{
+    fleet::{EVENTS, Fleet, matches},
+    text,
+};
+use crate::{
+    style::{Tone, Word},
+    table::Table,
+    view::{Eye, access, agents, events},
+    words,
+};
+
+/// Most agents on a page; a search finds the others.
+const AGENTS: usize = 500;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Topic {
+    /// Why a backend is in its state.
+    Backend(String),
+    /// Where a service's traffic goes.
+    Service(String),
+    Agents,
+    Events,
+    /// Overrides, drains and drills.
+    ByHand,
+}
+
+impl Topic {
+    /// What Tab goes through; `None` is the fleet.
+    pub(super) fn tabs(service: Option<&str>) -> Vec<Option<Self>> {
+        let service = service.map(|name| Self::Service(name.to_owned()));
+        let others = [Self::Agents, Self::Events, Self::ByHand];
+        let topics = service.into_iter().chain(others).map(Some);
+        [None].into_iter().chain(topics).collect()
+    }
+
+    pub(super) fn title(&self) -> &str {
+        match self {
+            Self::Backend(name) | Self::Service(name) => name,
+            Self::Agents => "Agents",
+            Self::Events => "Events",
+            Self::ByHand => "By hand",
+        }
+    }
+
+    pub(super) fn has_search(&self) -> bool {
+        matches!(self, Self::Agents | Self::Events)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Report {
+    pub(super) topic: Topic,
+    /// Lines that were scrolled away.
+    pub(super) top: usize,
+    pub(super) search: String,
+}
+
+impl Report {
+    pub(super) fn new(topic: Topic) -> Self {
+        Self {
+            topic,
+            top: 0,
+            search: String::new(),
+        }
+    }
+
+    /// All of its lines in a terminal of this width.
+    pub(super) fn lines(&self, fleet: &Fleet, width: usize, mut eye: Eye) -> Vec<Vec<Word>> {
+        eye.width = Some(width);
+        let printed = match &fleet.printed {
+            Some((topic, text)) if *topic == self.topic => text,
+            _ => "Asking the control plane…",
+        };
+        let text = match self.topic {
+            Topic::Backend(_) | Topic::Service(_) => printed.to_owned(),
+            Topic::Agents => list_agents(fleet, &self.search, eye),
+            Topic::Events => list_events(fleet, &self.search, eye),
+            Topic::ByHand => format!("{}\n{printed}", overrides_and_drains(fleet, eye)),
+        };
+        text::page(&text, width)
+    }
+}
+
+/// Refused newcomers, then agents in trouble, then the others.
+fn list_agents(fleet: &Fleet, search: &str, eye: Eye) -> String {
+    let is_wanted = |one: &&Agent| {
+        let text = format!("{} {} {} {}", one.name, one.pop, one.version, one.address);
+        matches(search, &text)
+    };
+    let mut found: Vec<_> = fleet.agents.agents.iter().filter(is_wanted).collect();
+    found.sort_by_key(|one| {
+        let is_well = one.config_error.is_empty() && one.suspect_for.is_empty();
+        (!one.lost, one.in_sync, is_well)
+    });
+    let more = found.len().saturating_sub(AGENTS);
+    found.truncate(AGENTS);
+    let mut text = access::refused(&fleet.agents.refused, eye) + "\n";
+    text += &match found.is_empty() {
+        true => "No agents.".to_owned(),
+        false => agents::brief(&found, eye),
+    };
+    if more > 0 {
+        text += &format!("{more} more: / finds them.");
+    }
+    text.trim_start().to_owned()
+}
+
+fn list_events(fleet: &Fleet, search: &str, eye: Eye) -> String {
+    let plain = Eye {
+        colour: false,
+        width: None,
+        ..eye
+    };
+    let is_wanted = |one: &&Event| matches(search, &events::line(one, plain));
+    let found: Vec<_> = fleet.events.iter().filter(is_wanted).collect();
+    let mut text = match found.is_empty() {
+        true => "No events.\n".to_owned(),
+        false => events::table(found.into_iter(), "", eye),
+    };
+    if fleet.events.len() == EVENTS {
+        text += &format!("Only the newest {EVENTS} are here: `rampctl events` has older ones.");
+    }
+    text
+}
+
+fn overrides_and_drains(fleet: &Fleet, eye: Eye) -> String {
+    let mut rows = Vec::new();
+    for backend in fleet.backends.values() {
+        let mut add = |what: &str, actor: &str, ends, reason: &str| {
+            rows.push([
+                Word::plain(&backend.name),
+                Word::new(what, Tone::Warn),
+                Word::plain(actor),
+                words::until(ends, eye.now).unwrap_or_default().into(),
+                Word::plain(reason),
+            ]);
+        };
+        if let Some(over) = &backend.r#override {
+            let mode = words::mode(over.mode());
+            add(mode, &over.actor, over.expire_time, &over.reason);
+        }
+        if let Some(drain) = &backend.drain {
+            add("drained", &drain.actor, drain.expire_time, &drain.reason);
+        }
+    }
+    if rows.is_empty() {
+        return "No overrides and no drains.\n".to_owned();
+    }
+    let mut table = Table::new(&["BACKEND", "WHAT", "BY", "ENDS", "REASON"]);
+    rows.into_iter().for_each(|row| table.row(row));
+    table.render(eye.colour)
+}
