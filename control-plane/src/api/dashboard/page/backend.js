@@ -86,9 +86,9 @@ function how({ failures = {}, backend }) {
 
 function state(backend, { backend: exact, policy, evidence, configRevision }) {
   const traffic = exact.traffic ?? {};
-  return h('section', { class: 'panel' }, h('header', {}, h('h2', {}, 'State')), facts([
+  return h('section', { class: 'panel wide state' }, h('header', {}, h('h2', {}, 'State')), facts([
     ['in this state', since(backend.stateTime, now())],
-    ['admits', percent(backend.admission)],
+    ['admits', percent(backend.drain ? 0 : backend.admission)],
     ['latency', traffic.latencyP99 && `p50 ${span(traffic.latencyP50)}, p99 ${span(traffic.latencyP99)}`],
     ['in flight', traffic.inFlight],
     ['refused', `${rate(traffic.rejectedPerSecond)}/s`],
@@ -104,7 +104,7 @@ function state(backend, { backend: exact, policy, evidence, configRevision }) {
 
 function vantages({ pops, suspects, popsFailing, popsActive, popsNeeded, coverage }) {
   const vote = (pop) => (pop.failing ? ['failing alone', 'OPEN', 'bad'] : pop.votesFailing ? ['failing', 'PART', 'warn'] : ['well', 'CLOSED', 'good']);
-  return h('section', { class: 'panel wide' },
+  return h('section', { class: 'panel wide evidence' },
     h('header', {}, h('h2', {}, 'Evidence by POP'), h('span', { class: 'faint' },
       `${popsFailing} of ${popsActive} active POPs vote failing, ${popsNeeded} needed; ${percent(coverage)} of the agents report`)),
     pops.length > 0 && table('Evidence by POP', ['POP', 'Vote', 'Bad', 'Requests', 'Agents', 'Score', 'Left out'], pops.map((pop) => {

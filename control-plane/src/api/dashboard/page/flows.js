@@ -8,7 +8,7 @@ import { byName, percent, rate, regionOf, serviceOf } from './words.js';
 const DRAWN = 16;
 
 /** Sizes in the drawing's own units. */
-const [WIDTH, ROW, GAP, BAR, TEXT] = [420, 30, 18, 7, 92];
+const [WIDTH, ROW, GAP, BAR, TEXT] = [420, 30, 30, 7, 92];
 
 /** Requests a second by POP and region. They spill where the POP prefers another region. */
 function all() {
@@ -28,19 +28,18 @@ function all() {
   return [...found.values()];
 }
 
-/** Names with their totals, the largest first, and where each begins. */
-function side(flows, name, height) {
+/** Names with their totals, the largest first, and where each begins. Both sides have `rows` and one scale. */
+function side(flows, name, rows) {
   const sums = new Map();
   for (const flow of flows) {
     sums.set(flow[name], (sums.get(flow[name]) ?? 0) + flow.home + flow.spilled);
   }
   const ends = [...sums].map(([of, sum]) => ({ of, sum })).sort((a, b) => b.sum - a.sum || byName(a.of, b.of));
   const all = ends.reduce((sum, end) => sum + end.sum, 0) || 1;
-  const room = height - GAP * (ends.length - 1) - 14 * ends.length;
-  let y = 0;
+  const scale = (rows * ROW) / all;
+  let y = ((rows - ends.length) * GAP) / 2;
   for (const end of ends) {
-    Object.assign(end, { y, height: 14 + (room * end.sum) / all, used: 0, scale: 0 });
-    end.scale = end.height / (end.sum || 1);
+    Object.assign(end, { y, height: end.sum * scale, used: 0, scale });
     y += end.height + GAP;
   }
   return new Map(ends.map((end) => [end.of, end]));
@@ -61,11 +60,11 @@ export function flows() {
 }
 
 function drawing(found) {
-  const busiest = [...side(found, 'pop', 100).keys()].slice(0, DRAWN);
+  const busiest = [...side(found, 'pop', DRAWN).keys()].slice(0, DRAWN);
   const drawn = found.filter((flow) => busiest.includes(flow.pop));
   const most = Math.max(busiest.length, new Set(drawn.map((flow) => flow.region)).size);
-  const height = most * (ROW + GAP) - GAP + 14;
-  const [pops, regions] = [side(drawn, 'pop', height), side(drawn, 'region', height)];
+  const height = most * (ROW + GAP) - GAP;
+  const [pops, regions] = [side(drawn, 'pop', most), side(drawn, 'region', most)];
   const [from, to] = [TEXT, WIDTH - TEXT];
   drawn.sort((a, b) => regions.get(a.region).y - regions.get(b.region).y || pops.get(a.pop).y - pops.get(b.pop).y);
   const ribbons = drawn.flatMap((flow) => ['home', 'spilled'].filter((kind) => flow[kind] > 0).map((kind) => {
@@ -85,7 +84,7 @@ function drawing(found) {
     }, h('title', {}, `${flow.pop} → ${flow.region}: ${rate(flow[kind])}/s${kind === 'spilled' ? ', spilled over' : ''}`));
   }));
   const end = (x, textX, anchor) => ({ of, sum, y, height: tall }) => [
-    h('rect', { key: `bar ${anchor} ${of}`, class: 'bar', x, y: y.toFixed(1), width: BAR, height: tall.toFixed(1), rx: 2 }),
+    h('rect', { key: `bar ${anchor} ${of}`, class: 'bar', x, y: y.toFixed(1), width: BAR, height: Math.max(tall, 2).toFixed(1), rx: 2 }),
     h('text', { key: `name ${anchor} ${of}`, x: textX, y: (y + tall / 2).toFixed(1), 'text-anchor': anchor }, h('tspan', { x: textX, dy: '-0.1em' }, of),
       h('tspan', { class: 'faint', x: textX, dy: '1.15em' }, `${rate(sum)}/s`)),
   ];
@@ -93,7 +92,7 @@ function drawing(found) {
   const sum = drawn.reduce((all, flow) => all + flow.home + flow.spilled, 0);
   const label = drawn.map((flow) => `${flow.pop} to ${flow.region} ${rate(flow.home + flow.spilled)}/s`).join(', ');
   return [
-    h('svg', { viewBox: `0 -8 ${WIDTH} ${height + 26}`, role: 'img', 'aria-label': label },
+    h('svg', { viewBox: `0 -8 ${WIDTH} ${height + 32}`, role: 'img', 'aria-label': label },
       ribbons, [...pops.values()].map(end(from, from - 10, 'end')),
       [...regions.values()].map(end(to - BAR, to + 10, 'start'))),
     h('p', { class: spilled ? 'warn' : 'faint' }, spilled
