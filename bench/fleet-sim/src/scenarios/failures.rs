@@ -1,0 +1,302 @@
+//! Scenarios in which a backend fails.
+
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+
+use rampmeter_api::{
+    convert::from_timestamp,
+    v1::{self, fleet_service_client::FleetServiceClient},
+};
+use tokio::time::sleep;
+use tonic::transport::{Channel, Endpoint};
+
+use super::{Lab, micros_to_seconds};
+use crate::{
+    chance::Chance,
+    measure::Snapshot,
+    report::Section,
+    statistics::Times,
+    time::{MS, Micros, NEVER, SECOND},
+    traffic::Phase,
+};
+
+/// Agents hear of a fault this long before it begins, so that it finds them at work.
+const NOTICE: Micros = 2 * SECOND;
+
+/// How long to wait for a decision at all agents.
+const DECIDED_WITHIN: Micros = 30 * SECOND;
+
+/// How long to wait until a backend that recovered gets all its requests again.
+const CLOSED_WITHIN: Micros = 90 * SECOND;
+
+/// Flapping: how often, and the bounds of the time in which the backend fails or serves.
+const FLAPS: usize = 8;
+const FLAP_TIMES: (Micros, Micros) = (500 * MS, 3 * SECOND);
+
+/// How often a quiet backend gets many requests at once, and how long they last.
+const BURSTS: usize = 5;
+const BURST_FOR: Micros = 3 * SECOND;
+
+impl Lab {
+    /// The target's traffic while it serves.
+    fn busy_target(&self) -> Phase {
+        let agents = f64::from(self.options.agents);
+        Phase {
+            target_rate: Some(self.options.failing_requests / agents),
+            answer: self.options.answer,
+            ..Phase::CALM
+        }
+    }
+
+    pub(super) async fn outage(&self, title: &str, failing: f64) -> Result<Section, String> {
+        let serving = self.busy_target();
+        self.settle(serving).await;
+        let world = &self.world;
+        let sums = &world.sums;
+        world.take_errors();
+        sums.failed.store(0, Relaxed);
+        sums.first_failure.store(NEVER, Relaxed);
+        for marks in &world.marks {
+            marks.shut.store(NEVER, Relaxed);
+        }
+        let begin = world.now() + NOTICE;
+        let fails = Phase {
+            from: begin,
+            failing,
+            ..serving
+        };
+        self.announce(vec![serving, fails]);
+        sleep(Duration::from_micros(begin.saturating_sub(world.now()))).await;
+        let before = Snapshot::new(&self.control_planes, world);
+        let shut = self.shut_everywhere(begin).await;
+        let cpu = before.cpu_since(&self.control_planes);
+        let [up, down] = before.messages_since(world);
+        let mut section = Section::new(title);
+        section.add(
+            "requests_failed",
+            "requests that failed",
+            sums.failed.load(Relaxed) as f64,
+        );
+        let first_failure = sums.first_failure.load(Relaxed);
+        let decided = self.decided_after(begin).await?;
+        let to_decision = decided.map_or(f64::INFINITY, |at| {
+            at.saturating_sub(first_failure) as f64 / MS as f64
+        });
+        section.add(
+            "failure_to_decision_ms",
+            "first failure to decision, ms",
+            to_decision,
+        );
+        let since =
+            |from: Micros| Times::new(shut.iter().map(|at| at.saturating_sub(from)).collect());
+        let applied = since(decided.unwrap_or(begin));
+        for (key, words, share) in [
+            (
+                "decision_to_agents_median_ms",
+                "decision to agents, median, ms",
+                0.5,
+            ),
+            (
+                "decision_to_agents_p99_ms",
+                "decision to agents, p99, ms",
+                0.99,
+            ),
+            (
+                "decision_to_agents_max_ms",
+                "decision to agents, longest, ms",
+                1.0,
+            ),
+        ] {
+            section.add(key, words, applied.quantile(share));
+        }
+        let whole = since(first_failure).quantile(1.0);
+        section.add(
+            "failure_to_all_agents_ms",
+            "first failure to all agents, ms",
+            whole,
+        );
+        section.add("agents_decided", "agents that obey", shut.len() as f64);
+        section.add(
+            "control_plane_cpu_ms",
+            "control plane: CPU meanwhile, ms",
+            cpu[0] * 1000.0,
+        );
+        section.add(
+            "simulation_cpu_ms",
+            "simulation: CPU meanwhile, ms",
+            cpu[1] * 1000.0,
+        );
+        section.add(
+            "others_cpu_ms",
+            "others on this machine: CPU meanwhile, ms",
+            cpu[2] * 1000.0,
+        );
+        section.add("messages_up", "messages of all agents meanwhile", up);
+        section.add("messages_down", "messages to all agents meanwhile", down);
+        before.lateness(world, &mut section);
+        // A look at the open breaker, too.
+        sleep(Duration::from_secs(2)).await;
+        self.announce(vec![serving]);
+        let closed = self.closed(world.now()).await?;
+        section.add(
+            "closed_s",
+            "served in full again after its recovery, s",
+            closed,
+        );
+        section.errors = world.take_errors();
+        self.announce(vec![Phase::CALM]);
+        Ok(section)
+    }
+
+    /// When each agent shut the target's first region; waits until all have.
+    async fn shut_everywhere(&self, begin: Micros) -> Vec<Micros> {
+        loop {
+            let marks = self.world.marks.iter();
+            let shut = marks.map(|marks| marks.shut.load(Relaxed));
+            let shut: Vec<_> = shut.filter(|at| *at < NEVER).collect();
+            let connected = self.world.sums.in_sync.load(Relaxed) as usize;
+            let done = !shut.is_empty() && shut.len() >= connected;
+            if done || self.world.now() > begin + DECIDED_WITHIN {
+                return shut;
+            }
+            sleep(Duration::from_millis(2)).await;
+        }
+    }
+
+    pub(super) async fn flapping(&self) -> Result<Section, String> {
+        let serving = self.busy_target();
+        self.settle(serving).await;
+        let mut chance = Chance::new(self.options.seed, u64::MAX);
+        let mut phases = vec![serving];
+        let begin = self.world.now() + NOTICE;
+        let mut from = begin;
+        for failing in [1.0, 0.0].into_iter().cycle().take(2 * FLAPS) {
+            phases.push(Phase {
+                from,
+                failing,
+                ..serving
+            });
+            let spread = FLAP_TIMES.1 - FLAP_TIMES.0;
+            from += FLAP_TIMES.0 + chance.number() % spread;
+        }
+        self.world.take_errors();
+        self.world.sums.failed.store(0, Relaxed);
+        self.announce(phases);
+        let until = |at: Micros| Duration::from_micros(at.saturating_sub(self.world.now()));
+        sleep(until(begin)).await;
+        let before = Snapshot::new(&self.control_planes, &self.world);
+        sleep(until(from)).await;
+        let mut section = Section::new(format!(
+            "one backend fails {FLAPS} times in {} s",
+            (from - begin) / SECOND
+        ));
+        let failed = self.world.sums.failed.load(Relaxed);
+        section.add("requests_failed", "requests that failed", failed as f64);
+        let opened = self.openings(begin).await?.len();
+        section.add("openings", "decisions to open", opened as f64);
+        before.steady(&self.control_planes, &self.world, &mut section);
+        before.lateness(&self.world, &mut section);
+        let closed = self.closed(from).await?;
+        section.add(
+            "closed_s",
+            "served in full again after the last failure, s",
+            closed,
+        );
+        section.errors = self.world.take_errors();
+        self.announce(vec![Phase::CALM]);
+        Ok(section)
+    }
+
+    pub(super) async fn burst(&self) -> Result<Section, String> {
+        let quiet = Phase {
+            target_rate: Some(0.0),
+            ..Phase::CALM
+        };
+        let title = "quiet backends get many requests at once, of which 1 % fail";
+        self.count_openings(title, quiet, 0.01).await
+    }
+
+    pub(super) async fn partial(&self) -> Result<Section, String> {
+        let title = "10 % of the requests to a busy backend begin to fail";
+        self.count_openings(title, self.busy_target(), 0.1).await
+    }
+
+    /// Goes from `before` to a busy backend with this share `failing`, several times.
+    async fn count_openings(
+        &self,
+        title: &str,
+        before: Phase,
+        failing: f64,
+    ) -> Result<Section, String> {
+        let mut section = Section::new(title);
+        let mut opened = 0;
+        for _ in 0..BURSTS {
+            self.settle(before).await;
+            let begin = self.world.now() + NOTICE;
+            let busy = Phase {
+                from: begin,
+                failing,
+                ..self.busy_target()
+            };
+            self.announce(vec![before, busy]);
+            let end = begin + BURST_FOR;
+            sleep(Duration::from_micros(end.saturating_sub(self.world.now()))).await;
+            opened += self.openings(begin).await?.len();
+        }
+        section.add("bursts", "bursts", BURSTS as f64);
+        section.add("openings", "decisions to open", opened as f64);
+        section.errors = self.world.take_errors();
+        self.announce(vec![Phase::CALM]);
+        Ok(section)
+    }
+
+    async fn client(&self) -> Result<FleetServiceClient<Channel>, String> {
+        let address = format!("http://{}", self.control_planes[0].address);
+        let failed = |error| format!("the control plane cannot be asked: {error}");
+        let endpoint = Endpoint::from_shared(address).map_err(failed)?;
+        let channel = endpoint.connect().await.map_err(failed)?;
+        Ok(FleetServiceClient::new(channel))
+    }
+
+    /// When the fleet decided to open the target's first region, since `begin`.
+    async fn openings(&self, begin: Micros) -> Result<Vec<Micros>, String> {
+        let request = v1::ListEventsRequest {
+            backend: self.world.names.backends[0].clone(),
+            page_size: 100,
+            ..v1::ListEventsRequest::default()
+        };
+        let answer = self.client().await?.list_events(request).await;
+        let answer = answer.map_err(|status| format!("no events: {}", status.message()))?;
+        let events = answer.into_inner().events.into_iter();
+        let opened = events.filter(|event| {
+            event.kind() == v1::EventKind::Transition
+                && event.scope() == v1::Scope::Fleet
+                && event.to_state() == v1::BreakerState::Open
+        });
+        let times = opened.filter_map(|event| from_timestamp(&event.event_time?));
+        let times = times.map(|at| self.world.at_unix(Duration::from_millis(at.as_millis())));
+        Ok(times.filter(|at| *at >= begin).collect())
+    }
+
+    async fn decided_after(&self, begin: Micros) -> Result<Option<Micros>, String> {
+        Ok(self.openings(begin).await?.into_iter().min())
+    }
+
+    /// Waits until the target's first region gets all its requests. Returns the seconds since
+    /// `begin`.
+    async fn closed(&self, begin: Micros) -> Result<f64, String> {
+        let mut client = self.client().await?;
+        let name = self.world.names.backends[0].clone();
+        while self.world.now() < begin + CLOSED_WITHIN {
+            let request = v1::GetBackendRequest { name: name.clone() };
+            let answer = client.get_backend(request).await;
+            let answer = answer.map_err(|status| format!("no backend: {}", status.message()))?;
+            let backend = answer.into_inner().backend.unwrap_or_default();
+            let closed = backend.state() == v1::BreakerState::Closed;
+            if closed && backend.admission.is_none_or(|admission| admission >= 1.0) {
+                return Ok(micros_to_seconds(self.world.now().saturating_sub(begin)));
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        Ok(f64::INFINITY)
+    }
+}
