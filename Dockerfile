@@ -1,7 +1,7 @@
 # syntax=docker/dockerfile:1
 # Every Rampmeter binary in one small image; docker-compose.yml picks one each.
-# `docker build --build-arg PROFILED=yes .` takes a quarter of an hour more, and makes an agent that needs less CPU:
-# see bench/pgo.sh.
+# `docker build --build-arg PROFILED=yes --ulimit nofile=16384 .` takes half an hour more on two cores, and makes an
+# agent that needs less CPU: see bench/pgo.sh.
 
 FROM rust:1.95-slim-bookworm AS build
 WORKDIR /src
@@ -9,6 +9,11 @@ COPY . .
 ARG PROFILED=
 # What `--version` names: `--build-arg RAMPMETER_COMMIT=$(git rev-parse --short HEAD)`.
 ARG RAMPMETER_COMMIT=
+RUN if [ -n "$PROFILED" ]; then \
+        apt-get update \
+        && apt-get install --yes --no-install-recommends wrk nghttp2-client bolt-19 llvm-19 \
+        && bench/pgo.sh --check; \
+    fi
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
     cargo build --release --locked \
@@ -16,12 +21,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     && mkdir /out \
     && cp target/release/control-plane target/release/gateway-agent \
           target/release/rampctl target/release/rampmeter-demo /out/ \
-    && if [ -n "$PROFILED" ]; then \
-        apt-get update \
-        && apt-get install --yes --no-install-recommends wrk nghttp2-client bolt-19 llvm-19 \
-        && bench/pgo.sh \
-        && cp target/pgo/gateway-agent /out/; \
-    fi
+    && if [ -n "$PROFILED" ]; then bench/pgo.sh && cp target/pgo/gateway-agent /out/; fi
 
 FROM debian:bookworm-slim
 # Public authorities, for backends with https.

@@ -4,7 +4,7 @@
 #
 #   bench/pgo.sh            builds it
 #   bench/pgo.sh --test     also treats the agent's unit tests like that, and runs them: ten minutes more
-#   bench/pgo.sh --check    only says which of the tools are missing
+#   bench/pgo.sh --check    only says what is missing
 #
 # Needs Debian's wrk, nghttp2-client, bolt-19 and llvm-19. LLVM_BOLT names another folder of LLVM's programs, and
 # LLVM_PROFDATA another llvm-profdata, of version 19 or later. That of `rustup component add llvm-tools` is taken first.
@@ -24,6 +24,15 @@ if [ -n "$missing" ]; then
     echo "bench/pgo.sh lacks$missing: apt install wrk nghttp2-client bolt-19 llvm-19" >&2
     exit 1
 fi
+if ! taskset --cpu-list 0 taskset --cpu-list 1 true 2>/dev/null; then
+    echo "bench/pgo.sh needs cores 0 and 1: one for the agent, one for its load" >&2
+    exit 1
+fi
+measures=()
+if ! (ulimit -Sn 16384) 2>/dev/null; then
+    echo "bench/pgo.sh leaves idle connections and TLS out of the profile: they need 16384 open files (ulimit -Hn)" >&2
+    measures=(small large refusal http2 steady)
+fi
 [ "${1:-}" != --check ] || exit 0
 dir=$PWD/target/pgo
 
@@ -33,7 +42,7 @@ compile() {
 }
 
 exercise() {
-    AGENT=$1 target/release/gateways --alone --rounds 1
+    AGENT=$1 target/release/gateways --alone --rounds 1 "${measures[@]}"
 }
 
 # PROGRAM RESULT USE: lays PROGRAM out by what it does when it is used.

@@ -24,6 +24,9 @@ use tokio::signal::unix::{SignalKind, signal};
 /// Both sides of each connection of the crowd, and then some.
 const DESCRIPTORS: u64 = 16_384;
 
+/// Enough for the agent alone without the crowd, and what image builders allow.
+const FEW_DESCRIPTORS: u64 = 1024;
+
 /// A gateway is below its saturation with this, in requests a second, on what
 /// we measure on; Envoy is not.
 const STEADY: u32 = 20_000;
@@ -53,6 +56,12 @@ struct Args {
     /// Be the backend
     #[arg(long, hide = true)]
     backend: bool,
+}
+
+impl Args {
+    fn includes(&self, measure: Measure) -> bool {
+        self.measures.is_empty() || self.measures.contains(&measure)
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -91,7 +100,10 @@ async fn main() -> anyhow::Result<()> {
 
 async fn run(args: &Args) -> anyhow::Result<()> {
     leave_the_gateways_core()?;
-    raise_descriptors(DESCRIPTORS)?;
+    raise_descriptors(match args.alone && !args.includes(Measure::Idle) {
+        true => FEW_DESCRIPTORS,
+        false => DESCRIPTORS,
+    })?;
     // Rather now than after the first measures.
     load::check()?;
     let mut kinds = vec![Kind::Agent];
@@ -117,7 +129,7 @@ async fn run(args: &Args) -> anyhow::Result<()> {
         lab.rounds, lab.seconds
     );
     for measure in Measure::value_variants() {
-        if args.measures.is_empty() || args.measures.contains(measure) {
+        if args.includes(*measure) {
             match measure {
                 Measure::Small => small(&lab).await?,
                 Measure::Large => large(&lab).await?,
