@@ -35,6 +35,9 @@ pub(crate) const LEAST_PROGRESS: usize = 1 << 10;
 /// time up to the same.
 pub(crate) const REST_AFTER: Duration = Duration::from_secs(2);
 
+// A resting connection is not checked again, so a drain must be able to close it by then.
+const _: () = assert!(LAST_REQUEST.as_millis() <= REST_AFTER.as_millis());
+
 /// Largest interval between checks of the time-outs.
 const LOOK_AT_LEAST_EVERY: Duration = Duration::from_secs(1);
 
