@@ -313,7 +313,8 @@ impl Dialer {
             End::Refused(status) if status.code() == Code::AlreadyExists => tracing::error!(
                 address,
                 again_in,
-                "another agent of this name is connected: give one of them another --id ({})",
+                "another agent of this name is connected, or was seconds ago; if this goes on, \
+                 give one of them another --id ({})",
                 status.message()
             ),
             End::Refused(status) => tracing::error!(
