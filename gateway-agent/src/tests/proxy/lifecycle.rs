@@ -47,6 +47,10 @@ async fn a_request_on_its_way_as_a_drain_begins_is_answered() {
     client.until("ok").await;
     rig.drain();
     rig.closed().await;
+    assert_last_request_is_answered(rig, client, upstream).await;
+}
+
+async fn assert_last_request_is_answered(rig: Rig, mut client: Wire, mut upstream: Wire) {
     client.write(GET).await;
     upstream.head().await;
     upstream.write(OK).await;
@@ -87,14 +91,8 @@ async fn answered_across_a_drain() -> (Rig, Wire, Wire) {
 
 #[tokio::test]
 async fn an_answer_that_began_before_a_drain_may_be_followed_by_a_request() {
-    let (rig, mut client, mut upstream) = answered_across_a_drain().await;
-    client.write(GET).await;
-    upstream.head().await;
-    upstream.write(OK).await;
-    let answer = client.rest().await;
-    assert!(answer.contains("\r\nconnection: close\r\n"), "{answer}");
-    assert!(answer.ends_with("\r\n\r\nok"), "{answer}");
-    rig.ended().await;
+    let (rig, client, upstream) = answered_across_a_drain().await;
+    assert_last_request_is_answered(rig, client, upstream).await;
 }
 
 #[tokio::test]
