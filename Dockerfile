@@ -1,6 +1,6 @@
 # syntax=docker/dockerfile:1
 # Every Rampmeter binary in one small image; docker-compose.yml picks one each.
-# `docker build --build-arg PROFILED=yes --ulimit nofile=16384 .` takes half an hour more on two cores, and makes an
+# `docker build --build-arg PROFILED=yes --ulimit nofile=16384 .` takes longer, and makes an
 # agent that needs less CPU: see bench/pgo.sh.
 
 FROM rust:1.95-slim-bookworm AS build

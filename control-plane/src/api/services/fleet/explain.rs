@@ -127,7 +127,7 @@ fn low_coverage(evidence: &v1::Evidence, policy: &BreakerPolicy) -> String {
         return String::new();
     }
     format!(
-        " Only {:.0} % of the agents report, and {:.0} % must to open it for the fleet (breaker.min_coverage).",
+        " Only {:.0} % of the agents report, and {:.0} % are needed to open it for the fleet (breaker.min_coverage).",
         (evidence.coverage * 100.0).floor(),
         policy.min_coverage * 100.0
     )
@@ -419,7 +419,7 @@ mod tests {
         };
         assert_eq!(
             said(2, 0.499),
-            " Only 49 % of the agents report, and 50 % must to open it for the fleet (breaker.min_coverage)."
+            " Only 49 % of the agents report, and 50 % are needed to open it for the fleet (breaker.min_coverage)."
         );
         assert_eq!(said(2, 0.5), "");
         assert_eq!(said(0, 0.2), "");
