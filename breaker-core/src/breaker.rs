@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 pub use self::happening::{Happening, Input, Step, TrialOutcome};
 pub use crate::trial::{TrialCandidate, choose_trial};
 use crate::{
+    admission::{Limits, PopDecision},
     ids::{AgentId, PopId},
     policy::{BreakerPolicy, Mode},
     shed::Mix,
@@ -235,15 +236,10 @@ impl Breaker {
     /// Share of requests let through at `pop` (`None`: where no POP has its own circuit): the
     /// lowest of the fleet's, the POP's and the throttle's. Modes may override it.
     pub fn admission(&self, policy: &BreakerPolicy, pop: Option<&PopId>, now: Timestamp) -> f64 {
-        match self.mode(policy) {
-            Mode::ForcedOpen => 0.0,
-            Mode::Shadow | Mode::ForcedClosed | Mode::Disabled => 1.0,
-            Mode::Enforce => {
-                let own = self.circuit(pop).map_or(1.0, |c| c.admission(now));
-                let throttle = self.throttle.map_or(1.0, |throttle| throttle.admission);
-                own.min(self.fleet.admission(now)).min(throttle)
-            }
-        }
+        let own = pop.and_then(|pop| self.pops.get(pop));
+        let throttle = self.throttle.map(|throttle| throttle.admission);
+        let decision = PopDecision::new(&self.fleet, own, throttle, policy.ramp_duration);
+        Limits::of(self.mode(policy), Some(decision), None, now).admission(now)
     }
 
     /// The circuit of a scope; `None` is the fleet's.

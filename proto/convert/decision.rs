@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use breaker_core::{
     BackendName, Breaker, BreakerPolicy, Circuit, Mix, Mode, PopId, Ramp, Timestamp, Version,
+    admission::PopDecision,
     breaker::{Override, StateName},
 };
 
@@ -49,6 +50,12 @@ impl Decision {
             Some(over) if over.expires <= now => configured,
             _ => self.mode,
         }
+    }
+
+    /// The part of it that concerns one POP.
+    pub fn for_pop(&self, pop: &PopId) -> PopDecision<'_> {
+        let own = self.pops.get(pop);
+        PopDecision::new(&self.fleet, own, self.throttle, self.ramp_duration)
     }
 }
 

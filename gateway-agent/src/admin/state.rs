@@ -3,7 +3,9 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
-use breaker_core::{Circuit, Mode, Timestamp, breaker::StateName, steering::Fault};
+use breaker_core::{
+    Circuit, Mode, Timestamp, admission::Shares, breaker::StateName, steering::Fault,
+};
 use fleet_config::RequestKey;
 use rampmeter_api::convert::decision::Decision;
 use serde_json::{Value, json};
@@ -13,7 +15,7 @@ use crate::{
         blame::{Accused, By},
         recorder::{Counters, OUTCOMES, REFUSALS, RETRIES, SERVED, Tally},
         refusal::RefusalReason,
-        stance::{Rule, Shares, Stance, ruling},
+        rule::{AdmissionRule, Rule, ruling},
         way::{Course, Injection, Way},
     },
     backend::addresses::TargetAddress,
@@ -283,7 +285,7 @@ fn mode_name(mode: Mode) -> &'static str {
 /// The decision that refuses requests; null if none does.
 fn decided_by(
     control: &Control,
-    stance: &Stance,
+    stance: &AdmissionRule,
     held: Option<&Held<Decision>>,
 ) -> Option<&'static str> {
     let own = |held: &Held<Decision>| {

@@ -24,9 +24,9 @@ use crate::{
         permit::Permit,
         queue::Queue,
         recorder::Recorder,
+        rule::AdmissionRule,
         service::Wish,
         shed_order::ByPriority,
-        stance::Stance,
         touched::Mark,
         usual::{Judged, Usual, Usuals},
     },
@@ -65,7 +65,7 @@ impl Backend {
             name: name.clone(),
             index,
             salt: ShedKey::of(name.as_str().as_bytes()),
-            stance: ArcSwap::from_pointee(Stance::pass()),
+            stance: ArcSwap::from_pointee(AdmissionRule::pass()),
             avoid: Avoid::default(),
             addresses: Addresses::default(),
             tls: ArcSwapOption::empty(),
@@ -127,7 +127,7 @@ pub(crate) struct Live {
     pub(crate) index: BackendIndex,
     /// Makes its shedding independent of the plan's.
     pub(crate) salt: ShedKey,
-    pub(crate) stance: ArcSwap<Stance>,
+    pub(crate) stance: ArcSwap<AdmissionRule>,
     /// Reasons to use other regions first.
     pub(crate) avoid: Avoid,
     /// Its endpoints.

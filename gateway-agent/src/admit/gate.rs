@@ -1,7 +1,7 @@
 //! The gate that every request passes: which region takes it now, if any?
 //!
 //! Nothing here waits or locks, and only an admitted request's permit is allocated. The answer
-//! comes from the service's [`Way`] and the backends' [`Stance`]s, which the control side
+//! comes from the service's [`Way`] and the backends' [`AdmissionRule`]s, which the control side
 //! computes and swaps in as a whole; requests only read them, count, and claim trial leases by
 //! compare-exchange.
 
@@ -14,7 +14,9 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::{breaker::Version, shed::ShedKey, steering::Fault, time::Timestamp};
+use breaker_core::{
+    admission::retry_after, breaker::Version, shed::ShedKey, steering::Fault, time::Timestamp,
+};
 
 use crate::{
     admit::{
@@ -23,9 +25,9 @@ use crate::{
         permit::{Admitted, Permit},
         recorder::Tally,
         refusal::{Denied, OverQuota, Refusal, RefusalReason},
+        rule::{AdmissionRule, Answer},
         service::{Service, ServiceCell, Wish},
         snapshot::Snapshot,
-        stance::{Answer, Stance, later},
         way::{Course, Way},
     },
     clock::Clock,
@@ -162,7 +164,7 @@ impl CoreGate {
         };
         let taken = quota.take(wish.caller, self.clock.nanos_at(started));
         taken.map_err(|wait| OverQuota {
-            retry_after: wait + later(0.0, self.roll()),
+            retry_after: wait + retry_after::soon(self.roll()),
             rate: quota.settings().rate,
             service: service.name.clone(),
         })
@@ -248,7 +250,7 @@ impl Asking<'_> {
     fn take(
         &self,
         cell: &Cell,
-        stance: &Stance,
+        stance: &AdmissionRule,
         planned: bool,
     ) -> Result<Option<Arc<Lease>>, (RefusalReason, Option<f64>)> {
         match stance.answer(self.now, planned) {
@@ -313,7 +315,7 @@ impl Asking<'_> {
     }
 
     /// Its position in the backend's demand.
-    pub(super) fn rank(&self, cell: &Cell, stance: &Stance) -> f64 {
+    pub(super) fn rank(&self, cell: &Cell, stance: &AdmissionRule) -> f64 {
         let place = match self.wish.key {
             Some(key) => self.place(key, cell.live.salt),
             None => cell.places.next(self.wish.priority),
@@ -327,7 +329,7 @@ impl Asking<'_> {
 
     pub(super) fn turned(
         &self,
-        stance: &Stance,
+        stance: &AdmissionRule,
         reason: RefusalReason,
         among: Option<f64>,
     ) -> Turned {
@@ -342,7 +344,7 @@ impl Asking<'_> {
     pub(super) fn permit(
         &self,
         cell: &Arc<Cell>,
-        stance: &Stance,
+        stance: &AdmissionRule,
         shuts: u32,
         trial: Option<Arc<Lease>>,
     ) -> Permit {

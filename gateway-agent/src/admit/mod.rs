@@ -1,5 +1,5 @@
-//! What requests and the control side share, without a lock: the stance and the
-//! way that are read, the leases that are claimed, the counts that are written.
+//! What requests and the control side share, without a lock: the admission rule and
+//! the way that are read, the leases that are claimed, the counts that are written.
 
 pub mod accused;
 pub(crate) mod avoid;
@@ -17,6 +17,7 @@ mod readmit;
 pub mod recorder;
 pub mod refusal;
 mod regions;
+pub mod rule;
 pub mod service;
 mod shed_order;
 pub mod snapshot;

@@ -7,8 +7,8 @@ use crate::admit::{
     gate::{Asking, CoreGate, MakeRoom, refusal},
     permit::Permit,
     refusal::Refusal,
+    rule::Answer,
     service::{Service, Wish},
-    stance::Answer,
     steer::Placed,
     way::Course,
 };

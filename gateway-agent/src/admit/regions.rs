@@ -2,14 +2,16 @@
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
+use breaker_core::admission::retry_after;
+
 use crate::admit::{
     backend::Backend,
     gate::{Asking, refused},
     permit::Permit,
     recorder::Tally,
     refusal::{Denied, Shed},
+    rule::Answer,
     service::Service,
-    stance::{Answer, later},
     steer::{Bands, Placed},
 };
 
@@ -125,7 +127,7 @@ impl Asking<'_> {
                 Err(refused(home, self.turned(&stance, reason, None)))
             }
             _ => Err(Denied::Shed(Shed {
-                retry_after: later(shed, self.gate.roll()),
+                retry_after: retry_after::without_room(shed, self.gate.roll()),
                 version: self.way.version,
                 service: service.name.clone(),
             })),

@@ -1,5 +1,5 @@
 //! One backend on the control side: its counts, local breaker, leases and unreported counts,
-//! and the resulting stance.
+//! and the resulting admission rule.
 
 use std::{collections::VecDeque, sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::{
         blame::Blame,
         lease::Lease,
         recorder::{Counters, Reading, Tally},
-        stance::{Inputs, Rule, Stance, ruling},
+        rule::{AdmissionRule, Inputs, Rule, ruling},
     },
     clock::unix_ms,
     fleet::{
@@ -135,7 +135,10 @@ impl Watched {
     /// It left the configuration; its last requests pass.
     pub fn retire(&mut self) {
         self.give_back(|_| true);
-        self.backend.live.stance.store(Arc::new(Stance::pass()));
+        self.backend
+            .live
+            .stance
+            .store(Arc::new(AdmissionRule::pass()));
         for cell in &self.backend.cells {
             cell.forget_usuals();
         }
@@ -146,8 +149,8 @@ impl Watched {
         self.read.get()
     }
 
-    /// The stance in force.
-    pub fn stance(&self) -> Arc<Stance> {
+    /// The admission rule in force.
+    pub fn stance(&self) -> Arc<AdmissionRule> {
         self.backend.live.stance.load_full()
     }
 
@@ -277,7 +280,7 @@ impl Watched {
         }
     }
 
-    /// Steps the local breaker and computes the stance. Returns the fleet's leases that ended.
+    /// Steps the local breaker and computes the rule. Returns the fleet's leases that ended.
     pub fn refresh(&mut self, context: &Context<'_>) -> Vec<(Arc<Lease>, TrialOutcome)> {
         let now = context.now;
         let fresh = context
@@ -287,7 +290,7 @@ impl Watched {
         self.overridden = over.is_some_and(|over| now < over.expires);
         self.move_local(context, fresh);
         let ended = self.ended_leases(now);
-        let stance = Stance::of(&Inputs {
+        let stance = AdmissionRule::of(&Inputs {
             decision: context.held.map(|held| &held.decision),
             fresh,
             pop: &context.identity.pop,
@@ -387,7 +390,7 @@ impl Watched {
             .collect()
     }
 
-    fn take(&mut self, stance: Stance) {
+    fn take(&mut self, stance: AdmissionRule) {
         let live = &self.backend.live;
         if **live.stance.load() == stance {
             return;

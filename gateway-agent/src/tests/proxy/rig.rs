@@ -21,9 +21,9 @@ use crate::{
         gate::CoreGate,
         recorder::Tally,
         refusal::RefusalReason,
+        rule::{AdmissionRule, Rule},
         service::Service,
         snapshot::Snapshot,
-        stance::{Rule, Stance},
         way::Way,
     },
     backend::tls::Tls,
@@ -157,7 +157,7 @@ impl Rig {
 
     /// Refuses everything for a region.
     pub(super) fn refuse(&self, region: &str, reason: RefusalReason, until: Duration) {
-        let stance = Stance {
+        let stance = AdmissionRule {
             rule: Rule::Refuse {
                 reason,
                 until: Timestamp::from_millis(until.as_millis() as u64),
