@@ -23,6 +23,7 @@ pub mod policy;
 pub mod probing;
 pub mod queue;
 pub mod quota;
+pub mod reporting;
 pub mod shed;
 pub mod steering;
 pub mod step;

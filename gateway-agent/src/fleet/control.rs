@@ -490,7 +490,7 @@ impl Control {
         let urgent = urgent && self.pace.allow(now);
         let hot = link.hot;
         // Calm ones report together, in one message.
-        let calm = match now.since(link.calm_told) >= link.calm {
+        let calm = match link.calm_round.due_at() <= now {
             true => Duration::ZERO,
             false => Duration::MAX,
         };
@@ -509,8 +509,8 @@ impl Control {
             .filter(|steered| (urgent && steered.is_urgent()) || steered.is_due(now, calm, hot));
         let due_services = due_services.map(|steered| Due::Service(steered.service.name.clone()));
         let due: Vec<_> = due.chain(due_services).collect();
-        if calm.is_zero() && !due.is_empty() {
-            link.calm_told = now;
+        if !due.is_empty() {
+            link.calm_round.told(now, link.calm);
         }
         let mut sources = Sources { backends, services };
         let reported = link.report(due, &mut sources, now);

@@ -3,7 +3,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{BackendName, Timestamp, ids::ServiceName};
+use breaker_core::{
+    BackendName, Timestamp,
+    ids::ServiceName,
+    reporting::{self, CalmRound},
+};
 use prost::Message;
 use rampmeter_api::v1::{self, connect_request::Message as Up};
 use tokio::sync::mpsc;
@@ -17,9 +21,9 @@ use crate::{
 pub const QUEUE: usize = 64;
 
 /// Report rates when Welcome names none.
-pub const CALM: Duration = Duration::from_secs(1);
+pub const CALM: Duration = reporting::CALM;
 /// See [`CALM`].
-pub const HOT: Duration = Duration::from_millis(100);
+pub const HOT: Duration = reporting::HOT;
 
 /// Largest part of a report: a backend's 500 slots and full histogram, or a service's 256
 /// quotas.
@@ -38,8 +42,8 @@ pub struct Link {
     pub hot: Duration,
     /// When the last report was sent.
     pub(crate) told: Timestamp,
-    /// When calm backends and services last reported, all together.
-    pub(crate) calm_told: Timestamp,
+    /// When calm backends and services report next, all together.
+    pub(crate) calm_round: CalmRound,
 }
 
 /// A backend or service with a report due.
@@ -74,7 +78,7 @@ impl Link {
             calm,
             hot,
             told: Timestamp::default(),
-            calm_told: Timestamp::default(),
+            calm_round: CalmRound::default(),
         }
     }
 

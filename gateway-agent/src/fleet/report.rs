@@ -1,11 +1,13 @@
-//! Decides what is reported and when: outcomes in 20 ms slots, once a second when calm, more often
-//! when hot, and at once after a failure. Pure: time is an argument.
+//! What an agent reports: outcomes in 20 ms slots, and their form on the wire.
+//! [`breaker_core::reporting`] decides when. Pure: time is an argument.
 
 use std::{collections::VecDeque, time::Duration};
 
+pub use breaker_core::reporting::{Pace, Rhythm};
 use breaker_core::{
     AccusedKind, Counts, Seen, Timestamp, Window,
     histogram::BUCKETS,
+    reporting::{self, Urgency},
     window::{SLOT, slot_start},
 };
 use rampmeter_api::{
@@ -19,28 +21,10 @@ use crate::admit::{
 };
 
 /// Older counts are dropped: the control plane's window does not reach further back.
-pub const MAX_AGE: Duration = Duration::from_secs(10);
+pub const MAX_AGE: Duration = reporting::MAX_AGE;
 
 /// Largest report, encoded (the wire's limit is 256 KiB; the rest is framing).
 pub const MAX_REPORT_BYTES: usize = 255 * 1024;
-
-/// How long reports stay hot after a failure.
-const HOT_FOR: Duration = Duration::from_secs(10);
-
-/// After the control plane asks, reports are sent every slot for this long.
-const PROMPT_FOR: Duration = Duration::from_secs(1);
-
-/// Empty ones are sent this often, since a missing report would be ambiguous.
-const EMPTY_EVERY: Duration = Duration::from_millis(100);
-
-/// Least time between expedited reports.
-const MIN_GAP: Duration = SLOT;
-
-/// Expedited reports a second, in the long run.
-const URGENT_RATE: f64 = 10.0;
-
-/// Expedited reports at once.
-const URGENT_BURST: f64 = 5.0;
 
 /// Latencies by bucket, since the start.
 pub type Latencies = [u64; BUCKETS];
@@ -83,100 +67,12 @@ impl Slots {
     }
 }
 
-/// When to report one backend or service.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct Rhythm {
-    urgent: bool,
-    hot_until: Timestamp,
-    prompt_until: Timestamp,
-    sent: Timestamp,
-}
-
-impl Rhythm {
-    /// Makes reports hot for a while.
-    pub fn heat(&mut self, now: Timestamp) {
-        self.hot_until = now + HOT_FOR;
-    }
-
-    /// Whether reports are hot.
-    pub fn is_hot(&self, now: Timestamp) -> bool {
-        now < self.hot_until
-    }
-
-    /// Requests an expedited report.
-    pub fn hurry(&mut self) {
-        self.urgent = true;
-    }
-
-    /// Whether an expedited report is due.
-    pub fn is_urgent(&self) -> bool {
-        self.urgent
-    }
-
-    /// The control plane asked for prompt reports.
-    pub fn asked(&mut self, now: Timestamp) {
-        self.prompt_until = now + PROMPT_FOR;
-        self.hot_until = now + HOT_FOR;
-        self.sent = Timestamp::default();
-    }
-
-    /// Whether prompt reports are on.
-    pub fn is_prompt(&self, now: Timestamp) -> bool {
-        now < self.prompt_until
-    }
-
-    /// Whether a regular report is due. `calm`: nothing is wrong.
-    pub fn is_due(&self, now: Timestamp, calm: bool, intervals: (Duration, Duration)) -> bool {
-        if self.is_prompt(now) {
-            return now.since(self.sent) >= SLOT;
-        }
-        let interval = match calm && !self.is_hot(now) {
-            true => intervals.0,
-            false => intervals.1,
-        };
-        now.since(self.sent) >= interval
-    }
-
-    /// Time of the last report.
-    pub fn told_at(&self) -> Timestamp {
-        self.sent
-    }
-
-    /// Records that a report was sent.
-    pub fn told(&mut self, now: Timestamp) {
-        self.urgent = false;
-        self.sent = now;
-    }
-}
-
-/// Recent slow calls, to distinguish chance from a slow backend.
-#[derive(Debug, Clone, Copy, Default)]
-struct SlowLately {
-    requests: f64,
-    slow: f64,
-    at: Timestamp,
-}
-
-impl SlowLately {
-    /// How long they count.
-    const LASTS: Duration = Duration::from_secs(5);
-
-    /// Whether there are more slow calls than by chance.
-    fn is_notable(&mut self, now: Timestamp, counts: Counts) -> bool {
-        let fades = (-now.since(self.at).as_secs_f64() / Self::LASTS.as_secs_f64()).exp();
-        self.requests = self.requests * fades + counts.requests as f64;
-        self.slow = self.slow * fades + counts.slow as f64;
-        self.at = now;
-        counts.slow > 0 && self.slow >= 2.0 && self.slow * 5.0 >= self.requests
-    }
-}
-
 /// One backend's unreported counts.
 #[derive(Debug)]
 pub struct Pending {
     slots: Slots,
     rhythm: Rhythm,
-    slow: SlowLately,
+    urgency: Urgency,
     max_retry_after: Duration,
     /// The histogram of the last report.
     latencies: Option<Box<Latencies>>,
@@ -201,7 +97,7 @@ impl Default for Pending {
         Self {
             slots: Slots::default(),
             rhythm: Rhythm::default(),
-            slow: SlowLately::default(),
+            urgency: Urgency::default(),
             max_retry_after: Duration::ZERO,
             latencies: None,
             latencies_sent: Timestamp::default(),
@@ -214,11 +110,8 @@ impl Pending {
     pub fn add(&mut self, now: Timestamp, delta: &Counters, retry_after: Duration) {
         self.slots.add(now, delta);
         self.max_retry_after = self.max_retry_after.max(retry_after);
-        let counts = seen(delta).as_slow();
-        let slow = self.slow.is_notable(now, counts);
-        if slow || counts.failures + counts.overloads > 0 {
-            self.rhythm.hurry();
-            self.rhythm.heat(now);
+        if self.urgency.note(now, seen(delta).as_slow()) {
+            self.rhythm.failed(now);
         }
     }
 
@@ -232,10 +125,9 @@ impl Pending {
         self.rhythm.hurry();
     }
 
-    /// The next regular report is a whole interval away: thousands of agents obey a decision at
-    /// once, while others still wait for it.
+    /// Moves the next regular report a whole interval away.
     pub fn put_off(&mut self, now: Timestamp) {
-        self.rhythm.sent = now;
+        self.rhythm.put_off(now);
     }
 
     /// The control plane asks for reports: one within a slot, then promptly.
@@ -252,7 +144,7 @@ impl Pending {
     /// admission.
     pub fn is_due(&self, now: Timestamp, closed: bool, calm: Duration, hot: Duration) -> bool {
         match self.slots.is_empty() {
-            true => self.rhythm.is_prompt(now) && now.since(self.rhythm.told_at()) >= EMPTY_EVERY,
+            true => self.rhythm.empty_due_at(now) == Some(now),
             false => self.rhythm.is_due(now, closed, (calm, hot)),
         }
     }
@@ -410,39 +302,5 @@ fn rejections(sum: &Counters) -> v1::Rejections {
         limit: sum.get(Tally::RefusedLimit),
         r#override: sum.get(Tally::RefusedOverride),
         throttle: sum.get(Tally::RefusedThrottle),
-    }
-}
-
-/// Limits expedited reports: a token bucket with a least distance.
-#[derive(Debug)]
-pub struct Pace {
-    tokens: f64,
-    filled: Timestamp,
-    last: Option<Timestamp>,
-}
-
-impl Default for Pace {
-    fn default() -> Self {
-        Self {
-            tokens: URGENT_BURST,
-            filled: Timestamp::default(),
-            last: None,
-        }
-    }
-}
-
-impl Pace {
-    /// Takes a token for an expedited report, if one may be sent now.
-    pub fn allow(&mut self, now: Timestamp) -> bool {
-        let earned = now.since(self.filled).as_secs_f64() * URGENT_RATE;
-        self.tokens = (self.tokens + earned).min(URGENT_BURST);
-        self.filled = self.filled.max(now);
-        let apart = self.last.is_none_or(|last| now.since(last) >= MIN_GAP);
-        let allowed = apart && self.tokens >= 1.0;
-        if allowed {
-            self.tokens -= 1.0;
-            self.last = Some(now);
-        }
-        allowed
     }
 }

@@ -86,12 +86,10 @@ impl Steered {
         self.slots.add(now, &delta);
         let failed = delta.get(Tally::Failed) > 0;
         let refused = delta.get(Tally::Refused) + delta.get(Tally::OverQuota) > 0;
-        // The first refusal is reported at once, later ones are not.
-        if failed || (refused && !self.rhythm.is_hot(now)) {
-            self.rhythm.hurry();
-        }
-        if failed || refused {
-            self.rhythm.heat(now);
+        if failed {
+            self.rhythm.failed(now);
+        } else if refused {
+            self.rhythm.refused(now);
         }
     }
 
