@@ -19,6 +19,7 @@
 //! * Planned demand and its mix of priorities change only with notable moves, so that plans do
 //!   not follow noise: see [`held`] and [`followed`].
 
+pub mod bands;
 mod change;
 mod headroom;
 mod priorities;

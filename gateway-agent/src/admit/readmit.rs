@@ -2,6 +2,8 @@
 
 use std::{sync::Arc, time::Instant};
 
+use breaker_core::plan::bands::Placed;
+
 use crate::admit::{
     backend::{Backend, BackendIndex},
     gate::{Asking, CoreGate, MakeRoom, refusal},
@@ -9,7 +11,6 @@ use crate::admit::{
     refusal::Refusal,
     rule::Answer,
     service::{Service, Wish},
-    steer::Placed,
     way::Course,
 };
 

@@ -2,7 +2,10 @@
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
-use breaker_core::admission::retry_after;
+use breaker_core::{
+    admission::retry_after,
+    plan::bands::{Bands, Placed},
+};
 
 use crate::admit::{
     backend::Backend,
@@ -12,7 +15,6 @@ use crate::admit::{
     refusal::{Denied, Shed},
     rule::Answer,
     service::Service,
-    steer::{Bands, Placed},
 };
 
 impl Asking<'_> {

@@ -3,14 +3,11 @@
 
 use breaker_core::{
     Mix, PopId, Steering, Timestamp, Version,
-    plan::OriginPlan,
+    plan::{OriginPlan, bands::Bands},
     steering::{Drill, DrillState, Fault},
 };
 
-use crate::admit::{
-    backend::{Backend, BackendIndex},
-    steer::Bands,
-};
+use crate::admit::backend::{Backend, BackendIndex};
 use std::sync::Arc;
 
 /// The routing of one service. Swapped as a whole when something changes.
