@@ -13,6 +13,7 @@ mod baseline;
 pub mod blast;
 pub mod breaker;
 pub mod capacity;
+pub mod endpoints;
 pub mod evidence;
 pub mod explain;
 pub mod histogram;

@@ -3,6 +3,7 @@
 
 use std::{ops::RangeInclusive, path::PathBuf, time::Duration};
 
+pub use breaker_core::endpoints::ejection::Ejection;
 pub use breaker_core::{Priority, steering::FailoverMode};
 use breaker_core::{probing::RiseFall, steering::SteeringSettings};
 
@@ -162,29 +163,6 @@ pub struct KeyPair {
     pub cert_file: PathBuf,
     /// The private key: PKCS #8, PKCS #1 or SEC 1.
     pub key_file: PathBuf,
-}
-
-/// When an agent stops using one endpoint that fails while others do not.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Ejection {
-    /// Failures in a row, 1 to 1,000; 0: never. Envoy's `consecutive_5xx` is 5.
-    pub consecutive_failures: u32,
-    /// For how long the first time; the n-th time in a row n times as long. 1 s to
-    /// 1 h.
-    pub base_ejection_time: Duration,
-    /// Share of a backend's endpoints that may be ejected at a time, (0, 1]; one
-    /// always may.
-    pub max_ejection: f64,
-}
-
-impl Default for Ejection {
-    fn default() -> Self {
-        Self {
-            consecutive_failures: 5,
-            base_ejection_time: Duration::from_secs(30),
-            max_ejection: 0.5,
-        }
-    }
 }
 
 /// Retries of failed requests.

@@ -1,5 +1,5 @@
 //! A backend's addresses and which may be used now, by DNS, health checks and failures in a
-//! row.
+//! row. [`breaker_core::endpoints`] has the rules; this is their state.
 //!
 //! All cores share it, so that a dead endpoint costs a few requests once and not once for each
 //! core, and operators see one state. A request reads two rarely written values; only failures
@@ -18,13 +18,10 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::shed::ShedKey;
+use breaker_core::{endpoints::ejection::EjectionRecord, shed::ShedKey};
 use fleet_config::{Ejection, Endpoint};
 
-use crate::{
-    backend::ejection::{EjectionRecord, may_eject},
-    probe::Unhealthy,
-};
+use crate::probe::Unhealthy;
 
 /// Most addresses of one name that are used.
 const MAX_ADDRESSES: usize = 64;
@@ -35,10 +32,6 @@ pub(crate) const REMEMBERED: Duration = Duration::from_secs(300);
 
 /// Addresses of a backend's names that are remembered.
 const MAX_ABSENT: usize = 4 * MAX_ADDRESSES;
-
-/// An endpoint ejected for this long may be restored so that another failing one can be
-/// ejected: enough time for a restart, and one that is still dead costs one request.
-const LEAST_OUT: Duration = Duration::from_secs(1);
 
 /// One backend's endpoints.
 #[derive(Debug)]
@@ -71,7 +64,6 @@ pub(crate) struct TargetAddress {
     /// See [`EjectionRecord`], in milliseconds since [`Addresses::start`].
     until_ms: AtomicU64,
     times: AtomicU32,
-    /// When it was last ejected, in the same time.
     since_ms: AtomicU64,
     /// A health check ended its last ejection, and no request has succeeded since then.
     vouched: AtomicBool,
@@ -138,10 +130,17 @@ impl TargetAddress {
     }
 
     fn record(&self) -> EjectionRecord {
-        EjectionRecord {
-            until: Duration::from_millis(self.until_ms.load(Relaxed)),
-            times: self.times.load(Relaxed),
-        }
+        let time = |millis: &AtomicU64| Duration::from_millis(millis.load(Relaxed));
+        let times = self.times.load(Relaxed);
+        EjectionRecord::new(time(&self.since_ms), time(&self.until_ms), times)
+    }
+
+    fn set_record(&self, record: EjectionRecord) {
+        self.times.store(record.times, Relaxed);
+        self.since_ms
+            .store(record.since.as_millis() as u64, Relaxed);
+        self.until_ms
+            .store(record.until.as_millis() as u64, Relaxed);
     }
 }
 
@@ -317,7 +316,11 @@ impl Addresses {
         let (Some(target), None) = (its.next(), its.next()) else {
             return;
         };
-        if self.ejected_for(target, now).is_some() && !target.vouched.load(Relaxed) {
+        let vouched = target.vouched.load(Relaxed);
+        if target
+            .record()
+            .ends_by_check(vouched, self.since_start(now))
+        {
             target.vouched.store(true, Relaxed);
             self.take_back(target, now);
             tracing::info!(endpoint, "a health check passed: it is used again");
@@ -333,12 +336,11 @@ impl Addresses {
     /// A request to it failed. Ejects it after a configured number in a row.
     pub(crate) fn failed(&self, target: &TargetAddress, now: Instant) {
         let settings = self.ejection.load();
-        let limit = settings.consecutive_failures;
-        if limit == 0 || self.ejected_for(target, now).is_some() {
+        if !settings.counts_failure(target.record(), self.since_start(now)) {
             return;
         }
         let failures = target.failures.fetch_add(1, Relaxed).saturating_add(1);
-        if failures >= limit {
+        if settings.is_due(failures) {
             self.eject(target, &settings, now);
         }
     }
@@ -351,40 +353,29 @@ impl Addresses {
             return;
         }
         let targets = self.targets.load();
-        let ejected = |t: &&Arc<TargetAddress>| self.ejected_for(t, now).is_some();
-        let count = targets.iter().filter(ejected).count();
-        if !may_eject(count, targets.len(), settings.max_ejection) {
-            // Restore the one ejected first for it, which may have recovered.
-            let since = |t: &TargetAddress| Duration::from_millis(t.since_ms.load(Relaxed));
-            let first = targets.iter().filter(ejected).min_by_key(|t| since(t));
-            match first.filter(|t| since(t) + LEAST_OUT <= self.since_start(now)) {
-                Some(first) => self.take_back(first, now),
-                None => return,
-            }
+        let time = self.since_start(now);
+        let Some(room) = settings.room(targets.as_slice(), |t| t.record(), time) else {
+            return;
+        };
+        if let Some(other) = room.restore {
+            self.take_back(other, now);
         }
-        let record = target.record().ejected(self.since_start(now), settings);
-        target.times.store(record.times, Relaxed);
-        let until = record.until.as_millis() as u64;
-        let since = self.since_start(now).as_millis() as u64;
-        target.since_ms.store(since, Relaxed);
-        target.until_ms.store(until, Relaxed);
-        // After its return, one more failure ejects it again.
-        let probation = settings.consecutive_failures - 1;
-        target.failures.store(probation, Relaxed);
+        let record = target.record().ejected(time, settings);
+        target.set_record(record);
+        target.failures.store(settings.probation(), Relaxed);
         self.changed();
         let (endpoint, address) = (&target.endpoint, target.address);
-        let seconds = record.until.saturating_sub(self.since_start(now)).as_secs();
+        let seconds = record.left(time).unwrap_or_default().as_secs();
         tracing::warn!(%endpoint, ?address, seconds, "an endpoint failed too often in a row and is left out");
     }
 
     /// The rest of its ejection, if it is ejected.
     pub(crate) fn ejected_for(&self, target: &TargetAddress, now: Instant) -> Option<Duration> {
-        let until = Duration::from_millis(target.until_ms.load(Relaxed));
-        let left = until.checked_sub(self.since_start(now))?;
-        (!left.is_zero()).then_some(left)
+        target.record().left(self.since_start(now))
     }
 
-    fn since_start(&self, now: Instant) -> Duration {
+    /// The time that [`breaker_core::endpoints`] is told for this backend.
+    pub(crate) fn since_start(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.start)
     }
 }

@@ -5,17 +5,19 @@ use std::{
     cell::{Cell, RefCell},
     rc::Rc,
     sync::{Arc, atomic::Ordering::Relaxed},
-    time::{Duration, Instant},
+    time::Instant,
 };
 
-use breaker_core::shed::ShedKey;
+use breaker_core::{
+    endpoints::choice::{self, Usable},
+    shed::ShedKey,
+};
 
 use crate::{
     admit::backend::Live,
     backend::{
         addresses::{REMEMBERED, TargetAddress},
         connections::Connections,
-        cost::is_cheaper,
         pool::Pool,
         stalled::{Search, Wanted},
         tied::Tie,
@@ -86,19 +88,16 @@ impl Endpoints {
     pub(crate) fn pick(&self, roll: u64) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
-        let pool = |at: u64| view.pools.get(*view.usable.get(at as usize)?);
-        let count = view.usable.len() as u64;
-        if count < 2 {
-            return pool(0).cloned();
-        }
-        let first = roll % count;
-        let second = (first + 1 + (roll >> 32) % (count - 1)) % count;
-        let (first, second) = (pool(first)?, pool(second)?);
-        let now = tokio::time::Instant::now();
-        Some(match is_cheaper(second.burden(), first.burden(), now) {
-            true => second.clone(),
-            false => first.clone(),
-        })
+        let at = match view.usable.as_slice() {
+            // Saves reading the clock.
+            [only] => only,
+            usable => {
+                let now = tokio::time::Instant::now().into_std();
+                let now = self.live.addresses.since_start(now);
+                choice::cheaper_of_two(usable, |at| view.pools[*at].cost(), roll, now)?
+            }
+        };
+        view.pools.get(*at).cloned()
     }
 
     /// The endpoint that has a connection of this client's own.
@@ -113,40 +112,29 @@ impl Endpoints {
     pub(crate) fn pick_for(&self, key: ShedKey) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
-        let usable = view.usable.iter().map(|at| &view.pools[*at]);
-        let place = |pool: &Pool| key.place(pool.target().salt(), 0);
-        let first = usable.max_by(|a, b| place(a).total_cmp(&place(b)));
-        first.cloned()
+        let at = choice::for_key(&view.usable, |at| view.pools[*at].target().salt(), key)?;
+        view.pools.get(*at).cloned()
     }
 
     /// An endpoint not among `tried`: a usable one, else an ejected one, which may have
     /// recovered, else any.
     pub(crate) fn pick_other(&self, roll: u64, tried: &[Rc<Pool>]) -> Option<Rc<Pool>> {
-        let mut others = self.others(tried, true);
-        if others.is_empty() {
-            others = self.others(tried, false);
-        }
-        match others.len() as u64 {
-            0 => self.pick(roll),
-            count => others.get((roll % count) as usize).cloned(),
-        }
+        self.refresh();
+        let view = self.view.borrow();
+        let was_tried = |pool: &Rc<Pool>| is_among(pool, tried);
+        let other = choice::untried(&view.pools, &view.usable, was_tried, roll).cloned();
+        drop(view);
+        other.or_else(|| self.pick(roll))
     }
 
     /// Whether there is an endpoint not among `tried`; `usable`: that may be used.
     pub(crate) fn has_other(&self, tried: &[Rc<Pool>], usable: bool) -> bool {
-        !self.others(tried, usable).is_empty()
-    }
-
-    fn others(&self, tried: &[Rc<Pool>], usable: bool) -> Vec<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
-        let untried = |pool: &&Rc<Pool>| !tried.iter().any(|other| Rc::ptr_eq(pool, other));
+        let untried = |pool: &Rc<Pool>| !is_among(pool, tried);
         match usable {
-            true => {
-                let pools = view.usable.iter().map(|at| &view.pools[*at]);
-                pools.filter(untried).cloned().collect()
-            }
-            false => view.pools.iter().filter(untried).cloned().collect(),
+            true => view.usable.iter().any(|at| untried(&view.pools[*at])),
+            false => view.pools.iter().any(untried),
         }
     }
 
@@ -249,35 +237,28 @@ impl Endpoints {
         Pool::new(target.clone(), self.live.clone(), connections)
     }
 
-    /// Sets which endpoints may be used: those that are healthy and not ejected, else the
-    /// healthy ones, else all. Whether the backend gets requests at all is its breaker's
-    /// decision.
+    /// Sets which endpoints may be used.
     fn sort_out(&self, view: &mut View) {
         let (addresses, now) = (&self.live.addresses, Instant::now());
         let unhealthy = addresses.unhealthy();
-        let healthy = |at: &usize| {
-            !unhealthy
-                .0
-                .contains(&view.pools[*at].endpoint().to_string())
-        };
-        let ejected = |at: &usize| addresses.ejected_for(view.pools[*at].target(), now);
-        let mut best: Vec<_> = (0..view.pools.len()).filter(healthy).collect();
-        if best.is_empty() {
-            best = (0..view.pools.len()).collect();
-        }
-        let soonest: Option<Duration> = best.iter().filter_map(ejected).min();
-        let good: Vec<_> = best
-            .iter()
-            .copied()
-            .filter(|at| ejected(at).is_none())
-            .collect();
-        view.until = soonest.map(|left| now + left);
-        view.usable = if good.is_empty() { best } else { good };
+        let usable = Usable::of(
+            &view.pools,
+            |pool| !unhealthy.0.contains(&pool.endpoint().to_string()),
+            |pool| addresses.ejected_for(pool.target(), now),
+        );
+        view.until = usable.holds_for.map(|left| now + left);
+        view.usable = usable.indexes;
     }
+}
+
+fn is_among(pool: &Rc<Pool>, pools: &[Rc<Pool>]) -> bool {
+    pools.iter().any(|other| Rc::ptr_eq(pool, other))
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use breaker_core::ids::BackendName;
     use fleet_config::{Ejection, Endpoint, Scheme};
     use tokio::time::Instant;

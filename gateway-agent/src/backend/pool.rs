@@ -9,7 +9,10 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::OutcomeClass;
+use breaker_core::{
+    OutcomeClass,
+    endpoints::peak_ewma::{Cost, PeakEwma},
+};
 use fleet_config::Endpoint;
 use http::HeaderValue;
 use tokio::time::{Instant, timeout};
@@ -20,7 +23,6 @@ use crate::{
         addresses::TargetAddress,
         connection::{Connection, IdleHttp1, Multiplexed},
         connections::Connections,
-        cost::{Burden, Latency},
         header_timeout::Alarm,
         stalled::{Clients, Search, Stands},
         tied::{Owner, Tie},
@@ -54,7 +56,7 @@ pub(crate) struct Pool {
     pub(crate) connections: Rc<Connections>,
     /// Connections of all of its backend's pools on this core.
     of_backend: Rc<Cell<u32>>,
-    latency: Cell<Latency>,
+    latency: Cell<PeakEwma>,
     /// When it was last logged that TLS fails.
     tls_logged: Cell<Option<Instant>>,
     open: Cell<u32>,
@@ -96,6 +98,7 @@ impl Load {
     /// Adds the latency of a good answer or a time-out. Errors are left out, as failing
     /// endpoints are often quick.
     pub(crate) fn observe(&self, waited: Duration, now: Instant) {
+        let now = self.0.live.addresses.since_start(now.into_std());
         let latency = self.0.latency.get().with(waited, now);
         self.0.latency.set(latency);
     }
@@ -130,13 +133,14 @@ impl Pool {
         (connections, of_backend): (Rc<Connections>, Rc<Cell<u32>>),
     ) -> Rc<Self> {
         let authority = HeaderValue::try_from(target.endpoint.authority());
+        let now = live.addresses.since_start(Instant::now().into_std());
         let pool = Rc::new(Self {
             authority: authority.unwrap_or(HeaderValue::from_static("upstream.invalid")),
             target,
             live,
             connections,
             of_backend,
-            latency: Cell::new(Latency::unknown(Instant::now())),
+            latency: Cell::new(PeakEwma::unknown(now)),
             tls_logged: Cell::new(None),
             open: Cell::new(0),
             in_flight: Cell::new(0),
@@ -175,8 +179,8 @@ impl Pool {
     }
 
     /// Its cost for this core.
-    pub(crate) fn burden(&self) -> Burden {
-        (self.latency.get(), self.in_flight.get())
+    pub(crate) fn cost(&self) -> Cost {
+        Cost::new(self.latency.get(), self.in_flight.get())
     }
 
     /// Adds a request to its load.

@@ -1,5 +1,4 @@
-//! The cost of an endpoint: its latency times its requests in flight. Pure: time is an
-//! argument.
+//! The cost of an endpoint: its latency times its requests in flight.
 //!
 //! The latency is an average that decays with time, not with requests, and jumps to a worse
 //! value at once ("peak EWMA", as in Finagle and linkerd). So an endpoint that becomes slow is
@@ -7,8 +6,6 @@
 //! differences are ignored, or one slow answer would move all traffic.
 
 use std::time::Duration;
-
-use tokio::time::Instant;
 
 /// Time after which a measurement weighs a third: long enough to remember a slow endpoint
 /// between two requests, short enough to notice its recovery soon.
@@ -20,16 +17,16 @@ const FLOOR: Duration = Duration::from_millis(1);
 /// An endpoint is slower than another if it takes this many times as long.
 const SLOWER: f64 = 3.0;
 
-/// The latency of one endpoint, as one core sees it.
+/// The latency of one endpoint, as one balancer sees it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Latency {
+pub struct PeakEwma {
     seconds: f64,
-    at: Instant,
+    at: Duration,
 }
 
-impl Latency {
+impl PeakEwma {
     /// Nothing is known yet.
-    pub(crate) fn unknown(now: Instant) -> Self {
+    pub fn unknown(now: Duration) -> Self {
         Self {
             seconds: 0.0,
             at: now,
@@ -37,7 +34,9 @@ impl Latency {
     }
 
     /// Adds an answer that came after `waited`.
-    pub(crate) fn with(self, waited: Duration, now: Instant) -> Self {
+    #[inline]
+    #[must_use]
+    pub fn with(self, waited: Duration, now: Duration) -> Self {
         let (before, seconds) = (self.at(now), waited.as_secs_f64());
         let weight = self.weight(now);
         let seconds = match seconds > before {
@@ -48,7 +47,8 @@ impl Latency {
     }
 
     /// The latency in seconds, decayed to `now`.
-    fn at(self, now: Instant) -> f64 {
+    #[inline]
+    fn at(self, now: Duration) -> f64 {
         // True for most, and avoids the exponential.
         match self.seconds <= FLOOR.as_secs_f64() {
             true => FLOOR.as_secs_f64(),
@@ -56,38 +56,54 @@ impl Latency {
         }
     }
 
-    fn weight(self, now: Instant) -> f64 {
-        let age = now.saturating_duration_since(self.at);
+    #[inline]
+    fn weight(self, now: Duration) -> f64 {
+        let age = now.saturating_sub(self.at);
         (-age.as_secs_f64() / DECAY.as_secs_f64()).exp()
     }
 }
 
 /// An endpoint's latency and its requests in flight.
-pub(crate) type Burden = (Latency, u32);
+#[derive(Debug, Clone, Copy)]
+pub struct Cost {
+    latency: PeakEwma,
+    in_flight: u32,
+}
 
-/// Whether another request costs less at the second endpoint than at the first.
-pub(crate) fn is_cheaper(second: Burden, first: Burden, now: Instant) -> bool {
-    let seconds = [first.0.at(now), second.0.at(now)];
-    let waiting = [first.1, second.1].map(|n| f64::from(n) + 1.0);
-    let alike = seconds[0] <= SLOWER * seconds[1] && seconds[1] <= SLOWER * seconds[0];
-    match alike {
-        true => waiting[1] < waiting[0],
-        false => seconds[1] * waiting[1] < seconds[0] * waiting[0],
+impl Cost {
+    /// The cost of an endpoint with so many requests in flight.
+    #[inline]
+    pub const fn new(latency: PeakEwma, in_flight: u32) -> Self {
+        Self { latency, in_flight }
+    }
+
+    /// Whether another request costs less here than at the `other` endpoint.
+    #[inline]
+    pub(crate) fn is_below(self, other: Self, now: Duration) -> bool {
+        let [own, others] = [self, other].map(|cost| cost.latency.at(now));
+        let waiting = |cost: Self| f64::from(cost.in_flight) + 1.0;
+        let alike = own <= SLOWER * others && others <= SLOWER * own;
+        match alike {
+            true => self.in_flight < other.in_flight,
+            false => own * waiting(self) < others * waiting(other),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::endpoints::choice::cheaper_of_two;
 
     const MS: Duration = Duration::from_millis(1);
 
     /// How many of 1,000 requests, one a millisecond, each endpoint gets if it takes
     /// so many milliseconds for each.
     fn spread(takes: &[u32]) -> Vec<usize> {
-        let start = Instant::now();
-        let mut latencies = vec![Latency::unknown(start); takes.len()];
-        let mut running: Vec<(Instant, usize)> = Vec::new();
+        let start = Duration::ZERO;
+        let mut latencies = vec![PeakEwma::unknown(start); takes.len()];
+        let all = Vec::from_iter(0..takes.len());
+        let mut running: Vec<(Duration, usize)> = Vec::new();
         let (mut counts, mut dice) = (vec![0; takes.len()], 0x9e37_79b9_7f4a_7c15_u64);
         for step in 0..1000 {
             let now = start + step * MS;
@@ -100,17 +116,11 @@ mod tests {
             dice ^= dice << 13;
             dice ^= dice >> 7;
             dice ^= dice << 17;
-            let first = (dice % takes.len() as u64) as usize;
-            let second = (first + 1 + (dice >> 32) as usize % (takes.len() - 1)) % takes.len();
-            let burden = |at: usize| {
-                let in_flight = running.iter().filter(|(_, on)| *on == at).count();
-                (latencies[at], in_flight as u32)
+            let cost = |at: &usize| {
+                let in_flight = running.iter().filter(|(_, on)| on == at).count();
+                Cost::new(latencies[*at], in_flight as u32)
             };
-            let at = if is_cheaper(burden(second), burden(first), now) {
-                second
-            } else {
-                first
-            };
+            let at = *cheaper_of_two(&all, cost, dice, now).expect("an endpoint");
             counts[at] += 1;
             running.push((now + takes[at] * MS, at));
         }
@@ -135,21 +145,21 @@ mod tests {
 
     #[test]
     fn a_slow_answer_is_forgotten_with_time() {
-        let start = Instant::now();
-        let slow = Latency::unknown(start).with(100 * MS, start);
-        let quick = Latency::unknown(start).with(10 * MS, start);
+        let start = Duration::ZERO;
+        let slow = PeakEwma::unknown(start).with(100 * MS, start);
+        let quick = PeakEwma::unknown(start).with(10 * MS, start);
         let later = start + 3 * DECAY;
-        assert!(is_cheaper((quick, 8), (slow, 0), start));
+        assert!(Cost::new(quick, 8).is_below(Cost::new(slow, 0), start));
         let quick = quick.with(10 * MS, later);
-        assert!(!is_cheaper((quick, 1), (slow, 0), later));
+        assert!(!Cost::new(quick, 1).is_below(Cost::new(slow, 0), later));
     }
 
     #[test]
     fn one_unlucky_answer_does_not_send_everything_elsewhere() {
-        let now = Instant::now();
-        let unlucky = Latency::unknown(now).with(25 * MS, now);
-        let lucky = Latency::unknown(now).with(10 * MS, now);
-        assert!(!is_cheaper((lucky, 0), (unlucky, 0), now));
-        assert!(is_cheaper((lucky, 0), (unlucky, 1), now));
+        let now = Duration::ZERO;
+        let unlucky = PeakEwma::unknown(now).with(25 * MS, now);
+        let lucky = PeakEwma::unknown(now).with(10 * MS, now);
+        assert!(!Cost::new(lucky, 0).is_below(Cost::new(unlucky, 0), now));
+        assert!(Cost::new(lucky, 0).is_below(Cost::new(unlucky, 1), now));
     }
 }

@@ -1,0 +1,125 @@
+//! The choice of an endpoint for a request. Nothing here allocates but [`Usable::of`], which is
+//! called when endpoints change.
+
+use std::time::Duration;
+
+use super::peak_ewma::Cost;
+use crate::shed::ShedKey;
+
+/// The endpoints of a backend that may get requests.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Usable {
+    /// Their places among all endpoints.
+    pub indexes: Vec<usize>,
+    /// Time until an ejection ends and changes the answer; `None`: time does not change it.
+    pub holds_for: Option<Duration>,
+}
+
+impl Usable {
+    /// Those that are healthy and not ejected, else the healthy ones, else all. Whether the
+    /// backend gets requests at all is its breaker's decision. `ejected_for` returns the rest of
+    /// an endpoint's ejection.
+    pub fn of<T>(
+        endpoints: &[T],
+        is_healthy: impl Fn(&T) -> bool,
+        ejected_for: impl Fn(&T) -> Option<Duration>,
+    ) -> Self {
+        let all = 0..endpoints.len();
+        let mut best = Vec::from_iter(all.clone().filter(|at| is_healthy(&endpoints[*at])));
+        if best.is_empty() {
+            best = all.collect();
+        }
+        let ejected = |at: &usize| ejected_for(&endpoints[*at]);
+        let holds_for = best.iter().filter_map(ejected).min();
+        let good = Vec::from_iter(best.iter().copied().filter(|at| ejected(at).is_none()));
+        Self {
+            indexes: if good.is_empty() { best } else { good },
+            holds_for,
+        }
+    }
+}
+
+/// The cheaper of two different candidates drawn at random ("the power of two choices").
+#[inline]
+pub fn cheaper_of_two<T>(
+    candidates: &[T],
+    cost: impl Fn(&T) -> Cost,
+    roll: u64,
+    now: Duration,
+) -> Option<&T> {
+    let count = candidates.len() as u64;
+    if count < 2 {
+        return candidates.first();
+    }
+    let first = roll % count;
+    let second = (first + 1 + (roll >> 32) % (count - 1)) % count;
+    let (first, second) = (&candidates[first as usize], &candidates[second as usize]);
+    Some(match cost(second).is_below(cost(first), now) {
+        true => second,
+        false => first,
+    })
+}
+
+/// The candidate for a key, the same at every agent (rendezvous hashing). The key moves only when
+/// its candidate leaves or a new one takes it. `salt` identifies a candidate.
+#[inline]
+pub fn for_key<T>(candidates: &[T], salt: impl Fn(&T) -> ShedKey, key: ShedKey) -> Option<&T> {
+    let place = |candidate: &T| key.place(salt(candidate), 0);
+    candidates
+        .iter()
+        .max_by(|a, b| place(a).total_cmp(&place(b)))
+}
+
+/// An endpoint for a retry, drawn at random among those not tried: a usable one, else any, since
+/// an ejected one may have recovered. `usable` are places among `endpoints`.
+pub fn untried<'a, T>(
+    endpoints: &'a [T],
+    usable: &[usize],
+    was_tried: impl Fn(&T) -> bool,
+    roll: u64,
+) -> Option<&'a T> {
+    let is_new = |endpoint: &&T| !was_tried(endpoint);
+    let usable = usable.iter().map(|at| &endpoints[*at]);
+    draw(usable.filter(is_new), roll).or_else(|| draw(endpoints.iter().filter(is_new), roll))
+}
+
+fn draw<T>(mut candidates: impl Iterator<Item = T> + Clone, roll: u64) -> Option<T> {
+    let place = roll.checked_rem(candidates.clone().count() as u64)?;
+    candidates.nth(place as usize)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ejected_endpoints_are_used_before_unhealthy_ones_and_those_before_none() {
+        // Whether each is healthy, and the seconds left of its ejection.
+        let usable = |endpoints: &[(bool, Option<u64>)]| {
+            let usable = Usable::of(endpoints, |e| e.0, |e| e.1.map(Duration::from_secs));
+            (usable.indexes, usable.holds_for.map(|left| left.as_secs()))
+        };
+        let (good, sick) = ((true, None), (false, None));
+        let ejected = |seconds| (true, Some(seconds));
+        assert_eq!(usable(&[good, sick, good]), (vec![0, 2], None));
+        assert_eq!(usable(&[ejected(9), good, ejected(4)]), (vec![1], Some(4)));
+        assert_eq!(usable(&[ejected(9), sick]), (vec![0], Some(9)));
+        assert_eq!(usable(&[sick, sick]), (vec![0, 1], None));
+        assert_eq!(usable(&[(false, Some(3)), sick]), (vec![1], Some(3)));
+        assert_eq!(usable(&[]), (vec![], None));
+    }
+
+    #[test]
+    fn a_retry_goes_to_a_usable_endpoint_before_any_other() {
+        let endpoints = ['a', 'b', 'c'];
+        let picks = |tried: &str| -> String {
+            let pick = |roll| untried(&endpoints, &[0, 2], |e| tried.contains(*e), roll);
+            (0..4).filter_map(pick).collect()
+        };
+        assert_eq!(picks(""), "acac");
+        assert_eq!(picks("a"), "cccc");
+        assert_eq!(picks("ac"), "bbbb");
+        assert_eq!(picks("abc"), "");
+    }
+}
