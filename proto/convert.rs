@@ -47,6 +47,21 @@ impl WireError {
     }
 }
 
+/// Whether a stream that ends with this code was refused, so that a retry will not help.
+pub fn is_refusal(code: tonic::Code) -> bool {
+    use tonic::Code;
+    matches!(
+        code,
+        Code::AlreadyExists
+            | Code::InvalidArgument
+            | Code::FailedPrecondition
+            | Code::NotFound
+            | Code::PermissionDenied
+            | Code::Unauthenticated
+            | Code::Unimplemented
+    )
+}
+
 /// To the wire.
 pub fn duration(value: Duration) -> prost_types::Duration {
     prost_types::Duration {

@@ -25,6 +25,7 @@ pub mod probing;
 pub mod queue;
 pub mod quota;
 pub mod reporting;
+pub mod session;
 pub mod shed;
 pub mod steering;
 pub mod step;

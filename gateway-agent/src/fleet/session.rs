@@ -3,6 +3,9 @@
 
 use std::time::Duration;
 
+use breaker_core::session::{
+    HEARTBEAT, UNANSWERED, acknowledge_after, heard_within, reported_within,
+};
 use rampmeter_api::{
     convert::{duration, duration_up_to},
     v1::{self, connect_request::Message as Up, connect_response::Message as Down},
@@ -24,18 +27,8 @@ use crate::{
     },
 };
 
-/// Interval of heartbeats.
-const HEARTBEAT: Duration = Duration::from_secs(1);
-
-/// No heartbeat is sent where a report was, and something was heard this lately, unless Welcome names
-/// a longer time. A heartbeat costs a control plane with thousands of agents as much as a report.
-const HEARD_LATELY: Duration = Duration::from_millis(2500);
-
-/// The longest time that Welcome may name: decisions are stale after half a minute.
+/// The longest silence that Welcome may allow: decisions are stale after half a minute.
 const HEARD_LATELY_MOST: Duration = Duration::from_secs(15);
-
-/// Heartbeats without an answer until the stream is given up.
-const UNANSWERED: u32 = 3;
 
 /// The longest time over which a control plane may spread acknowledgements.
 const ACKNOWLEDGED_WITHIN: Duration = Duration::from_secs(5);
@@ -109,7 +102,7 @@ impl<'a> Session<'a> {
             decisions_sequence: 0,
             applied: Instant::now(),
             acknowledge_within: within.unwrap_or_default(),
-            heartbeat_after: after.unwrap_or_default().max(HEARD_LATELY),
+            heartbeat_after: heard_within(after.unwrap_or_default()),
             acknowledge_at: None,
             has_quota: false,
         }
@@ -164,12 +157,7 @@ impl<'a> Session<'a> {
     fn is_busy(&self) -> bool {
         let control = self.control.lock();
         let now = control.clock.now();
-        // Calm reports are a little more than a heartbeat apart.
-        let within = if self.has_quota {
-            HEARTBEAT
-        } else {
-            2 * HEARTBEAT
-        };
+        let within = reported_within(self.has_quota);
         self.activity.received.elapsed() < self.heartbeat_after
             && control.reported_within(within, now)
     }
@@ -239,7 +227,7 @@ impl<'a> Session<'a> {
         if self.acknowledge_within.is_zero() {
             return self.acknowledge();
         }
-        let wait = self.acknowledge_within.mul_f64(0.5 + 0.5 * uniform());
+        let wait = acknowledge_after(self.acknowledge_within, uniform());
         self.acknowledge_at.get_or_insert(self.applied + wait);
         Ok(())
     }

@@ -6,6 +6,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+pub(crate) use breaker_core::session::PATIENCE;
+use breaker_core::session::{SLOWLY, wait_after_go_away, wait_after_loss, wait_after_refusal};
 use breaker_core::shed::ShedKey;
 use rampmeter_api::v1::{
     self, agent_service_client::AgentServiceClient, connect_request::Message as Up,
@@ -33,25 +35,11 @@ use crate::{
     },
 };
 
-/// Time-out for connecting, and again for Welcome.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(3);
-
 /// HTTP/2 keepalive: ping after this long, give up after that.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(10));
 
-/// The wait before a reconnect is random: below the first bound until every address was tried, then
-/// below the second. After a restart, a control plane waits a second for its agents before it trusts
-/// an empty store.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
-
-/// Wait after an error that a retry will not fix, such as a duplicate name.
-const SLOWLY: Duration = Duration::from_secs(5);
-
 /// Interval of log lines while there is no control plane.
 const LOG_EVERY: Duration = Duration::from_mins(1);
-
-/// Longest wait that a control plane may ask for.
-const MAX_WAIT: Duration = Duration::from_secs(300);
 
 /// Largest message from the control plane: the largest fleet file, and some.
 const MAX_MESSAGE_BYTES: usize = fleet_config::MAX_FILE_BYTES + (4 << 20);
@@ -287,22 +275,17 @@ impl Dialer {
 
     /// Wait before the next attempt.
     fn wait(&mut self, end: &End) -> Duration {
-        let jittered = |wait: Duration| wait.min(MAX_WAIT).mul_f64(0.5 + uniform());
         match end {
             End::Stopped => Duration::ZERO,
-            // The control plane has spread its agents over this time.
-            End::GoAway(wait) => (*wait)
-                .clamp(BACKOFF.0, MAX_WAIT)
-                .mul_f64(1.0 + uniform() / 10.0),
+            End::GoAway(asked) => wait_after_go_away(*asked, uniform()),
             End::Refused(status) => {
                 let asked = status.get_details_retry_info();
-                let asked = asked.and_then(|info| info.retry_delay).unwrap_or(SLOWLY);
-                jittered(asked.max(BACKOFF.0))
+                wait_after_refusal(asked.and_then(|info| info.retry_delay), uniform())
             }
             End::Lost(_) => {
-                let rounds = self.attempts / self.addresses.len() as u32;
+                let wait = wait_after_loss(self.attempts, self.addresses.len(), uniform());
                 self.attempts += 1;
-                backoff(rounds).mul_f64(uniform())
+                wait
             }
         }
     }
@@ -340,27 +323,16 @@ impl Dialer {
     }
 }
 
-/// Largest wait after this many failed rounds over all addresses.
-fn backoff(rounds: u32) -> Duration {
-    if rounds == 0 { BACKOFF.0 } else { BACKOFF.1 }
-}
-
 pub(crate) fn go_away(go: &v1::GoAway) -> End {
     let wait = go.retry_in.and_then(|wait| Duration::try_from(wait).ok());
-    End::GoAway(wait.unwrap_or(BACKOFF.0))
+    End::GoAway(wait.unwrap_or_default())
 }
 
 /// What a status at the end of a stream means for the next attempt.
 pub(crate) fn ended_by(status: Status) -> End {
     let asked = status.get_details_retry_info();
     match status.code() {
-        Code::AlreadyExists
-        | Code::InvalidArgument
-        | Code::FailedPrecondition
-        | Code::NotFound
-        | Code::PermissionDenied
-        | Code::Unauthenticated
-        | Code::Unimplemented => End::Refused(status),
+        code if rampmeter_api::convert::is_refusal(code) => End::Refused(status),
         // Overloaded: it names a time.
         _ if asked.is_some() => {
             End::GoAway(asked.and_then(|info| info.retry_delay).unwrap_or(SLOWLY))
@@ -407,6 +379,6 @@ mod tests {
             retry_in: Some(prost_types::Duration::default()),
             ..v1::GoAway::default()
         });
-        assert!(dialer.wait(&at_once) >= BACKOFF.0 / 2);
+        assert!(dialer.wait(&at_once) >= Duration::from_millis(50));
     }
 }
