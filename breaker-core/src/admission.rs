@@ -249,3 +249,6 @@ impl Shares {
         *self == Self::default()
     }
 }
+
+#[cfg(test)]
+mod tests;

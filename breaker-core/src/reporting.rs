@@ -232,3 +232,6 @@ impl Pace {
         allowed
     }
 }
+
+#[cfg(test)]
+mod tests;
