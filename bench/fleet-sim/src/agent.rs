@@ -1,9 +1,12 @@
 //! One simulated agent, without its connection: what it counts, when it reports, how it obeys.
 //! Time is an argument.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
 
-use breaker_core::PopId;
+use breaker_core::{Mode, PopId, admission::Limits, reporting::Pace};
 use rampmeter_api::{
     convert::decision::from_decision,
     v1::{self, connect_request::Message as Up},
@@ -12,18 +15,10 @@ use rampmeter_api::{
 use crate::{
     chance::Chance,
     fleet::{Names, REGIONS},
-    gate::{Gate, timestamp},
-    rhythm::{Intervals, Pace, Ticks},
+    schedule::{Schedule, Ticks},
     service::{Lease, Meeting, Noted, Pending, Service},
-    time::{MS, Micros, NEVER, SECOND, micros},
+    time::{Micros, NEVER, SECOND, timestamp},
     traffic::Phases,
-};
-
-/// Until Welcome says otherwise.
-const INTERVALS: Intervals = Intervals {
-    calm: SECOND,
-    hot: 100 * MS,
-    next_calm: 0,
 };
 
 /// A lease lasts as long as the longest request, and this: a request must claim it by then.
@@ -46,7 +41,7 @@ pub(crate) struct Agent {
     /// Their places in the fleet file, close together for searching.
     indexes: Vec<usize>,
     chance: Chance,
-    every: Intervals,
+    schedule: Schedule,
     ticks: Ticks,
     pace: Pace,
     last_turn: Micros,
@@ -78,7 +73,7 @@ impl Agent {
             indexes,
             ticks: Ticks::new(&mut chance),
             chance,
-            every: INTERVALS,
+            schedule: Schedule::new(None, None),
             pace: Pace::default(),
             last_turn: 0,
             next_turn: 0,
@@ -102,15 +97,12 @@ impl Agent {
 
     /// A stream begins.
     pub(crate) fn welcome(&mut self, welcome: &v1::Welcome) {
-        let interval = |given: Option<prost_types::Duration>, default| {
-            let given = given.and_then(|given| given.try_into().ok()).map(micros);
-            given.filter(|given| *given > 0).unwrap_or(default)
+        let interval = |given: Option<prost_types::Duration>| {
+            let given = given.and_then(|given| Duration::try_from(given).ok());
+            given.filter(|given| !given.is_zero())
         };
-        self.every = Intervals {
-            calm: interval(welcome.calm_interval, INTERVALS.calm),
-            hot: interval(welcome.hot_interval, INTERVALS.hot),
-            next_calm: 0,
-        };
+        let (calm, hot) = (welcome.calm_interval, welcome.hot_interval);
+        self.schedule = Schedule::new(interval(calm), interval(hot));
         self.sequence = 0;
         self.next_turn = 0;
     }
@@ -131,22 +123,25 @@ impl Agent {
             let Some(position) = self.position(index) else {
                 continue;
             };
-            let Ok(decision) = from_decision(wire, timestamp(now)) else {
+            let time = timestamp(now);
+            let Ok(decision) = from_decision(wire, time) else {
                 continue;
             };
-            let gate = Gate::of(&decision, &self.pop);
-            if self.services[position].regions[region].gate == gate {
+            let mode = decision.mode(Mode::Enforce, time);
+            let limits = Limits::of(mode, Some(decision.for_pop(&self.pop)), None, time);
+            if self.services[position].regions[region].obeys(&limits) {
                 continue;
             }
             self.catch_up(position, phases, now);
-            let service = &mut self.services[position];
-            service.regions[region].gate = gate;
-            service.regions[region].rhythm.put_off(now);
-            if region == 0 && gate != Gate::Shut {
+            let backend = &mut self.services[position].regions[region];
+            let was_shut = backend.is_shut();
+            backend.obey(limits, time);
+            let is_shut = backend.is_shut();
+            if region == 0 && !is_shut {
                 self.give_back(position);
             }
             self.plan(position, now);
-            shuts_target |= (index, region) == (0, 0) && gate == Gate::Shut;
+            shuts_target |= (index, region) == (0, 0) && is_shut && !was_shut;
         }
         for wire in &decided.services {
             let index = names.find_service(&wire.service);
@@ -174,7 +169,9 @@ impl Agent {
                 self.indexes.push(index);
                 self.services.len() - 1
             });
-            self.services[position].regions[region].rhythm.asked(now);
+            self.services[position].regions[region]
+                .rhythm
+                .asked(timestamp(now));
             self.next_turn = 0;
             self.wants_turn = true;
         }
@@ -198,7 +195,7 @@ impl Agent {
         let position = found.and_then(|(index, _)| self.position(index));
         let usable = position.filter(|position| {
             let service = &self.services[*position];
-            service.regions[0].gate == Gate::Shut && service.lease.is_none()
+            service.regions[0].is_shut() && service.lease.is_none()
         });
         let Some(position) = usable else {
             return self.end_trial(lease, v1::TrialOutcome::Returned);
@@ -219,7 +216,7 @@ impl Agent {
         let report = match service.is_urgent() {
             true => 0,
             false => service
-                .due(now, self.every)
+                .due(now, &self.schedule)
                 .into_iter()
                 .fold(NEVER, Micros::min),
         };
@@ -267,22 +264,23 @@ impl Agent {
     }
 
     fn report(&mut self, names: &Names, phases: &Phases, now: Micros, up: &mut Vec<Up>) {
-        let urgent = self.services.iter().any(Service::is_urgent) && self.pace.allows(now);
+        let urgent =
+            self.services.iter().any(Service::is_urgent) && self.pace.allow(timestamp(now));
         let mut report = v1::Report::default();
         for position in 0..self.services.len() {
-            let due = self.services[position].to_send(now, self.every, urgent);
+            let due = self.services[position].to_send(now, &self.schedule, urgent);
             if due == [false; 3] {
                 continue;
             }
             self.catch_up(position, phases, now);
             let service = &mut self.services[position];
             // What was expected may have gone elsewhere.
-            let due = service.to_send(now, self.every, urgent);
+            let due = service.to_send(now, &self.schedule, urgent);
             for (region, _) in due[..2].iter().enumerate().filter(|(_, due)| **due) {
                 let name = &names.backends[service.index * REGIONS.len() + region];
                 let counts = &mut service.regions[region];
                 report.backends.push(counts.report(name, now));
-                counts.rhythm.told(now);
+                counts.rhythm.told(timestamp(now));
             }
             if due[2] {
                 let name = &names.services[service.index];
@@ -294,9 +292,7 @@ impl Agent {
         if report.backends.is_empty() && report.services.is_empty() {
             return;
         }
-        if self.every.next_calm <= now {
-            self.every.next_calm = now + self.every.calm;
-        }
+        self.schedule.told(now);
         self.sequence += 1;
         report.sequence = self.sequence;
         up.push(Up::Report(report));
@@ -348,19 +344,19 @@ impl Agent {
     }
 }
 
-/// Share of a service's requests that its first region gets.
-fn first_share(decision: &v1::ServiceDecision) -> f64 {
+/// Share of a service's requests that its first region gets, if there is a plan.
+fn first_share(decision: &v1::ServiceDecision) -> Option<f64> {
     let in_order = |origin: &&v1::OriginPlan| origin.region_order == REGIONS;
     let origin = decision.origins.iter().find(in_order);
     let regions = origin.map_or(&[][..], |origin| &origin.regions);
     let first = regions.iter().find(|region| region.region == REGIONS[0]);
-    first.map_or(1.0, |first| first.share)
+    first.map(|first| first.share)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::traffic::Phase;
+    use crate::{time::MS, traffic::Phase};
 
     struct Alone {
         names: Names,

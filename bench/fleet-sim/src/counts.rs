@@ -1,22 +1,27 @@
 //! What an agent counts about one backend between two reports.
 
-use breaker_core::histogram::bucket;
+use breaker_core::{
+    Timestamp,
+    admission::{Limits, RefusalReason},
+    histogram::bucket,
+    reporting::{self, Rhythm},
+};
 use rampmeter_api::{convert::histogram, v1};
 
 use crate::{
-    gate::Gate,
-    rhythm::{Rhythm, TICK},
-    time::{MS, Micros, NEVER, SECOND},
+    schedule::TICK,
+    time::{MS, Micros, NEVER, SECOND, timestamp},
     traffic::Answer,
 };
 
 /// Older outcomes are not reported.
-const MAX_AGE: Micros = 10 * SECOND;
+const MAX_AGE: Micros = reporting::MAX_AGE.as_micros() as Micros;
 
 /// One backend at one agent.
 #[derive(Debug)]
 pub(crate) struct Counts {
-    pub(crate) gate: Gate,
+    /// `None` while nothing is limited, as for most backends: it keeps an agent small.
+    limits: Option<Box<Limits>>,
     pub(crate) rhythm: Rhythm,
     /// Time of the first thing that was not reported; [`NEVER`]: there is nothing.
     first: Micros,
@@ -43,7 +48,7 @@ struct Slot {
 impl Default for Counts {
     fn default() -> Self {
         Self {
-            gate: Gate::Open,
+            limits: None,
             rhythm: Rhythm::default(),
             first: NEVER,
             slots: Vec::new(),
@@ -64,6 +69,40 @@ impl Counts {
         self.first
     }
 
+    /// Whether these limits are in force already.
+    pub(crate) fn obeys(&self, limits: &Limits) -> bool {
+        *limits == *self.limits.as_deref().unwrap_or(&Limits::default())
+    }
+
+    /// Puts new limits in force. A change of state puts off the next report.
+    pub(crate) fn obey(&mut self, limits: Limits, now: Timestamp) {
+        let before = self.shut_for();
+        self.limits = (limits != Limits::default()).then(|| Box::new(limits));
+        if self.shut_for() != before {
+            self.rhythm.put_off(now);
+        }
+    }
+
+    /// Whether only trials pass.
+    pub(crate) fn is_shut(&self) -> bool {
+        self.shut_for().is_some()
+    }
+
+    fn shut_for(&self) -> Option<RefusalReason> {
+        let limits = self.limits.as_ref().filter(|limits| !limits.shadow)?;
+        limits.shut.map(|shut| shut.reason)
+    }
+
+    /// See [`Limits::binding`].
+    pub(crate) fn binding(&self, at: Micros, planned: bool) -> Option<(f64, RefusalReason)> {
+        self.limits.as_ref()?.binding(timestamp(at), planned)
+    }
+
+    /// Whether it admits less than everything.
+    pub(crate) fn is_limited(&self, at: Micros) -> bool {
+        self.binding(at, false).is_some()
+    }
+
     /// A request wants this backend.
     pub(crate) fn wanted(&mut self, at: Micros) {
         self.demand += 1;
@@ -76,12 +115,16 @@ impl Counts {
     }
 
     /// The fleet's decision refused it.
-    pub(crate) fn refuse(&mut self) {
-        match self.gate {
-            Gate::Open | Gate::Shut => self.refused.open += 1,
-            Gate::Partly { ramp: Some(_), .. } => self.refused.ramp += 1,
-            Gate::Partly { ramp: None, .. } => self.refused.throttle += 1,
-        }
+    pub(crate) fn refuse(&mut self, reason: RefusalReason) {
+        let refused = &mut self.refused;
+        *match reason {
+            RefusalReason::Open | RefusalReason::HalfOpen => &mut refused.open,
+            RefusalReason::Ramp => &mut refused.ramp,
+            RefusalReason::Local => &mut refused.local,
+            RefusalReason::Limit | RefusalReason::QueueTimeout => &mut refused.limit,
+            RefusalReason::Override => &mut refused.r#override,
+            RefusalReason::Throttle => &mut refused.throttle,
+        } += 1;
     }
 
     /// It was answered; `failed`: with an error.
@@ -106,7 +149,7 @@ impl Counts {
         *self.latencies.entry(bucket(took) as u32).or_default() += 1;
         self.first = self.first.min(at);
         if failed.is_some() {
-            self.rhythm.failed(at);
+            self.rhythm.failed(timestamp(at));
         } else {
             self.took += took;
             self.timed += 1;

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use breaker_core::Version;
 use bytes::Bytes;
 use prost::Message as _;
 use rampmeter_api::{convert, v1};
@@ -70,8 +71,8 @@ impl Held {
     }
 }
 
-fn order(version: Option<v1::Version>) -> (u64, u64) {
-    version.map_or((0, 0), |version| (version.epoch, version.revision))
+fn order(version: Option<v1::Version>) -> Version {
+    version.map(Version::from).unwrap_or_default()
 }
 
 /// Its times are relative to the moment of sending.

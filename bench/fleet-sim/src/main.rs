@@ -1,24 +1,23 @@
 //! `fleet-sim`: thousands of simulated agents, each with a connection and a stream of its own,
 //! against a real control plane that this program starts, kills and measures.
 //!
-//! An agent here keeps the rhythm of a real one, but forwards nothing: requests are counted when
-//! they are reported, and only those that fail are followed one by one. It has no breaker of its
-//! own, no quotas and no health checks.
+//! An agent here admits, reports and reconnects by the code of a real one (`breaker_core`), but
+//! forwards nothing: requests are counted when they are reported, and only those that fail are
+//! followed one by one. It has no breaker of its own, no quotas and no health checks.
 
 mod agent;
 mod chance;
 mod control_plane;
 mod counts;
 mod fleet;
-mod gate;
 mod held;
 mod limits;
 mod measure;
 mod options;
 mod process;
 mod report;
-mod rhythm;
 mod scenarios;
+mod schedule;
 mod service;
 mod session;
 mod statistics;

@@ -3,13 +3,14 @@
 
 use std::collections::VecDeque;
 
+use breaker_core::reporting::Rhythm;
 use rampmeter_api::v1;
 
 use crate::{
     chance::Chance,
     counts::{Counts, normal},
-    rhythm::{Intervals, Rhythm},
-    time::{MS, Micros, NEVER},
+    schedule::Schedule,
+    time::{MS, Micros, NEVER, timestamp},
     traffic::{Answer, Arrivals, Phases},
 };
 
@@ -73,8 +74,8 @@ pub(crate) struct Service {
     pub(crate) regions: [Counts; 2],
     /// The next request takes it. There is one only while the first region is shut.
     pub(crate) lease: Option<Lease>,
-    /// Share of the requests that the plan sends to the first region.
-    pub(crate) first_share: f64,
+    /// Share of the requests that the plan sends to the first region; `None`: there is no plan.
+    pub(crate) first_share: Option<f64>,
     pub(crate) arrivals: Arrivals,
     /// What callers got.
     callers: Callers,
@@ -95,7 +96,7 @@ impl Service {
             index,
             regions: [Counts::default(), Counts::default()],
             lease: None,
-            first_share: 1.0,
+            first_share: None,
             arrivals: Arrivals::new(rate, is_target),
             callers: Callers {
                 rhythm: Rhythm::default(),
@@ -120,12 +121,14 @@ impl Service {
         // Trials come before the plan.
         let lease = self.lease.take();
         if lease.is_none() {
-            if !met.chance.happens(self.first_share) {
+            if !met.chance.happens(self.first_share.unwrap_or(1.0)) {
                 first.sent_elsewhere();
                 return self.second_region(at, met.chance);
             }
-            if !met.chance.happens(first.gate.admission(at)) {
-                first.refuse();
+            if let Some((share, reason)) = first.binding(at, self.first_share.is_some())
+                && !met.chance.happens(share)
+            {
+                first.refuse(reason);
                 return self.second_region(at, met.chance);
             }
         }
@@ -169,7 +172,8 @@ impl Service {
         if let Some(lease) = &self.lease {
             return self.arrivals.next().min(lease.until);
         }
-        match self.first_share > 0.0 && self.regions[0].gate.admission(now) > 0.0 {
+        let binding = self.regions[0].binding(now, self.first_share.is_some());
+        match self.first_share != Some(0.0) && binding.is_none_or(|(share, _)| share > 0.0) {
             true => self.arrivals.next_failing(),
             false => NEVER,
         }
@@ -181,38 +185,35 @@ impl Service {
     }
 
     /// When reports are due: on each region, and on the service.
-    pub(crate) fn due(&self, now: Micros, every: Intervals) -> [Micros; 3] {
+    pub(crate) fn due(&self, now: Micros, schedule: &Schedule) -> [Micros; 3] {
         let next = self.arrivals.next();
         let [first, second] = &self.regions;
-        let diverts = self.first_share < 1.0 || first.gate.admission(now) < 1.0;
+        let diverts = self.first_share.is_some_and(|share| share < 1.0) || first.is_limited(now);
         let to_second = if diverts { next } else { NEVER };
         let of_region = |region: &Counts, next: Micros| {
-            let is_open = region.gate.admission(now) < 1.0;
             let first = region.first().min(next);
-            region.rhythm.due(first, now, is_open, every)
+            schedule.due(&region.rhythm, first, now, region.is_limited(now))
         };
         let callers = &self.callers;
         [
             of_region(first, next),
             of_region(second, to_second),
-            callers
-                .rhythm
-                .due(callers.first.min(next), now, false, every),
+            schedule.due(&callers.rhythm, callers.first.min(next), now, false),
         ]
     }
 
     /// Which of them are to be sent: those due, and with `urgent` those that cannot wait.
-    pub(crate) fn to_send(&self, now: Micros, every: Intervals, urgent: bool) -> [bool; 3] {
+    pub(crate) fn to_send(&self, now: Micros, schedule: &Schedule, urgent: bool) -> [bool; 3] {
         let [first, second] = &self.regions;
         let hurry = [&first.rhythm, &second.rhythm, &self.callers.rhythm];
-        let due = self.due(now, every);
+        let due = self.due(now, schedule);
         std::array::from_fn(|i| due[i] <= now || (urgent && hurry[i].is_urgent()))
     }
 
     /// What callers got since the last report, and the time that it covers.
     pub(crate) fn report(&mut self, service: &str, now: Micros) -> (v1::ServiceReport, u32) {
         let callers = &mut self.callers;
-        callers.rhythm.told(now);
+        callers.rhythm.told(timestamp(now));
         let since = std::mem::replace(&mut callers.first, NEVER);
         let succeeded = std::mem::take(&mut callers.succeeded);
         let failed = std::mem::take(&mut callers.failed);
@@ -234,7 +235,7 @@ impl Callers {
             true => self.succeeded += 1,
             false => {
                 self.failed += 1;
-                self.rhythm.failed(at);
+                self.rhythm.failed(timestamp(at));
             }
         }
     }

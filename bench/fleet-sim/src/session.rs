@@ -1,47 +1,32 @@
-//! An agent's connection: it connects, talks and connects again, with the waits of a real agent
-//! (`gateway-agent/src/fleet/stream.rs`, `session.rs`) and those that the control plane names.
+//! An agent's connection: it connects, talks and connects again, with the waits of
+//! [`breaker_core::session`] and those that the control plane names.
 
 use std::{net::Ipv4Addr, sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
-use breaker_core::shed::ShedKey;
+use breaker_core::{
+    session::{self, PATIENCE, UNANSWERED},
+    shed::ShedKey,
+};
 use rampmeter_api::{
-    convert::duration,
+    convert::{duration, is_refusal},
     v1::{self, connect_request::Message as Up, connect_response::Message as Down},
 };
 use tokio::{
     sync::watch,
     time::{Instant, sleep, sleep_until, timeout},
 };
-use tonic::{Code, Status};
+use tonic::Status;
 use tonic_types::StatusExt as _;
 
 use crate::{
     agent::Agent,
     chance::Chance,
-    time::{MS, Micros, NEVER, SECOND, micros},
+    time::{MS, Micros, NEVER, micros},
     wire::Stream,
     world::{Situation, World},
 };
 
-/// For a connection, and again for Welcome.
-const PATIENCE: Duration = Duration::from_secs(3);
-
-/// Bounds of the random wait before the next attempt: until every address was tried, and after that.
-const BACKOFF: (Micros, Micros) = (100 * MS, SECOND);
-
-/// Wait after a refusal that names none.
-const SLOWLY: Micros = 5 * SECOND;
-
-/// Longest wait that a control plane may ask for.
-const MAX_WAIT: Micros = 300 * SECOND;
-
-const HEARTBEAT: Micros = SECOND;
-
-/// No heartbeat is sent where a report was, and something was heard this lately, or as Welcome says.
-const HEARD_LATELY: Micros = 2500 * MS;
-
-/// The stream is given up after so many heartbeats without an answer.
-const UNANSWERED: u64 = 3;
+const HEARTBEAT: Micros = session::HEARTBEAT.as_micros() as Micros;
 
 /// From here on a wake-up is late.
 const LATE: Micros = 20 * MS;
@@ -53,7 +38,9 @@ const SOURCES: usize = 20;
 enum End {
     Lost(String),
     /// The control plane named a time.
-    Later(Micros, String),
+    GoAway(Duration, String),
+    /// It said no, perhaps with a time.
+    Refused(Option<Duration>, String),
 }
 
 /// One agent and its connection.
@@ -77,7 +64,7 @@ pub(crate) struct Session {
     /// When its newest decisions were applied.
     applied: Micros,
     /// Acknowledgements are spread over this time.
-    acknowledge_within: Micros,
+    acknowledge_within: Duration,
     heartbeat_after: Micros,
     /// When one is due; [`NEVER`]: all were sent.
     acknowledge_at: Micros,
@@ -103,8 +90,8 @@ impl Session {
             config_hash: 0,
             decisions_sequence: 0,
             applied: 0,
-            acknowledge_within: 0,
-            heartbeat_after: HEARD_LATELY,
+            acknowledge_within: Duration::ZERO,
+            heartbeat_after: 0,
             acknowledge_at: NEVER,
         }
     }
@@ -121,21 +108,18 @@ impl Session {
         for address in addresses.iter().cycle().skip(self.index % addresses.len()) {
             self.until_reachable().await;
             let end = self.call(*address).await;
-            let wait = match end {
-                End::Later(wait, why) => {
-                    self.world.error(why);
-                    let wait = wait.clamp(BACKOFF.0, MAX_WAIT) as f64;
-                    (wait * (1.0 + self.chance.share() / 10.0)) as Micros
-                }
+            let dice = self.chance.share();
+            let (wait, why) = match end {
+                End::GoAway(asked, why) => (session::wait_after_go_away(asked, dice), why),
+                End::Refused(asked, why) => (session::wait_after_refusal(asked, dice), why),
                 End::Lost(why) => {
-                    self.world.error(why);
-                    let rounds = self.attempts / addresses.len() as u32;
+                    let wait = session::wait_after_loss(self.attempts, addresses.len(), dice);
                     self.attempts += 1;
-                    let bound = if rounds == 0 { BACKOFF.0 } else { BACKOFF.1 };
-                    (bound as f64 * self.chance.share()) as Micros
+                    (wait, why)
                 }
             };
-            sleep(Duration::from_micros(wait)).await;
+            self.world.error(why);
+            sleep(wait).await;
         }
     }
 
@@ -219,9 +203,9 @@ impl Session {
 
     fn welcome(&mut self, welcome: &v1::Welcome) {
         let within = welcome.acknowledge_within.and_then(|d| d.try_into().ok());
-        self.acknowledge_within = within.map_or(0, micros);
+        self.acknowledge_within = within.unwrap_or_default();
         let after = welcome.heartbeat_after.and_then(|d| d.try_into().ok());
-        self.heartbeat_after = after.map_or(HEARD_LATELY, micros);
+        self.heartbeat_after = micros(session::heard_within(after.unwrap_or_default()));
         self.world.held().enter(&welcome.fleet);
         self.agent.welcome(welcome);
     }
@@ -247,7 +231,8 @@ impl Session {
                 if unanswered >= UNANSWERED {
                     return End::Lost(format!("{UNANSWERED} heartbeats had no answer"));
                 }
-                let is_busy = now < heard + self.heartbeat_after && now < reported + 2 * HEARTBEAT;
+                let within = micros(session::reported_within(false));
+                let is_busy = now < heard + self.heartbeat_after && now < reported + within;
                 if !is_busy {
                     up.push(Up::Heartbeat(v1::Heartbeat { nonce }));
                     nonce += 1;
@@ -338,8 +323,8 @@ impl Session {
                 world.held().keep(decided, now);
                 self.decisions_sequence = self.decisions_sequence.max(decided.sequence);
                 self.applied = now;
-                let wait = self.acknowledge_within as f64 * (0.5 + 0.5 * self.chance.share());
-                self.acknowledge_at = self.acknowledge_at.min(now + wait as Micros);
+                let wait = session::acknowledge_after(self.acknowledge_within, self.chance.share());
+                self.acknowledge_at = self.acknowledge_at.min(now + micros(wait));
                 sync.decided |= decided.complete;
                 self.holds |= decided.complete;
             }
@@ -396,26 +381,15 @@ impl Sync {
 fn go_away(go: &v1::GoAway) -> End {
     let wait = go.retry_in.and_then(|wait| wait.try_into().ok());
     let why = format!("asked to come back later: {}", go.reason);
-    End::Later(wait.map_or(BACKOFF.0, micros), why)
+    End::GoAway(wait.unwrap_or_default(), why)
 }
 
 fn ended_by(status: &Status) -> End {
     let text = format!("{:?}: {}", status.code(), status.message());
     let asked = status.get_details_retry_info();
-    let asked = asked.and_then(|info| info.retry_delay).map(micros);
-    match (status.code(), asked) {
-        (_, Some(wait)) => End::Later(wait, text),
-        // A retry will not help.
-        (
-            Code::AlreadyExists
-            | Code::InvalidArgument
-            | Code::FailedPrecondition
-            | Code::NotFound
-            | Code::PermissionDenied
-            | Code::Unauthenticated
-            | Code::Unimplemented,
-            None,
-        ) => End::Later(SLOWLY, text),
-        (_, None) => End::Lost(text),
+    match asked.map(|info| info.retry_delay) {
+        asked if is_refusal(status.code()) => End::Refused(asked.flatten(), text),
+        Some(asked) => End::GoAway(asked.unwrap_or(session::SLOWLY), text),
+        None => End::Lost(text),
     }
 }
