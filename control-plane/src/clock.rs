@@ -73,11 +73,10 @@ impl Default for Clock {
     }
 }
 
-/// Uniform in [0, 1): spreads what would otherwise happen at once.
+/// Uniform in [0, 1): spreads what would otherwise happen at once. From the thread's generator,
+/// which a simulation seeds.
 pub fn jitter() -> f64 {
-    // The first 48 bits of a version 4 UUID are random.
-    let bits = uuid::Uuid::new_v4().as_u128() >> 80;
-    bits as f64 / (1_u64 << 48) as f64
+    fastrand::f64()
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@
 //! | `config` | the fleet file, its revisions and its candidate |
 //! | `quota` | rate limits over the fleet |
 //! | `api` | gRPC services for people, the dashboard, `/metrics`, `/healthz`, `/readyz` |
+//! | `simulation` | with that feature: a replica without sockets |
 
 pub mod access;
 pub mod agents;
@@ -30,6 +31,8 @@ pub mod plane;
 pub mod quota;
 mod released;
 pub mod serve;
+#[cfg(feature = "simulation")]
+pub mod simulation;
 pub mod store;
 
 #[doc(hidden)]

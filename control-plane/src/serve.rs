@@ -111,7 +111,8 @@ pub async fn serve_beside(
     plane.links = beside.links;
     let plane = Arc::new(plane);
     let mut tasks = JoinSet::new();
-    spawn(&mut tasks, &plane, options.config, listeners.http);
+    spawn(&mut tasks, &plane, options.config);
+    tasks.spawn(http::serve(plane.clone(), listeners.http));
     if let Some(collector) = beside.collector {
         let sender = Sender {
             program: "control-plane",
@@ -141,12 +142,8 @@ pub async fn serve_beside(
     Ok(())
 }
 
-fn spawn(
-    tasks: &mut JoinSet<()>,
-    plane: &Arc<Plane>,
-    file: Option<config::ConfigFile>,
-    listener: TcpListener,
-) {
+/// Starts all tasks of a replica that need no socket.
+pub(crate) fn spawn(tasks: &mut JoinSet<()>, plane: &Arc<Plane>, file: Option<config::ConfigFile>) {
     tasks.spawn(Coordinator::new(plane.clone()).run());
     let of = |plane: &Arc<Plane>| plane.clone();
     let shared = of(plane);
@@ -167,7 +164,6 @@ fn spawn(
     let shared = of(plane);
     tasks.spawn(async move { access::run(&shared).await });
     tasks.spawn(quota::run(of(plane)));
-    tasks.spawn(http::serve(of(plane), listener));
 }
 
 fn grpc(

@@ -18,14 +18,12 @@ impl Clock {
     /// Starts now.
     #[allow(clippy::new_without_default)]
     pub fn new() -> Self {
-        Self {
-            start: Instant::now(),
-        }
+        Self { start: instant() }
     }
 
     /// Now.
     pub fn now(&self) -> Timestamp {
-        self.at(Instant::now())
+        self.at(instant())
     }
 
     /// The time at `instant`; one before the start counts as the start.
@@ -40,9 +38,25 @@ impl Clock {
     }
 }
 
+/// Now, by the runtime's clock: the host's, or virtual time in a simulation.
+#[inline]
+pub(crate) fn instant() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
+/// Time since `earlier`, by the same clock.
+#[inline]
+pub(crate) fn elapsed(earlier: Instant) -> Duration {
+    instant().saturating_duration_since(earlier)
+}
+
 /// Unix time in milliseconds, for people and for what outlives the process;
 /// never compared with another host's.
 pub fn unix_ms() -> u64 {
+    #[cfg(feature = "simulation")]
+    if let Some(network) = crate::simulation::network() {
+        return network.unix_ms();
+    }
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.map_or(0, |since| since.as_millis() as u64)
 }

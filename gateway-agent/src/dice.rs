@@ -1,4 +1,5 @@
-//! Random numbers for spreading. Not for secrets.
+//! Random numbers for spreading. Not for secrets. Those that shape behaviour come from the thread's
+//! generator, which a simulation seeds.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -10,7 +11,7 @@ impl Dice {
     /// Starts at random.
     pub(crate) fn new() -> Self {
         // It would stay at 0.
-        Self(AtomicU64::new(random() | 1))
+        Self(AtomicU64::new(fastrand::u64(..) | 1))
     }
 
     /// 64 random bits.
@@ -24,7 +25,7 @@ impl Dice {
     }
 }
 
-/// Any 64 bits.
+/// 64 bits of the operating system, for names and keys that must not repeat.
 pub(crate) fn random() -> u64 {
     // Each half of a UUID has constant bits, at different positions.
     let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
@@ -33,7 +34,7 @@ pub(crate) fn random() -> u64 {
 
 /// Uniform in [0, 1).
 pub(crate) fn uniform() -> f64 {
-    unit(random())
+    fastrand::f64()
 }
 
 /// 64 random bits as a number in [0, 1).

@@ -16,6 +16,9 @@
 //! | `config` | where configuration comes from and is kept |
 //! | `telemetry` | single requests: traces, spans, the access log |
 //! | `admin` | `/metrics`, `/healthz`, `/readyz`, `/state` |
+//! | `simulation` | with that feature: the agent on a simulated network |
+
+#![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod admin;
 pub mod admit;
@@ -33,12 +36,16 @@ pub mod fleet;
 pub mod fuzzing;
 mod in_place;
 pub mod limits;
+#[allow(clippy::disallowed_methods, reason = "it decides nothing")]
 pub mod logging;
 pub mod probe;
 mod request;
 pub mod serve;
+#[cfg(feature = "simulation")]
+pub mod simulation;
 mod sockets;
 mod stream;
+#[allow(clippy::disallowed_methods, reason = "it decides nothing")]
 mod telemetry;
 
 #[cfg(test)]

@@ -1,9 +1,6 @@
 //! `gateway-agent`: parse, bind, serve until a signal.
 
-use std::{
-    process::ExitCode,
-    time::{Duration, Instant},
-};
+use std::{process::ExitCode, time::Duration};
 
 use fleet_config::log_filter;
 use gateway_agent::{
@@ -84,7 +81,7 @@ async fn run(cli: Cli) -> anyhow::Result<ExitCode> {
             }
         }
     }
-    let signalled = Instant::now();
+    let signalled = tokio::time::Instant::now();
     let again = async {
         while signalled.elapsed() < ONE_SIGNAL {
             tokio::select! {

@@ -25,6 +25,9 @@ pub(crate) enum Stream {
     Plain(Socket),
     /// Encrypted.
     Tls(Box<TlsStream<TcpStream>>),
+    /// To a simulated endpoint.
+    #[cfg(feature = "simulation")]
+    Simulated(tokio::io::DuplexStream),
 }
 
 /// A socket that avoids useless reads. hyper reads each time a connection is polled, mostly
@@ -66,12 +69,23 @@ impl Socket {
 }
 
 impl Stream {
-    /// The TCP socket.
+    /// The TCP socket of a client's connection.
     pub(crate) fn socket(&self) -> &TcpStream {
         match self {
             Self::Plain(stream) => &stream.inner,
             Self::Tls(stream) => stream.get_ref().0,
+            #[cfg(feature = "simulation")]
+            Self::Simulated(_) => unreachable!("simulated clients have no connections"),
         }
+    }
+
+    /// Makes closing it a reset. If that fails, it closes as usual.
+    pub(crate) fn reset_on_close(&self) {
+        #[cfg(feature = "simulation")]
+        if matches!(self, Self::Simulated(_)) {
+            return;
+        }
+        let _ = self.socket().set_zero_linger();
     }
 
     /// The protocol agreed on by ALPN.
@@ -79,6 +93,8 @@ impl Stream {
         match self {
             Self::Plain(_) => None,
             Self::Tls(stream) => stream.get_ref().1.alpn_protocol(),
+            #[cfg(feature = "simulation")]
+            Self::Simulated(_) => None,
         }
     }
 }
@@ -92,6 +108,8 @@ impl AsyncRead for Stream {
         match self.get_mut() {
             Self::Plain(stream) => stream.poll_read(cx, into),
             Self::Tls(stream) => Pin::new(stream).poll_read(cx, into),
+            #[cfg(feature = "simulation")]
+            Self::Simulated(stream) => Pin::new(stream).poll_read(cx, into),
         }
     }
 }
@@ -105,6 +123,8 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(&mut stream.inner).poll_write(cx, bytes),
             Self::Tls(stream) => Pin::new(stream).poll_write(cx, bytes),
+            #[cfg(feature = "simulation")]
+            Self::Simulated(stream) => Pin::new(stream).poll_write(cx, bytes),
         }
     }
 
@@ -121,6 +141,8 @@ impl AsyncWrite for Stream {
                 |(stream, cx), slices| stream.poll_write_vectored(cx, slices),
             ),
             Self::Tls(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
+            #[cfg(feature = "simulation")]
+            Self::Simulated(stream) => Pin::new(stream).poll_write_vectored(cx, slices),
         }
     }
 
@@ -128,6 +150,8 @@ impl AsyncWrite for Stream {
         match self {
             Self::Plain(stream) => stream.inner.is_write_vectored(),
             Self::Tls(stream) => stream.is_write_vectored(),
+            #[cfg(feature = "simulation")]
+            Self::Simulated(stream) => stream.is_write_vectored(),
         }
     }
 
@@ -135,6 +159,8 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(&mut stream.inner).poll_flush(cx),
             Self::Tls(stream) => Pin::new(stream).poll_flush(cx),
+            #[cfg(feature = "simulation")]
+            Self::Simulated(stream) => Pin::new(stream).poll_flush(cx),
         }
     }
 
@@ -142,6 +168,8 @@ impl AsyncWrite for Stream {
         match self.get_mut() {
             Self::Plain(stream) => Pin::new(&mut stream.inner).poll_shutdown(cx),
             Self::Tls(stream) => Pin::new(stream).poll_shutdown(cx),
+            #[cfg(feature = "simulation")]
+            Self::Simulated(stream) => Pin::new(stream).poll_shutdown(cx),
         }
     }
 }

@@ -49,7 +49,7 @@ pub async fn connect(
 }
 
 /// Answers one `Connect`, by what the request's `extensions` say of its caller.
-pub(super) async fn connect_from(
+pub(crate) async fn connect_from(
     plane: Arc<Plane>,
     extensions: &Extensions,
     mut inbound: impl Stream<Item = Result<Inbound, Status>> + Unpin + Send + 'static,

@@ -48,7 +48,7 @@ pub struct Inbound {
 
 impl Inbound {
     /// Decodes a stream's first message.
-    fn first(whole: Bytes) -> Result<Self, Status> {
+    pub(crate) fn first(whole: Bytes) -> Result<Self, Status> {
         let first = FirstRequest::decode(&whole[..]).map_err(unreadable)?;
         let hello = first.hello.map(v1::Hello::from);
         Ok(Self {
@@ -59,7 +59,7 @@ impl Inbound {
     }
 
     /// Decodes any other.
-    fn later(bytes: &[u8]) -> Result<Self, Status> {
+    pub(crate) fn later(bytes: &[u8]) -> Result<Self, Status> {
         let request = v1::ConnectRequest::decode(bytes).map_err(unreadable)?;
         Ok(Self {
             size: bytes.len(),

@@ -122,10 +122,11 @@ impl Coordinator {
             let first = due.into_iter().flatten().min();
             let wake = first.unwrap_or_else(|| Instant::now() + CALM);
             tokio::select! {
+                biased;
+                () = until_set(&plane.ending) => return,
+                hint = hints.next() => self.hinted(hint).await,
                 () = reach(wake) => self.round().await,
                 () = plane.mailbox.arrived() => {}
-                hint = hints.next() => self.hinted(hint).await,
-                () = until_set(&plane.ending) => return,
             }
         }
     }

@@ -80,7 +80,8 @@ struct Reporting {
 
 #[derive(Debug, Default)]
 struct ServiceFigures {
-    agents: HashMap<AgentId, Wanting>,
+    /// Ordered, so that sums of rates are the same in every run.
+    agents: IndexMap<AgentId, Wanting>,
     /// By slot, oldest first.
     callers: VecDeque<(u64, CallerView)>,
     /// What they got since this replica learned of the running drill.

@@ -64,9 +64,10 @@ pub async fn run(plane: Arc<Plane>) {
     loop {
         granting.pass().await;
         tokio::select! {
+            biased;
+            () = until_set(&plane.ending) => return,
             () = tokio::time::sleep(EVERY) => {}
             () = plane.agents.moved.notified() => tokio::time::sleep(SPACING).await,
-            () = until_set(&plane.ending) => return,
         }
     }
 }

@@ -81,6 +81,11 @@ impl MemoryStore {
         let start_unix = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
+        Self::starting_at(start_unix, kept, replica)
+    }
+
+    /// The same, with a clock that starts at this Unix time.
+    pub(crate) fn starting_at(start_unix: Duration, kept: EventsKept, replica: ReplicaId) -> Self {
         let state = State {
             epoch: start_unix.as_millis().max(1) as u64,
             kept,

@@ -1,7 +1,7 @@
 //! `/metrics`: Prometheus text. Label values are configured names or fixed words, so they need
 //! no escaping and their number is bounded.
 
-use std::{fmt::Write, sync::atomic::Ordering::Relaxed, time::Instant};
+use std::{fmt::Write, sync::atomic::Ordering::Relaxed};
 
 use breaker_core::{BackendName, Timestamp, breaker::StateName, histogram};
 use identity::Certificate;
@@ -9,6 +9,7 @@ use identity::Certificate;
 use crate::{
     admin::{judged_metrics, listed, service_metrics, state::state_name, telemetry_metrics},
     admit::recorder::{OUTCOMES, REFUSALS, RETRIES, Tally},
+    clock,
     fleet::{control::Control, watched::Watched},
 };
 
@@ -405,7 +406,7 @@ fn probes(control: &Control, page: &mut Page) {
             "Addresses of endpoints that are left out for their failures in a row.",
         ),
         |watched| {
-            let (addresses, now) = (&watched.backend.live.addresses, Instant::now());
+            let (addresses, now) = (&watched.backend.live.addresses, clock::instant());
             let targets = addresses.targets();
             let ejected = targets
                 .iter()

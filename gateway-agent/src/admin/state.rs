@@ -1,7 +1,7 @@
 //! `/state`: what this agent does and why, as JSON for a person at 3 a.m. and
 //! for tests.
 
-use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use std::{collections::BTreeMap, sync::Arc};
 
 use breaker_core::{Circuit, Mode, Timestamp, breaker::StateName, steering::Fault};
 use fleet_config::RequestKey;
@@ -18,7 +18,7 @@ use crate::{
     },
     backend::addresses::TargetAddress,
     cache::kept::COUNTED,
-    clock::nanos,
+    clock::{self, nanos},
     fleet::{
         apply::Held,
         control::Control,
@@ -213,7 +213,7 @@ fn backend(control: &Control, watched: &Watched, now: Timestamp) -> Value {
 
 /// Every address, and how long it is still ejected.
 fn endpoints(watched: &Watched) -> Vec<Value> {
-    let (addresses, now) = (&watched.backend.live.addresses, Instant::now());
+    let (addresses, now) = (&watched.backend.live.addresses, clock::instant());
     let targets = addresses.targets();
     let endpoint = |target: &Arc<TargetAddress>| {
         let left = addresses.ejected_for(target, now);

@@ -28,7 +28,7 @@ use crate::{
         stance::{Answer, Stance, later},
         way::{Course, Way},
     },
-    clock::Clock,
+    clock::{self, Clock},
     dice::{Dice, unit},
 };
 
@@ -92,7 +92,7 @@ impl CoreGate {
         wish: &Wish,
         make_room: MakeRoom<'_>,
     ) -> Result<Permit, Denied> {
-        self.admit_at(service, wish, Instant::now(), make_room)
+        self.admit_at(service, wish, clock::instant(), make_room)
     }
 
     /// [`admit`](Self::admit), at this moment.

@@ -6,7 +6,10 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use breaker_core::{Counts, Seen, Timestamp};
 
-use crate::admit::{backend::Cell, permit::Permit, recorder::Tally};
+use crate::{
+    admit::{backend::Cell, permit::Permit, recorder::Tally},
+    clock,
+};
 
 /// No response is overdue before this. Browsers and impatient callers often cancel earlier.
 pub(crate) const NOTICED: Duration = Duration::from_secs(1);
@@ -87,7 +90,7 @@ impl Permit {
 
     fn nobody_was_answered(&self) -> bool {
         let answered = self.cell.live.answered_ms.load(Relaxed);
-        answered <= self.admitted.as_millis() && self.started.elapsed() < LEAVES_BEFORE
+        answered <= self.admitted.as_millis() && clock::elapsed(self.started) < LEAVES_BEFORE
     }
 }
 

@@ -7,7 +7,10 @@ use std::time::Duration;
 
 use breaker_core::outcome::OutcomeClass;
 
-use crate::admit::{permit::Permit, recorder::Tally};
+use crate::{
+    admit::{permit::Permit, recorder::Tally},
+    clock,
+};
 
 /// A failed attempt. When dropped, it counts as the backend's failure, as its caller saw it.
 #[derive(Debug)]
@@ -64,7 +67,7 @@ impl Permit {
         }
         self.tentative = true;
         let started = self.started;
-        self.latency.get_or_insert_with(|| started.elapsed());
+        self.latency.get_or_insert_with(|| clock::elapsed(started));
         Owed(Some((self, class)))
     }
 }

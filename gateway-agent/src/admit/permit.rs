@@ -11,7 +11,6 @@ use breaker_core::{
     Counts as Outcome, Seen, Timestamp, breaker::Version, outcome::OutcomeClass, steering::Fault,
 };
 
-pub use crate::admit::owed::Owed;
 use crate::admit::{
     backend::{BackendIndex, Cell},
     lease::Lease,
@@ -20,6 +19,7 @@ use crate::admit::{
     refusal::RefusalReason,
     service::{ServiceCell, Wish},
 };
+pub use crate::{admit::owed::Owed, clock};
 
 /// One admitted request. It is in flight until it is finished. Dropping it means that its
 /// client left.
@@ -265,7 +265,7 @@ impl Permit {
     /// Counts its latency. Returns whether it was slow. Usual latencies are learned from served
     /// requests.
     fn time(&self, served: bool) -> bool {
-        let latency = self.latency.unwrap_or_else(|| self.started.elapsed());
+        let latency = self.latency.unwrap_or_else(|| clock::elapsed(self.started));
         self.cell.recorder.latency(latency);
         let (typed, factor) = self.cell.live.slow_calls();
         // Latencies during a drill are not learned.

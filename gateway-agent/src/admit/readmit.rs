@@ -1,16 +1,19 @@
 //! Requests that pass the gate again: retries, and requests from the queue.
 
-use std::{sync::Arc, time::Instant};
+use std::sync::Arc;
 
-use crate::admit::{
-    backend::{Backend, BackendIndex},
-    gate::{Asking, CoreGate, MakeRoom, refusal},
-    permit::Permit,
-    refusal::Refusal,
-    service::{Service, Wish},
-    stance::Answer,
-    steer::Placed,
-    way::Course,
+use crate::{
+    admit::{
+        backend::{Backend, BackendIndex},
+        gate::{Asking, CoreGate, MakeRoom, refusal},
+        permit::Permit,
+        refusal::Refusal,
+        service::{Service, Wish},
+        stance::Answer,
+        steer::Placed,
+        way::Course,
+    },
+    clock,
 };
 
 impl CoreGate {
@@ -25,7 +28,7 @@ impl CoreGate {
     ) -> Option<Permit> {
         let at = service.regions.iter().position(|b| b.index == failed)?;
         let way = service.way.load();
-        let request = self.asking(service, &way, wish, Instant::now());
+        let request = self.asking(service, &way, wish, clock::instant());
         request.elsewhere(at, refused, service)
     }
 
@@ -33,7 +36,7 @@ impl CoreGate {
     /// its lease if it is a trial, but a backend that sheds load gets no retries.
     pub(crate) fn may_go_on(&self, service: &Service, permit: &Permit) -> bool {
         let way = service.way.load();
-        let request = self.asking(service, &way, &permit.wish, Instant::now());
+        let request = self.asking(service, &way, &permit.wish, clock::instant());
         let stance = permit.cell.live.stance.load();
         let planned = matches!(way.course, Course::Planned(_));
         match stance.answer(request.now, planned) {
@@ -57,7 +60,7 @@ impl CoreGate {
         let request = Asking {
             waited: true,
             make_room,
-            ..self.asking(service, &way, wish, Instant::now())
+            ..self.asking(service, &way, wish, clock::instant())
         };
         let planned = matches!(way.course, Course::Planned(_));
         let asked = request.ask(backend, planned);

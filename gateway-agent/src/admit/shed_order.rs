@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use breaker_core::Priority;
 
-use crate::dice::{random, unit};
+use crate::dice::unit;
 
 /// 2⁶⁴ divided by the golden ratio: multiples of it spread more evenly than those
 /// of any other number (Knuth, TAOCP 3, 6.4, theorem S).
@@ -19,7 +19,7 @@ impl Default for Places {
     /// Cores and agents start at different positions, so that many agents with one request each
     /// admit their share together.
     fn default() -> Self {
-        Self(AtomicU64::new(random()))
+        Self(AtomicU64::new(fastrand::u64(..)))
     }
 }
 

@@ -23,6 +23,7 @@ use fleet_config::{Ejection, Endpoint};
 
 use crate::{
     backend::ejection::{EjectionRecord, may_eject},
+    clock,
     probe::Unhealthy,
 };
 
@@ -164,7 +165,7 @@ impl Default for Addresses {
             absent: Mutex::default(),
             ejection: ArcSwap::from_pointee(Ejection::default()),
             ejecting: Mutex::new(()),
-            start: Instant::now(),
+            start: clock::instant(),
         }
     }
 }
@@ -271,7 +272,7 @@ impl Addresses {
             other.endpoint == target.endpoint && !Arc::ptr_eq(other, target)
         };
         let mut siblings: Vec<_> = targets.iter().filter(sibling).cloned().collect();
-        siblings.sort_by_key(|sibling| self.ejected_for(sibling, Instant::now()));
+        siblings.sort_by_key(|sibling| self.ejected_for(sibling, clock::instant()));
         siblings
     }
 

@@ -50,11 +50,16 @@ pub(crate) async fn dial(
     tls: Option<&Tls>,
     http2: bool,
 ) -> Result<Stream, DialError> {
+    let refused = |error| DialError::Refused(Rc::new(error));
+    #[cfg(feature = "simulation")]
+    if let Some(network) = crate::simulation::network() {
+        let connected = network.connect(endpoint).await;
+        return connected.map(Stream::Simulated).map_err(refused);
+    }
     let connected = match address {
         Some(address) => connect(address).await,
         None => TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await,
     };
-    let refused = |error| DialError::Refused(Rc::new(error));
     let stream = connected.map_err(refused)?;
     stream.set_nodelay(true).map_err(refused)?;
     let asking = TcpKeepalive::new().with_time(SILENT);

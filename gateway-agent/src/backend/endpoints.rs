@@ -20,6 +20,7 @@ use crate::{
         stalled::{Search, Wanted},
         tied::Tie,
     },
+    clock,
 };
 
 /// Most stalled clients that a core evicts at a time for requests of other cores.
@@ -188,7 +189,7 @@ impl Endpoints {
             .chain(resting)
             .for_each(|pool| pool.sweep(now));
         view.resting.retain(|(pool, since)| {
-            let keep = pool.target().may_return() && since.elapsed() < REMEMBERED;
+            let keep = pool.target().may_return() && clock::elapsed(*since) < REMEMBERED;
             if !keep {
                 pool.retire();
             }
@@ -210,7 +211,7 @@ impl Endpoints {
     fn refresh(&self) {
         let changes = self.live.addresses.changes();
         let view = &mut *self.view.borrow_mut();
-        let holds = view.until.is_none_or(|until| Instant::now() < until);
+        let holds = view.until.is_none_or(|until| clock::instant() < until);
         if view.seen == Some(changes) && holds {
             return;
         }
@@ -235,7 +236,7 @@ impl Endpoints {
         };
         view.pools = targets.iter().map(pool).collect();
         let kept = |old: &&Rc<Pool>| view.pools.iter().any(|pool| Rc::ptr_eq(old, pool));
-        let now = Instant::now();
+        let now = clock::instant();
         for old in known.iter().filter(|old| !kept(old)) {
             match old.target().may_return() {
                 true => view.resting.push((old.clone(), now)),
@@ -253,7 +254,7 @@ impl Endpoints {
     /// healthy ones, else all. Whether the backend gets requests at all is its breaker's
     /// decision.
     fn sort_out(&self, view: &mut View) {
-        let (addresses, now) = (&self.live.addresses, Instant::now());
+        let (addresses, now) = (&self.live.addresses, clock::instant());
         let unhealthy = addresses.unhealthy();
         let healthy = |at: &usize| {
             !unhealthy

@@ -25,6 +25,7 @@ use crate::{
         stalled::{Clients, Search, Stands},
         tied::{Owner, Tie},
     },
+    clock,
 };
 
 mod connecting;
@@ -106,7 +107,7 @@ impl Load {
         let Pool { target, live, .. } = &*self.0;
         match class {
             OutcomeClass::Success => live.addresses.succeeded(target),
-            OutcomeClass::Failure(_) => live.addresses.failed(target, std::time::Instant::now()),
+            OutcomeClass::Failure(_) => live.addresses.failed(target, clock::instant()),
             OutcomeClass::Overload | OutcomeClass::ClientGone => {}
         }
     }

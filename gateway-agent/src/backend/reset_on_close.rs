@@ -14,10 +14,8 @@ use std::{
     pin::Pin,
     rc::Rc,
     task::{Context, Poll, ready},
-    time::Duration,
 };
 
-use socket2::SockRef;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::{Sleep, sleep},
@@ -93,8 +91,7 @@ impl ResetOnClose {
 impl Drop for ResetOnClose {
     fn drop(&mut self) {
         if self.owes.get() == StillExpected::Answer {
-            // If this fails, the port is free a minute later.
-            let _ = SockRef::from(self.inner.stream().socket()).set_linger(Some(Duration::ZERO));
+            self.inner.stream().reset_on_close();
         }
     }
 }

@@ -46,9 +46,10 @@ pub async fn run(control: Shared, mut stop: watch::Receiver<bool>) {
     let mut last = Instant::now();
     loop {
         tokio::select! {
+            biased;
+            () = stopped(&mut stop) => return,
             _ = tick.tick() => {}
             () = wake.notified() => sleep_until(last + MIN_TURN).await,
-            () = stopped(&mut stop) => return,
         }
         last = Instant::now();
         let mut control = control.lock();

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use futures_util::TryStreamExt;
 use rampmeter_api::{
     convert::{duration, duration_up_to},
     v1::{self, connect_request::Message as Up, connect_response::Message as Down},
@@ -11,7 +12,6 @@ use tokio::{
     sync::{mpsc, watch},
     time::{Instant, MissedTickBehavior, interval, sleep_until, timeout},
 };
-use tonic::Streaming;
 
 use crate::{
     clock::unix_ms,
@@ -20,7 +20,7 @@ use crate::{
     fleet::{
         drive::{Shared, stopped},
         link::{CALM, Connected, HOT, Link, wrap},
-        stream::{ControlPlane, End, ended_by, go_away},
+        stream::{ControlPlane, Downstream, End, ended_by, go_away},
     },
 };
 
@@ -118,7 +118,7 @@ impl<'a> Session<'a> {
     /// Runs until the stream ends, or the agent stops.
     pub(crate) async fn run(
         mut self,
-        mut down: Streaming<v1::ConnectResponse>,
+        mut down: Downstream,
         stop: &mut watch::Receiver<bool>,
     ) -> End {
         let mut beat = interval(HEARTBEAT);
@@ -126,15 +126,12 @@ impl<'a> Session<'a> {
         loop {
             let acknowledge_at = self.acknowledge_at;
             tokio::select! {
-                message = down.message() => match message {
-                    Ok(Some(message)) => {
-                        if let Some(end) = self.take(message).await {
-                            return end;
-                        }
-                    }
-                    Ok(None) => return End::Lost("the control plane ended the stream".to_owned()),
-                    Err(status) => return ended_by(status),
-                },
+                // Messages come last, so that many of them delay no heartbeat.
+                biased;
+                () = stopped(stop) => {
+                    self.farewell(down).await;
+                    return End::Stopped;
+                }
                 _ = beat.tick() => {
                     if self.activity.unanswered >= UNANSWERED {
                         return End::Lost(format!("{UNANSWERED} heartbeats had no answer"));
@@ -152,10 +149,15 @@ impl<'a> Session<'a> {
                         return deaf();
                     }
                 }
-                () = stopped(stop) => {
-                    self.farewell(down).await;
-                    return End::Stopped;
-                }
+                message = down.try_next() => match message {
+                    Ok(Some(message)) => {
+                        if let Some(end) = self.take(message).await {
+                            return end;
+                        }
+                    }
+                    Ok(None) => return End::Lost("the control plane ended the stream".to_owned()),
+                    Err(status) => return ended_by(status),
+                },
             }
         }
     }
@@ -300,7 +302,7 @@ impl<'a> Session<'a> {
     }
 
     /// The last report, goodbye, and time for both to arrive.
-    async fn farewell(self, mut down: Streaming<v1::ConnectResponse>) {
+    async fn farewell(self, mut down: Downstream) {
         {
             let mut control = self.control.lock();
             let now = control.clock.now();
@@ -313,7 +315,7 @@ impl<'a> Session<'a> {
         // If the queue is full or closed, the goodbye is lost.
         let _ = self.say(Up::Goodbye(goodbye));
         drop(self.up);
-        let rest = async { while let Ok(Some(_)) = down.message().await {} };
+        let rest = async { while let Ok(Some(_)) = down.try_next().await {} };
         let _ = timeout(FAREWELL, rest).await;
     }
 }

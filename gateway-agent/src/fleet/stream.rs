@@ -1,23 +1,20 @@
 //! Connects to the control plane and reconnects. `session.rs` has the conversation.
 
-use std::{
-    net::SocketAddr,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use breaker_core::shed::ShedKey;
+use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
 use rampmeter_api::v1::{
     self, agent_service_client::AgentServiceClient, connect_request::Message as Up,
     connect_response::Message as Down,
 };
 use tokio::{
     sync::{mpsc, watch},
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{
-    Code, Status, Streaming,
+    Code, Status,
     transport::{Channel, Endpoint},
 };
 use tonic_types::StatusExt;
@@ -126,7 +123,15 @@ impl ControlPlane {
         }
     }
 
-    async fn connect(&self, who: &Identity) -> Result<Channel, End> {
+    async fn connect(&self, who: &Identity) -> Result<Connection, End> {
+        #[cfg(feature = "simulation")]
+        if crate::simulation::network().is_some() {
+            return Ok(Connection::Simulated);
+        }
+        self.channel(who).await.map(Connection::Grpc)
+    }
+
+    async fn channel(&self, who: &Identity) -> Result<Channel, End> {
         if let Some(credentials) = &self.credentials {
             return credentials.connect(&self.endpoint, who).await;
         }
@@ -143,10 +148,40 @@ impl ControlPlane {
     }
 
     /// Renews the certificate while connected.
-    async fn keep_valid(&self, channel: Channel) -> std::convert::Infallible {
-        match &self.credentials {
-            Some(credentials) => credentials.keep_valid(channel).await,
-            None => std::future::pending().await,
+    async fn keep_valid(&self, connection: Connection) -> std::convert::Infallible {
+        match (&self.credentials, &connection) {
+            (Some(credentials), Connection::Grpc(channel)) => {
+                credentials.keep_valid(channel.clone()).await
+            }
+            _ => std::future::pending().await,
+        }
+    }
+}
+
+/// The control plane's messages on one stream.
+pub(crate) type Downstream = BoxStream<'static, Result<v1::ConnectResponse, Status>>;
+
+/// A connection to a control plane.
+enum Connection {
+    Grpc(Channel),
+    #[cfg(feature = "simulation")]
+    Simulated,
+}
+
+impl Connection {
+    /// Starts a stream that sends what is in `queue`.
+    async fn call(&self, queue: mpsc::Receiver<v1::ConnectRequest>) -> Result<Downstream, Status> {
+        match self {
+            Self::Grpc(channel) => {
+                let client = AgentServiceClient::new(channel.clone());
+                let mut client = client.max_decoding_message_size(MAX_MESSAGE_BYTES);
+                let response = client.connect(ReceiverStream::new(queue)).await?;
+                Ok(response.into_inner().boxed())
+            }
+            #[cfg(feature = "simulation")]
+            Self::Simulated => crate::simulation::network()
+                .map(|network| network.call(queue))
+                .ok_or_else(|| Status::unavailable("the simulation has ended")),
         }
     }
 }
@@ -221,12 +256,12 @@ impl Dialer {
         };
         match opened {
             Err(end) => end,
-            Ok((down, welcome, channel)) => {
+            Ok((down, welcome, connection)) => {
                 self.attempts = 0;
                 let session = Session::begin(&self.control, to, &welcome, up);
                 let ended = tokio::select! {
                     ended = session.run(down, stop) => ended,
-                    never = to.keep_valid(channel) => match never {},
+                    never = to.keep_valid(connection) => match never {},
                 };
                 self.alone = (Instant::now(), None);
                 ended
@@ -240,25 +275,22 @@ impl Dialer {
         to: &ControlPlane,
         up: &mpsc::Sender<v1::ConnectRequest>,
         queue: mpsc::Receiver<v1::ConnectRequest>,
-    ) -> Result<(Streaming<v1::ConnectResponse>, v1::Welcome, Channel), End> {
+    ) -> Result<(Downstream, v1::Welcome, Connection), End> {
         let who = self.control.lock().identity.clone();
-        let channel = to.connect(&who).await?;
-        let mut client =
-            AgentServiceClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let connection = to.connect(&who).await?;
         let hello = self.hello();
         // The queue is new, so there is room.
         let _ = up.try_send(wrap(Up::Hello(hello)));
         let answered = timeout(PATIENCE, async {
-            let response = client.connect(ReceiverStream::new(queue)).await?;
-            let mut down = response.into_inner();
-            let first = down.message().await?;
+            let mut down = connection.call(queue).await?;
+            let first = down.try_next().await?;
             Ok::<_, Status>((down, first))
         });
         match answered.await {
             Err(_) => Err(End::Lost(format!("no answer within {PATIENCE:?}"))),
             Ok(Err(status)) => Err(ended_by(status)),
             Ok(Ok((down, Some(first)))) => match first.message {
-                Some(Down::Welcome(welcome)) => Ok((down, welcome, channel)),
+                Some(Down::Welcome(welcome)) => Ok((down, welcome, connection)),
                 Some(Down::GoAway(go)) => Err(go_away(&go)),
                 _ => Err(End::Lost("the first message was no Welcome".to_owned())),
             },

@@ -1,13 +1,13 @@
 //! Health checks on the control side: stores findings and updates the endpoints that requests
 //! use.
 
-use std::{collections::BTreeSet, time::Instant};
+use std::collections::BTreeSet;
 
 use breaker_core::{BackendName, Timestamp, probing::RiseFall};
 use rampmeter_api::v1;
 
 use super::{Unhealthy, findings::ProbeTarget};
-use crate::{config::configuration::ConfigSource, fleet::control::Control};
+use crate::{clock, config::configuration::ConfigSource, fleet::control::Control};
 
 impl Control {
     /// The configuration changed.
@@ -50,7 +50,7 @@ impl Control {
             && let Some(watched) = self.backends.get(&target.backend)
         {
             let addresses = &watched.backend.live.addresses;
-            addresses.passed(&target.endpoint, Instant::now());
+            addresses.passed(&target.endpoint, clock::instant());
         }
         if self.probing.probed(target, limits, answer, now) {
             let ProbeTarget { backend, endpoint } = target;
@@ -79,7 +79,7 @@ impl Control {
                 endpoint,
             };
             sooner.extend(addresses.take_refused().into_iter().map(target));
-            ejected.extend(addresses.ejected(Instant::now()).into_iter().map(target));
+            ejected.extend(addresses.ejected(clock::instant()).into_iter().map(target));
         }
         sooner.extend(ejected.iter().cloned());
         sooner.retain(|target| self.probing.is_ours(target));
@@ -102,7 +102,7 @@ impl Control {
         let unhealthy = self.probing.unhealthy(backend);
         let live = &watched.backend.live;
         for endpoint in live.addresses.unhealthy().0.difference(&unhealthy) {
-            live.addresses.passed(endpoint, Instant::now());
+            live.addresses.passed(endpoint, clock::instant());
         }
         let targets = live.addresses.targets();
         let mut endpoints = targets.iter().map(|target| target.endpoint.to_string());

@@ -55,6 +55,8 @@ pub async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bo
     let mut running = BTreeMap::new();
     loop {
         tokio::select! {
+            biased;
+            () = stopped(&mut stop) => return,
             () = sleep(LOOK) => {
                 let mut control = control.lock();
                 let now = control.clock.now();
@@ -67,7 +69,6 @@ pub async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bo
             }
             () = changed.notified() => {}
             Some(_) = tasks.join_next() => continue,
-            () = stopped(&mut stop) => return,
         }
         let jobs = control.lock().probing.jobs();
         running.retain(|target, running: &mut ProbeTask| {
@@ -124,6 +125,7 @@ async fn watch(
             sooner.notified().await;
         };
         tokio::select! {
+            biased;
             () = sleep_until(next) => {}
             () = wanted => {}
         }

@@ -47,9 +47,15 @@ impl Asked {
     /// Wraps a request as it came.
     pub(crate) fn new(request: Request<Incoming>) -> Box<Self> {
         let (parts, body) = request.into_parts();
+        let body = ClientBody::new(body, parts.version);
+        Self::of_parts(parts, body)
+    }
+
+    #[inline]
+    pub(crate) fn of_parts(parts: Parts, body: ClientBody) -> Box<Self> {
         Box::new(Self {
             grpc: classify::is_grpc(&parts.headers),
-            body: ClientBody::new(body, parts.version),
+            body,
             parts,
             path: None,
             upgrade: None,

@@ -36,6 +36,15 @@ impl ClientBody {
     }
 }
 
+#[cfg(feature = "simulation")]
+impl ClientBody {
+    /// No body.
+    pub(crate) const NONE: Self = Self {
+        body: None,
+        http2: false,
+    };
+}
+
 impl Drop for ClientBody {
     fn drop(&mut self) {
         if self.http2

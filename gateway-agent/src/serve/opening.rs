@@ -100,7 +100,7 @@ pub(crate) async fn open(arrived: Arrived) -> io::Result<Opened> {
     })
 }
 
-fn client(peer: IpAddr, scheme: &'static str, host: Arc<Host>) -> io::Result<Client> {
+pub(crate) fn client(peer: IpAddr, scheme: &'static str, host: Arc<Host>) -> io::Result<Client> {
     let address = HeaderValue::try_from(peer.to_string()).map_err(io::Error::other)?;
     Ok(Client {
         key: ShedKey::of(address.as_bytes()),

@@ -129,7 +129,8 @@ fn run_core(
     })
 }
 
-async fn sweep(core: Rc<Core>) {
+/// Closes a core's idle connections, for ever.
+pub(crate) async fn sweep(core: Rc<Core>) {
     let mut tick = interval(LOOK_FOR_IDLE);
     loop {
         tick.tick().await;

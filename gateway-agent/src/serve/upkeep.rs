@@ -18,6 +18,7 @@ use tokio::{
 
 use crate::{
     admit::{backend::Backend, snapshot::Snapshot},
+    clock,
     core::Core,
     dice::uniform,
 };
@@ -81,7 +82,7 @@ async fn resolve(snapshot: &Snapshot, failing: &mut BTreeSet<Endpoint>) {
                 failing.remove(&endpoint);
                 for backend in &users[&endpoint] {
                     let known = &backend.live.addresses;
-                    known.resolved(&endpoint, addresses.clone(), std::time::Instant::now());
+                    known.resolved(&endpoint, addresses.clone(), clock::instant());
                 }
             }
             Err(why) if failing.insert(endpoint.clone()) => {

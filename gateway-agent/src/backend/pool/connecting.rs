@@ -32,6 +32,7 @@ use crate::{
         reset_on_close::{Owes, ResetOnClose},
         stalled::Wanted,
     },
+    clock,
     limits::{
         H2_BACKEND_WINDOW, H2_SEND_BUFFER, H2_STREAM_WINDOW, MAX_BUFFER_BYTES,
         response_buffer_bytes, response_list_bytes,
@@ -295,7 +296,7 @@ impl Pool {
                 }
                 Err(_) => failed = ConnectError::Timeout(each),
             }
-            addresses.refused(target, std::time::Instant::now());
+            addresses.refused(target, clock::instant());
         }
         Err(failed)
     }

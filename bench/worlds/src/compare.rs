@@ -1,0 +1,67 @@
+//! Runs many worlds through every side, on all cores.
+
+use std::{
+    num::NonZero,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    thread,
+};
+
+use anyhow::{Context, anyhow};
+
+use crate::{gateways::Side, model::Stage, score::Score, world::World};
+
+/// One world's scores.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Compared {
+    pub(crate) world: World,
+    /// In the order of [`Side::ALL`].
+    pub(crate) scores: [Score; 3],
+}
+
+impl Compared {
+    pub(crate) fn run(world: &World) -> anyhow::Result<Self> {
+        let stage = Arc::new(Stage::new(world.clone()));
+        let mut scores = [Score::default(); 3];
+        for (score, side) in scores.iter_mut().zip(Side::ALL) {
+            *score = Score::of(&stage, &side.simulate(&stage, None)?);
+        }
+        let world = world.clone();
+        Ok(Self { world, scores })
+    }
+
+    /// Points by which Rampmeter is ahead of the plain proxy.
+    pub(crate) fn lead(&self) -> f64 {
+        let [rampmeter, plain, _] = &self.scores;
+        rampmeter.good - plain.good
+    }
+}
+
+/// The results, in the order of the worlds. `done` is told how many are.
+pub(crate) fn all(worlds: &[World], done: impl Fn(usize) + Sync) -> anyhow::Result<Vec<Compared>> {
+    let (next, finished) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let work = || {
+        let mut results = Vec::new();
+        while let at = next.fetch_add(1, Relaxed)
+            && let Some(world) = worlds.get(at)
+        {
+            let compared = Compared::run(world).with_context(|| format!("seed {}", world.seed));
+            results.push((at, compared?));
+            done(finished.fetch_add(1, Relaxed) + 1);
+        }
+        anyhow::Ok(results)
+    };
+    let cores = thread::available_parallelism().map_or(1, NonZero::get);
+    let mut results = Vec::new();
+    thread::scope(|scope| {
+        let threads: Vec<_> = (0..cores).map(|_| scope.spawn(work)).collect();
+        for thread in threads {
+            results.extend(thread.join().map_err(|_| anyhow!("a world panicked"))??);
+        }
+        anyhow::Ok(())
+    })?;
+    results.sort_by_key(|(at, _)| *at);
+    Ok(results.into_iter().map(|(_, result)| result).collect())
+}

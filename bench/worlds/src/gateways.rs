@@ -1,0 +1,75 @@
+//! The gateways that are compared, and one run of each in virtual time.
+
+mod envoy;
+mod links;
+mod plain;
+pub(crate) mod processes;
+mod rampmeter;
+mod upstream;
+
+use std::{rc::Rc, sync::Arc};
+
+use tokio::{runtime::Builder, task::LocalSet};
+
+use crate::{
+    log::Log,
+    model::{
+        Clock, Stage,
+        backends::Backends,
+        callers::{self, Run},
+    },
+};
+
+/// Seconds from a fleet's start to the first request: a thousand agents have connected by then.
+const LEAD: f64 = 4.0;
+
+/// A kind of gateway.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Side {
+    Rampmeter,
+    Plain,
+    Envoy,
+}
+
+impl Side {
+    pub(crate) const ALL: [Self; 3] = [Self::Rampmeter, Self::Plain, Self::Envoy];
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Rampmeter => "rampmeter",
+            Self::Plain => "plain",
+            Self::Envoy => "envoy",
+        }
+    }
+
+    /// Runs a world in virtual time, on this thread. The same world has the same result.
+    pub(crate) fn simulate(self, stage: &Arc<Stage>, log: Option<&Log>) -> anyhow::Result<Run> {
+        fastrand::seed(stage.world.seed);
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            // The control plane's tasks all run before the others, in whatever order they woke.
+            .event_interval(u32::MAX)
+            .build()?;
+        runtime.block_on(async {
+            let clock = Clock::start(LEAD);
+            let _logging = log.map(|log| log.record(clock));
+            let backends = Backends::new(stage.clone(), clock);
+            LocalSet::new().run_until(self.run(backends, log)).await
+        })
+    }
+
+    async fn run(self, backends: Rc<Backends>, log: Option<&Log>) -> anyhow::Result<Run> {
+        match self {
+            Self::Rampmeter => {
+                let fleet = rampmeter::Fleet::start(&backends).await?;
+                if log.is_some() {
+                    fleet.explain_at_times(&backends);
+                }
+                callers::run(&backends, Rc::new(fleet)).await
+            }
+            Self::Plain => callers::run(&backends, Rc::new(plain::Plain::new(&backends))).await,
+            Self::Envoy => callers::run(&backends, Rc::new(envoy::Envoy::new(&backends))).await,
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! A proxy with Envoy's default outlier detection: least request, one priority for each region, no
+//! retries. Only `max_ejection_percent` is 100, as the default of 10 ejects none of a few endpoints.
+
+use std::{cell::Cell, rc::Rc, time::Duration};
+
+use super::upstream::{ByEndpoint, Upstream};
+use crate::{
+    model::{
+        backends::Backends,
+        callers::{Answer, Gateways},
+    },
+    world::{Place, calls::Call},
+};
+
+/// `consecutive_5xx`.
+const IN_A_ROW: u32 = 5;
+
+/// `interval`, `base_ejection_time` and `max_ejection_time`, in seconds.
+const INTERVAL: f64 = 10.0;
+const EJECTED_FOR: (f64, f64) = (30.0, 300.0);
+
+/// `success_rate_minimum_hosts`, `success_rate_request_volume` and `success_rate_stdev_factor`.
+const SUCCESS_RATE: (usize, u32, f64) = (5, 100, 1.9);
+
+/// `overprovisioning_factor` and `healthy_panic_threshold`.
+const OVERPROVISIONED: f64 = 1.4;
+const PANIC_BELOW: f64 = 0.5;
+
+/// `connect_timeout`, and a route's `timeout` that is longer than any caller waits.
+const TIMEOUTS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(65));
+
+pub(super) struct Envoy {
+    upstream: Upstream,
+    hosts: ByEndpoint<Host>,
+    /// When each gateway looks at its hosts next.
+    sweeps: Vec<Cell<f64>>,
+}
+
+#[derive(Default)]
+struct Host {
+    in_flight: Cell<u32>,
+    in_a_row: Cell<u32>,
+    /// Good answers and all answers since the last sweep.
+    answers: Cell<(u32, u32)>,
+    ejected_until: Cell<Option<f64>>,
+    ejections: Cell<u32>,
+}
+
+impl Host {
+    fn is_healthy(&self) -> bool {
+        self.ejected_until.get().is_none()
+    }
+
+    fn record(&self, is_good: bool, now: f64) {
+        self.answers
+            .update(|(good, all)| (good + u32::from(is_good), all + 1));
+        self.in_a_row
+            .update(|count| if is_good { 0 } else { count + 1 });
+        if self.in_a_row.get() >= IN_A_ROW {
+            self.eject(now);
+        }
+    }
+
+    fn eject(&self, now: f64) {
+        self.in_a_row.set(0);
+        if self.is_healthy() {
+            self.ejections.update(|count| count + 1);
+            let (base, most) = EJECTED_FOR;
+            let span = most.min(base * f64::from(self.ejections.get()));
+            self.ejected_until.set(Some(now + span));
+        }
+    }
+}
+
+/// A request in flight at a host, also if its caller leaves.
+struct InFlight<'a>(&'a Host);
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.0.in_flight.update(|count| count - 1);
+    }
+}
+
+impl Envoy {
+    pub(super) fn new(backends: &Rc<Backends>) -> Self {
+        let first_sweep = |_| Cell::new(fastrand::f64() * INTERVAL);
+        Self {
+            upstream: Upstream::new(backends, TIMEOUTS.0, TIMEOUTS.1),
+            hosts: ByEndpoint::new(backends),
+            sweeps: (0..backends.stage.world.agents).map(first_sweep).collect(),
+        }
+    }
+
+    /// Takes hosts back whose time is over, and ejects those that succeed clearly less than others.
+    fn sweep(&self, gateway: usize, now: f64) {
+        let (least_hosts, least_answers, deviations) = SUCCESS_RATE;
+        let mut rates = Vec::new();
+        for place in self.upstream.backends.stage.world.all_places() {
+            let host = self.hosts.get(gateway, place);
+            let (good, all) = host.answers.take();
+            if host.is_healthy() {
+                host.ejections.update(|count| count.saturating_sub(1));
+                rates.extend(
+                    (all >= least_answers).then(|| (host, f64::from(good) / f64::from(all))),
+                );
+            }
+            host.ejected_until
+                .update(|until| until.filter(|until| now < *until));
+        }
+        if rates.len() < least_hosts {
+            return;
+        }
+        let count = rates.len() as f64;
+        let mean = rates.iter().map(|(_, rate)| rate).sum::<f64>() / count;
+        let variance = rates
+            .iter()
+            .map(|(_, rate)| (rate - mean).powi(2))
+            .sum::<f64>()
+            / count;
+        for (host, rate) in rates {
+            if rate < mean - deviations * variance.sqrt() {
+                host.eject(now);
+            }
+        }
+    }
+
+    /// A region by its health, then the less busy of two of its hosts.
+    fn pick(&self, gateway: usize) -> Place {
+        let stage = &self.upstream.backends.stage;
+        let (world, order) = (&stage.world, stage.order(gateway));
+        let host = |place: &Place| self.hosts.get(gateway, *place);
+        let healthy = |region| {
+            world
+                .places(region)
+                .filter(|place| host(place).is_healthy())
+        };
+        let share = |region| healthy(region).count() as f64 / world.endpoints as f64;
+        let health = |region| (share(region) * OVERPROVISIONED).min(1.0);
+        let total: f64 = order.iter().map(|region| health(*region)).sum();
+        let panics = |region| total < 1.0 && share(region) < PANIC_BELOW;
+        let mut point = fastrand::f64() * total.min(1.0);
+        let by_health = order.iter().copied().find(|region| {
+            point -= health(*region);
+            point < 0.0
+        });
+        let by_health = by_health.filter(|_| !order.iter().all(|region| panics(*region)));
+        let region = by_health.unwrap_or_else(|| order[fastrand::usize(..order.len())]);
+        let usable: Vec<_> = match panics(region) || share(region) == 0.0 {
+            true => world.places(region).collect(),
+            false => healthy(region).collect(),
+        };
+        let [one, other] = [(); 2].map(|()| usable[fastrand::usize(..usable.len())]);
+        std::cmp::min_by_key(one, other, |place| host(place).in_flight.get())
+    }
+}
+
+impl Gateways for Envoy {
+    async fn ask(&self, call: &Call) -> Answer {
+        let backends = &self.upstream.backends;
+        let sweep = &self.sweeps[call.agent];
+        while sweep.get() <= backends.now() {
+            self.sweep(call.agent, sweep.replace(sweep.get() + INTERVAL));
+        }
+        let place = self.pick(call.agent);
+        let host = self.hosts.get(call.agent, place);
+        host.in_flight.update(|count| count + 1);
+        let _in_flight = InFlight(host);
+        let sent = self.upstream.send(call, place).await;
+        host.record(sent.is_ok_and(|status| status < 500), backends.now());
+        let region = place.region;
+        sent.map_or(Answer::Broken, |status| Answer::From { region, status })
+    }
+}

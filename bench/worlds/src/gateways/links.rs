@@ -1,0 +1,127 @@
+//! Streams between agents and the control plane, with their delays.
+//!
+//! The control plane wakes its streams in a random order. So one task delivers all messages, by time
+//! and then by agent, and a run repeats.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use control_plane::simulation::Replica;
+use futures_util::{Stream, StreamExt, stream::BoxStream};
+use rampmeter_api::v1;
+use tokio::{
+    sync::mpsc::{self, UnboundedReceiver, UnboundedSender, unbounded_channel},
+    time::{Instant, sleep_until},
+};
+use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
+use tonic::Status;
+
+use crate::{
+    model::{Clock, Stage},
+    world::map::plane_is_back,
+};
+
+/// Seconds that a message takes at least: one tick of the runtime's timer.
+const LEAST: f64 = 0.001;
+
+/// A message on its way.
+struct Letter {
+    due: Instant,
+    agent: usize,
+    deliver: Box<dyn FnOnce() + Send>,
+}
+
+/// The way of all agents to one replica.
+#[derive(Clone)]
+pub(super) struct Links {
+    stage: Arc<Stage>,
+    clock: Clock,
+    replica: Arc<Replica>,
+    letters: UnboundedSender<Letter>,
+}
+
+impl Links {
+    pub(super) fn new(stage: Arc<Stage>, clock: Clock, replica: Arc<Replica>) -> Self {
+        let (letters, posted) = unbounded_channel();
+        tokio::spawn(deliver(posted));
+        Self {
+            stage,
+            clock,
+            replica,
+            letters,
+        }
+    }
+
+    /// Starts an agent's stream. While the control plane is away, nobody answers.
+    pub(super) fn call(
+        &self,
+        agent: usize,
+        up: mpsc::Receiver<v1::ConnectRequest>,
+    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>> {
+        let now = self.clock.now();
+        if plane_is_back(&self.stage.world, now) > now {
+            return futures_util::stream::pending().boxed();
+        }
+        let (to_plane, at_plane) = unbounded_channel();
+        let (to_agent, at_agent) = unbounded_channel();
+        tokio::spawn(self.clone().carry(agent, ReceiverStream::new(up), to_plane));
+        let this = self.clone();
+        tokio::spawn(async move {
+            let up = UnboundedReceiverStream::new(at_plane);
+            let down = match this.replica.connect(up).await {
+                Ok(down) => down.boxed(),
+                Err(refusal) => futures_util::stream::iter([Err(refusal)]).boxed(),
+            };
+            this.carry(agent, down, to_agent).await;
+        });
+        UnboundedReceiverStream::new(at_agent).boxed()
+    }
+
+    /// Passes on messages, and then their end.
+    async fn carry<T: Send + 'static>(
+        self,
+        agent: usize,
+        mut from: impl Stream<Item = T> + Unpin,
+        to: UnboundedSender<T>,
+    ) {
+        while let Some(message) = from.next().await {
+            let to = to.clone();
+            // The other end may have closed.
+            self.post(agent, move || drop(to.send(message)));
+        }
+        self.post(agent, move || drop(to));
+    }
+
+    fn post(&self, agent: usize, deliver: impl FnOnce() + Send + 'static) {
+        let (Stage { world, map, .. }, now) = (&*self.stage, self.clock.now());
+        let arrival = map.arrival_at_plane(world, world.pop_of(agent), now);
+        if let Some(due) = self.clock.instant(arrival.max(now + LEAST)) {
+            let deliver = Box::new(deliver);
+            // Delivery ends with the runtime only.
+            let _ = self.letters.send(Letter {
+                due,
+                agent,
+                deliver,
+            });
+        }
+    }
+}
+
+async fn deliver(mut posted: UnboundedReceiver<Letter>) {
+    let mut waiting = BTreeMap::<(Instant, usize, u64), Letter>::new();
+    for number in 0_u64.. {
+        let first = waiting.first_key_value().map(|(_, letter)| letter.due);
+        tokio::select! {
+            biased;
+            letter = posted.recv() => match letter {
+                Some(letter) => drop(waiting.insert((letter.due, letter.agent, number), letter)),
+                None => return,
+            },
+            () = async { sleep_until(first.unwrap_or_else(Instant::now)).await }, if first.is_some() => {
+                let later = waiting.split_off(&(Instant::now(), usize::MAX, 0));
+                for letter in std::mem::replace(&mut waiting, later).into_values() {
+                    (letter.deliver)();
+                }
+            }
+        }
+    }
+}

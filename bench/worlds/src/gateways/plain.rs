@@ -1,0 +1,91 @@
+//! A plain proxy, as nginx is by default: round robin over the first region, the other regions as
+//! `backup`. An endpoint that fails a connection is left out for ten seconds, and the request goes to
+//! the next. Statuses count for nothing.
+
+use std::{cell::Cell, rc::Rc, time::Duration};
+
+use super::upstream::{ByEndpoint, Failure, Upstream};
+use crate::{
+    model::{
+        backends::Backends,
+        callers::{Answer, Gateways},
+    },
+    world::{Place, calls::Call},
+};
+
+/// `fail_timeout`, in seconds.
+const LEFT_OUT: f64 = 10.0;
+
+/// `proxy_connect_timeout` and `proxy_read_timeout`.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+pub(super) struct Plain {
+    upstream: Upstream,
+    /// When an endpoint that has failed is tried again.
+    left_out: ByEndpoint<Cell<Option<f64>>>,
+    /// Each gateway's next endpoint, of its first region and of the backups.
+    turns: Vec<[Cell<usize>; 2]>,
+}
+
+impl Plain {
+    pub(super) fn new(backends: &Rc<Backends>) -> Self {
+        Self {
+            upstream: Upstream::new(backends, TIMEOUT, TIMEOUT),
+            left_out: ByEndpoint::new(backends),
+            turns: vec![Default::default(); backends.stage.world.agents],
+        }
+    }
+
+    fn next(&self, gateway: usize, tried: &[Place]) -> Option<Place> {
+        let (stage, now) = (&self.upstream.backends.stage, self.upstream.backends.now());
+        let (first, backups) = stage.order(gateway).split_at(1);
+        let endpoints = stage.world.endpoints;
+        // The only endpoint is never left out.
+        let is_only = backups.is_empty() && endpoints == 1;
+        let may_use = |place: &Place| {
+            let until = self.left_out.get(gateway, *place).get();
+            !tried.contains(place) && (is_only || until.is_none_or(|until| until <= now))
+        };
+        let mut groups = [first, backups].into_iter().zip(&self.turns[gateway]);
+        let place = groups.find_map(|(regions, turn)| {
+            let all = regions.len() * endpoints;
+            let places = (0..all).map(|_| {
+                let at = turn.replace((turn.get() + 1) % all);
+                Place {
+                    region: regions[at / endpoints],
+                    endpoint: at % endpoints,
+                }
+            });
+            places.into_iter().find(may_use)
+        })?;
+        // One request tries an endpoint that has failed; the others wait for its answer.
+        let left_out = self.left_out.get(gateway, place);
+        left_out.update(|until| until.map(|_| now + LEFT_OUT));
+        Some(place)
+    }
+}
+
+impl Gateways for Plain {
+    async fn ask(&self, call: &Call) -> Answer {
+        let mut tried = Vec::new();
+        while let Some(place) = self.next(call.agent, &tried) {
+            let left_out = self.left_out.get(call.agent, place);
+            let is_retrial = left_out.get().is_some();
+            match self.upstream.send(call, place).await {
+                Ok(status) => {
+                    left_out.update(|until| until.filter(|_| !is_retrial));
+                    let region = place.region;
+                    return Answer::From { region, status };
+                }
+                Err(failure) => {
+                    left_out.set(Some(self.upstream.backends.now() + LEFT_OUT));
+                    if failure == Failure::Sent && !call.kind.method.is_idempotent() {
+                        break;
+                    }
+                    tried.push(place);
+                }
+            }
+        }
+        Answer::Broken
+    }
+}

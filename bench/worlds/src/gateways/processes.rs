@@ -1,0 +1,283 @@
+//! The same world with real processes, in real time: Rampmeter's programs beside nginx, each before
+//! backends of its own. All listen on 127.0.0.1, so connecting takes no time; requests, answers and the
+//! control plane's streams are delayed.
+
+use std::{
+    cell::RefCell, collections::BTreeMap, fmt::Write, net::SocketAddr, path::Path,
+    process::Command, rc::Rc, sync::Arc, time::Duration,
+};
+
+use anyhow::{Context, ensure};
+use bench::{
+    machine::{free_address, listens},
+    peers::nginx_program,
+};
+use e2e::{AgentStart, ControlPlane, Process};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpSocket, TcpStream, tcp},
+    runtime::Builder,
+    sync::mpsc,
+    task::{LocalSet, spawn_local},
+    time::{sleep, timeout},
+};
+
+use crate::{
+    model::{
+        Clock, Stage,
+        backends::Backends,
+        callers::{self, Answer, Gateways, Run},
+        http,
+    },
+    world::{calls::Call, map::plane_is_back},
+};
+
+/// Most agents, each a process, and most requests a second that one thread makes and answers on time.
+const MOST_AGENTS: usize = 50;
+const MOST_RATE: f64 = 2000.0;
+
+/// Seconds until the first request: while processes start, and after that.
+const STARTING: f64 = 3600.0;
+const LEAD: f64 = 2.0;
+
+/// Time for an agent to connect.
+const CONNECTED_WITHIN: Duration = Duration::from_secs(30);
+
+/// Seconds for which a caller keeps an idle connection: less than any gateway does.
+const KEPT: f64 = 40.0;
+
+/// Pieces of a control stream on their way.
+const PIECES: usize = 1024;
+
+/// Runs a world through Rampmeter and nginx at the same time.
+pub(crate) fn run(stage: &Arc<Stage>) -> anyhow::Result<[Run; 2]> {
+    let world = &stage.world;
+    let (agents, rate) = (world.agents, stage.calls.len() as f64 / world.end);
+    ensure!(
+        agents <= MOST_AGENTS,
+        "agents={agents}: at most {MOST_AGENTS} run as processes"
+    );
+    ensure!(
+        rate <= MOST_RATE,
+        "{rate:.0} requests a second: at most {MOST_RATE} run in real time"
+    );
+    let folder = tempfile::tempdir()?;
+    let runtime = Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(LocalSet::new().run_until(async {
+        let backends = [(); 2].map(|()| Backends::new(stage.clone(), Clock::start(STARTING)));
+        let [of_rampmeter, of_nginx] = &backends;
+        let nginx = start_nginx(of_nginx, folder.path()).await?;
+        let rampmeter = start_rampmeter(of_rampmeter, folder.path()).await?;
+        let clock = Clock::start(LEAD);
+        backends
+            .iter()
+            .for_each(|backends| backends.clock.set(clock));
+        let runs = tokio::try_join!(
+            callers::run(of_rampmeter, Rc::new(rampmeter)),
+            callers::run(of_nginx, Rc::new(nginx)),
+        );
+        runs.map(Into::into)
+    }))
+}
+
+/// Running gateways, and their callers' idle connections.
+struct Running {
+    backends: Rc<Backends>,
+    addresses: Vec<SocketAddr>,
+    idle: RefCell<BTreeMap<(usize, u32), Vec<Idle>>>,
+    _processes: Vec<Process>,
+}
+
+/// A connection, and when it was last used.
+type Idle = (TcpStream, f64);
+
+impl Running {
+    fn new(backends: &Rc<Backends>, addresses: Vec<SocketAddr>, processes: Vec<Process>) -> Self {
+        Self {
+            backends: backends.clone(),
+            addresses,
+            idle: RefCell::default(),
+            _processes: processes,
+        }
+    }
+
+    async fn exchange(&self, call: &Call) -> anyhow::Result<Answer> {
+        let key = (call.agent, call.user);
+        let idle = self.idle.borrow_mut().entry(key).or_default().pop();
+        let mut stream = match idle.filter(|(_, used)| self.backends.now() - used < KEPT) {
+            Some((stream, _)) => stream,
+            None => {
+                let socket = TcpSocket::new_v4()?;
+                socket.set_nodelay(true)?;
+                socket.bind((call.address(), 0).into())?;
+                socket.connect(self.addresses[call.agent]).await?
+            }
+        };
+        let (answer, is_open) = http::exchange(&mut stream, call).await?;
+        if is_open {
+            let idle = (stream, self.backends.now());
+            self.idle.borrow_mut().entry(key).or_default().push(idle);
+        }
+        Ok(answer)
+    }
+}
+
+impl Gateways for Running {
+    async fn ask(&self, call: &Call) -> Answer {
+        self.exchange(call).await.unwrap_or(Answer::Broken)
+    }
+}
+
+/// Listens on a free port, and serves each connection in a task of its own.
+async fn listen<F: Future + 'static>(
+    serve: impl Fn(TcpStream) -> F + 'static,
+) -> anyhow::Result<SocketAddr> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_nodelay(true)?;
+    socket.bind(([127, 0, 0, 1], 0).into())?;
+    let listener: TcpListener = socket.listen(4096)?;
+    let address = listener.local_addr()?;
+    spawn_local(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            spawn_local(serve(stream));
+        }
+    });
+    Ok(address)
+}
+
+/// The addresses of all endpoints, by their index.
+async fn start_endpoints(backends: &Rc<Backends>) -> anyhow::Result<Vec<SocketAddr>> {
+    let mut addresses = Vec::new();
+    for place in backends.stage.world.all_places() {
+        let backends = backends.clone();
+        addresses.push(listen(move |stream| http::serve(backends.clone(), place, stream)).await?);
+    }
+    Ok(addresses)
+}
+
+async fn start_rampmeter(backends: &Rc<Backends>, folder: &Path) -> anyhow::Result<Running> {
+    let Stage { world, map, .. } = &*backends.stage;
+    let endpoints = start_endpoints(backends).await?;
+    let file = folder.join("fleet.yaml");
+    let text = world.fleet_file(map, |place| endpoints[world.index(place)].to_string());
+    std::fs::write(&file, text)?;
+    let plane = ControlPlane::start(&file, "memory").await?;
+    let (mut addresses, mut processes) = (Vec::new(), Vec::new());
+    for number in 0..world.agents {
+        let pop = world.pop_of(number);
+        let (id, pop_name) = (format!("agent{number}"), format!("pop{pop}"));
+        let start = match world.plane {
+            false => AgentStart::alone(&id, &pop_name, &file, folder),
+            true => {
+                let (backends, plane) = (backends.clone(), plane.address);
+                let link =
+                    listen(move |stream| relay(backends.clone(), pop, stream, plane)).await?;
+                AgentStart::new(&id, &pop_name, &format!("http://{link}"), folder)
+            }
+        };
+        let agent = start.launch().await?;
+        let ready = timeout(CONNECTED_WITHIN, async {
+            while !agent.is_ready().await {
+                sleep(Duration::from_millis(20)).await;
+            }
+        });
+        let late = || format!("{id} is not ready:\n{}", agent.process.output());
+        ready.await.with_context(late)?;
+        addresses.push(agent.address);
+        processes.push(agent.process);
+    }
+    processes.push(plane.process);
+    Ok(Running::new(backends, addresses, processes))
+}
+
+/// Joins an agent's connection to the control plane, at its POP's distance.
+async fn relay(
+    backends: Rc<Backends>,
+    pop: usize,
+    agent: TcpStream,
+    plane: SocketAddr,
+) -> anyhow::Result<()> {
+    let back = plane_is_back(&backends.stage.world, backends.now());
+    backends.clock.get().reach(back).await;
+    let plane = TcpStream::connect(plane).await?;
+    plane.set_nodelay(true)?;
+    let ((from_agent, to_agent), (from_plane, to_plane)) = (agent.into_split(), plane.into_split());
+    tokio::try_join!(
+        delay(&backends, pop, from_agent, to_plane),
+        delay(&backends, pop, from_plane, to_agent),
+    )?;
+    Ok(())
+}
+
+async fn delay(
+    backends: &Backends,
+    pop: usize,
+    mut from: tcp::OwnedReadHalf,
+    mut to: tcp::OwnedWriteHalf,
+) -> anyhow::Result<()> {
+    let Stage { world, map, .. } = &*backends.stage;
+    let (sender, mut pieces) = mpsc::channel(PIECES);
+    let read = async move {
+        let mut piece = [0; 4096];
+        while let length @ 1.. = from.read(&mut piece).await? {
+            let clock = backends.clock.get();
+            let arrival = map.arrival_at_plane(world, pop, clock.now());
+            sender
+                .send((clock, arrival, piece[..length].to_vec()))
+                .await?;
+        }
+        anyhow::Ok(())
+    };
+    let write = async move {
+        while let Some((clock, arrival, piece)) = pieces.recv().await {
+            clock.reach(arrival).await;
+            to.write_all(&piece).await?;
+        }
+        anyhow::Ok(())
+    };
+    tokio::try_join!(read, write).map(drop)
+}
+
+/// One process, with an upstream for each gateway, as separate gateways do not share what fails.
+async fn start_nginx(backends: &Rc<Backends>, folder: &Path) -> anyhow::Result<Running> {
+    let stage = &backends.stage;
+    let endpoints = start_endpoints(backends).await?;
+    let mut text = "daemon off; master_process off; pid nginx.pid; error_log stderr crit;\n\
+                    events { worker_connections 16000; }\n\
+                    http { access_log off; proxy_http_version 1.1; proxy_set_header Connection '';\n"
+        .to_owned();
+    for kind in ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"] {
+        writeln!(text, "{kind}_temp_path temporary;")?;
+    }
+    let mut addresses = Vec::new();
+    while addresses.len() < stage.world.agents {
+        let address = free_address()?;
+        addresses.extend((!addresses.contains(&address)).then_some(address));
+    }
+    for (gateway, address) in addresses.iter().enumerate() {
+        writeln!(text, "upstream of{gateway} {{")?;
+        for (rank, region) in stage.order(gateway).iter().enumerate() {
+            for place in stage.world.places(*region) {
+                let backup = if rank > 0 { " backup" } else { "" };
+                writeln!(
+                    text,
+                    "  server {}{backup};",
+                    endpoints[stage.world.index(place)]
+                )?;
+            }
+        }
+        writeln!(text, "  keepalive 64;\n}}")?;
+        let location = format!("location / {{ proxy_pass http://of{gateway}; }}");
+        writeln!(text, "server {{ listen {address}; {location} }}")?;
+    }
+    std::fs::write(folder.join("nginx.conf"), text + "}\n")?;
+    let mut command = Command::new(nginx_program()?);
+    command
+        .args(["-e", "stderr", "-c", "nginx.conf", "-p"])
+        .arg(folder);
+    let mut process = Process::start("nginx", &mut command)?;
+    for address in &addresses {
+        listens(&mut process, *address).await?;
+    }
+    Ok(Running::new(backends, addresses, vec![process]))
+}

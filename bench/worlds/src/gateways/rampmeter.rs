@@ -1,0 +1,170 @@
+//! Rampmeter itself: the control plane's and the agents' own code, from a request's routing to the
+//! store. Left out are clients' connections, TLS and the gRPC transport.
+
+use std::{io, rc::Rc, sync::Arc};
+
+use anyhow::{Context, anyhow};
+use breaker_core::{AgentId, PopId, Timestamp};
+use control_plane::simulation::Replica;
+use fleet_config::Endpoint;
+use futures_util::{FutureExt, future::LocalBoxFuture, stream::BoxStream};
+use gateway_agent::{
+    fleet::local::Identity,
+    simulation::{Agent, Network},
+};
+use rampmeter_api::v1::{self, fleet_service_server::FleetService};
+use tokio::{
+    io::DuplexStream,
+    sync::mpsc,
+    task::{AbortHandle, spawn_local},
+};
+use tonic::Status;
+use tracing::Instrument;
+
+use super::links::Links;
+use crate::{
+    log::AGENT,
+    model::{
+        backends::Backends,
+        callers::{Answer, Gateways},
+        http,
+    },
+    world::{REGIONS, SERVICE, calls::Call},
+};
+
+/// When the first request is due, in Unix milliseconds.
+const UNIX_ZERO: f64 = 1.7e12;
+
+/// The port of the first endpoint; the others follow.
+const FIRST_PORT: usize = 9000;
+
+/// Bytes on their way in one direction of a connection: more than a request or an answer.
+const CONNECTION_BYTES: usize = 4096;
+
+/// Seconds between two explanations in the log.
+const EXPLAINED_EVERY: f64 = 10.0;
+
+pub(super) struct Fleet {
+    replica: Arc<Replica>,
+    agents: Vec<Rc<Agent>>,
+}
+
+impl Fleet {
+    /// Starts a control plane, and the agents within a second, so that they report at different times.
+    pub(super) async fn start(backends: &Rc<Backends>) -> anyhow::Result<Self> {
+        let (stage, clock) = (&backends.stage, backends.clock.get());
+        let world = &stage.world;
+        let address = |place| format!("127.0.0.1:{}", FIRST_PORT + world.index(place));
+        let file = world.fleet_file(&stage.map, address);
+        let start = clock.now();
+        let replica = Replica::start(&file, Timestamp::from_millis(unix_ms(start))).await?;
+        let replica = Arc::new(replica);
+        let config = replica.fleet().context("the fleet file is not in force")?;
+        let links = Links::new(stage.clone(), clock, replica.clone());
+        let mut agents = Vec::new();
+        for number in 0..world.agents {
+            let identity = Identity {
+                agent: AgentId::new(&format!("agent{number}"))?,
+                pop: PopId::new(&format!("pop{}", world.pop_of(number)))?,
+            };
+            let network = Rc::new(Uplink {
+                agent: number,
+                backends: backends.clone(),
+                links: links.clone(),
+            });
+            let span = tracing::info_span!(AGENT, name = %identity.agent);
+            let file = (config.revision, config.yaml.clone());
+            let agent = Agent::new(identity, file, network).map_err(|error| anyhow!(error))?;
+            let agent = Rc::new(agent);
+            agents.push(agent.clone());
+            let at = start + fastrand::f64();
+            spawn_local(async move {
+                clock.reach(at).await;
+                agent.run().instrument(span).await;
+            });
+        }
+        Ok(Self { replica, agents })
+    }
+
+    /// Logs what `rampctl explain` would say of each region.
+    pub(super) fn explain_at_times(&self, backends: &Backends) {
+        let (stage, clock) = (backends.stage.clone(), backends.clock.get());
+        let reader = self.replica.reader();
+        spawn_local(async move {
+            let world = &stage.world;
+            let mut at = world.warm + EXPLAINED_EVERY / 2.0;
+            while world.plane && at < world.end {
+                clock.reach(at).await;
+                for region in &REGIONS[..world.regions] {
+                    let name = format!("{SERVICE}/{region}");
+                    let request = tonic::Request::new(v1::ExplainBackendRequest { name });
+                    if let Ok(explained) = reader.explain_backend(request).await {
+                        tracing::info!("explain: {}", explained.get_ref().summary);
+                    }
+                }
+                at += EXPLAINED_EVERY;
+            }
+        });
+    }
+}
+
+impl Gateways for Fleet {
+    async fn ask(&self, call: &Call) -> Answer {
+        let Ok(request) = http::request(call) else {
+            return Answer::Broken;
+        };
+        let served = self.agents[call.agent].serve(call.address().into(), request);
+        let _connection = Connection(served.abort_handle());
+        let Ok(Ok(response)) = served.await else {
+            return Answer::Broken;
+        };
+        let field = |name: &str| response.headers().get(name).map(|value| value.as_bytes());
+        http::answer(response.status().as_u16(), field)
+    }
+}
+
+/// A caller's connection: closing it ends its request.
+struct Connection(AbortHandle);
+
+impl Drop for Connection {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+/// The network as one agent sees it.
+struct Uplink {
+    agent: usize,
+    backends: Rc<Backends>,
+    links: Links,
+}
+
+impl Network for Uplink {
+    fn connect(&self, endpoint: &Endpoint) -> LocalBoxFuture<'_, io::Result<DuplexStream>> {
+        let index = usize::from(endpoint.port).wrapping_sub(FIRST_PORT);
+        let place = self.backends.stage.world.all_places().nth(index);
+        let connect = async move {
+            let place = place.ok_or(io::ErrorKind::ConnectionRefused)?;
+            self.backends.connect(self.agent, place.region).await;
+            let (ours, theirs) = tokio::io::duplex(CONNECTION_BYTES);
+            spawn_local(http::serve(self.backends.clone(), place, theirs));
+            Ok(ours)
+        };
+        connect.boxed_local()
+    }
+
+    fn call(
+        &self,
+        up: mpsc::Receiver<v1::ConnectRequest>,
+    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>> {
+        self.links.call(self.agent, up)
+    }
+
+    fn unix_ms(&self) -> u64 {
+        unix_ms(self.backends.now())
+    }
+}
+
+fn unix_ms(now: f64) -> u64 {
+    (UNIX_ZERO + now * 1e3).round() as u64
+}

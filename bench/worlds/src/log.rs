@@ -1,0 +1,96 @@
+//! What the control plane and the agents log during a run, in the world's time.
+
+use std::{
+    fmt::{self, Write},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use tracing::{
+    Event, Level, Subscriber,
+    field::Field,
+    span::{Attributes, Id},
+    subscriber::DefaultGuard,
+};
+use tracing_subscriber::{
+    Layer, filter::LevelFilter, layer::Context, layer::SubscriberExt, registry::LookupSpan,
+};
+
+use crate::model::Clock;
+
+/// The span around all that an agent does. Its one field is the agent's name.
+pub(crate) const AGENT: &str = "agent";
+
+/// Fields that tell a reader of one run nothing.
+const LEFT_OUT: [&str; 5] = ["epoch", "revision", "kind", "instance", "address"];
+
+/// One line.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Line {
+    pub(crate) at: f64,
+    /// `None`: the control plane.
+    pub(crate) agent: Option<String>,
+    pub(crate) message: String,
+    /// As ` key=value`.
+    pub(crate) fields: String,
+}
+
+/// The lines of one run, from its first request on.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Log(Arc<Mutex<Vec<Line>>>);
+
+impl Log {
+    /// Records what this thread logs, until the guard is dropped.
+    pub(crate) fn record(&self, clock: Clock) -> DefaultGuard {
+        let recorder = Recorder(self.clone(), clock).with_filter(LevelFilter::from(Level::INFO));
+        tracing::subscriber::set_default(tracing_subscriber::registry().with(recorder))
+    }
+
+    pub(crate) fn lines(&self) -> Vec<Line> {
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+}
+
+struct Recorder(Log, Clock);
+
+struct AgentName(String);
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Recorder {
+    fn on_new_span(&self, attributes: &Attributes<'_>, id: &Id, context: Context<'_, S>) {
+        if let Some(span) = context.span(id).filter(|span| span.name() == AGENT) {
+            let mut name = String::new();
+            attributes.record(&mut |_: &Field, value: &dyn fmt::Debug| name = format!("{value:?}"));
+            span.extensions_mut().insert(AgentName(name));
+        }
+    }
+
+    fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
+        let Self(Log(lines), clock) = self;
+        let at = clock.now();
+        if at < 0.0 {
+            return;
+        }
+        let mut spans = context.event_scope(event).into_iter().flatten();
+        let agent = spans.find_map(|span| Some(span.extensions().get::<AgentName>()?.0.clone()));
+        let (mut message, mut fields) = (String::new(), String::new());
+        event.record(
+            &mut |field: &Field, value: &dyn fmt::Debug| match field.name() {
+                "message" => message = format!("{value:?}"),
+                name if LEFT_OUT.contains(&name) => {}
+                name => drop(write!(fields, " {name}={value:?}")),
+            },
+        );
+        let line = Line {
+            at,
+            agent,
+            message,
+            fields,
+        };
+        lines
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(line);
+    }
+}

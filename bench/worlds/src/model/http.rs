@@ -1,0 +1,136 @@
+//! Callers and endpoints in HTTP/1.1, for gateways that are not models. Requests have no body; one
+//! names its call, and an answer its region.
+
+use std::{io, rc::Rc};
+
+use http::{Request, StatusCode};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+use super::{
+    backends::{Backends, Reply},
+    callers::Answer,
+};
+use crate::world::{Place, SERVICE, calls::Call};
+
+const CALL: &str = "x-call";
+const REGION: &str = "x-region";
+
+/// More fields than any gateway sends.
+const FIELDS: usize = 32;
+
+/// A call's request.
+pub(crate) fn request(call: &Call) -> http::Result<Request<()>> {
+    Request::builder()
+        .method(&call.kind.method)
+        .uri(call.path())
+        .header("host", SERVICE)
+        .header(CALL, call.number)
+        .header("x-user-id", call.user)
+        .header("x-priority", call.priority)
+        .body(())
+}
+
+/// What an answer means for its caller.
+pub(crate) fn answer<'a>(status: u16, field: impl Fn(&str) -> Option<&'a [u8]>) -> Answer {
+    match field(REGION).and_then(number) {
+        Some(region) => Answer::From { region, status },
+        None if status == StatusCode::SERVICE_UNAVAILABLE => Answer::Refused,
+        None => Answer::Broken,
+    }
+}
+
+/// Sends a call's request on a connection. Also returns whether the connection stays open.
+pub(crate) async fn exchange(
+    stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+    call: &Call,
+) -> anyhow::Result<(Answer, bool)> {
+    let request = request(call)?;
+    let mut text = format!("{} {} HTTP/1.1\r\n", request.method(), request.uri());
+    for (name, value) in request.headers() {
+        text.extend([name.as_str(), ": ", value.to_str()?, "\r\n"]);
+    }
+    text.push_str("\r\n");
+    stream.write_all(text.as_bytes()).await?;
+    let mut read = Vec::with_capacity(1024);
+    loop {
+        read_more(stream, &mut read).await?;
+        let mut fields = [httparse::EMPTY_HEADER; FIELDS];
+        let mut response = httparse::Response::new(&mut fields);
+        let httparse::Status::Complete(head) = response.parse(&read)? else {
+            continue;
+        };
+        let field = |name: &str| find(response.headers, name);
+        let length = field("content-length").and_then(number);
+        if read.len() >= head + length.unwrap_or(0) {
+            let is_open = length.is_some() && field("connection") != Some(b"close");
+            return Ok((answer(response.code.unwrap_or(0), field), is_open));
+        }
+    }
+}
+
+/// Answers the requests of one connection to an endpoint, until either side closes it.
+pub(crate) async fn serve(
+    backends: Rc<Backends>,
+    place: Place,
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+) -> io::Result<()> {
+    let mut read = Vec::with_capacity(512);
+    loop {
+        let call = read_request(&mut stream, &mut read).await?;
+        let reply = match call.and_then(|call| backends.stage.calls.get(call)) {
+            Some(call) => tokio::select! {
+                biased;
+                reply = backends.ask(call, place) => reply.unwrap_or(Reply::Reset),
+                // Gateways do not pipeline, so this is the connection's end.
+                closed = read_more(&mut stream, &mut read) => return closed,
+            },
+            // A health check.
+            None if backends.is_dead(place, backends.now()) => Reply::Status(503, 0),
+            None => Reply::Status(200, 0),
+        };
+        let Reply::Status(status, retry_after) = reply else {
+            return Ok(());
+        };
+        let retry_after = match retry_after {
+            0 => String::new(),
+            seconds => format!("retry-after: {seconds}\r\n"),
+        };
+        let region = place.region;
+        let text = format!(
+            "HTTP/1.1 {status} \r\n{retry_after}{REGION}: {region}\r\ncontent-length: 2\r\n\r\nok"
+        );
+        stream.write_all(text.as_bytes()).await?;
+    }
+}
+
+/// Reads a request; returns the number of its call, if it names one.
+async fn read_request(
+    stream: &mut (impl AsyncRead + Unpin),
+    read: &mut Vec<u8>,
+) -> io::Result<Option<usize>> {
+    read.clear();
+    loop {
+        read_more(stream, read).await?;
+        let mut fields = [httparse::EMPTY_HEADER; FIELDS];
+        let mut request = httparse::Request::new(&mut fields);
+        if request.parse(read).map_err(io::Error::other)?.is_complete() {
+            return Ok(find(request.headers, CALL).and_then(number));
+        }
+    }
+}
+
+async fn read_more(stream: &mut (impl AsyncRead + Unpin), read: &mut Vec<u8>) -> io::Result<()> {
+    match stream.read_buf(read).await? {
+        0 => Err(io::ErrorKind::UnexpectedEof.into()),
+        _ => Ok(()),
+    }
+}
+
+fn find<'a>(fields: &[httparse::Header<'a>], name: &str) -> Option<&'a [u8]> {
+    let field = fields.iter().find(|f| f.name.eq_ignore_ascii_case(name));
+    field.map(|field| field.value)
+}
+
+fn number(bytes: &[u8]) -> Option<usize> {
+    str::from_utf8(bytes).ok()?.parse().ok()
+}

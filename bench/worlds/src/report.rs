@@ -1,0 +1,279 @@
+//! Results as text.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, Write},
+};
+
+use crate::{
+    compare::Compared,
+    gateways::Side,
+    log::Line,
+    model::{Stage, callers::Run},
+    score::{Score, quantile},
+    world::World,
+};
+
+/// Seconds of one row of a timeline.
+const STEP: f64 = 2.5;
+
+/// Points by which a world counts as clearly behind or ahead, and as far behind.
+const CLEARLY: f64 = 3.0;
+const FAR: f64 = 12.0;
+
+/// A column: its heading, its figure and its decimals.
+type Column = (&'static str, fn(&Score) -> f64, usize);
+
+const COLUMNS: [Column; 8] = [
+    ("good %", |score| score.good, 1),
+    ("important %", |score| score.important, 1),
+    ("refused %", |score| score.refused, 1),
+    ("late %", |score| score.late, 1),
+    ("moved %", |score| score.moved, 1),
+    ("p50 ms", |score| score.p50, 0),
+    ("p99 ms", |score| score.p99, 0),
+    ("to the dead", |score| score.reached_dead, 0),
+];
+
+/// One row of figures for each name.
+pub(crate) fn scores(out: &mut impl Write, rows: &[(&str, Score)]) -> io::Result<()> {
+    write!(out, "{:10}", "")?;
+    for (heading, ..) in COLUMNS {
+        write!(out, "{heading:>13}")?;
+    }
+    for (name, score) in rows {
+        write!(out, "\n{name:10}")?;
+        for (_, figure, decimals) in COLUMNS {
+            write!(out, "{:13.decimals$}", figure(score))?;
+        }
+    }
+    writeln!(out)
+}
+
+/// Least, median and most of one side's figure.
+fn spread(runs: &[Compared], side: usize, figure: fn(&Score) -> f64) -> [f64; 3] {
+    let mut values: Vec<_> = runs.iter().map(|run| figure(&run.scores[side])).collect();
+    [0.0, 0.5, 1.0].map(|share| quantile(&mut values, share))
+}
+
+/// Every figure of one world over its seeds.
+pub(crate) fn seeds(out: &mut impl Write, runs: &[Compared]) -> io::Result<()> {
+    write!(
+        out,
+        "median (least–most) of {} seeds\n{:12}",
+        runs.len(),
+        ""
+    )?;
+    for side in Side::ALL {
+        write!(out, "{:>24}", side.name())?;
+    }
+    for (heading, figure, decimals) in COLUMNS {
+        write!(out, "\n{heading:12}")?;
+        for side in 0..Side::ALL.len() {
+            let [least, median, most] = spread(runs, side, figure);
+            let cell = format!("{median:.decimals$} ({least:.decimals$}–{most:.decimals$})");
+            write!(out, "{cell:>24}")?;
+        }
+    }
+    writeln!(out)
+}
+
+/// A Markdown table of named worlds, each over its seeds.
+pub(crate) fn table<'a>(
+    out: &mut impl Write,
+    rows: impl Iterator<Item = (&'a str, &'a [Compared])>,
+) -> io::Result<()> {
+    writeln!(
+        out,
+        "| world | Rampmeter (least–most) | refused / moved | plain | Envoy |"
+    )?;
+    writeln!(out, "|---|---|---|---|---|")?;
+    for (name, runs) in rows {
+        let [least, good, most] = spread(runs, 0, |score| score.good);
+        let [_, refused, _] = spread(runs, 0, |score| score.refused);
+        let [_, moved, _] = spread(runs, 0, |score| score.moved);
+        let [plain, envoy] = [1, 2].map(|side| spread(runs, side, |score| score.good)[1]);
+        writeln!(
+            out,
+            "| `{name}` | {good:.0} ({least:.0}–{most:.0}) | {refused:.0} / {moved:.0} | {plain:.0} | {envoy:.0} |"
+        )?;
+    }
+    Ok(())
+}
+
+/// Means over drawn worlds by their troubles, and the worst ones with the command that replays each.
+pub(crate) fn summary(
+    out: &mut impl Write,
+    all: &[Compared],
+    worst: usize,
+    command: &str,
+) -> io::Result<()> {
+    let mut groups = BTreeMap::<&str, Vec<&Compared>>::new();
+    for compared in all {
+        for name in troubles(&compared.world) {
+            groups.entry(name).or_default().push(compared);
+        }
+    }
+    writeln!(
+        out,
+        "Good answers within the deadline, in % of the demand; then the worlds in which Rampmeter is"
+    )?;
+    writeln!(
+        out,
+        "more than {CLEARLY} or {FAR} points behind the plain proxy, or more than {CLEARLY} ahead.\n"
+    )?;
+    writeln!(
+        out,
+        "trouble    worlds  rampmeter   plain   envoy   behind  far behind   ahead   worst"
+    )?;
+    for (name, group) in groups.into_iter().chain([("all", all.iter().collect())]) {
+        let count = group.len();
+        let [rampmeter, plain, envoy] =
+            [0, 1, 2].map(|side| mean(&group, |run| run.scores[side].good));
+        let leads = || group.iter().map(|run| run.lead());
+        let [behind, far] =
+            [CLEARLY, FAR].map(|points| leads().filter(|lead| *lead < -points).count());
+        let ahead = leads().filter(|lead| *lead > CLEARLY).count();
+        let worst = leads().fold(f64::INFINITY, f64::min);
+        writeln!(
+            out,
+            "{name:10}{count:7}{rampmeter:11.1}{plain:8.1}{envoy:8.1}{behind:9}{far:12}{ahead:8}{worst:+8.1}"
+        )?;
+    }
+    writeln!(out, "\nMeans of all worlds; latencies are medians:")?;
+    scores(
+        out,
+        &[0, 1, 2].map(|side| (Side::ALL[side].name(), typical(all, side))),
+    )?;
+    let mut behind: Vec<_> = all.iter().filter(|run| run.lead() < 0.0).collect();
+    behind.sort_by(|a, b| a.lead().total_cmp(&b.lead()));
+    for run in behind.iter().take(worst) {
+        let World {
+            seed,
+            agents,
+            regions,
+            rate,
+            ..
+        } = &run.world;
+        let [rampmeter, plain, _] = run.scores.map(|score| score.good);
+        let troubles = Vec::from_iter(troubles(&run.world)).join("+");
+        writeln!(
+            out,
+            "\n{:+.1}: {rampmeter:.1} against {plain:.1}; {troubles}, agents={agents} regions={regions} rate={rate:.0}\n    {command} replay {seed}",
+            run.lead()
+        )?;
+    }
+    Ok(())
+}
+
+fn troubles(world: &World) -> BTreeSet<&'static str> {
+    match world.troubles.is_empty() {
+        true => ["healthy"].into(),
+        false => world
+            .troubles
+            .iter()
+            .map(|trouble| trouble.fault.name())
+            .collect(),
+    }
+}
+
+fn mean(runs: &[&Compared], figure: impl Fn(&Compared) -> f64) -> f64 {
+    runs.iter().map(|run| figure(run)).sum::<f64>() / runs.len().max(1) as f64
+}
+
+fn typical(all: &[Compared], side: usize) -> Score {
+    let runs: Vec<_> = all.iter().collect();
+    let mean = |figure: fn(&Score) -> f64| mean(&runs, |run| figure(&run.scores[side]));
+    Score {
+        calls: all.iter().map(|run| run.scores[side].calls).sum(),
+        good: mean(|score| score.good),
+        important: mean(|score| score.important),
+        refused: mean(|score| score.refused),
+        late: mean(|score| score.late),
+        moved: mean(|score| score.moved),
+        p50: spread(all, side, |score| score.p50)[1],
+        p99: spread(all, side, |score| score.p99)[1],
+        reached_dead: mean(|score| score.reached_dead),
+    }
+}
+
+/// What callers got in each step, with what Rampmeter logged in it, and the scores. The first run is
+/// Rampmeter's.
+pub(crate) fn timeline(
+    out: &mut impl Write,
+    stage: &Stage,
+    runs: &[(&str, &Run)],
+    log: &[Line],
+) -> io::Result<()> {
+    write!(
+        out,
+        "\nsecond  calls/s  refused %  late %  moved %  good %:"
+    )?;
+    for (name, _) in runs {
+        write!(out, "{name:>10}")?;
+    }
+    writeln!(out)?;
+    for step in 0..(stage.world.end / STEP).ceil() as u32 {
+        let from = f64::from(step) * STEP;
+        let span = from..(from + STEP).min(stage.world.end);
+        let during = |(_, run): &(&str, &Run)| Score::during(stage, run, span.clone());
+        let steps: Vec<_> = runs.iter().map(during).collect();
+        let Score {
+            calls,
+            refused,
+            late,
+            moved,
+            ..
+        } = steps[0];
+        write!(out, "{from:6.1}{:9.1}", calls as f64 / (span.end - from))?;
+        if calls > 0 {
+            write!(out, "{refused:11.0}{late:8.0}{moved:9.0}{:9}", "")?;
+            for score in steps {
+                write!(out, "{:10.0}", score.good)?;
+            }
+        }
+        writeln!(out)?;
+        reasons(out, log.iter().filter(|line| span.contains(&line.at)))?;
+    }
+    writeln!(out, "\nAfter the warm-up:")?;
+    let rows = runs
+        .iter()
+        .map(|(name, run)| (*name, Score::of(stage, run)));
+    scores(out, &rows.collect::<Vec<_>>())
+}
+
+/// Lines of the log. One that begins like an earlier one is only counted.
+fn reasons<'a>(out: &mut impl Write, lines: impl Iterator<Item = &'a Line>) -> io::Result<()> {
+    let mut folded: Vec<(String, &Line, usize)> = Vec::new();
+    for line in lines {
+        let fields = line.fields.split(" why=").next().unwrap_or_default();
+        let key = format!("{}{fields}", line.message).replace(|c: char| c.is_ascii_digit(), "");
+        match folded.iter_mut().find(|(known, ..)| *known == key) {
+            Some((.., more)) => *more += 1,
+            None => folded.push((key, line, 0)),
+        }
+    }
+    for (
+        _,
+        Line {
+            at,
+            agent,
+            message,
+            fields,
+        },
+        more,
+    ) in folded
+    {
+        let who = agent.as_deref().unwrap_or("control plane");
+        write!(out, "        {at:7.3} {who}: {message}")?;
+        // The control plane's sentences name their backend.
+        if agent.is_some() || !message.contains('/') {
+            write!(out, "{fields}")?;
+        }
+        match more {
+            0 => writeln!(out)?,
+            more => writeln!(out, " (and {more} like it)")?,
+        }
+    }
+    Ok(())
+}

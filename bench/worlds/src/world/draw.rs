@@ -1,0 +1,274 @@
+//! Draws a world from a seed. Without its troubles a world is sound: the backends have room for the
+//! demand, and answer most calls in time.
+
+use std::ops::Range;
+
+use fastrand::Rng;
+
+use super::{
+    World,
+    calls::Profile,
+    map::{Layout, Map},
+    trouble::{Fault, Trouble, Who},
+};
+
+const FOR_GOOD: f64 = f64::INFINITY;
+
+/// A fleet has an agent for so many requests in flight, and for so many a second.
+const OF_ONE_AGENT: (f64, f64) = (50.0, 500.0);
+
+struct Dice(Rng);
+
+impl Dice {
+    fn chance(&mut self, share: f64) -> bool {
+        self.0.f64() < share
+    }
+
+    fn between(&mut self, range: Range<f64>) -> f64 {
+        range.start + (range.end - range.start) * self.0.f64()
+    }
+
+    /// Each doubling is as likely as the next.
+    fn magnitude(&mut self, range: Range<f64>) -> f64 {
+        self.between(range.start.ln()..range.end.ln()).exp()
+    }
+
+    /// A value of the range with this chance, else 0.
+    fn sometimes(&mut self, share: f64, range: Range<f64>) -> f64 {
+        match self.chance(share) {
+            true => self.between(range),
+            false => 0.0,
+        }
+    }
+
+    fn one_of<T: Copy>(&mut self, values: &[T]) -> T {
+        values[self.0.usize(..values.len())]
+    }
+}
+
+impl World {
+    /// The world of this seed: one in twenty has no trouble, a third has two.
+    pub(crate) fn draw(seed: u64) -> Self {
+        // Neighbouring seeds start far apart.
+        let dice = &mut Dice(Rng::with_seed(seed).fork());
+        let mut world = Self {
+            seed,
+            end: dice.between(50.0..75.0).round(),
+            ..Self::default()
+        };
+        world.draw_callers(dice);
+        world.draw_fleet(dice);
+        world.draw_backends(dice);
+        if dice.chance(0.95) {
+            world.draw_trouble(0.0, dice);
+            if dice.chance(0.35) {
+                world.draw_trouble(dice.between(0.0..15.0), dice);
+            }
+        }
+        world.allow_for_work(dice);
+        if dice.chance(0.1) {
+            let away = Fault::PlaneAway.lasting(dice.between(5.0..60.0));
+            world.troubles.push(away.after(dice.between(-5.0..10.0)));
+        }
+        world
+    }
+
+    fn draw_callers(&mut self, dice: &mut Dice) {
+        use Profile::*;
+        // The ends of the range are rarer than its middle.
+        self.rate = (dice.magnitude(1.0..5000.0) * dice.magnitude(1.0..5000.0)).sqrt();
+        self.profile = dice.one_of(&[
+            Web,
+            Web,
+            Web,
+            Web,
+            Even,
+            Fixed,
+            Tail,
+            Cached,
+            Chat,
+            Completions,
+        ]);
+        if matches!(self.profile, Web | Even | Fixed) {
+            self.scale = dice.magnitude(0.25..4.5);
+        }
+        self.deadline = dice.one_of(&[1.5, 3.0, 3.0, 10.0, 30.0]);
+        self.retries = dice.one_of(&[0, 0, 0, 0, 0, 1, 2, 3]);
+        self.priorities = dice.chance(0.25);
+        self.heavy = dice.sometimes(0.2, 0.2..0.8);
+        self.impatient = dice.sometimes(0.2, 0.05..0.3);
+    }
+
+    fn draw_fleet(&mut self, dice: &mut Dice) {
+        let most = (5.0 * self.rate).min(1000.0);
+        let drawn = most.powf(dice.between(0.0..1.0).powf(1.5));
+        let in_flight = self.rate * self.mean_work();
+        let needed = (in_flight / OF_ONE_AGENT.0).max(self.rate / OF_ONE_AGENT.1);
+        self.agents = drawn.max(needed).round().clamp(1.0, 1000.0) as usize;
+        self.pops = (dice.magnitude(1.0..21.0) as usize).min(self.agents);
+        self.regions = dice.one_of(&[1, 1, 2, 2, 2, 3]);
+        self.layout = dice.one_of(&[Layout::Home, Layout::Globe]);
+        self.far = dice.sometimes(0.9, 0.0..0.3);
+        self.control = match self.layout {
+            Layout::Home => dice.sometimes(0.5, 0.0..0.3),
+            Layout::Continents | Layout::Globe => 0.0,
+        };
+        self.active = dice.chance(0.5);
+        self.plane = dice.chance(0.96);
+    }
+
+    fn draw_backends(&mut self, dice: &mut Dice) {
+        self.endpoints = dice.one_of(&[1, 2, 3, 3, 3, 4, 6, 8]);
+        for size in &mut self.sizes[1..] {
+            *size = dice.one_of(&[0.3, 0.5, 1.0, 1.0, 1.5]);
+        }
+        self.cancel = dice.chance(0.35);
+        if dice.chance(0.6) {
+            self.limit_capacity(dice);
+        }
+    }
+
+    /// Gives the backends few workers: the busiest region is 30 to 80 % busy in calm times.
+    fn limit_capacity(&mut self, dice: &mut Dice) {
+        if self.capacity > 0.0 {
+            return;
+        }
+        self.capacity = self.rate * self.busiest() / dice.between(0.3..0.8);
+        // No endpoint has less than one worker, or else it would be slower than its profile.
+        let smallest = self.sizes[..self.regions].iter().copied();
+        let workers = self.capacity * smallest.fold(1.0, f64::min) * self.mean_work();
+        self.endpoints = self.endpoints.min(workers.max(1.0) as usize);
+        let each = self.capacity / self.endpoints as f64;
+        self.queue = match dice.chance(0.3) {
+            true => (each * dice.between(0.3..2.0)).max(5.0) as usize,
+            false => (each * 100.0) as usize,
+        };
+        self.refusal_cost = dice.sometimes(0.3, 0.05..0.5);
+        self.tell = dice.chance(0.2);
+    }
+
+    /// The largest share of the demand that a region gets in calm times, divided by its size.
+    fn busiest(&self) -> f64 {
+        let map = Map::of(self);
+        let mut shares = [0.0; 3];
+        for agent in 0..self.agents {
+            let home = map.order(self.pop_of(agent))[0];
+            shares[home] += 1.0 / self.agents as f64 / self.sizes[home];
+        }
+        shares.into_iter().fold(0.0, f64::max)
+    }
+
+    /// Makes callers wait long enough for a sound backend, and worlds of slow calls last longer.
+    fn allow_for_work(&mut self, dice: &mut Dice) {
+        let mut answer = self.mean_work();
+        if self.capacity > 0.0 {
+            answer = answer.max(self.endpoints as f64 / self.capacity);
+        }
+        let least = dice.between(5.0..10.0) * answer + 2.0 * self.far;
+        self.deadline = self.deadline.max(least).min(60.0);
+        if self.profile == Profile::Chat {
+            self.warm += 15.0;
+            self.end += 30.0;
+        }
+    }
+
+    fn draw_trouble(&mut self, after: f64, dice: &mut Dice) {
+        let status = dice.one_of(&[500, 500, 503, 503, 0]);
+        let errors = |share| Fault::Errors { share, status };
+        let span = dice.between(5.0..40.0);
+        let trouble = match dice.0.u8(..18) {
+            0 => errors(dice.between(0.05..0.7)).lasting(span),
+            1 => errors(1.0).lasting(dice.between(0.5..3.0)),
+            2 => errors(1.0).lasting(dice.between(3.0..15.0)).everywhere(),
+            3 => errors(1.0).lasting(dice.one_of(&[span, FOR_GOOD])),
+            4 => Fault::BadEndpoint { status }.lasting(FOR_GOOD),
+            5 if self.profile.has_search() => Fault::BadUrl { status }.lasting(span).everywhere(),
+            5 | 6 => Fault::Slow {
+                times: dice.between(3.0..15.0),
+            }
+            .lasting(span / 2.0),
+            7 => Trouble {
+                everywhere: dice.chance(0.2),
+                ..Fault::Hang.lasting(span / 1.5)
+            },
+            8 => {
+                let who = dice.one_of(&[Who::One, Who::All, Who::Turn]);
+                Fault::Pauses {
+                    pause: dice.between(0.5..3.0),
+                    who,
+                }
+                .lasting(FOR_GOOD)
+            }
+            9 => {
+                let (callers, retry_after) = (dice.0.u32(1..=3), dice.0.u32(0..=1));
+                let rate = (self.rate * dice.between(0.3..1.5)).max(10.0);
+                Fault::Abuse {
+                    callers,
+                    rate,
+                    retry_after,
+                }
+                .lasting(span)
+                .everywhere()
+            }
+            10 => {
+                let rate = self.rate.min(300.0) * dice.between(0.1..0.5);
+                Fault::Batch {
+                    rate,
+                    takes: dice.between(1.0..5.0),
+                }
+                .lasting(span)
+            }
+            11 if self.profile == Profile::Cached => Fault::CacheMisses {
+                hits: dice.between(0.0..0.5),
+            }
+            .lasting(span)
+            .everywhere(),
+            11 if dice.chance(0.5) => Fault::BlackHole.lasting(span),
+            11 => Trouble {
+                everywhere: dice.chance(0.5),
+                ..Fault::Route {
+                    extra: dice.between(0.05..0.2),
+                }
+                .lasting(FOR_GOOD)
+            },
+            12 => {
+                // Latency follows the load, whatever the workers.
+                self.knee = (self.rate * self.busiest() * 4.0 / 3.0).max(5.0);
+                Fault::Crowd {
+                    peak: self.rate * dice.between(2.0..3.5),
+                }
+                .lasting(span)
+            }
+            load => self.draw_overload(load, after, dice),
+        };
+        self.troubles.push(trouble.after(after));
+    }
+
+    /// The troubles of backends with few workers.
+    fn draw_overload(&mut self, which: u8, after: f64, dice: &mut Dice) -> Trouble {
+        self.limit_capacity(dice);
+        let full = self.capacity / self.busiest();
+        let crowd = |times: f64| Fault::Crowd { peak: full * times };
+        match which {
+            13 => crowd(dice.between(1.1..3.0)).lasting(dice.between(5.0..25.0)),
+            14 => crowd(dice.between(0.8..0.95)).lasting(dice.between(5.0..25.0)),
+            15 => Fault::Spikes {
+                peak: full * dice.between(1.2..2.5),
+                each: dice.between(0.5..2.0),
+            }
+            .lasting(FOR_GOOD),
+            16 => {
+                let growth = Fault::Growth.lasting(FOR_GOOD).everywhere();
+                self.troubles
+                    .push(growth.after(after + dice.between(8.0..25.0)));
+                crowd(dice.between(1.2..1.8)).lasting(FOR_GOOD)
+            }
+            _ => {
+                // A retry storm.
+                self.retries = self.retries.max(2);
+                self.deadline = self.deadline.min(3.0);
+                Fault::Hang.lasting(dice.between(2.0..6.0))
+            }
+        }
+    }
+}

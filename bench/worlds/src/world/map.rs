@@ -1,0 +1,114 @@
+//! How far POPs are from regions and from the control plane, and when a packet arrives.
+
+use fastrand::Rng;
+
+use super::{World, trouble::Fault};
+
+/// Round trips in milliseconds from Virginia, Frankfurt, Tokyo and Perth to regions in America,
+/// Europe and Asia.
+const CONTINENTS: [[f64; 3]; 4] = [
+    [2.0, 85.0, 220.0],
+    [90.0, 10.0, 160.0],
+    [180.0, 230.0, 70.0],
+    [300.0, 260.0, 50.0],
+];
+
+/// Where POPs and regions are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Layout {
+    /// Each POP is beside its first region and the control plane; other regions are `far` away.
+    Home,
+    /// Four sites on four continents; the control plane is in the first region.
+    Continents,
+    /// Everything is at a random point of a circle, on which opposite points are `far` apart.
+    Globe,
+}
+
+/// Distances as round trips in seconds, by POP.
+#[derive(Debug)]
+pub(crate) struct Map(Vec<Pop>);
+
+#[derive(Debug)]
+struct Pop {
+    to_regions: Vec<f64>,
+    to_plane: f64,
+    order: Vec<usize>,
+}
+
+impl Map {
+    pub(crate) fn of(world: &World) -> Self {
+        let mut rng = Rng::with_seed(world.seed ^ u64::from_be_bytes(*b"     map"));
+        let regions: [f64; 3] = std::array::from_fn(|_| rng.f64());
+        let plane = rng.f64();
+        let pop = |pop: usize| {
+            let here = rng.f64();
+            let around = |there: f64| {
+                let apart = (here - there).abs();
+                2.0 * apart.min(1.0 - apart) * world.far
+            };
+            let site = CONTINENTS[pop % CONTINENTS.len()].map(|ms| ms / 1e3);
+            let home = if world.active { pop % world.regions } else { 0 };
+            let away = |region| if region == home { 0.0 } else { world.far };
+            let (to_regions, to_plane) = match world.layout {
+                Layout::Home => (std::array::from_fn(away), 0.0),
+                Layout::Continents => (site, site[0]),
+                Layout::Globe => (regions.map(around), around(plane)),
+            };
+            let mut order: Vec<_> = (0..world.regions).collect();
+            if world.active {
+                order.sort_by(|a, b| {
+                    let nearer = to_regions[*a].total_cmp(&to_regions[*b]);
+                    nearer.then((*a != home).cmp(&(*b != home)))
+                });
+            }
+            Pop {
+                to_regions: to_regions.to_vec(),
+                to_plane: to_plane + world.control,
+                order,
+            }
+        };
+        Self((0..world.pops).map(pop).collect())
+    }
+
+    /// The regions as a POP prefers them.
+    pub(crate) fn order(&self, pop: usize) -> &[usize] {
+        &self.0[pop].order
+    }
+
+    /// When a packet between a POP and a region arrives. One that is lost is sent again until it
+    /// does, which may be never.
+    pub(crate) fn arrival(&self, world: &World, pop: usize, region: usize, sent: f64) -> f64 {
+        let (mut leaves, mut round_trip) = (sent, self.0[pop].to_regions[region]);
+        for (trouble, age) in world.troubles_in(region, sent) {
+            match trouble.fault {
+                Fault::Route { extra } if pop == 0 => round_trip += extra,
+                Fault::BlackHole => leaves = leaves.max(sent - age + trouble.lasts),
+                _ => {}
+            }
+        }
+        leaves + round_trip / 2.0
+    }
+
+    /// When a POP has a new connection to a region.
+    pub(crate) fn connected(&self, world: &World, pop: usize, region: usize, now: f64) -> f64 {
+        let there = self.arrival(world, pop, region, now);
+        self.arrival(world, pop, region, there)
+    }
+
+    /// When a packet between a POP and the control plane arrives.
+    pub(crate) fn arrival_at_plane(&self, world: &World, pop: usize, sent: f64) -> f64 {
+        plane_is_back(world, sent) + self.0[pop].to_plane / 2.0
+    }
+}
+
+/// When the control plane can be reached: `now`, unless it is away.
+pub(crate) fn plane_is_back(world: &World, now: f64) -> f64 {
+    if !world.plane {
+        return f64::INFINITY;
+    }
+    let away = world.troubles_at(now);
+    let away = away.filter(|(trouble, _)| trouble.fault == Fault::PlaneAway);
+    away.fold(now, |back, (trouble, age)| {
+        back.max(now - age + trouble.lasts)
+    })
+}

@@ -1,0 +1,242 @@
+//! Everyday situations by name.
+
+use anyhow::Context;
+
+use super::{
+    World,
+    trouble::{Fault, Trouble, Who},
+};
+
+const FOR_GOOD: f64 = f64::INFINITY;
+
+/// Names, what happens, and the settings that differ from the defaults.
+pub(crate) const NAMED: [(&str, &str, &str); 25] = [
+    ("healthy", "nothing happens", ""),
+    (
+        "heavy",
+        "healthy, with a heavy tail of latencies",
+        "requests=tail",
+    ),
+    (
+        "cache",
+        "cache hits fall from 97 to 10 %",
+        "requests=cached",
+    ),
+    ("gc", "an endpoint pauses for 1.5 s every 20 s", "end=65"),
+    ("cold", "east is ten times as slow for 15 s", "end=70"),
+    (
+        "flash",
+        "a crowd of three times the capacity for 20 s",
+        "rate=18 cap=30 scale=4.5 end=75",
+    ),
+    (
+        "fits",
+        "a crowd that fills 85 % of the capacity",
+        "rate=13 cap=60 scale=4.5 end=50",
+    ),
+    (
+        "spikes",
+        "bursts of 1.5 s that the queue absorbs",
+        "rate=15 cap=40 scale=4.5 end=65",
+    ),
+    (
+        "autoscale",
+        "demand outgrows east, which doubles 15 s later",
+        "rate=18 cap=30 scale=4.5 end=75",
+    ),
+    ("errors", "a fifth of east's requests fails for 5 s", ""),
+    ("blip", "east fails altogether for 1.5 s", "end=70"),
+    (
+        "db",
+        "a database behind all regions fails for 10 s",
+        "end=70",
+    ),
+    ("dead", "east fails for good", "end=45"),
+    ("hang", "east stands still for 20 s", "end=70"),
+    ("pod", "one of east's endpoints fails for good", "end=50"),
+    (
+        "url",
+        "one URL, 15 % of the requests, answers 503",
+        "end=65",
+    ),
+    (
+        "abuse",
+        "three callers get 429 from the backend's own limiter",
+        "rate=20 end=55",
+    ),
+    (
+        "llm",
+        "calls of 2 to 20 s; peak is the rate from 30 s after the warm-up",
+        "requests=chat rate=10 deadline=25 warm=10 end=70",
+    ),
+    (
+        "trace",
+        "recorded rates of calls of 0.7 s",
+        "requests=completions rate=10 cap=25 deadline=15 warm=10 end=90",
+    ),
+    ("batch", "a batch client joins with requests of 3 s", ""),
+    (
+        "storm",
+        "east stalls for 3 s, and callers retry twice",
+        "rate=20 cap=30 scale=2 deadline=1.5 retries=2 end=70",
+    ),
+    (
+        "story",
+        "latency follows the load: 100 ms, 500 ms, 2 s",
+        "requests=even rate=15 knee=20 deadline=1.5 end=75",
+    ),
+    (
+        "route",
+        "one POP gets 100 ms further from every region",
+        "end=120",
+    ),
+    ("hole", "no packet reaches east for 20 s", "end=70"),
+    (
+        "away",
+        "no packet reaches the control plane for 40 s",
+        "end=70",
+    ),
+];
+
+fn troubles(name: &str) -> Vec<Trouble> {
+    let errors = |share| Fault::Errors { share, status: 500 };
+    let crowd = |peak| Fault::Crowd { peak };
+    match name {
+        "cache" => vec![Fault::CacheMisses { hits: 0.1 }.lasting(25.0).everywhere()],
+        "gc" => vec![
+            Fault::Pauses {
+                pause: 1.5,
+                who: Who::One,
+            }
+            .lasting(FOR_GOOD),
+        ],
+        "cold" => vec![Fault::Slow { times: 10.0 }.lasting(15.0)],
+        "flash" => vec![crowd(90.0).lasting(20.0)],
+        "fits" => vec![crowd(51.0).lasting(20.0)],
+        "spikes" => vec![
+            Fault::Spikes {
+                peak: 80.0,
+                each: 1.5,
+            }
+            .lasting(FOR_GOOD),
+        ],
+        "autoscale" => vec![
+            crowd(48.0).lasting(FOR_GOOD),
+            Fault::Growth.lasting(FOR_GOOD).after(15.0),
+        ],
+        "errors" => vec![errors(0.2).lasting(5.0)],
+        "blip" => vec![errors(1.0).lasting(1.5)],
+        "db" => vec![errors(1.0).lasting(10.0).everywhere()],
+        "dead" => vec![errors(1.0).lasting(FOR_GOOD)],
+        "hang" => vec![Fault::Hang.lasting(20.0)],
+        "pod" => vec![Fault::BadEndpoint { status: 500 }.lasting(FOR_GOOD)],
+        "url" => vec![Fault::BadUrl { status: 503 }.lasting(40.0).everywhere()],
+        "abuse" => vec![
+            Fault::Abuse {
+                callers: 3,
+                rate: 20.0,
+                retry_after: 1,
+            }
+            .lasting(30.0)
+            .everywhere(),
+        ],
+        "llm" => vec![crowd(10.0).lasting(FOR_GOOD).after(30.0)],
+        "trace" => vec![
+            Fault::Trace {
+                rates: Vec::new(),
+                times: 1.0,
+            }
+            .lasting(FOR_GOOD),
+        ],
+        "batch" => vec![
+            Fault::Batch {
+                rate: 10.0,
+                takes: 3.0,
+            }
+            .lasting(30.0),
+        ],
+        "storm" => vec![Fault::Hang.lasting(3.0)],
+        "story" => vec![
+            crowd(35.0).lasting(15.0),
+            crowd(50.0).lasting(20.0).after(15.0),
+        ],
+        "route" => vec![Fault::Route { extra: 0.1 }.lasting(FOR_GOOD).everywhere()],
+        "hole" => vec![Fault::BlackHole.lasting(20.0)],
+        "away" => vec![Fault::PlaneAway.lasting(40.0)],
+        _ => Vec::new(),
+    }
+}
+
+/// The troubles of all names, which are joined by `+`. Where their settings differ, the first counts.
+pub(super) fn world(names: &str) -> anyhow::Result<World> {
+    let mut world = World::default();
+    for name in names.rsplit('+') {
+        let found = NAMED.iter().find(|(known, ..)| *known == name);
+        let unknown = || format!("no world is named {name:?}: `worlds list` has the names");
+        let (.., settings) = found.with_context(unknown)?;
+        for setting in settings.split_whitespace() {
+            world.set(setting)?;
+        }
+        world.troubles.splice(..0, troubles(name));
+    }
+    Ok(world)
+}
+
+/// The rows of `worlds table`: where a gateway may harm its callers, where it should not matter, and
+/// where it should help.
+pub(crate) const TABLE: &[&str] = &[
+    "pod status=503",
+    "abuse abusers=1 retry_after=0",
+    "abuse",
+    "abuse regions=2",
+    "url",
+    "url regions=2",
+    "errors status=503 lasts=30",
+    "batch",
+    "cold",
+    "cold cap=150",
+    "llm peak=25 warm=30 after=10 end=80",
+    "blip regions=2 cap=45 west=0.3 scale=3",
+    "blip regions=2 cap=45 west=0.3 scale=3 tell=1",
+    "blip regions=2 cap=45 west=0.5 scale=3",
+    "blip regions=2 active=1 cap=40 rate=50 scale=3",
+    "gc who=all pause=2 regions=2 cap=50 scale=2 west=0.3",
+    "errors share=0.3 lasts=45 regions=2 cap=45 west=0.3 scale=3",
+    "blip",
+    "db",
+    "db regions=2",
+    "errors share=0.6 lasts=30",
+    "storm retries=0 lasts=6 rate=24",
+    "autoscale deadline=10",
+    "autoscale cancel=1 queue=10",
+    "flash cancel=1 queue=10",
+    "healthy",
+    "heavy",
+    "fits",
+    "llm",
+    "gc",
+    "gc who=all",
+    "gc who=all regions=2",
+    "cache",
+    "cache regions=2",
+    "spikes",
+    "spikes regions=2",
+    "cold regions=2",
+    "batch regions=2",
+    "hang regions=2 both=1 lasts=10",
+    "storm",
+    "dead regions=2",
+    "storm regions=2",
+    "flash",
+    "flash regions=2",
+    "flash peak=40 lasts=10",
+    "flash peak=40 lasts=10 regions=2",
+    "hang regions=2",
+    "pod",
+    "autoscale",
+    "autoscale regions=2",
+    "story",
+    "story regions=2",
+    "errors share=0.3 lasts=30 regions=2",
+    "blip regions=2",
+];

@@ -1,0 +1,240 @@
+//! A world's settings as people type and read them.
+
+use std::{fmt, ops::RangeInclusive, str::FromStr};
+
+use anyhow::{Context, anyhow, bail, ensure};
+use clap::ValueEnum;
+
+use super::{
+    World,
+    trouble::{Fault, Trouble},
+};
+
+/// Most calls of one world, which are all in memory.
+const MOST_CALLS: f64 = 5e6;
+
+const SECONDS: RangeInclusive<f64> = 0.0..=3600.0;
+const SHARE: RangeInclusive<f64> = 0.0..=1.0;
+const RATE: RangeInclusive<f64> = 0.0..=100_000.0;
+const FACTOR: RangeInclusive<f64> = 0.01..=100.0;
+
+impl World {
+    /// Every key, for `--help`.
+    pub(crate) const KEYS: &str = "\
+Settings (key=value; times in seconds, rates in requests a second, switches 0 or 1):
+  fleet     agents, pops, regions; plane=0: no control plane; tell=1: the fleet file has the capacities;
+            yaml: one more line for the service, such as 'yaml=breaker: {mode: SHADOW}'
+  map       layout (home, continents, globe); far: the longest round trip; active=1: POPs prefer the
+            nearest region, not the first; control: more round trip to the control plane
+  backends  endpoints of a region; cap: what east serves, 0 for ample workers; west, south: their sizes
+            beside east; queue: waiting requests of an endpoint, more get 503; cancel=1: it skips requests
+            whose callers left; refusal_cost: the work of a 503, as a share of an answer's; knee: the rate
+            beyond which latency grows with load
+  callers   rate; requests (web, tail, even, cached, fixed, chat, completions); scale: factor on work;
+            deadline; retries; priorities=1; heavy: one user's share; impatient: the share of users who
+            wait a tenth of the deadline
+  time      warm: until troubles begin and calls count; end
+  troubles  after: from the warm-up's end; lasts; both=1: in every region; and where a trouble has it:
+            share, status (0: a reset), pause, who (one, all, turn), times, hits, peak, each, abusers,
+            abuse (their rate), retry_after, batch (its rate), takes, extra, rates (a file of numbers)";
+
+    /// Applies one `key=value`. A key of troubles applies to all that have it.
+    pub(crate) fn set(&mut self, setting: &str) -> anyhow::Result<()> {
+        let split = setting.split_once('=');
+        let (key, value) = split.with_context(|| format!("{setting:?} is no key=value"))?;
+        self.set_key(key, value).context(setting.to_owned())
+    }
+
+    fn set_key(&mut self, key: &str, value: &str) -> anyhow::Result<()> {
+        match key {
+            "agents" => self.agents = within(value, 1..=10_000)?,
+            "pops" => self.pops = within(value, 1..=100)?,
+            "regions" => self.regions = within(value, 1..=3)?,
+            "plane" => self.plane = switch(value)?,
+            "tell" => self.tell = switch(value)?,
+            "yaml" => value.clone_into(&mut self.yaml),
+            "layout" => self.layout = word(value)?,
+            "far" => self.far = within(value, 0.0..=10.0)?,
+            "active" => self.active = switch(value)?,
+            "control" => self.control = within(value, 0.0..=10.0)?,
+            "endpoints" => self.endpoints = within(value, 1..=64)?,
+            "cap" => self.capacity = within(value, RATE)?,
+            "west" => self.sizes[1] = within(value, FACTOR)?,
+            "south" => self.sizes[2] = within(value, FACTOR)?,
+            "queue" => self.queue = within(value, 1..=1_000_000)?,
+            "cancel" => self.cancel = switch(value)?,
+            "refusal_cost" => self.refusal_cost = within(value, SHARE)?,
+            "knee" => self.knee = within(value, RATE)?,
+            "rate" => self.rate = within(value, RATE)?,
+            "requests" => self.profile = word(value)?,
+            "scale" => self.scale = within(value, FACTOR)?,
+            "deadline" => self.deadline = within(value, SECONDS)?,
+            "retries" => self.retries = within(value, 0..=10)?,
+            "priorities" => self.priorities = switch(value)?,
+            "heavy" => self.heavy = within(value, SHARE)?,
+            "impatient" => self.impatient = within(value, SHARE)?,
+            "warm" => self.warm = within(value, SECONDS)?,
+            "end" => self.end = within(value, SECONDS)?,
+            _ => {
+                let mut known = false;
+                for trouble in &mut self.troubles {
+                    known |= trouble.set(key, value)?;
+                }
+                ensure!(known, "this world has no such setting: --help lists them");
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the settings that depend on each other.
+    pub(super) fn check(&self) -> anyhow::Result<()> {
+        let Self { agents, pops, .. } = self;
+        ensure!(
+            pops <= agents,
+            "pops={pops} needs as many agents, not {agents}"
+        );
+        let Self { warm, end, .. } = self;
+        ensure!(warm < end, "end={end} must be later than warm={warm}");
+        ensure!(!self.tell || self.capacity > 0.0, "tell=1 needs a cap");
+        let mut others = 0.0;
+        for trouble in &self.troubles {
+            match &trouble.fault {
+                Fault::Trace { rates, .. } if rates.is_empty() => bail!("trace needs rates=FILE"),
+                Fault::Abuse { rate, .. } | Fault::Batch { rate, .. } => others += rate,
+                _ => {}
+            }
+        }
+        let seconds = 0..*end as u32;
+        let calls: f64 = seconds.map(|at| self.demand(at.into()) + others).sum();
+        ensure!(
+            calls <= MOST_CALLS,
+            "this world has {calls:.0} calls: at most {MOST_CALLS} are allowed"
+        );
+        Ok(())
+    }
+}
+
+impl Trouble {
+    /// Returns whether it has this key.
+    fn set(&mut self, key: &str, value: &str) -> anyhow::Result<bool> {
+        use Fault::*;
+        match (key, &mut self.fault) {
+            ("after", _) => self.after = within(value, SECONDS)?,
+            ("lasts", _) => self.lasts = within(value, 0.0..=f64::INFINITY)?,
+            ("both", _) => self.everywhere = switch(value)?,
+            ("share", Errors { share, .. }) => *share = within(value, SHARE)?,
+            ("status", Errors { status, .. } | BadEndpoint { status } | BadUrl { status }) => {
+                *status = match value {
+                    "0" => 0,
+                    _ => within(value, 400..=599)?,
+                };
+            }
+            ("pause", Pauses { pause, .. }) => *pause = within(value, 0.0..=15.0)?,
+            ("who", Pauses { who, .. }) => *who = word(value)?,
+            ("times", Slow { times } | Trace { times, .. }) => *times = within(value, FACTOR)?,
+            ("hits", CacheMisses { hits }) => *hits = within(value, SHARE)?,
+            ("peak", Crowd { peak } | Spikes { peak, .. }) => *peak = within(value, RATE)?,
+            ("each", Spikes { each, .. }) => *each = within(value, 0.0..=10.0)?,
+            ("abusers", Abuse { callers, .. }) => *callers = within(value, 1..=100)?,
+            ("abuse", Abuse { rate, .. }) | ("batch", Batch { rate, .. }) => {
+                *rate = within(value, RATE)?;
+            }
+            ("retry_after", Abuse { retry_after, .. }) => *retry_after = within(value, 0..=3600)?,
+            ("takes", Batch { takes, .. }) => *takes = within(value, SECONDS)?,
+            ("extra", Route { extra }) => *extra = within(value, 0.0..=10.0)?,
+            ("rates", Trace { rates, .. }) => {
+                let text = std::fs::read_to_string(value)?;
+                let text = text.trim_start_matches('\u{feff}').replace(',', " ");
+                let read = text.split_whitespace().map(|rate| within(rate, RATE));
+                *rates = read.collect::<Result<_, _>>()?;
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+}
+
+fn within<T>(value: &str, range: RangeInclusive<T>) -> anyhow::Result<T>
+where
+    T: FromStr + PartialOrd + fmt::Display,
+{
+    let number = value.parse().ok().filter(|number| range.contains(number));
+    let (least, most) = (range.start(), range.end());
+    number.with_context(|| format!("{value:?} is no number from {least} to {most}"))
+}
+
+fn switch(value: &str) -> anyhow::Result<bool> {
+    Ok(within(value, 0..=1)? == 1)
+}
+
+fn word<T: ValueEnum>(value: &str) -> anyhow::Result<T> {
+    T::from_str(value, true).map_err(|_| {
+        let allowed: Vec<_> = T::value_variants().iter().map(name).collect();
+        anyhow!("allowed are {}", allowed.join(", "))
+    })
+}
+
+fn name(value: &impl ValueEnum) -> String {
+    let value = value.to_possible_value();
+    value.map_or_else(String::new, |value| value.get_name().to_owned())
+}
+
+/// Its settings by their keys, rounded, and its troubles.
+impl fmt::Display for World {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let on = u8::from;
+        let Self {
+            agents,
+            pops,
+            regions,
+            far,
+            control,
+            ..
+        } = self;
+        let (plane, tell, active) = (on(self.plane), on(self.tell), on(self.active));
+        let layout = name(&self.layout);
+        writeln!(
+            f,
+            "fleet     agents={agents} pops={pops} regions={regions} plane={plane} tell={tell} {}",
+            self.yaml
+        )?;
+        writeln!(
+            f,
+            "map       layout={layout} far={far:.3} active={active} control={control:.3}"
+        )?;
+        let Self {
+            endpoints,
+            capacity,
+            queue,
+            refusal_cost,
+            knee,
+            ..
+        } = self;
+        let ([_, west, south], cancel) = (self.sizes, on(self.cancel));
+        writeln!(
+            f,
+            "backends  endpoints={endpoints} cap={capacity:.1} west={west:.2} south={south:.2} \
+             queue={queue} cancel={cancel} refusal_cost={refusal_cost:.2} knee={knee:.1}"
+        )?;
+        let Self {
+            rate,
+            scale,
+            deadline,
+            retries,
+            heavy,
+            impatient,
+            ..
+        } = self;
+        let (requests, priorities) = (name(&self.profile), on(self.priorities));
+        writeln!(
+            f,
+            "callers   rate={rate:.1} requests={requests} scale={scale:.2} deadline={deadline:.1} \
+             retries={retries} priorities={priorities} heavy={heavy:.2} impatient={impatient:.2}"
+        )?;
+        writeln!(f, "time      warm={:.0} end={:.0}", self.warm, self.end)?;
+        for trouble in &self.troubles {
+            writeln!(f, "trouble   at {:.1} s {trouble}", self.start_of(trouble))?;
+        }
+        Ok(())
+    }
+}

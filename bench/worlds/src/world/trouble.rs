@@ -1,0 +1,175 @@
+//! What goes wrong in a world.
+
+use std::fmt;
+
+/// Seconds from one spike to the next.
+pub(crate) const SPIKES_EVERY: f64 = 10.0;
+
+/// Seconds from one pause of an endpoint to its next.
+pub(crate) const PAUSES_EVERY: f64 = 20.0;
+
+/// One fault for a while.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) struct Trouble {
+    pub(crate) fault: Fault,
+    /// Seconds from the end of the warm-up to its start.
+    pub(crate) after: f64,
+    /// Seconds; may be infinite.
+    pub(crate) lasts: f64,
+    /// It hits every region, not only the first.
+    pub(crate) everywhere: bool,
+}
+
+/// A status of 0 means that the connection is reset.
+#[derive(Debug, Clone, PartialEq)]
+pub(crate) enum Fault {
+    /// A share of the requests fails at once.
+    Errors { share: f64, status: u16 },
+    /// The first endpoint fails every request.
+    BadEndpoint { status: u16 },
+    /// One URL fails.
+    BadUrl { status: u16 },
+    /// The workers stand still.
+    Hang,
+    /// Workers stand still for `pause` seconds, again and again.
+    Pauses { pause: f64, who: Who },
+    /// Work takes so many times as long.
+    Slow { times: f64 },
+    /// Only this share of the requests hits the backend's cache.
+    CacheMisses { hits: f64 },
+    /// The workers double.
+    Growth,
+    /// Users ask at this rate.
+    Crowd { peak: f64 },
+    /// Users ask at this rate for `each` seconds, again and again.
+    Spikes { peak: f64, each: f64 },
+    /// Users ask at recorded rates, one for each second.
+    Trace { rates: Vec<f64>, times: f64 },
+    /// A few callers exceed the backend's own limit for each caller, and get 429.
+    Abuse {
+        callers: u32,
+        rate: f64,
+        retry_after: u32,
+    },
+    /// A batch client sends requests of `takes` seconds to the URL that users ask most.
+    Batch { rate: f64, takes: f64 },
+    /// The round trips of the first POP grow by `extra` seconds.
+    Route { extra: f64 },
+    /// No packet reaches the region or leaves it.
+    BlackHole,
+    /// No packet reaches the control plane or leaves it.
+    PlaneAway,
+}
+
+/// Which endpoints pause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Who {
+    /// The first.
+    One,
+    /// All at once.
+    All,
+    /// One after the other.
+    Turn,
+}
+
+impl Fault {
+    /// From the end of the warm-up on, in the first region.
+    pub(crate) fn lasting(self, lasts: f64) -> Trouble {
+        Trouble {
+            fault: self,
+            after: 0.0,
+            lasts,
+            everywhere: false,
+        }
+    }
+
+    /// A word to group worlds by.
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Self::Errors { share, .. } if *share >= 1.0 => "outage",
+            Self::Errors { .. } => "errors",
+            Self::BadEndpoint { .. } => "pod",
+            Self::BadUrl { .. } => "url",
+            Self::Hang => "hang",
+            Self::Pauses { .. } => "gc",
+            Self::Slow { .. } => "cold",
+            Self::CacheMisses { .. } => "cache",
+            Self::Growth => "autoscale",
+            Self::Crowd { .. } => "crowd",
+            Self::Spikes { .. } => "spikes",
+            Self::Trace { .. } => "trace",
+            Self::Abuse { .. } => "abuse",
+            Self::Batch { .. } => "batch",
+            Self::Route { .. } => "route",
+            Self::BlackHole => "hole",
+            Self::PlaneAway => "away",
+        }
+    }
+}
+
+impl Trouble {
+    pub(crate) fn after(self, after: f64) -> Self {
+        Self { after, ..self }
+    }
+
+    pub(crate) fn everywhere(self) -> Self {
+        Self {
+            everywhere: true,
+            ..self
+        }
+    }
+}
+
+impl fmt::Display for Trouble {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let at = match self.everywhere {
+            true => "every region",
+            false => super::REGIONS[0],
+        };
+        let with = |status: &u16| match status {
+            0 => "a reset".to_owned(),
+            status => status.to_string(),
+        };
+        let text = match &self.fault {
+            Fault::Errors { share, status } => {
+                format!("{at} answers {:.0} % with {}", share * 100.0, with(status))
+            }
+            Fault::BadEndpoint { status } => {
+                format!("one endpoint of {at} answers with {}", with(status))
+            }
+            Fault::BadUrl { status } => format!("one URL of {at} answers with {}", with(status)),
+            Fault::Hang => format!("{at} stands still"),
+            Fault::Pauses { pause, who } => {
+                let who = match who {
+                    Who::One => "one endpoint",
+                    Who::All => "every endpoint at once",
+                    Who::Turn => "every endpoint in turn",
+                };
+                format!("in {at} {who} pauses for {pause:.1} s every {PAUSES_EVERY} s")
+            }
+            Fault::Slow { times } => format!("{at} is {times:.1} times as slow"),
+            Fault::CacheMisses { hits } => {
+                format!("cache hits in {at} fall to {:.0} %", hits * 100.0)
+            }
+            Fault::Growth => format!("{at} has twice the workers"),
+            Fault::Crowd { peak } => format!("users ask {peak:.1}/s"),
+            Fault::Spikes { peak, each } => {
+                format!("users ask {peak:.1}/s for {each:.1} s every {SPIKES_EVERY} s")
+            }
+            Fault::Trace { times, .. } => format!("users ask {times} times the recorded rates"),
+            Fault::Abuse { callers, rate, .. } => {
+                format!("{callers} other callers ask {rate:.1}/s and get 429")
+            }
+            Fault::Batch { rate, takes } => {
+                format!("a batch client asks {rate:.1}/s, {takes:.1} s of work each")
+            }
+            Fault::Route { extra } => format!("pop0 is {:.0} ms further from {at}", extra * 1e3),
+            Fault::BlackHole => format!("no packet reaches {at}"),
+            Fault::PlaneAway => "no packet reaches the control plane".to_owned(),
+        };
+        match self.lasts.is_finite() {
+            true => write!(f, "for {:.1} s: {text}", self.lasts),
+            false => write!(f, "for good: {text}"),
+        }
+    }
+}

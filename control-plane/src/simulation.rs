@@ -1,0 +1,78 @@
+//! A whole replica with an in-process store, without sockets. With tokio's clock paused it runs in
+//! virtual time, and with `fastrand` seeded a run repeats.
+
+use std::{sync::Arc, time::Duration};
+
+use breaker_core::Timestamp;
+use futures_util::{Stream, StreamExt};
+use prost::Message;
+use rampmeter_api::v1;
+use tokio::task::JoinSet;
+use tonic::{Extensions, Status};
+
+use crate::{
+    agents::{stream, wire::Inbound},
+    api::services::fleet::Reader,
+    config::{self, Fleet},
+    plane::Plane,
+    serve,
+    store::{EventsKept, ReplicaId, memory::MemoryStore},
+};
+
+/// A running replica. Dropping it ends its tasks.
+pub struct Replica {
+    plane: Arc<Plane>,
+    _tasks: JoinSet<()>,
+}
+
+impl Replica {
+    /// Starts one with this fleet file, at this Unix time.
+    ///
+    /// # Errors
+    /// The file is invalid.
+    pub async fn start(yaml: &str, unix: Timestamp) -> anyhow::Result<Self> {
+        let name = ReplicaId::new("simulated");
+        let since = Duration::from_millis(unix.as_millis());
+        let store = MemoryStore::starting_at(since, EventsKept::default(), name.clone());
+        let plane = Arc::new(Plane::new(name, Arc::new(store), "memory".to_owned()));
+        plane.clock.set(unix, Duration::ZERO);
+        config::apply(&plane, yaml, "fleet.yaml", "", 0, false).await?;
+        let mut tasks = JoinSet::new();
+        serve::spawn(&mut tasks, &plane, None);
+        Ok(Self {
+            plane,
+            _tasks: tasks,
+        })
+    }
+
+    /// The configuration in force.
+    pub fn fleet(&self) -> Option<Arc<Fleet>> {
+        self.plane.fleet()
+    }
+
+    /// Its `FleetService`.
+    pub fn reader(&self) -> Reader {
+        Reader::new(self.plane.clone())
+    }
+
+    /// Answers one `Connect` of an agent. Messages are encoded and decoded as on the wire.
+    ///
+    /// # Errors
+    /// The agent is refused.
+    pub async fn connect<Up>(
+        &self,
+        up: Up,
+    ) -> Result<impl Stream<Item = Result<v1::ConnectResponse, Status>> + use<Up>, Status>
+    where
+        Up: Stream<Item = v1::ConnectRequest> + Unpin + Send + 'static,
+    {
+        let inbound = up.enumerate().map(|(nth, message)| match nth {
+            0 => Inbound::first(message.encode_to_vec().into()),
+            _ => Inbound::later(&message.encode_to_vec()),
+        });
+        let down = stream::connect_from(self.plane.clone(), &Extensions::new(), inbound).await?;
+        Ok(down.map(|sent| {
+            v1::ConnectResponse::decode(sent?).map_err(|error| Status::internal(error.to_string()))
+        }))
+    }
+}

@@ -1,0 +1,130 @@
+//! The whole agent behind its listeners, on a network that the caller provides. With tokio's clock
+//! paused it runs in virtual time, and with `fastrand` seeded a run repeats.
+
+use std::{io, net::IpAddr, rc::Rc};
+
+use fleet_config::Endpoint;
+use futures_util::{future::LocalBoxFuture, stream::BoxStream};
+use http::{Request, Response};
+use http_body_util::BodyExt;
+use rampmeter_api::v1;
+use tokio::{
+    io::DuplexStream,
+    sync::{mpsc, watch},
+    task::{JoinHandle, LocalSet},
+};
+use tonic::Status;
+
+use crate::{
+    config::configuration::{ConfigSource, FleetText},
+    core::{Core, Edge},
+    fleet::{
+        control::Control,
+        drive::{self, Shared},
+        local::Identity,
+        stream::{ControlPlane, Dialer},
+    },
+    probe::prober,
+    request::{asked::Asked, proxy},
+    serve::{client_body::ClientBody, opening, server},
+};
+
+/// What one agent reaches.
+pub trait Network {
+    /// Connects to an endpoint, which speaks plain HTTP.
+    fn connect(&self, endpoint: &Endpoint) -> LocalBoxFuture<'_, io::Result<DuplexStream>>;
+
+    /// Starts a stream to the control plane: sends what is in `up`, and returns the answers.
+    fn call(
+        &self,
+        up: mpsc::Receiver<v1::ConnectRequest>,
+    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>>;
+
+    /// The time of day, in Unix milliseconds.
+    fn unix_ms(&self) -> u64;
+}
+
+tokio::task_local! {
+    static NETWORK: Rc<dyn Network>;
+}
+
+/// The network of the simulated agent whose task runs; `None` in any other agent.
+pub(crate) fn network() -> Option<Rc<dyn Network>> {
+    NETWORK.try_with(Rc::clone).ok()
+}
+
+/// One agent with one core. It does nothing until [`run`](Self::run) is polled.
+pub struct Agent {
+    network: Rc<dyn Network>,
+    tasks: LocalSet,
+    core: Rc<Core>,
+    /// Its tasks end when this is dropped.
+    _stop: watch::Sender<bool>,
+}
+
+impl Agent {
+    /// An agent that starts from a saved fleet file with its revision, and calls the control plane.
+    ///
+    /// # Errors
+    /// The file is invalid, or lacks the agent's POP.
+    pub fn new(
+        identity: Identity,
+        (revision, yaml): (u64, String),
+        network: Rc<dyn Network>,
+    ) -> Result<Self, String> {
+        let edge = Edge {
+            agent: Some(identity.agent.clone()),
+            ..Edge::default()
+        };
+        let mut control = NETWORK.sync_scope(network.clone(), || Control::new(identity, 1));
+        let now = control.clock.now();
+        control.install_text(ConfigSource::Disk, FleetText::read(revision, yaml), now)?;
+        let core = Core::new(control.gates().remove(0), 1, edge);
+        let control = Shared::new(control);
+        let planes = vec![ControlPlane::new("http://control-plane.invalid:7700")?];
+        let dialer = Dialer::new(control.clone(), planes, ([127, 0, 0, 1], 0).into());
+        let (stop, stopped) = watch::channel(false);
+        let tasks = LocalSet::new();
+        tasks.spawn_local(drive::run(control.clone(), stopped.clone()));
+        tasks.spawn_local(prober::run(
+            control,
+            core.edge.host.clone(),
+            stopped.clone(),
+        ));
+        tasks.spawn_local(dialer.run(stopped));
+        tasks.spawn_local(server::sweep(core.clone()));
+        Ok(Self {
+            network,
+            tasks,
+            core,
+            _stop: stop,
+        })
+    }
+
+    /// Runs its tasks for ever.
+    pub async fn run(&self) {
+        let tasks = self.tasks.run_until(std::future::pending::<()>());
+        NETWORK.scope(self.network.clone(), tasks).await;
+    }
+
+    /// Answers a client's request, and reads the answer's body to its end. Aborting the task means
+    /// that the client left. Its error: the body broke off.
+    pub fn serve(
+        &self,
+        client: IpAddr,
+        request: Request<()>,
+    ) -> JoinHandle<io::Result<Response<()>>> {
+        let core = self.core.clone();
+        self.tasks.spawn_local(async move {
+            let client = opening::client(client, "http", core.edge.host.load_full())?;
+            let asked = Asked::of_parts(request.into_parts().0, ClientBody::NONE);
+            let (head, mut body) = proxy::serve(core, Rc::new(client), asked)
+                .await
+                .into_parts();
+            while let Some(frame) = body.frame().await {
+                frame.map_err(|broken| io::Error::other(broken.to_string()))?;
+            }
+            Ok(Response::from_parts(head, ()))
+        })
+    }
+}
