@@ -16,11 +16,11 @@ RUN if [ -n "$PROFILED" ]; then \
     fi
 RUN --mount=type=cache,target=/usr/local/cargo/registry \
     --mount=type=cache,target=/src/target \
-    cargo build --release --locked \
+    cargo build --profile dist --locked \
         --bin control-plane --bin gateway-agent --bin rampctl --bin rampmeter-demo \
     && mkdir /out \
-    && cp target/release/control-plane target/release/gateway-agent \
-          target/release/rampctl target/release/rampmeter-demo /out/ \
+    && cp target/dist/control-plane target/dist/gateway-agent \
+          target/dist/rampctl target/dist/rampmeter-demo /out/ \
     && if [ -n "$PROFILED" ]; then bench/pgo.sh && cp target/pgo/gateway-agent /out/; fi
 
 FROM debian:bookworm-slim

@@ -38,11 +38,11 @@ dir=$PWD/target/pgo
 
 # FLAGS FOLDER COMMAND...: with a target, the flags are for the agent only, not for what runs while it is built.
 compile() {
-    RUSTFLAGS="$1" cargo "${@:3}" --release --locked --package gateway-agent --target "$host" --target-dir "$dir/$2"
+    RUSTFLAGS="$1" cargo "${@:3}" --profile dist --locked --package gateway-agent --target "$host" --target-dir "$dir/$2"
 }
 
 exercise() {
-    AGENT=$1 target/release/gateways --alone --rounds 1 "${measures[@]}"
+    AGENT=$1 target/dist/gateways --alone --rounds 1 "${measures[@]}"
 }
 
 # PROGRAM RESULT USE: lays PROGRAM out by what it does when it is used.
@@ -57,15 +57,15 @@ lay_out() {
         -reorder-blocks=ext-tsp -reorder-functions=cdsort -split-functions -split-all-cold -split-eh -icf=1
 }
 
-cargo build --release --locked --package bench --bin gateways
+cargo build --profile dist --locked --package bench --bin gateways
 rm -rf "$dir/raw"
 compile "-Cprofile-generate=$dir/raw" instrumented build --bins
-exercise "$dir/instrumented/$host/release/gateway-agent"
+exercise "$dir/instrumented/$host/dist/gateway-agent"
 "$profdata" merge --output "$dir/agent.profdata" "$dir/raw"
 profiled="-Cprofile-use=$dir/agent.profdata -Clink-arg=-Wl,--emit-relocs"
 compile "$profiled" profiled build --bins
 
-lay_out "$dir/profiled/$host/release/gateway-agent" "$dir/gateway-agent" exercise
+lay_out "$dir/profiled/$host/dist/gateway-agent" "$dir/gateway-agent" exercise
 echo "built $dir/gateway-agent"
 
 if [ "${1:-}" = --test ]; then

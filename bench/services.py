@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
 """What services without traffic cost one real agent and its control plane.
 
-    cargo build --release && bench/services.py [SERVICES ...]
+    cargo build --profile dist && bench/services.py [SERVICES ...]
 
-RAMPMETER_BIN names another folder of programs than target/release.
+RAMPMETER_BIN names another folder of programs than target/dist or target/release, whichever was built last.
 """
 
 import contextlib
@@ -16,7 +16,9 @@ import tempfile
 import time
 import urllib.request
 
-BIN = pathlib.Path(os.environ.get("RAMPMETER_BIN", pathlib.Path(__file__).parent.parent / "target/release"))
+import built
+
+BIN = pathlib.Path(os.environ.get("RAMPMETER_BIN") or built.programs())
 ANY_PORT = "127.0.0.1:0"
 SETTLE_SECONDS = 15
 # An idle backend is looked at once a minute at least.

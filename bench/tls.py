@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """What TLS costs between agents and control planes: two fleets side by side, one in plain text.
 
-    cargo build --release && bench/tls.py [AGENTS] [SECONDS]
+    cargo build --profile dist && bench/tls.py [AGENTS] [SECONDS]
 
 Both get the same overrides, which reach all agents. Prints the CPU of each side and how long a
 decision takes to be acknowledged.
@@ -16,10 +16,11 @@ import tempfile
 import time
 import urllib.request
 
+import built
+
 AGENTS = int(sys.argv[1]) if len(sys.argv) > 1 else 10
 SECONDS = int(sys.argv[2]) if len(sys.argv) > 2 else 30
-ROOT = pathlib.Path(__file__).resolve().parent.parent
-PROGRAMS = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")) / "release"
+PROGRAMS = built.programs()
 FLEET = """
 pops: {fra1: {region_order: [eu]}}
 services:

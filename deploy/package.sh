@@ -1,15 +1,20 @@
 #!/usr/bin/env bash
 # Makes Debian packages and a tar.gz of built programs.
 #
-#   cargo build --release --bin control-plane --bin gateway-agent --bin rampctl
-#   deploy/package.sh                    # of target/release, into target/packages
+#   cargo build --profile dist --bin control-plane --bin gateway-agent --bin rampctl
+#   deploy/package.sh                    # of target/dist, into target/packages
 #   deploy/package.sh PROGRAMS RESULT    # folders
 #
 # With AGENT=target/pgo/gateway-agent, the one that bench/pgo.sh built is packed.
 # Needs Debian's dpkg-dev.
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
-programs=$(realpath "${1:-$root/target/release}")
+programs=${1:-$root/target/dist}
+if [ -z "${1:-}" ] && [ "$root/target/release/control-plane" -nt "$programs/control-plane" ]; then
+    programs=$root/target/release
+    echo "Packing target/release, which was built last. The programs of --profile dist need less CPU." >&2
+fi
+programs=$(realpath "$programs")
 result=${2:-$root/target/packages}
 mkdir -p "$result"
 result=$(realpath "$result")

@@ -4,7 +4,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
-cargo build --release --locked --bin control-plane --bin gateway-agent --bin rampctl
+cargo build --profile dist --locked --bin control-plane --bin gateway-agent --bin rampctl
 if bench/pgo.sh --check; then
     bench/pgo.sh
     export AGENT=target/pgo/gateway-agent

@@ -8,7 +8,7 @@ use crate::traffic::Answer;
 
 const AFTER_HELP: &str = "\
 Examples:
-  fleet-sim --control-plane target/release/control-plane --agents 3000 calm dead restart
+  fleet-sim --control-plane target/dist/control-plane --agents 3000 calm dead restart
   fleet-sim --agents 10000 --check --json calm restart
 
 Exit codes:

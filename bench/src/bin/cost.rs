@@ -2,7 +2,7 @@
 //! commands that Redis serves, at no traffic and at two rates. The last must not depend on the
 //! rate.
 //!
-//! `cargo build --release --bins && cargo run --release -p bench --bin cost`
+//! `cargo build --profile dist --bins && cargo run --profile dist -p bench --bin cost`
 
 use std::time::Duration;
 

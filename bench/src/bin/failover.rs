@@ -4,7 +4,7 @@
 //! Each region has so many workers and an unbounded queue, like a thread pool behind a listening
 //! socket: overload makes all requests wait, and past the time-out all its work is wasted.
 //!
-//! `cargo build --release --bins && ENVOY=… cargo run --release -p bench --bin failover`
+//! `cargo build --profile dist --bins && ENVOY=… cargo run --profile dist -p bench --bin failover`
 
 use std::{net::SocketAddr, path::Path, time::Duration};
 
