@@ -1,7 +1,7 @@
-//! Names the commit that a release is built from, for `--version`.
+//! Names the commit that the profile `dist` is built from, for `--version`.
 //!
-//! Packages that are built without `.git` name it in `RAMPMETER_COMMIT`. Other builds name none:
-//! each commit would build everything anew.
+//! Any build names the one in `RAMPMETER_COMMIT`, such as that of a package without `.git`. Other
+//! builds name none: each commit would build every program anew.
 
 use std::{env, path::Path, process::Command};
 
@@ -12,14 +12,20 @@ fn main() {
     println!("cargo:rerun-if-env-changed=RAMPMETER_COMMIT");
     let given = env::var("RAMPMETER_COMMIT").ok();
     let given = given.filter(|commit| !commit.trim().is_empty());
-    let is_release = env::var("PROFILE").is_ok_and(|profile| profile == "release");
-    let commit = given.or_else(|| if is_release { checked_out() } else { None });
+    let commit = given.or_else(|| if is_dist() { checked_out() } else { None });
     let version = env!("CARGO_PKG_VERSION");
     let version = match commit {
         Some(commit) => format!("{version} ({})", commit.trim()),
         None => version.to_owned(),
     };
     println!("cargo:rustc-env=RAMPMETER_VERSION={version}");
+}
+
+/// `PROFILE` says `release` for it too, but it builds in `dist/build/program-HASH/out`.
+fn is_dist() -> bool {
+    let out = env::var_os("OUT_DIR").unwrap_or_default();
+    let profile = Path::new(&out).ancestors().nth(3);
+    profile.is_some_and(|folder| folder.ends_with("dist"))
 }
 
 /// The commit of this repository's checkout, and not that of one around it.
