@@ -1,7 +1,7 @@
 //! `/state`: what this agent does and why, as JSON for a person at 3 a.m. and
 //! for tests.
 
-use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use std::{collections::BTreeMap, sync::Arc};
 
 use breaker_core::{
     Circuit, Mode, Timestamp, admission::Shares, breaker::StateName, steering::Fault,
@@ -20,7 +20,7 @@ use crate::{
     },
     backend::addresses::TargetAddress,
     cache::kept::COUNTED,
-    clock::nanos,
+    clock::{self, nanos},
     fleet::{
         apply::Held,
         control::Control,
@@ -215,7 +215,7 @@ fn backend(control: &Control, watched: &Watched, now: Timestamp) -> Value {
 
 /// Every address, and how long it is still ejected.
 fn endpoints(watched: &Watched) -> Vec<Value> {
-    let (addresses, now) = (&watched.backend.live.addresses, Instant::now());
+    let (addresses, now) = (&watched.backend.live.addresses, clock::instant());
     let targets = addresses.targets();
     let endpoint = |target: &Arc<TargetAddress>| {
         let left = addresses.ejected_for(target, now);

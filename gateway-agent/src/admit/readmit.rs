@@ -1,17 +1,20 @@
 //! Requests that pass the gate again: retries, and requests from the queue.
 
-use std::{sync::Arc, time::Instant};
+use std::sync::Arc;
 
 use breaker_core::plan::bands::Placed;
 
-use crate::admit::{
-    backend::{Backend, BackendIndex},
-    gate::{Asking, CoreGate, MakeRoom, refusal},
-    permit::Permit,
-    refusal::Refusal,
-    rule::Answer,
-    service::{Service, Wish},
-    way::Course,
+use crate::{
+    admit::{
+        backend::{Backend, BackendIndex},
+        gate::{Asking, CoreGate, MakeRoom, refusal},
+        permit::Permit,
+        refusal::Refusal,
+        rule::Answer,
+        service::{Service, Wish},
+        way::Course,
+    },
+    clock,
 };
 
 impl CoreGate {
@@ -26,7 +29,7 @@ impl CoreGate {
     ) -> Option<Permit> {
         let at = service.regions.iter().position(|b| b.index == failed)?;
         let way = service.way.load();
-        let request = self.asking(service, &way, wish, Instant::now());
+        let request = self.asking(service, &way, wish, clock::instant());
         request.elsewhere(at, refused, service)
     }
 
@@ -34,7 +37,7 @@ impl CoreGate {
     /// its lease if it is a trial, but a backend that sheds load gets no retries.
     pub(crate) fn may_go_on(&self, service: &Service, permit: &Permit) -> bool {
         let way = service.way.load();
-        let request = self.asking(service, &way, &permit.wish, Instant::now());
+        let request = self.asking(service, &way, &permit.wish, clock::instant());
         let stance = permit.cell.live.stance.load();
         let planned = matches!(way.course, Course::Planned(_));
         match stance.answer(request.now, planned) {
@@ -58,7 +61,7 @@ impl CoreGate {
         let request = Asking {
             waited: true,
             make_room,
-            ..self.asking(service, &way, wish, Instant::now())
+            ..self.asking(service, &way, wish, clock::instant())
         };
         let planned = matches!(way.course, Course::Planned(_));
         let asked = request.ask(backend, planned);

@@ -21,7 +21,7 @@ use arc_swap::ArcSwap;
 use breaker_core::{endpoints::ejection::EjectionRecord, shed::ShedKey};
 use fleet_config::{Ejection, Endpoint};
 
-use crate::probe::Unhealthy;
+use crate::{clock, probe::Unhealthy};
 
 /// Most addresses of one name that are used.
 const MAX_ADDRESSES: usize = 64;
@@ -163,7 +163,7 @@ impl Default for Addresses {
             absent: Mutex::default(),
             ejection: ArcSwap::from_pointee(Ejection::default()),
             ejecting: Mutex::new(()),
-            start: Instant::now(),
+            start: clock::instant(),
         }
     }
 }
@@ -270,7 +270,7 @@ impl Addresses {
             other.endpoint == target.endpoint && !Arc::ptr_eq(other, target)
         };
         let mut siblings: Vec<_> = targets.iter().filter(sibling).cloned().collect();
-        siblings.sort_by_key(|sibling| self.ejected_for(sibling, Instant::now()));
+        siblings.sort_by_key(|sibling| self.ejected_for(sibling, clock::instant()));
         siblings
     }
 

@@ -22,6 +22,7 @@ use crate::{
         stalled::{Search, Wanted},
         tied::Tie,
     },
+    clock,
 };
 
 /// Most stalled clients that a core evicts at a time for requests of other cores.
@@ -92,8 +93,7 @@ impl Endpoints {
             // Saves reading the clock.
             [only] => only,
             usable => {
-                let now = tokio::time::Instant::now().into_std();
-                let now = self.live.addresses.since_start(now);
+                let now = self.live.addresses.since_start(clock::instant());
                 choice::cheaper_of_two(usable, |at| view.pools[*at].cost(), roll, now)?
             }
         };
@@ -176,7 +176,7 @@ impl Endpoints {
             .chain(resting)
             .for_each(|pool| pool.sweep(now));
         view.resting.retain(|(pool, since)| {
-            let keep = pool.target().may_return() && since.elapsed() < REMEMBERED;
+            let keep = pool.target().may_return() && clock::elapsed(*since) < REMEMBERED;
             if !keep {
                 pool.retire();
             }
@@ -198,7 +198,7 @@ impl Endpoints {
     fn refresh(&self) {
         let changes = self.live.addresses.changes();
         let view = &mut *self.view.borrow_mut();
-        let holds = view.until.is_none_or(|until| Instant::now() < until);
+        let holds = view.until.is_none_or(|until| clock::instant() < until);
         if view.seen == Some(changes) && holds {
             return;
         }
@@ -223,7 +223,7 @@ impl Endpoints {
         };
         view.pools = targets.iter().map(pool).collect();
         let kept = |old: &&Rc<Pool>| view.pools.iter().any(|pool| Rc::ptr_eq(old, pool));
-        let now = Instant::now();
+        let now = clock::instant();
         for old in known.iter().filter(|old| !kept(old)) {
             match old.target().may_return() {
                 true => view.resting.push((old.clone(), now)),
@@ -239,7 +239,7 @@ impl Endpoints {
 
     /// Sets which endpoints may be used.
     fn sort_out(&self, view: &mut View) {
-        let (addresses, now) = (&self.live.addresses, Instant::now());
+        let (addresses, now) = (&self.live.addresses, clock::instant());
         let unhealthy = addresses.unhealthy();
         let usable = Usable::of(
             &view.pools,

@@ -27,6 +27,7 @@ use crate::{
         stalled::{Clients, Search, Stands},
         tied::{Owner, Tie},
     },
+    clock,
 };
 
 mod connecting;
@@ -109,7 +110,7 @@ impl Load {
         let Pool { target, live, .. } = &*self.0;
         match class {
             OutcomeClass::Success => live.addresses.succeeded(target),
-            OutcomeClass::Failure(_) => live.addresses.failed(target, std::time::Instant::now()),
+            OutcomeClass::Failure(_) => live.addresses.failed(target, clock::instant()),
             OutcomeClass::Overload | OutcomeClass::ClientGone => {}
         }
     }
@@ -133,7 +134,7 @@ impl Pool {
         (connections, of_backend): (Rc<Connections>, Rc<Cell<u32>>),
     ) -> Rc<Self> {
         let authority = HeaderValue::try_from(target.endpoint.authority());
-        let now = live.addresses.since_start(Instant::now().into_std());
+        let now = live.addresses.since_start(clock::instant());
         let pool = Rc::new(Self {
             authority: authority.unwrap_or(HeaderValue::from_static("upstream.invalid")),
             target,
