@@ -16,11 +16,11 @@ pub mod evidence;
 pub mod explain;
 pub mod histogram;
 pub mod ids;
+pub mod latency_limit;
 pub mod outcome;
 pub mod plan;
 pub mod policy;
 pub mod probing;
-pub mod queue;
 pub mod quota;
 pub mod shed;
 pub mod steering;
@@ -30,6 +30,11 @@ pub mod time;
 pub mod trial;
 pub mod vantage;
 pub mod window;
+
+/// The former names of [`latency_limit`].
+pub mod queue {
+    pub use crate::latency_limit::{Flow, LatencyLimiter as Queue, SPAN, Slowness};
+}
 
 pub use accused::{Accused, AccusedKind};
 pub use breaker::{Breaker, Circuit, Ramp, TrialLease, Version};

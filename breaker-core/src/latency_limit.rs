@@ -93,9 +93,9 @@ const NOT_AGAIN: Duration = Duration::from_secs(60);
 /// Least share that is let through.
 const FLOOR: f64 = 0.05;
 
-/// State of one backend between two calls.
+/// Finds the cause of one backend's slowness, and the share of its demand that it can answer.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Queue {
+pub struct LatencyLimiter {
     /// Recent requests in flight, oldest first.
     seen: VecDeque<(Timestamp, f64)>,
     state: State,
@@ -121,9 +121,9 @@ enum State {
     },
 }
 
-impl Queue {
+impl LatencyLimiter {
     /// Judges the current traffic. Call it at least every 100 ms while the backend is slow.
-    pub fn look(&mut self, flow: Flow, now: Timestamp) -> Slowness {
+    pub fn update(&mut self, flow: Flow, now: Timestamp) -> Slowness {
         self.seen.push_back((now, flow.in_flight));
         while self
             .seen
@@ -135,6 +135,11 @@ impl Queue {
         let (next, slowness) = self.next(flow, flow.waits(), now);
         self.state = next;
         slowness
+    }
+
+    /// The former name of [`update`](Self::update).
+    pub fn look(&mut self, flow: Flow, now: Timestamp) -> Slowness {
+        self.update(flow, now)
     }
 
     /// Takes over from another replica that meters it already.
