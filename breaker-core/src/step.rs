@@ -88,7 +88,7 @@ impl Breaker {
                 pop,
                 succeeded,
                 interval,
-            } => stepping.stand_in(pop, succeeded, interval),
+            } => stepping.probe_as_trial(pop, succeeded, interval),
             Input::Override(over) => stepping.set_override(over),
             Input::Reset => stepping.reset(),
         }

@@ -71,7 +71,7 @@ impl Stepping<'_> {
     /// The n-th success must be later than n - 1 intervals after HALF_OPEN began. So the record
     /// itself ensures that a probe counts once, whichever replica reports it, and that many
     /// probers are no faster than one.
-    pub(super) fn stand_in(
+    pub(super) fn probe_as_trial(
         &mut self,
         pop: Option<PopId>,
         succeeded: Timestamp,

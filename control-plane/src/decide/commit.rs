@@ -14,13 +14,15 @@ use crate::{
     store::{BackendState, Commit, Record, ServiceState, StoreError},
 };
 
+pub use BackendRecord as Known;
+
 /// Attempts when another replica commits first. Each lost one means that the other made
 /// progress.
 pub const ATTEMPTS: usize = 4;
 
 /// A backend's record, as last read from the store.
 #[derive(Debug, Clone)]
-pub struct Known {
+pub struct BackendRecord {
     /// The backend.
     pub name: BackendName,
     /// What the next commit has to expect.
@@ -55,7 +57,7 @@ pub enum Attempt<S = Step> {
     Lost,
 }
 
-impl Known {
+impl BackendRecord {
     /// From the store's answer.
     pub fn of(state: BackendState) -> Self {
         let mut known = Self {

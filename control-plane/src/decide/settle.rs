@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::{
     agents::adoption,
-    decide::commit::{Known, KnownService},
+    decide::commit::{BackendRecord, KnownService},
     plane::{Plane, pause},
     store::SyncRequest,
 };
@@ -82,7 +82,7 @@ async fn publish(plane: &Plane, believe_empty: bool) -> bool {
     }
     for state in reply.backends {
         if let Some(policy) = configured.config.policy(&state.name) {
-            Known::of(state).publish(plane, policy);
+            BackendRecord::of(state).publish(plane, policy);
         }
     }
     for state in reply.services {

@@ -13,7 +13,7 @@ use rampmeter_api::v1;
 use super::Coordinator;
 use crate::{
     config::Fleet,
-    decide::{commit::Known, probes},
+    decide::{commit::BackendRecord, probes},
     events,
     store::{BackendState, EndpointView, ReplicaId, ReplicaView, StoreError},
 };
@@ -93,7 +93,7 @@ impl Coordinator {
     /// passing check does not prove that requests succeed.
     pub(super) async fn stand_in(
         &mut self,
-        known: &mut Known,
+        known: &mut BackendRecord,
         policy: &BreakerPolicy,
         fleet: &Fleet,
         figures: &ReplicaView,
@@ -143,7 +143,7 @@ impl Coordinator {
     /// open for ever.
     pub(super) fn spare(
         &self,
-        known: &Known,
+        known: &BackendRecord,
         pop: Option<&PopId>,
         candidates: &[TrialCandidate],
         policy: &BreakerPolicy,

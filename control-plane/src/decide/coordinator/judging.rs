@@ -18,7 +18,7 @@ use crate::{
     clock::jitter,
     config::Fleet,
     decide::{
-        commit::{ATTEMPTS, Attempt, Known},
+        commit::{ATTEMPTS, Attempt, BackendRecord},
         drills,
     },
     events,
@@ -36,7 +36,7 @@ impl Coordinator {
         let mut figures = self.figures(&state);
         self.count_agents(&mut figures);
         self.judge_endpoints(&state, fleet, &figures).await;
-        let mut known = Known::of(state);
+        let mut known = BackendRecord::of(state);
         known.publish(&self.plane, policy);
         self.undo_drill(&mut known, policy).await?;
         self.take_back_trials(&known, policy);
@@ -78,7 +78,7 @@ impl Coordinator {
     /// Closes what a drill opened, once it is over, so that traffic returns.
     async fn undo_drill(
         &mut self,
-        known: &mut Known,
+        known: &mut BackendRecord,
         policy: &BreakerPolicy,
     ) -> Result<(), StoreError> {
         let service = self.plane.board.services.get(known.name.service());
@@ -112,7 +112,7 @@ impl Coordinator {
 
     async fn tick(
         &mut self,
-        known: &mut Known,
+        known: &mut BackendRecord,
         policy: &BreakerPolicy,
         figures: &ReplicaView,
         slowness: Slowness,
@@ -178,7 +178,7 @@ impl Coordinator {
     }
 
     /// Writes events of suppressed trips, which change nothing and have no commit.
-    async fn report_suppressed(&mut self, known: &Known, happenings: &[Happening], now: Timestamp) {
+    async fn report_suppressed(&mut self, known: &BackendRecord, happenings: &[Happening], now: Timestamp) {
         let memory = self.memory.entry(known.name.clone()).or_default();
         if happenings.is_empty() || !memory.shadowed(now) {
             return;
@@ -190,7 +190,7 @@ impl Coordinator {
 
     /// Writes events about agents whose failures no other agent confirms, while the backend
     /// admits requests.
-    async fn report_suspects(&mut self, known: &Known, verdict: &Verdict, now: Timestamp) {
+    async fn report_suspects(&mut self, known: &BackendRecord, verdict: &Verdict, now: Timestamp) {
         if known.breaker.fleet.state() != StateName::Closed {
             return;
         }

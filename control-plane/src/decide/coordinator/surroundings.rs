@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{Coordinator, policy};
 use crate::{
     config::Fleet,
-    decide::commit::{ATTEMPTS, Attempt, Known},
+    decide::commit::{ATTEMPTS, Attempt, BackendRecord},
     store::{ReplicaView, StoreError},
 };
 
@@ -103,7 +103,7 @@ impl Coordinator {
     }
 
     /// Whether a backend is slow because of its load, as far as that is known.
-    pub(super) fn slowness(&mut self, known: &Known, figures: &ReplicaView) -> Slowness {
+    pub(super) fn slowness(&mut self, known: &BackendRecord, figures: &ReplicaView) -> Slowness {
         let now = self.plane.clock.now();
         let memory = self.memory.entry(known.name.clone()).or_default();
         let mut answered = 0;
@@ -156,7 +156,7 @@ impl Coordinator {
     /// Meters a backend that queues excess requests.
     pub(super) async fn meter_slowness(
         &mut self,
-        known: &mut Known,
+        known: &mut BackendRecord,
         policy: &BreakerPolicy,
         figures: &ReplicaView,
         slowness: Slowness,

@@ -8,7 +8,7 @@ use crate::{
     agents::Grant,
     clock::jitter,
     config::Fleet,
-    decide::commit::{ATTEMPTS, Attempt, Known},
+    decide::commit::{ATTEMPTS, Attempt, BackendRecord},
     figures::CANDIDATES_TOLD,
     plane::TrialAnswer,
     store::{ReplicaView, StoreError},
@@ -36,7 +36,7 @@ fn is_wanted(pop: Option<&PopId>, figures: &ReplicaView) -> bool {
 impl Coordinator {
     /// Takes leases back from agents that do not use them, which would keep a recovered backend
     /// open until the lease expires.
-    pub(super) fn take_back_trials(&mut self, known: &Known, policy: &BreakerPolicy) {
+    pub(super) fn take_back_trials(&mut self, known: &BackendRecord, policy: &BreakerPolicy) {
         let leases = known.breaker.circuits().flat_map(|(_, c)| c.leases());
         for lease in leases {
             let granted = lease.expires - policy.trial_timeout;
@@ -56,7 +56,7 @@ impl Coordinator {
     /// Applies outcomes of trials. Those without a lease are ignored.
     pub(super) async fn end_trials(
         &mut self,
-        known: &mut Known,
+        known: &mut BackendRecord,
         policy: &BreakerPolicy,
         figures: &ReplicaView,
     ) -> Result<(), StoreError> {
@@ -95,7 +95,7 @@ impl Coordinator {
     /// one commit wins.
     pub(super) async fn grant_trials(
         &mut self,
-        known: &mut Known,
+        known: &mut BackendRecord,
         policy: &BreakerPolicy,
     ) -> Result<(), StoreError> {
         for _ in 0..ATTEMPTS {
@@ -138,7 +138,7 @@ impl Coordinator {
     /// after a start, do not count as no demand.
     pub(super) async fn close_unwanted(
         &mut self,
-        known: &mut Known,
+        known: &mut BackendRecord,
         policy: &BreakerPolicy,
         fleet: &Fleet,
         figures: &ReplicaView,
@@ -165,7 +165,7 @@ impl Coordinator {
         Ok(())
     }
 
-    fn send(&self, known: &Known, lease: &TrialLease) {
+    fn send(&self, known: &BackendRecord, lease: &TrialLease) {
         self.plane.metrics.trials.add(1);
         let grant = Grant {
             backend: known.name.clone(),

@@ -10,7 +10,7 @@ use tonic::{Request, Status};
 use super::{fields, standing::ServiceStanding};
 use crate::{
     api::services::status,
-    decide::commit::{ATTEMPTS, Attempt, Known},
+    decide::commit::{ATTEMPTS, Attempt, BackendRecord},
     events::Caller,
     plane::Plane,
 };
@@ -86,10 +86,10 @@ pub(super) async fn clear(
 async fn put(
     plane: &Plane,
     policy: &BreakerPolicy,
-    mut known: Known,
+    mut known: BackendRecord,
     over: Option<Override>,
     caller: &Caller,
-) -> Result<Known, Status> {
+) -> Result<BackendRecord, Status> {
     for _ in 0..ATTEMPTS {
         let now = plane.clock.now();
         let input = Input::Override(over.clone());

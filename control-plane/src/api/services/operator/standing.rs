@@ -13,7 +13,7 @@ use tonic::Status;
 use crate::{
     api::services::status,
     config::Fleet,
-    decide::commit::{Known, KnownService},
+    decide::commit::{BackendRecord, KnownService},
     plane::Plane,
     store::SyncRequest,
 };
@@ -25,7 +25,7 @@ const CHUNK: usize = 100;
 pub(super) struct ServiceStanding<'a> {
     pub(super) policy: &'a BreakerPolicy,
     pub(super) known: KnownService,
-    backends: BTreeMap<RegionName, Known>,
+    backends: BTreeMap<RegionName, BackendRecord>,
 }
 
 impl<'a> ServiceStanding<'a> {
@@ -72,7 +72,7 @@ impl<'a> ServiceStanding<'a> {
             let reply = reply.map_err(|e| status::of_store(&e))?;
             let mut known = BTreeMap::new();
             for state in reply.backends {
-                known.insert(state.name.clone(), Known::of(state));
+                known.insert(state.name.clone(), BackendRecord::of(state));
             }
             for state in reply.services {
                 let Some(service) = fleet.config.services.get(&state.name) else {
@@ -92,7 +92,7 @@ impl<'a> ServiceStanding<'a> {
     }
 
     /// One region's record.
-    pub(super) fn backend(&self, region: &str) -> Result<Known, Status> {
+    pub(super) fn backend(&self, region: &str) -> Result<BackendRecord, Status> {
         self.backends.get(region).cloned().ok_or_else(|| {
             tracing::error!(service = %self.known.name, region, "the store has no record of this backend that can be read");
             Status::failed_precondition(
@@ -281,7 +281,7 @@ mod tests {
 
     const NOW: Timestamp = Timestamp::from_millis(100_000);
 
-    fn region(name: &str, ramp: Option<Ramp>) -> (RegionName, Known) {
+    fn region(name: &str, ramp: Option<Ramp>) -> (RegionName, BackendRecord) {
         let breaker = Breaker {
             fleet: Circuit::Closed {
                 since: NOW,
@@ -304,7 +304,7 @@ mod tests {
             others: Vec::new(),
         };
         let name = RegionName::new(name).expect("a name");
-        (name, Known::of(state))
+        (name, BackendRecord::of(state))
     }
 
     #[test]
