@@ -14,6 +14,7 @@ pub mod breaker;
 pub mod capacity;
 pub mod evidence;
 pub mod explain;
+pub mod health;
 pub mod histogram;
 pub mod ids;
 pub mod latency_limit;

@@ -5,7 +5,8 @@ use std::time::Duration;
 use super::{MIN_DWELL, Opening, RAMP_FLOOR, Stepping, entering::half_open};
 use crate::{
     breaker::{Circuit, Happening, Ramp, StateName},
-    evidence::{Baseline, CONVICT_SCORE, LEAN_SCORE, Rule, TripReason},
+    evidence::{Baseline, Rule, TripReason},
+    health::TROUBLE_SCORE,
     ids::PopId,
     policy::{BreakerPolicy, Mode},
     vantage::Verdict,
@@ -179,7 +180,7 @@ impl Stepping<'_> {
         // The throttle limits it already.
         let metered =
             self.policy.overload_throttle && verdict.evidence.rule == TripReason::OverloadRate;
-        let cut = bad_recently && !metered && nats >= CONVICT_SCORE / 2.0;
+        let cut = bad_recently && !metered && nats >= TROUBLE_SCORE;
         let Some(Circuit::Closed { ramp, .. }) = self.next.circuit_mut(pop) else {
             return;
         };
@@ -206,7 +207,7 @@ impl Stepping<'_> {
     /// was traffic and no sign of failure at its end.
     fn count_served(&mut self, pop: Option<&PopId>, verdict: &Verdict) {
         let now = self.now;
-        let good = verdict.seen.requests > 0 && verdict.evidence.overall.nats < LEAN_SCORE;
+        let good = verdict.seen.requests > 0 && verdict.evidence.is_clean();
         let Some(Circuit::Closed {
             trips,
             last_open,

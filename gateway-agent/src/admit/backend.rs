@@ -12,7 +12,7 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use breaker_core::{Seen, Timestamp, ids::BackendName, shed::ShedKey};
+use breaker_core::{Seen, Timestamp, health::Availability, ids::BackendName, shed::ShedKey};
 use fleet_config::{Scheme, Service};
 use tokio::sync::Notify;
 
@@ -105,7 +105,13 @@ impl Backend {
 
     /// It admits requests and is not avoided here.
     pub fn serves(&self, now: Timestamp) -> bool {
-        self.live.stance.load().admission(now) > 0.0 && !self.live.avoid.is_on(now)
+        self.availability(now).can_serve()
+    }
+
+    /// What this agent knows of it, drains aside: those belong to its service.
+    pub(crate) fn availability(&self, now: Timestamp) -> Availability {
+        let admission = self.live.stance.load().admission(now);
+        Availability::admitting(admission).unhealthy(self.live.avoid.is_on(now))
     }
 
     /// Requests in flight now.

@@ -142,10 +142,7 @@ impl Directions<'_> {
 
     /// The regions that are not drained; all of them if every one is.
     fn undrained(&self, steering: &Steering) -> Vec<usize> {
-        let drained = |at: &usize| {
-            let drain = steering.drains.get(self.regions[*at].name.region());
-            drain.is_some_and(|drain| self.now < drain.expires)
-        };
+        let drained = |at: &usize| steering.is_drained(self.regions[*at].name.region(), self.now);
         let all = 0..self.regions.len();
         let left: Vec<usize> = all.clone().filter(|at| !drained(at)).collect();
         if left.is_empty() { all.collect() } else { left }

@@ -1,6 +1,6 @@
 //! A service's demand over all replicas, to check one agent's report against.
 
-use breaker_core::{Mode, Timestamp, ids::ServiceName};
+use breaker_core::{Timestamp, health::Availability, ids::ServiceName};
 
 use crate::{
     config::{self, Fleet},
@@ -21,13 +21,11 @@ pub(super) fn known(
     for (region, backend) in &service.backends {
         let of_region = backend.capacity_rps?;
         let breaker = plane.board.get(&backend.name);
-        let admission = breaker.map_or(1.0, |seen| match seen.breaker.mode(&service.breaker) {
-            Mode::ForcedOpen => 0.0,
-            Mode::Shadow | Mode::ForcedClosed | Mode::Disabled => 1.0,
-            Mode::Enforce => seen.breaker.fleet.admission(now),
+        let availability = breaker.map_or(Availability::admitting(1.0), |seen| {
+            Availability::for_plan(&seen.breaker, None, &service.breaker, now)
         });
-        let drained = seen.steering.drains.contains_key(region);
-        capacity += if drained { 0.0 } else { admission * of_region };
+        let drained = seen.steering.is_drained(region.as_str(), now);
+        capacity += availability.drained(drained).admission() * of_region;
     }
     let plan = seen.steering.plan.as_ref();
     Some(Known {

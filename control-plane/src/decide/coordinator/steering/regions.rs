@@ -3,8 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{
-    Breaker, BreakerPolicy, Circuit, Mode, Timestamp, Version, evidence::CONVICT_SCORE,
-    ids::RegionName, plan::RegionInput,
+    BreakerPolicy, Timestamp, Version, health::Availability, ids::RegionName, plan::RegionInput,
 };
 use fleet_config::Service;
 
@@ -26,8 +25,8 @@ struct Region {
     /// `None` before the coordinator has looked at it.
     seen: Option<Arc<Seen>>,
     input: RegionInput,
-    /// Closed, and nothing is held back.
-    healthy: bool,
+    /// What it serves says something about its capacity.
+    shows_capacity: bool,
 }
 
 impl Regions {
@@ -60,7 +59,7 @@ impl Regions {
 
     /// Requests a second that healthy regions of unknown capacity served, and when.
     pub(super) fn served(&self) -> impl Iterator<Item = (&RegionName, f64, Timestamp)> {
-        let to_learn = |region: &Region| region.healthy && !region.input.configured;
+        let to_learn = |region: &Region| region.shows_capacity && !region.input.configured;
         let regions = self.regions.iter().filter(move |(_, r)| to_learn(r));
         regions.filter_map(|(name, region)| {
             let to = self.now - COMPLETE_AFTER;
@@ -76,13 +75,10 @@ impl Regions {
         })
     }
 
-    /// Whether all regions are healthy.
+    /// Whether all regions are CLOSED, without a ramp.
     pub(super) fn all_closed(&self) -> bool {
         let mut seen = self.regions.values().filter_map(|r| r.seen.as_ref());
-        seen.all(|seen| {
-            let mut circuits = seen.breaker.circuits();
-            circuits.all(|(_, circuit)| matches!(circuit, Circuit::Closed { ramp: None, .. }))
-        })
+        seen.all(|seen| seen.breaker.is_steady())
     }
 }
 
@@ -93,31 +89,19 @@ impl Region {
         policy: &BreakerPolicy,
         now: Timestamp,
     ) -> Self {
-        let breaker = seen.as_ref().map(|seen| &seen.breaker);
-        let evidence = seen.as_ref().and_then(|seen| seen.evidence.as_ref());
-        let calm = evidence.is_none_or(|e| e.score.nats < CONVICT_SCORE / 2.0);
-        let admission = breaker.map_or(1.0, |breaker| admission(breaker, policy, now));
-        let free = |breaker: &Breaker| breaker.throttle.is_none() && breaker.over.is_none();
+        let region = seen.as_ref().map_or(Availability::admitting(1.0), |seen| {
+            Availability::for_plan(&seen.breaker, seen.evidence.as_ref(), policy, now)
+        });
         Self {
             input: RegionInput {
                 capacity,
                 configured: capacity.is_some(),
-                admission,
+                admission: region.admission(),
                 drained: false,
-                calm,
+                calm: !region.is_failing(),
             },
-            healthy: calm && admission >= 1.0 && breaker.is_none_or(free),
+            shows_capacity: region.shows_capacity(),
             seen,
         }
-    }
-}
-
-/// Share of its capacity that a region's breaker admits. The gate applies a throttle: its share
-/// is relative to what a backend is sent, so as an input of the plan it would follow itself.
-fn admission(breaker: &Breaker, policy: &BreakerPolicy, now: Timestamp) -> f64 {
-    match breaker.mode(policy) {
-        Mode::ForcedOpen => 0.0,
-        Mode::Shadow | Mode::ForcedClosed | Mode::Disabled => 1.0,
-        Mode::Enforce => breaker.fleet.admission(now),
     }
 }

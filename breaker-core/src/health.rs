@@ -1,0 +1,184 @@
+//! Whether a region can serve, and how well a backend is: one definition for the control plane and
+//! the agents.
+//!
+//! A backend is opened readily only while another region can serve. If two parts of the fleet
+//! answered that differently, one of them would refuse requests that have nowhere else to go.
+//!
+//! | question | answer |
+//! |---|---|
+//! | Can a region take another one's callers? | [`Availability::of`], [`Availability::can_serve`] |
+//! | How much may the plan send there? | [`Availability::for_plan`] |
+//! | Does what it serves show its capacity? | [`Availability::shows_capacity`] |
+//! | Does it need frequent looks? | [`Breaker::is_unrestricted`], [`Evidence::is_calm`] |
+//! | Are its failure rates the normal ones? | [`Breaker::is_at_rest`], [`Evidence::is_clean`] |
+
+use std::borrow::Cow;
+
+use crate::{
+    breaker::{Breaker, Circuit},
+    evidence::{CONVICT_SCORE, Evidence, LEAN_SCORE},
+    policy::{BreakerPolicy, Mode},
+    steering::Steering,
+    time::Timestamp,
+};
+
+/// Score from which on a backend is in trouble, in nats: half of what convicts.
+pub(crate) const TROUBLE_SCORE: f64 = CONVICT_SCORE / 2.0;
+
+/// Everything that can keep one region of a service from serving.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Availability {
+    admission: f64,
+    drained: bool,
+    unhealthy: bool,
+    failing: bool,
+    /// A throttle or an override is in force.
+    managed: bool,
+}
+
+impl Availability {
+    /// A region that admits this share of requests, 0 to 1, and of which nothing else is known.
+    pub const fn admitting(admission: f64) -> Self {
+        Self {
+            admission,
+            drained: false,
+            unhealthy: false,
+            failing: false,
+            managed: false,
+        }
+    }
+
+    /// A region as callers meet it. Failures that one URL or caller causes do not count, as
+    /// everybody else is served.
+    pub fn of(
+        breaker: &Breaker,
+        evidence: Option<&Evidence>,
+        policy: &BreakerPolicy,
+        now: Timestamp,
+    ) -> Self {
+        Self {
+            failing: evidence.is_some_and(|e| !e.is_calm() && e.blamed.is_none()),
+            managed: breaker.throttle.is_some() || breaker.over.is_some(),
+            ..Self::admitting(breaker.admission(policy, None, now))
+        }
+    }
+
+    /// A region as the plan counts it, which differs in two ways. The throttle is left out: its
+    /// share is relative to what the backend is sent, so a plan would follow itself. And the worst
+    /// witness is left out, so that one broken path moves nobody else's traffic.
+    pub fn for_plan(
+        breaker: &Breaker,
+        evidence: Option<&Evidence>,
+        policy: &BreakerPolicy,
+        now: Timestamp,
+    ) -> Self {
+        let admission = match breaker.mode(policy) {
+            Mode::Enforce => breaker.fleet.admission(now),
+            Mode::ForcedOpen | Mode::Shadow | Mode::ForcedClosed | Mode::Disabled => {
+                breaker.admission(policy, None, now)
+            }
+        };
+        Self {
+            admission,
+            failing: evidence.is_some_and(|e| !e.is_calm_without_worst_witness()),
+            ..Self::of(breaker, None, policy, now)
+        }
+    }
+
+    /// Sets whether an operator has drained it: see [`Steering::is_drained`].
+    #[must_use]
+    pub const fn drained(self, drained: bool) -> Self {
+        Self { drained, ..self }
+    }
+
+    /// Sets whether health checks find every endpoint unhealthy, or an agent avoids it for
+    /// another reason of its own.
+    #[must_use]
+    pub const fn unhealthy(self, unhealthy: bool) -> Self {
+        Self { unhealthy, ..self }
+    }
+
+    /// The share of its capacity that may be used, 0 to 1.
+    pub const fn admission(self) -> f64 {
+        if self.drained { 0.0 } else { self.admission }
+    }
+
+    /// Whether the evidence shows trouble.
+    pub const fn is_failing(self) -> bool {
+        self.failing
+    }
+
+    /// Whether requests that go there are likely to be served.
+    pub fn can_serve(self) -> bool {
+        self.admission() > 0.0 && !self.unhealthy && !self.failing
+    }
+
+    /// Whether it serves all that it is sent, so that its rate says something about its capacity.
+    pub fn shows_capacity(self) -> bool {
+        self.can_serve() && self.admission >= 1.0 && !self.managed
+    }
+}
+
+/// Whether a backend is alone: none of the `others`, its service's other regions, can serve.
+pub fn is_alone(others: impl IntoIterator<Item = Availability>) -> bool {
+    !others.into_iter().any(Availability::can_serve)
+}
+
+impl BreakerPolicy {
+    /// This policy, or [`alone`](Self::alone) for a backend that [`is_alone`].
+    pub fn in_force(&self, is_alone: bool) -> Cow<'_, Self> {
+        match is_alone {
+            true => Cow::Owned(self.alone()),
+            false => Cow::Borrowed(self),
+        }
+    }
+}
+
+impl Steering {
+    /// Whether a region is drained now. A drain ends on time, also before its end is committed.
+    pub fn is_drained(&self, region: &str, now: Timestamp) -> bool {
+        let drain = self.drains.get(region);
+        drain.is_some_and(|drain| now < drain.expires)
+    }
+}
+
+impl Circuit {
+    /// CLOSED, without a ramp.
+    pub const fn is_steady(&self) -> bool {
+        matches!(self, Self::Closed { ramp: None, .. })
+    }
+}
+
+impl Breaker {
+    /// Every circuit is CLOSED, without a ramp.
+    pub fn is_steady(&self) -> bool {
+        self.circuits().all(|(_, circuit)| circuit.is_steady())
+    }
+
+    /// Steady, and not metered.
+    pub fn is_unrestricted(&self) -> bool {
+        self.is_steady() && self.throttle.is_none()
+    }
+
+    /// Unrestricted, and no POP still has a circuit from its last trip.
+    pub fn is_at_rest(&self) -> bool {
+        self.is_unrestricted() && self.pops.is_empty()
+    }
+}
+
+impl Evidence {
+    /// All agents together see no trouble. Everyday failures are calm.
+    pub fn is_calm(&self) -> bool {
+        self.overall.nats < TROUBLE_SCORE
+    }
+
+    /// The same without the worst POP, or the worst agent of the only POP.
+    pub fn is_calm_without_worst_witness(&self) -> bool {
+        self.score.nats < TROUBLE_SCORE
+    }
+
+    /// Stricter than calm: not even one recent failure points to an onset.
+    pub fn is_clean(&self) -> bool {
+        self.overall.nats < LEAN_SCORE
+    }
+}
