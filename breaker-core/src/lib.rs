@@ -12,6 +12,7 @@ mod baseline;
 pub mod blast;
 pub mod breaker;
 pub mod capacity;
+pub mod controller;
 pub mod evidence;
 pub mod explain;
 pub mod health;

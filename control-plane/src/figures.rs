@@ -19,7 +19,7 @@ use std::{
 
 use backend::{AgentFigures, BackendFigures};
 use breaker_core::{
-    AgentId, BackendName, BreakerPolicy, PopId, Timestamp, breaker::TrialCandidate,
+    AgentId, BackendName, BreakerPolicy, PopId, Timestamp, breaker::TrialCandidate, controller,
     evidence::Baseline, ids::ServiceName,
 };
 
@@ -31,11 +31,8 @@ use crate::store::ReplicaView;
 /// Figures for people, and demand, cover this much.
 pub const SPAN: Duration = Duration::from_secs(10);
 
-/// Time with no request in flight after which an agent counts as idle.
-const IDLE_FOR: Duration = Duration::from_secs(5);
-
 /// Candidates in a register; enough to prefer a POP that has not tried yet.
-pub const CANDIDATES_TOLD: usize = 8;
+pub const CANDIDATES_TOLD: usize = controller::CANDIDATES_TOLD;
 
 /// How long requests take is compared over this much: two calm reports.
 const TOOK_SPAN: Duration = Duration::from_secs(2);
@@ -111,9 +108,14 @@ impl Figures {
     /// Whether an agent has reported since `since`, again and again, that none of its requests
     /// is in flight at the backend.
     pub fn is_idle(&self, name: &BackendName, agent: &AgentId, since: Timestamp) -> bool {
+        self.idle_for(name, agent, since) >= controller::IDLE_FOR
+    }
+
+    /// For how long after `since` it has reported that.
+    pub(crate) fn idle_for(&self, name: &BackendName, agent: &AgentId, since: Timestamp) -> Duration {
         let backends = self.lock();
         let agent = backends.get(name).and_then(|b| b.agents.get(agent));
-        agent.is_some_and(|a| a.last_report.since(a.busy.max(since)) >= IDLE_FOR)
+        agent.map_or(Duration::ZERO, |a| a.last_report.since(a.busy.max(since)))
     }
 
     /// Latency of the last second or two, over a service's backends: a sparse

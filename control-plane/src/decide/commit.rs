@@ -18,7 +18,7 @@ pub use BackendRecord as Known;
 
 /// Attempts when another replica commits first. Each lost one means that the other made
 /// progress.
-pub const ATTEMPTS: usize = 4;
+pub const ATTEMPTS: usize = breaker_core::controller::ATTEMPTS;
 
 /// A backend's record, as last read from the store.
 #[derive(Debug, Clone)]

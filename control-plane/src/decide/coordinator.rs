@@ -1,20 +1,19 @@
 //! The loop that decides. It sleeps until a backend or a service is due: because
 //! its record said when to look again, because an agent reported trouble, or
 //! because another replica hinted at a change. Then it syncs what is due with the
-//! store in one call, judges the evidence of all replicas, and commits what
-//! follows. A backend that opens or closes moves traffic at once: the plan of its
+//! store in one call, hands the figures of all replicas to each backend's controller, and commits what
+//! that decides. A backend that opens or closes moves traffic at once: the plan of its
 //! service is decided in the same turn, on its latest figures.
 //!
 //! Any replica may decide about anything at any time; compare-and-swap keeps one
 //! history. So there is no election, and a lost race costs one call.
 
 mod due;
-mod endpoints;
+mod health;
 mod judging;
-mod learning;
+mod memory;
 mod steering;
 mod surroundings;
-mod trials;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +21,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, BackendName, BreakerPolicy, Timestamp, ids::ServiceName};
+use breaker_core::{AgentId, BackendName, BreakerPolicy, Timestamp, controller::{self, TrialResult}, ids::ServiceName};
 use tokio::time::Instant;
 
 use crate::{
@@ -35,7 +34,7 @@ use crate::{
     },
 };
 use due::Due;
-use learning::LearningState;
+use memory::BackendMemory;
 use steering::ServiceSteering;
 use surroundings::Population;
 
@@ -44,10 +43,10 @@ use surroundings::Population;
 const ROUND: usize = 16;
 
 /// Sync interval of healthy backends and services.
-pub const CALM: Duration = Duration::from_secs(1);
+pub const CALM: Duration = controller::CALM;
 
 /// Sync interval of backends with failures or not CLOSED, and of their services.
-pub const HOT: Duration = Duration::from_millis(100);
+pub const HOT: Duration = controller::HOT;
 
 /// Sync interval of backends and services without traffic. A report wakes them.
 pub const IDLE: Duration = Duration::from_secs(10);
@@ -56,7 +55,7 @@ pub const IDLE: Duration = Duration::from_secs(10);
 const IDLE_OF_MANY: (Duration, Duration) = (Duration::from_millis(3), Duration::from_mins(1));
 
 /// Least time between two looks at one backend, however many agents report.
-pub const SPACING: Duration = Duration::from_millis(5);
+pub const SPACING: Duration = controller::SPACING;
 
 /// Least time between two looks at a service because of its backends, which are looked at with
 /// every report while they fail.
@@ -65,20 +64,15 @@ const ALONG: Duration = Duration::from_millis(50);
 /// How soon the store is tried again after it failed.
 const AWAY: Duration = Duration::from_millis(250);
 
-/// Trial results of one backend kept while the store is away; a lost one only lets
-/// its lease run out.
-const TRIALS_KEPT: usize = 64;
-
 /// One replica's coordinator.
 pub struct Coordinator {
     plane: Arc<Plane>,
     due: Due<BackendName>,
     due_services: Due<ServiceName>,
-    memory: BTreeMap<BackendName, LearningState>,
+    memory: BTreeMap<BackendName, BackendMemory>,
     services: BTreeMap<ServiceName, ServiceSteering>,
     /// This replica's views of the services of this round.
     views: BTreeMap<ServiceName, Option<ServiceView>>,
-    trials: BTreeMap<BackendName, Vec<TrialAnswer>>,
     population: Population,
     /// See [`Peers::moved`](crate::peers::Peers::moved), and when it was learned.
     moved: (Instant, BTreeMap<ReplicaId, f64>),
@@ -102,7 +96,6 @@ impl Coordinator {
             memory: BTreeMap::new(),
             services: BTreeMap::new(),
             views: BTreeMap::new(),
-            trials: BTreeMap::new(),
             population: Population::default(),
             moved: (Instant::now(), BTreeMap::new()),
             cleaned: (0, Instant::now()),
@@ -140,12 +133,20 @@ impl Coordinator {
             self.due_services.urge(name, now);
         }
         for answer in letters.trials {
-            self.due.urge(answer.backend.clone(), now);
-            let trials = self.trials.entry(answer.backend.clone()).or_default();
-            if trials.len() < TRIALS_KEPT {
-                trials.push(answer);
-            }
+            self.trial_ended(answer, now);
         }
+    }
+
+    fn trial_ended(&mut self, answer: TrialAnswer, now: Instant) {
+        // An agent may name any backend.
+        let fleet = self.plane.fleet();
+        if fleet.is_none_or(|fleet| fleet.config.backend(&answer.backend).is_none()) {
+            return;
+        }
+        self.due.urge(answer.backend.clone(), now);
+        let result = TrialResult::new(answer.lease, answer.outcome, answer.slow);
+        let memory = self.memory.entry(answer.backend).or_default();
+        memory.controller.trial_ended(result);
     }
 
     async fn hinted(&mut self, hint: Hint) {
@@ -180,7 +181,7 @@ impl Coordinator {
             return;
         };
         self.forget_others_than(&fleet);
-        // An agent may name any backend in a trial's result.
+        // Hints and letters may be about another revision of the configuration.
         let due = self.due.take(start, ROUND).into_iter();
         let due = due.filter(|name| fleet.config.backend(name).is_some());
         let due: BTreeSet<_> = due.collect();
@@ -267,7 +268,6 @@ impl Coordinator {
         let configured = |name: &BackendName| fleet.config.backend(name).is_some();
         self.due.retain(configured);
         self.memory.retain(|name, _| configured(name));
-        self.trials.retain(|name, _| configured(name));
         self.unread.retain(configured);
         let configured = |name: &ServiceName| fleet.config.services.contains_key(name);
         self.due_services.retain(configured);
@@ -287,7 +287,7 @@ impl Coordinator {
             // The live policy selects the worst witnesses.
             let since = since.max(now - policy.window);
             let figures = &self.plane.figures;
-            let view = figures.view(name, &kept, memory.baseline, since, now);
+            let view = figures.view(name, &kept, memory.controller.baseline(), since, now);
             match figures.probes.join(view, name, now) {
                 Some(mut view) => {
                     view.fleet.agents_known = known;

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, iter::Sum, time::Duration};
 
 use breaker_core::{
-    AgentId, ByPriority, FleetView, Load, PopId, Timestamp, Window, breaker::TrialCandidate,
+    AgentId, ByPriority, FleetView, Load, PopId, Timestamp, Window, breaker::TrialCandidate, controller::Observations,
     evidence::Suspect, plan::RegionOrder,
 };
 
@@ -56,16 +56,24 @@ pub struct ReplicaView {
 }
 
 impl ReplicaView {
-    /// The Retry-After to go by. One agent's value may be wrong: it counts where another saw
-    /// as much, or where no other asks.
+    /// These figures as the controller takes them. `jitter` is uniform in [0, 1).
+    pub(crate) fn observations(&self, jitter: f64) -> Observations<'_> {
+        let mut observed = Observations::new(&self.fleet, jitter);
+        observed.metered = Some(&self.metered);
+        observed.directed = self.directed;
+        observed.demand = Some(self.demand_milli as f64 / 1000.0);
+        observed.wanting = &self.candidates;
+        observed.retry_after = [self.max_retry_after, self.second_retry_after];
+        observed.waiting = self.waiting;
+        observed.timed = self.timed;
+        observed.took_us = self.took_us;
+        observed.usual_us = self.usual_us;
+        observed
+    }
+
+    /// The Retry-After to go by: see [`Observations::believed_retry_after`].
     pub fn retry_after(&self) -> Option<Duration> {
-        let served: u32 = self.fleet.pops.iter().map(|pop| pop.agents).sum();
-        // While it is open no request is served, but others still want it.
-        let alone = served <= 1 && self.candidates.len() <= 1;
-        match alone {
-            true => self.max_retry_after,
-            false => self.second_retry_after,
-        }
+        self.observations(0.0).believed_retry_after()
     }
 
     /// No agent has used it lately, wants it or checks its health.

@@ -1,27 +1,23 @@
-//! Judges one backend: ended trials, evidence, new trials.
+//! Drives the controller of one backend: gathers figures, commits its decisions, and publishes
+//! them. Every rule is in [`breaker_core::controller`].
 
 use std::time::Duration;
 
 use breaker_core::{
-    Breaker, BreakerPolicy, Circuit, Timestamp, Verdict,
-    breaker::{Happening, Input, StateName},
-    evidence::CONVICT_SCORE,
-    queue::Slowness,
-    vantage::{awaits_reports, judge},
+    BackendName, Evidence, Timestamp, TrialLease,
+    breaker::{Happening, StateName},
 };
 use tokio::time::Instant;
 
-use super::{CALM, Coordinator, HOT, SPACING};
+use super::{Coordinator, memory::RecentEvents, surroundings::BackendSurroundings};
 use crate::{
-    agents::stream::asking,
+    agents::{Grant, stream::asking},
     api::board::Seen,
     clock::jitter,
     config::Fleet,
-    decide::{
-        commit::{ATTEMPTS, Attempt, BackendRecord},
-        drills,
-    },
+    decide::commit::{Attempt, BackendRecord},
     events,
+    plane::Plane,
     store::{BackendState, ReplicaView, StoreError},
 };
 
@@ -32,192 +28,145 @@ impl Coordinator {
         state: BackendState,
         fleet: &Fleet,
     ) -> Result<Duration, StoreError> {
-        let policy = &*self.policy_now(fleet, &state.name);
-        let mut figures = self.figures(&state);
-        self.count_agents(&mut figures);
+        let name = &state.name.clone();
+        let policy = &*self.policy_now(fleet, name);
+        let figures = self.figures(&state);
         self.judge_endpoints(&state, fleet, &figures).await;
-        let mut known = BackendRecord::of(state);
-        known.publish(&self.plane, policy);
-        self.undo_drill(&mut known, policy).await?;
-        self.take_back_trials(&known, policy);
-        self.end_trials(&mut known, policy, &figures).await?;
-        let slowness = self.slowness(&known, &figures);
-        let (verdict, wake_at) = self.tick(&mut known, policy, &figures, slowness).await?;
-        self.stand_in(&mut known, policy, fleet, &figures).await?;
-        self.grant_trials(&mut known, policy).await?;
-        self.close_unwanted(&mut known, policy, fleet, &figures)
-            .await?;
-        let now = self.plane.clock.now();
-        let memory = self.memory.entry(known.name.clone()).or_default();
-        memory.learn(&known.breaker, &verdict.evidence, now);
-        self.report_suspects(&known, &verdict, now).await;
-        let (plane, name) = (&self.plane, &known.name);
-        plane.candidates.look(plane, &known.breaker, name, &figures);
-        // The first findings of health checks wake nobody.
-        let service = fleet.config.backend(&known.name);
-        let checked = service.is_some_and(|(service, _)| service.health_check.is_some());
-        let idle = figures.is_idle() && !checked;
-        let is_slow = !matches!(slowness, Slowness::None);
-        if is_about_to_open(&known.breaker, &verdict, now) {
-            self.due.hurry(&known.name, Instant::now());
-        }
-        let next = self.next_look(&known.breaker, &verdict, is_slow, idle, wake_at);
-        self.plane.board.show(
-            &known.name,
-            Seen {
-                breaker: known.breaker,
-                last_transition: known.last_transition,
-                evidence: Some(verdict.evidence),
-                figures,
-                wake_at,
-            },
-        );
-        Ok(next)
-    }
+        let plane = &self.plane;
+        let mut record = BackendRecord::of(state);
+        record.publish(plane, policy);
 
-    /// Closes what a drill opened, once it is over, so that traffic returns.
-    async fn undo_drill(
-        &mut self,
-        known: &mut BackendRecord,
-        policy: &BreakerPolicy,
-    ) -> Result<(), StoreError> {
-        let service = self.plane.board.services.get(known.name.service());
-        let drill = service.as_ref().and_then(|s| s.steering.drill.as_ref());
-        let Some(drill) = drill.filter(|drill| drill.backend == known.name) else {
-            return Ok(());
+        let memory = self.memory.entry(name.clone()).or_default();
+        let around = BackendSurroundings {
+            plane,
+            fleet,
+            name,
+            health: memory.health.as_ref(),
         };
-        // Lost: another replica may have closed it.
-        for _ in 0..ATTEMPTS {
-            let now = self.plane.clock.now();
-            if !drills::left_behind(drill, &known.breaker, now) {
-                break;
+        let mut observed = figures.observations(jitter());
+        observed.own_view = memory.view.as_ref().map(|own| &own.fleet);
+        observed.check_interval = around.check_interval();
+        observed.idle_interval = figures.is_idle().then_some(self.idle);
+        let recent = &mut memory.recent_events;
+
+        let mut look = memory.controller.look(&observed, policy);
+        let mut now = plane.clock.now();
+        while let Some(decision) = look.next(&record.breaker, &around, now) {
+            if decision.wants_reports {
+                asking::for_verdict(plane, name);
             }
-            known
-                .attempt(&self.plane, policy, Input::Reset, now)
-                .await?;
+            match record.attempt(plane, policy, decision.input, now).await? {
+                Attempt::Done(step) => {
+                    look.applied(&step);
+                    send_leases(plane, name, &step.happenings);
+                }
+                Attempt::Unchanged(step) => {
+                    look.applied(&step);
+                    report_suppressed(plane, &record, recent, &step.happenings, now).await;
+                }
+                // The record now is the other replica's, and the controller decides again.
+                Attempt::Lost => {}
+            }
+            now = plane.clock.now();
         }
-        Ok(())
+        let conclusion = look.finish(&record.breaker, now);
+
+        let evidence = conclusion.verdict.evidence;
+        report_suspects(plane, &record, recent, &evidence, now).await;
+        plane.candidates.look(plane, &record.breaker, name, &figures);
+        if conclusion.is_about_to_open {
+            self.due.hurry(name, Instant::now());
+        }
+        let seen = Seen {
+            breaker: record.breaker,
+            last_transition: record.last_transition,
+            evidence: Some(evidence),
+            figures,
+            wake_at: conclusion.wake_at,
+        };
+        plane.board.show(name, seen);
+        Ok(conclusion.next_look)
     }
 
-    /// All replicas' views. Reporting agents are counted over all of them already.
-    fn figures(&self, state: &BackendState) -> ReplicaView {
+    /// The sum of all replicas' views, with the agents that are known, report and are connected.
+    fn figures(&mut self, state: &BackendState) -> ReplicaView {
         let own = self.memory.get(&state.name).and_then(|m| m.view.clone());
         let others = state.others.iter().map(|(_, view)| view.clone());
         let mut figures: ReplicaView = own.into_iter().chain(others).sum();
         let (known, reporting) = self.plane.peers.coverage(self.plane.clock.now());
         figures.fleet.agents_known = known;
         figures.fleet.agents_reporting = reporting;
+        self.count_agents(&mut figures);
         figures
-    }
-
-    async fn tick(
-        &mut self,
-        known: &mut BackendRecord,
-        policy: &BreakerPolicy,
-        figures: &ReplicaView,
-        slowness: Slowness,
-    ) -> Result<(Verdict, Option<Timestamp>), StoreError> {
-        self.meter_slowness(known, policy, figures, slowness)
-            .await?;
-        let mut attempt = 0;
-        loop {
-            attempt += 1;
-            let now = self.plane.clock.now();
-            let since = known.breaker.evidence_since();
-            let mut verdict = judge(&figures.fleet, policy, since, now);
-            Self::may_open_for_slowness(&mut verdict, slowness, policy);
-            let is_closed = known.breaker.fleet.state() == StateName::Closed;
-            if is_closed && !verdict.fleet && awaits_reports(&figures.fleet, policy, since, now) {
-                asking::for_verdict(&self.plane, &known.name);
-            }
-            let opens = verdict.fleet || !verdict.pops.is_empty();
-            let load = figures.load(&verdict.evidence.suspects, since, now);
-            let input = Input::Tick {
-                verdict: &verdict,
-                retry_after: figures.retry_after(),
-                jitter: jitter(),
-                may_open: !opens || self.plane.board.may_open(&known.name, now),
-                // The meter for slowness handles it.
-                load: (!matches!(slowness, Slowness::Load(_))).then_some(&load),
-            };
-            match known.attempt(&self.plane, policy, input, now).await? {
-                Attempt::Unchanged(step) => {
-                    self.report_suppressed(known, &step.happenings, now).await;
-                    return Ok((verdict, step.wake_at));
-                }
-                Attempt::Done(step) => return Ok((verdict, step.wake_at)),
-                // The next look goes on from what the other replica decided.
-                Attempt::Lost if attempt == ATTEMPTS => return Ok((verdict, Some(now))),
-                Attempt::Lost => {}
-            }
-        }
-    }
-
-    fn next_look(
-        &self,
-        breaker: &Breaker,
-        verdict: &Verdict,
-        is_slow: bool,
-        idle: bool,
-        wake_at: Option<Timestamp>,
-    ) -> Duration {
-        // A report with a failure wakes this loop, so everyday ones need no more looks. Why a backend
-        // is slow shows only to whoever watches it.
-        let trouble = is_slow || verdict.evidence.overall.nats >= CONVICT_SCORE / 2.0;
-        let calm = breaker
-            .circuits()
-            .all(|(_, c)| matches!(c, Circuit::Closed { ramp: None, .. }));
-        let metered = breaker.throttle.is_some();
-        let regular = match calm && !trouble && !metered {
-            true if idle => self.idle,
-            true => CALM,
-            false => HOT,
-        };
-        let wake = wake_at.map_or(regular, |at| self.until(at) + Duration::from_millis(1));
-        regular.min(wake).max(SPACING)
-    }
-
-    /// Writes events of suppressed trips, which change nothing and have no commit.
-    async fn report_suppressed(&mut self, known: &BackendRecord, happenings: &[Happening], now: Timestamp) {
-        let memory = self.memory.entry(known.name.clone()).or_default();
-        if happenings.is_empty() || !memory.shadowed(now) {
-            return;
-        }
-        let (news, _) = events::of_step(&self.plane, &known.name, &known.breaker, happenings, None);
-        events::tell(&self.plane, &known.name, known.breaker.version, happenings);
-        self.plane.append(known.name.clone(), news).await;
-    }
-
-    /// Writes events about agents whose failures no other agent confirms, while the backend
-    /// admits requests.
-    async fn report_suspects(&mut self, known: &BackendRecord, verdict: &Verdict, now: Timestamp) {
-        if known.breaker.fleet.state() != StateName::Closed {
-            return;
-        }
-        let memory = self.memory.entry(known.name.clone()).or_default();
-        let new = memory.new_suspects(&verdict.evidence, now);
-        if new.is_empty() {
-            return;
-        }
-        for suspect in &new {
-            tracing::warn!(
-                backend = %known.name, agent = %suspect.agent, pop = %suspect.pop,
-                bad = suspect.score.bad, requests = suspect.score.requests,
-                "an agent sees failures that nobody else confirms"
-            );
-        }
-        let news = new
-            .iter()
-            .map(|s| events::of_suspect(&self.plane, &known.name, s))
-            .collect();
-        self.plane.append(known.name.clone(), news).await;
     }
 }
 
-/// Whether a closed backend has just begun to fail, and only more witnesses are missing.
-fn is_about_to_open(breaker: &Breaker, verdict: &Verdict, now: Timestamp) -> bool {
-    let score = &verdict.evidence.overall;
-    breaker.fleet.state() == StateName::Closed
-        && score.nats >= CONVICT_SCORE
-        && now.since(score.onset) <= HOT
+/// Sends the leases that a committed step granted.
+fn send_leases(plane: &Plane, name: &BackendName, happenings: &[Happening]) {
+    for happening in happenings {
+        if let Happening::TrialGranted(lease) = happening {
+            send_lease(plane, name, lease);
+        }
+    }
+}
+
+fn send_lease(plane: &Plane, name: &BackendName, lease: &TrialLease) {
+    plane.metrics.trials.add(1);
+    let grant = Grant {
+        backend: name.clone(),
+        lease: lease.id.clone(),
+        expires: lease.expires,
+    };
+    let session = plane.agents.get(&lease.agent);
+    let sent = session.is_some_and(|s| s.grants.try_send(grant).is_ok());
+    if !sent {
+        // Its lease runs out, then another agent gets one.
+        tracing::warn!(agent = %lease.agent, backend = %name, "a trial lease found no agent");
+    }
+}
+
+/// Writes events of suppressed trips, which change nothing and have no commit.
+async fn report_suppressed(
+    plane: &Plane,
+    record: &BackendRecord,
+    recent: &mut RecentEvents,
+    happenings: &[Happening],
+    now: Timestamp,
+) {
+    if happenings.is_empty() || !recent.shadowed(now) {
+        return;
+    }
+    let (news, _) = events::of_step(plane, &record.name, &record.breaker, happenings, None);
+    events::tell(plane, &record.name, record.breaker.version, happenings);
+    plane.append(record.name.clone(), news).await;
+}
+
+/// Writes events about agents whose failures no other agent confirms, while the backend admits
+/// requests.
+async fn report_suspects(
+    plane: &Plane,
+    record: &BackendRecord,
+    recent: &mut RecentEvents,
+    evidence: &Evidence,
+    now: Timestamp,
+) {
+    if record.breaker.fleet.state() != StateName::Closed {
+        return;
+    }
+    let new = recent.new_suspects(evidence, now);
+    if new.is_empty() {
+        return;
+    }
+    for suspect in &new {
+        tracing::warn!(
+            backend = %record.name, agent = %suspect.agent, pop = %suspect.pop,
+            bad = suspect.score.bad, requests = suspect.score.requests,
+            "an agent sees failures that nobody else confirms"
+        );
+    }
+    let news = new
+        .iter()
+        .map(|s| events::of_suspect(plane, &record.name, s))
+        .collect();
+    plane.append(record.name.clone(), news).await;
 }

@@ -1,29 +1,25 @@
-//! Context of a decision about one backend: whether other regions can serve, which agents could
-//! confirm failures, and whether it is slow because of load.
+//! Gathers what a decision about one backend depends on beside its own figures: other regions, other
+//! backends, agents and health checks.
 
 use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
 use breaker_core::{
-    BackendName, BreakerPolicy, Mode, PopId, Timestamp, TripReason, Verdict,
-    breaker::Input,
-    evidence::CONVICT_SCORE,
-    queue::{Flow, SPAN, Slowness},
+    AgentId, BackendName, Breaker, BreakerPolicy, PopId, Timestamp,
+    breaker::TrialCandidate,
+    controller::Surroundings,
+    health::{self, Availability},
 };
 use tokio::time::Instant;
 
-use super::{Coordinator, policy};
-use crate::{
-    config::Fleet,
-    decide::commit::{ATTEMPTS, Attempt, BackendRecord},
-    store::{ReplicaView, StoreError},
+use super::{
+    Coordinator,
+    health::{EndpointHealth, is_all_unhealthy},
+    policy,
 };
+use crate::{config::Fleet, decide::drills, plane::Plane, store::ReplicaView};
 
 /// Interval at which agents are counted by POP.
 const COUNTED: Duration = Duration::from_secs(1);
-
-/// Shares of a metered backend that differ by less are not worth a commit that every
-/// agent gets.
-const SHARE_STEP: f64 = 0.02;
 
 /// Connected agents by POP.
 #[derive(Debug, Default)]
@@ -50,43 +46,27 @@ impl Coordinator {
         fleet: &'a Fleet,
         name: &BackendName,
     ) -> Cow<'a, BreakerPolicy> {
-        let policy = policy(fleet, name);
-        match self.others_can_serve(fleet, name) {
-            true => Cow::Borrowed(policy),
-            false => Cow::Owned(policy.alone()),
-        }
+        let service = fleet.config.backend(name).map(|(service, _)| service);
+        let regions = service.iter().flat_map(|service| service.backends.values());
+        let others = regions.filter(|other| other.name != *name);
+        let others = others.map(|other| self.availability(fleet, &other.name));
+        policy(fleet, name).in_force(health::is_alone(others))
     }
 
-    /// Whether another region of the service admits requests and is healthy.
-    fn others_can_serve(&self, fleet: &Fleet, name: &BackendName) -> bool {
-        let Some((service, _)) = fleet.config.backend(name) else {
-            return false;
-        };
-        let now = self.plane.clock.now();
-        let steered = self.plane.board.services.get(name.service());
-        let mut others = service.backends.iter().filter(|(_, b)| b.name != *name);
-        others.any(|(region, backend)| {
-            let drained = steered.as_ref().is_some_and(|steered| {
-                let drain = steered.steering.drains.get(region);
-                drain.is_some_and(|drain| drain.expires > now)
-            });
-            let hopeless = self.is_hopeless(fleet, &backend.name, None);
-            !drained && !hopeless && self.serves(fleet, &backend.name, now)
-        })
-    }
-
-    fn serves(&self, fleet: &Fleet, name: &BackendName, now: Timestamp) -> bool {
-        let Some(seen) = self.plane.board.get(name) else {
-            // Not judged yet, so it counts as healthy.
-            return true;
-        };
-        let policy = policy(fleet, name);
-        // If one URL or caller causes the failures, the region is healthy.
-        let calm = seen.evidence.as_ref().is_none_or(|evidence| {
-            evidence.overall.nats < CONVICT_SCORE / 2.0 || evidence.blamed.is_some()
+    /// A backend as of the last look at it. One that was not judged yet counts as healthy.
+    fn availability(&self, fleet: &Fleet, name: &BackendName) -> Availability {
+        let (board, now) = (&self.plane.board, self.plane.clock.now());
+        let judged = board.get(name).map(|seen| {
+            let evidence = seen.evidence.as_ref();
+            Availability::of(&seen.breaker, evidence, policy(fleet, name), now)
         });
-        let held_open = seen.breaker.mode(policy) == Mode::ForcedOpen;
-        calm && !held_open && seen.breaker.admission(policy, None, now) > 0.0
+        let service = board.services.get(name.service());
+        let drained = service.is_some_and(|seen| seen.steering.is_drained(name.region(), now));
+        let health = self.memory.get(name).and_then(|m| m.health.as_ref());
+        judged
+            .unwrap_or(Availability::admitting(1.0))
+            .drained(drained)
+            .unhealthy(is_all_unhealthy(fleet, name, health, None))
     }
 
     /// Adds the number of connected agents to each POP's view.
@@ -101,92 +81,63 @@ impl Coordinator {
             pop.connected = population.pops.get(&pop.pop).copied().unwrap_or_default();
         }
     }
+}
 
-    /// Whether a backend is slow because of its load, as far as that is known.
-    pub(super) fn slowness(&mut self, known: &BackendRecord, figures: &ReplicaView) -> Slowness {
-        let now = self.plane.clock.now();
-        let memory = self.memory.entry(known.name.clone()).or_default();
-        let mut answered = 0;
-        for pop in &figures.fleet.pops {
-            let counts = pop.total.total_since(now - SPAN);
-            answered += counts.requests.saturating_sub(counts.overloads);
-        }
-        let refused = figures.metered.total_since(now - SPAN);
-        let refused = refused.requests.saturating_sub(refused.overloads);
-        let seconds = SPAN.as_secs_f64();
-        // Older agents do not report usual latencies.
-        if figures.timed == 0 {
-            return Slowness::None;
-        }
-        let each = |all_us: u64| Duration::from_micros(all_us / figures.timed);
-        let flow = Flow {
-            in_flight: figures.waiting as f64,
-            answered: answered as f64 / seconds,
-            refused: refused as f64 / seconds,
-            took: each(figures.took_us),
-            usual: each(figures.usual_us),
-        };
-        if known.breaker.is_metered_for_slowness() {
-            // Another replica may have started to meter it.
-            memory.queue.go_on(flow, now);
-        }
-        memory.queue.look(flow, now)
+/// Answers the controller's questions about one backend.
+pub(super) struct BackendSurroundings<'a> {
+    pub(super) plane: &'a Plane,
+    pub(super) fleet: &'a Fleet,
+    pub(super) name: &'a BackendName,
+    pub(super) health: Option<&'a EndpointHealth>,
+}
+
+impl BackendSurroundings<'_> {
+    /// How often its endpoints are probed; `None` without health checks.
+    pub(super) fn check_interval(&self) -> Option<Duration> {
+        let (service, _) = self.fleet.config.backend(self.name)?;
+        service.health_check.as_ref().map(|check| check.interval)
+    }
+}
+
+impl Surroundings for BackendSurroundings<'_> {
+    fn trial_candidates(&self, now: Timestamp) -> Vec<TrialCandidate> {
+        let mut candidates = self.plane.figures.candidates(self.name, now);
+        candidates.retain(|c| self.plane.agents.get(&c.agent).is_some());
+        candidates
     }
 
-    /// Whether slow calls may open it. Not while load may be the cause, which is metered and
-    /// moved elsewhere; nor for a single POP by learned latencies, as its agents prefer other
-    /// regions already.
-    pub(super) fn may_open_for_slowness(
-        verdict: &mut Verdict,
-        slowness: Slowness,
-        policy: &BreakerPolicy,
-    ) {
-        if verdict.evidence.rule != TripReason::SlowCallRate {
-            return;
-        }
-        if matches!(slowness, Slowness::Unclear | Slowness::Load(_)) {
-            verdict.fleet = false;
-            verdict.pops.clear();
-        }
-        if policy.slow_call_duration.is_none() {
-            verdict.pops.clear();
-        }
+    fn lease_id(&self) -> String {
+        uuid::Uuid::new_v4().to_string()
     }
 
-    /// Meters a backend that queues excess requests.
-    pub(super) async fn meter_slowness(
-        &mut self,
-        known: &mut BackendRecord,
-        policy: &BreakerPolicy,
-        figures: &ReplicaView,
-        slowness: Slowness,
-    ) -> Result<(), StoreError> {
-        let share = match slowness {
-            Slowness::Load(share) => share,
-            _ if known.breaker.is_metered_for_slowness() => 1.0,
-            _ => return Ok(()),
-        };
-        // Only one replica meters, or they would keep correcting each other.
-        if !self.plane.peers.is_first(&self.plane.name) {
-            return Ok(());
-        }
-        for _ in 0..ATTEMPTS {
-            let held = known.breaker.throttle.map_or(1.0, |held| held.admission);
-            let moved = (share - held).abs() >= SHARE_STEP.max(held / 20.0);
-            if !moved && share < 1.0 {
-                break;
-            }
-            let now = self.plane.clock.now();
-            let load = figures.load(&[], known.breaker.evidence_since(), now);
-            let input = Input::Meter {
-                admission: share,
-                load: &load,
-            };
-            match known.attempt(&self.plane, policy, input, now).await? {
-                Attempt::Lost => {}
-                Attempt::Unchanged(_) | Attempt::Done(_) => break,
-            }
-        }
-        Ok(())
+    fn idle_for(&self, agent: &AgentId, since: Timestamp) -> Duration {
+        self.plane.figures.idle_for(self.name, agent, since)
+    }
+
+    fn probe_succeeded(&self, pop: Option<&PopId>) -> Option<Timestamp> {
+        self.plane.figures.probes.succeeded(self.name, pop)
+    }
+
+    fn is_unhealthy_at(&self, pop: &PopId) -> bool {
+        is_all_unhealthy(self.fleet, self.name, self.health, Some(pop))
+    }
+
+    fn may_open(&self, now: Timestamp) -> bool {
+        self.plane.board.may_open(self.name, now)
+    }
+
+    fn is_left_by_drill(&self, breaker: &Breaker, now: Timestamp) -> bool {
+        let service = self.plane.board.services.get(self.name.service());
+        let drill = service.as_ref().and_then(|s| s.steering.drill.as_ref());
+        let drill = drill.filter(|drill| drill.backend == *self.name);
+        drill.is_some_and(|drill| drills::left_behind(drill, breaker, now))
+    }
+
+    fn can_ask(&self) -> bool {
+        true
+    }
+
+    fn meters_slowness(&self) -> bool {
+        self.plane.peers.is_first(&self.plane.name)
     }
 }

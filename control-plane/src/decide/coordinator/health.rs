@@ -1,21 +1,16 @@
-//! Health checks: which endpoints are unhealthy, and their effect on breakers that wait for
-//! trials.
+//! Health checks: merges what probers find, and tells agents which endpoints are unhealthy.
 
 use std::collections::BTreeMap;
 
-use breaker_core::{
-    AgentId, BackendName, BreakerPolicy, Circuit, PopId, Timestamp,
-    breaker::{Input, TrialCandidate},
-    probing::Unhealthy,
-};
+use breaker_core::{AgentId, BackendName, PopId, probing::Unhealthy};
 use rampmeter_api::v1;
 
 use super::Coordinator;
 use crate::{
     config::Fleet,
-    decide::{commit::BackendRecord, probes},
+    decide::probes,
     events,
-    store::{BackendState, EndpointView, ReplicaId, ReplicaView, StoreError},
+    store::{BackendState, EndpointView, ReplicaId, ReplicaView},
 };
 
 /// What is known of a backend's endpoints.
@@ -88,90 +83,16 @@ impl Coordinator {
         let first: Option<ReplicaId> = probing.min().cloned().or_else(|| live().min());
         first.is_none_or(|first| first == self.plane.name)
     }
+}
 
-    /// Without demand, successful probes count as trials. With demand only requests do, as a
-    /// passing check does not prove that requests succeed.
-    pub(super) async fn stand_in(
-        &mut self,
-        known: &mut BackendRecord,
-        policy: &BreakerPolicy,
-        fleet: &Fleet,
-        figures: &ReplicaView,
-    ) -> Result<(), StoreError> {
-        let service = fleet
-            .config
-            .backend(&known.name)
-            .map(|(service, _)| service);
-        let check = service.and_then(|service| service.health_check.as_ref());
-        let (Some(check), 0) = (check, figures.demand_milli) else {
-            return Ok(());
-        };
-        let now = self.plane.clock.now();
-        for pop in known.breaker.wants_trial(policy, now) {
-            let succeeded = self
-                .plane
-                .figures
-                .probes
-                .succeeded(&known.name, pop.as_ref());
-            if let Some(succeeded) = succeeded {
-                let input = Input::Probe {
-                    pop,
-                    succeeded,
-                    interval: check.interval,
-                };
-                // Lost: another replica's probers were first.
-                known.attempt(&self.plane, policy, input, now).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Health checks find every endpoint of a backend unhealthy, at a POP or everywhere.
-    pub(super) fn is_hopeless(
-        &self,
-        fleet: &Fleet,
-        name: &BackendName,
-        pop: Option<&PopId>,
-    ) -> bool {
-        let health = self.memory.get(name).and_then(|m| m.health.as_ref());
-        let health = health.filter(|health| !health.is_empty());
-        health.is_some_and(|health| probes::is_hopeless(&fleet.config, name, health, pop))
-    }
-
-    /// Candidates for a trial, without agents for which all endpoints are unhealthy. After the
-    /// longest open period these are included, so that a broken check does not keep a backend
-    /// open for ever.
-    pub(super) fn spare(
-        &self,
-        known: &BackendRecord,
-        pop: Option<&PopId>,
-        candidates: &[TrialCandidate],
-        policy: &BreakerPolicy,
-        now: Timestamp,
-    ) -> Vec<TrialCandidate> {
-        let memory = self.memory.get(&known.name);
-        let health = memory
-            .and_then(|m| m.health.as_ref())
-            .filter(|h| !h.is_empty());
-        let waited = match known.breaker.circuit(pop) {
-            Some(Circuit::HalfOpen { since, .. }) => now.since(*since),
-            Some(Circuit::Open { .. } | Circuit::Closed { .. }) | None => return Vec::new(),
-        };
-        let (Some(health), Some(fleet)) = (health, self.plane.fleet()) else {
-            return candidates.to_vec();
-        };
-        if waited >= policy.max_open_duration {
-            return candidates.to_vec();
-        }
-        let hopeless = |c: &&TrialCandidate| {
-            probes::is_hopeless(&fleet.config, &known.name, health, Some(&c.pop))
-        };
-        candidates
-            .iter()
-            .filter(|c| !hopeless(c))
-            .cloned()
-            .collect()
-    }
+/// Whether health checks find every endpoint of a backend unhealthy, at a POP or everywhere.
+pub(super) fn is_all_unhealthy(
+    fleet: &Fleet,
+    name: &BackendName,
+    health: Option<&EndpointHealth>,
+    pop: Option<&PopId>,
+) -> bool {
+    health.is_some_and(|health| probes::is_hopeless(&fleet.config, name, health, pop))
 }
 
 fn in_words<'a>(

@@ -1,0 +1,312 @@
+//! One look at a backend: the order of the rules, and what is tried again after a lost race.
+
+use std::{collections::VecDeque, time::Duration};
+
+use super::{Controller, Observations, Surroundings, schedule, slowness, trials};
+use crate::{
+    breaker::{Breaker, Happening, Input, StateName, Step},
+    ids::PopId,
+    latency_limit::Slowness,
+    policy::BreakerPolicy,
+    throttle::Load,
+    time::Timestamp,
+    vantage::{Verdict, awaits_reports, judge},
+};
+
+/// Attempts when another replica commits first. Each lost one means that the other made progress.
+pub const ATTEMPTS: usize = 4;
+
+/// A look in progress: see the [module](super) for the loop that drives it.
+#[derive(Debug)]
+pub struct Look<'a> {
+    controller: &'a mut Controller,
+    observed: &'a Observations<'a>,
+    policy: &'a BreakerPolicy,
+    stage: Stage,
+    /// Inputs that this stage may still propose.
+    attempts_left: usize,
+    /// Circuits that this stage has yet to visit, once each.
+    circuits: VecDeque<Option<PopId>>,
+    slowness: Slowness,
+    verdict: Option<Verdict>,
+    load: Option<Load>,
+    wake_at: Option<Timestamp>,
+    wanted_reports: bool,
+}
+
+/// The next thing for the driver to do.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Decision<'a> {
+    /// Step the breaker with this, and commit what changes.
+    pub input: Input<'a>,
+    /// Ask agents for reports first: the backend opens if they have served nothing meanwhile.
+    pub wants_reports: bool,
+}
+
+/// The result of a look.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct Conclusion {
+    /// The verdict on the evidence, after the veto for slowness.
+    pub verdict: Verdict,
+    /// When the breaker changes next by time alone.
+    pub wake_at: Option<Timestamp>,
+    /// Time until the next look, unless trouble is reported sooner.
+    pub next_look: Duration,
+    /// The next report may open it, so that look should not wait for [`SPACING`](super::SPACING).
+    pub is_about_to_open: bool,
+    /// A [`Decision`] of this look wanted reports.
+    pub wanted_reports: bool,
+}
+
+/// The stages of a look, in their order.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    UndoDrill,
+    EndTrials,
+    MeterSlowness,
+    Judge,
+    ProbesAsTrials,
+    GrantTrials,
+    CloseUnwanted,
+    Done,
+}
+
+/// An input, without what it borrows from the look.
+enum Proposal {
+    Input(Input<'static>),
+    EndTrial,
+    Meter { admission: f64 },
+    Tick { may_open: bool, wants_reports: bool },
+}
+
+impl<'a> Look<'a> {
+    pub(super) fn new(
+        controller: &'a mut Controller,
+        observed: &'a Observations<'a>,
+        policy: &'a BreakerPolicy,
+    ) -> Self {
+        Self {
+            controller,
+            observed,
+            policy,
+            stage: Stage::UndoDrill,
+            attempts_left: ATTEMPTS,
+            circuits: VecDeque::new(),
+            slowness: Slowness::None,
+            verdict: None,
+            load: None,
+            wake_at: None,
+            wanted_reports: false,
+        }
+    }
+
+    /// The next decision about the breaker as it is now; `None` when the look is over. A decision
+    /// that was not [`applied`](Self::applied) counts as a lost race, and is made again.
+    pub fn next(
+        &mut self,
+        breaker: &Breaker,
+        around: &impl Surroundings,
+        now: Timestamp,
+    ) -> Option<Decision<'_>> {
+        while self.stage != Stage::Done {
+            if self.attempts_left > 0 {
+                self.attempts_left -= 1;
+                if let Some(proposal) = self.propose(breaker, around, now) {
+                    return self.decision(proposal);
+                }
+            }
+            self.enter_next_stage(breaker, around, now);
+        }
+        None
+    }
+
+    /// Takes the step of the last decision, which was committed or changed nothing.
+    pub fn applied(&mut self, step: &Step) {
+        match self.stage {
+            Stage::EndTrials => {
+                self.controller.trials.pop();
+                self.attempts_left = ATTEMPTS;
+            }
+            Stage::MeterSlowness => self.attempts_left = 0,
+            Stage::Judge => {
+                self.wake_at = step.wake_at;
+                self.attempts_left = 0;
+            }
+            Stage::GrantTrials if step.next.is_none() => self.attempts_left = 0,
+            Stage::UndoDrill
+            | Stage::ProbesAsTrials
+            | Stage::GrantTrials
+            | Stage::CloseUnwanted
+            | Stage::Done => {}
+        }
+    }
+
+    /// Ends the look: learns from it, and says when to look again.
+    pub fn finish(mut self, breaker: &Breaker, now: Timestamp) -> Conclusion {
+        let verdict = self.verdict.take();
+        let verdict = verdict.unwrap_or_else(|| self.judge(breaker, now));
+        let evidence = &verdict.evidence;
+        let second = self.controller.second_to_learn(now);
+        if let (Some(second), Some(own)) = (second, self.observed.own_view) {
+            self.controller.learn(own, breaker, evidence, second);
+        }
+        let interval = schedule::interval(breaker, evidence, self.slowness, self.observed);
+        Conclusion {
+            wake_at: self.wake_at,
+            next_look: schedule::next_look(interval, self.wake_at, now),
+            is_about_to_open: schedule::is_about_to_open(breaker, evidence, now),
+            wanted_reports: self.wanted_reports,
+            verdict,
+        }
+    }
+
+    /// The whole look, for a breaker that nobody else changes. Returns what happened to it as well.
+    pub fn run(
+        mut self,
+        breaker: &mut Breaker,
+        around: &impl Surroundings,
+        now: Timestamp,
+    ) -> (Conclusion, Vec<Happening>) {
+        let policy = self.policy;
+        let mut happenings = Vec::new();
+        while let Some(decision) = self.next(breaker, around, now) {
+            let step = breaker.step(decision.input, policy, now);
+            self.applied(&step);
+            happenings.extend(step.happenings);
+            if let Some(next) = step.next {
+                *breaker = next;
+            }
+        }
+        (self.finish(breaker, now), happenings)
+    }
+
+    fn enter_next_stage(&mut self, breaker: &Breaker, around: &impl Surroundings, now: Timestamp) {
+        let (observed, policy) = (self.observed, self.policy);
+        self.attempts_left = ATTEMPTS;
+        self.stage = match self.stage {
+            Stage::UndoDrill => {
+                for unused in trials::unused_leases(breaker, around, policy) {
+                    self.controller.trial_ended(unused);
+                }
+                Stage::EndTrials
+            }
+            Stage::EndTrials => {
+                let limiter = &mut self.controller.limiter;
+                self.slowness = slowness::cause(limiter, breaker, observed, now);
+                Stage::MeterSlowness
+            }
+            Stage::MeterSlowness => Stage::Judge,
+            Stage::Judge => {
+                self.visit(trials::tried_by_probes(breaker, observed, policy, now));
+                Stage::ProbesAsTrials
+            }
+            Stage::ProbesAsTrials => Stage::GrantTrials,
+            Stage::GrantTrials => {
+                let since = &mut self.controller.unwanted;
+                let unwanted = trials::long_unwanted(since, breaker, observed, policy, now);
+                self.visit(unwanted);
+                Stage::CloseUnwanted
+            }
+            Stage::CloseUnwanted | Stage::Done => Stage::Done,
+        };
+    }
+
+    /// Gives each of these circuits one attempt; after a lost race the next look does the rest.
+    fn visit(&mut self, circuits: Vec<Option<PopId>>) {
+        self.attempts_left = circuits.len();
+        self.circuits = circuits.into();
+    }
+
+    /// `None` ends the stage.
+    fn propose(
+        &mut self,
+        breaker: &Breaker,
+        around: &impl Surroundings,
+        now: Timestamp,
+    ) -> Option<Proposal> {
+        match self.stage {
+            Stage::UndoDrill => around
+                .is_left_by_drill(breaker, now)
+                .then_some(Proposal::Input(Input::Reset)),
+            Stage::EndTrials => self.controller.trials.last().map(|_| Proposal::EndTrial),
+            Stage::MeterSlowness => {
+                let share = slowness::share_to_commit(self.slowness, breaker);
+                let admission = share.filter(|_| around.meters_slowness())?;
+                self.load = Some(self.observed.load(&[], breaker.evidence_since(), now)?);
+                Some(Proposal::Meter { admission })
+            }
+            Stage::Judge => Some(self.tick(breaker, around, now)),
+            Stage::ProbesAsTrials => {
+                let interval = self.observed.check_interval?;
+                let mut circuits = std::iter::from_fn(|| self.circuits.pop_front());
+                let probe = circuits.find_map(|pop| trials::probe_as_trial(pop, interval, around));
+                probe.map(Proposal::Input)
+            }
+            Stage::GrantTrials => {
+                trials::grant(breaker, around, self.policy, now).map(Proposal::Input)
+            }
+            Stage::CloseUnwanted => {
+                let pop = self.circuits.pop_front()?;
+                Some(Proposal::Input(Input::Unwanted { pop }))
+            }
+            Stage::Done => None,
+        }
+    }
+
+    fn judge(&self, breaker: &Breaker, now: Timestamp) -> Verdict {
+        let since = breaker.evidence_since();
+        let mut verdict = judge(self.observed.view, self.policy, since, now);
+        slowness::veto(&mut verdict, self.slowness, self.policy);
+        verdict
+    }
+
+    fn tick(&mut self, breaker: &Breaker, around: &impl Surroundings, now: Timestamp) -> Proposal {
+        let verdict = self.judge(breaker, now);
+        let since = breaker.evidence_since();
+        let wants_reports = breaker.fleet.state() == StateName::Closed
+            && !verdict.fleet
+            && around.can_ask()
+            && awaits_reports(self.observed.view, self.policy, since, now);
+        let opens = verdict.fleet || !verdict.pops.is_empty();
+        self.load = match self.slowness {
+            // The latency limiter sets the throttle.
+            Slowness::Load(_) => None,
+            Slowness::None | Slowness::Unclear | Slowness::Itself => {
+                self.observed.load(&verdict.evidence.suspects, since, now)
+            }
+        };
+        self.verdict = Some(verdict);
+        self.wanted_reports |= wants_reports;
+        // If every race is lost, the next look goes on at once from what the others decided.
+        self.wake_at = Some(now);
+        Proposal::Tick {
+            may_open: !opens || around.may_open(now),
+            wants_reports,
+        }
+    }
+
+    fn decision(&self, proposal: Proposal) -> Option<Decision<'_>> {
+        let wants_reports = matches!(proposal, Proposal::Tick { wants_reports, .. } if wants_reports);
+        let input = match proposal {
+            Proposal::Input(input) => input,
+            Proposal::EndTrial => self.controller.trials.last()?.input(self.observed),
+            Proposal::Meter { admission } => Input::Meter {
+                admission,
+                load: self.load.as_ref()?,
+            },
+            Proposal::Tick { may_open, .. } => Input::Tick {
+                verdict: self.verdict.as_ref()?,
+                retry_after: self.observed.believed_retry_after(),
+                jitter: self.observed.jitter,
+                may_open,
+                load: self.load.as_ref(),
+            },
+        };
+        Some(Decision {
+            input,
+            wants_reports,
+        })
+    }
+}

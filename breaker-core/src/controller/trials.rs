@@ -1,0 +1,166 @@
+//! How a HALF_OPEN circuit is tried: by a leased request, by health checks where there is no request,
+//! or not at all where there is neither.
+//!
+//! Leases are part of the committed breaker, so the policy's limit holds whatever crashes. Each
+//! replica grants them to its own agents, and one commit wins.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use super::{CANDIDATES_TOLD, Observations, Surroundings};
+use crate::{
+    breaker::{Breaker, Circuit, Input, TrialCandidate, TrialLease, TrialOutcome, choose_trial},
+    ids::PopId,
+    policy::BreakerPolicy,
+    time::Timestamp,
+};
+
+/// Time with no request in flight after which an agent loses its lease.
+pub const IDLE_FOR: Duration = Duration::from_secs(5);
+
+/// Time without demand, while agents report, after which a HALF_OPEN circuit closes.
+const UNWANTED_FOR: Duration = Duration::from_secs(10);
+
+/// How a trial ended.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TrialResult {
+    lease: String,
+    pub(crate) outcome: TrialOutcome,
+    slow: bool,
+}
+
+impl TrialResult {
+    /// The result for the lease with this id. `slow`: it took much longer than usual.
+    pub const fn new(lease: String, outcome: TrialOutcome, slow: bool) -> Self {
+        Self {
+            lease,
+            outcome,
+            slow,
+        }
+    }
+
+    pub(super) fn input(&self, observed: &Observations<'_>) -> Input<'_> {
+        let (lease, jitter) = (self.lease.as_str(), observed.jitter);
+        match self.outcome {
+            TrialOutcome::Succeeded if self.slow => Input::SlowTrial { lease, jitter },
+            outcome => Input::Trial {
+                lease,
+                outcome,
+                retry_after: observed.believed_retry_after(),
+                jitter,
+            },
+        }
+    }
+}
+
+/// Takes leases back from agents that do not use them, which would keep a recovered backend open
+/// until the lease expires.
+pub(super) fn unused_leases(
+    breaker: &Breaker,
+    around: &impl Surroundings,
+    policy: &BreakerPolicy,
+) -> Vec<TrialResult> {
+    let is_unused = |lease: &&TrialLease| {
+        let granted = lease.expires - policy.trial_timeout;
+        around.idle_for(&lease.agent, granted) >= IDLE_FOR
+    };
+    let returned =
+        |lease: &TrialLease| TrialResult::new(lease.id.clone(), TrialOutcome::Returned, false);
+    let leases = breaker.circuits().flat_map(|(_, circuit)| circuit.leases());
+    leases.filter(is_unused).map(returned).collect()
+}
+
+/// One more lease, if a circuit wants a trial and an agent can send it.
+pub(super) fn grant(
+    breaker: &Breaker,
+    around: &impl Surroundings,
+    policy: &BreakerPolicy,
+    now: Timestamp,
+) -> Option<Input<'static>> {
+    let circuits = breaker.wants_trial(policy, now);
+    if circuits.is_empty() {
+        return None;
+    }
+    let candidates = around.trial_candidates(now);
+    circuits.into_iter().find_map(|pop| {
+        let spares = spares_unhealthy(breaker.circuit(pop.as_ref())?, policy, now);
+        let may_try = |agent: &&TrialCandidate| !(spares && around.is_unhealthy_at(&agent.pop));
+        let candidates: Vec<_> = candidates.iter().filter(may_try).cloned().collect();
+        let chosen = choose_trial(breaker, pop.as_ref(), &candidates)?;
+        let lease = TrialLease {
+            id: around.lease_id(),
+            agent: chosen.agent.clone(),
+            pop: chosen.pop.clone(),
+            expires: now + policy.trial_timeout,
+        };
+        Some(Input::Grant { pop, lease })
+    })
+}
+
+/// Whether agents for which all endpoints are unhealthy are spared a trial. After the longest open
+/// period they are not, so that a broken check does not keep a backend open for ever.
+fn spares_unhealthy(circuit: &Circuit, policy: &BreakerPolicy, now: Timestamp) -> bool {
+    match circuit {
+        Circuit::HalfOpen { since, .. } => now.since(*since) < policy.max_open_duration,
+        Circuit::Open { .. } | Circuit::Closed { .. } => true,
+    }
+}
+
+/// Circuits for which successful probes count as trials. With demand only requests do, as a passing
+/// check does not prove that requests succeed.
+pub(super) fn tried_by_probes(
+    breaker: &Breaker,
+    observed: &Observations<'_>,
+    policy: &BreakerPolicy,
+    now: Timestamp,
+) -> Vec<Option<PopId>> {
+    match observed.check_interval.is_some() && observed.has_no_demand() {
+        true => breaker.wants_trial(policy, now),
+        false => Vec::new(),
+    }
+}
+
+/// A circuit's last successful probe, as a trial.
+pub(super) fn probe_as_trial(
+    pop: Option<PopId>,
+    interval: Duration,
+    around: &impl Surroundings,
+) -> Option<Input<'static>> {
+    Some(Input::Probe {
+        succeeded: around.probe_succeeded(pop.as_ref())?,
+        pop,
+        interval,
+    })
+}
+
+/// Circuits that close for lack of demand, so that a standby region is available when needed. With
+/// health checks, these decide instead. Missing reports, as after a start, do not count as no demand.
+/// Updates `since`, when each circuit was first found unwanted.
+pub(super) fn long_unwanted(
+    since: &mut BTreeMap<Option<PopId>, Timestamp>,
+    breaker: &Breaker,
+    observed: &Observations<'_>,
+    policy: &BreakerPolicy,
+    now: Timestamp,
+) -> Vec<Option<PopId>> {
+    let view = observed.view;
+    let is_covered = view.agents_known > 0 && 2 * view.agents_reporting >= view.agents_known;
+    let knows_demand = is_covered && observed.demand.is_some();
+    let mut unwanted = match knows_demand && observed.check_interval.is_none() {
+        true => breaker.wants_trial(policy, now),
+        false => Vec::new(),
+    };
+    unwanted.retain(|pop| !is_wanted(pop.as_ref(), observed));
+    since.retain(|pop, _| unwanted.contains(pop));
+    unwanted.retain(|pop| now.since(*since.entry(pop.clone()).or_insert(now)) >= UNWANTED_FOR);
+    unwanted
+}
+
+/// Whether an agent of this POP, or any, wants the backend. A full list of agents may lack some, so
+/// then every POP counts.
+fn is_wanted(pop: Option<&PopId>, observed: &Observations<'_>) -> bool {
+    let wanting = observed.wanting;
+    match pop {
+        None => !observed.has_no_demand(),
+        Some(pop) => wanting.len() >= CANDIDATES_TOLD || wanting.iter().any(|c| c.pop == *pop),
+    }
+}

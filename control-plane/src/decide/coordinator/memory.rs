@@ -1,0 +1,62 @@
+//! The coordinator's state of a backend between two looks.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use breaker_core::{AgentId, Evidence, Timestamp, controller::Controller, evidence::Suspect};
+
+use super::health::EndpointHealth;
+use crate::store::ReplicaView;
+
+/// Time without suspicion after which a new event is written.
+const SUSPECT_AGAIN: Duration = Duration::from_secs(60);
+
+/// Interval of events about a suppressed trip.
+const SHADOW_AGAIN: Duration = Duration::from_secs(30);
+
+/// One backend between two looks.
+#[derive(Debug, Default)]
+pub(super) struct BackendMemory {
+    pub(super) controller: Controller,
+    /// This replica's register, as last sent.
+    pub(super) view: Option<ReplicaView>,
+    /// Endpoints without requests, as last sent to agents; `None` before
+    /// anything was found.
+    pub(super) health: Option<EndpointHealth>,
+    /// The newest epoch in which it was seen.
+    pub(super) epoch: u64,
+    pub(super) recent_events: RecentEvents,
+}
+
+/// When events without a commit were written, so that not every look repeats them.
+#[derive(Debug, Default)]
+pub(super) struct RecentEvents {
+    suspects: BTreeMap<AgentId, Timestamp>,
+    shadowed: Option<Timestamp>,
+}
+
+impl RecentEvents {
+    /// Suspects without an event yet.
+    pub(super) fn new_suspects<'a>(
+        &mut self,
+        evidence: &'a Evidence,
+        now: Timestamp,
+    ) -> Vec<&'a Suspect> {
+        self.suspects
+            .retain(|_, seen| now.since(*seen) < SUSPECT_AGAIN);
+        let suspects = evidence.suspects.iter();
+        suspects
+            .filter(|s| self.suspects.insert(s.agent.clone(), now).is_none())
+            .collect()
+    }
+
+    /// A trip is suppressed; `true` if an event is due.
+    pub(super) fn shadowed(&mut self, now: Timestamp) -> bool {
+        let again = self
+            .shadowed
+            .is_none_or(|last| now.since(last) >= SHADOW_AGAIN);
+        if again {
+            self.shadowed = Some(now);
+        }
+        again
+    }
+}
