@@ -1,6 +1,7 @@
-//! Evaluates a candidate configuration: a second breaker with its policy for each backend,
-//! judged by the same figures. Nothing acts on it and nothing is stored: all replicas have the
-//! same figures and get the same result, as far back as they run.
+//! Evaluates a candidate configuration: a second breaker and controller with its policy for each
+//! backend, driven by the same figures. Nothing acts on it and nothing is stored: all replicas have
+//! the same figures and get the same result, as far back as they run. Each backend is judged by
+//! itself, without the blast-radius limit.
 
 mod room;
 
@@ -12,8 +13,8 @@ use std::{
 
 use breaker_core::{
     BackendName, Breaker, BreakerPolicy, Mode, PopId, Timestamp, TripReason,
-    breaker::{Input, StateName},
-    vantage::judge,
+    breaker::StateName,
+    controller::Controller,
 };
 
 pub use room::room;
@@ -53,6 +54,7 @@ pub struct Episode {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Beside {
     breaker: Breaker,
+    controller: Controller,
     looked: Timestamp,
     /// Oldest first.
     episodes: VecDeque<Episode>,
@@ -80,10 +82,7 @@ impl Candidates {
         let Some((set, policy)) = policies(&fleet, name) else {
             return;
         };
-        let policy = match plane.table.is_alone(name) {
-            true => policy.alone(),
-            false => policy,
-        };
+        let policy = policy.in_force(plane.table.is_alone(name));
         let now = plane.clock.now();
         let flowing = fleet
             .config
@@ -162,6 +161,7 @@ impl Beside {
     pub fn new(now: Timestamp) -> Self {
         Self {
             breaker: Breaker::new(0, now),
+            controller: Controller::default(),
             looked: now,
             episodes: VecDeque::new(),
             forgotten: (0, 0.0),
@@ -184,26 +184,16 @@ impl Beside {
         if open && !samples.flowing {
             return;
         }
-        let since = self.breaker.evidence_since();
-        let verdict = judge(&figures.fleet, policy, since, now);
+        let observed = figures.observations(samples.jitter);
+        let look = self.controller.look(&observed, policy);
+        let (conclusion, _) = look.run(&mut self.breaker, &(), now);
         // Metering is not counted as an episode.
-        let input = Input::Tick {
-            verdict: &verdict,
-            load: None,
-            retry_after: figures.max_retry_after,
-            jitter: samples.jitter,
-            may_open: true,
-        };
-        let Some(next) = self.breaker.step(input, policy, now).next else {
-            return;
-        };
-        self.breaker = next;
         match (open, self.breaker.fleet.state()) {
             (false, StateName::Open | StateName::HalfOpen) => {
                 self.episodes.push_back(Episode {
                     opened: now,
                     closed: None,
-                    reason: verdict.evidence.rule,
+                    reason: conclusion.verdict.evidence.rule,
                     rejected: 0.0,
                     moved: demand.min(samples.room),
                 });

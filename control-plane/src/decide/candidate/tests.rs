@@ -30,6 +30,12 @@ struct Scene {
     policy: BreakerPolicy,
     room: f64,
     flowing: bool,
+    /// Calls take fifty times as long as usual.
+    slow: bool,
+    /// Requests that wait for an answer.
+    waiting: u64,
+    /// The Retry-After that each agent saw, the larger first.
+    retry_after: [Option<Duration>; 2],
 }
 
 impl Scene {
@@ -42,6 +48,9 @@ impl Scene {
             policy,
             room: 150.0,
             flowing: true,
+            slow: false,
+            waiting: 0,
+            retry_after: [None; 2],
         }
     }
 
@@ -54,6 +63,7 @@ impl Scene {
                 let counts = Counts {
                     requests,
                     failures: if failing { requests } else { 0 },
+                    slow: if self.slow { requests } else { 0 },
                     ..Counts::default()
                 };
                 window.record(self.now, counts);
@@ -74,6 +84,12 @@ impl Scene {
         );
         let mut figures = ReplicaView {
             demand_milli: 200_000,
+            max_retry_after: self.retry_after[0],
+            second_retry_after: self.retry_after[1],
+            waiting: self.waiting,
+            timed: 1,
+            took_us: if self.slow { 500_000 } else { 10_000 },
+            usual_us: 10_000,
             ..ReplicaView::default()
         };
         figures.fleet.pops.push(view);
@@ -170,4 +186,37 @@ fn the_oldest_episodes_are_dropped_and_still_counted() {
     assert_eq!(count, EPISODES + 5);
     let kept: f64 = scene.beside.episodes().map(|e| e.rejected).sum();
     assert!(rejected > kept);
+}
+
+#[test]
+fn a_backend_that_is_slow_because_of_its_load_would_be_metered_and_not_opened() {
+    let reasons = |queue_grows_by: u64| {
+        let mut scene = Scene::new(policy());
+        scene.run(Duration::from_secs(5), false);
+        (scene.slow, scene.waiting) = (true, 100);
+        for _ in 0..30 {
+            scene.waiting += queue_grows_by;
+            scene.run(TICK, false);
+        }
+        let episodes = scene.beside.episodes();
+        episodes.map(|episode| episode.reason).collect::<Vec<_>>()
+    };
+    assert_eq!(reasons(10), []);
+    assert_eq!(reasons(0), [TripReason::SlowCallRate], "whatever the load");
+}
+
+#[test]
+fn a_retry_after_that_only_one_of_two_agents_saw_would_not_keep_it_open() {
+    let long = Some(Duration::from_secs(300));
+    for (seen, state) in [
+        ([long, None], StateName::Closed),
+        ([long, long], StateName::Open),
+    ] {
+        let mut scene = Scene::new(policy());
+        scene.retry_after = seen;
+        scene.run(Duration::from_secs(1), true);
+        assert_eq!(scene.beside.state(), StateName::Open);
+        scene.run(Duration::from_secs(10), false);
+        assert_eq!(scene.beside.state(), state, "{seen:?}");
+    }
 }

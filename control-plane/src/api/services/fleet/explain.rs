@@ -31,10 +31,7 @@ pub(super) async fn explain(
     let configured = fleet.config.policy(name).ok_or_else(status::no_config)?;
     let now = plane.clock.now();
     let seen = plane.board.get(name);
-    let policy = &match plane.table.is_alone(name) {
-        true => configured.alone(),
-        false => configured.clone(),
-    };
+    let policy = &*configured.in_force(plane.table.is_alone(name));
     let fresh = Breaker::new(0, fleet.applied);
     let breaker = seen.as_ref().map_or(&fresh, |s| &s.breaker);
     let evidence = seen
