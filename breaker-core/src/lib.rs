@@ -19,6 +19,7 @@ pub mod health;
 pub mod histogram;
 pub mod ids;
 pub mod latency_limit;
+pub mod local;
 pub mod outcome;
 pub mod plan;
 pub mod policy;

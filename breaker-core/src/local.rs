@@ -1,0 +1,251 @@
+//! An agent's own breaker: the fleet's [controller](crate::controller) with this agent's outcomes only.
+//! It acts where the fleet cannot: without a control plane, or when only this agent's path is broken.
+//!
+//! It observes neither load nor demand, so it meters nothing and only trials close it.
+
+use std::{sync::Arc, time::Duration};
+
+use crate::{
+    accused::Accused,
+    breaker::{Breaker, Circuit, Happening, StateName, TrialCandidate, TrialLease, TrialOutcome},
+    controller::{Controller, Observations, Surroundings, TrialResult},
+    evidence::{Baseline, Rule, TripReason},
+    ids::{AgentId, PopId},
+    policy::BreakerPolicy,
+    time::Timestamp,
+    vantage::{FleetView, PopView},
+    window::{Seen, Window},
+};
+
+/// Calls must be slow for this long before other regions are tried first. The fleet has more
+/// evidence and decides sooner.
+const SLOW_FOR: Duration = Duration::from_secs(4);
+
+/// What an agent knows beside its outcomes.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct Situation<'a> {
+    /// The agent.
+    pub agent: &'a AgentId,
+    /// Its POP.
+    pub pop: &'a PopId,
+    /// Makes an id that no other lease has.
+    pub lease_id: fn() -> String,
+    /// Uniform in [0, 1): spreads open periods.
+    pub jitter: f64,
+    /// The backend's own Retry-After.
+    pub retry_after: Option<Duration>,
+    /// The fleet's decisions are fresh, so its throttle handles overload.
+    pub metered: bool,
+    /// No other region of the service can serve: see [`is_alone`](crate::health::is_alone).
+    pub alone: bool,
+    /// URLs and callers whose requests fail.
+    pub accused: &'a [Accused],
+}
+
+impl<'a> Situation<'a> {
+    /// An agent without a control plane, and with another region to go to.
+    pub fn new(agent: &'a AgentId, pop: &'a PopId, lease_id: fn() -> String, jitter: f64) -> Self {
+        Self {
+            agent,
+            pop,
+            lease_id,
+            jitter,
+            retry_after: None,
+            metered: false,
+            alone: false,
+            accused: &[],
+        }
+    }
+}
+
+/// The agent sends its trials itself, whenever a request comes.
+impl Surroundings for Situation<'_> {
+    fn trial_candidates(&self, _now: Timestamp) -> Vec<TrialCandidate> {
+        vec![TrialCandidate {
+            agent: self.agent.clone(),
+            pop: self.pop.clone(),
+            demand: 1.0,
+            idempotent: 0.0,
+        }]
+    }
+
+    fn lease_id(&self) -> String {
+        (self.lease_id)()
+    }
+}
+
+/// The local breaker of one backend.
+#[derive(Debug, Clone)]
+pub struct LocalBreaker {
+    breaker: Breaker,
+    controller: Controller,
+    window: Window,
+    configured: Arc<BreakerPolicy>,
+    /// The policy in force; a different one while no other region can serve.
+    policy: Arc<BreakerPolicy>,
+    /// It opened while the control plane was away, which is back and has the backend closed.
+    outdated: bool,
+    /// When to evaluate again without traffic.
+    wake_at: Option<Timestamp>,
+    /// Something has changed since the last evaluation.
+    dirty: bool,
+}
+
+impl LocalBreaker {
+    /// A closed breaker without evidence.
+    pub fn new(policy: Arc<BreakerPolicy>, now: Timestamp) -> Self {
+        Self {
+            breaker: Breaker::new(0, now),
+            controller: Controller::default(),
+            window: Window::default(),
+            policy: policy.clone(),
+            configured: policy,
+            outdated: false,
+            wake_at: None,
+            dirty: false,
+        }
+    }
+
+    /// The state.
+    pub const fn circuit(&self) -> &Circuit {
+        &self.breaker.fleet
+    }
+
+    /// The lease for the next trial; there is one at most.
+    pub fn lease(&self) -> Option<&TrialLease> {
+        self.circuit().leases().first()
+    }
+
+    /// Nothing is due.
+    pub fn is_quiet(&self) -> bool {
+        !self.dirty && self.wake_at.is_none() && self.lease().is_none()
+    }
+
+    /// Applies another policy from now on.
+    pub fn set_policy(&mut self, policy: Arc<BreakerPolicy>) {
+        self.configured = policy.clone();
+        self.policy = policy;
+        self.dirty = true;
+    }
+
+    /// Adds outcomes.
+    pub fn record(&mut self, now: Timestamp, seen: Seen) {
+        if seen != Seen::default() {
+            self.window.add(now, seen);
+            self.dirty = true;
+        }
+    }
+
+    /// Closes it and drops its evidence, as the fleet decides.
+    pub fn reset(&mut self, now: Timestamp) {
+        let untouched = self.window.is_empty() && self.breaker.version.revision == 0;
+        if !untouched {
+            *self = Self::new(self.configured.clone(), now);
+        }
+    }
+
+    /// The control plane is back. The cause of its absence may also have caused failures here,
+    /// so the backend is tried soon and ramped quickly.
+    pub fn rejoined(&mut self) {
+        self.outdated = self.circuit().state() != StateName::Closed;
+        self.dirty |= self.outdated;
+    }
+
+    /// Takes over the fleet's OPEN or HALF_OPEN circuit after losing the control plane, and
+    /// continues it locally.
+    pub fn take_over(&mut self, fleet: &Circuit, now: Timestamp) {
+        self.reset(now);
+        let (until, trips) = match fleet {
+            Circuit::Open { until, trips, .. } => (*until, *trips),
+            Circuit::HalfOpen { trips, .. } => (now, *trips),
+            Circuit::Closed { .. } => return,
+        };
+        self.breaker.version.revision += 1;
+        self.breaker.fleet = Circuit::Open {
+            since: now,
+            until,
+            trips,
+        };
+        self.dirty = true;
+    }
+
+    /// Evaluates evidence, deadlines and the `trial` that has ended. Returns what happened.
+    pub fn evaluate(
+        &mut self,
+        situation: &Situation<'_>,
+        trial: Option<TrialResult>,
+        now: Timestamp,
+    ) -> Vec<Happening> {
+        self.choose_policy(situation.alone);
+        if let Some(trial) = trial {
+            self.outdated &= trial.outcome != TrialOutcome::Failed;
+            self.controller.trial_ended(trial);
+        } else if !self.dirty && self.wake_at.is_none_or(|at| now < at) {
+            return Vec::new();
+        }
+        self.dirty = false;
+        self.window.compact(now, self.policy.window);
+        let view = self.view(situation);
+        let mut observed = Observations::new(&view, situation.jitter);
+        observed.retry_after = [situation.retry_after, None];
+        let judged_by = BreakerPolicy {
+            // Without the fleet there is no throttle.
+            overload_throttle: self.policy.overload_throttle && situation.metered,
+            // Learned slowness only makes other regions preferred (see `is_slow`), as the agent
+            // itself may be slow.
+            slow_call_factor: 0.0,
+            ..(*self.policy).clone()
+        };
+        let mut happenings = Vec::new();
+        let mut look = self.controller.look(&observed, &judged_by);
+        while let Some(decision) = look.next(&self.breaker, situation, now) {
+            let step = self.breaker.step(decision.input, &self.policy, now);
+            look.applied(&step);
+            self.wake_at = step.wake_at;
+            happenings.extend(step.happenings);
+            if let Some(next) = step.next {
+                self.breaker = next;
+            }
+        }
+        happenings
+    }
+
+    /// Whether calls have been much slower than usual for a while.
+    pub fn is_slow(&self, now: Timestamp) -> bool {
+        let since = self.breaker.evidence_since();
+        let rule = Rule::new(
+            TripReason::SlowCallRate,
+            &self.configured,
+            Baseline::default(),
+        );
+        let learned = self.configured.slow_call_duration.is_none();
+        let score = rule.filter(|_| learned);
+        let score = score.map(|rule| rule.score(&self.window, since));
+        score.is_some_and(|score| score.failing && now.since(score.onset) >= SLOW_FOR)
+    }
+
+    fn choose_policy(&mut self, alone: bool) {
+        self.outdated &= !self.circuit().is_steady();
+        let mild = alone || self.outdated;
+        if mild != self.policy.is_alone {
+            self.policy = Arc::new(self.configured.in_force(mild).into_owned());
+            self.dirty = true;
+        }
+    }
+
+    /// The evidence as a fleet of one agent.
+    fn view(&self, situation: &Situation<'_>) -> FleetView {
+        let (baseline, since) = (Baseline::default(), self.breaker.evidence_since());
+        let mine = std::iter::once((situation.agent, &self.window));
+        let pop = situation.pop.clone();
+        let mut pop = PopView::of_agents(pop, mine, &self.policy, baseline, since);
+        pop.accused = situation.accused.to_vec();
+        FleetView {
+            pops: vec![pop],
+            baseline,
+            agents_known: 1,
+            agents_reporting: 1,
+        }
+    }
+}
