@@ -238,6 +238,92 @@ fn a_drained_region_is_left_out_until_the_drain_expires() {
     assert_eq!(rig.send(10, &Wish::default()), [10, 0, 0, 0]);
 }
 
+/// Drains the second of [`two_regions`] for this long, or ends its drain.
+fn drain_west(rig: &mut Rig, lasting: Option<Duration>) {
+    let drain = lasting.map(|lasting| v1::DrainOrder {
+        region: "us-west".to_owned(),
+        expires_in: Some(prost(lasting)),
+        ..v1::DrainOrder::default()
+    });
+    rig.steer(v1::ServiceDecision {
+        service: "pay".to_owned(),
+        drains: drain.into_iter().collect(),
+        ..v1::ServiceDecision::default()
+    });
+}
+
+/// Two regions with default settings, both closed by the fleet.
+fn east_and_west() -> Rig {
+    let typed = "open_duration: 10s, ramp_duration: 10s";
+    let mut rig = Rig::of(two_regions().replace(typed, ""));
+    rig.connect();
+    rig.decide(closed());
+    rig
+}
+
+/// Sends 500 requests in 10 s, while the first region fails so many of every five. Returns how many
+/// were served.
+fn served_while_east_fails(rig: &mut Rig, of_five: usize) -> usize {
+    let east = rig.watched().backend.index;
+    let mut served = 0;
+    for nth in 0..500 {
+        if let Ok(permit) = rig.ask(true) {
+            let fails = permit.backend() == east && nth % 5 < of_five;
+            permit.finish(if fails { FAILED } else { OutcomeClass::Success }, None);
+            served += usize::from(!fails);
+        }
+        rig.confirm();
+        rig.pass(millis(20));
+    }
+    served
+}
+
+#[test]
+fn while_the_other_region_is_drained_one_that_serves_a_part_is_not_refused() {
+    let mut rig = east_and_west();
+    drain_west(&mut rig, Some(secs(600)));
+    assert_eq!(served_while_east_fails(&mut rig, 3), 200);
+    assert_eq!(rig.state(), StateName::Closed);
+}
+
+#[test]
+fn a_drain_that_begins_while_the_local_breaker_is_open_brings_requests_back() {
+    let mut rig = east_and_west();
+    served_while_east_fails(&mut rig, 3);
+    assert_eq!(rig.state(), StateName::Open);
+    drain_west(&mut rig, Some(secs(600)));
+    rig.pass(millis(20));
+    assert_eq!(served_while_east_fails(&mut rig, 3), 200);
+}
+
+#[test]
+fn a_dead_region_opens_again_when_the_other_is_drained() {
+    let mut rig = east_and_west();
+    served_while_east_fails(&mut rig, 5);
+    let before = rig.count(Tally::Http5xx);
+    drain_west(&mut rig, Some(secs(600)));
+    served_while_east_fails(&mut rig, 5);
+    let reached = rig.count(Tally::Http5xx) - before;
+    assert!(reached <= 10, "{reached} requests, trials included");
+    assert_ne!(rig.state(), StateName::Closed);
+}
+
+#[test]
+fn requests_leave_a_failing_region_when_the_others_drain_ends() {
+    // Three of five leave its breaker closed during the drain, five open it.
+    for (of_five, by_itself) in [(3, false), (3, true), (5, false), (5, true)] {
+        let mut rig = east_and_west();
+        drain_west(&mut rig, Some(secs(if by_itself { 10 } else { 600 })));
+        served_while_east_fails(&mut rig, of_five);
+        if !by_itself {
+            drain_west(&mut rig, None);
+        }
+        let served = served_while_east_fails(&mut rig, of_five);
+        assert!(served >= 490, "{of_five} of five fail: {served} served");
+        assert_ne!(rig.state(), StateName::Closed);
+    }
+}
+
 #[test]
 fn a_plan_for_other_regions_than_ours_is_not_ours() {
     let mut rig = rig();
