@@ -84,6 +84,8 @@ pub struct LocalBreaker {
     configured: Arc<BreakerPolicy>,
     /// The policy in force; a different one while no other region can serve.
     policy: Arc<BreakerPolicy>,
+    /// No other region could serve at the last evaluation.
+    was_alone: bool,
     /// It opened while the control plane was away, which is back and has the backend closed.
     outdated: bool,
     /// When to evaluate again without traffic.
@@ -101,6 +103,7 @@ impl LocalBreaker {
             window: Window::default(),
             policy: policy.clone(),
             configured: policy,
+            was_alone: false,
             outdated: false,
             wake_at: None,
             dirty: false,
@@ -150,6 +153,14 @@ impl LocalBreaker {
     pub fn rejoined(&mut self) {
         self.outdated = self.circuit().state() != StateName::Closed;
         self.dirty |= self.outdated;
+    }
+
+    /// A drain has left no other region that can serve. If it refuses requests because one could, it
+    /// closes and judges anew: a backend that serves a part would fail its trials for minutes.
+    pub fn left_alone_by_drain(&mut self, now: Timestamp) {
+        if !self.was_alone && !self.circuit().is_steady() {
+            self.reset(now);
+        }
     }
 
     /// Takes over the fleet's OPEN or HALF_OPEN circuit after losing the control plane, and
@@ -226,6 +237,7 @@ impl LocalBreaker {
     }
 
     fn choose_policy(&mut self, alone: bool) {
+        self.was_alone = alone;
         self.outdated &= !self.circuit().is_steady();
         let mild = alone || self.outdated;
         if mild != self.policy.is_alone {

@@ -12,7 +12,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::{BackendName, Steering, Timestamp, breaker::TrialOutcome, ids::ServiceName};
+use breaker_core::{BackendName, Steering, Timestamp, breaker::TrialOutcome, health, ids::ServiceName};
 use fleet_config::{CacheBytes, FleetConfig};
 use rampmeter_api::{
     convert::{decision::Decision, duration_up_to},
@@ -418,20 +418,28 @@ impl Control {
         }
     }
 
-    /// Whether no other region of its service takes requests.
-    fn is_alone(&self, name: &BackendName, now: Timestamp) -> bool {
+    /// Whether no other region of its service can serve, with the drains of `steering`.
+    fn is_alone(&self, name: &BackendName, steering: Option<&Steering>, now: Timestamp) -> bool {
         let table = self.table.load();
         let service = table.services.get(name.service());
         let regions = service.iter().flat_map(|service| &service.regions);
-        let mut others = regions.filter(|other| other.name != *name);
-        !others.any(|other| other.serves(now))
+        let others = regions.filter(|other| other.name != *name);
+        health::is_alone(others.map(|other| {
+            let drained = steering.is_some_and(|s| s.is_drained(other.name.region(), now));
+            other.availability(now).drained(drained)
+        }))
     }
 
     pub(super) fn refresh(&mut self, name: &BackendName, now: Timestamp) {
-        let alone = self.is_alone(name, now);
+        let steering = self.steerings.get(name.service());
+        let alone = self.is_alone(name, steering.map(|held| &held.decision), now);
+        let by_drain = alone && !self.is_alone(name, None, now);
         let Some(watched) = self.backends.get_mut(name) else {
             return;
         };
+        if by_drain {
+            watched.local.left_alone_by_drain(now);
+        }
         let context = Context {
             identity: &self.identity,
             held: self.decisions.get(name.as_str()),

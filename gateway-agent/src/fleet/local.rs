@@ -104,6 +104,12 @@ impl Local {
         self.breaker.rejoined();
     }
 
+    /// See [`LocalBreaker::left_alone_by_drain`].
+    pub(super) fn left_alone_by_drain(&mut self, now: Timestamp) {
+        self.breaker.left_alone_by_drain(now);
+        self.withdraw_ended_lease();
+    }
+
     /// Continues the fleet's OPEN or HALF_OPEN circuit after losing the control plane.
     pub fn take_over(&mut self, fleet: &Circuit, now: Timestamp) {
         self.breaker.take_over(fleet, now);
