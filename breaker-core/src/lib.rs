@@ -8,6 +8,7 @@
 #![warn(missing_docs)]
 
 pub mod accused;
+pub mod asking;
 mod baseline;
 pub mod blast;
 pub mod breaker;

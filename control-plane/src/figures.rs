@@ -92,11 +92,6 @@ impl Figures {
             .collect()
     }
 
-    /// How many they are.
-    pub(crate) fn count_users(&self, name: &BackendName) -> usize {
-        self.lock().get(name).map_or(0, |b| b.agents.len())
-    }
-
     /// Agents of this replica that want the backend, by demand.
     pub fn candidates(&self, name: &BackendName, now: Timestamp) -> Vec<TrialCandidate> {
         let backends = self.lock();

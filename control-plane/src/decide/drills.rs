@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use breaker_core::{
     Breaker, Circuit, PopId, Timestamp,
+    asking::pace,
     explain::steering::drill as in_words,
     ids::RegionName,
     steering::{Callers, Drill, DrillObservation, DrillState},
@@ -11,7 +12,6 @@ use breaker_core::{
 use rampmeter_api::convert::histogram::{self, Buckets};
 
 use crate::{
-    agents::stream::pace,
     api::board::services::SeenService,
     config::Fleet,
     plane::Plane,

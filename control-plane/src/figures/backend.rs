@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use breaker_core::{
     Accused, AgentId, BreakerPolicy, FleetView, PopId, PopView, Timestamp, Window, accused,
+    asking::Refusals,
     breaker::TrialCandidate, evidence::Baseline,
 };
 use indexmap::IndexMap;
@@ -35,8 +36,7 @@ pub(super) struct BackendFigures {
     pub(super) rates: Rates,
     /// The last compaction of the sums.
     pub(super) compacted: Compaction,
-    /// Refused requests since a moment, which is at most half a second ago.
-    pub(super) refusing: (Timestamp, u32),
+    pub(super) refusals: Refusals,
     pub(super) latency: Latency,
 }
 

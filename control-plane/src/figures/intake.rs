@@ -33,10 +33,6 @@ pub(super) const AGE_LIMIT_MS: u32 = 10_000;
 /// Slots of a backend in one report: every one that is young enough.
 const SLOTS_LIMIT: usize = AGE_LIMIT_MS as usize / SLOT.as_millis() as usize + 1;
 
-/// So many refusals within this time are worth asking other agents about.
-const REFUSALS: u32 = 3;
-const REFUSING_FOR: Duration = Duration::from_millis(500);
-
 /// The result of accepting a report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Intake {
@@ -116,14 +112,7 @@ impl BackendFigures {
     fn refuses(&mut self, wire: &v1::BackendReport, now: Timestamp) -> bool {
         let overloads = wire.slots.iter().map(|slot| slot.overloads);
         let overloads = overloads.fold(0, u32::saturating_add);
-        if overloads == 0 {
-            return false;
-        }
-        if now.since(self.refusing.0) > REFUSING_FOR {
-            self.refusing = (now, 0);
-        }
-        self.refusing.1 = self.refusing.1.saturating_add(overloads);
-        self.refusing.1 >= REFUSALS
+        self.refusals.add(overloads, now)
     }
 
     /// Whether there was trouble.

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use breaker_core::asking::pace;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use prost::Message as _;
@@ -22,7 +23,6 @@ use tonic::Status;
 
 use super::{
     hello::Accepted,
-    pace,
     triggers::{self, Trigger, Triggers},
 };
 use crate::{
