@@ -9,6 +9,7 @@
 
 pub mod accused;
 pub mod asking;
+pub mod admission;
 mod baseline;
 pub mod blast;
 pub mod breaker;
@@ -26,6 +27,7 @@ pub mod plan;
 pub mod policy;
 pub mod probing;
 pub mod quota;
+pub mod reporting;
 pub mod shed;
 pub mod steering;
 pub mod step;

@@ -2,14 +2,15 @@
 
 use std::{sync::Arc, time::Instant};
 
+use breaker_core::plan::bands::Placed;
+
 use crate::admit::{
     backend::{Backend, BackendIndex},
     gate::{Asking, CoreGate, MakeRoom, refusal},
     permit::Permit,
     refusal::Refusal,
+    rule::Answer,
     service::{Service, Wish},
-    stance::Answer,
-    steer::Placed,
     way::Course,
 };
 

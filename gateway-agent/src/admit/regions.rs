@@ -2,15 +2,19 @@
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
+use breaker_core::{
+    admission::retry_after,
+    plan::bands::{Bands, Placed},
+};
+
 use crate::admit::{
     backend::Backend,
     gate::{Asking, refused},
     permit::Permit,
     recorder::Tally,
     refusal::{Denied, Shed},
+    rule::Answer,
     service::Service,
-    stance::{Answer, later},
-    steer::{Bands, Placed},
 };
 
 impl Asking<'_> {
@@ -125,7 +129,7 @@ impl Asking<'_> {
                 Err(refused(home, self.turned(&stance, reason, None)))
             }
             _ => Err(Denied::Shed(Shed {
-                retry_after: later(shed, self.gate.roll()),
+                retry_after: retry_after::without_room(shed, self.gate.roll()),
                 version: self.way.version,
                 service: service.name.clone(),
             })),
