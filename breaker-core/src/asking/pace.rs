@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
+use crate::reporting;
+
 /// Agents report this often in calm times.
-pub const CALM_REPORTS: Duration = Duration::from_secs(1);
+pub const CALM_REPORTS: Duration = reporting::CALM;
 
 /// And this often when something is wrong,
-const HOT_REPORTS: Duration = Duration::from_millis(100);
+const HOT_REPORTS: Duration = reporting::HOT;
 
 /// but so much apart for each agent there is: a breaker that opens makes all of them report.
 const HOT_FOR_EACH: Duration = Duration::from_micros(500);

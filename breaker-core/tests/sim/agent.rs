@@ -1,34 +1,26 @@
-//! The gateway's side: admission, outcomes, reports at the calm, hot and
-//! expedited rates, trial leases.
+//! The gateway's side: requests, outcomes and trial leases, with the real rules for admission and
+//! reporting.
 
 use std::time::Duration;
 
 use breaker_core::{
     Breaker, BreakerPolicy, Counts, PopId, Timestamp, TrialLease,
+    asking::pace,
     breaker::{StateName, TrialOutcome, Version},
+    reporting::{CalmRound, Pace, Rhythm, Urgency},
     window::SLOT,
 };
 
 use super::{
-    Event, Micros, ToAgent, ToReplica, World, ms, pop_id,
-    replica::{Report, Slot},
-    secs,
+    Event, Micros, ToAgent, ToReplica, World,
+    figures::{Report, Slot},
+    ms,
 };
 
 /// The backend's own latency.
 const SERVICE_TIME: Micros = ms(5);
 /// A route's timeout: nothing takes longer.
 const LONGEST_SERVICE: Duration = Duration::from_secs(2);
-const CALM: Micros = secs(1);
-const HOT: Micros = ms(100);
-const CLOSEST: Micros = ms(20);
-/// A failure keeps an agent hot for this long.
-const HOT_FOR: Micros = secs(5);
-/// Prompt for this long after it was asked.
-const PROMPT_FOR: Micros = secs(1);
-/// Expedited reports: 10 a second, bursts of 5.
-const BUDGET: f64 = 5.0;
-const REFILL_PER_MICRO: f64 = 10.0 / 1e6;
 
 pub struct Agent {
     pub pop: PopId,
@@ -47,18 +39,17 @@ pub struct Agent {
     /// Refused by the throttle or the ramp.
     refused: u64,
     sequence: u64,
-    last_report: Micros,
-    hot_until: Micros,
-    prompt_until: Micros,
-    urgent: bool,
-    tokens: f64,
-    tokens_at: Micros,
+    in_flight: u64,
+    rhythm: Rhythm,
+    urgency: Urgency,
+    pace: Pace,
+    calm_round: CalmRound,
 }
 
 impl Agent {
-    pub fn new(_index: usize, pop: usize, replica: usize) -> Self {
+    pub fn new(pop: PopId, replica: usize) -> Self {
         Self {
-            pop: pop_id(pop),
+            pop,
             up: true,
             life: 0,
             replica,
@@ -70,20 +61,18 @@ impl Agent {
             demand: 0,
             refused: 0,
             sequence: 0,
-            last_report: 0,
-            hot_until: 0,
-            prompt_until: 0,
-            urgent: false,
-            tokens: BUDGET,
-            tokens_at: 0,
+            in_flight: 0,
+            rhythm: Rhythm::default(),
+            urgency: Urgency::default(),
+            pace: Pace::default(),
+            calm_round: CalmRound::default(),
         }
     }
 
     pub fn restarted(&self) -> Self {
         Self {
-            pop: self.pop.clone(),
             life: self.life + 1,
-            ..Self::new(0, 0, self.replica)
+            ..Self::new(self.pop.clone(), self.replica)
         }
     }
 
@@ -96,23 +85,27 @@ impl Agent {
     /// A lease is worth something only while its circuit is HALF_OPEN, and while
     /// a request can still end before the lease does.
     fn take_lease(&mut self, policy: &BreakerPolicy, now: Timestamp) -> Option<TrialLease> {
-        let half_open = self
-            .applied
-            .as_ref()
-            .is_some_and(|b| b.state(policy, Some(&self.pop)) == StateName::HalfOpen);
+        let half_open = self.state(policy) == StateName::HalfOpen;
         self.lease
             .take_if(|lease| half_open && lease.expires >= now + LONGEST_SERVICE)
     }
 
-    fn spend_token(&mut self, now: Micros) -> bool {
-        let refill = (now - self.tokens_at) as f64 * REFILL_PER_MICRO;
-        self.tokens = (self.tokens + refill).min(BUDGET);
-        self.tokens_at = now;
-        let spent = self.tokens >= 1.0;
-        if spent {
-            self.tokens -= 1.0;
+    fn state(&self, policy: &BreakerPolicy) -> StateName {
+        let applied = self.applied.as_ref();
+        applied.map_or(StateName::Closed, |b| b.state(policy, Some(&self.pop)))
+    }
+
+    /// `hot` is the interval of hot reports.
+    fn is_report_due(&mut self, policy: &BreakerPolicy, hot: Duration, now: Timestamp) -> bool {
+        if self.rhythm.is_urgent() && self.pace.allow(now) {
+            return true;
         }
-        spent
+        if self.slots.is_empty() && self.demand == 0 {
+            return self.rhythm.empty_due_at(now) == Some(now);
+        }
+        let is_calm = self.admission(policy, now) >= 1.0;
+        let calm_at = is_calm.then(|| self.calm_round.due_at());
+        self.rhythm.due_at(now, calm_at, hot) <= now
     }
 }
 
@@ -131,6 +124,7 @@ impl World {
             agent.refused += u64::from(admission > 0.0);
             return;
         }
+        agent.in_flight += 1;
         self.reached.push((self.now, index));
         if let Some(id) = &trial {
             self.trials_in_flight.push(id.clone());
@@ -151,11 +145,12 @@ impl World {
     pub(super) fn outcome(&mut self, index: usize, life: u64, failed: bool, trial: Option<String>) {
         self.trials_in_flight
             .retain(|id| Some(id) != trial.as_ref());
-        let (now, overloads) = (self.now, self.setup.overloads);
+        let (now, overloads) = (self.time(), self.setup.overloads);
         let agent = &mut self.agents[index];
         if agent.life != life || !agent.up {
             return;
         }
+        agent.in_flight -= 1;
         if let Some(id) = trial {
             let outcome = if failed {
                 TrialOutcome::Failed
@@ -176,36 +171,26 @@ impl World {
             overloads: u64::from(failed && overloads),
             slow: 0,
         };
-        let slot = now / 1000 / SLOT.as_millis() as u64;
+        let slot = now.as_millis() / SLOT.as_millis() as u64;
         match agent.slots.last_mut() {
             Some((at, sum)) if *at == slot => *sum += counts,
             _ => agent.slots.push((slot, counts)),
         }
-        if failed {
-            agent.urgent = true;
-            agent.hot_until = now + HOT_FOR;
+        if agent.urgency.note(now, counts) {
+            agent.rhythm.failed(now);
             self.report_if_due(index);
         }
     }
 
     pub(super) fn report_if_due(&mut self, index: usize) {
-        let (now, policy) = (self.now, &self.setup.policy);
-        let time = self.time();
+        let (now, policy) = (self.time(), &self.setup.policy);
+        let hot = pace::hot_reports(self.agents.len() / self.replicas.len());
         let agent = &mut self.agents[index];
-        let since = now - agent.last_report;
-        let hot = now < agent.hot_until || agent.admission(policy, time) < 1.0;
-        let interval = match (now < agent.prompt_until, hot) {
-            (true, _) => CLOSEST,
-            (_, true) => HOT,
-            _ => CALM,
-        };
-        let expedited = || agent.urgent && since >= CLOSEST;
-        let due = since >= interval || (expedited() && agent.spend_token(now));
-        if !agent.up || !due {
+        if !agent.up || !agent.is_report_due(policy, hot, now) {
             return;
         }
         let slots = std::mem::take(&mut agent.slots);
-        let age = |slot: u64| now / 1000 - slot * SLOT.as_millis() as u64;
+        let age = |slot: u64| now.as_millis() - slot * SLOT.as_millis() as u64;
         let report = Report {
             life: agent.life,
             sequence: agent.sequence,
@@ -218,10 +203,11 @@ impl World {
                 .collect(),
             demand: std::mem::take(&mut agent.demand),
             refused: std::mem::take(&mut agent.refused),
-            urgent: std::mem::take(&mut agent.urgent),
+            in_flight: agent.in_flight,
         };
         agent.sequence += 1;
-        agent.last_report = now;
+        agent.rhythm.told(now);
+        agent.calm_round.told(now, pace::CALM_REPORTS);
         let replica = agent.replica;
         self.send(|| Event::AtReplica {
             replica,
@@ -261,8 +247,12 @@ impl World {
                     .as_ref()
                     .is_none_or(|held| held.version < breaker.version);
                 if newer {
+                    let before = agent.state(&self.setup.policy);
                     agent.history.push(breaker.version);
                     agent.applied = Some(*breaker);
+                    if agent.state(&self.setup.policy) != before {
+                        agent.rhythm.put_off(now);
+                    }
                 }
             }
             ToAgent::Grant(lease, life) => {
@@ -273,8 +263,7 @@ impl World {
                 }
             }
             ToAgent::ReportNow => {
-                agent.prompt_until = self.now + PROMPT_FOR;
-                agent.hot_until = self.now + HOT_FOR;
+                agent.rhythm.asked(now);
                 self.report_if_due(index);
             }
         }

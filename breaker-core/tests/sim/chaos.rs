@@ -1,6 +1,6 @@
 //! Crashes and outages.
 
-use super::{Event, Micros, World, ms, secs};
+use super::{Event, Micros, World, ms, replica::Replica, secs};
 
 pub enum Chaos {
     /// Something breaks now and then, until this time.
@@ -23,8 +23,8 @@ impl World {
             Chaos::Season(_) => {}
             Chaos::AgentUp(agent) => self.agents[agent] = self.agents[agent].restarted(),
             Chaos::ReplicaUp(replica) => {
-                self.replicas[replica] = self.replicas[replica].restarted();
-                let life = self.replicas[replica].life;
+                let life = self.replicas[replica].life + 1;
+                self.replicas[replica] = Replica::started(life);
                 self.after(0, Event::ReplicaTick { replica, life });
             }
             Chaos::StoreUp => self.store.up = true,

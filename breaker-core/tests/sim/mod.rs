@@ -1,26 +1,34 @@
 //! A fleet in virtual time: agents in POPs, replicas, and a store with a
 //! compare-and-set, over a network that delays, reorders, loses and duplicates.
 //! One seed repeats one run.
+//!
+//! The rules are the product's: the controller, asking, reporting and admission. There is one backend
+//! in one region, and agents have no local breakers and report no latencies.
 
 // Each test file uses its own part of the simulator.
 #![allow(dead_code, unreachable_pub)]
 
 pub mod agent;
 pub mod chaos;
+pub mod figures;
 pub mod replica;
 pub mod rng;
 
 use std::{
+    cell::Cell,
     cmp::Reverse,
     collections::{BTreeMap, BinaryHeap},
+    time::Duration,
 };
 
 use agent::Agent;
 use breaker_core::{
-    AgentId, Breaker, BreakerPolicy, FleetView, PopId, Timestamp, TrialLease, Window,
+    AgentId, Breaker, BreakerPolicy, FleetView, PopId, Timestamp, TrialLease,
+    asking::SecondTurn,
     breaker::{Happening, TrialOutcome},
 };
-use replica::{Replica, Report};
+use figures::{Register, Report};
+use replica::Replica;
 use rng::Rng;
 
 /// Microseconds of virtual time.
@@ -32,6 +40,10 @@ pub const fn ms(ms: u64) -> Micros {
 
 pub const fn secs(secs: u64) -> Micros {
     secs * 1_000_000
+}
+
+pub const fn micros(time: Duration) -> Micros {
+    time.as_micros() as Micros
 }
 
 #[derive(Debug, Clone)]
@@ -104,6 +116,14 @@ pub enum Event {
         replica: usize,
         life: u64,
     },
+    Look {
+        replica: usize,
+    },
+    AskOthers {
+        replica: usize,
+        life: u64,
+        turn: SecondTurn<usize>,
+    },
     /// The store notifies replicas of a change.
     Hint {
         replica: usize,
@@ -161,9 +181,8 @@ pub enum ToAgent {
 pub struct Store {
     pub up: bool,
     pub breaker: Breaker,
-    pub registers: BTreeMap<usize, (Timestamp, FleetView)>,
-    /// Beside the registers: requests refused by the throttle and the ramp.
-    pub metered: BTreeMap<usize, Window>,
+    /// By replica, with the time of writing.
+    pub registers: BTreeMap<usize, (Timestamp, Register)>,
     /// Everything ever committed, with what happened.
     pub history: Vec<(Timestamp, Breaker, Vec<Happening>)>,
 }
@@ -177,6 +196,8 @@ pub struct World {
     pub agents: Vec<Agent>,
     pub replicas: Vec<Replica>,
     pub store: Store,
+    /// Leases so far.
+    leases: Cell<u64>,
     pub fault: Fault,
     /// Requests that reached the backend: time and agent.
     pub reached: Vec<(Micros, usize)>,
@@ -189,14 +210,13 @@ impl World {
     pub fn new(setup: Setup, fault: Fault) -> Self {
         let mut rng = Rng::new(setup.seed);
         let agents: Vec<Agent> = (0..setup.weights.len())
-            .map(|i| Agent::new(i, i % setup.pops, i % setup.replicas))
+            .map(|i| Agent::new(pop_id(i % setup.pops), i % setup.replicas))
             .collect();
-        let replicas = (0..setup.replicas).map(Replica::new).collect();
+        let replicas = (0..setup.replicas).map(|_| Replica::started(0)).collect();
         let store = Store {
             up: true,
             breaker: Breaker::new(1, Timestamp::default()),
             registers: BTreeMap::new(),
-            metered: BTreeMap::new(),
             history: Vec::new(),
         };
         let ticks: Vec<Micros> = agents.iter().map(|_| rng.between(0, 20_000)).collect();
@@ -208,6 +228,7 @@ impl World {
             agents,
             replicas,
             store,
+            leases: Cell::new(0),
             fault,
             reached: Vec::new(),
             trials_in_flight: Vec::new(),
@@ -299,7 +320,9 @@ impl World {
             } => self.at_replica(replica, agent, message),
             Event::AtAgent { agent, message } => self.at_agent(agent, message),
             Event::ReplicaTick { replica, life } => self.replica_tick(replica, life),
-            Event::Hint { replica } => self.sync_soon(replica),
+            Event::Look { replica } => self.look_if_due(replica),
+            Event::AskOthers { replica, life, turn } => self.ask_others(replica, life, turn),
+            Event::Hint { replica } => self.look_in(replica, 0),
             Event::Commit {
                 replica,
                 life,
@@ -320,13 +343,28 @@ impl World {
 
     /// The merged view of all replicas' current registers.
     pub fn view(&self) -> FleetView {
-        let mut view = FleetView::default();
+        self.registers().view
+    }
+
+    /// The sum of all current registers, with the agents that are known and connected.
+    fn registers(&self) -> Register {
+        let mut sum = Register::default();
         for (written, register) in self.store.registers.values() {
             if self.time().since(*written) < replica::REGISTER_LIFE {
-                view.merge(register);
+                sum.add(register);
             }
         }
-        view
+        let mut connected = BTreeMap::<&PopId, u32>::new();
+        for agent in &self.agents {
+            let is_connected = agent.up && self.replicas[agent.replica].up;
+            *connected.entry(&agent.pop).or_default() += u32::from(is_connected);
+        }
+        sum.view.agents_known = self.agents.len() as u32;
+        sum.view.agents_reporting = connected.values().sum();
+        for pop in &mut sum.view.pops {
+            pop.connected = connected[&pop.pop];
+        }
+        sum
     }
 
     /// Transitions so far, as (POP, from, to).

@@ -1,0 +1,216 @@
+//! What one replica knows from its agents' reports, and the register that it shares with the others.
+
+use std::{cell::Cell, collections::BTreeMap, time::Duration};
+
+use breaker_core::{
+    AgentId, Baseline, BreakerPolicy, Counts, FleetView, PopId, PopView, Timestamp, Window,
+    asking::Refusals,
+    breaker::TrialCandidate,
+    controller::{CANDIDATES_TOLD, Surroundings},
+};
+
+use super::agent_id;
+
+/// Demand this recent makes an agent a candidate for a trial.
+const LATELY: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+pub struct Slot {
+    pub age_ms: u64,
+    pub counts: Counts,
+}
+
+#[derive(Clone)]
+pub struct Report {
+    pub life: u64,
+    pub sequence: u64,
+    pub slots: Vec<Slot>,
+    pub demand: u64,
+    pub refused: u64,
+    pub in_flight: u64,
+}
+
+/// What a report means for the replica.
+#[derive(Default)]
+pub struct Intake {
+    /// It has failures or overloads.
+    pub urgent: bool,
+    /// The backend refuses enough to ask the other agents.
+    pub overloaded: bool,
+}
+
+/// One replica's figures, or the sum of all.
+#[derive(Clone, Default)]
+pub struct Register {
+    pub view: FleetView,
+    /// Requests refused by the throttle and the ramp.
+    pub metered: Window,
+    /// Requests a second.
+    pub demand: f64,
+    pub wanting: Vec<TrialCandidate>,
+}
+
+impl Register {
+    pub fn add(&mut self, other: &Self) {
+        self.view.merge(&other.view);
+        self.metered.merge(&other.metered);
+        self.demand += other.demand;
+        self.wanting.extend_from_slice(&other.wanting);
+    }
+}
+
+struct AgentFigures {
+    id: AgentId,
+    pop: PopId,
+    window: Window,
+    /// Its demand, as requests.
+    wanted: Window,
+    /// Life and sequence of its newest report.
+    newest: Option<(u64, u64)>,
+    last_report: Timestamp,
+    /// When it last reported a request in flight.
+    busy: Timestamp,
+}
+
+#[derive(Default)]
+pub struct Figures {
+    agents: BTreeMap<usize, AgentFigures>,
+    metered: Window,
+    refusals: Refusals,
+}
+
+impl Figures {
+    /// Takes in a report, unless a newer one came first.
+    pub fn record(&mut self, agent: usize, pop: &PopId, report: Report, now: Timestamp) -> Intake {
+        let known = self.agents.entry(agent).or_insert_with(|| AgentFigures {
+            id: agent_id(agent),
+            pop: pop.clone(),
+            window: Window::default(),
+            wanted: Window::default(),
+            newest: None,
+            last_report: now,
+            busy: now,
+        });
+        let order = Some((report.life, report.sequence));
+        if known.newest >= order {
+            return Intake::default();
+        }
+        known.newest = order;
+        known.last_report = now;
+        if report.in_flight > 0 {
+            known.busy = now;
+        }
+        known.wanted.record(now, requests(report.demand));
+        self.metered.record(now, requests(report.refused));
+        let mut sum = Counts::default();
+        for Slot { age_ms, counts } in report.slots {
+            known.window.record(now - Duration::from_millis(age_ms), counts);
+            sum += counts;
+        }
+        Intake {
+            urgent: sum.failures + sum.overloads > 0,
+            overloaded: self.refusals.add(sum.overloads as u32, now),
+        }
+    }
+
+    /// Agents that lately used the backend.
+    pub fn users(&self) -> Vec<(usize, PopId)> {
+        let agents = self.agents.iter();
+        agents.map(|(at, known)| (*at, known.pop.clone())).collect()
+    }
+
+    /// The agent with this name, and the life that it last reported in.
+    pub fn session(&self, id: &AgentId) -> Option<(usize, u64)> {
+        let (agent, known) = self.agents.iter().find(|(_, known)| known.id == *id)?;
+        known.newest.map(|(life, _)| (*agent, life))
+    }
+
+    /// Forgets what is old, and sums up the rest. The worst agents are those since `since`.
+    pub fn register(
+        &mut self,
+        policy: &BreakerPolicy,
+        baseline: Baseline,
+        since: Timestamp,
+        now: Timestamp,
+    ) -> Register {
+        let keep = policy.window;
+        self.metered.compact(now, keep);
+        self.agents.retain(|_, known| now.since(known.last_report) <= keep);
+        let mut wanted = 0;
+        for known in self.agents.values_mut() {
+            known.window.compact(now, keep);
+            known.wanted.compact(now, keep);
+            wanted += known.wanted.total_since(now - keep).requests;
+        }
+        let mut by_pop: BTreeMap<&PopId, Vec<&AgentFigures>> = BTreeMap::new();
+        for known in self.agents.values() {
+            by_pop.entry(&known.pop).or_default().push(known);
+        }
+        let pops = by_pop.into_iter().map(|(pop, agents)| {
+            let windows = agents.iter().map(|known| (&known.id, &known.window));
+            let view = PopView::of_agents(pop.clone(), windows, policy, baseline, since);
+            let active = agents.iter().filter(|known| !known.window.is_empty());
+            let without_failures = active.clone().filter(|known| !known.window.has_trouble());
+            view.heard(active.map(|known| known.last_report).collect())
+                .partly_heard(without_failures.map(|known| known.last_report).collect())
+        });
+        Register {
+            view: FleetView {
+                pops: pops.collect(),
+                baseline,
+                ..FleetView::default()
+            },
+            metered: self.metered.clone(),
+            demand: wanted as f64 / keep.as_secs_f64(),
+            wanting: self.candidates(now).take(CANDIDATES_TOLD).collect(),
+        }
+    }
+
+    fn candidates(&self, now: Timestamp) -> impl Iterator<Item = TrialCandidate> {
+        self.agents.values().filter_map(move |known| {
+            let wanted = known.wanted.total_since(now - LATELY).requests;
+            let demand = wanted as f64 / LATELY.as_secs_f64();
+            (wanted > 0).then(|| TrialCandidate {
+                agent: known.id.clone(),
+                pop: known.pop.clone(),
+                demand,
+                idempotent: demand,
+            })
+        })
+    }
+}
+
+/// Answers the controller's questions: there are no health checks, drills or other backends.
+pub struct ReplicaSurroundings<'a> {
+    pub figures: &'a Figures,
+    /// Leases of all replicas so far.
+    pub leases: &'a Cell<u64>,
+}
+
+impl Surroundings for ReplicaSurroundings<'_> {
+    fn trial_candidates(&self, now: Timestamp) -> Vec<TrialCandidate> {
+        self.figures.candidates(now).collect()
+    }
+
+    fn lease_id(&self) -> String {
+        self.leases.set(self.leases.get() + 1);
+        self.leases.get().to_string()
+    }
+
+    fn idle_for(&self, agent: &AgentId, since: Timestamp) -> Duration {
+        let mut agents = self.figures.agents.values();
+        let known = agents.find(|known| known.id == *agent);
+        known.map_or(Duration::ZERO, |known| known.last_report.since(known.busy.max(since)))
+    }
+
+    fn can_ask(&self) -> bool {
+        true
+    }
+}
+
+fn requests(requests: u64) -> Counts {
+    Counts {
+        requests,
+        ..Counts::default()
+    }
+}
