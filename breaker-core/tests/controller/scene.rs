@@ -1,0 +1,216 @@
+//! One controller and its breaker, on scripted observations.
+
+use std::{cell::Cell, time::Duration};
+
+use breaker_core::{
+    AgentId, Breaker, BreakerPolicy, Circuit, Counts, FleetView, PopId, PopView, Timestamp, Window,
+    breaker::{Happening, StateName, TrialCandidate, TrialOutcome},
+    controller::{Conclusion, Controller, HOT, Observations, Surroundings, TrialResult},
+};
+
+pub(crate) const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+/// What each of the two agents sees in one tick.
+pub(crate) const SERVED: Counts = counts(0, 0, 0);
+pub(crate) const FAILED: Counts = counts(10, 0, 0);
+pub(crate) const REFUSED: Counts = counts(0, 10, 0);
+pub(crate) const SLOW: Counts = counts(0, 0, 10);
+pub(crate) const NOTHING: Counts = Counts {
+    requests: 0,
+    ..SERVED
+};
+
+const fn counts(failures: u64, overloads: u64, slow: u64) -> Counts {
+    Counts {
+        requests: 10,
+        failures,
+        overloads,
+        slow,
+    }
+}
+
+/// The answers to the controller's questions.
+#[derive(Default)]
+pub(crate) struct Around {
+    pub(crate) candidates: Vec<TrialCandidate>,
+    pub(crate) idle_for: Duration,
+    pub(crate) probe_succeeded: Option<Timestamp>,
+    pub(crate) unhealthy: bool,
+    pub(crate) at_blast_limit: bool,
+    pub(crate) drill_ended: bool,
+    pub(crate) another_replica_meters: bool,
+    /// Questions that cost a pass over all agents or backends.
+    pub(crate) costly_questions: Cell<u32>,
+    leases: Cell<u32>,
+}
+
+impl Surroundings for Around {
+    fn trial_candidates(&self, _: Timestamp) -> Vec<TrialCandidate> {
+        self.costly_questions.update(|count| count + 1);
+        self.candidates.clone()
+    }
+
+    fn lease_id(&self) -> String {
+        self.leases.update(|count| count + 1);
+        self.leases.get().to_string()
+    }
+
+    fn idle_for(&self, _: &AgentId, _: Timestamp) -> Duration {
+        self.idle_for
+    }
+
+    fn probe_succeeded(&self, _: Option<&PopId>) -> Option<Timestamp> {
+        self.probe_succeeded
+    }
+
+    fn is_unhealthy_at(&self, _: &PopId) -> bool {
+        self.unhealthy
+    }
+
+    fn may_open(&self, _: Timestamp) -> bool {
+        self.costly_questions.update(|count| count + 1);
+        !self.at_blast_limit
+    }
+
+    fn is_left_by_drill(&self, breaker: &Breaker, _: Timestamp) -> bool {
+        self.drill_ended && !breaker.is_steady()
+    }
+
+    fn can_ask(&self) -> bool {
+        true
+    }
+
+    fn meters_slowness(&self) -> bool {
+        !self.another_replica_meters
+    }
+}
+
+/// Two agents in one POP, each with 100 requests a second that usually take 10 ms.
+pub(crate) struct Scene {
+    pub(crate) now: Timestamp,
+    pub(crate) policy: BreakerPolicy,
+    pub(crate) breaker: Breaker,
+    pub(crate) controller: Controller,
+    pub(crate) around: Around,
+    pub(crate) happenings: Vec<Happening>,
+    pub(crate) waiting: u64,
+    pub(crate) took: Duration,
+    pub(crate) retry_after: [Option<Duration>; 2],
+    pub(crate) check_interval: Option<Duration>,
+    pub(crate) idle_interval: Option<Duration>,
+    pub(crate) agents_reporting: u32,
+    /// The agents' last reports; `None`: just now.
+    pub(crate) heard: Option<Timestamp>,
+    agents: [AgentId; 2],
+    /// The same at both agents.
+    window: Window,
+}
+
+impl Scene {
+    pub(crate) fn new() -> Self {
+        let now = Timestamp::from_millis(1_000_000);
+        let agents = ["a", "b"].map(|name| AgentId::new(name).expect("a valid name"));
+        let wants = |agent: &AgentId| TrialCandidate {
+            agent: agent.clone(),
+            pop: pop(),
+            demand: 100.0,
+            idempotent: 100.0,
+        };
+        Self {
+            now,
+            policy: BreakerPolicy::default(),
+            breaker: Breaker::new(1, now),
+            controller: Controller::default(),
+            around: Around {
+                candidates: agents.iter().map(wants).collect(),
+                ..Around::default()
+            },
+            happenings: Vec::new(),
+            waiting: 2,
+            took: Duration::from_millis(10),
+            retry_after: [None; 2],
+            check_interval: None,
+            idle_interval: None,
+            agents_reporting: 2,
+            heard: None,
+            agents,
+            window: Window::default(),
+        }
+    }
+
+    /// A backend whose open period has just ended.
+    pub(crate) fn about_to_be_tried() -> Self {
+        let mut scene = Self::new();
+        scene.breaker.fleet = Circuit::Open {
+            since: scene.now - secs(30),
+            until: scene.now,
+            trips: 1,
+        };
+        scene
+    }
+
+    /// Each agent sees `counts` every 100 ms, and a look follows. Returns the last one's result.
+    pub(crate) fn run(&mut self, lasting: Duration, counts: Counts) -> Conclusion {
+        for _ in 1..lasting.as_millis() / HOT.as_millis() {
+            self.tick(counts);
+        }
+        self.tick(counts)
+    }
+
+    pub(crate) fn tick(&mut self, counts: Counts) -> Conclusion {
+        self.now = self.now + HOT;
+        self.window.record(self.now, counts);
+        self.window.compact(self.now, self.policy.window);
+        let (view, metered) = (self.view(), Window::default());
+        let mut observed = Observations::new(&view, 0.5);
+        observed.own_view = Some(&view);
+        observed.metered = Some(&metered);
+        observed.demand = Some(self.around.candidates.iter().map(|c| c.demand).sum());
+        observed.wanting = &self.around.candidates;
+        observed.retry_after = self.retry_after;
+        observed.waiting = self.waiting;
+        observed.timed = 1;
+        observed.took_us = self.took.as_micros() as u64;
+        observed.usual_us = 10_000;
+        observed.check_interval = self.check_interval;
+        observed.idle_interval = self.idle_interval;
+        let look = self.controller.look(&observed, &self.policy);
+        let (conclusion, happenings) = look.run(&mut self.breaker, &self.around, self.now);
+        self.happenings.extend(happenings);
+        conclusion
+    }
+
+    pub(crate) fn view(&self) -> FleetView {
+        let (baseline, since) = (self.controller.baseline(), self.breaker.evidence_since());
+        let windows = self.agents.iter().map(|agent| (agent, &self.window));
+        let view = PopView::of_agents(pop(), windows, &self.policy, baseline, since);
+        FleetView {
+            pops: vec![view.heard(vec![self.heard.unwrap_or(self.now); 2])],
+            baseline,
+            agents_known: 2,
+            agents_reporting: self.agents_reporting,
+        }
+    }
+
+    pub(crate) fn state(&self) -> StateName {
+        self.breaker.fleet.state()
+    }
+
+    /// The agents that hold a lease.
+    pub(crate) fn lessees(&self) -> Vec<&str> {
+        let leases = self.breaker.fleet.leases().iter();
+        leases.map(|lease| lease.agent.as_str()).collect()
+    }
+
+    /// The first lease's trial ends.
+    pub(crate) fn end_trial(&mut self, outcome: TrialOutcome, slow: bool) {
+        let lease = self.breaker.fleet.leases()[0].id.clone();
+        self.controller.trial_ended(TrialResult::new(lease, outcome, slow));
+    }
+}
+
+fn pop() -> PopId {
+    PopId::new("fra1").expect("a valid name")
+}
