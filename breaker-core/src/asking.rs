@@ -84,7 +84,11 @@ impl Asking {
 
     /// Asks so that the throttle knows what the backend serves. Of many agents none is asked at once:
     /// the answers would be too early to show that it is down, and would delay those that do.
-    pub fn for_throttle<Agent>(&mut self, users: Vec<(Agent, PopId)>, now: Timestamp) -> Turns<Agent> {
+    pub fn for_throttle<Agent>(
+        &mut self,
+        users: Vec<(Agent, PopId)>,
+        now: Timestamp,
+    ) -> Turns<Agent> {
         match users.len() <= FEW {
             true => self.for_verdict(|| users, now),
             false => Turns {
@@ -127,7 +131,11 @@ impl Asking {
         is_due(self.for_throttle, AGAIN_AFTER, now) && is_due(self.at_all, AGAIN_SOON, now)
     }
 
-    fn unless_just_asked<User>(&mut self, users: impl FnOnce() -> Vec<User>, now: Timestamp) -> Vec<User> {
+    fn unless_just_asked<User>(
+        &mut self,
+        users: impl FnOnce() -> Vec<User>,
+        now: Timestamp,
+    ) -> Vec<User> {
         match take_if_due(&mut self.at_all, AGAIN_SOON, now) {
             true => users(),
             false => Vec::new(),
@@ -217,7 +225,8 @@ mod tests {
                 asking.for_verdict(|| users(600), START);
             }
             let turn = turns.second.expect("there are many");
-            let all = asking.second_turn(turn, StateName::Closed, || users(600), START + OTHERS_AFTER);
+            let all =
+                asking.second_turn(turn, StateName::Closed, || users(600), START + OTHERS_AFTER);
             assert_eq!(all.len(), asked);
         }
     }

@@ -8,8 +8,8 @@
 #![warn(missing_docs)]
 
 pub mod accused;
-pub mod asking;
 pub mod admission;
+pub mod asking;
 mod baseline;
 pub mod blast;
 pub mod breaker;

@@ -107,7 +107,12 @@ impl Figures {
     }
 
     /// For how long after `since` it has reported that.
-    pub(crate) fn idle_for(&self, name: &BackendName, agent: &AgentId, since: Timestamp) -> Duration {
+    pub(crate) fn idle_for(
+        &self,
+        name: &BackendName,
+        agent: &AgentId,
+        since: Timestamp,
+    ) -> Duration {
         let backends = self.lock();
         let agent = backends.get(name).and_then(|b| b.agents.get(agent));
         agent.map_or(Duration::ZERO, |a| a.last_report.since(a.busy.max(since)))

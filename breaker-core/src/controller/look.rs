@@ -288,7 +288,8 @@ impl<'a> Look<'a> {
     }
 
     fn decision(&self, proposal: Proposal) -> Option<Decision<'_>> {
-        let wants_reports = matches!(proposal, Proposal::Tick { wants_reports, .. } if wants_reports);
+        let wants_reports =
+            matches!(proposal, Proposal::Tick { wants_reports, .. } if wants_reports);
         let input = match proposal {
             Proposal::Input(input) => input,
             Proposal::EndTrial => self.controller.trials.last()?.input(self.observed),

@@ -38,7 +38,11 @@ pub(super) fn cause(
 
 /// `None` without usual latencies, which older agents do not report.
 fn flow(observed: &Observations<'_>, now: Timestamp) -> Option<Flow> {
-    let each = |all_us: u64| all_us.checked_div(observed.timed).map(Duration::from_micros);
+    let each = |all_us: u64| {
+        all_us
+            .checked_div(observed.timed)
+            .map(Duration::from_micros)
+    };
     let (took, usual) = (each(observed.took_us)?, each(observed.usual_us)?);
     let without_overloads = |window: &Window| {
         let counts = window.total_since(now - SPAN);

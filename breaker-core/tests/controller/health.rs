@@ -16,7 +16,11 @@ fn both(scene: &Scene, evidence: Option<&Evidence>) -> [Availability; 2] {
 #[test]
 fn a_backend_is_alone_unless_another_region_admits_and_is_neither_drained_nor_unhealthy() {
     let ramping = Availability::admitting(0.1);
-    let unable = [Availability::admitting(0.0), ramping.drained(true), ramping.unhealthy(true)];
+    let unable = [
+        Availability::admitting(0.0),
+        ramping.drained(true),
+        ramping.unhealthy(true),
+    ];
     assert!(is_alone([]) && is_alone(unable));
     assert!(!is_alone(unable.into_iter().chain([ramping])));
 }
@@ -25,7 +29,11 @@ fn a_backend_is_alone_unless_another_region_admits_and_is_neither_drained_nor_un
 fn an_open_region_serves_only_in_a_mode_that_does_not_enforce() {
     let mut scene = Scene::new();
     scene.tick(FAILED);
-    for (mode, serves) in [(Mode::Enforce, false), (Mode::Shadow, true), (Mode::Disabled, true)] {
+    for (mode, serves) in [
+        (Mode::Enforce, false),
+        (Mode::Shadow, true),
+        (Mode::Disabled, true),
+    ] {
         scene.policy.mode = mode;
         assert_eq!(both(&scene, None).map(Availability::can_serve), [serves; 2]);
     }
@@ -50,7 +58,13 @@ fn the_plan_leaves_out_the_worst_witness() {
     let mut scene = Scene::new();
     let mut evidence = scene.tick(SERVED).verdict.evidence;
     evidence.overall.nats = 20.0;
-    assert_eq!(both(&scene, Some(&evidence)).map(Availability::is_failing), [true, false]);
+    assert_eq!(
+        both(&scene, Some(&evidence)).map(Availability::is_failing),
+        [true, false]
+    );
     evidence.score.nats = 20.0;
-    assert_eq!(both(&scene, Some(&evidence)).map(Availability::can_serve), [false; 2]);
+    assert_eq!(
+        both(&scene, Some(&evidence)).map(Availability::can_serve),
+        [false; 2]
+    );
 }

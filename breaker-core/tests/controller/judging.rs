@@ -45,7 +45,10 @@ fn the_blast_radius_limit_turns_a_trip_into_an_event() {
     scene.around.at_blast_limit = true;
     let conclusion = scene.tick(FAILED);
     assert_eq!(scene.state(), StateName::Closed);
-    assert!(matches!(scene.happenings[..], [Happening::ShadowTrip { limited: true, .. }]));
+    assert!(matches!(
+        scene.happenings[..],
+        [Happening::ShadowTrip { limited: true, .. }]
+    ));
     assert_eq!(conclusion.next_look, HOT);
 }
 
@@ -102,7 +105,13 @@ fn failures_that_open_nothing_do_not_become_normal() {
     let mut scene = Scene::new();
     scene.policy = scene.policy.alone();
     scene.run(secs(10), SERVED);
-    scene.run(secs(30), Counts { failures: 7, ..SERVED });
+    scene.run(
+        secs(30),
+        Counts {
+            failures: 7,
+            ..SERVED
+        },
+    );
     assert_eq!(scene.state(), StateName::Closed);
     assert_eq!(scene.controller.baseline().failures, 0);
 }

@@ -40,7 +40,10 @@ fn a_trials_result_outlasts_a_look_that_is_given_up() {
     let view = scene.view();
     let observed = Observations::new(&view, 0.5);
     let mut look = scene.controller.look(&observed, &scene.policy);
-    assert!(look.next(&scene.breaker, &scene.around, scene.now).is_some());
+    assert!(
+        look.next(&scene.breaker, &scene.around, scene.now)
+            .is_some()
+    );
     scene.tick(NOTHING);
     assert_eq!(scene.state(), StateName::Open);
 }

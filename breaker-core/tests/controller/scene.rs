@@ -207,7 +207,8 @@ impl Scene {
     /// The first lease's trial ends.
     pub(crate) fn end_trial(&mut self, outcome: TrialOutcome, slow: bool) {
         let lease = self.breaker.fleet.leases()[0].id.clone();
-        self.controller.trial_ended(TrialResult::new(lease, outcome, slow));
+        self.controller
+            .trial_ended(TrialResult::new(lease, outcome, slow));
     }
 }
 

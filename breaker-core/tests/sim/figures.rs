@@ -104,7 +104,9 @@ impl Figures {
         self.metered.record(now, requests(report.refused));
         let mut sum = Counts::default();
         for Slot { age_ms, counts } in report.slots {
-            known.window.record(now - Duration::from_millis(age_ms), counts);
+            known
+                .window
+                .record(now - Duration::from_millis(age_ms), counts);
             sum += counts;
         }
         Intake {
@@ -135,7 +137,8 @@ impl Figures {
     ) -> Register {
         let keep = policy.window;
         self.metered.compact(now, keep);
-        self.agents.retain(|_, known| now.since(known.last_report) <= keep);
+        self.agents
+            .retain(|_, known| now.since(known.last_report) <= keep);
         let mut wanted = 0;
         for known in self.agents.values_mut() {
             known.window.compact(now, keep);
@@ -200,7 +203,9 @@ impl Surroundings for ReplicaSurroundings<'_> {
     fn idle_for(&self, agent: &AgentId, since: Timestamp) -> Duration {
         let mut agents = self.figures.agents.values();
         let known = agents.find(|known| known.id == *agent);
-        known.map_or(Duration::ZERO, |known| known.last_report.since(known.busy.max(since)))
+        known.map_or(Duration::ZERO, |known| {
+            known.last_report.since(known.busy.max(since))
+        })
     }
 
     fn can_ask(&self) -> bool {

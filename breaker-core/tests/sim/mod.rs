@@ -321,7 +321,11 @@ impl World {
             Event::AtAgent { agent, message } => self.at_agent(agent, message),
             Event::ReplicaTick { replica, life } => self.replica_tick(replica, life),
             Event::Look { replica } => self.look_if_due(replica),
-            Event::AskOthers { replica, life, turn } => self.ask_others(replica, life, turn),
+            Event::AskOthers {
+                replica,
+                life,
+                turn,
+            } => self.ask_others(replica, life, turn),
             Event::Hint { replica } => self.look_in(replica, 0),
             Event::Commit {
                 replica,

@@ -77,7 +77,9 @@ impl World {
         }
         match message {
             ToReplica::Report(report) => {
-                let intake = it.figures.record(agent, &self.agents[agent].pop, report, now);
+                let intake = it
+                    .figures
+                    .record(agent, &self.agents[agent].pop, report, now);
                 let is_closed = it.state() == StateName::Closed;
                 let is_metered = intake.overloaded && self.setup.policy.overload_throttle;
                 if is_metered && it.asking.is_due_for_throttle(now) {
@@ -99,7 +101,14 @@ impl World {
         self.ask(replica, turns.first);
         if let Some(turn) = turns.second {
             let life = self.replicas[replica].life;
-            self.after(micros(OTHERS_AFTER), Event::AskOthers { replica, life, turn });
+            self.after(
+                micros(OTHERS_AFTER),
+                Event::AskOthers {
+                    replica,
+                    life,
+                    turn,
+                },
+            );
         }
     }
 
@@ -108,7 +117,9 @@ impl World {
         let it = &mut self.replicas[replica];
         if it.is_in(life) {
             let state = it.state();
-            let others = it.asking.second_turn(turn, state, || it.figures.users(), now);
+            let others = it
+                .asking
+                .second_turn(turn, state, || it.figures.users(), now);
             self.ask(replica, others);
         }
     }
@@ -172,7 +183,9 @@ impl World {
 
         let (it, policy) = (&mut self.replicas[replica], &self.setup.policy);
         let since = breaker.evidence_since().max(now - policy.window);
-        let own = it.figures.register(policy, it.controller.baseline(), since, now);
+        let own = it
+            .figures
+            .register(policy, it.controller.baseline(), since, now);
         self.store.registers.insert(replica, (now, own));
         let all = self.registers();
         let mut observed = Observations::new(&all.view, self.rng.unit());
@@ -210,7 +223,14 @@ impl World {
                 happenings,
                 results,
             });
-            self.after(STORE, Event::Commit { replica, life, proposal });
+            self.after(
+                STORE,
+                Event::Commit {
+                    replica,
+                    life,
+                    proposal,
+                },
+            );
         }
         micros(conclusion.next_look)
     }

@@ -12,8 +12,7 @@ use std::{
 };
 
 use breaker_core::{
-    BackendName, Breaker, BreakerPolicy, Mode, PopId, Timestamp, TripReason,
-    breaker::StateName,
+    BackendName, Breaker, BreakerPolicy, Mode, PopId, Timestamp, TripReason, breaker::StateName,
     controller::Controller,
 };
 

@@ -21,7 +21,11 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, BackendName, BreakerPolicy, Timestamp, controller::{self, TrialResult}, ids::ServiceName};
+use breaker_core::{
+    AgentId, BackendName, BreakerPolicy, Timestamp,
+    controller::{self, TrialResult},
+    ids::ServiceName,
+};
 use tokio::time::Instant;
 
 use crate::{

@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use breaker_core::{
     Accused, AgentId, BreakerPolicy, FleetView, PopId, PopView, Timestamp, Window, accused,
-    asking::Refusals,
-    breaker::TrialCandidate, evidence::Baseline,
+    asking::Refusals, breaker::TrialCandidate, evidence::Baseline,
 };
 use indexmap::IndexMap;
 

@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, iter::Sum, time::Duration};
 
 use breaker_core::{
-    AgentId, ByPriority, FleetView, Load, PopId, Timestamp, Window, breaker::TrialCandidate, controller::Observations,
-    evidence::Suspect, plan::RegionOrder,
+    AgentId, ByPriority, FleetView, Load, PopId, Timestamp, Window, breaker::TrialCandidate,
+    controller::Observations, evidence::Suspect, plan::RegionOrder,
 };
 
 /// One replica's figures for one backend. Views add up.

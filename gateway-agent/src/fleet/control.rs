@@ -12,7 +12,9 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::{BackendName, Steering, Timestamp, breaker::TrialOutcome, health, ids::ServiceName};
+use breaker_core::{
+    BackendName, Steering, Timestamp, breaker::TrialOutcome, health, ids::ServiceName,
+};
 use fleet_config::{CacheBytes, FleetConfig};
 use rampmeter_api::{
     convert::{decision::Decision, duration_up_to},

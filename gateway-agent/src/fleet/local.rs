@@ -148,7 +148,11 @@ impl Local {
             lease.give_back();
         }
         let outcome = lease.outcome()?;
-        Some(TrialResult::new(lease.id.clone(), outcome, lease.was_slow()))
+        Some(TrialResult::new(
+            lease.id.clone(),
+            outcome,
+            lease.was_slow(),
+        ))
     }
 
     /// Keeps requests from claiming a lease that the breaker no longer holds.

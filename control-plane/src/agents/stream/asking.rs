@@ -20,7 +20,9 @@ use crate::plane::Plane;
 pub(super) fn for_throttle(plane: &Arc<Plane>, backends: &[BackendName]) {
     for name in plane.asked.due(backends) {
         let users = plane.figures.users(&name);
-        let turns = plane.asked.with(&name, |asking, now| asking.for_throttle(users, now));
+        let turns = plane
+            .asked
+            .with(&name, |asking, now| asking.for_throttle(users, now));
         ask_in_turns(plane, &name, turns);
     }
 }
@@ -28,7 +30,9 @@ pub(super) fn for_throttle(plane: &Arc<Plane>, backends: &[BackendName]) {
 /// Asks about a backend that would open if nobody has been served since the last reports.
 pub(crate) fn for_verdict(plane: &Arc<Plane>, name: &BackendName) {
     let users = || plane.figures.users(name);
-    let turns = plane.asked.with(name, |asking, now| asking.for_verdict(users, now));
+    let turns = plane
+        .asked
+        .with(name, |asking, now| asking.for_verdict(users, now));
     ask_in_turns(plane, name, turns);
 }
 
@@ -41,7 +45,9 @@ fn ask_in_turns(plane: &Arc<Plane>, name: &BackendName, turns: Turns<AgentId>) {
         let seen = plane.board.get(&name);
         let state = seen.map_or(StateName::Closed, |seen| seen.breaker.fleet.state());
         let users = || plane.figures.users(&name);
-        let others = plane.asked.with(&name, |asking, now| asking.second_turn(second, state, users, now));
+        let others = plane.asked.with(&name, |asking, now| {
+            asking.second_turn(second, state, users, now)
+        });
         ask(&plane, &name, &others);
     });
 }

@@ -73,7 +73,9 @@ impl Coordinator {
 
         let evidence = conclusion.verdict.evidence;
         report_suspects(plane, &record, recent, &evidence, now).await;
-        plane.candidates.look(plane, &record.breaker, name, &figures);
+        plane
+            .candidates
+            .look(plane, &record.breaker, name, &figures);
         if conclusion.is_about_to_open {
             self.due.hurry(name, Instant::now());
         }
