@@ -31,6 +31,11 @@ fn a_growing_queue_is_metered_and_the_meter_ends_with_it() {
     let mut scene = Scene::new();
     slow_down(&mut scene, 10, 20);
     assert!(scene.breaker.is_metered_for_slowness());
+    // The queue drains, and quick calls outweigh the slow ones.
+    for _ in 0..10 {
+        scene.waiting -= 25;
+        scene.tick(SERVED);
+    }
     (scene.took, scene.waiting) = (Duration::from_millis(10), 2);
     scene.run(secs(10), SERVED);
     assert!(scene.breaker.is_at_rest(), "{:?}", scene.breaker);
