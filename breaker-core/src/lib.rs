@@ -9,20 +9,24 @@
 
 pub mod accused;
 pub mod admission;
+pub mod asking;
 mod baseline;
 pub mod blast;
 pub mod breaker;
 pub mod capacity;
 pub mod endpoints;
+pub mod controller;
 pub mod evidence;
 pub mod explain;
+pub mod health;
 pub mod histogram;
 pub mod ids;
+pub mod latency_limit;
+pub mod local;
 pub mod outcome;
 pub mod plan;
 pub mod policy;
 pub mod probing;
-pub mod queue;
 pub mod quota;
 pub mod reporting;
 pub mod session;
@@ -34,6 +38,11 @@ pub mod time;
 pub mod trial;
 pub mod vantage;
 pub mod window;
+
+/// The former names of [`latency_limit`].
+pub mod queue {
+    pub use crate::latency_limit::{Flow, LatencyLimiter as Queue, SPAN, Slowness};
+}
 
 pub use accused::{Accused, AccusedKind};
 pub use breaker::{Breaker, Circuit, Ramp, TrialLease, Version};
