@@ -2,6 +2,9 @@
 //! which costs more than sending them. A connection has points: such frames use them and
 //! answers earn them; without points it is closed. Connections to HTTP/2 backends are limited
 //! in the same way, where our requests earn points.
+//!
+//! A peer replies to a frame when it reads it, which may be thousands of frames later. So what
+//! our frames earn beyond the most points is saved, and pays for those replies and nothing else.
 
 use std::{io, rc::Rc};
 
@@ -19,10 +22,13 @@ pub(crate) const POINTS_PER_SECOND: u32 = 400;
 /// reset, so that resets always lose points.
 const POINTS_PER_ANSWER: u32 = 4;
 
-/// Most PINGs in answer to our frames. Peers that measure their bandwidth, such as grpc-go,
-/// send one for each DATA frame and two window updates, which together cost less than the frame
-/// earned.
-const MAX_MEASURING: u32 = 1_000;
+/// Most frames of ours to which a peer may still reply: as many as HTTP/2's initial window holds.
+/// The reply to a frame is at most two window updates and a PING that measures the link, which
+/// together cost less than the frame earned.
+const MAX_UNREPLIED: u32 = 65_535;
+
+/// Most points that are saved for replies.
+const MAX_SAVED: u32 = MAX_UNREPLIED * POINTS_PER_ANSWER;
 
 /// Work for a connection before others on its core get their turn, in points: about a
 /// millisecond.
@@ -45,6 +51,8 @@ pub(crate) const END_HEADERS: u8 = 4;
 #[derive(Debug)]
 pub(crate) struct FrameLimit {
     points: u32,
+    /// Points that only replies to our frames may use.
+    saved: u32,
     /// Points of this turn.
     turn: u32,
     /// Time up to which points were added.
@@ -78,6 +86,7 @@ impl FrameLimit {
     fn counting(frames: Frames, now: Instant) -> Self {
         Self {
             points: MAX_POINTS,
+            saved: 0,
             turn: POINTS_PER_TURN,
             paid: now,
             frames,
@@ -167,8 +176,7 @@ impl FrameLimit {
         if let Some(interim) = &self.interim {
             interim.note(frame, payload);
         }
-        let left = self.points.checked_sub(cost);
-        self.points = left.ok_or_else(|| io::Error::other("a flood of frames"))?;
+        self.pay(cost, measures || frame.kind == WINDOW_UPDATE)?;
         let in_header = matches!(frame.kind, HEADERS | CONTINUATION);
         self.header = in_header.then_some(frame.flags & END_HEADERS != 0);
         self.data = frame.kind == DATA;
@@ -195,6 +203,16 @@ impl FrameLimit {
         }
     }
 
+    fn pay(&mut self, cost: u32, is_reply: bool) -> io::Result<()> {
+        let purse = match is_reply && self.saved >= cost {
+            true => &mut self.saved,
+            false => &mut self.points,
+        };
+        let left = purse.checked_sub(cost);
+        *purse = left.ok_or_else(|| io::Error::other("a flood of frames"))?;
+        Ok(())
+    }
+
     fn earn(&mut self, now: Instant, answers: u32) {
         let waited = now.saturating_duration_since(self.paid).as_millis();
         let by_time = u32::try_from(waited * u128::from(POINTS_PER_SECOND) / 1000);
@@ -202,13 +220,12 @@ impl FrameLimit {
         if by_time > 0 {
             self.paid = now;
         }
-        self.measuring = self.measuring.saturating_add(answers).min(MAX_MEASURING);
+        self.measuring = self.measuring.saturating_add(answers).min(MAX_UNREPLIED);
         let by_answers = answers.saturating_mul(POINTS_PER_ANSWER);
-        let all = self
-            .points
-            .saturating_add(by_time)
-            .saturating_add(by_answers);
+        let with_time = self.points.saturating_add(by_time).min(MAX_POINTS);
+        let all = with_time.saturating_add(by_answers);
         self.points = all.min(MAX_POINTS);
+        self.saved = self.saved.saturating_add(all - self.points).min(MAX_SAVED);
     }
 }
 
@@ -218,6 +235,7 @@ pub(crate) const HEADERS: u8 = 1;
 pub(crate) const RST_STREAM: u8 = 3;
 pub(crate) const SETTINGS: u8 = 4;
 const PING: u8 = 6;
+const WINDOW_UPDATE: u8 = 8;
 const CONTINUATION: u8 = 9;
 
 /// The beginning of a frame.
@@ -311,151 +329,12 @@ fn cost(frame: Frame) -> u32 {
         // Unless they answer ours.
         SETTINGS | PING if has(ACK) => 1,
         SETTINGS | PING => 4,
-        // WINDOW_UPDATE: one or two come for each frame of an answer.
-        8 => 1,
+        // One or two come for each frame of an answer.
+        WINDOW_UPDATE => 1,
         // PUSH_PROMISE, GOAWAY, CONTINUATION, and what is unknown.
         _ => 4,
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use std::time::Duration;
-
-    fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
-        let length = (payload.len() as u32).to_be_bytes();
-        let head = [length[1], length[2], length[3], kind, flags, 0, 0, 0, 1];
-        [&head, payload].concat()
-    }
-
-    fn started(now: Instant) -> FrameLimit {
-        let mut meter = FrameLimit::new(now, None);
-        meter
-            .read_all(&mut [0; PREFACE as usize], now, 0)
-            .expect("a start");
-        meter
-    }
-
-    /// How many of a frame may come at once.
-    fn burst(frame: &[u8]) -> u32 {
-        let now = Instant::now();
-        let mut meter = started(now);
-        let mut count = 0;
-        while meter.read_all(&mut frame.to_vec(), now, 0).is_ok() {
-            count += 1;
-            assert!(count <= MAX_POINTS, "there is a limit");
-        }
-        count
-    }
-
-    #[test]
-    fn each_frame_that_asks_for_nothing_is_limited() {
-        for (name, kind, flags, payload, allowed) in [
-            ("empty DATA", 0, 0, &[][..], 1_000),
-            ("HEADERS", 1, 5, &[0x82], 2_000),
-            ("PRIORITY", 2, 0, &[0; 5], 1_000),
-            ("RST_STREAM", 3, 0, &[0; 4], 500),
-            ("SETTINGS", 4, 0, &[], 1_000),
-            ("PING", 6, 0, &[0; 8], 1_000),
-            ("WINDOW_UPDATE", 8, 0, &[0, 0, 0, 1], 4_000),
-            ("CONTINUATION", 9, 0, &[], 1_000),
-            ("unknown", 0xfa, 0, &[1, 2, 3], 1_000),
-        ] {
-            assert_eq!(burst(&frame(kind, flags, payload)), allowed, "{name}");
-        }
-    }
-
-    #[test]
-    fn data_is_free_and_frames_are_found_wherever_a_read_ends() {
-        let now = Instant::now();
-        let mut meter = started(now);
-        let data = frame(0, 0, &[6; 1000]);
-        let ping = frame(6, 0, &[6; 8]);
-        let mut stream = [data, ping].concat().repeat(999);
-        for piece in stream.chunks_mut(7) {
-            meter.read_all(piece, now, 0).expect("it is no flood");
-        }
-        assert_eq!(meter.points, 4);
-    }
-
-    #[test]
-    fn time_and_answers_earn_points() {
-        let now = Instant::now();
-        let mut meter = started(now);
-        let mut reset = frame(3, 0, &[0; 4]);
-        for _ in 0..500 {
-            meter.read_all(&mut reset, now, 0).expect("points");
-        }
-        for _ in 0..10_000 {
-            meter
-                .read_all(&mut reset, now, 2)
-                .expect("each has an answer");
-        }
-        meter.points = 0;
-        let later = now + Duration::from_secs(1);
-        for _ in 0..50 {
-            meter
-                .read_all(&mut reset, later, 0)
-                .expect("points of a second");
-        }
-        meter.read_all(&mut reset, later, 0).expect_err("no more");
-    }
-
-    /// grpc-go measures how much fits into its link: for each DATA frame one PING, with
-    /// updates of two windows.
-    #[test]
-    fn a_client_may_measure_its_link_with_ten_thousand_pings_a_second() {
-        let update = frame(8, 0, &[0, 0, 0, 1]);
-        let measure = [update.clone(), frame(6, 0, &[6; 8]), update].concat();
-        let mut now = Instant::now();
-        let mut meter = started(now);
-        for _ in 0..50_000 {
-            now += Duration::from_micros(100);
-            let read = meter.read_all(&mut measure.clone(), now, 1);
-            read.expect("each measures a frame of ours");
-        }
-        let flood = (0..5_000).try_for_each(|_| meter.read_all(&mut measure.clone(), now, 0));
-        flood.expect_err("these measure nothing");
-    }
-
-    #[test]
-    fn a_turn_ends_behind_what_costs_and_the_rest_is_for_the_next() {
-        let now = Instant::now();
-        let mut meter = started(now);
-        let mut data = frame(0, 0, &[6; 64 << 10]);
-        assert_eq!(meter.read(&mut data, now, 0).ok(), Some(data.len()));
-        assert!(!meter.turn_is_over(), "what is passed on costs nothing");
-        let mut gets = frame(1, 5, &[0x82; 1000]).repeat(100);
-        let mut rest = &mut gets[..];
-        let mut turns = 1;
-        while !rest.is_empty() {
-            let done = meter.read(rest, now, 0).expect("it is no flood");
-            assert!(done <= 5 * 1009, "{done} bytes of headers in one turn");
-            rest = &mut rest[done..];
-            if meter.turn_is_over() {
-                meter.take_turn();
-                turns += 1;
-            }
-        }
-        assert_eq!(turns, 21);
-    }
-
-    #[test]
-    fn a_header_is_half_there_until_the_last_byte_of_its_last_frame() {
-        let now = Instant::now();
-        let mut meter = started(now);
-        for (mut bytes, half) in [
-            (frame(6, 0, &[0; 8]), false),
-            (frame(1, 0, &[0x82]), true),
-            (frame(9, 0, &[]), true),
-            (frame(9, 4, &[0x84]), false),
-            (frame(1, 4, &[0x82, 0x84])[..10].to_vec(), true),
-            (vec![0x84], false),
-            (frame(0, 0, &[1]), false),
-        ] {
-            meter.read_all(&mut bytes, now, 0).expect("it is no flood");
-            assert_eq!(meter.in_head(), half, "{bytes:?}");
-        }
-    }
-}
+mod tests;

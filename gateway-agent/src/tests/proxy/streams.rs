@@ -18,7 +18,8 @@ const CHUNK: &str = "1\r\nx\r\n";
 
 const HTTP_2: &str = "protocol: http2";
 
-/// What grpc-go says to each DATA frame as long as it measures how much fits into its link.
+/// The most that a peer says to a DATA frame while it measures how much fits into its link.
+/// grpc-go says less: it sends no PING until its last one is answered.
 fn measure(stream: u32) -> Vec<u8> {
     let more = 1_u32.to_be_bytes();
     [
@@ -41,14 +42,30 @@ async fn receive(peer: &mut RawH2) {
     }
 }
 
+/// Reads all messages before it measures for any, and waits until each PING is answered.
+async fn receive_late(peer: &mut RawH2) {
+    let (mut left, mut replies) = (MESSAGES, Vec::new());
+    while left > 0 {
+        let frame = peer.frame().await.expect("it is open");
+        if frame.kind == DATA && !frame.payload.is_empty() {
+            left -= frame.payload.len().min(left);
+            replies.push(measure(frame.stream));
+        }
+    }
+    assert!(peer.send(&replies.concat()).await, "it is no flood");
+    for _ in replies {
+        while peer.frame().await.expect("it is no flood").kind != PING {}
+    }
+}
+
 async fn send(peer: &mut Wire) {
     for _ in 0..MESSAGES {
         peer.write(CHUNK).await;
     }
 }
 
-#[tokio::test]
-async fn a_client_may_measure_its_link_at_each_message() {
+/// An HTTP/2 client, and the backend that has begun its answer.
+async fn download() -> (Rig, RawH2, Wire) {
     let backend = Scripted::start().await;
     let rig = Rig::in_front_of(backend.address, "");
     let mut client = RawH2::connect(rig.address, &[]).await;
@@ -58,19 +75,43 @@ async fn a_client_may_measure_its_link_at_each_message() {
     upstream
         .write("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n")
         .await;
-    tokio::join!(receive(&mut client), send(&mut upstream));
+    (rig, client, upstream)
 }
 
-#[tokio::test]
-async fn a_backend_may_measure_its_link_at_each_message() {
+/// A client that has begun its body, and its HTTP/2 backend.
+async fn upload() -> (Rig, Wire, RawH2) {
     let backend = Scripted::start().await;
     let rig = Rig::in_front_of(backend.address, HTTP_2);
     let mut client = rig.client().await;
     client
         .write("POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n")
         .await;
-    let mut upstream = RawH2::asked(backend.accept().await).await;
+    let upstream = RawH2::asked(backend.accept().await).await;
+    (rig, client, upstream)
+}
+
+#[tokio::test]
+async fn a_client_may_measure_its_link_at_each_message() {
+    let (_rig, mut client, mut upstream) = download().await;
+    tokio::join!(receive(&mut client), send(&mut upstream));
+}
+
+#[tokio::test]
+async fn a_client_may_reply_to_each_message_thousands_of_messages_later() {
+    let (_rig, mut client, mut upstream) = download().await;
+    tokio::join!(receive_late(&mut client), send(&mut upstream));
+}
+
+#[tokio::test]
+async fn a_backend_may_measure_its_link_at_each_message() {
+    let (_rig, mut client, mut upstream) = upload().await;
     tokio::join!(receive(&mut upstream), send(&mut client));
+}
+
+#[tokio::test]
+async fn a_backend_may_reply_to_each_message_thousands_of_messages_later() {
+    let (_rig, mut client, mut upstream) = upload().await;
+    tokio::join!(receive_late(&mut upstream), send(&mut client));
 }
 
 /// SETTINGS_INITIAL_WINDOW_SIZE.
