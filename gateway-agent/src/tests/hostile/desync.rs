@@ -1,205 +1,137 @@
-//! The cases of the crate `http_desync_guardian`, read where cargo keeps them.
+//! The agent and its backend agree on where each HTTP/1 request ends.
 //!
-//! A case has no host field, as its own checker looks at fields one by one; it
-//! gets one here, because without it everything would be refused for that. The
-//! one case with an empty target has the method and the version around it.
+//! [`grammar`] draws valid requests from a seed, and each of the [`rules`] bends or breaks one
+//! in a way that RFC 9112 speaks of. Every body holds the text of a request, and another request
+//! follows on the same connection, so a wrong end shows as a request too many or too few.
 
-use std::{fs, path::PathBuf, process::Command};
+mod grammar;
+mod rules;
 
-use serde::Deserialize;
-use tokio::io::AsyncWriteExt;
-
+use self::{
+    grammar::{Dice, Request, bytes},
+    rules::Rule,
+};
 use super::{
-    super::rig::{Rig, Wire, within},
-    recorder::Recorder,
+    super::rig::Rig,
+    recorder::{Received, Record, Recorder},
 };
 
-const FILES: [&str; 9] = [
-    "acceptable",
-    "ambiguous",
-    "bad-header-characters",
-    "edge-cases",
-    "more-compliant-tests",
-    "real-life-test-cases",
-    "rfc-compliant",
-    "severe",
-    "uri-specific-test-cases",
-];
+/// Each rule makes a case of each seed up to this one.
+const SEEDS: u64 = 40;
 
-/// What a body carries that must never become a request.
-const SMUGGLED: &str = "GET /smuggled HTTP/1.1\r\nhost: a.example\r\nx: ";
+/// Follows each case on its connection.
+const NEXT: &str = "GET /next HTTP/1.1\r\nhost: a.example\r\nconnection: close\r\n\r\n";
 
-#[derive(Debug, Deserialize)]
-struct Case {
-    name: String,
-    uri: String,
-    method: String,
-    version: String,
-    headers: Option<Vec<Field>>,
-    expected: Expected,
-}
-
-#[derive(Debug, Deserialize)]
-struct Field {
-    name: String,
-    value: String,
-}
-
-#[derive(Debug, Deserialize)]
-struct Expected {
-    tier: String,
-}
-
-/// The folder of the cases.
-fn folder() -> PathBuf {
-    let cargo = std::env::var_os("CARGO").unwrap_or("cargo".into());
-    let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
-    // What only other platforms need may not be on this machine.
-    let platform = format!("{}-unknown-linux-gnu", std::env::consts::ARCH);
-    let output = Command::new(cargo)
-        .args(["metadata", "--format-version=1", "--locked"])
-        .args(["--filter-platform", &platform])
-        .args(["--manifest-path", manifest])
-        .output()
-        .expect("cargo runs");
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    let metadata: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
-    let packages = metadata["packages"].as_array().expect("packages");
-    let package = packages
-        .iter()
-        .find(|package| package["name"] == "http_desync_guardian");
-    let manifest = package.expect("a dev-dependency")["manifest_path"].as_str();
-    PathBuf::from(manifest.expect("a path")).with_file_name("tests")
-}
-
-fn cases() -> Vec<Case> {
-    let folder = folder();
-    let read = |file: &&str| {
-        let path = folder.join(file).with_extension("yaml");
-        let text = fs::read_to_string(path).expect("a file of cases");
-        serde_saphyr::from_str::<Vec<Case>>(&text).expect("cases")
-    };
-    FILES.iter().flat_map(read).collect()
-}
-
-/// Text in which the cases' authors escaped bytes.
-fn bytes(text: &str) -> Vec<u8> {
-    let mut out = String::with_capacity(text.len());
-    let mut rest = text.chars();
-    while let Some(c) = rest.next() {
-        let escaped = (c == '\\').then(|| rest.next().expect("an escape"));
-        out.push(match escaped {
-            None => c,
-            Some('n') => '\n',
-            Some('r') => '\r',
-            Some('t') => '\t',
-            Some('x') => {
-                let digits: String = rest.by_ref().take(2).collect();
-                u8::from_str_radix(&digits, 16).expect("hex").into()
-            }
-            Some(other) => other,
-        });
-    }
-    out.into_bytes()
-}
-
-impl Case {
-    fn is(&self, tier: &str) -> bool {
-        self.expected.tier == tier
-    }
-
-    /// All its bytes, with a body for whoever believes in one.
-    fn request(&self) -> Vec<u8> {
-        let mut out = [&*bytes(&self.method), b" ", &bytes(&self.uri)].concat();
-        if !self.version.is_empty() {
-            out.push(b' ');
-        }
-        out.extend(bytes(&self.version));
-        out.extend(b"\r\n");
-        let fields = self.headers.as_deref().unwrap_or_default();
-        if !fields.iter().any(|field| field.name == "Host") {
-            out.extend(b"host: a.example\r\n");
-        }
-        for Field { name, value } in fields {
-            out.extend(bytes(name));
-            out.push(b':');
-            out.extend(bytes(value));
-            out.extend(b"\r\n");
-        }
-        out.extend(b"\r\n");
-        let has = |name: &str, value: &str| {
-            let has = |field: &&Field| {
-                let is = field.name.to_ascii_lowercase().contains(name);
-                is && field.value.to_ascii_lowercase().contains(value)
-            };
-            fields.iter().find(has)
-        };
-        match (has("transfer", "chunk"), has("length", "")) {
-            (Some(_), _) => out.extend(b"5\r\nhello\r\n0\r\n\r\n"),
-            (_, Some(field)) => {
-                let length = field.value.trim().parse().unwrap_or(64);
-                let mut body = SMUGGLED.as_bytes().to_vec();
-                body.resize(length, b'x');
-                out.extend(body);
-            }
-            _ => {}
-        }
-        out
-    }
-}
-
-#[derive(Debug, PartialEq, Eq)]
+/// The result of a case.
 struct Seen {
-    status: String,
-    closed: bool,
-    requests: usize,
-    bytes: usize,
+    /// All that the client got until the agent closed the connection.
+    answers: String,
+    records: Vec<Record>,
 }
 
-async fn ask(rig: &Rig, backend: &Recorder, request: &[u8]) -> Seen {
-    let mut client = Wire::connect(rig.address).await;
-    // A large body may not be wanted any more.
-    let _ = within(client.0.write_all(request)).await;
-    let head = client.head().await;
-    let status = head.get(9..12).unwrap_or_default().to_owned();
-    let refused = status.starts_with('4');
-    if refused {
-        client.rest().await;
+impl Seen {
+    fn statuses(&self) -> Vec<&str> {
+        let starts = self.answers.match_indices("HTTP/1.");
+        let statuses = starts.filter_map(|(at, _)| self.answers.get(at + 9..at + 12));
+        // The text of a refusal may name a version.
+        statuses.filter(|s| s.parse::<u16>().is_ok()).collect()
     }
-    let records = backend.take();
-    Seen {
-        closed: refused,
-        requests: records.iter().map(|record| record.requests()).sum(),
-        bytes: records.iter().map(|record| record.bytes.len()).sum(),
-        status,
-    }
-}
 
-#[tokio::test]
-async fn no_case_of_http_desync_guardian_becomes_two_requests() {
-    let backend = Recorder::start().await;
-    let rig = Rig::in_front_of(backend.address, "");
-    let cases = cases();
-    assert_eq!(cases.len(), 158);
-    let mut wrong = Vec::new();
-    for case in &cases {
-        println!("{}: {}", case.expected.tier, case.name);
-        let seen = ask(&rig, &backend, &case.request()).await;
-        let refused = seen.closed && seen.bytes == 0;
-        let forwarded = seen.status == "200" && seen.requests == 1;
-        let right = match &*case.expected.tier {
-            "Severe" => refused && seen.status == "400",
-            "Compliant" => forwarded,
-            _ => refused || forwarded,
+    fn received(&self) -> Vec<&Received> {
+        self.records.iter().flat_map(|r| &r.whole).collect()
+    }
+
+    /// The client got one 400, and the backend no whole request.
+    fn is_broken_off(&self) -> bool {
+        self.statuses() == ["400"] && self.received().is_empty()
+    }
+
+    /// The client got one 400, and the backend no byte.
+    fn is_refused(&self) -> bool {
+        self.statuses() == ["400"] && self.records.is_empty()
+    }
+
+    /// The backend got this request with its content, the next one unless the connection ends
+    /// before it, and no other byte.
+    fn is_forwarded(&self, request: &Request<'_>) -> bool {
+        let received = self.received();
+        let came = |start: &str, content: &str| {
+            let is_it = |r: &&Received| r.head.starts_with(start) && r.content == bytes(content);
+            usize::from(received.iter().any(is_it))
         };
-        if !right {
-            wrong.push(format!("{}: {}: {seen:?}", case.expected.tier, case.name));
+        let next = usize::from(!request.is_last);
+        came(&format!("{} /case", request.method), &request.content) == 1
+            && came("GET /next ", "") == next
+            && self.records.iter().map(Record::requests).sum::<usize>() == 1 + next
+            && received.iter().all(|r| has_one_reading(&r.head))
+            && self.statuses() == vec!["200"; 1 + next]
+    }
+}
+
+/// Whether a header has plain lines, one host, and at most one field that frames its body.
+fn has_one_reading(head: &str) -> bool {
+    let head = head.to_ascii_lowercase().replace('_', "-");
+    let lines: Vec<_> = head.trim_end_matches("\r\n").split("\r\n").collect();
+    let is_plain = |line: &&str| !line.contains(|c: char| c.is_ascii_control() && c != '\t');
+    let is_field = |line: &&str| {
+        let name = line.split_once(':').map_or("", |(name, _)| name);
+        !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_graphic())
+    };
+    let count = |name| lines.iter().filter(|line| line.starts_with(name)).count();
+    lines.iter().all(is_plain)
+        && lines[1..].iter().all(is_field)
+        && count("host:") == 1
+        && count("content-length:") + count("transfer-encoding:") <= 1
+}
+
+/// Sends the cases of all rules, and names the first wrong one of each.
+async fn check(rules: &[Rule], is_right: impl Fn(&Seen, &Request<'_>) -> bool) {
+    let mut wrong = Vec::new();
+    for (rule, draw) in rules {
+        let backend = Recorder::start().await;
+        let rig = Rig::in_front_of(backend.address, "");
+        for seed in 1..=SEEDS {
+            println!("{rule}: seed {seed}");
+            let dice = Dice::new(seed);
+            let request = draw(&dice);
+            let sent = request.text() + NEXT;
+            let mut client = rig.client().await;
+            client.write_bytes(&bytes(&sent)).await;
+            let answers = client.rest().await;
+            let records = backend.take();
+            let seen = Seen { answers, records };
+            if !is_right(&seen, &request) {
+                let passed: Vec<_> = seen.records.iter().map(Record::text).collect();
+                wrong.push(format!(
+                    "{rule}: seed {seed}\n sent {sent:?}\n passed {passed:?}\n answered {:?}",
+                    seen.answers
+                ));
+                break;
+            }
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert_eq!(cases.iter().filter(|case| case.is("Compliant")).count(), 28);
+}
+
+#[tokio::test]
+async fn a_valid_request_reaches_the_backend_once_and_whole() {
+    check(rules::VALID, Seen::is_forwarded).await;
+}
+
+#[tokio::test]
+async fn an_ambiguous_header_gets_400_and_no_byte_reaches_the_backend() {
+    check(rules::AMBIGUOUS, |seen, _| seen.is_refused()).await;
+}
+
+#[tokio::test]
+async fn an_odd_request_is_refused_or_reaches_the_backend_once_and_whole() {
+    check(rules::ODD, |seen, request| {
+        seen.is_refused() || seen.is_forwarded(request)
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_malformed_chunk_gets_400_and_its_request_never_ends_at_the_backend() {
+    check(rules::MALFORMED_CHUNKS, |seen, _| seen.is_broken_off()).await;
 }

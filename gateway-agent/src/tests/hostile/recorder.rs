@@ -16,15 +16,24 @@ const ANSWER: &[u8] = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
 #[derive(Debug, Clone, Default)]
 pub(super) struct Record {
     pub(super) bytes: Vec<u8>,
-    /// Where requests that were read whole end.
-    ends: Vec<usize>,
+    /// Requests that were read whole.
+    pub(super) whole: Vec<Received>,
+    /// Where the last of them ends.
+    end: usize,
+}
+
+/// A whole request.
+#[derive(Debug, Clone)]
+pub(super) struct Received {
+    pub(super) head: String,
+    /// Its body, without the framing of chunks.
+    pub(super) content: Vec<u8>,
 }
 
 impl Record {
     /// Requests, and one more if bytes of another have come.
     pub(super) fn requests(&self) -> usize {
-        let last = self.ends.last().copied().unwrap_or(0);
-        self.ends.len() + usize::from(last < self.bytes.len())
+        self.whole.len() + usize::from(self.end < self.bytes.len())
     }
 
     pub(super) fn text(&self) -> String {
@@ -84,12 +93,12 @@ async fn record(mut stream: TcpStream, all: Arc<Mutex<Vec<Record>>>) {
         all.lock().expect("no panic")[place]
             .bytes
             .extend_from_slice(&buffer[..count]);
-        while let Some(length) = whole(&unread) {
+        while let Some((request, length)) = whole(&unread) {
             unread.drain(..length);
             {
                 let record = &mut all.lock().expect("no panic")[place];
-                let end = record.bytes.len() - unread.len();
-                record.ends.push(end);
+                record.end = record.bytes.len() - unread.len();
+                record.whole.push(request);
             }
             if stream.write_all(ANSWER).await.is_err() {
                 return;
@@ -98,20 +107,42 @@ async fn record(mut stream: TcpStream, all: Arc<Mutex<Vec<Record>>>) {
     }
 }
 
-/// The length of the request that `bytes` begin with, once it is whole, read as
-/// RFC 9112 says.
-fn whole(bytes: &[u8]) -> Option<usize> {
-    let head = find(bytes, b"\r\n\r\n")? + 4;
-    let text = String::from_utf8_lossy(&bytes[..head]).to_ascii_lowercase();
-    let field = |name: &str| {
-        let mut lines = text.lines();
-        lines.find_map(|line| Some(line.strip_prefix(name)?.trim().to_owned()))
+/// The request that `bytes` begin with and its length, once it is whole, read as RFC 9112 says.
+fn whole(bytes: &[u8]) -> Option<(Received, usize)> {
+    let (head, mut rest) = bytes.split_at(find(bytes, b"\r\n\r\n")? + 4);
+    let head = String::from_utf8_lossy(head).into_owned();
+    let text = head.to_ascii_lowercase();
+    let field = |name: &str| text.lines().find_map(|line| line.strip_prefix(name));
+    let content = match field("transfer-encoding:") {
+        Some(_) => chunks(&mut rest)?,
+        None => {
+            let length = field("content-length:").unwrap_or("0").trim();
+            rest.split_off(..length.parse().expect("a length"))?
+                .to_vec()
+        }
     };
-    if field("transfer-encoding:").is_some() {
-        return Some(head + find(&bytes[head..], b"0\r\n\r\n")? + 5);
+    Some((Received { head, content }, bytes.len() - rest.len()))
+}
+
+/// Takes a chunked body with its trailer, and returns its content.
+fn chunks(rest: &mut &[u8]) -> Option<Vec<u8>> {
+    let mut content = Vec::new();
+    loop {
+        let size = usize::from_str_radix(&line(rest)?, 16).expect("a chunk's size");
+        if size == 0 {
+            while !line(rest)?.is_empty() {}
+            return Some(content);
+        }
+        content.extend(rest.split_off(..size)?);
+        assert_eq!(line(rest)?, "", "a chunk ends where its size says");
     }
-    let length = field("content-length:").map_or(0, |length| length.parse().expect("a length"));
-    (bytes.len() >= head + length).then_some(head + length)
+}
+
+/// Takes a line, and returns it without its end.
+fn line(rest: &mut &[u8]) -> Option<String> {
+    let length = find(rest, b"\r\n")?;
+    let line = rest.split_off(..length + 2)?;
+    Some(String::from_utf8_lossy(&line[..length]).into_owned())
 }
 
 fn find(bytes: &[u8], what: &[u8]) -> Option<usize> {
