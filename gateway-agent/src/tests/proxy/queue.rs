@@ -57,7 +57,28 @@ async fn a_request_waits_for_a_place_and_the_most_important_goes_first() {
 }
 
 #[tokio::test]
-async fn a_wait_ends_in_time_and_a_full_queue_refuses_at_once() {
+async fn a_full_queue_refuses_without_a_wait() {
+    let backend = Scripted::start().await;
+    let rig = Rig::in_front_of(
+        backend.address,
+        &settings("max_queue: 1, queue_timeout: 10s"),
+    );
+    let _held = holding(&rig, &backend).await;
+    let mut client = rig.client().await;
+    client.write(GET).await;
+    rig.queued(1).await;
+    let mut surplus = rig.client().await;
+    surplus.write(GET).await;
+    let refused = surplus.head().await;
+    assert!(refused.contains("reason=limit;"), "{refused}");
+    // The earlier request still waits.
+    rig.queued(1).await;
+    assert_eq!(rig.served(Tally::Refused), 1);
+    assert_eq!(rig.count("r", Tally::RefusedLimit), 1);
+}
+
+#[tokio::test]
+async fn a_wait_ends_in_time() {
     let backend = Scripted::start().await;
     let rig = Rig::in_front_of(
         backend.address,
@@ -67,20 +88,13 @@ async fn a_wait_ends_in_time_and_a_full_queue_refuses_at_once() {
     let started = Instant::now();
     let mut client = rig.client().await;
     client.write(GET).await;
-    rig.queued(1).await;
-    let mut surplus = rig.client().await;
-    surplus.write(GET).await;
-    let refused = surplus.head().await;
-    assert!(refused.contains("reason=limit;"), "{refused}");
-    assert!(started.elapsed() < Duration::from_millis(200), "at once");
     let late = client.head().await;
     assert!(late.starts_with("http/1.1 503"), "{late}");
     assert!(late.contains("reason=queue_timeout;"), "{late}");
     assert!(field(&late, "retry-after").parse::<u64>().expect("seconds") >= 1);
     assert!(started.elapsed() >= Duration::from_millis(200));
     rig.queued(0).await;
-    assert_eq!(rig.served(Tally::Refused), 2);
-    assert_eq!(rig.count("r", Tally::RefusedLimit), 1);
+    assert_eq!(rig.served(Tally::Refused), 1);
     assert_eq!(rig.count("r", Tally::RefusedQueueTimeout), 1);
 }
 
