@@ -48,6 +48,18 @@ impl Server {
         edge: &Edge,
         drain: &watch::Receiver<bool>,
     ) -> io::Result<Self> {
+        Self::start_with(listeners, gates, edge, drain, || {})
+    }
+
+    /// As [`Self::start`]. Each core first calls `prepare` in its runtime, where a test can take
+    /// over its clock.
+    pub(crate) fn start_with(
+        listeners: Listeners,
+        gates: Vec<CoreGate>,
+        edge: &Edge,
+        drain: &watch::Receiver<bool>,
+        prepare: impl FnOnce() + Clone + Send + 'static,
+    ) -> io::Result<Self> {
         let addresses = listeners.addresses();
         let places = edge.places.clone();
         let count = gates.len();
@@ -56,10 +68,12 @@ impl Server {
             let runtime_places = places.clone();
             let edge = edge.clone();
             let drain = drain.clone();
+            let prepare = prepare.clone();
             let (ended, end) = oneshot::channel();
             let name = format!("core-{}", gate.core());
             thread::Builder::new().name(name).spawn(move || {
-                if let Err(error) = run_core((gate, count, edge), sockets, &runtime_places, drain) {
+                let core = (gate, count, edge);
+                if let Err(error) = run_core(core, sockets, &runtime_places, drain, prepare) {
                     tracing::error!(%error, "a core cannot run");
                 }
                 let _ = ended.send(());
@@ -88,11 +102,13 @@ fn run_core(
     sockets: Vec<(usize, std::net::TcpListener)>,
     places: &ConnectionLimit,
     mut drain: watch::Receiver<bool>,
+    prepare: impl FnOnce(),
 ) -> io::Result<()> {
     let runtime = Builder::new_current_thread()
         .enable_all()
         .build_local(LocalOptions::default())?;
     runtime.block_on(async {
+        prepare();
         let listeners = sockets.into_iter();
         let listeners =
             listeners.map(|(place, socket)| Ok((place, TcpListener::from_std(socket)?)));

@@ -16,8 +16,8 @@ use tokio::{
 };
 
 use super::{
-    GET,
-    rig::{Rig, within},
+    GET, OK,
+    rig::{Rig, Scripted, within},
 };
 use crate::admit::recorder::Tally;
 
@@ -28,8 +28,8 @@ pub(super) struct Same {
 }
 
 impl Same {
-    pub(super) async fn on(address: SocketAddr, status: StatusCode, after: Duration) -> Self {
-        let listener = TcpListener::bind(address).await.expect("a port");
+    pub(super) async fn start(status: StatusCode) -> Self {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let requests = Arc::new(AtomicUsize::new(0));
         let count = requests.clone();
@@ -41,7 +41,6 @@ impl Same {
                     let mut buffer = [0; 4096];
                     while stream.read(&mut buffer).await.is_ok_and(|read| read > 0) {
                         count.fetch_add(1, SeqCst);
-                        tokio::time::sleep(after).await;
                         if stream.write_all(answer.as_bytes()).await.is_err() {
                             return;
                         }
@@ -50,10 +49,6 @@ impl Same {
             }
         });
         Self { address, requests }
-    }
-
-    pub(super) async fn start(status: StatusCode) -> Self {
-        Self::on(([127, 0, 0, 1], 0).into(), status, Duration::ZERO).await
     }
 
     pub(super) fn requests(&self) -> usize {
@@ -157,27 +152,45 @@ async fn an_endpoint_that_comes_back_gets_requests_again() {
     let good = Same::start(StatusCode::OK).await;
     let settings = "ejection: {base_ejection_time: 1s}";
     let rig = Rig::start(&fleet(&[url(&bad), url(&good)], settings));
-    ask(&rig, 50).await;
-    assert_eq!(bad.requests(), 5);
-    within(async {
-        while bad.requests() < 6 {
-            ask(&rig, 20).await;
-            tokio::time::sleep(Duration::from_millis(20)).await;
+    // Asks until it has failed so often, and returns a time just before the last failure.
+    let failure = async |count| loop {
+        let before = std::time::Instant::now();
+        ask(&rig, 1).await;
+        if bad.requests() == count {
+            return before;
         }
-    })
-    .await;
-    ask(&rig, 100).await;
-    assert_eq!(bad.requests(), 6, "the first failure was enough");
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    };
+    // Its end is kept in whole milliseconds.
+    let ejection = Duration::from_millis(999);
+    let fifth = within(failure(5)).await;
+    let sixth = within(failure(6)).await;
+    assert!(fifth.elapsed() >= ejection, "it was left out");
+    within(failure(7)).await;
+    assert!(sixth.elapsed() >= ejection, "the first failure was enough");
 }
 
 #[tokio::test]
 async fn a_slow_endpoint_gets_clearly_fewer_requests() {
-    let here = SocketAddr::from(([127, 0, 0, 1], 0));
-    let slow = Same::on(here, StatusCode::OK, Duration::from_millis(150)).await;
-    let quick = Same::on(here, StatusCode::OK, Duration::ZERO).await;
-    let rig = Rig::start(&fleet(&[url(&slow), url(&quick)], ""));
-    assert_eq!(ask(&rig, 100).await, 100);
-    assert!(slow.requests() <= 20, "{}", slow.requests());
+    let slow = Scripted::start().await;
+    let quick = Same::start(StatusCode::OK).await;
+    let urls = [format!("http://{}", slow.address), url(&quick)];
+    let rig = Rig::with_held_clock(&fleet(&urls, ""));
+    // Time passes only here, so a busy machine does not make the other one slow as well.
+    let answer_slowly = async {
+        let mut upstream = slow.accept().await;
+        loop {
+            upstream.head().await;
+            let delay = tokio::time::sleep(Duration::from_millis(150));
+            rig.while_time_passes(delay).await;
+            upstream.write(OK).await;
+        }
+    };
+    tokio::select! {
+        good = ask(&rig, 100) => assert_eq!(good, 100),
+        () = answer_slowly => unreachable!("it answers for ever"),
+    }
+    assert!(quick.requests() >= 80, "{}", quick.requests());
 }
 
 #[tokio::test]

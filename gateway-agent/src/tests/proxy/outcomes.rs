@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{
     GET,
-    rig::{Rig, Scripted},
+    rig::{Rig, Scripted, fleet},
 };
 use crate::admit::recorder::Tally;
 
@@ -134,7 +134,10 @@ async fn a_client_that_leaves_in_its_own_body_is_no_outcome_and_cancels() {
 #[tokio::test]
 async fn a_slow_client_is_not_held_against_the_backend() {
     let backend = Scripted::start().await;
-    let rig = Rig::in_front_of(backend.address, "timeouts: {response_headers: 60ms}");
+    let rig = Rig::with_held_clock(&fleet(
+        &[("r", backend.address)],
+        "timeouts: {response_headers: 60ms}",
+    ));
     let mut slow = rig.client().await;
     slow.write("POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n")
         .await;
@@ -143,7 +146,8 @@ async fn a_slow_client_is_not_held_against_the_backend() {
     // A request that came later has waited for as long as the backend may take.
     let mut later = rig.client().await;
     later.write(GET).await;
-    assert!(later.head().await.starts_with("http/1.1 504"));
+    let head = rig.while_time_passes(later.head()).await;
+    assert!(head.starts_with("http/1.1 504"), "{head}");
     slow.write("4\r\nslow\r\n0\r\n\r\n").await;
     upstream.until("slow").await;
     upstream.write(super::OK).await;
@@ -189,7 +193,7 @@ async fn a_client_that_reads_slowly_costs_the_backend_nothing() {
 async fn a_call_is_slow_by_its_header_and_not_by_the_reader_of_its_body() {
     let backend = Scripted::start().await;
     let settings = "timeouts: {response_headers: 200ms}\n    breaker: {slow_call_duration: 100ms}";
-    let rig = Rig::in_front_of(backend.address, settings);
+    let rig = Rig::with_held_clock(&fleet(&[("r", backend.address)], settings));
     let mut client = rig.client().await;
     client.write(GET).await;
     let mut upstream = backend.accept().await;
@@ -198,7 +202,8 @@ async fn a_call_is_slow_by_its_header_and_not_by_the_reader_of_its_body() {
     client.head().await;
     let mut later = rig.client().await;
     later.write(GET).await;
-    assert!(later.head().await.starts_with("http/1.1 504"));
+    let head = rig.while_time_passes(later.head()).await;
+    assert!(head.starts_with("http/1.1 504"), "{head}");
     assert_eq!(rig.count("r", Tally::Slow), 1, "the later one");
     upstream.write("0\r\n\r\n").await;
     client.until("0\r\n\r\n").await;
@@ -228,7 +233,7 @@ async fn a_client_whose_body_breaks_off_after_the_header_is_not_held_against_the
 async fn a_backend_that_answered_early_may_wait_for_the_client_s_body() {
     let backend = Scripted::start().await;
     let timeouts = "timeouts: {connect: 50ms, response_headers: 100ms, total: 100ms}";
-    let rig = Rig::in_front_of(backend.address, timeouts);
+    let rig = Rig::with_held_clock(&fleet(&[("r", backend.address)], timeouts));
     let mut slow = rig.client().await;
     slow.write("POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n")
         .await;
@@ -240,7 +245,8 @@ async fn a_backend_that_answered_early_may_wait_for_the_client_s_body() {
     // A request that came later has waited for as long as the backend may take.
     let mut later = rig.client().await;
     later.write(GET).await;
-    assert!(later.head().await.starts_with("http/1.1 504"));
+    let head = rig.while_time_passes(later.head()).await;
+    assert!(head.starts_with("http/1.1 504"), "{head}");
     slow.write("4\r\nslow\r\n0\r\n\r\n").await;
     upstream.until("slow").await;
     upstream.write("0\r\n\r\n").await;

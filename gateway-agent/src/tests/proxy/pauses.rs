@@ -73,10 +73,18 @@ async fn a_file_that_sets_the_idle_time_means_streams_too_and_that_is_no_failure
 #[tokio::test]
 async fn a_total_that_a_file_sets_ends_a_body_that_comes_on_and_that_is_no_failure() {
     for response in [CHUNKED, SIZED] {
-        let (rig, mut client, mut upstream) =
-            Rig::with_request("timeouts: {total: 100ms}", GET).await;
+        let backend = Scripted::start().await;
+        let rig = Rig::with_held_clock(&fleet(
+            &[("r", backend.address)],
+            "timeouts: {total: 100ms}",
+        ));
+        let mut client = rig.client().await;
+        client.write(GET).await;
+        let mut upstream = backend.accept().await;
+        upstream.head().await;
         upstream.write(response).await;
-        assert!(client.rest().await.contains("ok"));
+        client.until("\nok").await;
+        rig.while_time_passes(client.rest()).await;
         rig.settled(Tally::ClientGone).await;
     }
 }

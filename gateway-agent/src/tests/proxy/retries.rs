@@ -388,12 +388,12 @@ async fn retries_end_with_their_budget() {
 async fn one_attempt_may_be_given_up_for_another_within_the_total() {
     let backend = Scripted::start().await;
     let settings = "retry: {base_backoff: 1ms}\n    timeouts: {per_try: 50ms, total: 5s}";
-    let rig = Rig::in_front_of(backend.address, settings);
+    let rig = Rig::with_held_clock(&fleet(&[("r", backend.address)], settings));
     let mut client = rig.client().await;
     client.write(GET).await;
     let mut hung = backend.accept().await;
     hung.head().await;
-    let mut upstream = backend.accept().await;
+    let mut upstream = rig.while_time_passes(backend.accept()).await;
     upstream.head().await;
     upstream.write(OK).await;
     client.until("ok").await;
@@ -449,17 +449,17 @@ async fn requests_failed_by_a_drill_are_retried_as_if_a_backend_had_failed() {
         let (near, far) = (Scripted::start().await, Scripted::start().await);
         let settings = "retry: {}\n    timeouts: {response_headers: 50ms}";
         let regions = [("r", near.address), ("far", far.address)];
-        let rig = Rig::start(&fleet(&regions, settings));
+        let rig = Rig::with_held_clock(&fleet(&regions, settings));
         drill(&rig, fault);
         let mut client = rig.client().await;
         client.write(request).await;
         if retried {
-            let mut upstream = far.accept().await;
+            let mut upstream = rig.while_time_passes(far.accept()).await;
             let body = if request == POST { "hi" } else { "\r\n\r\n" };
             upstream.until(body).await;
             upstream.write(OK).await;
         }
-        let head = client.head().await;
+        let head = rig.while_time_passes(client.head()).await;
         assert_eq!(
             head.starts_with("http/1.1 200"),
             retried,

@@ -12,7 +12,7 @@ use fleet_config::{FleetConfig, HostConfig, UpstreamLimits};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
-    sync::{Notify, watch},
+    sync::{Notify, oneshot, watch},
 };
 
 use crate::{
@@ -44,6 +44,24 @@ pub(super) fn local() -> SocketAddr {
     ([127, 0, 0, 1], 0).into()
 }
 
+/// One step of a held clock.
+const TICK: Duration = Duration::from_millis(5);
+
+/// Stops the clock of this runtime, and moves it by a [`TICK`] at each notice.
+fn hold_clock(tick: Arc<Notify>) {
+    tokio::time::pause();
+    // tokio skips a paused clock to its next timer, unless a blocking task runs.
+    let (running, ended) = oneshot::channel::<()>();
+    tokio::task::spawn_blocking(|| ended.blocking_recv());
+    tokio::spawn(async move {
+        let _running = running;
+        loop {
+            tick.notified().await;
+            tokio::time::advance(TICK).await;
+        }
+    });
+}
+
 /// A running data plane of one core.
 pub(super) struct Rig {
     pub(super) address: SocketAddr,
@@ -54,6 +72,8 @@ pub(super) struct Rig {
     pub(super) telemetry: Telemetry,
     /// The backend of [`Self::with_request`], which must go on listening.
     backend: Option<Scripted>,
+    /// Moves its clock, if that is held.
+    tick: Option<Arc<Notify>>,
 }
 
 impl Rig {
@@ -70,6 +90,30 @@ impl Rig {
 
     /// Starts an agent with these listeners.
     pub(super) fn on(listeners: &[SocketAddr], edge: &Edge) -> Self {
+        Self::launch(listeners, edge, None)
+    }
+
+    /// With a clock that moves only in [`Self::while_time_passes`], so that a test need not be
+    /// quicker than a short time-out.
+    pub(super) fn with_held_clock(fleet: &str) -> Self {
+        let rig = Self::launch(&[local()], &Edge::default(), Some(Arc::default()));
+        rig.configure(fleet);
+        rig
+    }
+
+    /// Moves the held clock until `work` is done.
+    pub(super) async fn while_time_passes<T>(&self, work: impl Future<Output = T>) -> T {
+        let tick = self.tick.as_ref().expect("its clock is held");
+        let mut work = std::pin::pin!(work);
+        loop {
+            match tokio::time::timeout(TICK, &mut work).await {
+                Ok(done) => return done,
+                Err(_) => tick.notify_one(),
+            }
+        }
+    }
+
+    fn launch(listeners: &[SocketAddr], edge: &Edge, tick: Option<Arc<Notify>>) -> Self {
         let table = Arc::new(ArcSwap::from_pointee(Snapshot::empty()));
         let wake = Arc::new(Notify::new());
         // One of several: each logs its part of the failures, so a test need not make a
@@ -82,7 +126,10 @@ impl Rig {
             telemetry: telemetry.clone(),
             ..edge.clone()
         };
-        let server = Server::start(listeners, vec![gate], &edge, &draining).expect("a thread");
+        let held = tick.clone();
+        let prepare = move || held.into_iter().for_each(hold_clock);
+        let server = Server::start_with(listeners, vec![gate], &edge, &draining, prepare);
+        let server = server.expect("a thread");
         Self {
             address: server.addresses()[0],
             table,
@@ -91,6 +138,7 @@ impl Rig {
             server,
             telemetry,
             backend: None,
+            tick,
         }
     }
 
@@ -374,15 +422,24 @@ impl Wire {
         within(self.0.write_all(bytes)).await.expect("it is open");
     }
 
-    /// Up to and with `mark`.
+    /// Up to and with `mark`. It looks ahead, as a read for each byte takes seconds for a long
+    /// header.
     pub(super) async fn until(&mut self, mark: &str) -> String {
         let mut seen = Vec::new();
+        let mut ahead = vec![0; 4 << 10];
         within(async {
             while !seen.ends_with(mark.as_bytes()) {
-                match self.0.read_u8().await {
-                    Ok(byte) => seen.push(byte),
-                    Err(error) => panic!("{error} after {:?}", String::from_utf8_lossy(&seen)),
+                let came = match self.0.peek(&mut ahead).await {
+                    Ok(came @ 1..) => came,
+                    end => panic!("{end:?} after {:?}", String::from_utf8_lossy(&seen)),
+                };
+                let mut taken = 0;
+                while taken < came && !seen.ends_with(mark.as_bytes()) {
+                    seen.push(ahead[taken]);
+                    taken += 1;
                 }
+                let read = self.0.read_exact(&mut ahead[..taken]).await;
+                read.expect("it was there");
             }
         })
         .await;

@@ -5,7 +5,7 @@ use serde_json::Value;
 use super::{
     super::{
         GET,
-        rig::{Rig, Scripted},
+        rig::{Rig, Scripted, fleet},
     },
     log::Logged,
 };
@@ -70,7 +70,10 @@ async fn a_response_that_breaks_off_is_always_logged_as_a_failure() {
 #[tokio::test]
 async fn a_body_that_a_setting_ended_names_it() {
     let endpoint = Scripted::start().await;
-    let rig = Rig::in_front_of(endpoint.address, "timeouts: {total: 100ms}");
+    let rig = Rig::with_held_clock(&fleet(
+        &[("r", endpoint.address)],
+        "timeouts: {total: 100ms}",
+    ));
     let logged = Logged::new(rig, 0.0);
     let mut client = logged.rig.client().await;
     client.write(GET).await;
@@ -79,7 +82,8 @@ async fn a_body_that_a_setting_ended_names_it() {
     upstream
         .write("HTTP/1.1 200 OK\r\ncontent-length: 9999\r\n\r\nhalf")
         .await;
-    client.rest().await;
+    client.until("half").await;
+    logged.rig.while_time_passes(client.rest()).await;
     let line = logged.line().await;
     assert_eq!(
         (&line["broken"], &line["ended_by"]),
