@@ -20,7 +20,9 @@ use crate::{
     admit::{
         self,
         backend::{Backend, BackendIndex},
+        diversion::DiversionReason,
         gate::CoreGate,
+        permit::Permit,
         recorder::Tally,
         snapshot::Snapshot,
     },
@@ -339,6 +341,11 @@ impl Upstream {
             None if answer.status().is_server_error() => {}
             None => avoid.served(),
         }
+    }
+
+    /// Counts a request that is retried with `permit`, which is of another backend.
+    pub(crate) fn count_moved(&self, core: &Core, reason: DiversionReason, permit: &mut Permit) {
+        self.live.cells[core.gate.core()].count_moved(reason, permit);
     }
 
     /// Counts for this core.

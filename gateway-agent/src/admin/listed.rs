@@ -2,7 +2,7 @@
 //! that this agent has something to say about: the page would have tens of MiB otherwise.
 
 use crate::{
-    admit::recorder::Counters,
+    admit::{diversion::DiversionCounts, recorder::Counters},
     fleet::{control::Control, steered::Steered, watched::Watched},
 };
 
@@ -13,7 +13,10 @@ const USUAL: usize = 1000;
 pub(super) fn backends(control: &Control, all: bool) -> impl Iterator<Item = &Watched> {
     let all = all || control.backends.len() <= USUAL;
     let backends = control.backends.values().map(Box::as_ref);
-    backends.filter(move |watched| all || is_used(watched.counters()) || !watched.is_quiet())
+    backends.filter(move |watched| {
+        let is_diverted = || !DiversionCounts::of(&watched.backend).is_zero();
+        all || is_used(watched.counters()) || !watched.is_quiet() || is_diverted()
+    })
 }
 
 /// The same for services.

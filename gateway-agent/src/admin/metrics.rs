@@ -7,7 +7,9 @@ use breaker_core::{BackendName, Timestamp, breaker::StateName, histogram};
 use identity::Certificate;
 
 use crate::{
-    admin::{judged_metrics, listed, service_metrics, state::state_name, telemetry_metrics},
+    admin::{
+        diversions, judged_metrics, listed, service_metrics, state::state_name, telemetry_metrics,
+    },
     admit::recorder::{OUTCOMES, REFUSALS, RETRIES, Tally},
     fleet::{control::Control, watched::Watched},
 };
@@ -37,6 +39,7 @@ pub fn page_of_all(control: &Control) -> String {
 fn written(control: &Control, mut page: Page) -> String {
     agent(control, &mut page);
     requests(control, &mut page);
+    diversions::add_metrics(control, &mut page);
     service_metrics::add(control, &mut page);
     states(control, &mut page);
     decisions(control, &mut page);

@@ -1,5 +1,6 @@
 //! An agent's admin port: read-only, with a few pages.
 
+mod diversions;
 mod judged_metrics;
 mod listed;
 pub mod metrics;

@@ -9,6 +9,7 @@ use rampmeter_api::convert::decision::Decision;
 use serde_json::{Value, json};
 
 use crate::{
+    admin::diversions,
     admit::{
         blame::{Accused, By},
         recorder::{Counters, OUTCOMES, REFUSALS, RETRIES, SERVED, Tally},
@@ -186,7 +187,6 @@ fn injection(control: &Control, drill: &Injection, now: Timestamp) -> Value {
 fn backend(control: &Control, watched: &Watched, now: Timestamp) -> Value {
     let stance = watched.stance();
     let held = control.decisions.get(watched.backend.name.as_str());
-    let counters = watched.counters();
     let newest = watched.changes.back();
     json!({
         "name": watched.backend.name.as_str(),
@@ -205,9 +205,10 @@ fn backend(control: &Control, watched: &Watched, now: Timestamp) -> Value {
         "max_concurrency": watched.max_concurrency(),
         "unhealthy_endpoints": watched.backend.live.addresses.unhealthy().0,
         "endpoints": endpoints(watched),
+        "avoided": diversions::avoided(&watched.backend, now),
         "moved_urls": watched.backend.live.moved.count(),
         "accused": watched.blame.accused().iter().map(accused).collect::<Vec<_>>(),
-        "counters": counts(&counters),
+        "counters": counts(watched),
     })
 }
 
@@ -371,7 +372,8 @@ fn leases(watched: &Watched) -> Vec<Value> {
         .collect()
 }
 
-fn counts(counters: &Counters) -> Value {
+fn counts(watched: &Watched) -> Value {
+    let counters = &watched.counters();
     json!({
         "demand": counters.get(Tally::Demand),
         "directed": counters.wanted().total() as u64,
@@ -382,6 +384,7 @@ fn counts(counters: &Counters) -> Value {
         "shadowed": counters.get(Tally::Shadowed),
         "outcomes": named(counters, &OUTCOMES),
         "refused": named(counters, &REFUSALS),
+        "moved": diversions::moved(&watched.backend),
         "retries": named(counters, &RETRIES),
     })
 }

@@ -1,5 +1,5 @@
-//! Backends to use last: they sent a Retry-After, or health checks find none of their endpoints
-//! healthy. If no other region has room, they still get the request.
+//! Backends to use last: they sent a Retry-After, are much slower than usual here, or health checks
+//! find none of their endpoints healthy. If no other region has room, they still get the request.
 
 use std::{
     sync::atomic::{
@@ -10,6 +10,15 @@ use std::{
 };
 
 use breaker_core::Timestamp;
+
+use crate::admit::diversion::DiversionReason;
+
+/// The reasons to avoid a backend. Of several, a moved request is counted for the first.
+pub(crate) const AVOID_REASONS: [DiversionReason; 3] = [
+    DiversionReason::Unhealthy,
+    DiversionReason::RetryAfter,
+    DiversionReason::Slow,
+];
 
 /// Refusals in a row that count against the backend. Fewer may come from one caller's quota or
 /// one endpoint that shuts down, and must not move all other traffic.
@@ -23,6 +32,10 @@ const REFUSED_FOR: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 pub(crate) struct Avoid {
     /// End of its Retry-After, in milliseconds of the agent's clock.
+    retry_after_until_ms: AtomicU64,
+    /// Until when it counts as slow, likewise.
+    slow_until_ms: AtomicU64,
+    /// The later of the two, so that a request reads one deadline.
     until_ms: AtomicU64,
     /// Refusals since it last served a request,
     refusals: AtomicU32,
@@ -34,7 +47,7 @@ pub(crate) struct Avoid {
 
 impl Avoid {
     /// Records a refusal, with its Retry-After if there was one. Returns whether the backend is
-    /// avoided from now on.
+    /// avoided for that from now on.
     pub(crate) fn refused(&self, now: Timestamp, wait: Option<Duration>) -> bool {
         let before = self.refusals.fetch_add(1, Relaxed);
         if before == 0 {
@@ -42,7 +55,7 @@ impl Avoid {
         }
         let first = Timestamp::from_millis(self.refused_ms.load(Relaxed));
         let again = before >= REFUSALS - 1 && now.since(first) >= REFUSED_FOR;
-        wait.is_some_and(|wait| again && self.leave_alone(now, wait))
+        wait.is_some_and(|wait| again && self.extend(&self.retry_after_until_ms, now, wait))
     }
 
     /// It served a request.
@@ -53,10 +66,16 @@ impl Avoid {
         }
     }
 
-    /// Avoids it for this time. Returns whether it was not avoided before.
-    pub(crate) fn leave_alone(&self, now: Timestamp, wait: Duration) -> bool {
+    /// Avoids it for this time, as it is slow. Returns whether it was not avoided for that before.
+    pub(crate) fn slow(&self, now: Timestamp, wait: Duration) -> bool {
+        self.extend(&self.slow_until_ms, now, wait)
+    }
+
+    /// Makes one reason's deadline at least `wait` away. Returns whether it had passed.
+    fn extend(&self, deadline_ms: &AtomicU64, now: Timestamp, wait: Duration) -> bool {
         let until = (now + wait).as_millis();
-        let before = self.until_ms.fetch_max(until, AcqRel);
+        let before = deadline_ms.fetch_max(until, AcqRel);
+        self.until_ms.fetch_max(until, AcqRel);
         before <= now.as_millis() && !wait.is_zero()
     }
 
@@ -69,6 +88,30 @@ impl Avoid {
     pub(crate) fn is_on(&self, now: Timestamp) -> bool {
         self.unhealthy.load(Relaxed) || now.as_millis() < self.until_ms.load(Relaxed)
     }
+
+    /// When a reason ends or ended; `None` for one that has no deadline.
+    pub(crate) fn deadline(&self, reason: DiversionReason) -> Option<Timestamp> {
+        let deadline_ms = match reason {
+            DiversionReason::RetryAfter => &self.retry_after_until_ms,
+            DiversionReason::Slow => &self.slow_until_ms,
+            _ => return None,
+        };
+        Some(Timestamp::from_millis(deadline_ms.load(Relaxed)))
+    }
+
+    /// Whether it is avoided for this reason.
+    pub(crate) fn holds(&self, reason: DiversionReason, now: Timestamp) -> bool {
+        match reason {
+            DiversionReason::Unhealthy => self.unhealthy.load(Relaxed),
+            _ => self.deadline(reason).is_some_and(|until| now < until),
+        }
+    }
+
+    /// All reasons for which it is avoided.
+    pub(crate) fn reasons(&self, now: Timestamp) -> impl Iterator<Item = DiversionReason> {
+        let reasons = AVOID_REASONS.into_iter();
+        reasons.filter(move |reason| self.holds(*reason, now))
+    }
 }
 
 #[cfg(test)]
@@ -80,13 +123,31 @@ mod tests {
         let at = Timestamp::from_millis;
         let avoid = Avoid::default();
         assert!(!avoid.is_on(at(0)));
-        assert!(avoid.leave_alone(at(1000), Duration::from_secs(5)));
-        assert!(!avoid.leave_alone(at(2000), Duration::from_secs(1)));
+        assert!(avoid.slow(at(1000), Duration::from_secs(5)));
+        assert!(!avoid.slow(at(2000), Duration::from_secs(1)));
         assert!(avoid.is_on(at(5999)) && !avoid.is_on(at(6000)));
         assert!(avoid.set_unhealthy(true) && !avoid.set_unhealthy(true));
         assert!(avoid.is_on(at(6000)));
         avoid.set_unhealthy(false);
         assert!(!avoid.is_on(at(6000)));
+    }
+
+    #[test]
+    fn each_reason_ends_at_its_own_time() {
+        use DiversionReason::{RetryAfter, Slow};
+        let at = Timestamp::from_millis;
+        let avoid = Avoid::default();
+        assert!(avoid.slow(at(0), Duration::from_secs(30)));
+        let refused = [0, 0, 1000].map(|ms| avoid.refused(at(ms), Some(Duration::from_secs(5))));
+        assert_eq!(refused, [false, false, true]);
+        for (ms, expected) in [
+            (5999, &[RetryAfter, Slow][..]),
+            (6000, &[Slow]),
+            (30_000, &[]),
+        ] {
+            assert_eq!(avoid.reasons(at(ms)).collect::<Vec<_>>(), expected);
+            assert_eq!(avoid.is_on(at(ms)), !expected.is_empty());
+        }
     }
 
     #[test]

@@ -20,6 +20,7 @@ use crate::{
     admit::{
         accused::{Moved, Notes, RecentRequests},
         avoid::Avoid,
+        diversion::{DiversionCounters, DiversionReason},
         kind::Kind,
         permit::Permit,
         queue::Queue,
@@ -87,6 +88,7 @@ impl Backend {
         let cell = |_| {
             Arc::new(Cell {
                 recorder: Recorder::marking(mark.clone()),
+                diversions: DiversionCounters::default(),
                 places: ByPriority::default(),
                 usuals: Mutex::default(),
                 notes: Notes::default(),
@@ -214,6 +216,8 @@ impl Live {
 #[derive(Debug)]
 pub(crate) struct Cell {
     pub(crate) recorder: Recorder,
+    /// Requests that were meant for it and went elsewhere or nowhere.
+    pub(crate) diversions: DiversionCounters,
     /// Positions of requests without a shed key.
     pub(crate) places: ByPriority,
     /// Usual latencies. Only this core takes the lock, so it never waits; the control side
@@ -229,6 +233,14 @@ impl Cell {
     /// Whether such a request should try other regions first.
     pub(crate) fn is_avoided(&self, wish: &Wish, now: Timestamp) -> bool {
         self.live.avoid.is_on(now) || self.live.moved.is_on(wish.kind.url, now)
+    }
+
+    /// Why such a request should; `None` if the reason has ended meanwhile.
+    pub(crate) fn avoided_for(&self, wish: &Wish, now: Timestamp) -> Option<DiversionReason> {
+        self.live.avoid.reasons(now).next().or_else(|| {
+            let is_moved = self.live.moved.is_on(wish.kind.url, now);
+            is_moved.then_some(DiversionReason::FailingUrl)
+        })
     }
 
     /// How long requests of a kind usually take.

@@ -195,7 +195,7 @@ pub(super) struct Asking<'a> {
 /// A backend that refused.
 #[derive(Clone, Copy)]
 pub(super) struct Turned {
-    reason: RefusalReason,
+    pub(super) reason: RefusalReason,
     /// The request's position among those refused for the same reason, [0, 1); `None`: all are
     /// refused.
     pub(super) among: Option<f64>,
@@ -362,6 +362,7 @@ impl Asking<'_> {
             version: stance.version,
             shuts,
             fault: self.fault(cell),
+            moved_from: None,
             finished: false,
             tentative: false,
             counted: false,

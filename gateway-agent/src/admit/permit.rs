@@ -14,6 +14,7 @@ use breaker_core::{
 pub use crate::admit::owed::Owed;
 use crate::admit::{
     backend::{BackendIndex, Cell},
+    diversion::MovedFrom,
     lease::Lease,
     overdue::Waited,
     recorder::{Counts, Tally},
@@ -54,6 +55,8 @@ pub struct Admitted {
     pub(crate) shuts: u32,
     /// What a drill does to it.
     pub(crate) fault: Option<Fault>,
+    /// It was meant for another backend.
+    pub(crate) moved_from: Option<MovedFrom>,
     pub(crate) finished: bool,
     /// Another attempt may follow, so its failure may never reach its caller.
     pub(crate) tentative: bool,
@@ -150,6 +153,7 @@ impl Permit {
     /// backend's failure.
     pub fn withdraw(self, reason: RefusalReason) {
         self.counts().count(Tally::Refused);
+        self.cell.count_refused(reason);
         self.end(Tally::of_refusal(reason));
     }
 

@@ -155,6 +155,7 @@ impl CoreGate {
         waited.map_err(|refusal| {
             let cell = &backend.cells[self.core()];
             cell.recorder.count(Tally::of_refusal(refusal.reason));
+            cell.count_refused(refusal.reason);
             service.cells[self.core()].counts.count(Tally::Refused);
             Denied::Refused(refusal)
         })

@@ -4,7 +4,8 @@ use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use crate::admit::{
     backend::Backend,
-    gate::{Asking, refused},
+    diversion::DiversionReason,
+    gate::{Asking, Turned, refused},
     permit::Permit,
     recorder::Tally,
     refusal::{Denied, Shed},
@@ -21,21 +22,49 @@ impl Asking<'_> {
         let avoided = order.iter().enumerate().fold(0_u64, |bits, (nth, at)| {
             bits | u64::from(self.avoids(*at)) << (nth % 64)
         });
-        let mut first = None;
+        let mut first: Option<(&Arc<Backend>, Turned)> = None;
         for turn in [0, 1] {
             let now = |(nth, _): &(usize, &usize)| (avoided >> (nth % 64)) & 1 == turn;
             for (nth, region) in order.iter().enumerate().filter(now) {
                 let backend = &self.regions[*region];
                 match self.ask(backend, false) {
-                    Ok(permit) => return Ok(permit),
+                    Ok(permit) if nth == 0 => return Ok(permit),
+                    Ok(permit) => {
+                        let home = &self.regions[order[0]];
+                        let of_home = first.filter(|(asked, _)| Arc::ptr_eq(asked, home));
+                        return Ok(self.moved(home, of_home.map(|(_, turned)| turned), permit));
+                    }
                     Err(turned) if nth == 0 || first.is_none() => first = Some((backend, turned)),
                     Err(_) => {}
                 }
             }
         }
         Err(first.map_or(Denied::NoRegion, |(backend, turned)| {
-            refused(backend, turned)
+            self.refuse(backend, turned)
         }))
+    }
+
+    /// Counts a request that got `permit` elsewhere because `from` refused it or, without
+    /// `turned`, is avoided.
+    fn moved(&self, from: &Backend, turned: Option<Turned>, mut permit: Permit) -> Permit {
+        let cell = &from.cells[self.gate.core()];
+        let reason = match turned {
+            Some(turned) => Some(DiversionReason::of_refusal(turned.reason, &cell.live)),
+            None => cell.avoided_for(self.wish, self.now),
+        };
+        if let Some(reason) = reason {
+            cell.count_moved(reason, &mut permit);
+        }
+        permit
+    }
+
+    /// Refuses a request that no region takes, and counts it unless it may still wait in the queue.
+    fn refuse(&self, backend: &Backend, turned: Turned) -> Denied {
+        let denied = refused(backend, turned);
+        if !matches!(denied, Denied::Full(_)) {
+            backend.cells[self.gate.core()].count_refused(turned.reason);
+        }
+        denied
     }
 
     /// Whether to try other regions before this one.
@@ -70,12 +99,12 @@ impl Asking<'_> {
     }
 
     fn ask_placed(&self, bands: &Bands, placed: Placed, planned: bool) -> Result<Permit, Denied> {
+        let backend = &self.regions[placed.region];
         if self.avoids(placed.region)
             && let Some(permit) = self.ask_instead(bands, placed, planned)
         {
-            return Ok(permit);
+            return Ok(self.moved(backend, None, permit));
         }
-        let backend = &self.regions[placed.region];
         let turned = match self.ask(backend, planned) {
             Ok(permit) => return Ok(permit),
             Err(turned) => turned,
@@ -87,8 +116,8 @@ impl Asking<'_> {
         let within = turned.among.unwrap_or(placed.within);
         let other = bands.alternate(Placed { within, ..placed }, refused_by);
         match other.map(|at| self.ask(&self.regions[at], planned)) {
-            Some(Ok(permit)) => Ok(permit),
-            Some(Err(_)) | None => Err(refused(backend, turned)),
+            Some(Ok(permit)) => Ok(self.moved(backend, Some(turned), permit)),
+            Some(Err(_)) | None => Err(self.refuse(backend, turned)),
         }
     }
 
@@ -111,7 +140,7 @@ impl Asking<'_> {
         if stance.shadow {
             self.served.counts.count(Tally::Shadowed);
             let asked = self.ask(home, true);
-            return asked.map_err(|turned| refused(home, turned));
+            return asked.map_err(|turned| self.refuse(home, turned));
         }
         if let Some(trial) = self.try_on_the_way(self.regions) {
             return Ok(trial);

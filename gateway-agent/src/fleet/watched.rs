@@ -351,7 +351,7 @@ impl Watched {
         let metered = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
         if !metered && self.local.is_slow(now) {
             let avoid = &self.backend.live.avoid;
-            if avoid.leave_alone(now, self.local.configured.open_duration) && !context.alone {
+            if avoid.slow(now, self.local.configured.open_duration) && !context.alone {
                 tracing::info!(backend = %self.backend.name, "it is much slower than usual here: another region is asked first");
             }
         }

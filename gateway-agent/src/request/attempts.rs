@@ -130,6 +130,11 @@ fn begin<'a>(
         upgrade,
         hints,
     } = *asked;
+    if let Some(moved) = permit.moved_from
+        && let Some(from) = table.upstream(moved.backend)
+    {
+        record.moved(&from.name, moved.reason);
+    }
     // Pick.
     let upstream = table
         .upstream(permit.backend())

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use crate::{
     admit::{
         backend::BackendIndex,
+        diversion::DiversionReason,
         permit::{Owed, Permit},
         recorder::Tally,
         service::{Service, Wish},
@@ -90,7 +91,7 @@ impl<'a> Trip<'a> {
                 break;
             };
             let Again { mut request, owed } = *again;
-            let (permit, next) = match place {
+            let (mut permit, next) = match place {
                 NextTry::Here => match owed.go_on() {
                     Some(permit) => (permit, upstream),
                     // It was there a moment ago.
@@ -115,6 +116,14 @@ impl<'a> Trip<'a> {
                 return conclude(Err(fault), next, permit.version());
             }
             next.count(self.core, Tally::Retry);
+            if next.index() != upstream.index() {
+                let reason = match is_refused {
+                    true => DiversionReason::AfterRefusal,
+                    false => DiversionReason::AfterFailure,
+                };
+                upstream.count_moved(self.core, reason, &mut permit);
+                record.moved(&upstream.name, reason);
+            }
             (upstream, decision) = (next, permit.version());
             tried.push(pool.clone());
             let timeouts = upstream.timeouts.within(spent + wait);

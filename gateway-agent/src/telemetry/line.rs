@@ -34,6 +34,10 @@ struct Line<'a> {
     endpoint: Option<String>,
     attempts: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
+    moved_from: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    moved_reason: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     detail: Option<String>,
@@ -78,6 +82,8 @@ pub(crate) fn write(record: &Record, into: &mut Vec<u8>) {
         backend: backend.or_else(|| ours?.backend.as_deref()),
         endpoint: last.map(|attempt| attempt.endpoint.to_string()),
         attempts: record.tries,
+        moved_from: record.moved.as_ref().map(|(from, _)| from.as_str()),
+        moved_reason: record.moved.as_ref().map(|(_, reason)| reason.as_str()),
         reason: ours.map(|ours| &*ours.reason),
         detail: record.detail.map(|detail| detail.to_string()),
         decision: ours.and_then(|ours| ours.decision.as_deref()),

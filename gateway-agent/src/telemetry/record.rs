@@ -11,6 +11,7 @@ use fleet_config::Endpoint;
 use http::{HeaderValue, StatusCode};
 
 use crate::{
+    admit::diversion::DiversionReason,
     request::agent_error::Detail,
     telemetry::context::{Flags, SpanId, TraceId},
 };
@@ -71,6 +72,8 @@ pub(crate) struct Record {
     pub(crate) response_bytes: u64,
     /// The first [`MAX_ATTEMPTS`] of them.
     pub(crate) attempts: Vec<AttemptRecord>,
+    /// The first backend that it was moved away from, and why.
+    pub(crate) moved: Option<(BackendName, DiversionReason)>,
     /// Number of attempts.
     pub(crate) tries: u32,
     /// Failures that were not written down since the last line about one.

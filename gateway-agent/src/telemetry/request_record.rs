@@ -15,6 +15,7 @@ use http::{HeaderMap, Method, Request, header, request::Parts};
 use http_body::Body as _;
 
 use crate::{
+    admit::diversion::DiversionReason,
     backend::upload::Progress,
     request::{
         agent_error::{AgentError, Detail, GRPC_STATUS, OURS},
@@ -108,6 +109,14 @@ impl RequestRecord {
     pub(crate) fn uploads(&mut self, progress: &Rc<Progress>) {
         if let Some(running) = &mut self.0 {
             running.uploaded = Some(progress.clone());
+        }
+    }
+
+    /// Notes that the request is moved away from a backend, unless it was moved before.
+    pub(crate) fn moved(&mut self, from: &BackendName, reason: DiversionReason) {
+        if let Some(running) = &mut self.0 {
+            let moved = &mut running.record.moved;
+            moved.get_or_insert_with(|| (from.clone(), reason));
         }
     }
 
@@ -258,6 +267,7 @@ fn record(client: &Client, request: &Parts, trace: Option<Trace>, recorded: bool
         request_bytes: 0,
         response_bytes: 0,
         attempts: Vec::new(),
+        moved: None,
         tries: 0,
         suppressed: 0,
         trace,

@@ -18,6 +18,7 @@ use tokio::{
 use crate::{
     admit::{
         backend::Backend,
+        diversion::{DiversionCounts, DiversionReason, Diverted},
         gate::CoreGate,
         recorder::Tally,
         refusal::RefusalReason,
@@ -232,6 +233,12 @@ impl Rig {
     /// Counts of a region.
     pub(super) fn count(&self, region: &str, tally: Tally) -> u64 {
         self.backend(region).cells[0].recorder.read().get(tally)
+    }
+
+    /// Requests that were diverted from a region for this reason.
+    pub(super) fn diverted(&self, region: &str, reason: DiversionReason) -> Diverted {
+        let mut counts = DiversionCounts::of(&self.backend(region)).by_reason();
+        counts.find(|(of, _)| *of == reason).expect("listed").1
     }
 
     /// The largest Retry-After of a region's backend since the last call.

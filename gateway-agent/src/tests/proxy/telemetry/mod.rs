@@ -5,6 +5,7 @@ mod causes;
 mod context;
 mod ends;
 mod log;
+mod moved;
 mod spans;
 
 use fleet_config::{AccessLog, Tracing};
