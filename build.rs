@@ -15,6 +15,13 @@ const FILES: [&str; 7] = [
     "rampmeter/store/v1/store.proto",
 ];
 
+/// Types that may gain fields or variants without breaking the code that uses them.
+const NON_EXHAUSTIVE: [&str; 3] = [
+    ".rampmeter.v1.DiversionReason",
+    ".rampmeter.v1.DiversionReport",
+    ".rampmeter.store.v1.DiversionRegister",
+];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(FILES, ["proto"])?;
@@ -23,8 +30,10 @@ fn main() -> Result<(), Box<dyn Error>> {
         Path::new(&out).join("rampmeter.bin"),
         descriptors.encode_to_vec(),
     )?;
-    tonic_prost_build::configure()
-        .build_transport(false)
-        .compile_fds(descriptors)?;
+    let mut builder = tonic_prost_build::configure().build_transport(false);
+    for name in NON_EXHAUSTIVE {
+        builder = builder.type_attribute(name, "#[non_exhaustive]");
+    }
+    builder.compile_fds(descriptors)?;
     Ok(())
 }

@@ -2,6 +2,7 @@
 //! for operators.
 
 mod backend;
+mod diversions;
 mod how;
 mod intake;
 mod latency;
@@ -46,6 +47,7 @@ pub struct Figures {
     /// Demand on quotas.
     pub quotas: quotas::Quotas,
     backends: Mutex<HashMap<BackendName, BackendFigures>>,
+    diversions: diversions::Diversions,
     /// Findings of health checks.
     pub probes: probes::Probes,
     /// Figures of whole services.
@@ -57,6 +59,25 @@ impl Figures {
     /// activity. The worst agents are those by evidence since `since`. The caller
     /// counts the agents that report.
     pub fn view(
+        &self,
+        name: &BackendName,
+        policy: &BreakerPolicy,
+        baseline: Baseline,
+        since: Timestamp,
+        now: Timestamp,
+    ) -> Option<ReplicaView> {
+        let view = self.view_of_requests(name, policy, baseline, since, now);
+        match self.diversions.view(name, now) {
+            none if none.is_empty() => view,
+            diversions => Some(ReplicaView {
+                diversions,
+                ..view.unwrap_or_default()
+            }),
+        }
+    }
+
+    /// The view of requests that asked for the backend; `None` without any.
+    fn view_of_requests(
         &self,
         name: &BackendName,
         policy: &BreakerPolicy,
@@ -77,6 +98,7 @@ impl Figures {
     /// Removes an agent's figures when its stream has ended, or an agent that reconnects under
     /// new names would count as several witnesses.
     pub fn forget(&self, agent: &AgentId) {
+        self.diversions.forget(agent);
         let mut backends = self.lock();
         for backend in backends.values_mut() {
             backend.remove(agent);
@@ -130,6 +152,7 @@ impl Figures {
     /// Drops backends that are no longer configured.
     pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
         self.lock().retain(|name, _| keep(name));
+        self.diversions.retain(&keep);
         self.probes.retain(keep);
     }
 

@@ -43,7 +43,7 @@ pub use self::{
     hints::{Hint, Hints},
     identity::{Identify, Identity},
     subject::About,
-    views::{CallerView, EndpointView, QuotaView, ReplicaView, ServiceView},
+    views::{CallerView, DiversionView, EndpointView, QuotaView, ReplicaView, ServiceView},
 };
 
 /// Registers and presence of a replica expire this long after they were written:

@@ -6,6 +6,7 @@ mod candidates;
 mod clients;
 mod configs;
 mod dashboard;
+mod diversions;
 mod drains;
 mod drills;
 mod fleets;

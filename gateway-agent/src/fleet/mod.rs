@@ -4,6 +4,7 @@
 pub mod apply;
 pub mod control;
 pub mod credentials;
+mod diversions;
 pub mod drive;
 pub mod link;
 pub mod local;

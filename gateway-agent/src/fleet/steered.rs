@@ -15,6 +15,7 @@ use crate::{
     clock::nanos,
     fleet::{
         apply::Held,
+        diversions::UnreportedDiversions,
         report::{MAX_AGE, Rhythm, Slots},
     },
 };
@@ -30,6 +31,7 @@ pub struct Steered {
     slots: Slots,
     rhythm: Rhythm,
     read: Reading,
+    diversions: UnreportedDiversions,
     /// End and start of the last suspension.
     stood_still: Option<(Timestamp, Timestamp)>,
     /// The time that the counts of the last report cover.
@@ -49,6 +51,7 @@ impl Steered {
             slots: Slots::default(),
             rhythm: Rhythm::default(),
             read: Reading::new(service.counters()),
+            diversions: UnreportedDiversions::new(&service),
             stood_still: None,
             covered: Duration::ZERO,
             tidied: now,
@@ -60,6 +63,7 @@ impl Steered {
 
     /// The same service in a newer configuration.
     pub fn renew(&mut self, service: Arc<Service>) {
+        self.diversions = UnreportedDiversions::new(&service);
         self.service = service;
     }
 
@@ -84,6 +88,7 @@ impl Steered {
         }
         self.read.set(read);
         self.slots.add(now, &delta);
+        self.diversions.note_requests(&self.service, now);
         let failed = delta.get(Tally::Failed) > 0;
         let refused = delta.get(Tally::Refused) + delta.get(Tally::OverQuota) > 0;
         // The first refusal is reported at once, later ones are not.
@@ -222,6 +227,7 @@ impl Steered {
             drilled: sum.get(Tally::Drilled),
             over_quota: sum.get(Tally::OverQuota),
             quotas,
+            diversions: self.diversions.take(&self.service, now),
         }
     }
 }

@@ -93,7 +93,7 @@ pub(crate) fn render(answer: &GetServiceResponse, eye: Eye) -> String {
     out += "\nRegions\n";
     states(answer, eye).write(&mut out, "  ", eye.colour);
     if let Some(plan) = &answer.plan {
-        out += "\nWhere it goes\n";
+        out += "\nWhere the plan sends it\n";
         plans::origins(&plan.origins).write(&mut out, "  ", eye.colour);
     }
     if !answer.drains.is_empty() {

@@ -2,6 +2,7 @@
 //! Only events are read from the store.
 
 mod candidate;
+mod diversions;
 mod explain;
 mod overview;
 mod problems;

@@ -4,6 +4,7 @@
 mod alone;
 mod avoided;
 mod cut_off;
+mod diversions;
 mod fleets;
 mod gate;
 mod leases;

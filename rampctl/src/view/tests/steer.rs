@@ -179,7 +179,7 @@ fn a_service_shows_where_its_traffic_goes_and_why() {
       us-east  OPEN    0%         1.1    0          500 (learned)  trial in 18s
       us-west  CLOSED  100%       0      320        400            throttled to 63%; sheds LOW wholly, NORMAL 40 %; 1 of 2 endpoints unhealthy
 
-    Where it goes
+    Where the plan sends it
       FROM POPS THAT PREFER  DEMAND/S  GOES TO                                     SHED
       us-east, us-west       400       us-east 0%, us-west 80% (room for 5% more)  20%
 

@@ -11,7 +11,7 @@ use rampmeter_api::{
 };
 use tonic::Status;
 
-use super::{decode, render, services};
+use super::{decode, diversions, render, services};
 use crate::{
     api::{board::Seen, services::status},
     config::Fleet,
@@ -70,6 +70,8 @@ pub(super) async fn explain(
         now,
     ));
     if let Some(seen) = &seen {
+        let diverted = &seen.figures.diversions[..];
+        text.push_str(&diversions::sentences([(name, diverted)]));
         text.push_str(&throttle(name, seen, now));
         let live = breaker.admission(policy, None, now) > 0.0;
         text.push_str(&failed_how(fleet, name, seen, live));

@@ -11,7 +11,7 @@ use rampmeter_api::{
     v1,
 };
 
-use super::render;
+use super::{diversions, render};
 use crate::{api::board, config::Fleet, decide::drills, plane::Plane, quota};
 
 /// One configured service, with its backends.
@@ -27,18 +27,39 @@ pub(super) fn service(
     let seen = plane.board.services.get(name.as_str()).unwrap_or_default();
     let steering = &seen.steering;
     let rendered = |of: &Plan| plan(of, steering.version, in_words(name.as_str(), of));
+    let diverted = diverted(plane, configured);
+    let mut in_force = steering.plan.as_ref().map(rendered);
+    if let Some(plan) = in_force.as_mut().filter(|_| !diverted.is_empty()) {
+        plan.summary = diversions::as_planned(&plan.summary);
+    }
+    let summary = summary(
+        name,
+        steering,
+        in_force.as_ref(),
+        &diverted,
+        plane.clock.now(),
+    );
     let drains = steering.drains.iter();
     v1::GetServiceResponse {
         service: Some(render::service(name, configured, &seen.figures)),
         backends,
-        plan: steering.plan.as_ref().map(rendered),
+        plan: in_force,
         proposed_plan: steering.proposed.as_ref().map(rendered),
         drains: drains.map(|(region, of)| drain(region, of)).collect(),
         drill: drills::shown(plane, fleet, &seen).as_ref().map(drill),
         quotas: quota::status(plane, fleet, name),
         traffic: Some(board::services::traffic(&seen.figures)),
-        summary: summary(name, steering, plane.clock.now()),
+        summary,
     }
+}
+
+/// What agents move or refuse apart from the plan, in sentences that follow others.
+fn diverted(plane: &Plane, service: &fleet_config::Service) -> String {
+    let names = service.backends.values().map(|backend| &backend.name);
+    let seen = names.filter_map(|name| Some((name, plane.board.get(name)?)));
+    let seen: Vec<_> = seen.collect();
+    let seen = seen.iter();
+    diversions::sentences(seen.map(|(name, seen)| (*name, &seen.figures.diversions[..])))
 }
 
 /// The drill and the drain of a backend, in sentences that others follow: its breaker does not
@@ -91,11 +112,18 @@ fn drained(region: &RegionName, drain: &Drain, now: Timestamp) -> String {
     format!(" {actor} drains {region} for another {left:.0} s: {reason}.")
 }
 
-fn summary(name: &ServiceName, steering: &Steering, now: Timestamp) -> String {
-    let mut text = match &steering.plan {
-        Some(plan) => format!("{}.", in_words(name.as_str(), plan)),
+fn summary(
+    name: &ServiceName,
+    steering: &Steering,
+    in_force: Option<&v1::Plan>,
+    diverted: &str,
+    now: Timestamp,
+) -> String {
+    let mut text = match in_force {
+        Some(plan) => format!("{}.", plan.summary),
         None => format!("{name} has no plan yet: its regions are tried in their order."),
     };
+    text.push_str(diverted);
     for (region, drain) in &steering.drains {
         text.push_str(&drained(region, drain, now));
     }

@@ -1,0 +1,173 @@
+//! Requests that this replica's agents move or refuse apart from the plan, by backend, reason and
+//! POP. They are figures for people: no decision reads them, so an agent that lies here moves no
+//! traffic. It can name only configured backends, its own POP, and a bounded rate.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use breaker_core::{AgentId, BackendName, PopId, Timestamp};
+use rampmeter_api::v1;
+
+use super::{Intake, SPAN, seconds, services::covers};
+use crate::store::DiversionView;
+
+/// Most requests that one agent may report in one second for one backend and reason: as many as it
+/// may report outcomes of.
+pub(super) const SECOND_LIMIT: u64 = 1_000_000;
+
+/// Most entries of a backend in a register, the busiest: two reasons at each of 128 POPs.
+const MAX_ENTRIES: usize = 256;
+
+/// The diversions of all backends.
+#[derive(Debug, Default)]
+pub(super) struct Diversions(Mutex<HashMap<BackendName, Groups>>);
+
+type Groups = BTreeMap<(v1::DiversionReason, PopId), Group>;
+
+/// The agents of one POP that divert a backend's requests for one reason. It keeps sums, so that a
+/// view need not look at each of thousands.
+#[derive(Debug, Default)]
+struct Group {
+    /// The second of each agent's last report, and the requests that it reported in that second.
+    agents: HashMap<AgentId, (u64, u64)>,
+    /// Moved and refused requests by the second, of agents that have left as well.
+    counts: BTreeMap<u64, [f64; 2]>,
+    /// The second in which old figures were last dropped.
+    pruned: u64,
+}
+
+impl Diversions {
+    /// Takes in the diversions of one agent's report, received at `now`.
+    pub(super) fn record(
+        &self,
+        agent: &AgentId,
+        pop: &PopId,
+        report: &v1::Report,
+        known: impl Fn(&BackendName) -> bool,
+        now: Timestamp,
+        intake: &mut Intake,
+    ) {
+        let mut covered = None;
+        for service in &report.services {
+            for wire in &service.diversions {
+                if wire.moved == 0 && wire.refused == 0 {
+                    continue;
+                }
+                let text = format!("{}/{}", service.service, wire.region);
+                let Some(name) = BackendName::parse(&text).ok().filter(&known) else {
+                    intake.unknown.note(|| text.chars().take(80).collect());
+                    continue;
+                };
+                let mut backends = self.lock();
+                let groups = backends.entry(name.clone()).or_default();
+                if groups.is_empty() {
+                    intake.woken.push(name);
+                }
+                // All reasons of newer agents count as one, `Unspecified`.
+                let group = groups.entry((wire.reason(), pop.clone())).or_default();
+                let said = [wire.moved, wire.refused];
+                let kept = group.limit(agent, said, now);
+                if kept != said {
+                    let words = || format!("{text}: moved, refused {said:?} cut to {kept:?}");
+                    intake.cut.note(words);
+                }
+                group.add(kept, *covered.get_or_insert_with(|| covers(report)), now);
+            }
+        }
+    }
+
+    /// One backend's diversions over the last [`SPAN`].
+    pub(super) fn view(&self, name: &BackendName, now: Timestamp) -> Vec<DiversionView> {
+        let mut backends = self.lock();
+        let Some(groups) = backends.get_mut(name) else {
+            return Vec::new();
+        };
+        groups.retain(|_, group| {
+            group.prune(now);
+            !group.agents.is_empty()
+        });
+        let views = groups.iter();
+        let views = views.map(|((reason, pop), group)| group.view(*reason, pop));
+        let mut views: Vec<_> = views.collect();
+        if views.is_empty() {
+            backends.remove(name);
+        }
+        views.sort_by_key(|view| std::cmp::Reverse(view.total_milli()));
+        views.truncate(MAX_ENTRIES);
+        views
+    }
+
+    /// An agent has left: it may count at another replica from now on.
+    pub(super) fn forget(&self, agent: &AgentId) {
+        for group in self.lock().values_mut().flat_map(Groups::values_mut) {
+            group.agents.remove(agent);
+        }
+    }
+
+    /// Drops backends that are no longer configured.
+    pub(super) fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
+        self.lock().retain(|name, _| keep(name));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HashMap<BackendName, Groups>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Group {
+    /// Cuts an agent's counts to what is left of its [`SECOND_LIMIT`].
+    fn limit(&mut self, agent: &AgentId, said: [u64; 2], now: Timestamp) -> [u64; 2] {
+        let (second, claimed) = self.agents.entry(agent.clone()).or_default();
+        if *second != seconds(now) {
+            (*second, *claimed) = (seconds(now), 0);
+        }
+        said.map(|count| {
+            let kept = count.min(SECOND_LIMIT - *claimed);
+            *claimed += kept;
+            kept
+        })
+    }
+
+    /// Spreads counts over the seconds that their report covers.
+    fn add(&mut self, counts: [u64; 2], covers: Duration, now: Timestamp) {
+        self.prune(now);
+        let parts = covers.as_secs().clamp(1, SPAN.as_secs());
+        for ago in 0..parts {
+            let sums = self.counts.entry(seconds(now).saturating_sub(ago));
+            for (sum, count) in sums.or_default().iter_mut().zip(counts) {
+                *sum += count as f64 / parts as f64;
+            }
+        }
+    }
+
+    fn prune(&mut self, now: Timestamp) {
+        let now = seconds(now);
+        if std::mem::replace(&mut self.pruned, now) == now {
+            return;
+        }
+        // The clock may have jumped back.
+        let is_recent = |second: u64| second.abs_diff(now) < SPAN.as_secs();
+        self.agents.retain(|_, (second, _)| is_recent(*second));
+        self.counts.retain(|second, _| is_recent(*second));
+    }
+
+    fn view(&self, reason: v1::DiversionReason, pop: &PopId) -> DiversionView {
+        let [moved_milli, refused_milli] = [0, 1].map(|at| {
+            let count: f64 = self.counts.values().map(|counts| counts[at]).sum();
+            (count * 1000.0 / SPAN.as_secs_f64()).round() as u64
+        });
+        DiversionView {
+            reason,
+            pop: pop.clone(),
+            agents: u32::try_from(self.agents.len()).unwrap_or(u32::MAX),
+            moved_milli,
+            refused_milli,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

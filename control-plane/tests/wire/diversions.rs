@@ -1,0 +1,62 @@
+//! Requests that agents move or refuse by themselves, as operators are told of them.
+
+use rampmeter_api::v1;
+
+use crate::{
+    harness::{EAST, FLEET, soon},
+    replicas::pair_of,
+    steering::normal,
+};
+
+/// An agent has moved 100 requests away from the east, which is slow.
+fn moved() -> v1::Report {
+    let mut wire = v1::DiversionReport::default();
+    (wire.region, wire.moved) = ("us-east".to_owned(), 100);
+    wire.set_reason(v1::DiversionReason::Slow);
+    v1::Report {
+        services: vec![v1::ServiceReport {
+            service: "pay".to_owned(),
+            diversions: vec![wire],
+            ..v1::ServiceReport::default()
+        }],
+        ..v1::Report::default()
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_replica_says_who_moves_how_many_requests_and_why() {
+    const SENTENCE: &str = "2 agents at fra1 and iad1 move 20 requests/s away from pay/us-east: \
+                            it is much slower than usual from there.";
+    let pair = pair_of(FLEET).await;
+    let mut agents = [
+        pair.one.agent("f1", "fra1").await,
+        pair.two.agent("i1", "iad1").await,
+    ];
+    let _wanting = agents.each_ref().map(|a| a.wants("pay", normal(100.0)));
+    for replica in [&pair.one, &pair.two] {
+        soon("all is planned for the east", async || {
+            let summary = replica.service("pay").await.summary;
+            summary.contains("go to their first region").then_some(())
+        })
+        .await;
+    }
+
+    for agent in &mut agents {
+        agent.send(moved()).await;
+    }
+
+    for replica in [&pair.one, &pair.two] {
+        let service = soon("both agents are named", async || {
+            let service = replica.service("pay").await;
+            service.summary.ends_with(SENTENCE).then_some(service)
+        })
+        .await;
+        for text in [service.summary, service.plan.expect("a plan").summary] {
+            assert!(text.contains("planned for their first region"), "{text}");
+        }
+        let summary = replica.explained(EAST).await.summary;
+        assert!(summary.contains(SENTENCE), "{summary}");
+        let summary = replica.explained("pay/us-west").await.summary;
+        assert!(!summary.contains("agents at"), "{summary}");
+    }
+}

@@ -1,0 +1,202 @@
+//! Requests that the agent moves or refuses by itself: each reason shows in `/state`, in
+//! `/metrics` and in reports.
+
+use rampmeter_api::v1::DiversionReason as Reason;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::{
+    admin::{metrics, state::state},
+    admit::{backend::Live, diversion::DiversionReason},
+};
+
+/// Agents without a plan, and with one that has room in the second region.
+fn rigs(settings: &str) -> [Rig; 2] {
+    let mut rigs = [(); 2].map(|()| Rig::of(three_regions(settings)));
+    rigs.iter_mut().for_each(Rig::connect);
+    rigs[1].steer(plan([(1.0, 0.0), (0.0, 1.0), (0.0, 0.0)]));
+    rigs
+}
+
+fn first(rig: &Rig) -> Arc<Live> {
+    rig.control.backends["pay/a"].backend.live.clone()
+}
+
+/// The first region in `/state`.
+fn shown(rig: &Rig) -> Value {
+    state(&rig.control)["backends"][0].take()
+}
+
+/// A sample of the first region in `/metrics`.
+fn sample(rig: &Rig, name: &str, reason: &str) -> Option<u64> {
+    let labels = r#"service="pay",backend="pay/a",region="a",backend_name="pay/a""#;
+    let start = format!("rampmeter_agent_{name}{{{labels},reason=\"{reason}\"}} ");
+    let page = metrics::page(&rig.control);
+    page.lines()
+        .find_map(|line| line.strip_prefix(&start)?.parse().ok())
+}
+
+/// Reason, moved and refused requests in the reports since the last call; all are of the first
+/// region.
+fn reported(rig: &mut Rig) -> Vec<(Reason, u64, u64)> {
+    rig.pass(secs(1));
+    let reports = rig.sent().into_iter().flat_map(|up| match up {
+        Up::Report(report) => report.services,
+        _ => Vec::new(),
+    });
+    let mut sums = std::collections::BTreeMap::<Reason, (u64, u64)>::new();
+    for wire in reports.flat_map(|service| service.diversions) {
+        assert_eq!(wire.region, "a");
+        let sum = sums.entry(wire.reason()).or_default();
+        *sum = (sum.0 + wire.moved, sum.1 + wire.refused);
+    }
+    let sums = sums.into_iter();
+    sums.map(|(reason, sum)| (reason, sum.0, sum.1)).collect()
+}
+
+/// Ten requests go to the second region, and everything names this reason.
+fn moves_for(rig: &mut Rig, wish: &Wish, word: &str, reason: Reason) {
+    assert_eq!(rig.send(10, wish), [0, 10, 0, 0], "{word}");
+    assert_eq!(shown(rig)["counters"]["moved"][word], 10, "{word}");
+    assert_eq!(sample(rig, "moved_total", word), Some(10), "{word}");
+    assert_eq!(reported(rig), [(reason, 10, 0)]);
+}
+
+/// Fails the first region until the local breaker opens.
+fn open_locally(rig: &mut Rig) {
+    while rig.control.backends["pay/a"].state == StateName::Closed {
+        rig.serve(1, FAILED);
+    }
+}
+
+#[test]
+fn reasons_are_listed_in_the_order_of_their_counters() {
+    for (at, reason) in DiversionReason::ALL.into_iter().enumerate() {
+        assert_eq!(reason as usize, at);
+    }
+}
+
+#[test]
+fn requests_that_follow_the_plan_are_not_counted() {
+    let [_, mut rig] = rigs("");
+    rig.steer(plan([(0.0, 0.0), (0.5, 0.0), (0.0, 0.0)]));
+    let sent = rig.send(100, &Wish::default());
+    assert!(sent[1] > 0 && sent[3] > 0, "moved and shed: {sent:?}");
+    assert_eq!(reported(&mut rig), []);
+    assert_eq!(shown(&rig)["avoided"], json!([]));
+    assert!(!metrics::page(&rig.control).contains("moved_total{"));
+}
+
+#[test]
+fn a_retry_after_is_named() {
+    for mut rig in rigs("") {
+        for _ in 0..3 {
+            rig.pass(secs(1));
+            first(&rig).avoid.refused(rig.now(), Some(secs(60)));
+        }
+        let wish = Wish::default();
+        moves_for(&mut rig, &wish, "retry_after", Reason::RetryAfter);
+        assert_eq!(shown(&rig)["avoided"][0]["reason"], "retry_after");
+        assert_eq!(sample(&rig, "avoided", "retry_after"), Some(1));
+        assert_eq!(sample(&rig, "avoided", "slow"), Some(0));
+    }
+}
+
+#[test]
+fn slowness_is_named_with_its_end() {
+    for mut rig in rigs("") {
+        first(&rig).avoid.slow(rig.now(), secs(3600));
+        moves_for(&mut rig, &Wish::default(), "slow", Reason::Slow);
+        let avoided = &shown(&rig)["avoided"][0];
+        assert_eq!(avoided["reason"], "slow");
+        let left = avoided["ends_in_ms"].as_u64().expect("a number");
+        assert!((3_000_000..=3_600_000).contains(&left), "{left}");
+    }
+}
+
+#[test]
+fn unhealthy_endpoints_are_named() {
+    for mut rig in rigs("") {
+        first(&rig).avoid.set_unhealthy(true);
+        moves_for(&mut rig, &Wish::default(), "unhealthy", Reason::Unhealthy);
+        let expected = json!([{"reason": "unhealthy", "ends_in_ms": null}]);
+        assert_eq!(shown(&rig)["avoided"], expected);
+    }
+}
+
+#[test]
+fn a_failing_url_is_named() {
+    for mut rig in rigs("") {
+        let mut wish = Wish::default();
+        wish.kind.url = 7;
+        assert!(first(&rig).moved.add(7, rig.now(), secs(10)));
+        moves_for(&mut rig, &wish, "failing_url", Reason::FailingUrl);
+    }
+}
+
+#[test]
+fn the_local_breaker_is_named_while_it_is_open_and_while_it_ramps() {
+    for mut rig in rigs("") {
+        open_locally(&mut rig);
+        moves_for(&mut rig, &Wish::default(), "local_open", Reason::LocalOpen);
+        rig.pass(secs(13));
+        rig.serve(3, OutcomeClass::Success);
+        let moved = rig.send(100, &Wish::default())[1] as u64;
+        assert_eq!(reported(&mut rig), [(Reason::LocalRamp, moved, 0)]);
+    }
+}
+
+#[test]
+fn the_concurrency_limit_is_named() {
+    for mut rig in rigs("limits: {max_concurrency: 1}") {
+        let _in_flight = rig.ask(true).expect("admitted");
+        moves_for(&mut rig, &Wish::default(), "limit", Reason::Limit);
+    }
+}
+
+#[test]
+fn a_decision_that_the_plan_does_not_include_is_named() {
+    for mut rig in rigs("") {
+        rig.decide_for("a", decision(0, open()));
+        moves_for(&mut rig, &Wish::default(), "decision", Reason::Decision);
+    }
+}
+
+#[test]
+fn requests_without_room_elsewhere_are_reported_as_refused() {
+    let [_, mut rig] = rigs("");
+    rig.steer(plan([(1.0, 0.0), (0.0, 0.3), (0.0, 0.0)]));
+    open_locally(&mut rig);
+    let sent = rig.send(100, &Wish::default());
+    let (moved, refused) = (sent[1] as u64, sent[3] as u64);
+    assert!(moved > 0 && refused > 0, "{sent:?}");
+    assert_eq!(reported(&mut rig), [(Reason::LocalOpen, moved, refused)]);
+}
+
+#[test]
+fn an_avoided_region_that_gets_the_requests_anyway_counts_none() {
+    for mut rig in rigs("") {
+        first(&rig).avoid.set_unhealthy(true);
+        for region in ["b", "c"] {
+            rig.decide_for(region, decision(0, open()));
+        }
+        assert_eq!(rig.send(10, &Wish::default()), [10, 0, 0, 0]);
+        assert_eq!(reported(&mut rig), []);
+    }
+}
+
+#[test]
+fn what_was_moved_long_before_a_control_plane_came_is_not_reported() {
+    let mut rig = Rig::of(three_regions(""));
+    first(&rig).avoid.set_unhealthy(true);
+    rig.send(100, &Wish::default());
+    rig.pass(secs(60));
+    rig.send(1, &Wish::default());
+    rig.connect();
+    rig.send(5, &Wish::default());
+    let reported = reported(&mut rig);
+    assert!(
+        matches!(reported[..], [(Reason::Unhealthy, 5..=6, 0)]),
+        "{reported:?}"
+    );
+}
