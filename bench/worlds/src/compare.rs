@@ -1,6 +1,7 @@
 //! Runs many worlds through every side, on all cores.
 
 use std::{
+    cmp::Reverse,
     num::NonZero,
     sync::{
         Arc,
@@ -42,11 +43,12 @@ impl Compared {
 /// The results, in the order of the worlds. `done` is told how many are.
 pub(crate) fn all(worlds: &[World], done: impl Fn(usize) + Sync) -> anyhow::Result<Vec<Compared>> {
     let (next, finished) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    // The largest first, so that no core waits long for the last one.
+    let mut order: Vec<_> = worlds.iter().enumerate().collect();
+    order.sort_by_key(|(_, world)| Reverse(world.agents + world.rate as usize / 5));
     let work = || {
         let mut results = Vec::new();
-        while let at = next.fetch_add(1, Relaxed)
-            && let Some(world) = worlds.get(at)
-        {
+        while let Some(&(at, world)) = order.get(next.fetch_add(1, Relaxed)) {
             let compared = Compared::run(world).with_context(|| format!("seed {}", world.seed));
             results.push((at, compared?));
             done(finished.fetch_add(1, Relaxed) + 1);

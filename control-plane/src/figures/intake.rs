@@ -103,9 +103,6 @@ impl Figures {
                 intake.urgent.push(name);
             }
         }
-        drop(backends);
-        self.diversions
-            .record(agent, pop, report, known, now, &mut intake);
         intake
     }
 }

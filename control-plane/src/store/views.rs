@@ -7,7 +7,6 @@ use breaker_core::{
     AgentId, ByPriority, FleetView, Load, PopId, Timestamp, Window, breaker::TrialCandidate,
     controller::Observations, evidence::Suspect, plan::RegionOrder,
 };
-use rampmeter_api::v1::DiversionReason;
 
 /// One replica's figures for one backend. Views add up.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -54,8 +53,6 @@ pub struct ReplicaView {
     pub client_gone_milli: u64,
     /// Agents whose own breaker refuses it.
     pub open_locally: u32,
-    /// Requests for it that agents move or refuse apart from the plan. No decision reads them.
-    pub diversions: Vec<DiversionView>,
 }
 
 impl ReplicaView {
@@ -81,8 +78,7 @@ impl ReplicaView {
 
     /// No agent has used it lately, wants it or checks its health.
     pub fn is_idle(&self) -> bool {
-        let is_wanted = self.demand_milli > 0 || !self.diversions.is_empty();
-        self.fleet.pops.is_empty() && !is_wanted && self.endpoints.is_empty()
+        self.fleet.pops.is_empty() && self.demand_milli == 0 && self.endpoints.is_empty()
     }
 
     /// The backend's load, as the throttle uses it.
@@ -123,7 +119,6 @@ impl Sum for ReplicaView {
             sum.retries_milli = sum.retries_milli.saturating_add(view.retries_milli);
             sum.client_gone_milli = sum.client_gone_milli.saturating_add(view.client_gone_milli);
             sum.open_locally = sum.open_locally.saturating_add(view.open_locally);
-            sum.diversions.extend(view.diversions);
         }
         sum.latency = latency.into_iter().collect();
         sum
@@ -134,30 +129,6 @@ fn add_latency(sum: &mut BTreeMap<u32, u32>, sparse: Vec<(u32, u32)>) {
     for (bucket, count) in sparse {
         let total = sum.entry(bucket).or_default();
         *total = total.saturating_add(count);
-    }
-}
-
-/// Requests for a backend that one replica's agents at one POP move or refuse for one reason, over
-/// the last ten seconds.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct DiversionView {
-    /// Why; `Unspecified` for a reason of a later version.
-    pub reason: DiversionReason,
-    /// The agents' POP.
-    pub pop: PopId,
-    /// How many agents do so.
-    pub agents: u32,
-    /// Requests a second that another region gets, in thousandths.
-    pub moved_milli: u64,
-    /// Requests a second that no region gets, in thousandths.
-    pub refused_milli: u64,
-}
-
-impl DiversionView {
-    /// Moved and refused requests together.
-    pub(crate) fn total_milli(&self) -> u64 {
-        self.moved_milli.saturating_add(self.refused_milli)
     }
 }
 

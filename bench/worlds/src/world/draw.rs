@@ -14,6 +14,13 @@ use super::{
 
 const FOR_GOOD: f64 = f64::INFINITY;
 
+/// The share of worlds that are large. One of them takes as long as twenty others.
+const LARGE: f64 = 0.02;
+
+/// Rates and agents: the least, the limit between usual and large worlds, and the most.
+const RATES: [f64; 3] = [1.0, 600.0, 5000.0];
+const AGENTS: [f64; 3] = [1.0, 24.0, 1000.0];
+
 /// A fleet has an agent for so many requests in flight, and for so many a second.
 const OF_ONE_AGENT: (f64, f64) = (50.0, 500.0);
 
@@ -56,8 +63,9 @@ impl World {
             end: dice.between(50.0..75.0).round(),
             ..Self::default()
         };
-        world.draw_callers(dice);
-        world.draw_fleet(dice);
+        let is_large = dice.chance(LARGE);
+        world.draw_callers(is_large, dice);
+        world.draw_fleet(is_large, dice);
         world.draw_backends(dice);
         if dice.chance(0.95) {
             world.draw_trouble(0.0, dice);
@@ -73,10 +81,14 @@ impl World {
         world
     }
 
-    fn draw_callers(&mut self, dice: &mut Dice) {
+    fn draw_callers(&mut self, is_large: bool, dice: &mut Dice) {
         use Profile::*;
-        // The ends of the range are rarer than its middle.
-        self.rate = (dice.magnitude(1.0..5000.0) * dice.magnitude(1.0..5000.0)).sqrt();
+        let [least, usual, most] = RATES;
+        self.rate = match is_large {
+            true => dice.magnitude(usual..most),
+            // The ends of the range are rarer than its middle.
+            false => (dice.magnitude(least..usual) * dice.magnitude(least..usual)).sqrt(),
+        };
         self.profile = dice.one_of(&[
             Web,
             Web,
@@ -99,12 +111,15 @@ impl World {
         self.impatient = dice.sometimes(0.2, 0.05..0.3);
     }
 
-    fn draw_fleet(&mut self, dice: &mut Dice) {
-        let most = (5.0 * self.rate).min(1000.0);
-        let drawn = most.powf(dice.between(0.0..1.0).powf(1.5));
+    fn draw_fleet(&mut self, is_large: bool, dice: &mut Dice) {
+        let [least, usual, most] = AGENTS;
+        let drawn = match is_large {
+            true => dice.magnitude(usual..most),
+            false => dice.magnitude(least..usual),
+        };
         let in_flight = self.rate * self.mean_work();
         let needed = (in_flight / OF_ONE_AGENT.0).max(self.rate / OF_ONE_AGENT.1);
-        self.agents = drawn.max(needed).round().clamp(1.0, 1000.0) as usize;
+        self.agents = drawn.max(needed).round().min(most) as usize;
         self.pops = (dice.magnitude(1.0..21.0) as usize).min(self.agents);
         self.regions = dice.one_of(&[1, 1, 2, 2, 2, 3]);
         self.layout = dice.one_of(&[Layout::Home, Layout::Globe]);

@@ -15,10 +15,9 @@ use proptest::{
     prelude::*,
 };
 use prost::Message;
-use rampmeter_api::v1::DiversionReason;
 
 use super::*;
-use crate::store::{DiversionView, EndpointView, Record, ReplicaView};
+use crate::store::{EndpointView, Record, ReplicaView};
 
 fn timestamp() -> impl Strategy<Value = Timestamp> {
     any::<u64>().prop_map(Timestamp::from_millis)
@@ -285,10 +284,10 @@ fn view() -> impl Strategy<Value = ReplicaView> {
         latency(),
         vec(candidate, 0..4),
         (by_priority(), 0.0..1e9, window()),
-        (vec(endpoint(), 0..3), vec(diversion(), 0..3)),
+        vec(endpoint(), 0..3),
     );
     parts.prop_map(
-        |(fleet, max_retry_after, rates, latency, candidates, load, lists)| ReplicaView {
+        |(fleet, max_retry_after, rates, latency, candidates, load, endpoints)| ReplicaView {
             fleet,
             max_retry_after,
             demand_milli: rates[0],
@@ -299,7 +298,7 @@ fn view() -> impl Strategy<Value = ReplicaView> {
             directed: load.0,
             accepted: load.1,
             metered: load.2,
-            endpoints: lists.0,
+            endpoints,
             waiting: rates[0],
             second_retry_after: max_retry_after,
             took_us: rates[1],
@@ -309,34 +308,8 @@ fn view() -> impl Strategy<Value = ReplicaView> {
             retries_milli: rates[2],
             client_gone_milli: rates[0],
             open_locally: rates[1] as u32,
-            diversions: lists.1,
         },
     )
-}
-
-fn diversion() -> impl Strategy<Value = DiversionView> {
-    let parts = (0..=10, pop(), any::<u32>(), any::<[u64; 2]>());
-    parts.prop_map(
-        |(reason, pop, agents, rates): (i32, _, _, _)| DiversionView {
-            reason: DiversionReason::try_from(reason).unwrap(),
-            pop,
-            agents,
-            moved_milli: rates[0],
-            refused_milli: rates[1],
-        },
-    )
-}
-
-#[test]
-fn a_diversion_for_a_later_versions_reason_is_read() {
-    let mut later = stored::DiversionRegister::default();
-    (later.reason, later.pop) = (99, "fra1".to_owned());
-    let register = stored::Register {
-        diversions: vec![later],
-        ..Default::default()
-    };
-    let view = decode_view(&register.encode_to_vec()).unwrap();
-    assert_eq!(view.diversions[0].reason, DiversionReason::Unspecified);
 }
 
 fn presence() -> impl Strategy<Value = Presence> {

@@ -9,10 +9,10 @@ use breaker_core::{
     window::SLOT,
 };
 use prost::Message;
-use rampmeter_api::{store as stored, v1::DiversionReason};
+use rampmeter_api::store as stored;
 
 use super::{Decoded, by_priority, finite, millis, parse, range, read_by_priority};
-use crate::store::{DiversionView, EndpointView, ReplicaView};
+use crate::store::{EndpointView, ReplicaView};
 
 /// Encodes a register.
 pub(in crate::store) fn encode_view(view: &ReplicaView) -> Vec<u8> {
@@ -44,7 +44,6 @@ pub(in crate::store) fn encode_view(view: &ReplicaView) -> Vec<u8> {
         retries_milli: view.retries_milli,
         client_gone_milli: view.client_gone_milli,
         open_locally: view.open_locally,
-        diversions: view.diversions.iter().map(diversion).collect(),
     }
     .encode_to_vec()
 }
@@ -91,32 +90,6 @@ pub(in crate::store) fn decode_view(bytes: &[u8]) -> Decoded<ReplicaView> {
         retries_milli: register.retries_milli,
         client_gone_milli: register.client_gone_milli,
         open_locally: register.open_locally,
-        diversions: register
-            .diversions
-            .iter()
-            .map(read_diversion)
-            .collect::<Decoded<_>>()?,
-    })
-}
-
-fn diversion(view: &DiversionView) -> stored::DiversionRegister {
-    let mut register = stored::DiversionRegister::default();
-    register.reason = view.reason.into();
-    register.pop = view.pop.to_string();
-    register.agents = view.agents;
-    register.moved_milli = view.moved_milli;
-    register.refused_milli = view.refused_milli;
-    register
-}
-
-fn read_diversion(register: &stored::DiversionRegister) -> Decoded<DiversionView> {
-    Ok(DiversionView {
-        // A later version's reason must not make the register's evidence unreadable.
-        reason: DiversionReason::try_from(register.reason).unwrap_or_default(),
-        pop: PopId::new(&register.pop)?,
-        agents: register.agents,
-        moved_milli: register.moved_milli,
-        refused_milli: register.refused_milli,
     })
 }
 
