@@ -16,20 +16,32 @@ const FILES: [&str; 7] = [
 ];
 
 /// Types that may gain fields or variants without breaking the code that uses them.
-const NON_EXHAUSTIVE: [&str; 3] = [
+const NON_EXHAUSTIVE: [&str; 5] = [
     ".rampmeter.v1.DiversionReason",
+    ".rampmeter.v1.DiversionsReport",
+    ".rampmeter.store.v1.DiversionsRegister",
     ".rampmeter.v1.DiversionReport",
     ".rampmeter.store.v1.DiversionRegister",
 ];
 
+/// Fields that released messages gained, as (message, field). They are on the wire and in reflection,
+/// but not in the message's Rust struct, whose literals they would break: a new type has them.
+const NOT_IN_RUST: [(&str, &str); 1] = [("ConnectRequest", "diversions")];
+
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let descriptors = protox::compile(FILES, ["proto"])?;
+    let mut descriptors = protox::compile(FILES, ["proto"])?;
     let out = env::var("OUT_DIR")?;
     fs::write(
         Path::new(&out).join("rampmeter.bin"),
         descriptors.encode_to_vec(),
     )?;
+    let files = descriptors.file.iter_mut();
+    for message in files.flat_map(|file| &mut file.message_type) {
+        let name = message.name().to_owned();
+        let fields = &mut message.field;
+        fields.retain(|field| !NOT_IN_RUST.contains(&(name.as_str(), field.name())));
+    }
     let mut builder = tonic_prost_build::configure().build_transport(false);
     for name in NON_EXHAUSTIVE {
         builder = builder.type_attribute(name, "#[non_exhaustive]");

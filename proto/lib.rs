@@ -13,9 +13,12 @@ pub mod store {
     tonic::include_proto!("rampmeter.store.v1");
 }
 
+mod agent_message;
 pub mod convert;
 #[cfg(feature = "json")]
 pub mod json;
+
+pub use agent_message::AgentMessage;
 
 /// Encoded `FileDescriptorSet` of everything here.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/rampmeter.bin"));

@@ -44,7 +44,8 @@ pub struct Figures {
     /// Demand on quotas.
     pub quotas: quotas::Quotas,
     backends: Mutex<HashMap<BackendName, BackendFigures>>,
-    diversions: diversions::Diversions,
+    /// Requests that agents move or refuse apart from the plan.
+    pub(crate) diversions: diversions::Diversions,
     /// Findings of health checks.
     pub probes: probes::Probes,
     /// Figures of whole services.
@@ -56,25 +57,6 @@ impl Figures {
     /// activity. The worst agents are those by evidence since `since`. The caller
     /// counts the agents that report.
     pub fn view(
-        &self,
-        name: &BackendName,
-        policy: &BreakerPolicy,
-        baseline: Baseline,
-        since: Timestamp,
-        now: Timestamp,
-    ) -> Option<ReplicaView> {
-        let view = self.view_of_requests(name, policy, baseline, since, now);
-        match self.diversions.view(name, now) {
-            none if none.is_empty() => view,
-            diversions => Some(ReplicaView {
-                diversions,
-                ..view.unwrap_or_default()
-            }),
-        }
-    }
-
-    /// The view of requests that asked for the backend; `None` without any.
-    fn view_of_requests(
         &self,
         name: &BackendName,
         policy: &BreakerPolicy,

@@ -246,7 +246,21 @@ pub async fn refresh(plane: &Plane) {
             settle_moved(plane);
             forget_moved(plane);
         }
+        share_diversions(plane, has_others, now).await;
         report_lost(plane, now).await;
+    }
+}
+
+/// Exchanges with other replicas what agents move or refuse by themselves.
+async fn share_diversions(plane: &Plane, has_others: bool, now: Timestamp) {
+    let diversions = &plane.figures.diversions;
+    let own = diversions.own(now);
+    if has_others
+        && let Ok(others) = plane
+            .look("diversions", plane.store.share_diversions(own))
+            .await
+    {
+        diversions.set_others(others, now);
     }
 }
 

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use breaker_core::Timestamp;
 use futures_util::{Stream, StreamExt};
 use prost::Message;
-use rampmeter_api::v1;
+use rampmeter_api::{AgentMessage, v1};
 use tokio::task::JoinSet;
 use tonic::{Extensions, Status};
 
@@ -64,7 +64,7 @@ impl Replica {
         up: Up,
     ) -> Result<impl Stream<Item = Result<v1::ConnectResponse, Status>> + use<Up>, Status>
     where
-        Up: Stream<Item = v1::ConnectRequest> + Unpin + Send + 'static,
+        Up: Stream<Item = AgentMessage> + Unpin + Send + 'static,
     {
         let inbound = up.enumerate().map(|(nth, message)| match nth {
             0 => Inbound::first(message.encode_to_vec().into()),

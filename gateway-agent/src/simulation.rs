@@ -7,10 +7,10 @@ use fleet_config::Endpoint;
 use futures_util::{future::LocalBoxFuture, stream::BoxStream};
 use http::{Request, Response};
 use http_body_util::BodyExt;
-use rampmeter_api::v1;
+use rampmeter_api::{AgentMessage, v1};
 use tokio::{
     io::DuplexStream,
-    sync::{mpsc, watch},
+    sync::watch,
     task::{JoinHandle, LocalSet},
 };
 use tonic::Status;
@@ -34,10 +34,10 @@ pub trait Network {
     /// Connects to an endpoint, which speaks plain HTTP.
     fn connect(&self, endpoint: &Endpoint) -> LocalBoxFuture<'_, io::Result<DuplexStream>>;
 
-    /// Starts a stream to the control plane: sends what is in `up`, and returns the answers.
+    /// Starts a stream to the control plane: sends `up`, and returns the answers.
     fn call(
         &self,
-        up: mpsc::Receiver<v1::ConnectRequest>,
+        up: BoxStream<'static, AgentMessage>,
     ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>>;
 
     /// The time of day, in Unix milliseconds.

@@ -16,7 +16,7 @@ use futures_util::future::BoxFuture;
 use http::{HeaderMap, HeaderValue, header};
 use hyper::body::{Body, Frame};
 use prost::Message;
-use rampmeter_api::v1;
+use rampmeter_api::{AgentMessage, v1};
 use tokio_stream::Stream;
 use tonic::{Code, Status, server::NamedService};
 
@@ -42,6 +42,8 @@ pub struct Inbound {
     pub size: usize,
     /// The message. A hello is without the decisions that the agent holds.
     pub message: Option<v1::connect_request::Message>,
+    /// What it moved or refused apart from the plan.
+    pub(crate) diversions: Option<v1::DiversionsReport>,
     /// A stream's first message, for [`held`](Self::held).
     whole: Bytes,
 }
@@ -54,16 +56,18 @@ impl Inbound {
         Ok(Self {
             size: whole.len(),
             message: hello.map(v1::connect_request::Message::Hello),
+            diversions: None,
             whole,
         })
     }
 
     /// Decodes any other.
     pub(crate) fn later(bytes: &[u8]) -> Result<Self, Status> {
-        let request = v1::ConnectRequest::decode(bytes).map_err(unreadable)?;
+        let request = AgentMessage::decode(bytes).map_err(unreadable)?;
         Ok(Self {
             size: bytes.len(),
             message: request.message,
+            diversions: request.diversions,
             whole: Bytes::new(),
         })
     }
@@ -295,6 +299,7 @@ mod tests {
         let inbound = Inbound {
             size: whole.len(),
             message: None,
+            diversions: None,
             whole,
         };
         let held = inbound.held().expect("valid");

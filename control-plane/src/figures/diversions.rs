@@ -11,19 +11,23 @@ use std::{
 use breaker_core::{AgentId, BackendName, PopId, Timestamp};
 use rampmeter_api::v1;
 
-use super::{Intake, SPAN, seconds, services::covers};
-use crate::store::DiversionView;
+use super::{Intake, SPAN, seconds};
+use crate::store::{DiversionView, REPLICA_TTL};
 
 /// Most requests that one agent may report in one second for one backend and reason: as many as it
 /// may report outcomes of.
 pub(super) const SECOND_LIMIT: u64 = 1_000_000;
 
-/// Most entries of a backend in a register, the busiest: two reasons at each of 128 POPs.
-const MAX_ENTRIES: usize = 256;
+/// Most entries that other replicas are told, the busiest: 300 KiB at worst.
+const MAX_SHARED: usize = 2000;
 
 /// The diversions of all backends.
 #[derive(Debug, Default)]
-pub(super) struct Diversions(Mutex<HashMap<BackendName, Groups>>);
+pub(crate) struct Diversions {
+    own: Mutex<HashMap<BackendName, Groups>>,
+    /// Those of other replicas, and when they were read.
+    others: Mutex<(Timestamp, Vec<DiversionView>)>,
+}
 
 type Groups = BTreeMap<(v1::DiversionReason, PopId), Group>;
 
@@ -40,63 +44,70 @@ struct Group {
 }
 
 impl Diversions {
-    /// Takes in the diversions of one agent's report, received at `now`.
-    pub(super) fn record(
+    /// Takes in one agent's report, received at `now`.
+    pub(crate) fn record(
         &self,
         agent: &AgentId,
         pop: &PopId,
-        report: &v1::Report,
+        report: &v1::DiversionsReport,
         known: impl Fn(&BackendName) -> bool,
         now: Timestamp,
-        intake: &mut Intake,
-    ) {
-        let mut covered = None;
-        for service in &report.services {
-            for wire in &service.diversions {
-                if wire.moved == 0 && wire.refused == 0 {
-                    continue;
-                }
-                let text = format!("{}/{}", service.service, wire.region);
-                let Some(name) = BackendName::parse(&text).ok().filter(&known) else {
-                    intake.unknown.note(|| text.chars().take(80).collect());
-                    continue;
-                };
-                let mut backends = self.lock();
-                let groups = backends.entry(name.clone()).or_default();
-                if groups.is_empty() {
-                    intake.woken.push(name);
-                }
-                // All reasons of newer agents count as one, `Unspecified`.
-                let group = groups.entry((wire.reason(), pop.clone())).or_default();
-                let said = [wire.moved, wire.refused];
-                let kept = group.limit(agent, said, now);
-                if kept != said {
-                    let words = || format!("{text}: moved, refused {said:?} cut to {kept:?}");
-                    intake.cut.note(words);
-                }
-                group.add(kept, *covered.get_or_insert_with(|| covers(report)), now);
+    ) -> Intake {
+        let mut intake = Intake::default();
+        let covers = Duration::from_millis(report.covers_ms.into());
+        let mut backends = self.lock();
+        for wire in report
+            .diversions
+            .iter()
+            .filter(|w| w.moved > 0 || w.refused > 0)
+        {
+            let text = &wire.backend;
+            let Some(name) = BackendName::parse(text).ok().filter(&known) else {
+                intake.unknown.note(|| text.chars().take(80).collect());
+                continue;
+            };
+            let groups = backends.entry(name).or_default();
+            // All reasons of newer agents count as one, `Unspecified`.
+            let group = groups.entry((wire.reason(), pop.clone())).or_default();
+            let said = [wire.moved, wire.refused];
+            let kept = group.limit(agent, said, now);
+            if kept != said {
+                let words = || format!("{text}: moved, refused {said:?} cut to {kept:?}");
+                intake.cut.note(words);
             }
+            group.add(kept, covers, now);
         }
+        intake
     }
 
-    /// One backend's diversions over the last [`SPAN`].
-    pub(super) fn view(&self, name: &BackendName, now: Timestamp) -> Vec<DiversionView> {
-        let mut backends = self.lock();
-        let Some(groups) = backends.get_mut(name) else {
-            return Vec::new();
-        };
-        groups.retain(|_, group| {
-            group.prune(now);
-            !group.agents.is_empty()
+    /// Those of this replica's agents over the last [`SPAN`], the busiest first. Forgets older ones.
+    pub(crate) fn own(&self, now: Timestamp) -> Vec<DiversionView> {
+        let mut views = Vec::new();
+        self.lock().retain(|name, groups| {
+            views.extend(view(name, groups, now));
+            !groups.is_empty()
         });
-        let views = groups.iter();
-        let views = views.map(|((reason, pop), group)| group.view(*reason, pop));
-        let mut views: Vec<_> = views.collect();
-        if views.is_empty() {
-            backends.remove(name);
-        }
         views.sort_by_key(|view| std::cmp::Reverse(view.total_milli()));
-        views.truncate(MAX_ENTRIES);
+        views.truncate(MAX_SHARED);
+        views
+    }
+
+    /// Keeps those of other replicas, for as long as the store would.
+    pub(crate) fn set_others(&self, views: Vec<DiversionView>, now: Timestamp) {
+        *self.others.lock().unwrap_or_else(PoisonError::into_inner) = (now, views);
+    }
+
+    /// One backend's, over all replicas.
+    pub(crate) fn of(&self, name: &BackendName, now: Timestamp) -> Vec<DiversionView> {
+        let own = self
+            .lock()
+            .get_mut(name)
+            .map(|groups| view(name, groups, now));
+        let mut views = own.unwrap_or_default();
+        let (read, others) = &*self.others.lock().unwrap_or_else(PoisonError::into_inner);
+        if now.since(*read) <= REPLICA_TTL {
+            views.extend(others.iter().filter(|view| view.backend == *name).cloned());
+        }
         views
     }
 
@@ -113,8 +124,20 @@ impl Diversions {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<BackendName, Groups>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.own.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// A backend's groups that still have agents; drops the others.
+fn view(name: &BackendName, groups: &mut Groups, now: Timestamp) -> Vec<DiversionView> {
+    groups.retain(|_, group| {
+        group.prune(now);
+        !group.agents.is_empty()
+    });
+    let groups = groups.iter();
+    groups
+        .map(|((reason, pop), group)| group.view(name, *reason, pop))
+        .collect()
 }
 
 impl Group {
@@ -154,12 +177,13 @@ impl Group {
         self.counts.retain(|second, _| is_recent(*second));
     }
 
-    fn view(&self, reason: v1::DiversionReason, pop: &PopId) -> DiversionView {
+    fn view(&self, name: &BackendName, reason: v1::DiversionReason, pop: &PopId) -> DiversionView {
         let [moved_milli, refused_milli] = [0, 1].map(|at| {
             let count: f64 = self.counts.values().map(|counts| counts[at]).sum();
             (count * 1000.0 / SPAN.as_secs_f64()).round() as u64
         });
         DiversionView {
+            backend: name.clone(),
             reason,
             pop: pop.clone(),
             agents: u32::try_from(self.agents.len()).unwrap_or(u32::MAX),

@@ -8,6 +8,7 @@
 
 mod access;
 mod breaker;
+mod diversions;
 mod service_view;
 mod steering;
 mod unknown;
@@ -26,6 +27,7 @@ use rampmeter_api::{convert::WireError, store as stored};
 use super::{AgentPresence, Candidate, ConfigChange, ConfigRecord, FileStanding, Presence};
 pub(crate) use access::{decode_access, encode_access};
 pub(super) use breaker::{decode_record, encode_record};
+pub(super) use diversions::{decode_diversions, encode_diversions};
 pub(super) use service_view::{decode_service_view, encode_service_view};
 pub(super) use steering::{decode_steering, encode_steering};
 pub(super) use unknown::unknown_fields;

@@ -15,9 +15,9 @@ use bytes::Bytes;
 use tokio::{sync::broadcast, time::Instant};
 
 use super::{
-    About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, Current, EventCursor,
-    EventPage, EventQuery, EventsKept, FILES_KEPT, HINTS_KEPT, Hint, Hints, Identify, Identity,
-    Presence, PutConfig, REPLICA_TTL, Record, ReplicaId, Store, SyncReply, SyncRequest,
+    About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, Current, DiversionView,
+    EventCursor, EventPage, EventQuery, EventsKept, FILES_KEPT, HINTS_KEPT, Hint, Hints, Identify,
+    Identity, Presence, PutConfig, REPLICA_TTL, Record, ReplicaId, Store, SyncReply, SyncRequest,
     events::KeptEvent, identity::Ballot, plausible, subject::Subject,
 };
 
@@ -44,6 +44,7 @@ struct State {
     backends: Table<BackendName>,
     services: Table<ServiceName>,
     replicas: BTreeMap<ReplicaId, (Timestamp, Presence)>,
+    diversions: BTreeMap<ReplicaId, (Timestamp, Vec<DiversionView>)>,
     config: Option<ConfigRecord>,
     access: Option<AccessRecord>,
     /// Newest first.
@@ -496,6 +497,16 @@ impl Store for MemoryStore {
             state.replicas.retain(|_, (at, _)| *at >= oldest);
             let live = state.replicas.iter();
             Ok(live.map(|(id, (_, p))| (id.clone(), p.clone())).collect())
+        })
+    }
+
+    fn share_diversions(&self, own: Vec<DiversionView>) -> Answer<'_, Vec<DiversionView>> {
+        Box::pin(async move {
+            let (all, now) = (&mut self.state().diversions, self.now());
+            all.retain(|id, (at, _)| *id != self.replica && *at >= now - REPLICA_TTL);
+            let others = all.values().flat_map(|(_, views)| views).cloned().collect();
+            all.insert(self.replica.clone(), (now, own));
+            Ok(others)
         })
     }
 

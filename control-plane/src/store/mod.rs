@@ -19,6 +19,7 @@
 
 mod access;
 pub(crate) mod codec;
+mod diversions;
 mod events;
 mod hints;
 mod identity;
@@ -39,11 +40,12 @@ use futures_util::future::BoxFuture;
 
 pub use self::{
     access::{AccessRecord, JoinTokenUse, Revocation},
+    diversions::DiversionView,
     events::{BadCursor, EventCursor, EventPage, EventQuery, EventsKept},
     hints::{Hint, Hints},
     identity::{Identify, Identity},
     subject::About,
-    views::{CallerView, DiversionView, EndpointView, QuotaView, ReplicaView, ServiceView},
+    views::{CallerView, EndpointView, QuotaView, ReplicaView, ServiceView},
 };
 
 /// Registers and presence of a replica expire this long after they were written:
@@ -235,6 +237,13 @@ pub trait Store: Send + Sync {
     /// Writes this replica's presence, for [`REPLICA_TTL`], and reads all live
     /// ones, this one included, ordered by id.
     fn heartbeat(&self, presence: Presence) -> Answer<'_, Vec<(ReplicaId, Presence)>>;
+
+    /// Writes what this replica's agents divert, for [`REPLICA_TTL`], and reads the same of all other
+    /// replicas. A store without a memory for them has none.
+    fn share_diversions(&self, own: Vec<DiversionView>) -> Answer<'_, Vec<DiversionView>> {
+        let _ = own;
+        Box::pin(async { Ok(Vec::new()) })
+    }
 
     /// The store's identity; `None` until that is decided. A store that does not keep
     /// it goes by this replica alone.

@@ -12,6 +12,7 @@
 //! | `rm:{p017}:events` | the group's last events, a stream | see `EventsKept` |
 //! | `rm:{p017}:counts` | how many of them are about each name | for ever |
 //! | `rm:{fleet}:config`, `…:replicas`, `…:meta`, `…:events`, `…:counts` | the fleet's | as above |
+//! | `rm:{fleet}:diversions` | what each replica's agents move or refuse by themselves | 3 s |
 //! | `rm:{fleet}:identity` | the store's identity | for ever |
 //! | `rm:{fleet}:earlier` | earlier fleet files by revision | the last ones |
 //! | `rm:{fleet}:access` | revocations and used join tokens | for ever |
@@ -50,10 +51,10 @@ use self::{
     seen::SeenRecords,
 };
 use super::{
-    About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, Corrupt, EventPage,
-    EventQuery, EventsKept, FILES_KEPT, HINTS_KEPT, Hint, Hints, Identify, Identity, OpenError,
-    Presence, PutConfig, REPLICA_TTL, Record, ReplicaId, Store, StoreError, StoreTls, SyncReply,
-    SyncRequest, codec, subject::Subject,
+    About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, Corrupt, DiversionView,
+    EventPage, EventQuery, EventsKept, FILES_KEPT, HINTS_KEPT, Hint, Hints, Identify, Identity,
+    OpenError, Presence, PutConfig, REPLICA_TTL, Record, ReplicaId, Store, StoreError, StoreTls,
+    SyncReply, SyncRequest, codec, subject::Subject,
 };
 
 /// Groups of backends and services: enough to spread over any Cluster, few enough to list.
@@ -316,25 +317,33 @@ impl RedisStore {
         self.invoke(call).await
     }
 
-    async fn beat(&self, presence: Presence) -> Result<Vec<(ReplicaId, Presence)>, StoreError> {
+    /// Writes this replica's entry of one of the fleet's hashes, and reads the live ones as (replica,
+    /// bytes).
+    async fn share(&self, noun: &str, own: Vec<u8>) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StoreError> {
         let group = Group::FLEET;
         let mut call = self.scripts.heartbeat.key(group.key("meta"));
-        call.key(group.key("replicas"));
+        call.key(group.key(noun));
         call.arg(self.seen().clock.as_millis());
         call.arg(self.replica.as_str());
         call.arg(REPLICA_TTL.as_millis() as u64);
-        call.arg(codec::encode_presence(&presence));
+        call.arg(own);
         let (now, live): (u64, Vec<Vec<u8>>) = self.invoke(call).await?;
         self.seen().pass(now);
-        let (pairs, _) = live.as_chunks::<2>();
-        let mut replicas: Vec<_> = pairs.iter().filter_map(read_replica).collect();
+        let mut live = live.into_iter();
+        Ok(std::iter::from_fn(|| live.next().zip(live.next())).collect())
+    }
+
+    async fn beat(&self, presence: Presence) -> Result<Vec<(ReplicaId, Presence)>, StoreError> {
+        let own = codec::encode_presence(&presence);
+        let live = self.share("replicas", own).await?;
+        let mut replicas: Vec<_> = live.iter().filter_map(read_replica).collect();
         replicas.sort_by(|a, b| a.0.cmp(&b.0));
         Ok(replicas)
     }
 }
 
 /// One replica that we cannot read, perhaps a newer one, must not hide the rest.
-fn read_replica([name, bytes]: &[Vec<u8>; 2]) -> Option<(ReplicaId, Presence)> {
+fn read_replica((name, bytes): &(Vec<u8>, Vec<u8>)) -> Option<(ReplicaId, Presence)> {
     let name = String::from_utf8_lossy(name);
     match codec::decode_presence(bytes) {
         Ok(presence) => Some((ReplicaId::new(&name), presence)),
@@ -453,6 +462,17 @@ impl Store for RedisStore {
 
     fn heartbeat(&self, presence: Presence) -> Answer<'_, Vec<(ReplicaId, Presence)>> {
         Box::pin(self.beat(presence))
+    }
+
+    fn share_diversions(&self, own: Vec<DiversionView>) -> Answer<'_, Vec<DiversionView>> {
+        Box::pin(async move {
+            let own = codec::encode_diversions(&own);
+            let live = self.share("diversions", own).await?.into_iter();
+            let others = live.filter(|(name, _)| name != self.replica.as_str().as_bytes());
+            // Figures for people: those that cannot be read are left out.
+            let views = others.filter_map(|(_, bytes)| codec::decode_diversions(&bytes).ok());
+            Ok(views.flatten().collect())
+        })
     }
 
     fn identify(&self, ask: Identify) -> Answer<'_, Option<Identity>> {

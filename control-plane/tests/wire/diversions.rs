@@ -1,26 +1,29 @@
 //! Requests that agents move or refuse by themselves, as operators are told of them.
 
-use rampmeter_api::v1;
+use rampmeter_api::{
+    AgentMessage,
+    v1::{self, connect_request::Message as Up},
+};
+use tokio_stream::StreamExt;
 
 use crate::{
-    harness::{EAST, FLEET, soon},
+    harness::{EAST, FLEET, Replica, hello, soon},
     replicas::pair_of,
     steering::normal,
 };
 
-/// An agent has moved 100 requests away from the east, which is slow.
-fn moved() -> v1::Report {
+/// An agent that has moved 100 requests away from the east, which is slow.
+async fn moving(replica: &Replica, name: &str, pop: &str) -> impl Sized + use<> {
     let mut wire = v1::DiversionReport::default();
-    (wire.region, wire.moved) = ("us-east".to_owned(), 100);
+    (wire.backend, wire.moved) = (EAST.to_owned(), 100);
     wire.set_reason(v1::DiversionReason::Slow);
-    v1::Report {
-        services: vec![v1::ServiceReport {
-            service: "pay".to_owned(),
-            diversions: vec![wire],
-            ..v1::ServiceReport::default()
-        }],
-        ..v1::Report::default()
-    }
+    let mut report = v1::DiversionsReport::default();
+    report.diversions.push(wire);
+    let message = Some(Up::Hello(hello(name, pop)));
+    let messages = [v1::ConnectRequest { message }.into(), report.into()];
+    let messages = tokio_stream::iter(messages).chain(tokio_stream::pending());
+    let connected = AgentMessage::connect(replica.channel().await, messages, usize::MAX);
+    connected.await.expect("it is let in")
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -28,7 +31,7 @@ async fn every_replica_says_who_moves_how_many_requests_and_why() {
     const SENTENCE: &str = "2 agents at fra1 and iad1 move 20 requests/s away from pay/us-east: \
                             it is much slower than usual from there.";
     let pair = pair_of(FLEET).await;
-    let mut agents = [
+    let agents = [
         pair.one.agent("f1", "fra1").await,
         pair.two.agent("i1", "iad1").await,
     ];
@@ -41,9 +44,10 @@ async fn every_replica_says_who_moves_how_many_requests_and_why() {
         .await;
     }
 
-    for agent in &mut agents {
-        agent.send(moved()).await;
-    }
+    let _moving = (
+        moving(&pair.one, "f2", "fra1").await,
+        moving(&pair.two, "i2", "iad1").await,
+    );
 
     for replica in [&pair.one, &pair.two] {
         let service = soon("both agents are named", async || {

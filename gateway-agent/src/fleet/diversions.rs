@@ -1,5 +1,4 @@
-//! One service's diversions that the control plane has not heard of. They travel with the
-//! service's report: a backend that is avoided gets no requests, and so has no report of its own.
+//! Diversions that the control plane has not heard of. They travel in a message of their own.
 
 use std::collections::BTreeMap;
 
@@ -12,13 +11,35 @@ use crate::{
         diversion::{DiversionCounts, DiversionReason, Diverted},
         service::Service,
     },
-    fleet::report::MAX_AGE,
+    fleet::{control::Control, report::MAX_AGE},
 };
 
-/// Most entries in one service's report: 12 KiB at worst, and every reason in a dozen regions.
-const MAX_REPORTED: usize = 128;
+/// Most entries in one report: 150 KiB at worst. Services without room wait for the next.
+const MAX_REPORTED: usize = 1000;
 
-/// What the next report of a service has to say about diversions.
+impl Control {
+    /// Takes the diversions of all services for a report; `None` without any.
+    pub(crate) fn take_diversions(&mut self, now: Timestamp) -> Option<v1::DiversionsReport> {
+        let mut report = v1::DiversionsReport::default();
+        for steered in self.services.values_mut() {
+            steered.diversions.expire(&steered.service, now);
+            let Some(since) = steered.diversions.since else {
+                continue;
+            };
+            let taken = steered.diversions.take(&steered.service);
+            if !taken.is_empty() {
+                report.covers_ms = report.covers_ms.max(now.since(since).as_millis() as u32);
+                report.diversions.extend(taken);
+            }
+            if report.diversions.len() >= MAX_REPORTED {
+                break;
+            }
+        }
+        (!report.diversions.is_empty()).then_some(report)
+    }
+}
+
+/// One service's diversions since the last report.
 #[derive(Debug, Default)]
 pub(super) struct UnreportedDiversions {
     /// The last readings, of backends that ever had a diversion.
@@ -45,8 +66,7 @@ impl UnreportedDiversions {
     }
 
     /// Takes the counts for a report.
-    pub(super) fn take(&mut self, service: &Service, now: Timestamp) -> Vec<v1::DiversionReport> {
-        self.expire(service, now);
+    fn take(&mut self, service: &Service) -> Vec<v1::DiversionReport> {
         let before = std::mem::replace(self, Self::new(service)).read;
         let mut reports = Vec::new();
         for backend in &service.regions {
@@ -57,14 +77,13 @@ impl UnreportedDiversions {
             let news = counts.since(&earlier).by_reason();
             for (reason, diverted) in news.filter(|(_, count)| *count != Diverted::default()) {
                 let mut report = v1::DiversionReport::default();
-                report.region = backend.name.region().to_owned();
+                report.backend = backend.name.as_str().to_owned();
                 report.set_reason(to_wire(reason));
                 report.moved = diverted.moved;
                 report.refused = diverted.refused;
                 reports.push(report);
             }
         }
-        reports.truncate(MAX_REPORTED);
         reports
     }
 

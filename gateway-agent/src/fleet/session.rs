@@ -45,6 +45,7 @@ pub(crate) struct Session<'a> {
     control: &'a Shared,
     to: &'a ControlPlane,
     up: mpsc::Sender<v1::ConnectRequest>,
+    diversions: mpsc::Sender<v1::DiversionsReport>,
     activity: Pulse,
     /// Sequence number of the newest decisions applied, and when they were.
     decisions_sequence: u64,
@@ -68,6 +69,7 @@ impl<'a> Session<'a> {
         to: &'a ControlPlane,
         welcome: &v1::Welcome,
         up: mpsc::Sender<v1::ConnectRequest>,
+        diversions: mpsc::Sender<v1::DiversionsReport>,
     ) -> Self {
         to.trust(&welcome.authorities);
         let address = to.address();
@@ -98,6 +100,7 @@ impl<'a> Session<'a> {
             control,
             to,
             up,
+            diversions,
             activity: Pulse::new(),
             decisions_sequence: 0,
             applied: Instant::now(),
@@ -129,6 +132,7 @@ impl<'a> Session<'a> {
                     if self.activity.unanswered >= UNANSWERED {
                         return End::Lost(format!("{UNANSWERED} heartbeats had no answer"));
                     }
+                    self.report_diversions();
                     if self.is_busy() {
                         continue;
                     }
@@ -162,6 +166,18 @@ impl<'a> Session<'a> {
         let within = reported_within(self.has_quota);
         self.activity.received.elapsed() < self.heartbeat_after
             && control.reported_within(within, now)
+    }
+
+    /// Reports what this agent moved or refused by itself, unless the last such report still waits.
+    fn report_diversions(&self) {
+        let Ok(place) = self.diversions.try_reserve() else {
+            return;
+        };
+        let mut control = self.control.lock();
+        let now = control.clock.now();
+        if let Some(report) = control.take_diversions(now) {
+            place.send(report);
+        }
     }
 
     /// Queues a message. A full queue holds several seconds of messages.
@@ -302,7 +318,7 @@ impl<'a> Session<'a> {
         };
         // If the queue is full or closed, the goodbye is lost.
         let _ = self.say(Up::Goodbye(goodbye));
-        drop(self.up);
+        drop((self.up, self.diversions));
         let rest = async { while let Ok(Some(_)) = down.try_next().await {} };
         let _ = timeout(FAREWELL, rest).await;
     }

@@ -31,7 +31,7 @@ pub struct Steered {
     slots: Slots,
     rhythm: Rhythm,
     read: Reading,
-    diversions: UnreportedDiversions,
+    pub(super) diversions: UnreportedDiversions,
     /// End and start of the last suspension.
     stood_still: Option<(Timestamp, Timestamp)>,
     /// The time that the counts of the last report cover.
@@ -225,7 +225,6 @@ impl Steered {
             drilled: sum.get(Tally::Drilled),
             over_quota: sum.get(Tally::OverQuota),
             quotas,
-            diversions: self.diversions.take(&self.service, now),
         }
     }
 }

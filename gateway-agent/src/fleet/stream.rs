@@ -8,9 +8,9 @@ use breaker_core::{
     shed::ShedKey,
 };
 use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
-use rampmeter_api::v1::{
-    self, agent_service_client::AgentServiceClient, connect_request::Message as Up,
-    connect_response::Message as Down,
+use rampmeter_api::{
+    AgentMessage,
+    v1::{self, connect_request::Message as Up, connect_response::Message as Down},
 };
 use tokio::{
     sync::{mpsc, watch},
@@ -148,6 +148,9 @@ impl ControlPlane {
     }
 }
 
+/// The agent's messages on one stream.
+type Upstream = BoxStream<'static, AgentMessage>;
+
 /// The control plane's messages on one stream.
 pub(crate) type Downstream = BoxStream<'static, Result<v1::ConnectResponse, Status>>;
 
@@ -159,18 +162,16 @@ enum Connection {
 }
 
 impl Connection {
-    /// Starts a stream that sends what is in `queue`.
-    async fn call(&self, queue: mpsc::Receiver<v1::ConnectRequest>) -> Result<Downstream, Status> {
+    /// Starts a stream that sends these messages.
+    async fn call(&self, messages: Upstream) -> Result<Downstream, Status> {
         match self {
             Self::Grpc(channel) => {
-                let client = AgentServiceClient::new(channel.clone());
-                let mut client = client.max_decoding_message_size(MAX_MESSAGE_BYTES);
-                let response = client.connect(ReceiverStream::new(queue)).await?;
-                Ok(response.into_inner().boxed())
+                let down = AgentMessage::connect(channel.clone(), messages, MAX_MESSAGE_BYTES);
+                Ok(down.await?.boxed())
             }
             #[cfg(feature = "simulation")]
             Self::Simulated => crate::simulation::network()
-                .map(|network| network.call(queue))
+                .map(|network| network.call(messages))
                 .ok_or_else(|| Status::unavailable("the simulation has ended")),
         }
     }
@@ -240,15 +241,19 @@ impl Dialer {
     /// One stream, from connecting to its end.
     async fn call(&mut self, to: &ControlPlane, stop: &mut watch::Receiver<bool>) -> End {
         let (up, queue) = mpsc::channel(QUEUE);
+        let (diversions, diverted) = mpsc::channel(1);
+        let queue = ReceiverStream::new(queue).map(AgentMessage::from);
+        let diverted = ReceiverStream::new(diverted).map(AgentMessage::from);
+        let messages = futures_util::stream::select(queue, diverted).boxed();
         let opened = tokio::select! {
-            opened = self.open(to, &up, queue) => opened,
+            opened = self.open(to, &up, messages) => opened,
             () = stopped(stop) => return End::Stopped,
         };
         match opened {
             Err(end) => end,
             Ok((down, welcome, connection)) => {
                 self.attempts = 0;
-                let session = Session::begin(&self.control, to, &welcome, up);
+                let session = Session::begin(&self.control, to, &welcome, up, diversions);
                 let ended = tokio::select! {
                     ended = session.run(down, stop) => ended,
                     never = to.keep_valid(connection) => match never {},
@@ -264,7 +269,7 @@ impl Dialer {
         &self,
         to: &ControlPlane,
         up: &mpsc::Sender<v1::ConnectRequest>,
-        queue: mpsc::Receiver<v1::ConnectRequest>,
+        messages: Upstream,
     ) -> Result<(Downstream, v1::Welcome, Connection), End> {
         let who = self.control.lock().identity.clone();
         let connection = to.connect(&who).await?;
@@ -272,7 +277,7 @@ impl Dialer {
         // The queue is new, so there is room.
         let _ = up.try_send(wrap(Up::Hello(hello)));
         let answered = timeout(PATIENCE, async {
-            let mut down = connection.call(queue).await?;
+            let mut down = connection.call(messages).await?;
             let first = down.try_next().await?;
             Ok::<_, Status>((down, first))
         });

@@ -7,12 +7,12 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use control_plane::simulation::Replica;
 use futures_util::{Stream, StreamExt, stream::BoxStream};
-use rampmeter_api::v1;
+use rampmeter_api::{AgentMessage, v1};
 use tokio::{
-    sync::mpsc::{self, UnboundedReceiver, UnboundedSender, unbounded_channel},
+    sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
     time::{Instant, sleep_until},
 };
-use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
 use crate::{
@@ -55,7 +55,7 @@ impl Links {
     pub(super) fn call(
         &self,
         agent: usize,
-        up: mpsc::Receiver<v1::ConnectRequest>,
+        up: BoxStream<'static, AgentMessage>,
     ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>> {
         let now = self.clock.now();
         if plane_is_back(&self.stage.world, now) > now {
@@ -63,7 +63,7 @@ impl Links {
         }
         let (to_plane, at_plane) = unbounded_channel();
         let (to_agent, at_agent) = unbounded_channel();
-        tokio::spawn(self.clone().carry(agent, ReceiverStream::new(up), to_plane));
+        tokio::spawn(self.clone().carry(agent, up, to_plane));
         let this = self.clone();
         tokio::spawn(async move {
             let up = UnboundedReceiverStream::new(at_plane);

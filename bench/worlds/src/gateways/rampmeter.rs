@@ -12,10 +12,12 @@ use gateway_agent::{
     fleet::local::Identity,
     simulation::{Agent, Network},
 };
-use rampmeter_api::v1::{self, fleet_service_server::FleetService};
+use rampmeter_api::{
+    AgentMessage,
+    v1::{self, fleet_service_server::FleetService},
+};
 use tokio::{
     io::DuplexStream,
-    sync::mpsc,
     task::{AbortHandle, spawn_local},
 };
 use tonic::Status;
@@ -155,7 +157,7 @@ impl Network for Uplink {
 
     fn call(
         &self,
-        up: mpsc::Receiver<v1::ConnectRequest>,
+        up: BoxStream<'static, AgentMessage>,
     ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>> {
         self.links.call(self.agent, up)
     }

@@ -124,12 +124,16 @@ pub(super) async fn run(
 
 impl Reader<'_> {
     fn take_in(&mut self, inbound: Inbound) -> Option<End> {
+        let is_report = matches!(inbound.message, Some(Message::Report(_)));
+        if (is_report || inbound.diversions.is_some()) && inbound.size > REPORT_LIMIT {
+            let size = inbound.size;
+            let allowed = format!("a report has {size} bytes: allowed are {REPORT_LIMIT}");
+            return Some(End::Refused(status::invalid("report", allowed)));
+        }
+        if let Some(report) = &inbound.diversions {
+            self.diversions(report);
+        }
         match inbound.message {
-            Some(Message::Report(_)) if inbound.size > REPORT_LIMIT => {
-                let size = inbound.size;
-                let allowed = format!("a report has {size} bytes: allowed are {REPORT_LIMIT}");
-                return Some(End::Refused(status::invalid("report", allowed)));
-            }
             Some(Message::Report(report)) => self.report(&report),
             Some(Message::Acknowledge(ack)) => self.acknowledge(ack),
             Some(Message::TrialResult(result)) => self.trial(result),
@@ -219,6 +223,18 @@ impl Reader<'_> {
         if !metered.is_empty() {
             asking::for_throttle(self.plane, &metered);
         }
+    }
+
+    fn diversions(&mut self, report: &v1::DiversionsReport) {
+        let Some(fleet) = self.plane.fleet() else {
+            return;
+        };
+        let (who, now) = (&self.session.who, self.plane.clock.now());
+        let known = |name: &BackendName| fleet.config.backend(name).is_some();
+        let diversions = &self.plane.figures.diversions;
+        let intake = diversions.record(&who.agent, &who.pop, report, known, now);
+        self.log_unknown(intake.unknown.first);
+        self.count_cuts(&intake.cut);
     }
 
     fn count_cuts(&mut self, cut: &Noted) {

@@ -1,10 +1,9 @@
 //! Diversions from reports to a backend's view.
 
-use breaker_core::{BreakerPolicy, evidence::Baseline};
 use rampmeter_api::v1::DiversionReason::{Limit, Slow, Unspecified};
 
 use super::*;
-use crate::{figures::Figures, store::ReplicaView};
+use crate::figures::Figures;
 
 const NOW: Timestamp = Timestamp::from_millis(1_000_000);
 
@@ -12,35 +11,27 @@ fn east() -> BackendName {
     BackendName::parse("pay/east").expect("a valid name")
 }
 
-fn report(region: &str, reason: i32, moved: u64, refused: u64) -> v1::Report {
+fn report(region: &str, reason: i32, moved: u64, refused: u64) -> v1::DiversionsReport {
     let mut wire = v1::DiversionReport::default();
-    (wire.region, wire.reason) = (region.to_owned(), reason);
+    (wire.backend, wire.reason) = (format!("pay/{region}"), reason);
     (wire.moved, wire.refused) = (moved, refused);
-    v1::Report {
-        services: vec![v1::ServiceReport {
-            service: "pay".to_owned(),
-            diversions: vec![wire],
-            ..v1::ServiceReport::default()
-        }],
-        ..v1::Report::default()
-    }
+    let mut report = v1::DiversionsReport::default();
+    report.diversions.push(wire);
+    report
 }
 
 /// The agent `fra1-a` is at the POP `fra1`.
-fn record(figures: &Figures, agent: &str, report: &v1::Report) -> Intake {
+fn record(figures: &Figures, agent: &str, report: &v1::DiversionsReport) -> Intake {
     let pop = PopId::new(&agent[..4]).expect("a valid name");
     let agent = AgentId::new(agent).expect("a valid name");
-    figures.record(&agent, &pop, report, |name| *name == east(), NOW)
-}
-
-fn view(figures: &Figures, now: Timestamp) -> Option<ReplicaView> {
-    let (policy, since) = (BreakerPolicy::default(), Timestamp::default());
-    figures.view(&east(), &policy, Baseline::default(), since, now)
+    figures
+        .diversions
+        .record(&agent, &pop, report, |name| *name == east(), NOW)
 }
 
 /// Reason, POP, agents, and moved and refused requests a second.
 fn shown(figures: &Figures, now: Timestamp) -> Vec<(v1::DiversionReason, String, u32, u64, u64)> {
-    let views = view(figures, now).unwrap_or_default().diversions;
+    let views = figures.diversions.of(&east(), now);
     let row = |v: DiversionView| {
         let (moved, refused) = (v.moved_milli / 1000, v.refused_milli / 1000);
         (v.reason, v.pop.to_string(), v.agents, moved, refused)
@@ -52,8 +43,8 @@ fn shown(figures: &Figures, now: Timestamp) -> Vec<(v1::DiversionReason, String,
 fn agents_add_up_by_reason_and_pop_for_ten_seconds() {
     let figures = Figures::default();
     let slow = report("east", Slow.into(), 100, 0);
-    assert_eq!(record(&figures, "fra1-a", &slow).woken, [east()]);
-    assert_eq!(record(&figures, "fra1-a", &slow).woken, []);
+    record(&figures, "fra1-a", &slow);
+    record(&figures, "fra1-a", &slow);
     record(&figures, "fra1-b", &slow);
     record(&figures, "iad1-a", &report("east", Limit.into(), 10, 20));
     let expected = [
@@ -61,20 +52,21 @@ fn agents_add_up_by_reason_and_pop_for_ten_seconds() {
         (Limit, "iad1".to_owned(), 1, 1, 2),
     ];
     assert_eq!(shown(&figures, NOW + Duration::from_secs(9)), expected);
-    assert_eq!(view(&figures, NOW + SPAN), None);
+    assert_eq!(figures.diversions.own(NOW + SPAN), []);
 }
 
 #[test]
-fn a_backend_that_all_avoid_has_a_view_without_evidence() {
-    let figures = Figures::default();
-    record(&figures, "fra1-a", &report("east", Slow.into(), 1, 0));
-    let view = view(&figures, NOW).expect("a view");
-    assert!(!view.is_idle(), "its register must not expire");
-    let rest = ReplicaView {
-        diversions: Vec::new(),
-        ..view
-    };
-    assert_eq!(rest, ReplicaView::default());
+fn those_of_other_replicas_count_until_they_are_old() {
+    let (figures, other) = (Figures::default(), Figures::default());
+    record(&figures, "fra1-a", &report("east", Slow.into(), 10, 0));
+    record(&other, "iad1-a", &report("east", Slow.into(), 20, 0));
+    figures
+        .diversions
+        .set_others(other.diversions.own(NOW), NOW);
+    let own = (Slow, "fra1".to_owned(), 1, 1, 0);
+    let others = (Slow, "iad1".to_owned(), 1, 2, 0);
+    assert_eq!(shown(&figures, NOW), [own.clone(), others]);
+    assert_eq!(shown(&figures, NOW + SPAN / 2), [own]);
 }
 
 #[test]
@@ -82,16 +74,14 @@ fn an_agent_that_left_is_not_counted() {
     let figures = Figures::default();
     record(&figures, "fra1-a", &report("east", Slow.into(), 10, 0));
     figures.forget(&AgentId::new("fra1-a").expect("a valid name"));
-    assert_eq!(view(&figures, NOW), None);
+    assert_eq!(shown(&figures, NOW), []);
 }
 
 #[test]
 fn a_late_report_is_spread_over_the_time_it_covers() {
     let figures = Figures::default();
-    let late = v1::Report {
-        covers_ms: 10_000,
-        ..report("east", Slow.into(), 1000, 0)
-    };
+    let mut late = report("east", Slow.into(), 1000, 0);
+    late.covers_ms = 10_000;
     record(&figures, "fra1-a", &late);
     let expected = [(Slow, "fra1".to_owned(), 1, 50, 0)];
     assert_eq!(shown(&figures, NOW + SPAN / 2), expected);

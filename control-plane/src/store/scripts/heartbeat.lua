@@ -1,5 +1,5 @@
--- A replica's presence. After clock.lua; KEYS[2] are the replicas.
--- ARGV: seen clock, replica, TTL, presence.
+-- A replica's presence, or its diversions. After clock.lua; KEYS[2] has those of all.
+-- ARGV: seen clock, replica, TTL, bytes.
 -- Returns now and all live ones as replica, bytes, replica, bytes...
 local replicas = KEYS[2]
 local ttl = tonumber(ARGV[3])

@@ -9,7 +9,9 @@ use std::{sync::Arc, time::Duration};
 use breaker_core::{BackendName, PopId, Timestamp, Version, ids::ServiceName};
 
 use super::{Sample, agent, backend, marked, sync};
-use crate::store::{AgentPresence, Commit, FileStanding, Presence, ReplicaId, Store, SyncRequest};
+use crate::store::{
+    AgentPresence, Commit, DiversionView, FileStanding, Presence, ReplicaId, Store, SyncRequest,
+};
 use test_support::soon;
 
 /// A store that any number of replicas can join.
@@ -31,6 +33,7 @@ macro_rules! contract {
 
         $crate::store::testing::contract::contract! { $how $start;
             replicas_see_each_other_until_they_fall_silent,
+            replicas_read_the_latest_diversions_of_the_others,
             backends_and_services_share_a_sync,
             events_are_listed_newest_first_in_pages,
             a_backends_events_push_out_only_its_own_and_no_start_of_an_outage,
@@ -139,6 +142,26 @@ pub(in crate::store) async fn versions_that_are_not_to_be_taken_over_are_outdone
     };
     assert!(state.version > Some(held), "{state:?}");
     assert_eq!(state.record.as_ref().map(BackendName::mark), Some(1));
+}
+
+pub(in crate::store) async fn replicas_read_the_latest_diversions_of_the_others(
+    place: &impl Place,
+) {
+    let (a, b) = (place.join("a").await, place.join("b").await);
+    let of = |moved_milli| {
+        vec![DiversionView {
+            backend: backend("pay/east"),
+            reason: rampmeter_api::v1::DiversionReason::Slow,
+            pop: PopId::new("fra1").expect("a POP's name"),
+            agents: 2,
+            moved_milli,
+            refused_milli: 7,
+        }]
+    };
+    assert_eq!(a.share_diversions(of(1)).await, Ok(Vec::new()));
+    assert_eq!(b.share_diversions(of(2)).await, Ok(of(1)));
+    assert_eq!(a.share_diversions(Vec::new()).await, Ok(of(2)));
+    assert_eq!(b.share_diversions(of(3)).await, Ok(Vec::new()));
 }
 
 pub(in crate::store) async fn replicas_see_each_other_until_they_fall_silent(place: &impl Place) {

@@ -40,13 +40,11 @@ fn sample(rig: &Rig, name: &str, reason: &str) -> Option<u64> {
 /// region.
 fn reported(rig: &mut Rig) -> Vec<(Reason, u64, u64)> {
     rig.pass(secs(1));
-    let reports = rig.sent().into_iter().flat_map(|up| match up {
-        Up::Report(report) => report.services,
-        _ => Vec::new(),
-    });
+    let now = rig.now();
+    let report = rig.control.take_diversions(now);
     let mut sums = std::collections::BTreeMap::<Reason, (u64, u64)>::new();
-    for wire in reports.flat_map(|service| service.diversions) {
-        assert_eq!(wire.region, "a");
+    for wire in report.unwrap_or_default().diversions {
+        assert_eq!(wire.backend, "pay/a");
         let sum = sums.entry(wire.reason()).or_default();
         *sum = (sum.0 + wire.moved, sum.1 + wire.refused);
     }

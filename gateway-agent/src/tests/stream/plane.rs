@@ -28,9 +28,14 @@ pub(in crate::tests) struct Call {
 
 impl Call {
     pub(in crate::tests) async fn next(&mut self) -> Up {
-        let message = within("a message of the agent", self.up.message()).await;
-        let message = message.expect("the stream is up").expect("it goes on");
-        message.message.expect("it says something")
+        loop {
+            let message = within("a message of the agent", self.up.message()).await;
+            let message = message.expect("the stream is up").expect("it goes on");
+            // Like a released control plane, it does not know diversions.
+            if let Some(message) = message.message {
+                return message;
+            }
+        }
     }
 
     /// The next of a kind; answers heartbeats meanwhile.

@@ -5,7 +5,7 @@ use std::{cmp::Reverse, collections::BTreeMap};
 use breaker_core::{BackendName, PopId};
 use rampmeter_api::v1::DiversionReason;
 
-use crate::store::DiversionView;
+use crate::{plane::Plane, store::DiversionView};
 
 /// Sentences in one answer, those about most requests.
 const MAX_SENTENCES: usize = 6;
@@ -13,15 +13,22 @@ const MAX_SENTENCES: usize = 6;
 /// POPs that one sentence names, those with most requests.
 const NAMED_POPS: usize = 5;
 
-/// One sentence for each backend and reason, each with a space in front; empty without diversions.
-pub(super) fn sentences<'a>(
-    backends: impl IntoIterator<Item = (&'a BackendName, &'a [DiversionView])>,
-) -> String {
+/// One sentence for each of these backends and each reason, each with a space in front; empty without
+/// diversions.
+pub(super) fn of<'a>(plane: &Plane, backends: impl IntoIterator<Item = &'a BackendName>) -> String {
+    let (diversions, now) = (&plane.figures.diversions, plane.clock.now());
+    let views = backends
+        .into_iter()
+        .flat_map(|name| diversions.of(name, now));
+    sentences(&views.collect::<Vec<_>>())
+}
+
+fn sentences(views: &[DiversionView]) -> String {
     let mut sums = BTreeMap::<_, Sum<'_>>::new();
-    for (name, views) in backends {
-        for view in views.iter().filter(|view| view.total_milli() > 0) {
-            sums.entry((name, view.reason)).or_default().add(view);
-        }
+    for view in views.iter().filter(|view| view.total_milli() > 0) {
+        sums.entry((&view.backend, view.reason))
+            .or_default()
+            .add(view);
     }
     let mut sums: Vec<_> = sums.into_iter().collect();
     sums.sort_by_key(|(_, sum)| Reverse(sum.total_milli()));
@@ -132,6 +139,7 @@ mod tests {
 
     fn view(reason: DiversionReason, pop: &str, moved: u64, refused: u64) -> DiversionView {
         DiversionView {
+            backend: BackendName::parse("pay/east").expect("a valid name"),
             reason,
             pop: PopId::new(pop).expect("a valid name"),
             agents: 1,
@@ -140,14 +148,9 @@ mod tests {
         }
     }
 
-    fn said(views: &[DiversionView]) -> String {
-        let name = BackendName::parse("pay/east").expect("a valid name");
-        sentences([(&name, views)])
-    }
-
     #[test]
     fn each_reason_is_one_sentence_over_all_replicas_the_busiest_first() {
-        assert_eq!(said(&[]), "");
+        assert_eq!(sentences(&[]), "");
         let views = [
             view(DiversionReason::Limit, "fra1", 0, 2),
             view(DiversionReason::LocalOpen, "fra1", 4, 1),
@@ -155,7 +158,7 @@ mod tests {
             view(DiversionReason::LocalOpen, "fra1", 6, 0),
         ];
         assert_eq!(
-            said(&views),
+            sentences(&views),
             " 3 agents at iad1 and fra1 move 40 requests/s away from pay/east and refuse 1.0 \
              requests/s: the local breaker is open. 1 agent at fra1 refuses 2.0 requests/s for \
              pay/east: limits.max_concurrency or limits.max_connections is reached."
@@ -165,12 +168,12 @@ mod tests {
     #[test]
     fn many_pops_and_many_reasons_make_a_short_answer() {
         let at_pop = |n| view(DiversionReason::Slow, &format!("p{n}"), n, 0);
-        let text = said(&(1..=8).map(at_pop).collect::<Vec<_>>());
+        let text = sentences(&(1..=8).map(at_pop).collect::<Vec<_>>());
         let start = " 8 agents at p8, p7, p6, p5, p4 and 3 more move 36 requests/s";
         assert!(text.starts_with(start), "{text}");
         let reasons = (1..=8).filter_map(|n| DiversionReason::try_from(n).ok());
         let views: Vec<_> = reasons.map(|reason| view(reason, "p", 1, 0)).collect();
-        let text = said(&views);
+        let text = sentences(&views);
         let end = ". Agents move or refuse 2.0 requests/s more.";
         assert!(text.ends_with(end), "{text}");
     }

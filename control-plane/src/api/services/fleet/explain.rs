@@ -66,9 +66,8 @@ pub(super) async fn explain(
         backend.as_ref().is_some_and(|b| b.drain.is_some()),
         now,
     ));
+    text.push_str(&diversions::of(plane, [name]));
     if let Some(seen) = &seen {
-        let diverted = &seen.figures.diversions[..];
-        text.push_str(&diversions::sentences([(name, diverted)]));
         text.push_str(&throttle(name, seen, now));
         let live = breaker.admission(policy, None, now) > 0.0;
         text.push_str(&failed_how(fleet, name, seen, live));

@@ -27,7 +27,7 @@ pub(super) fn service(
     let seen = plane.board.services.get(name.as_str()).unwrap_or_default();
     let steering = &seen.steering;
     let rendered = |of: &Plan| plan(of, steering.version, in_words(name.as_str(), of));
-    let diverted = diverted(plane, configured);
+    let diverted = diversions::of(plane, configured.backends.values().map(|b| &b.name));
     let mut in_force = steering.plan.as_ref().map(rendered);
     if let Some(plan) = in_force.as_mut().filter(|_| !diverted.is_empty()) {
         plan.summary = diversions::as_planned(&plan.summary);
@@ -51,15 +51,6 @@ pub(super) fn service(
         traffic: Some(board::services::traffic(&seen.figures)),
         summary,
     }
-}
-
-/// What agents move or refuse apart from the plan, in sentences that follow others.
-fn diverted(plane: &Plane, service: &fleet_config::Service) -> String {
-    let names = service.backends.values().map(|backend| &backend.name);
-    let seen = names.filter_map(|name| Some((name, plane.board.get(name)?)));
-    let seen: Vec<_> = seen.collect();
-    let seen = seen.iter();
-    diversions::sentences(seen.map(|(name, seen)| (*name, &seen.figures.diversions[..])))
 }
 
 /// The drill and the drain of a backend, in sentences that others follow: its breaker does not

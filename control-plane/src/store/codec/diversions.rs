@@ -1,0 +1,54 @@
+//! One replica's diversions.
+
+use breaker_core::{BackendName, PopId};
+use prost::Message;
+use rampmeter_api::{store as stored, v1::DiversionReason};
+
+use super::{Decoded, parse};
+use crate::store::DiversionView;
+
+pub(in crate::store) fn encode_diversions(views: &[DiversionView]) -> Vec<u8> {
+    let mut all = stored::DiversionsRegister::default();
+    for view in views {
+        let mut one = stored::DiversionRegister::default();
+        one.backend = view.backend.to_string();
+        one.reason = view.reason.into();
+        one.pop = view.pop.to_string();
+        one.agents = view.agents;
+        one.moved_milli = view.moved_milli;
+        one.refused_milli = view.refused_milli;
+        all.diversions.push(one);
+    }
+    all.encode_to_vec()
+}
+
+pub(in crate::store) fn decode_diversions(bytes: &[u8]) -> Decoded<Vec<DiversionView>> {
+    let view = |one: stored::DiversionRegister| {
+        Ok(DiversionView {
+            backend: BackendName::parse(&one.backend)?,
+            // A later version's reason must not hide the others.
+            reason: DiversionReason::try_from(one.reason).unwrap_or_default(),
+            pop: PopId::new(&one.pop)?,
+            agents: one.agents,
+            moved_milli: one.moved_milli,
+            refused_milli: one.refused_milli,
+        })
+    };
+    let all: stored::DiversionsRegister = parse("diversions", bytes)?;
+    all.diversions.into_iter().map(view).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_diversion_for_a_later_versions_reason_is_read() {
+        let mut later = stored::DiversionRegister::default();
+        (later.backend, later.reason, later.pop) = ("pay/east".into(), 99, "fra1".into());
+        let mut all = stored::DiversionsRegister::default();
+        all.diversions.push(later);
+        let views = decode_diversions(&all.encode_to_vec()).unwrap();
+        assert_eq!(views[0].reason, DiversionReason::Unspecified);
+    }
+}
