@@ -4,7 +4,7 @@
 //! A waterfall: each origin's demand goes to its first region up to that region's room, the
 //! rest to the second, and so on. Origins that meet in a region share its room in proportion to
 //! their remaining demand. Demand that fits nowhere is shed, lowest priority first, also across
-//! origins: see [`priorities`].
+//! origins: see `priorities`.
 //!
 //! * Traffic from other regions may fill a region to `target utilization · admission ·
 //!   capacity`; its own clients may use all of `admission · capacity`, since moving or shedding
@@ -17,7 +17,7 @@
 //!   Its real limit is found by sending more and metering it as soon as it refuses or slows
 //!   down.
 //! * Planned demand and its mix of priorities change only with notable moves, so that plans do
-//!   not follow noise: see [`held`] and [`followed`].
+//!   not follow noise: see `held` and `followed`.
 
 mod change;
 mod headroom;

@@ -114,6 +114,7 @@ pub struct Args {
     /// A link from the dashboard to one of yours, for example
     /// Grafana=https://grafana.example.com/d/x?var-backend={backend}; in braces: service, region,
     /// backend, pop, agent
+    #[allow(rustdoc::bare_urls, reason = "this is the text of --help")]
     #[arg(
         long,
         value_name = "NAME=URL",

@@ -284,7 +284,7 @@ pub struct TrialAnswer {
 }
 
 /// What the coordinator must look at now. Bounded: one entry for each backend
-/// and service, and [`TRIALS_WAITING`] trials.
+/// and service, and `TRIALS_WAITING` trials.
 #[derive(Debug, Default)]
 pub struct Mailbox {
     letters: Mutex<Letters>,

@@ -8,7 +8,7 @@ use breaker_core::time::Timestamp;
 /// time as well.
 const START: Duration = Duration::from_secs(2 * 24 * 3600);
 
-/// Milliseconds, from [`START`] on.
+/// Milliseconds, from `START` on.
 #[derive(Debug, Clone, Copy)]
 pub struct Clock {
     start: Instant,

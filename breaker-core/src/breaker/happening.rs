@@ -39,7 +39,8 @@ pub enum Input<'a> {
         /// throttle stays as it is.
         load: Option<&'a Load>,
     },
-    /// Grant this lease; the caller picked an agent with [`choose_trial`].
+    /// Grant this lease; the caller picked an agent with
+    /// [`choose_trial`](crate::trial::choose_trial).
     Grant {
         /// The circuit: `None` for the fleet's.
         pop: Option<PopId>,
