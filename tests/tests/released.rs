@@ -1,5 +1,6 @@
 //! Every public item of commit f72f49e, which counts as released, is still found under its path.
-//! The compiler checks it, so this file has no test to run.
+//! The compiler checks it, so this file has no test to run. `.ci/promise` compares more than
+//! names, with commit e8bd73a.
 
 #![expect(unused_imports, reason = "that they can be imported is the test")]
 

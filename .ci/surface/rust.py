@@ -1,0 +1,226 @@
+"""Public Rust items, from rustdoc's JSON of all crates of the workspace.
+
+An item is known by the paths that reach it, not by where it is defined. So it may move, also to another crate, and
+change its name, if `pub use` keeps the old path.
+"""
+
+import json
+import re
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from facts import NEEDS, Surface
+from rust_types import Json, Writer, tagged
+
+FORMAT = 57
+# Tests and benchmarks promise nothing.
+UNPROMISED = ("bench::", "e2e::", "test_support::", "fleet_sim::")
+# Made from proto/, where fields, values and calls may be added.
+GENERATED = ("rampmeter_api::v1::", "rampmeter_api::store::")
+# No stable compiler lets a program name these.
+UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
+# Names that several modules of the standard library have.
+AMBIGUOUS = {"Error", "Result", "Ordering", "Write", "Iter", "IntoIter", "Sender", "Receiver"}
+PATH = re.compile(r"\b\w+(?:::\w+)+")
+
+
+@dataclass(frozen=True)
+class Item:
+    crate: str
+    id: int
+
+
+class Workspace:
+    def __init__(self, folder: Path) -> None:
+        self._crates = {file.stem: json.loads(file.read_bytes()) for file in sorted(folder.glob("*.json"))}
+        self._defined: dict[tuple[str, ...], Item] = {}
+        for name, crate in self._crates.items():
+            if crate["format_version"] != FORMAT:
+                raise SystemExit(f"rustdoc writes format {crate['format_version']}; {__file__} reads {FORMAT}")
+            for id, summary in crate["paths"].items():
+                if id in crate["index"] and summary["crate_id"] == 0:
+                    self._defined[summary["kind"], *summary["path"]] = Item(name, int(id))
+        self._items: dict[str, Item] = {}
+        for name, crate in self._crates.items():
+            self._items.update(self._walk(name, (Item(name, crate["root"]),)))
+        self._names: dict[Item, str] = {}
+        for path in sorted(self._items, key=lambda path: (path.count("::"), path)):
+            self._names.setdefault(self._items[path], path)
+        self._impls: dict[Item, list[Item]] = defaultdict(list)
+        for name, crate in self._crates.items():
+            for id, item in crate["index"].items():
+                impl = item["inner"].get("impl")
+                if impl and not impl["blanket_impl"] and (owner := self._owner(name, impl)):
+                    self._impls[owner].append(Item(name, int(id)))
+
+    def record(self) -> Surface:
+        """Each item under its shortest path; its other paths refer to that."""
+        return {
+            path: self._facts(item) if self._names[item] == path else {f"same as: {self._names[item]}"}
+            for path, item in self._items.items()
+            if not path.startswith(UNPROMISED)
+        }
+
+    def beside(self, released: Surface) -> tuple[Surface, Surface]:
+        """The released surface with today's names in its facts, and today's."""
+
+        def today(path: re.Match[str]) -> str:
+            return self._names[self._items[path[0]]] if path[0] in self._items else path[0]
+
+        then = {path: {PATH.sub(today, fact) for fact in facts} for path, facts in released.items()}
+        now = {}
+        for path in released.keys() & self._items.keys():
+            item = self._items[path]
+            is_alias = any(fact.startswith("same as: ") for fact in released[path])
+            now[path] = {f"same as: {self._names[item]}"} if is_alias else self._facts(item)
+        return then, now
+
+    def _json(self, item: Item) -> Json:
+        return self._crates[item.crate]["index"][str(item.id)]
+
+    def _find(self, crate: str, id: int) -> Item | None:
+        """What an id of this crate means, if it is ours. A struct's plain `type` alias means the struct."""
+        index, summary = self._crates[crate]["index"], self._crates[crate]["paths"].get(str(id))
+        if str(id) in index and index[str(id)]["crate_id"] == 0:
+            item: Item | None = Item(crate, id)
+        else:
+            item = self._defined.get((summary["kind"], *summary["path"])) if summary else None
+        if item and (alias := self._json(item)["inner"].get("type_alias")):
+            to = alias["type"].get("resolved_path")
+            if to and not to["args"] and (target := self._find(item.crate, to["id"])):
+                struct = self._json(target)["inner"].get("struct")
+                # An alias is no constructor of a tuple, and `use` finds no variants in it.
+                if struct and tagged(struct["kind"])[0] == "plain":
+                    return target
+        return item
+
+    def _children(self, module: Item, seen: tuple[Item, ...] = ()) -> dict[tuple[str, bool], Item]:
+        """By name and whether it is a module, as a function may have a module's name."""
+        inner = tagged(self._json(module)["inner"])[1]
+        own, globbed = {}, {}
+        for id in inner.get("items", inner.get("variants")):
+            child = self._json(Item(module.crate, id))
+            use = child["inner"].get("use")
+            target = self._find(module.crate, use["id"] if use else id)
+            if use and use["is_glob"]:
+                if target and target not in seen:
+                    globbed.update(self._children(target, (*seen, module)))
+            else:
+                # Without a target it is another library's item, which its `use` stands for.
+                target = target or Item(module.crate, id)
+                own[use["name"] if use else child["name"], "module" in self._json(target)["inner"]] = target
+        return globbed | own
+
+    def _walk(self, prefix: str, modules: tuple[Item, ...]) -> Iterator[tuple[str, Item]]:
+        for (name, is_module), child in self._children(modules[-1]).items():
+            if not is_module:
+                yield f"{prefix}::{name}", child
+            elif child not in modules:
+                yield from self._walk(f"{prefix}::{name}", (*modules, child))
+
+    def _owner(self, crate: str, impl: Json) -> Item | None:
+        """The first of our items that an `impl` names: in its type, else in its trait."""
+        found = (self._find(crate, id) for id in _ids([impl["for"], impl["trait"]]))
+        return next(filter(None, found), None)
+
+    def _writer(self, crate: str) -> Writer:
+        def name_of(id: int) -> str:
+            if (item := self._find(crate, id)) in self._names:
+                return self._names[item]
+            path: list[str] = self._crates[crate]["paths"][str(id)]["path"]
+            if path[0] in ("std", "core", "alloc"):
+                return f"{path[1]}::{path[-1]}" if path[-1] in AMBIGUOUS else path[-1]
+            # One of ours that no public path reaches.
+            return path[-1] if path[0] in self._crates else "::".join(path)
+
+        return Writer(name_of)
+
+    def _facts(self, item: Item) -> set[str]:
+        write, (kind, of) = self._writer(item.crate), tagged(self._json(item)["inner"])
+        is_closed = not self._names[item].startswith(GENERATED)
+        facts = {f"kind: {kind}"}
+        match kind:
+            case "struct":
+                facts.update(self._fields(item, "", is_closed))
+            case "enum":
+                variants = {self._json(each)["name"]: each for each in (Item(item.crate, id) for id in of["variants"])}
+                for name, variant in variants.items():
+                    facts.update(self._fields(variant, f"{name} ", is_closed))
+                if is_closed and "non_exhaustive" not in self._json(item)["attrs"]:
+                    facts.add(f"a full match has: {', '.join(sorted(variants))}")
+            case "trait":
+                facts.update(f"implies {write.bounds([bound])}" for bound in of["bounds"])
+                facts.update(f"{NEEDS}{write.bounds([bound])}" for bound in of["bounds"])
+                facts.update(["can be dyn"] if of["is_dyn_compatible"] else [])
+                for member in (self._json(Item(item.crate, id)) for id in of["items"]):
+                    facts.update(_member(write, member["name"], member))
+                    if is_closed and _is_required(member):
+                        facts.add(f"{NEEDS}an implementation of {member['name']}")
+            case "use":
+                facts.add(f"is: {write.name_of(of['id'])}")
+            case "function" | "constant" | "static" | "type_alias":
+                facts = set(_member(write, kind, self._json(item)))
+        if kind in ("struct", "enum", "trait"):
+            facts.add(f"parameters: {write.generics(of['generics']) or 'none'}")
+        for impl in self._impls[item]:
+            facts.update(self._implemented(impl, self._names[item]))
+        return facts
+
+    def _fields(self, item: Item, prefix: str, is_closed: bool) -> Iterator[str]:
+        """Of a struct or a variant."""
+        write, whole = self._writer(item.crate), self._json(item)
+        inner = tagged(whole["inner"])[1]
+        shape, of = tagged(inner["kind"])
+        ids = of["fields"] if isinstance(of, dict) else of or []
+        has_private = of["has_stripped_fields"] if isinstance(of, dict) else None in ids
+        fields = [self._json(Item(item.crate, id)) for id in ids if id is not None]
+        for field in fields:
+            yield f"{prefix}field {field['name']}: {write.type(field['inner']['struct_field'])}"
+        if prefix:
+            yield f"{prefix}is a variant" + (f": {inner['discriminant']['value']}" if inner["discriminant"] else "")
+        if is_closed and not has_private and "non_exhaustive" not in whole["attrs"]:
+            names = ", ".join(sorted(field["name"] for field in fields))
+            yield f"{prefix}literal: " + ("unit" if of is None else f"({names})" if shape == "tuple" else f"{{{names}}}")
+
+    def _implemented(self, item: Item, owner: str) -> Iterator[str]:
+        write, impl = self._writer(item.crate), self._json(item)["inner"]["impl"]
+        members = [self._json(Item(item.crate, id)) for id in impl["items"]]
+        subject, generics = write.type(impl["for"]), write.generics(impl["generics"])
+        where = "" if subject == owner else f" for {subject}"
+        if not impl["trait"]:
+            for member in members:
+                for fact in _member(write, f"{member['name']}{generics}{where}", member):
+                    # `Self` and the type's name are the same.
+                    yield PATH.sub(lambda path: "Self" if path[0] == subject else path[0], fact)
+        elif not impl["is_negative"] and (trait := write.path(impl["trait"])) not in UNSTABLE_TRAITS:
+            yield f"impl{generics} {trait}{where}"
+            for member in members:
+                if "assoc_type" in member["inner"]:
+                    yield from _member(write, f"{trait}{where} {member['name']}", member)
+
+
+def _member(write: Writer, name: str, item: Json) -> Iterator[str]:
+    kind, of = tagged(item["inner"])
+    if kind == "function":
+        yield f"{name}: {write.function(of)}"
+        if of["header"]["is_const"]:
+            yield f"{name} is const"
+    else:
+        yield f"{name}: {write.type(of['type']) if of['type'] else write.bounds(of['bounds'])}"
+
+
+def _is_required(member: Json) -> bool:
+    kind, of = tagged(member["inner"])
+    return not of[{"function": "has_body", "assoc_const": "value", "assoc_type": "type"}[kind]]
+
+
+def _ids(value: Json) -> Iterator[int]:
+    if isinstance(value, dict):
+        if "id" in value:
+            yield value["id"]
+        value = list(value.values())
+    if isinstance(value, list):
+        for each in value:
+            yield from _ids(each)

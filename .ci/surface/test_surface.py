@@ -1,0 +1,211 @@
+"""Each comparison finds real breaks, and lets harmless changes pass."""
+
+import json
+import os
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+
+import facts
+import flags
+import keys
+import metrics
+import rust
+import wire
+from facts import Surface
+
+WISH = "#[derive(Clone)] pub struct Wish { pub rank: u8 } impl Wish { pub fn new(rank: u8) -> Self { Self { rank } } }"
+INPUT = "pub enum Input { Tick, Wished(Wish) }"
+REST = """
+    pub fn admit(_: &Wish) -> Option<Input> { None }
+    pub const MOST: u32 = 1;
+    pub struct Gate { _shut: bool }
+    #[non_exhaustive] pub enum Reason { Open }
+    pub trait Store { fn read(&self) -> u8; }
+    impl From<Gate> for u8 { fn from(_: Gate) -> u8 { 0 } }
+"""
+AGENT = f"pub mod admit {{ {WISH} {INPUT} {REST} }} #[doc(hidden)] pub use admit::Wish as Hidden;"
+
+PROTO = """syntax = "proto3"; package p;
+    message Report { uint32 count = 1; State state = 2; }
+    enum State { CLOSED = 0; OPEN = 1; }
+    service Fleet { rpc Watch(Report) returns (stream Report); }
+"""
+
+SCHEMA = json.dumps(
+    {
+        "properties": {"retry": {"$ref": "#/$defs/retry"}},
+        "$defs": {"retry": {"required": [], "properties": {"most": {"maximum": 5}, "on": {"enum": ["reset", "503"]}}}},
+    }
+)
+
+HELP = """Usage: ctl drain [OPTIONS] --reason <TEXT> <REGION>
+
+Arguments:
+  <REGION>  Which
+
+Options:
+      --reason <TEXT>
+          Why
+
+          [env: CTL_REASON=]
+
+  -o, --output <HOW>
+          Possible values:
+          - text: For people
+          - json: For scripts
+
+          [default: text]
+
+Examples:
+  ctl drain us-east \\
+      --reason maintenance
+"""
+
+PAGE = '# TYPE refused_total counter\nrefused_total{agent="a",reason="open"} 1\n'
+
+
+def documented(agent: str, core: str = "") -> rust.Workspace:
+    with tempfile.TemporaryDirectory() as work:
+        Path(work, "ours.rs").write_text(core)
+        Path(work, "agent.rs").write_text(agent)
+        rustdoc = "rustdoc -Zunstable-options --output-format=json --document-hidden-items"
+        commands = [
+            f"rustc --crate-type=lib --emit=metadata --out-dir={work} {work}/ours.rs",
+            f"{rustdoc} -o {work} {work}/ours.rs",
+            f"{rustdoc} -o {work} --extern=ours={work}/libours.rmeta {work}/agent.rs",
+        ]
+        for command in commands if core else commands[-1:]:
+            words = [*command.split(), "--edition=2024", "--cap-lints=allow"]
+            subprocess.run(words, env=os.environ | {"RUSTC_BOOTSTRAP": "1"}, check=True)
+        return rust.Workspace(Path(work))
+
+
+class Comparison(unittest.TestCase):
+    def holds(self, text, breaks_of, changes):
+        """Each change replaces a part of the text, and gives these words in a break, or None for no break."""
+        for old, new, expected in changes:
+            with self.subTest(old=old, new=new):
+                self.assertIn(old, text)
+                found = "\n".join(breaks_of(text.replace(old, new)))
+                if expected is None:
+                    self.assertEqual(found, "")
+                else:
+                    self.assertIn(expected, found)
+
+    def holds_for(self, text, surface, changes):
+        released = surface(text)
+        self.holds(text, lambda changed: facts.breaks(released, surface(changed)), changes)
+
+    def test_changes_of_rust_items(self):
+        released = documented(AGENT).record()
+        self.holds(
+            AGENT,
+            lambda changed: facts.breaks(*documented(changed).beside(released)),
+            [
+                ("pub rank: u8", "pub rank: u8, pub key: u8", "Hidden lost `literal: {rank}`"),
+                ("pub rank: u8", "pub rank: u8, key: u8", "lost `literal: {rank}`"),
+                ("pub rank: u8", "pub rank: u16", "lost `field rank: u8`"),
+                ("Tick,", "Tick, Slow,", "Input lost `a full match has: Tick, Wished`"),
+                ("pub enum Input", "#[non_exhaustive] pub enum Input", "a full match"),
+                ("Wished(Wish)", "Wished(Wish, u8)", "Wished literal"),
+                ("#[derive(Clone)]", "", "lost `impl Clone`"),
+                ("_shut: bool", "_shut: std::rc::Rc<u8>", "Gate lost `impl Send`"),
+                ("impl From<Gate> for u8 { fn from(_: Gate) -> u8 { 0 } }", "", "Gate lost `impl From"),
+                ("_: &Wish", "_: Wish", "admit::admit lost"),
+                ("pub fn new", "fn new", "lost `new: fn(u8) -> Self`"),
+                ("MOST: u32", "MOST: u64", "MOST lost"),
+                ("-> u8; }", "-> u8; fn write(&self); }", "needs an implementation of write"),
+                ("pub use admit::Wish as Hidden;", "pub struct Other;", "Hidden is gone"),
+                ("pub use admit::Wish as Hidden;", "pub struct Hidden;", "Wish lost `same as"),
+                ("-> u8; }", "-> u8; fn write(&self) {} }", None),
+                ("{ Open }", "{ Open, Slow }", None),
+                ("_shut: bool", "_shut: bool, pub more: u8", None),
+                ("new(rank: u8) -> Self", "new(other: u8) -> Wish", None),
+            ],
+        )
+
+    def test_rust_items_may_move_and_be_renamed_behind_an_alias(self):
+        released = documented(AGENT).record()
+        moved = f"{WISH} {INPUT}".replace("Wish ", "Request ").replace("(Wish)", "(Request)")
+        public, private = f"pub mod rule {{ {moved} }}", f"mod inner {{ {moved} }} pub mod rule {{ pub use crate::inner::*; }}"
+        for core in public, private:
+            for alias in (
+                "pub use ours::rule::{Input, Request as Wish};",
+                "pub use ours::rule::*; pub type Wish = Request;",
+            ):
+                with self.subTest(core=core, alias=alias):
+                    agent = AGENT.replace(f"{WISH} {INPUT}", alias)
+                    self.assertEqual(list(facts.breaks(*documented(agent, core).beside(released))), [])
+                    broken = documented(agent, core.replace("Tick,", "Tick, Slow,"))
+                    self.assertIn("a full match", "".join(facts.breaks(*broken.beside(released))))
+        whole = documented("pub use ours::{admit, admit::Wish as Hidden};", AGENT)
+        self.assertEqual(list(facts.breaks(*whole.beside(released))), [])
+
+    def test_changes_of_the_wire(self):
+        def surface(text: str) -> Surface:
+            with tempfile.TemporaryDirectory() as work:
+                Path(work, "p.proto").write_text(text)
+                return wire.surface(Path(work))
+
+        changes = [
+            ("count = 1", "count = 3", "lost `1: uint32 count"),
+            ("uint32 count", "sint32 count", "lost `1: uint32 count"),
+            ("uint32 count", "repeated uint32 count", "lost `1: uint32 count"),
+            ("count", "number", "lost `1: uint32 count"),
+            ("OPEN = 1", "OPEN = 2", "lost `1: OPEN`"),
+            ("(stream Report)", "(Report)", "Fleet lost `Watch"),
+            ("state = 2;", "state = 2; string why = 3;", None),
+        ]
+        self.holds_for(PROTO, surface, changes)
+
+    def test_changes_of_keys(self):
+        def surface(text: str) -> Surface:
+            with tempfile.TemporaryDirectory() as work:
+                Path(work, "fleet.schema.json").write_text(text)
+                Path(work, "host.schema.json").write_text("{}")
+                return keys.surface(Path(work))
+
+        changes = [
+            ('"most"', '"max"', "fleet.retry.most is gone"),
+            ('"reset", ', "", 'lost `takes "reset"`'),
+            ("[]", '["on"]', "now needs the key on"),
+            (": 5}", ": 4}", "now needs at most 4"),
+            (": 5}", ': 5, "minimum": 1}', "now needs at least 1"),
+            (": 5}", ": 6}", None),
+            ('"most"', '"new": {"required": ["a"]}, "most"', None),
+        ]
+        self.holds_for(SCHEMA, surface, changes)
+
+    def test_changes_of_flags(self):
+        changes = [
+            ("--output", "--format", "--output is gone"),
+            ("-o, ", "    ", "-o is gone"),
+            ("CTL_REASON", "CTL_WHY", "lost `variable: CTL_REASON`"),
+            ("- json", "- yaml", "lost `takes json`"),
+            ("default: text", "default: json", "lost `default: text`"),
+            ("--output <HOW>", "--output", "lost `value: one`"),
+            ("[OPTIONS]", "--output <HOW>", "now needs --output"),
+            ("<TEXT> <REGION>", "<TEXT> <REGION> <POP>", "now needs argument 2"),
+            ("--reason <TEXT> <REGION>", "[REGION]", None),
+            ("--reason <TEXT> <REGION>", "<--reason <TEXT>|--file <FILE>> <REGION>", None),
+            ("--output <HOW>", "--format <HOW>  [aliases: --output]", None),
+        ]
+        self.holds_for(HELP, lambda text: dict(flags.of_help("ctl drain", text)), changes)
+
+    def test_changes_of_metrics(self):
+        def surface(page: str) -> Surface:
+            found: Surface = {}
+            for name, fact in metrics.of_page(page):
+                found.setdefault(name, set()).add(fact)
+            return found
+
+        changes = [
+            ("refused", "rejected", "refused_total is gone"),
+            ("counter", "gauge", "lost `type: counter`"),
+            ("agent=", "id=", "lost `label agent`"),
+            ('"open"', '"opened"', "lost `label reason: open`"),
+            ('"a"', '"b",pop="fra1"', None),
+        ]
+        self.holds_for(PAGE, surface, changes)

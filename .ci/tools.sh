@@ -1,0 +1,76 @@
+# shellcheck shell=bash
+# What the checks share. They work in the repository's root, and keep the tools that they install in the target folder.
+cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
+
+target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
+tools=$target/ci-tools
+mkdir -p "$tools/bin"
+PATH=$tools/bin:$PATH
+export PYTHONDONTWRITEBYTECODE=1
+
+say() { printf '%s: %s\n' "$0" "$*" >&2; }
+
+has() { command -v "$1" >/dev/null; }
+
+as_root() {
+    if [ "$(id -u)" -eq 0 ]; then "$@"; else sudo "$@"; fi
+}
+
+apt_install() {
+    say "installing $*"
+    as_root apt-get update -qq
+    as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "$@" >&2
+}
+
+# Puts a Python with the packages of requirements.txt first on the path.
+need_python() {
+    local venv=$tools/python
+    if ! cmp -s .ci/requirements.txt "$venv/requirements.txt"; then
+        say "installing .ci/requirements.txt into $venv"
+        if ! python3 -m venv --clear "$venv" 2>/dev/null; then
+            apt_install python3-venv
+            python3 -m venv --clear "$venv"
+        fi
+        "$venv/bin/pip" install --quiet --disable-pip-version-check --requirement .ci/requirements.txt
+        cp .ci/requirements.txt "$venv"
+    fi
+    PATH=$venv/bin:$PATH
+}
+
+# Installs the packages of package.json into $tools/node.
+need_node() {
+    has npm || apt_install nodejs npm
+    if ! cmp -s .ci/package.json "$tools/node/installed"; then
+        say "installing .ci/package.json into $tools/node"
+        install -D -m 644 -t "$tools/node" .ci/package.json
+        npm install --silent --no-fund --no-audit --prefix "$tools/node" >&2
+        cp .ci/package.json "$tools/node/installed"
+    fi
+    PATH=$tools/node/node_modules/.bin:$PATH
+}
+
+need_cargo_deny() {
+    local version=0.19.0
+    has cargo-deny && return
+    say "installing cargo-deny into $tools"
+    if has micromamba && micromamba create -q -y -p "$tools/conda" -c conda-forge "cargo-deny=$version" >&2; then
+        ln -sf "$tools/conda/bin/cargo-deny" "$tools/bin"
+    else
+        cargo install --locked --debug --root "$tools" "cargo-deny@$version"
+    fi
+}
+
+# Only unpacks Debian's package: installing it would start a Prometheus.
+need_promtool() {
+    has promtool && return
+    say "unpacking promtool into $tools"
+    as_root apt-get update -qq
+    local package=prometheus work
+    # A package of its own since Debian 13.
+    if apt-cache show promtool 2>/dev/null | grep '^Filename:' >/dev/null; then package=promtool; fi
+    work=$(mktemp -d)
+    chmod 777 "$work"
+    (cd "$work" && apt-get download -qq "$package" && dpkg-deb --extract ./*.deb files)
+    mv "$work/files/usr/bin/promtool" "$tools/bin"
+    rm -rf "$work"
+}
