@@ -17,8 +17,6 @@ from rust_types import Json, Writer, tagged
 FORMAT = 57
 # Tests and benchmarks promise nothing.
 UNPROMISED = ("bench::", "e2e::", "test_support::", "fleet_sim::")
-# Made from proto/, where fields, values and calls may be added.
-GENERATED = ("rampmeter_api::v1::", "rampmeter_api::store::")
 # No stable compiler lets a program name these.
 UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
 # Names that several modules of the standard library have.
@@ -139,16 +137,15 @@ class Workspace:
 
     def _facts(self, item: Item) -> set[str]:
         write, (kind, of) = self._writer(item.crate), tagged(self._json(item)["inner"])
-        is_closed = not self._names[item].startswith(GENERATED)
         facts = {f"kind: {kind}"}
         match kind:
             case "struct":
-                facts.update(self._fields(item, "", is_closed))
+                facts.update(self._fields(item, ""))
             case "enum":
                 variants = {self._json(each)["name"]: each for each in (Item(item.crate, id) for id in of["variants"])}
                 for name, variant in variants.items():
-                    facts.update(self._fields(variant, f"{name} ", is_closed))
-                if is_closed and "non_exhaustive" not in self._json(item)["attrs"]:
+                    facts.update(self._fields(variant, f"{name} "))
+                if "non_exhaustive" not in self._json(item)["attrs"]:
                     facts.add(f"a full match has: {', '.join(sorted(variants))}")
             case "trait":
                 facts.update(f"implies {write.bounds([bound])}" for bound in of["bounds"])
@@ -156,7 +153,7 @@ class Workspace:
                 facts.update(["can be dyn"] if of["is_dyn_compatible"] else [])
                 for member in (self._json(Item(item.crate, id)) for id in of["items"]):
                     facts.update(_member(write, member["name"], member))
-                    if is_closed and _is_required(member):
+                    if _is_required(member):
                         facts.add(f"{NEEDS}an implementation of {member['name']}")
             case "use":
                 facts.add(f"is: {write.name_of(of['id'])}")
@@ -168,7 +165,7 @@ class Workspace:
             facts.update(self._implemented(impl, self._names[item]))
         return facts
 
-    def _fields(self, item: Item, prefix: str, is_closed: bool) -> Iterator[str]:
+    def _fields(self, item: Item, prefix: str) -> Iterator[str]:
         """Of a struct or a variant."""
         write, whole = self._writer(item.crate), self._json(item)
         inner = tagged(whole["inner"])[1]
@@ -180,7 +177,7 @@ class Workspace:
             yield f"{prefix}field {field['name']}: {write.type(field['inner']['struct_field'])}"
         if prefix:
             yield f"{prefix}is a variant" + (f": {inner['discriminant']['value']}" if inner["discriminant"] else "")
-        if is_closed and not has_private and "non_exhaustive" not in whole["attrs"]:
+        if not has_private and "non_exhaustive" not in whole["attrs"]:
             names = ", ".join(sorted(field["name"] for field in fields))
             yield f"{prefix}literal: " + ("unit" if of is None else f"({names})" if shape == "tuple" else f"{{{names}}}")
 
