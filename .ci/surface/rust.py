@@ -16,7 +16,7 @@ from rust_types import Json, Writer, tagged
 
 FORMAT = 57
 # Tests and benchmarks promise nothing.
-UNPROMISED = ("bench::", "e2e::", "test_support::", "fleet_sim::")
+UNPROMISED = ("bench::", "e2e::", "test_support::", "fleet_sim::", "worlds::")
 # No stable compiler lets a program name these.
 UNSTABLE_TRAITS = {"Freeze", "UnsafeUnpin", "StructuralPartialEq", "TrivialClone"}
 # Names that several modules of the standard library have.
