@@ -4,7 +4,7 @@
 //! A gateway has core 0 for itself; backend and load share core 1. Gateways take turns within
 //! each round. The CPU time of a request is the most reliable figure.
 //!
-//! `cargo build --profile dist --workspace --bins && ENVOY=… cargo run --profile dist -p bench --bin gateways`
+//! `cargo build --profile dist && ENVOY=… cargo run --profile dist -p bench --bin gateways`
 
 use anyhow::bail;
 use bench::{
