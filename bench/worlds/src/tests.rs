@@ -199,6 +199,7 @@ fn a_mistake_is_named() {
         ),
         ("gc who=some", "who=some: allowed are one, all, turn"),
         ("pod agents=1", "pops=2 needs as many agents, not 1"),
+        ("pod rate=0", "no user calls after the warm-up: set a rate"),
         ("trace", "trace needs rates=FILE"),
     ] {
         assert_eq!(format!("{:#}", parse(words).unwrap_err()), error);

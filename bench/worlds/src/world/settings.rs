@@ -104,6 +104,8 @@ Settings (key=value; times in seconds, rates in requests a second, switches 0 or
                 _ => {}
             }
         }
+        let has_demand = (*warm as u32..=*end as u32).any(|at| self.demand(at.into()) > 0.0);
+        ensure!(has_demand, "no user calls after the warm-up: set a rate");
         let seconds = 0..*end as u32;
         let calls: f64 = seconds.map(|at| self.demand(at.into()) + others).sum();
         ensure!(
