@@ -1,6 +1,7 @@
 //! Windowed quickest detection: Page's CUSUM written as a scan over every
 //! possible onset, so that it is a pure function of the window.
 
+mod change;
 mod late;
 
 use std::{cmp::Ordering, time::Duration};
@@ -83,13 +84,6 @@ pub(crate) const METERED_VOLUME: u64 = 8;
 /// least once a second.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// The time before an onset is compared only where it holds this many times the requests since
-/// the onset. A shorter time contains the first failures of the same outage and late answers.
-const LONG_BEFORE: u64 = 6;
-
-/// Least requests in the time before an onset that is compared.
-const LONG_VOLUME: u64 = 20;
-
 /// One rule over a rate, with the weights that policy and baseline give it.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Rule {
@@ -117,6 +111,8 @@ pub struct Rule {
     /// Everyday refusals long before the others do not count: see [`Late`]. A single POP has too few
     /// requests to tell them from those of a backend that is nearly overloaded.
     forgives: bool,
+    /// No other region can serve, so opening refuses everybody.
+    is_alone: bool,
 }
 
 impl Rule {
@@ -157,6 +153,7 @@ impl Rule {
             known: Timestamp::from_millis(u64::MAX),
             partly_known: Timestamp::from_millis(u64::MAX),
             forgives: false,
+            is_alone: policy.is_alone,
         })
     }
 
@@ -317,70 +314,6 @@ impl Rule {
                 && requests >= bar.1,
         }
     }
-
-    /// The strongest onset at which the failure rate changed; `best` is the strongest of all
-    /// onsets. `sums` holds requests and bad requests since each slot, newest first.
-    fn strongest_change(&self, best: Score, sums: &[(u64, (u64, u64))], bar: (f64, u64)) -> Score {
-        if self.is_change(&best, sums, bar.0) {
-            return best;
-        }
-        let all = sums;
-        let scores = all.iter().map(|(index, sums)| {
-            let score = self.since_onset(*index, *sums, bar);
-            let changes = score.failing && self.is_change(&score, all, bar.0);
-            Score {
-                failing: changes,
-                ..score
-            }
-        });
-        scores.fold(Score::default(), |best, this| {
-            match this.cmp_strength(&best).is_gt() {
-                true => this,
-                false => best,
-            }
-        })
-    }
-
-    /// Whether the failure rate changed at this onset. A backend that always fails a part of
-    /// its requests has runs of failures by chance, which score many nats against a healthy
-    /// baseline. So no long time right before the onset may explain them as well. `sums` holds
-    /// requests and bad requests since each slot, newest first.
-    fn is_change(&self, found: &Score, sums: &[(u64, (u64, u64))], bar: f64) -> bool {
-        let since = (found.requests, found.bad);
-        let mut long = since.0.saturating_mul(LONG_BEFORE).max(LONG_VOLUME);
-        let before = |long: u64| {
-            let enough = since.0.saturating_add(long);
-            let at = sums.partition_point(|(_, (requests, _))| *requests < enough);
-            let (_, (requests, bad)) = sums.get(at)?;
-            let (requests, bad) = (
-                requests.saturating_sub(since.0),
-                bad.saturating_sub(since.1),
-            );
-            Some((requests.max(1), bad as f64))
-        };
-        while let Some((requests, bad)) = before(long) {
-            // The lowest rate that chance explains well.
-            let rate = (bad - 1.5 * bad.sqrt()) / requests as f64;
-            if rate > self.tolerated && nats_against(since, rate.min(0.999)) < bar {
-                return false;
-            }
-            let Some(longer) = long.checked_mul(2) else {
-                break;
-            };
-            long = longer;
-        }
-        true
-    }
-}
-
-/// Nats against the hypothesis that these bad requests come from the rate `theirs` and not from
-/// their own.
-fn nats_against((requests, bad): (u64, u64), theirs: f64) -> f64 {
-    let share = |part: u64, rate: f64| match part {
-        0 => 0.0,
-        _ => part as f64 * (part as f64 / requests as f64 / rate).ln(),
-    };
-    share(bad, theirs) + share(requests - bad, 1.0 - theirs)
 }
 
 /// Scores `window` by one rule. Zero for a rule that is switched off.

@@ -2,7 +2,11 @@
 
 mod sim;
 
-use breaker_core::{BreakerPolicy, breaker::Happening};
+use breaker_core::{
+    BreakerPolicy, Counts, Timestamp, TripReason, Window,
+    breaker::Happening,
+    evidence::{Baseline, score},
+};
 use sim::{Setup, World, ms, secs};
 
 /// Share of the requests that callers lose over a minute, and how often a breaker
@@ -64,4 +68,41 @@ fn a_small_part_that_begins_to_fail_opens_nothing_in_a_large_fleet() {
             assert_eq!(opened, 0, "{agents} agents, seed {seed}");
         }
     }
+}
+
+/// Whether the failure rate convicts at some time, after 200 served requests and then these: `x` fails,
+/// `.` is served.
+fn is_convicted(outcomes: &str, policy: &BreakerPolicy) -> bool {
+    let mut window = Window::default();
+    let outcomes = ".".repeat(200) + outcomes;
+    outcomes.bytes().zip(1..).any(|(outcome, nth)| {
+        let counts = Counts {
+            requests: 1,
+            failures: u64::from(outcome == b'x'),
+            ..Counts::default()
+        };
+        window.record(Timestamp::from_millis(nth * 33), counts);
+        score(
+            &window,
+            TripReason::FailureRate,
+            policy,
+            Baseline::default(),
+        )
+        .failing
+    })
+}
+
+#[test]
+fn a_run_of_failures_soon_after_a_partial_onset_does_not_open_a_backend_that_is_alone() {
+    let alone = BreakerPolicy::default().alone();
+    let partial = "x..xxx..xx.x.xx.x..xxx.";
+    assert!(!is_convicted(
+        &format!("{partial}{}", "x".repeat(13)),
+        &alone
+    ));
+    assert!(is_convicted(
+        &format!("{partial}{}", "x".repeat(32)),
+        &alone
+    ));
+    assert!(is_convicted("xxxxxx", &alone), "a dead one opens at once");
 }
