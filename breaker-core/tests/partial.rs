@@ -70,9 +70,10 @@ fn a_small_part_that_begins_to_fail_opens_nothing_in_a_large_fleet() {
     }
 }
 
-/// Whether the failure rate convicts at some time, after 200 served requests and then these: `x` fails,
+/// Whether a backend that is alone is convicted at some time, after 200 served requests and then these: `x` fails,
 /// `.` is served.
-fn is_convicted(outcomes: &str, policy: &BreakerPolicy) -> bool {
+fn is_convicted(outcomes: &str, apart_ms: u64) -> bool {
+    let policy = &BreakerPolicy::default().alone();
     let mut window = Window::default();
     let outcomes = ".".repeat(200) + outcomes;
     outcomes.bytes().zip(1..).any(|(outcome, nth)| {
@@ -81,7 +82,7 @@ fn is_convicted(outcomes: &str, policy: &BreakerPolicy) -> bool {
             failures: u64::from(outcome == b'x'),
             ..Counts::default()
         };
-        window.record(Timestamp::from_millis(nth * 33), counts);
+        window.record(Timestamp::from_millis(nth * apart_ms), counts);
         score(
             &window,
             TripReason::FailureRate,
@@ -94,15 +95,13 @@ fn is_convicted(outcomes: &str, policy: &BreakerPolicy) -> bool {
 
 #[test]
 fn a_run_of_failures_soon_after_a_partial_onset_does_not_open_a_backend_that_is_alone() {
-    let alone = BreakerPolicy::default().alone();
     let partial = "x..xxx..xx.x.xx.x..xxx.";
-    assert!(!is_convicted(
-        &format!("{partial}{}", "x".repeat(13)),
-        &alone
-    ));
-    assert!(is_convicted(
-        &format!("{partial}{}", "x".repeat(32)),
-        &alone
-    ));
-    assert!(is_convicted("xxxxxx", &alone), "a dead one opens at once");
+    assert!(!is_convicted(&format!("{partial}{}", "x".repeat(13)), 33));
+    assert!(is_convicted(&format!("{partial}{}", "x".repeat(32)), 33));
+    assert!(is_convicted("xxxxxx", 33), "a dead one opens at once");
+}
+
+#[test]
+fn late_answers_of_a_dead_backend_that_is_alone_do_not_delay_its_opening() {
+    assert!(is_convicted("x.x..x.xxxxxxx", 5));
 }

@@ -1,6 +1,9 @@
 //! Tells a change of the failure rate from a run of failures by chance.
 
+use std::time::Duration;
+
 use super::{Rule, Score};
+use crate::window::slot_start;
 
 /// The time before an onset is compared only where it holds this many times the requests since
 /// the onset. A shorter time contains the first failures of the same outage and late answers.
@@ -9,7 +12,9 @@ const LONG_BEFORE: u64 = 6;
 /// Least requests in the time before an onset that is compared.
 const LONG_VOLUME: u64 = 20;
 
-/// Requests right before an onset that count for a backend that is alone.
+/// The least time before an onset that is compared for a backend that is alone, and its least
+/// requests. In less time, the late answers of a dead backend look like a partial failure.
+const SHORT_SPAN: Duration = Duration::from_millis(500);
 const SHORT_VOLUME: u64 = 8;
 
 /// Standard deviations by which the time before an onset may have failed more than its true rate.
@@ -54,7 +59,7 @@ impl Rule {
     fn is_change(&self, found: &Score, sums: &[(u64, (u64, u64))], bar: f64) -> bool {
         let since = (found.requests, found.bad);
         let (mut long, deviations) = match self.is_alone {
-            true => (SHORT_VOLUME, 0.0),
+            true => (shortly_before(found, sums).max(SHORT_VOLUME), 0.0),
             false => (
                 since.0.saturating_mul(LONG_BEFORE).max(LONG_VOLUME),
                 BY_CHANCE,
@@ -83,6 +88,16 @@ impl Rule {
         }
         true
     }
+}
+
+/// Requests in the [`SHORT_SPAN`] before an onset.
+fn shortly_before(found: &Score, sums: &[(u64, (u64, u64))]) -> u64 {
+    let from = found.onset - SHORT_SPAN;
+    let within = sums
+        .iter()
+        .take_while(|(slot, _)| slot_start(*slot) >= from);
+    let requests = within.last().map_or(0, |(_, (requests, _))| *requests);
+    requests.saturating_sub(found.requests)
 }
 
 /// Nats against the hypothesis that these bad requests come from the rate `theirs` and not from
