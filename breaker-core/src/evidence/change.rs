@@ -12,6 +12,10 @@ const LONG_BEFORE: u64 = 6;
 /// Least requests in the time before an onset that is compared.
 const LONG_VOLUME: u64 = 20;
 
+/// A threshold from this on asks whether a backend is dead. A lower one means that its owner wants it
+/// opened while it still serves a part, also if its failures rise slowly.
+pub(super) const DEAD: f64 = 0.9;
+
 /// The least time before an onset that is compared for a backend that is alone, and its least
 /// requests. In less time, the late answers of a dead backend look like a partial failure.
 const SHORT_SPAN: Duration = Duration::from_millis(500);
@@ -58,7 +62,7 @@ impl Rule {
     /// still serves, so there a short time counts too, with the rate that was seen.
     fn is_change(&self, found: &Score, sums: &[(u64, (u64, u64))], bar: f64) -> bool {
         let since = (found.requests, found.bad);
-        let (mut long, deviations) = match self.is_alone {
+        let (mut long, deviations) = match self.opens_only_if_dead {
             true => (shortly_before(found, sums).max(SHORT_VOLUME), 0.0),
             false => (
                 since.0.saturating_mul(LONG_BEFORE).max(LONG_VOLUME),
