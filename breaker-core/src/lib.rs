@@ -50,7 +50,7 @@ pub use evidence::{Baseline, Evidence, TripReason};
 pub use ids::{AgentId, BackendName, PopId};
 pub use outcome::{FailureCounts, FailureKind, OutcomeClass};
 pub use plan::Plan;
-pub use policy::{BreakerPolicy, Mode};
+pub use policy::{BreakerPolicy, Mode, Tuning};
 pub use shed::{ByPriority, Mix, Priority};
 pub use steering::Steering;
 pub use throttle::{Load, Throttle};

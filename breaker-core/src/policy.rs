@@ -76,6 +76,22 @@ pub struct BreakerPolicy {
     pub is_alone: bool,
 }
 
+/// Settings of a breaker beside its [`BreakerPolicy`], and which of the policy's values the file
+/// sets: those are obeyed as written, the others are ours to adapt.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Tuning {
+    /// Requests that would wait longer for an answer are refused, 1 ms to 1 h; `None`: learned
+    /// from callers.
+    pub latency_target: Option<Duration>,
+    /// The file sets `open_duration` or `max_open_duration`.
+    pub fixed_open_duration: bool,
+    /// The file sets `half_open_max_trials`.
+    pub fixed_trials: bool,
+    /// The file sets `half_open_successes`.
+    pub fixed_successes: bool,
+}
+
 /// Settings for a backend that no other region can replace. Refusing its callers then helps
 /// nobody, unless it is overloaded. Only defaults differ: a setting in the file applies in both
 /// cases.

@@ -4,20 +4,22 @@
 mod candidate;
 mod file;
 mod history;
+mod in_force;
 mod leaving;
 mod steering;
 mod warnings;
 
-use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
+use std::{borrow::Cow, collections::BTreeMap};
 
 use breaker_core::{Timestamp, ids::ServiceName, shed::ShedKey};
 use bytes::Bytes;
-use fleet_config::{ConfigErrors, FleetConfig};
+use fleet_config::{ConfigErrors, FleetConfig, FleetFile};
 use prost::Message;
 use rampmeter_api::v1;
 
 pub use candidate::{drop_candidate, set_candidate};
 pub use file::{ConfigFile, watch};
+pub(crate) use in_force::InForce;
 pub use leaving::InUse;
 pub use steering::settings;
 
@@ -123,9 +125,10 @@ pub struct Applied {
 }
 
 impl Fleet {
+    /// Without its candidate.
     fn of(record: ConfigRecord, config: FleetConfig) -> Self {
         Self {
-            candidate: record.candidate.and_then(Candidate::read),
+            candidate: None,
             revision: record.revision,
             yaml_hash: ShedKey::of(record.yaml.as_bytes()).bits(),
             yaml: record.yaml,
@@ -146,12 +149,12 @@ impl Submission<'_> {
     }
 
     /// Reads it. Messages name a file on a disk; a file from an operator is named by the caller.
-    fn parse(&self) -> Result<(FleetConfig, Cow<'_, str>), ConfigErrors> {
+    fn parse(&self) -> Result<(FleetFile, Cow<'_, str>), ConfigErrors> {
         let name = match self.is_on_disk() {
             true => self.source,
             false => "the file",
         };
-        FleetConfig::parse_respelled(self.yaml, name)
+        FleetFile::parse_respelled(self.yaml, name)
     }
 
     /// Its actor or its source, as it follows "was applied".
@@ -172,17 +175,6 @@ impl Candidate {
             config,
             applied: record.applied,
             source: record.source,
-        }
-    }
-
-    /// Another replica, perhaps a newer one, has checked it strictly.
-    fn read(record: store::Candidate) -> Option<Self> {
-        match FleetConfig::parse_lenient(&record.yaml, &record.source) {
-            Ok((config, _)) => Some(Self::of(record, config)),
-            Err(errors) => {
-                tracing::error!(%errors, "the store's candidate cannot be read: it is not judged");
-                None
-            }
         }
     }
 
@@ -226,10 +218,10 @@ pub async fn apply(
         source,
         caller: caller.into(),
     };
-    let (mut config, text) = submission.parse()?;
+    let (mut file, text) = submission.parse()?;
     refresh(plane).await?;
-    let current = plane.fleet();
-    let current = current.as_deref();
+    let in_force = plane.in_force();
+    let current = in_force.as_deref();
     let revision = current.map_or(0, |f| f.revision);
     if expected != 0 && expected != revision {
         return Err(ApplyError::Conflict {
@@ -239,15 +231,15 @@ pub async fn apply(
     }
     let mut text = text.into_owned();
     let digest = history::digest(&text);
-    let mut warnings = warnings::all(plane, current, &config);
+    let mut warnings = warnings::all(plane, current, &file.config);
     let mut kept = InUse::default();
     if let Some(live) = current {
-        let in_use = InUse::dropped(plane, &live.config, &config);
+        let in_use = InUse::dropped(plane, &live.config, &file.config);
         let agreed = in_use.is_empty() || submission.caller.broke_glass;
         match (agreed, submission.is_on_disk(), validate_only) {
             (true, ..) => {}
-            (_, true, _) => match in_use.kept_in((&config, &text), live) {
-                Some(with_them) => ((config, text), kept) = (with_them, in_use),
+            (_, true, _) => match in_use.kept_in((&file, &text), live) {
+                Some(with_them) => ((file, text), kept) = (with_them, in_use),
                 None => return Err(ApplyError::InUse(in_use)),
             },
             (.., true) => {
@@ -259,7 +251,7 @@ pub async fn apply(
             (.., false) => return Err(ApplyError::InUse(in_use)),
         }
     }
-    let changes = changes(current, &config);
+    let changes = changes(in_force.as_ref(), &file);
     let done = |revision, applied| Applied {
         revision,
         changes: changes.clone(),
@@ -272,7 +264,7 @@ pub async fn apply(
         return Ok(done(revision, false));
     }
     let summed_up = in_words(&changes);
-    let next = record(plane, current, &submission, &config, text, summed_up);
+    let next = record(plane, current, &submission, &file.config, text, summed_up);
     let mut summary = summary(plane, current, &next, &submission, &changes);
     // Whoever saves a file gets no answer.
     if submission.is_on_disk() && !warnings.is_empty() {
@@ -287,7 +279,7 @@ pub async fn apply(
     match plane.ask("put_config", put).await? {
         PutConfig::Done => {
             let revision = next.revision;
-            put_in_force(plane, Fleet::of(next, config));
+            put_in_force(plane, InForce::of(next, file));
             Ok(done(revision, true))
         }
         PutConfig::Lost(other) => Err(ApplyError::Conflict {
@@ -363,10 +355,11 @@ fn record(
     }
 }
 
-fn changes(current: Option<&Fleet>, next: &FleetConfig) -> Vec<String> {
+fn changes(current: Option<&InForce>, next: &FleetFile) -> Vec<String> {
     match current {
-        Some(fleet) => fleet_config::diff(&fleet.config, next),
+        Some(fleet) => fleet.changes_by(next),
         None => next
+            .config
             .backends()
             .map(|(name, ..)| format!("+ {name}"))
             .collect(),
@@ -403,8 +396,8 @@ pub async fn refresh(plane: &Plane) -> Result<(), StoreError> {
         }
     }
     // Another replica, perhaps a newer one, has checked it strictly.
-    match FleetConfig::parse_lenient(&record.yaml, &record.source) {
-        Ok((config, _)) => put_in_force(plane, Fleet::of(record, config)),
+    match FleetFile::parse_lenient(&record.yaml, &record.source) {
+        Ok(file) => put_in_force(plane, InForce::of(record, file)),
         Err(errors) => {
             let revision = record.revision;
             tracing::error!(revision, %errors, "the store's configuration cannot be read; the one before stays");
@@ -441,7 +434,7 @@ async fn restore(plane: &Plane, revision: u64) -> Result<(), StoreError> {
     Ok(())
 }
 
-fn put_in_force(plane: &Plane, fleet: Fleet) {
+fn put_in_force(plane: &Plane, fleet: InForce) {
     for warning in &fleet.config.warnings {
         tracing::warn!(source = %fleet.source, "{warning}");
     }
@@ -465,7 +458,7 @@ fn put_in_force(plane: &Plane, fleet: Fleet) {
         "a configuration is in force"
     );
     let services: Vec<_> = fleet.config.services.keys().cloned().collect();
-    plane.fleet.send_replace(Some(Arc::new(fleet)));
+    plane.set_in_force(fleet);
     plane.mailbox.urge(backends);
     plane.mailbox.urge_services(services);
 }

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{BackendName, breaker::TrialOutcome, ids::ServiceName};
+use breaker_core::{BackendName, Tuning, breaker::TrialOutcome, ids::ServiceName};
 use bytes::Bytes;
 use futures_util::future::join_all;
 use tokio::{
@@ -24,7 +24,7 @@ use crate::{
     },
     api::{board::Board, dashboard::Link, metrics::Metrics},
     clock::Clock,
-    config::Fleet,
+    config::{Fleet, InForce},
     decide::candidate::Candidates,
     events,
     figures::Figures,
@@ -96,6 +96,8 @@ pub struct Plane {
     pub ending: watch::Sender<bool>,
     /// Links from the dashboard to others.
     pub links: Vec<Link>,
+    /// `fleet` with its options.
+    in_force: watch::Sender<Option<InForce>>,
     /// Keys of the store that cannot be read, and when that was logged.
     unreadable: Mutex<BTreeMap<String, Instant>>,
 }
@@ -130,6 +132,7 @@ impl Plane {
             news: watch::Sender::new(0),
             ending: watch::Sender::new(false),
             links: Vec::new(),
+            in_force: watch::Sender::new(None),
             unreadable: Mutex::default(),
         }
     }
@@ -143,6 +146,28 @@ impl Plane {
     /// The configuration in force.
     pub fn fleet(&self) -> Option<Arc<Fleet>> {
         self.fleet.borrow().clone()
+    }
+
+    /// The same with its options.
+    pub(crate) fn in_force(&self) -> Option<InForce> {
+        self.in_force.borrow().clone()
+    }
+
+    /// The options come first: whoever sees the new configuration finds them.
+    pub(crate) fn set_in_force(&self, next: InForce) {
+        let fleet = next.fleet.clone();
+        self.in_force.send_replace(Some(next));
+        self.fleet.send_replace(Some(fleet));
+    }
+
+    /// What tunes a backend's breaker, by the configuration in force.
+    #[allow(dead_code, reason = "no rule reads it yet")]
+    pub(crate) fn tuning(&self, name: &BackendName) -> Tuning {
+        let in_force = self.in_force.borrow();
+        in_force
+            .as_ref()
+            .map(|f| f.tuning(name))
+            .unwrap_or_default()
     }
 
     /// Syncs with the store and sets the clock by its answer. Brings along what

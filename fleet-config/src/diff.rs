@@ -1,5 +1,7 @@
 //! Changes from one fleet to another, one line each.
 
+mod options;
+
 use std::{collections::BTreeMap, ops::RangeInclusive, path::PathBuf};
 
 use breaker_core::policy::{BreakerPolicy, Mode};
@@ -7,6 +9,7 @@ use breaker_core::policy::{BreakerPolicy, Mode};
 use crate::{
     cors,
     model::{Backend, FleetConfig, Route, Service},
+    options::{FleetFile, FleetOptions},
     sections::{PRIORITIES, PROTOCOLS},
     settings::{
         Ejection, Failover, FailoverMode, Fallback, HealthCheck, Limits, Priority, PriorityRule,
@@ -20,19 +23,36 @@ use crate::{
 /// `~ services.pay.breaker.open_duration: 30s → 2s`. Empty if they mean the same,
 /// however they are written.
 pub fn diff(old: &FleetConfig, new: &FleetConfig) -> Vec<String> {
+    let none = FleetOptions::default();
+    diff_with_options((old, &none), (new, &none))
+}
+
+/// As [`diff`], with the changes of options.
+pub fn diff_with_options(
+    old: (&FleetConfig, &FleetOptions),
+    new: (&FleetConfig, &FleetOptions),
+) -> Vec<String> {
     let mut lines = Vec::new();
-    compare("", &fleet(old), &fleet(new), &mut lines);
+    compare("", &fleet(old.0, old.1), &fleet(new.0, new.1), &mut lines);
     lines
 }
 
 /// Every setting that has a value, defaults too: `services.pay.breaker.open_duration`, `30s`.
 /// What is off or not limited has none, such as `throttle` or `capacity_rps`.
 pub fn settings(config: &FleetConfig) -> Vec<(String, String)> {
-    let mut config = config.clone();
+    settings_with_options(config.clone().into())
+}
+
+/// As [`settings`], with the options.
+pub fn settings_with_options(file: FleetFile) -> Vec<(String, String)> {
+    let FleetFile {
+        mut config,
+        options,
+    } = file;
     for service in config.services.values_mut() {
         service.failover.get_or_insert_default();
     }
-    list_settings(&Shown::Branch(fleet(&config)))
+    list_settings(&Shown::Branch(fleet(&config, &options)))
 }
 
 /// By key, each with its value.
@@ -49,7 +69,7 @@ fn add_settings(path: &str, shown: &Shown, all: &mut Vec<(String, String)>) {
                 add_settings(&join(path, key), shown, all);
             }
         }
-        Shown::Leaf(value) => all.push((path.to_owned(), value.clone())),
+        Shown::Leaf(value) | Shown::Fixed(value) => all.push((path.to_owned(), value.clone())),
     }
 }
 
@@ -64,6 +84,8 @@ fn join(path: &str, key: &str) -> String {
 #[derive(PartialEq)]
 pub(crate) enum Shown {
     Leaf(String),
+    /// Set by the file, which changes its effect even where the value is the default.
+    Fixed(String),
     Branch(BTreeMap<String, Shown>),
 }
 
@@ -81,7 +103,16 @@ fn compare(
         match (old.get(key), new.get(key)) {
             (Some(Shown::Branch(old)), Some(Shown::Branch(new))) => compare(&path, old, new, lines),
             (Some(old), Some(new)) if old == new => {}
-            (Some(Shown::Leaf(old)), Some(Shown::Leaf(new))) => {
+            (Some(Shown::Leaf(old)), Some(Shown::Fixed(new))) if old == new => {
+                lines.push(format!("~ {path}: {old} (default) → {new}"));
+            }
+            (Some(Shown::Fixed(old)), Some(Shown::Leaf(new))) if old == new => {
+                lines.push(format!("~ {path}: {old} → {new} (default)"));
+            }
+            (
+                Some(Shown::Leaf(old) | Shown::Fixed(old)),
+                Some(Shown::Leaf(new) | Shown::Fixed(new)),
+            ) => {
                 lines.push(format!("~ {path}: {old} → {new}"));
             }
             (old, new) => {
@@ -94,7 +125,7 @@ fn compare(
 
 fn line(sign: char, path: &str, shown: &Shown) -> String {
     match shown {
-        Shown::Leaf(value) => format!("{sign} {path}: {value}"),
+        Shown::Leaf(value) | Shown::Fixed(value) => format!("{sign} {path}: {value}"),
         Shown::Branch(_) => format!("{sign} {path}"),
     }
 }
@@ -117,14 +148,18 @@ fn list<T: ToString>(items: &[T]) -> String {
     format!("[{}]", items.join(", "))
 }
 
-fn fleet(config: &FleetConfig) -> BTreeMap<String, Shown> {
+fn fleet(config: &FleetConfig, options: &FleetOptions) -> BTreeMap<String, Shown> {
     let pops = config.pops.iter().map(|(name, pop)| {
         (
             name,
             branch([("region_order", leaf(list(&pop.region_order)))]),
         )
     });
-    let services = config.services.iter().map(|(name, s)| (name, service(s)));
+    let services = config.services.iter().map(|(name, settings)| {
+        let mut shown = service(settings);
+        options::add(&options.of(name.as_str()), &mut shown);
+        (name, shown)
+    });
     let parts = [("pops", branch(pops)), ("services", branch(services))];
     parts.map(|(key, shown)| (key.to_owned(), shown)).into()
 }

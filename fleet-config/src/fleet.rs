@@ -9,6 +9,7 @@ use crate::{
     error::{ConfigErrors, Report},
     model::{Backend, FleetConfig, Pop, Route, Scheme, Service},
     naming::warn_of_names,
+    options::{FleetFile, FleetOptions},
     read::{At, Fields},
     references::{check_regions, check_routes},
     routes,
@@ -30,7 +31,7 @@ impl FleetConfig {
     /// # Errors
     /// Everything that is wrong with it, at once.
     pub fn parse(text: &str, source: &str) -> Result<Self, ConfigErrors> {
-        read(text, source, false).map(|(config, _)| config)
+        FleetFile::parse(text, source).map(|file| file.config)
     }
 
     /// Like [`parse`](Self::parse), with the text in the spelling that agents and
@@ -42,7 +43,7 @@ impl FleetConfig {
         text: &'t str,
         source: &str,
     ) -> Result<(Self, Cow<'t, str>), ConfigErrors> {
-        read(text, source, false)
+        FleetFile::parse_respelled(text, source).map(|(file, text)| (file.config, text))
     }
 
     /// Like [`parse`](Self::parse), but unknown keys are warnings: an agent must
@@ -51,9 +52,38 @@ impl FleetConfig {
     /// # Errors
     /// Everything else that is wrong with it, at once.
     pub fn parse_lenient(text: &str, source: &str) -> Result<(Self, Vec<String>), ConfigErrors> {
-        let (config, _) = read(text, source, true)?;
+        let config = FleetFile::parse_lenient(text, source)?.config;
         let warnings = config.warnings.clone();
         Ok((config, warnings))
+    }
+}
+
+impl FleetFile {
+    /// As [`FleetConfig::parse`].
+    ///
+    /// # Errors
+    /// Everything that is wrong with it, at once.
+    pub fn parse(text: &str, source: &str) -> Result<Self, ConfigErrors> {
+        read(text, source, false).map(|(file, _)| file)
+    }
+
+    /// As [`FleetConfig::parse_respelled`].
+    ///
+    /// # Errors
+    /// Everything that is wrong with it, at once.
+    pub fn parse_respelled<'t>(
+        text: &'t str,
+        source: &str,
+    ) -> Result<(Self, Cow<'t, str>), ConfigErrors> {
+        read(text, source, false)
+    }
+
+    /// As [`FleetConfig::parse_lenient`]; the warnings are in `config`.
+    ///
+    /// # Errors
+    /// Everything but unknown keys that is wrong with it, at once.
+    pub fn parse_lenient(text: &str, source: &str) -> Result<Self, ConfigErrors> {
+        read(text, source, true).map(|(file, _)| file)
     }
 }
 
@@ -61,21 +91,27 @@ fn read<'t>(
     text: &'t str,
     source: &str,
     lenient: bool,
-) -> Result<(FleetConfig, Cow<'t, str>), ConfigErrors> {
+) -> Result<(FleetFile, Cow<'t, str>), ConfigErrors> {
     let text = plain_spaces(text);
     let root = tree::read(&text, source)?;
     let report = Report::new(&text, source, lenient);
-    let (pops, services) = sections(&At::root(&root, &report));
+    let (pops, services, options) = sections(&At::root(&root, &report));
     let (warnings, respelled) = report.finish()?;
     let config = FleetConfig {
         pops,
         services,
         warnings,
     };
-    Ok((config, respell(text, respelled)))
+    Ok((FleetFile { config, options }, respell(text, respelled)))
 }
 
-fn sections(root: &At<'_>) -> (BTreeMap<PopId, Pop>, BTreeMap<ServiceName, Service>) {
+fn sections(
+    root: &At<'_>,
+) -> (
+    BTreeMap<PopId, Pop>,
+    BTreeMap<ServiceName, Service>,
+    FleetOptions,
+) {
     let Some(mut fields) = root.fields() else {
         return Default::default();
     };
@@ -105,12 +141,17 @@ fn sections(root: &At<'_>) -> (BTreeMap<PopId, Pop>, BTreeMap<ServiceName, Servi
         .unwrap_or_default();
     check_routes(&services);
     check_regions(&pops, &services);
+    let options = services
+        .iter()
+        .map(|(name, read)| (name.clone(), read.settings.options.clone()));
+    let options = FleetOptions::new(options);
     let without_places = |(name, read): (ServiceName, ServiceRead<'_>)| (name, read.into_service());
     (
         pops.into_iter()
             .map(|(name, (_, pop))| (name, pop))
             .collect(),
         services.into_iter().map(without_places).collect(),
+        options,
     )
 }
 

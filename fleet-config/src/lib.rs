@@ -5,6 +5,8 @@
 //! range, and nothing downstream checks again. An invalid file is refused whole, with every
 //! mistake named at once, because an operator who fixes one error per attempt makes the outage
 //! longer.
+//!
+//! A [`FleetFile`] is a [`FleetConfig`] with the settings that it has no field for.
 
 mod backends;
 mod cors;
@@ -16,6 +18,7 @@ mod host;
 mod log;
 mod model;
 mod naming;
+mod options;
 mod read;
 mod references;
 mod routes;
@@ -28,7 +31,7 @@ mod units;
 mod values;
 
 pub use cors::Cors;
-pub use diff::{diff, settings};
+pub use diff::{diff, diff_with_options, settings, settings_with_options};
 pub use encoding::decode;
 pub use error::{ConfigError, ConfigErrors};
 pub use host::{
@@ -40,6 +43,7 @@ pub use model::{
     Backend, Endpoint, FleetConfig, HostPattern, PathMatch, Pop, Route, Scheme, Service,
 };
 pub use naming::HostHeader;
+pub use options::{FleetFile, FleetOptions, ServiceOptions};
 pub use settings::{
     Affinity, Ejection, Failover, FailoverMode, Fallback, HealthCheck, KeyPair, Limits, Priority,
     PriorityRule, Probe, RequestKey, Retry, Throttle, Timeouts, UpstreamProtocol, UpstreamTls,

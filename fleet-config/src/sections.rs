@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::{
     cors::{self, Cors},
     naming::{HostHeader, host_header, host_with_port, statuses},
+    options::ServiceOptions,
     read::{At, Fields},
     routes::headers,
     settings::{
@@ -61,6 +62,7 @@ pub(crate) struct Settings {
     pub(crate) cors: Option<Cors>,
     pub(crate) failover: Option<Failover>,
     pub(crate) health_check: Option<HealthCheck>,
+    pub(crate) options: ServiceOptions,
 }
 
 impl Settings {
@@ -68,7 +70,7 @@ impl Settings {
     pub(crate) fn read(mut self, fields: &mut Fields<'_>) -> Self {
         section(fields, "timeouts", |f| timeouts(f, &mut self.timeouts));
         section(fields, "breaker", |f| {
-            thresholds::read(f, &mut self.thresholds);
+            thresholds::read(f, &mut self.thresholds, &mut self.options.tuning);
         });
         thresholds::check_slow_call(fields, &self);
         section(fields, "limits", |f| limits(f, &mut self.limits));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use breaker_core::policy::{Alone, BreakerPolicy, Mode};
+use breaker_core::policy::{Alone, BreakerPolicy, Mode, Tuning};
 
 use crate::{
     read::{At, Fields},
@@ -73,7 +73,7 @@ impl Thresholds {
     }
 }
 
-pub(crate) fn read(fields: &mut Fields<'_>, out: &mut Thresholds) {
+pub(crate) fn read(fields: &mut Fields<'_>, out: &mut Thresholds, tuning: &mut Tuning) {
     let policy = &mut out.policy;
     fields.read("mode", &mut policy.mode, mode);
     let threshold = &mut policy.failure_rate_threshold;
@@ -92,12 +92,12 @@ pub(crate) fn read(fields: &mut Fields<'_>, out: &mut Thresholds) {
         count(1..=1_000_000),
     );
     fields.read("window", &mut policy.window, duration(secs(1)..=secs(60)));
-    fields.read(
+    tuning.fixed_trials |= fields.read(
         "half_open_max_trials",
         &mut policy.half_open_max_trials,
         count(1..=100),
     );
-    fields.read(
+    tuning.fixed_successes |= fields.read(
         "half_open_successes",
         &mut policy.half_open_successes,
         count(1..=1000),
@@ -109,7 +109,15 @@ pub(crate) fn read(fields: &mut Fields<'_>, out: &mut Thresholds) {
     fields.read("quorum", &mut policy.quorum, positive_share);
     fields.read("min_coverage", &mut policy.min_coverage, share);
     open_durations(fields, policy, &mut out.alone);
+    tuning.fixed_open_duration = out
+        .alone
+        .open_duration
+        .or(out.alone.max_open_duration)
+        .is_some();
     slow_calls(fields, policy);
+    fields.read("latency_target", &mut tuning.latency_target, |at| {
+        duration(ms(1)..=secs(3600))(at).map(Some)
+    });
 }
 
 fn mode(at: &At<'_>) -> Option<Mode> {

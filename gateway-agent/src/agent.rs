@@ -322,8 +322,8 @@ fn prepare(
     let now = control.clock.now();
     match source {
         Source::File(path) => {
-            let (text, config) = local_file::read(&path).map_err(StartError::Config)?;
-            let installed = control.install(ConfigSource::File, 0, config, now);
+            let (text, file) = local_file::read_file(&path).map_err(StartError::Config)?;
+            let installed = control.install_file(ConfigSource::File, 0, file, now);
             installed.map_err(StartError::Config)?;
             Ok(ConfigFeed::File { path, text })
         }

@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 
 use breaker_core::BackendName;
 use bytes::Bytes;
-use fleet_config::{FleetConfig, diff};
+use fleet_config::{FleetConfig, FleetFile};
 use prost::Message;
 use rampmeter_api::v1;
 
 use super::{
-    Applied, ApplyError, Candidate, Fleet, InUse, Submission, history, in_words, put_in_force,
-    refresh,
+    Applied, ApplyError, InForce, InUse, Submission, history, in_words, put_in_force, refresh,
 };
 use crate::{
     events::{self, Caller},
@@ -37,17 +36,17 @@ pub async fn set_candidate(
         source,
         caller: caller.into(),
     };
-    let (config, text) = submission.parse()?;
+    let (file, text) = submission.parse()?;
     refresh(plane).await?;
-    let live = plane.fleet().ok_or(ApplyError::NothingLive)?;
+    let live = plane.in_force().ok_or(ApplyError::NothingLive)?;
     if expected != 0 && expected != live.revision {
         return Err(ApplyError::Conflict {
             current: live.revision,
             expected,
         });
     }
-    check_backends(&live.config, &config)?;
-    let changes = diff(&live.config, &config);
+    check_backends(&live.config, &file.config)?;
+    let changes = live.changes_by(&file);
     if !validate_only {
         let record = store::Candidate {
             yaml: text.to_string(),
@@ -63,7 +62,7 @@ pub async fn set_candidate(
         let kind = v1::EventKind::CandidateSet;
         let mut event = events::of_config(plane, kind, summary, source);
         submission.caller.sign(&mut event);
-        put(plane, &live, Some(Candidate::of(record, config)), event).await?;
+        put(plane, &live, Some((record, file)), event).await?;
     }
     Ok(Applied {
         revision: live.revision,
@@ -79,7 +78,7 @@ pub async fn set_candidate(
 /// Ends the candidate.
 pub async fn drop_candidate(plane: &Plane, caller: &Caller) -> Result<(), ApplyError> {
     refresh(plane).await?;
-    let live = plane.fleet().ok_or(ApplyError::NothingLive)?;
+    let live = plane.in_force().ok_or(ApplyError::NothingLive)?;
     let candidate = live.candidate.as_ref().ok_or(ApplyError::NoCandidate)?;
     let Caller { actor, reason, .. } = caller;
     let summary = format!(
@@ -96,15 +95,12 @@ pub async fn drop_candidate(plane: &Plane, caller: &Caller) -> Result<(), ApplyE
 /// that is put in force in the same instant wins over them.
 async fn put(
     plane: &Plane,
-    live: &Fleet,
-    candidate: Option<Candidate>,
+    live: &InForce,
+    candidate: Option<(store::Candidate, FleetFile)>,
     event: v1::Event,
 ) -> Result<(), ApplyError> {
-    let next = Fleet {
-        candidate,
-        ..live.clone()
-    };
-    let record = ConfigRecord::from(&next);
+    let next = live.beside(candidate);
+    let record = ConfigRecord::from(&*next);
     let news = vec![Bytes::from(event.encode_to_vec())];
     let put = plane.store.put_config(live.revision, record, news);
     match plane.ask("put_config", put).await? {

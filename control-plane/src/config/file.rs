@@ -15,7 +15,7 @@ use bytes::Bytes;
 use prost::Message;
 use rampmeter_api::v1;
 
-use super::{Applied, ApplyError, Fleet, InUse, apply, history::digest, refresh};
+use super::{Applied, ApplyError, InForce, InUse, apply, history::digest, refresh};
 use crate::{
     events,
     plane::{Plane, pause},
@@ -146,7 +146,7 @@ impl WatchedFile {
             self.take(plane).await;
         }
         plane.config_refused.send_replace(!self.refused.is_empty());
-        let fleet = plane.fleet();
+        let fleet = plane.in_force();
         let problem = fleet.and_then(|fleet| self.problem(&fleet));
         plane.config_file.send_replace(FileStanding {
             path: self.file.path.display().to_string(),
@@ -218,7 +218,7 @@ impl WatchedFile {
     async fn is_old(&mut self, plane: &Plane) -> bool {
         // While the store is away, the known configuration stands.
         let _ = refresh(plane).await;
-        let Some(fleet) = plane.fleet() else {
+        let Some(fleet) = plane.in_force() else {
             return false;
         };
         let is_old = fleet.digests.contains(&self.file.digest);
@@ -235,7 +235,7 @@ impl WatchedFile {
     }
 
     /// Why the file is not what is in force, as it follows its name.
-    fn problem(&mut self, fleet: &Fleet) -> Option<String> {
+    fn problem(&mut self, fleet: &InForce) -> Option<String> {
         let (revision, kept) = &self.kept;
         if !self.refused.is_empty() {
             return Some("is refused: `rampctl events` says why".to_owned());
@@ -259,7 +259,7 @@ impl WatchedFile {
     }
 
     /// Whether the file means the configuration in force. Parsing takes long, so it is done once.
-    fn means(&mut self, fleet: &Fleet) -> bool {
+    fn means(&mut self, fleet: &InForce) -> bool {
         let known = self.means_the_same.as_ref();
         let known = known.filter(|(digest, revision, _)| {
             (digest, *revision) == (&self.file.digest, fleet.revision)
@@ -268,8 +268,9 @@ impl WatchedFile {
             return *same;
         }
         let path = self.file.path.display().to_string();
-        let read = fleet_config::FleetConfig::parse_respelled(&self.file.yaml, &path);
-        let same = read.is_ok_and(|(config, _)| config == fleet.config);
+        let read = fleet_config::FleetFile::parse_respelled(&self.file.yaml, &path);
+        let same = read
+            .is_ok_and(|(file, _)| file.config == fleet.config && file.options == fleet.options);
         self.means_the_same = Some((self.file.digest.clone(), fleet.revision, same));
         same
     }
@@ -316,7 +317,8 @@ mod tests {
         watched.take(&plane).await;
         let with_comment = format!("# By hand.\n{text}");
         let other = text.replace("http://a", "http://b");
-        for (applied, has_problem) in [(with_comment, false), (other, true)] {
+        let option = format!("{text}    breaker: {{latency_target: 1s}}\n");
+        for (applied, has_problem) in [(with_comment, false), (other, true), (option, true)] {
             let applied = apply(&plane, &applied, "rampctl", "", 0, false).await;
             applied.expect("valid");
             watched.look(&plane).await;

@@ -4,7 +4,7 @@
 use std::fmt;
 
 use breaker_core::ids::ServiceName;
-use fleet_config::{FleetConfig, Route, Service};
+use fleet_config::{FleetConfig, FleetFile, Route, Service};
 use serde_json::Value;
 
 use super::Fleet;
@@ -48,10 +48,10 @@ impl InUse {
     /// A file with these services as they are in force; `None` if they do not fit in.
     pub(super) fn kept_in(
         &self,
-        next: (&FleetConfig, &str),
+        next: (&FleetFile, &str),
         live: &Fleet,
-    ) -> Option<(FleetConfig, String)> {
-        let (config, text) = next;
+    ) -> Option<(FleetFile, String)> {
+        let (FleetFile { config, .. }, text) = next;
         let read = |text: &str| serde_saphyr::from_str::<Value>(text).ok();
         let (mut file, before) = (read(text)?, read(&live.yaml)?);
         let services = file.get_mut("services")?.as_object_mut()?;
@@ -60,9 +60,9 @@ impl InUse {
             services.insert(name.as_str().to_owned(), kept.clone());
         }
         let text = serde_saphyr::to_string(&file).ok()?;
-        let kept = FleetConfig::parse(&text, "the file with the services kept").ok()?;
-        let same = |(name, service): (_, &Service)| kept.services.get(name) == Some(service);
-        let rest_is_same = kept.pops == config.pops && config.services.iter().all(same);
+        let kept = FleetFile::parse(&text, "the file with the services kept").ok()?;
+        let same = |(name, service): (_, &Service)| kept.config.services.get(name) == Some(service);
+        let rest_is_same = kept.config.pops == config.pops && config.services.iter().all(same);
         rest_is_same.then_some((kept, text))
     }
 }

@@ -18,7 +18,12 @@ use breaker_core::{
 
 pub use room::room;
 
-use crate::{clock::jitter, config::Fleet, plane::Plane, store::ReplicaView};
+use crate::{
+    clock::jitter,
+    config::{Fleet, InForce},
+    plane::Plane,
+    store::ReplicaView,
+};
 
 /// Episodes kept for a backend.
 const EPISODES: usize = 20;
@@ -77,8 +82,10 @@ pub struct Samples<'a> {
 impl Candidates {
     /// Evaluates one backend, if the candidate's policy differs.
     pub fn look(&self, plane: &Plane, live: &Breaker, name: &BackendName, figures: &ReplicaView) {
-        let Some(fleet) = plane.fleet() else { return };
-        let Some((set, policy)) = policies(&fleet, name) else {
+        let Some(fleet) = plane.in_force() else {
+            return;
+        };
+        let Some((set, policy)) = judged_by(&fleet, name) else {
             return;
         };
         let policy = policy.in_force(plane.table.is_alone(name));
@@ -125,11 +132,22 @@ impl Candidates {
 /// The candidate's policy for a backend, and when it was set; `None` where it
 /// would judge as the live one does, or not at all.
 pub fn policies(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
+    let differs = fleet.candidate.as_ref()?.config.policy(name) != fleet.config.policy(name);
+    differs.then(|| in_shadow(fleet, name))?
+}
+
+/// As [`policies`], also where only its tuning differs.
+pub(crate) fn judged_by(fleet: &InForce, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
+    fleet
+        .candidate_differs(name)
+        .then(|| in_shadow(fleet, name))?
+}
+
+fn in_shadow(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
     let candidate = fleet.candidate.as_ref()?;
     let live = fleet.config.policy(name)?;
     let policy = candidate.config.policy(name)?;
-    let differs = policy != live && policy.mode != Mode::Disabled;
-    differs.then(|| {
+    (policy.mode != Mode::Disabled).then(|| {
         let policy = BreakerPolicy {
             mode: Mode::Shadow,
             // Agents count as slow what is slow by the live one.

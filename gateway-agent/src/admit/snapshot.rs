@@ -4,7 +4,7 @@
 use std::{collections::HashMap, sync::Arc};
 
 use breaker_core::ids::{BackendName, PopId, ServiceName};
-use fleet_config::{CacheBytes, FleetConfig};
+use fleet_config::{CacheBytes, FleetConfig, FleetOptions};
 use tokio::sync::Notify;
 
 use crate::{
@@ -23,6 +23,8 @@ pub struct Snapshot {
     pub revision: u64,
     /// The fleet file as validated; `None` until there is one.
     pub config: Option<Arc<FleetConfig>>,
+    /// The settings that `config` has no field for.
+    pub(crate) options: FleetOptions,
     /// Each service, with its backends in the order this agent's POP prefers them.
     pub services: HashMap<ServiceName, Arc<Service>>,
     /// Answers kept by all services; the same in every snapshot.
@@ -46,6 +48,7 @@ impl Snapshot {
             cache: Store::new(bytes.0),
             revision: 0,
             config: None,
+            options: FleetOptions::default(),
             services: HashMap::new(),
             backends: Vec::new(),
             touched: Touched::default(),
@@ -90,10 +93,16 @@ impl Snapshot {
             revision,
             services: services.collect(),
             config: Some(config.clone()),
+            options: FleetOptions::default(),
             cache: self.cache.clone(),
             backends,
             touched,
         }
+    }
+
+    /// The same with the options of its file.
+    pub(crate) fn with_options(self, options: FleetOptions) -> Self {
+        Self { options, ..self }
     }
 
     /// The backend of a number that some snapshot gave out.

@@ -1,6 +1,6 @@
 //! Sources of configurations, and parsing those from other hosts.
 
-use fleet_config::FleetConfig;
+use fleet_config::FleetFile;
 
 /// Longest error text of a refused configuration, as it is logged, shown and sent to the
 /// control plane.
@@ -46,25 +46,23 @@ impl ConfigSource {
 pub struct FleetText {
     pub(crate) revision: u64,
     pub(crate) yaml: String,
-    pub(crate) parsed: Result<FleetConfig, String>,
+    pub(crate) parsed: Result<FleetFile, String>,
 }
 
 impl FleetText {
     /// Parses it; unknown keys are only logged, as a newer control plane may have accepted
     /// them. Slow for a large fleet.
     pub fn read(revision: u64, yaml: String) -> Self {
-        let parsed = FleetConfig::parse_lenient(&yaml, &format!("configuration {revision}"));
-        if let Ok((_, warnings)) = &parsed {
-            for warning in warnings {
+        let parsed = FleetFile::parse_lenient(&yaml, &format!("configuration {revision}"));
+        if let Ok(file) = &parsed {
+            for warning in &file.config.warnings {
                 tracing::warn!(revision, "{warning}");
             }
         }
         Self {
             revision,
             yaml,
-            parsed: parsed
-                .map(|(config, _)| config)
-                .map_err(|errors| cut(errors.to_string())),
+            parsed: parsed.map_err(|errors| cut(errors.to_string())),
         }
     }
 }

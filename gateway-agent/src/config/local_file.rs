@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use fleet_config::FleetConfig;
+use fleet_config::{FleetConfig, FleetFile};
 use tokio::{
     sync::{Notify, watch},
     time::interval,
@@ -26,14 +26,19 @@ const LOOK: Duration = Duration::from_secs(1);
 /// # Errors
 /// What is wrong, in sentences for the file's author.
 pub fn read(path: &Path) -> Result<(String, FleetConfig), String> {
+    read_file(path).map(|(text, file)| (text, file.config))
+}
+
+/// As [`read`], with the options.
+pub(crate) fn read_file(path: &Path) -> Result<(String, FleetFile), String> {
     let named = path.display().to_string();
     let text =
         read_text(path).map_err(|error| format!("--config {named} cannot be read: {error}"))?;
-    let config = FleetConfig::parse(&text, &named).map_err(|errors| errors.to_string())?;
-    for warning in &config.warnings {
+    let file = FleetFile::parse(&text, &named).map_err(|errors| errors.to_string())?;
+    for warning in &file.config.warnings {
         tracing::warn!("{warning}");
     }
-    Ok((text, config))
+    Ok((text, file))
 }
 
 fn read_text(path: &Path) -> Result<String, String> {
@@ -69,10 +74,10 @@ pub async fn watch(
 }
 
 fn take(control: &Shared, path: &Path) {
-    let read = read(path);
+    let read = read_file(path);
     let mut control = control.lock();
     let now = control.clock.now();
-    let taken = read.and_then(|(_, config)| control.install(ConfigSource::File, 0, config, now));
+    let taken = read.and_then(|(_, file)| control.install_file(ConfigSource::File, 0, file, now));
     if let Err(error) = &taken {
         tracing::error!(
             "the changed fleet file is refused, the one before stays in force: {error}"

@@ -15,7 +15,7 @@ use arc_swap::ArcSwap;
 use breaker_core::{
     BackendName, Steering, Timestamp, breaker::TrialOutcome, health, ids::ServiceName,
 };
-use fleet_config::{CacheBytes, FleetConfig};
+use fleet_config::{CacheBytes, FleetConfig, FleetFile};
 use rampmeter_api::{
     convert::{decision::Decision, duration_up_to},
     v1,
@@ -208,7 +208,7 @@ impl Control {
             yaml,
             parsed,
         } = text;
-        let installed = parsed.and_then(|config| self.install(source, revision, config, now));
+        let installed = parsed.and_then(|file| self.install_file(source, revision, file, now));
         self.config_error = installed.clone().err();
         if installed.is_ok() {
             self.yaml = Some((revision, yaml));
@@ -230,7 +230,7 @@ impl Control {
         same
     }
 
-    /// Puts a configuration into force.
+    /// Puts a configuration into force, with default options.
     pub fn install(
         &mut self,
         source: ConfigSource,
@@ -238,28 +238,45 @@ impl Control {
         config: FleetConfig,
         now: Timestamp,
     ) -> Result<(), String> {
+        self.install_file(source, revision, config.into(), now)
+    }
+
+    /// Puts a fleet file into force.
+    pub(crate) fn install_file(
+        &mut self,
+        source: ConfigSource,
+        revision: u64,
+        file: FleetFile,
+        now: Timestamp,
+    ) -> Result<(), String> {
+        let FleetFile {
+            config, options, ..
+        } = file;
         self.check_pop(&config)?;
         let table = self.table.load();
         let config = Arc::new(config);
-        let next = table.next(
-            revision,
-            config.clone(),
-            &self.identity.pop,
-            self.cores,
-            &self.wake,
-        );
+        let next = table
+            .next(
+                revision,
+                config.clone(),
+                &self.identity.pop,
+                self.cores,
+                &self.wake,
+            )
+            .with_options(options);
         let mut before = std::mem::take(&mut self.backends);
         for backend in next.backends() {
             let Some((service, _)) = config.backend(&backend.name) else {
                 continue;
             };
-            let watched = match before.remove(&backend.name) {
+            let mut watched = match before.remove(&backend.name) {
                 Some(mut watched) => {
                     watched.set_policy(service);
                     watched
                 }
                 None => Box::new(Watched::new(backend.clone(), service, now)),
             };
+            watched.tuning = next.options.of(backend.name.service()).tuning;
             self.backends.insert(backend.name.clone(), watched);
         }
         for gone in before.values_mut() {

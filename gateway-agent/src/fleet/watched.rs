@@ -4,7 +4,7 @@
 use std::{collections::VecDeque, sync::Arc, sync::atomic::Ordering::Relaxed, time::Duration};
 
 use breaker_core::{
-    ByPriority, Circuit, Mix, Mode, PopId, Timestamp,
+    ByPriority, Circuit, Mix, Mode, PopId, Timestamp, Tuning,
     breaker::{Happening, StateName, TrialOutcome},
     explain,
     histogram::BUCKETS,
@@ -84,6 +84,9 @@ pub struct Watched {
     pub state: StateName,
     /// Its latest changes, oldest first.
     pub changes: VecDeque<Change>,
+    /// Of its service, as configured now.
+    #[allow(dead_code, reason = "no rule reads it yet")]
+    pub(crate) tuning: Tuning,
     /// Longest time a request takes.
     total: Duration,
     read: Reading,
@@ -111,6 +114,7 @@ impl Watched {
             leases: Vec::new(),
             state: StateName::Closed,
             changes: VecDeque::new(),
+            tuning: Tuning::default(),
             total: service.timeouts.total,
             read: Reading::new(total(&backend)),
             retry_after: Duration::ZERO,

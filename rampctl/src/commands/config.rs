@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fleet_config::{ConfigErrors, FleetConfig, HostConfig};
+use fleet_config::{ConfigErrors, FleetConfig, FleetFile, HostConfig};
 use rampmeter_api::v1::{
     ApplyConfigRequest, ApplyConfigResponse, DropCandidateRequest, GetCandidateRequest,
     GetConfigRequest, GetConfigResponse,
@@ -248,9 +248,9 @@ pub(super) async fn show_settings(
 ) -> Result<(), Failure> {
     let found = read_config(client, revision.unwrap_or_default()).await?;
     let source = format!("revision {}", found.revision);
-    let read = FleetConfig::parse_lenient(&found.yaml, &source);
-    let (config, _) = read.map_err(|errors| Failure::Refused(errors.to_string()))?;
-    let settings = fleet_config::settings(&config).into_iter();
+    let read = FleetFile::parse_lenient(&found.yaml, &source);
+    let file = read.map_err(|errors| Failure::Refused(errors.to_string()))?;
+    let settings = fleet_config::settings_with_options(file).into_iter();
     match output {
         Output::Table => {
             let lines = settings.map(|(key, value)| match value.as_str() {

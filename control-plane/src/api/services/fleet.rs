@@ -304,7 +304,7 @@ impl FleetService for Reader {
         request: Request<v1::GetCandidateRequest>,
     ) -> Result<Response<v1::GetCandidateResponse>, Status> {
         let service = request.into_inner().service;
-        let fleet = self.fleet()?;
+        let fleet = self.plane.in_force().ok_or_else(status::no_config)?;
         if !service.is_empty() {
             status::known_service(&fleet, &service)?;
         }

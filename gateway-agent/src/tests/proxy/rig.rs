@@ -8,7 +8,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use breaker_core::{Mix, breaker::Version, ids::PopId, time::Timestamp};
-use fleet_config::{FleetConfig, HostConfig, UpstreamLimits};
+use fleet_config::{FleetFile, HostConfig, UpstreamLimits};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -184,11 +184,11 @@ impl Rig {
     }
 
     pub(super) fn configure(&self, fleet: &str) {
-        let config = FleetConfig::parse(fleet, "test").expect("a good fleet file");
+        let file = FleetFile::parse(fleet, "test").expect("a good fleet file");
         let pop = PopId::new("p").expect("a name");
         let old = self.table.load();
-        let next = old.next(old.revision + 1, Arc::new(config), &pop, 1, &self.wake);
-        self.table.store(Arc::new(next));
+        let next = old.next(old.revision + 1, Arc::new(file.config), &pop, 1, &self.wake);
+        self.table.store(Arc::new(next.with_options(file.options)));
     }
 
     /// The servers that region `r` trusts.

@@ -4,12 +4,12 @@ use breaker_core::{BackendName, Mode, Timestamp, breaker::StateName};
 use rampmeter_api::{convert::timestamp, v1};
 
 use crate::{
-    config::{Candidate, Fleet},
-    decide::candidate::{Beside, Episode, policies},
+    config::{Candidate, Fleet, InForce},
+    decide::candidate::{Beside, Episode, judged_by},
     plane::Plane,
 };
 
-pub(super) fn render(plane: &Plane, fleet: &Fleet, service: &str) -> v1::GetCandidateResponse {
+pub(super) fn render(plane: &Plane, fleet: &InForce, service: &str) -> v1::GetCandidateResponse {
     let Some(candidate) = &fleet.candidate else {
         return v1::GetCandidateResponse {
             summary: "there is no candidate: `rampctl candidate set` sets one".to_owned(),
@@ -21,7 +21,7 @@ pub(super) fn render(plane: &Plane, fleet: &Fleet, service: &str) -> v1::GetCand
     let names = fleet.config.backends().map(|(name, ..)| name);
     let differing: Vec<_> = names
         .filter(wanted)
-        .filter(|name| differs(fleet, candidate, name))
+        .filter(|name| fleet.candidate_differs(name))
         .collect();
     let backends: Vec<_> = differing
         .into_iter()
@@ -30,27 +30,25 @@ pub(super) fn render(plane: &Plane, fleet: &Fleet, service: &str) -> v1::GetCand
     v1::GetCandidateResponse {
         source: candidate.source.clone(),
         apply_time: Some(timestamp(candidate.applied)),
-        changes: fleet_config::diff(&fleet.config, &candidate.config),
+        changes: fleet_config::diff_with_options(
+            (&fleet.config, &fleet.options),
+            (&candidate.config, &fleet.candidate_options),
+        ),
         summary: summary(fleet, &backends, candidate, now),
         backends,
     }
 }
 
-fn differs(fleet: &Fleet, candidate: &Candidate, name: &BackendName) -> bool {
-    let policy = candidate.config.policy(name);
-    policy.is_some() && policy != fleet.config.policy(name)
-}
-
 fn backend(
     plane: &Plane,
-    fleet: &Fleet,
+    fleet: &InForce,
     candidate: &Candidate,
     name: &BackendName,
     now: Timestamp,
 ) -> v1::CandidateBackend {
     let live = plane.board.get(name);
     let live = live.map_or(StateName::Closed, |seen| seen.breaker.fleet.state());
-    let beside = match policies(fleet, name) {
+    let beside = match judged_by(fleet, name) {
         Some((set, _)) => plane.candidates.get(set, name),
         None => None,
     };

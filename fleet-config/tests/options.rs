@@ -1,0 +1,67 @@
+//! Settings beside the released types are read, merged, compared and listed like the others.
+
+use std::time::Duration;
+
+use fleet_config::{FleetFile, diff_with_options, settings_with_options};
+
+fn text(defaults: &str, own: &str) -> String {
+    let backends = "backends: {r: {endpoints: ['http://10.0.0.1:80']}}";
+    format!(
+        "pops: {{p: {{region_order: [r]}}}}\ndefaults: {{{defaults}}}\nservices:\n  \
+         a: {{routes: [{{path: /a}}], {backends}, {own}}}\n  \
+         b: {{routes: [{{path: /b}}], {backends}}}\n"
+    )
+}
+
+fn file(defaults: &str, own: &str) -> FleetFile {
+    FleetFile::parse(&text(defaults, own), "f").unwrap_or_else(|errors| panic!("{errors}"))
+}
+
+fn changes(old: &str, new: &str) -> Vec<String> {
+    let (old, new) = (file("", old), file("", new));
+    diff_with_options((&old.config, &old.options), (&new.config, &new.options))
+}
+
+#[test]
+fn options_merge_with_the_defaults_key_by_key() {
+    let file = file(
+        "breaker: {latency_target: 2s, half_open_successes: 3}",
+        "breaker: {latency_target: 300ms, max_open_duration: 5m}",
+    );
+    let (a, b) = (file.options.of("a").tuning, file.options.of("b").tuning);
+    assert_eq!(a.latency_target, Some(Duration::from_millis(300)));
+    assert_eq!(b.latency_target, Some(Duration::from_secs(2)));
+    assert!(a.fixed_successes && a.fixed_open_duration && !a.fixed_trials);
+    assert!(b.fixed_successes && !b.fixed_open_duration);
+}
+
+#[test]
+fn a_changed_option_is_a_change() {
+    assert_eq!(
+        changes("", "breaker: {latency_target: 1s}"),
+        ["+ services.a.breaker.latency_target: 1s"]
+    );
+}
+
+#[test]
+fn writing_a_default_down_is_a_change_where_that_fixes_it() {
+    let written = "breaker: {half_open_max_trials: 1}";
+    let key = "~ services.a.breaker.half_open_max_trials";
+    assert_eq!(changes("", written), [format!("{key}: 1 (default) → 1")]);
+    assert_eq!(changes(written, ""), [format!("{key}: 1 → 1 (default)")]);
+    let more = "breaker: {half_open_max_trials: 2}";
+    assert_eq!(changes("", more), [format!("{key}: 1 → 2")]);
+}
+
+#[test]
+fn options_are_listed_among_the_settings() {
+    let all = settings_with_options(file("breaker: {latency_target: 2s}", ""));
+    assert!(all.contains(&("services.b.breaker.latency_target".into(), "2s".into())));
+}
+
+#[test]
+fn a_latency_target_out_of_range_is_refused() {
+    let errors = FleetFile::parse(&text("", "breaker: {latency_target: 2h}"), "f");
+    let errors = errors.expect_err("it is too long").to_string();
+    assert!(errors.contains("breaker.latency_target"), "{errors}");
+}
