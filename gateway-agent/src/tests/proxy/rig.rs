@@ -197,7 +197,7 @@ impl Rig {
         tls.expect("its endpoints speak TLS")
     }
 
-    fn backend(&self, region: &str) -> Arc<Backend> {
+    pub(super) fn backend(&self, region: &str) -> Arc<Backend> {
         let table = self.table.load();
         let mut backends = table.backends();
         let found = backends.find(|backend| backend.name.region() == region);
