@@ -254,6 +254,11 @@ impl Cell {
         self.usuals.try_lock().ok()?.of(kind)
     }
 
+    /// The same by the answers so far, however few.
+    pub(crate) fn usual_so_far(&self, kind: &Kind) -> Option<Usual> {
+        self.usuals.try_lock().ok()?.so_far(kind)
+    }
+
     /// Judges the latency of a served request, and learns from it.
     pub(crate) fn judge(&self, kind: &Kind, took: Duration, at: Timestamp) -> Option<Judged> {
         let (_, factor) = self.live.slow_calls();

@@ -109,9 +109,19 @@ pub(crate) struct Judged {
 impl Usuals {
     /// How long this kind usually takes.
     pub(crate) fn of(&self, kind: &Kind) -> Option<Usual> {
+        self.find(kind)?.usual
+    }
+
+    /// The same by the answers so far, however few.
+    pub(crate) fn so_far(&self, kind: &Kind) -> Option<Usual> {
+        let learned = self.find(kind)?;
+        learned.usual.or_else(|| learned.lately.usual())
+    }
+
+    fn find(&self, kind: &Kind) -> Option<&Learned> {
         let key = kind.timed();
         let mut set = self.0.get(set(key)).into_iter().flatten().flatten();
-        set.find(|known| known.0 == key)?.1.usual
+        set.find(|known| known.0 == key).map(|known| &known.1)
     }
 
     /// Judges an answer and learns from it.
@@ -190,6 +200,13 @@ fn micros(time: Duration) -> u32 {
 }
 
 impl Usual {
+    /// Time that most calls get by with: the larger of median and mean, and the width of a
+    /// bucket.
+    pub(crate) fn needed(&self) -> Duration {
+        let usual = Duration::from_micros(self.measure_us.max(self.mean_us).into());
+        usual + usual / PER_OCTAVE
+    }
+
     /// Least latency of a slow call, at `factor` times the usual one.
     pub(crate) fn slow_from_us(&self, factor: f32) -> u32 {
         let times = (self.measure_us as f32 * factor) as u32;
