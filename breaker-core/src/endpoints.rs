@@ -1,9 +1,50 @@
-//! Which of a backend's endpoints gets a request, and which are left out for failing.
+//! Which of a backend's endpoints gets a request, and which are left out for failing. An endpoint
+//! is judged against its siblings, the other endpoints of its backend. docs/endpoints.md is the
+//! manual.
 //!
 //! A time is a [`Duration`](std::time::Duration) since an origin that the caller chooses, the
 //! same for all endpoints of a backend: requests are often less than a millisecond apart, which
 //! a [`Timestamp`](crate::Timestamp) cannot say. A `roll` is 64 random bits.
 
 pub mod choice;
+pub mod comparison;
+pub mod cost;
 pub mod ejection;
 pub mod peak_ewma;
+
+/// An endpoint fails clearly more often than another if it does so this many times as often.
+const MORE_OFTEN: f64 = 2.0;
+
+/// An endpoint is much slower than another if it takes this many times as long.
+const SLOWER: f64 = 3.0;
+
+/// How a request to an endpoint ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Ending {
+    /// A good answer, whose header came after this time.
+    Served(std::time::Duration),
+    /// An error that is about the request or its caller, such as 404.
+    ClientError,
+    /// No connection, a reset, a time-out, or a 5xx other than 503.
+    Failed,
+    /// 503, 429, or their like in gRPC.
+    Refused,
+    /// Given up before the header came, mostly because the caller left.
+    Abandoned,
+}
+
+impl Ending {
+    /// Whether the endpoint failed or refused.
+    pub const fn is_error(self) -> bool {
+        matches!(self, Self::Failed | Self::Refused)
+    }
+
+    /// Whether the caller got no answer to its request.
+    const fn is_lost(self) -> bool {
+        self.is_error() || matches!(self, Self::Abandoned)
+    }
+}
+
+#[cfg(test)]
+mod tests;

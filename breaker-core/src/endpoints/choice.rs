@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::peak_ewma::Cost;
+use super::cost::Cost;
 use crate::shed::ShedKey;
 
 /// The endpoints of a backend that may get requests.
@@ -17,12 +17,13 @@ pub struct Usable {
 }
 
 impl Usable {
-    /// Those that are healthy and not ejected, else the healthy ones, else all. Whether the
-    /// backend gets requests at all is its breaker's decision. `ejected_for` returns the rest of
-    /// an endpoint's ejection.
+    /// The healthy ones that are neither ejected nor waiting for their first health check, else
+    /// all healthy ones, else all. Whether the backend gets requests at all is its breaker's
+    /// decision. `ejected_for` returns the rest of an endpoint's ejection.
     pub fn of<T>(
         endpoints: &[T],
         is_healthy: impl Fn(&T) -> bool,
+        is_unchecked: impl Fn(&T) -> bool,
         ejected_for: impl Fn(&T) -> Option<Duration>,
     ) -> Self {
         let all = 0..endpoints.len();
@@ -32,7 +33,8 @@ impl Usable {
         }
         let ejected = |at: &usize| ejected_for(&endpoints[*at]);
         let holds_for = best.iter().filter_map(ejected).min();
-        let good = Vec::from_iter(best.iter().copied().filter(|at| ejected(at).is_none()));
+        let is_good = |at: &usize| ejected(at).is_none() && !is_unchecked(&endpoints[*at]);
+        let good = Vec::from_iter(best.iter().copied().filter(is_good));
         Self {
             indexes: if good.is_empty() { best } else { good },
             holds_for,
@@ -42,12 +44,7 @@ impl Usable {
 
 /// The cheaper of two different candidates drawn at random ("the power of two choices").
 #[inline]
-pub fn cheaper_of_two<T>(
-    candidates: &[T],
-    cost: impl Fn(&T) -> Cost,
-    roll: u64,
-    now: Duration,
-) -> Option<&T> {
+pub fn cheaper_of_two<T>(candidates: &[T], cost: impl Fn(&T) -> Cost, roll: u64) -> Option<&T> {
     let count = candidates.len() as u64;
     if count < 2 {
         return candidates.first();
@@ -55,9 +52,11 @@ pub fn cheaper_of_two<T>(
     let first = roll % count;
     let second = (first + 1 + (roll >> 32) % (count - 1)) % count;
     let (first, second) = (&candidates[first as usize], &candidates[second as usize]);
-    Some(match cost(second).is_below(cost(first), now) {
-        true => second,
-        false => first,
+    // These bits hardly decide which two were drawn.
+    let luck = f64::from((roll >> 16) as u16) / 65536.0;
+    Some(match cost(first).wins(cost(second), luck) {
+        true => first,
+        false => second,
     })
 }
 
@@ -97,7 +96,8 @@ mod tests {
     fn ejected_endpoints_are_used_before_unhealthy_ones_and_those_before_none() {
         // Whether each is healthy, and the seconds left of its ejection.
         let usable = |endpoints: &[(bool, Option<u64>)]| {
-            let usable = Usable::of(endpoints, |e| e.0, |e| e.1.map(Duration::from_secs));
+            let left = |e: &(bool, Option<u64>)| e.1.map(Duration::from_secs);
+            let usable = Usable::of(endpoints, |e| e.0, |_| false, left);
             (usable.indexes, usable.holds_for.map(|left| left.as_secs()))
         };
         let (good, sick) = ((true, None), (false, None));
@@ -108,6 +108,18 @@ mod tests {
         assert_eq!(usable(&[sick, sick]), (vec![0, 1], None));
         assert_eq!(usable(&[(false, Some(3)), sick]), (vec![1], Some(3)));
         assert_eq!(usable(&[]), (vec![], None));
+    }
+
+    #[test]
+    fn an_unchecked_endpoint_is_used_only_if_no_other_serves() {
+        let usable = |endpoints: &[char]| {
+            let ejected = |e: &char| (*e == 'e').then_some(Duration::from_secs(1));
+            Usable::of(endpoints, |e| *e != 's', |e| *e == 'n', ejected).indexes
+        };
+        // Good, new, sick and ejected ones.
+        assert_eq!(usable(&['g', 'n']), [0]);
+        assert_eq!(usable(&['s', 'n']), [1]);
+        assert_eq!(usable(&['e', 'n']), [0, 1]);
     }
 
     #[test]

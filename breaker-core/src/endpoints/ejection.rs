@@ -33,7 +33,42 @@ impl Default for Ejection {
     }
 }
 
+/// Why an endpoint is ejected.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum EjectionReason {
+    /// [`Ejection::consecutive_failures`].
+    FailuresInARow,
+    /// It fails clearly more often than its siblings.
+    FailsMoreOften,
+    /// It refuses clearly more often than its siblings.
+    RefusesMoreOften,
+}
+
+impl EjectionReason {
+    /// Its name in logs and JSON.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::FailuresInARow => "failures_in_a_row",
+            Self::FailsMoreOften => "fails_more_than_siblings",
+            Self::RefusesMoreOften => "refuses_more_than_siblings",
+        }
+    }
+}
+
 impl Ejection {
+    /// Whether an ejection for this reason depends on how the siblings fare. Failures in a row do
+    /// not where a file has changed these settings.
+    pub fn heeds_siblings(&self, reason: EjectionReason) -> bool {
+        reason != EjectionReason::FailuresInARow || *self == Self::default()
+    }
+
+    /// Whether a sibling that last failed at this time shares an endpoint's trouble.
+    /// Failures in a row may then be chance, and only a comparison can tell.
+    pub fn shares_trouble(&self, last_failure: Duration, now: Duration) -> bool {
+        now < last_failure + self.base_ejection_time
+    }
+
     /// Whether a failure of this endpoint adds to its failures in a row.
     pub fn counts_failure(&self, record: EjectionRecord, now: Duration) -> bool {
         self.consecutive_failures > 0 && !record.is_ejected(now)

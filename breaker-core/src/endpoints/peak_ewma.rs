@@ -1,165 +1,121 @@
-//! The cost of an endpoint: its latency times its requests in flight.
+//! An endpoint's latency, and how it compares with another's.
 //!
-//! The latency is an average that decays with time, not with requests, and jumps to a worse
-//! value at once ("peak EWMA", as in Finagle and linkerd). So an endpoint that becomes slow is
-//! avoided after its first slow answer, and tried again as that measurement ages. Small
-//! differences are ignored, or one slow answer would move all traffic.
+//! It is an average that decays with time, not with requests, and jumps to a worse value at once
+//! ("peak EWMA", as in Finagle and linkerd). So an endpoint that becomes slow is avoided after
+//! its first slow answer. As a measurement ages, the endpoint is taken to be like the one it is
+//! compared with: it is tried again, but never preferred because nothing is known of it.
 
 use std::time::Duration;
+
+use super::SLOWER;
 
 /// Time after which a measurement weighs a third: long enough to remember a slow endpoint
 /// between two requests, short enough to notice its recovery soon.
 const DECAY: Duration = Duration::from_secs(5);
 
 /// Lower bound of measured latencies.
-const FLOOR: Duration = Duration::from_millis(1);
+pub(super) const FLOOR: Duration = Duration::from_millis(1);
 
-/// An endpoint is slower than another if it takes this many times as long.
-const SLOWER: f64 = 3.0;
-
-/// The latency of one endpoint, as one balancer sees it.
-#[derive(Debug, Clone, Copy)]
+/// The latency of one endpoint, as one balancer sees it. The default knows nothing.
+#[derive(Debug, Clone, Copy, Default)]
 pub struct PeakEwma {
+    /// 0: not known.
     seconds: f64,
     at: Duration,
 }
 
 impl PeakEwma {
-    /// Nothing is known yet.
-    pub fn unknown(now: Duration) -> Self {
-        Self {
-            seconds: 0.0,
-            at: now,
-        }
-    }
-
-    /// Adds an answer that came after `waited`.
+    /// Adds a good answer whose header came at `at`, after `waited`. Ignored if a later one is
+    /// known.
     #[inline]
     #[must_use]
-    pub fn with(self, waited: Duration, now: Duration) -> Self {
-        let (before, seconds) = (self.at(now), waited.as_secs_f64());
-        let weight = self.weight(now);
-        let seconds = match seconds > before {
+    pub fn with(self, waited: Duration, at: Duration) -> Self {
+        let Some(age) = at.checked_sub(self.at) else {
+            return self;
+        };
+        let (seconds, weight) = (waited.max(FLOOR).as_secs_f64(), weight(age));
+        let seconds = match seconds > self.seconds * weight {
             true => seconds,
             false => self.seconds * weight + seconds * (1.0 - weight),
         };
-        Self { seconds, at: now }
+        Self { seconds, at }
     }
 
-    /// The latency in seconds, decayed to `now`.
+    /// Adds a wait that may yet end in an error. It can only make a known latency worse.
     #[inline]
-    fn at(self, now: Duration) -> f64 {
+    #[must_use]
+    pub fn at_least(self, waited: Duration, at: Duration) -> Self {
+        let seconds = waited.as_secs_f64();
+        match self.seconds > 0.0 && seconds > self.seconds {
+            true => Self { seconds, at },
+            false => self,
+        }
+    }
+
+    /// How many times as long it takes as the `other`, if one of them is much slower; else 1.
+    /// Small differences are ignored, or one slow answer would move all traffic.
+    #[inline]
+    pub(super) fn times(self, other: Self) -> f64 {
+        let differ = |a: f64, b: f64| a > SLOWER * b || b > SLOWER * a;
         // True for most, and avoids the exponential.
-        match self.seconds <= FLOOR.as_secs_f64() {
-            true => FLOOR.as_secs_f64(),
-            false => (self.seconds * self.weight(now)).max(FLOOR.as_secs_f64()),
+        if self.seconds == 0.0 || other.seconds == 0.0 || !differ(self.seconds, other.seconds) {
+            return 1.0;
+        }
+        let (own, others) = (self.aged_beside(other), other.aged_beside(self));
+        if differ(own, others) {
+            own / others
+        } else {
+            1.0
         }
     }
 
-    #[inline]
-    fn weight(self, now: Duration) -> f64 {
-        let age = now.saturating_sub(self.at);
-        (-age.as_secs_f64() / DECAY.as_secs_f64()).exp()
+    /// Its seconds, nearer to the other's the older they are than those.
+    fn aged_beside(self, other: Self) -> f64 {
+        let weight = weight(other.at.saturating_sub(self.at));
+        self.seconds * weight + other.seconds * (1.0 - weight)
     }
 }
 
-/// An endpoint's latency and its requests in flight.
-#[derive(Debug, Clone, Copy)]
-pub struct Cost {
-    latency: PeakEwma,
-    in_flight: u32,
-}
-
-impl Cost {
-    /// The cost of an endpoint with so many requests in flight.
-    #[inline]
-    pub const fn new(latency: PeakEwma, in_flight: u32) -> Self {
-        Self { latency, in_flight }
-    }
-
-    /// Whether another request costs less here than at the `other` endpoint.
-    #[inline]
-    pub(crate) fn is_below(self, other: Self, now: Duration) -> bool {
-        let [own, others] = [self, other].map(|cost| cost.latency.at(now));
-        let waiting = |cost: Self| f64::from(cost.in_flight) + 1.0;
-        let alike = own <= SLOWER * others && others <= SLOWER * own;
-        match alike {
-            true => self.in_flight < other.in_flight,
-            false => own * waiting(self) < others * waiting(other),
-        }
-    }
+#[inline]
+fn weight(age: Duration) -> f64 {
+    (-age.as_secs_f64() / DECAY.as_secs_f64()).exp()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::endpoints::choice::cheaper_of_two;
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// How many of 1,000 requests, one a millisecond, each endpoint gets if it takes
-    /// so many milliseconds for each.
-    fn spread(takes: &[u32]) -> Vec<usize> {
-        let start = Duration::ZERO;
-        let mut latencies = vec![PeakEwma::unknown(start); takes.len()];
-        let all = Vec::from_iter(0..takes.len());
-        let mut running: Vec<(Duration, usize)> = Vec::new();
-        let (mut counts, mut dice) = (vec![0; takes.len()], 0x9e37_79b9_7f4a_7c15_u64);
-        for step in 0..1000 {
-            let now = start + step * MS;
-            running.retain(|(end, at)| {
-                if *end <= now {
-                    latencies[*at] = latencies[*at].with(takes[*at] * MS, now);
-                }
-                *end > now
-            });
-            dice ^= dice << 13;
-            dice ^= dice >> 7;
-            dice ^= dice << 17;
-            let cost = |at: &usize| {
-                let in_flight = running.iter().filter(|(_, on)| on == at).count();
-                Cost::new(latencies[*at], in_flight as u32)
-            };
-            let at = *cheaper_of_two(&all, cost, dice, now).expect("an endpoint");
-            counts[at] += 1;
-            running.push((now + takes[at] * MS, at));
+    fn measured(millis: u32, at: Duration) -> PeakEwma {
+        PeakEwma::default().with(millis * MS, at)
+    }
+
+    #[test]
+    fn an_old_measurement_makes_an_endpoint_neither_worse_nor_better() {
+        let (start, later) = (Duration::ZERO, 3 * DECAY);
+        assert!(measured(100, start).times(measured(10, start)) > 9.0);
+        assert_eq!(measured(100, start).times(measured(10, later)), 1.0);
+        assert_eq!(measured(10, start).times(measured(100, later)), 1.0);
+    }
+
+    #[test]
+    fn an_endpoint_of_which_nothing_is_known_is_like_any_other() {
+        assert_eq!(PeakEwma::default().times(measured(900, MS)), 1.0);
+        assert_eq!(measured(900, MS).times(PeakEwma::default()), 1.0);
+    }
+
+    #[test]
+    fn one_unlucky_answer_makes_no_difference() {
+        assert_eq!(measured(25, MS).times(measured(10, MS)), 1.0);
+    }
+
+    #[test]
+    fn a_wait_that_may_end_in_an_error_never_makes_an_endpoint_look_quick() {
+        let sibling = measured(100, DECAY);
+        for own in [PeakEwma::default(), measured(100, MS)] {
+            assert_eq!(own.at_least(MS, DECAY).times(sibling), 1.0);
         }
-        counts
-    }
-
-    #[test]
-    fn a_slow_endpoint_gets_clearly_fewer_requests() {
-        let counts = spread(&[10, 10, 100]);
-        assert!(
-            counts[2] * 5 < counts[0] && counts[2] * 5 < counts[1],
-            "{counts:?}"
-        );
-        assert!(counts[2] > 0, "it is still asked: {counts:?}");
-    }
-
-    #[test]
-    fn equals_get_the_same() {
-        let counts = spread(&[10, 10, 10, 10]);
-        assert!(counts.iter().all(|n| (200..300).contains(n)), "{counts:?}");
-    }
-
-    #[test]
-    fn a_slow_answer_is_forgotten_with_time() {
-        let start = Duration::ZERO;
-        let slow = PeakEwma::unknown(start).with(100 * MS, start);
-        let quick = PeakEwma::unknown(start).with(10 * MS, start);
-        let later = start + 3 * DECAY;
-        assert!(Cost::new(quick, 8).is_below(Cost::new(slow, 0), start));
-        let quick = quick.with(10 * MS, later);
-        assert!(!Cost::new(quick, 1).is_below(Cost::new(slow, 0), later));
-    }
-
-    #[test]
-    fn one_unlucky_answer_does_not_send_everything_elsewhere() {
-        let now = Duration::ZERO;
-        let unlucky = PeakEwma::unknown(now).with(25 * MS, now);
-        let lucky = PeakEwma::unknown(now).with(10 * MS, now);
-        assert!(!Cost::new(lucky, 0).is_below(Cost::new(unlucky, 0), now));
-        assert!(Cost::new(lucky, 0).is_below(Cost::new(unlucky, 1), now));
+        assert!(measured(100, MS).at_least(900 * MS, DECAY).times(sibling) > 8.0);
     }
 }

@@ -1,8 +1,8 @@
-//! A backend's addresses and which may be used now, by DNS, health checks and failures in a
-//! row. [`breaker_core::endpoints`] has the rules; this is their state.
+//! A backend's addresses and which may be used now, by DNS, health checks and ejections.
+//! [`breaker_core::endpoints`] has the rules; this is their state.
 //!
 //! All cores share it, so that a dead endpoint costs a few requests once and not once for each
-//! core, and operators see one state. A request reads two rarely written values; only failures
+//! core, and operators see one state. A request reads a few rarely written values; only errors
 //! write.
 
 use std::{
@@ -18,10 +18,16 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::{endpoints::ejection::EjectionRecord, shed::ShedKey};
+use breaker_core::shed::ShedKey;
 use fleet_config::{Ejection, Endpoint};
 
 use crate::{clock, probe::Unhealthy};
+
+mod ejections;
+mod newcomers;
+
+use ejections::Ejections;
+use newcomers::Newcomer;
 
 /// Most addresses of one name that are used.
 const MAX_ADDRESSES: usize = 64;
@@ -47,6 +53,8 @@ pub(crate) struct Addresses {
     /// Serialises ejections, so that their limit holds. Never waited for: if it is taken, the
     /// next failure ejects.
     ejecting: Mutex<()>,
+    /// Its service has a health check.
+    has_health_check: AtomicBool,
     start: Instant,
 }
 
@@ -59,31 +67,25 @@ pub(crate) struct TargetAddress {
     pub(crate) address: Option<SocketAddr>,
     /// Connections of all cores.
     connections: AtomicU32,
-    /// Failures in a row.
-    failures: AtomicU32,
-    /// See [`EjectionRecord`], in milliseconds since [`Addresses::start`].
-    until_ms: AtomicU64,
-    times: AtomicU32,
-    since_ms: AtomicU64,
-    /// A health check ended its last ejection, and no request has succeeded since then.
-    vouched: AtomicBool,
+    ejections: Ejections,
+    newcomer: Newcomer,
     /// It refused a connection since health checks last looked.
     refused: AtomicBool,
+    /// The same, since its name was last looked up.
+    look_up: AtomicBool,
     /// Its name does not resolve to it now, and may again.
     absent: AtomicBool,
 }
 
 impl TargetAddress {
-    fn new(endpoint: Endpoint, address: Option<SocketAddr>) -> Arc<Self> {
+    fn new(endpoint: Endpoint, address: Option<SocketAddr>, newcomer: Newcomer) -> Arc<Self> {
         Arc::new(Self {
             endpoint,
             address,
             connections: AtomicU32::new(0),
-            failures: AtomicU32::new(0),
-            until_ms: AtomicU64::new(0),
-            times: AtomicU32::new(0),
-            since_ms: AtomicU64::new(0),
-            vouched: AtomicBool::new(false),
+            ejections: Ejections::default(),
+            newcomer,
+            look_up: AtomicBool::new(false),
             refused: AtomicBool::new(false),
             absent: AtomicBool::new(false),
         })
@@ -109,6 +111,11 @@ impl TargetAddress {
         self.absent.load(Relaxed)
     }
 
+    /// Whether a connection to it failed since the last call, so that its name may have moved.
+    pub(crate) fn take_look_up(&self) -> bool {
+        take(&self.look_up)
+    }
+
     /// Counts one more connection of a core that has `own`, if fewer than `all` are open. A
     /// core may exceed its `part`, as clients are not spread evenly, but leaves some for
     /// others.
@@ -127,20 +134,6 @@ impl TargetAddress {
         let more = |open| (open < most).then_some(open + 1);
         let counted = self.connections.fetch_update(Relaxed, Relaxed, more);
         counted.is_ok().then(|| TargetConnection(self.clone()))
-    }
-
-    fn record(&self) -> EjectionRecord {
-        let time = |millis: &AtomicU64| Duration::from_millis(millis.load(Relaxed));
-        let times = self.times.load(Relaxed);
-        EjectionRecord::new(time(&self.since_ms), time(&self.until_ms), times)
-    }
-
-    fn set_record(&self, record: EjectionRecord) {
-        self.times.store(record.times, Relaxed);
-        self.since_ms
-            .store(record.since.as_millis() as u64, Relaxed);
-        self.until_ms
-            .store(record.until.as_millis() as u64, Relaxed);
     }
 }
 
@@ -163,6 +156,7 @@ impl Default for Addresses {
             absent: Mutex::default(),
             ejection: ArcSwap::from_pointee(Ejection::default()),
             ejecting: Mutex::new(()),
+            has_health_check: AtomicBool::new(false),
             start: clock::instant(),
         }
     }
@@ -202,14 +196,17 @@ impl Addresses {
         let mut absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
         absent.retain(|(target, _)| !anew && endpoints.contains(&target.endpoint));
         drop(absent);
+        let now = clock::instant();
         self.targets.rcu(|before| {
+            let has_siblings = !anew && before.iter().any(|t| endpoints.contains(&t.endpoint));
             let targets = endpoints.iter().flat_map(|endpoint| {
                 let known = before.iter().filter(|t| !anew && t.endpoint == *endpoint);
                 let mut known: Vec<_> = known.cloned().collect();
                 if known.is_empty() {
                     let address = endpoint.host.parse().ok();
                     let address = address.map(|ip| SocketAddr::new(ip, endpoint.port));
-                    known.push(TargetAddress::new(endpoint.clone(), address));
+                    let newcomer = self.newcomer(has_siblings, now);
+                    known.push(TargetAddress::new(endpoint.clone(), address, newcomer));
                 }
                 known
             });
@@ -247,8 +244,9 @@ impl Addresses {
             target.absent.store(true, Relaxed);
             absent.push((target.clone(), now));
         }
+        let time = self.since_start(now);
         self.targets
-            .rcu(|before| with_addresses(before, endpoint, &addresses, &absent));
+            .rcu(|before| with_addresses(before, endpoint, &addresses, &absent, time));
         let back = |target: &Arc<TargetAddress>| {
             self.targets.load().iter().any(|t| Arc::ptr_eq(t, target))
         };
@@ -274,29 +272,32 @@ impl Addresses {
         siblings
     }
 
-    /// A request to it succeeded.
-    pub(crate) fn succeeded(&self, target: &TargetAddress) {
-        // Read first: a write would slow down other cores.
-        if target.failures.load(Relaxed) > 0 || target.vouched.load(Relaxed) {
-            target.failures.store(0, Relaxed);
-            target.vouched.store(false, Relaxed);
-        }
-    }
-
-    /// It refused a connection. Health checks then run sooner.
-    pub(crate) fn refused(&self, target: &TargetAddress, now: Instant) {
+    /// No connection to it could be made. Health checks and the look-up of its name then come
+    /// sooner.
+    pub(crate) fn refused(&self, target: &TargetAddress) {
         target.refused.store(true, Relaxed);
-        self.failed(target, now);
+        target.look_up.store(true, Relaxed);
     }
 
     /// Endpoints that refused a connection since the last call.
     pub(crate) fn take_refused(&self) -> Vec<String> {
-        self.those(|target| target.refused.load(Relaxed) && target.refused.swap(false, Relaxed))
+        self.those(|target| take(&target.refused))
     }
 
-    /// Endpoints with an address that is ejected.
-    pub(crate) fn ejected(&self, now: Instant) -> Vec<String> {
-        self.those(|target| self.ejected_for(target, now).is_some())
+    /// A health check of an endpoint passed.
+    pub(crate) fn passed(&self, endpoint: &str, now: Instant) {
+        let targets = self.targets.load();
+        let its = targets
+            .iter()
+            .filter(|t| t.endpoint.to_string() == endpoint);
+        let its = Vec::from_iter(its);
+        for target in &its {
+            self.admit(target, now);
+        }
+        // Of a name with several addresses it is not known which one answered.
+        if let [target] = its[..] {
+            self.vouch_for(target, now);
+        }
     }
 
     fn those(&self, are: impl Fn(&TargetAddress) -> bool) -> Vec<String> {
@@ -305,79 +306,16 @@ impl Addresses {
         those.map(|target| target.endpoint.to_string()).collect()
     }
 
-    /// A health check of an endpoint passed, which ends its ejection. Ignored for a name with
-    /// several addresses, as it is not known which one answered, and if requests have failed
-    /// right after the last such check.
-    pub(crate) fn passed(&self, endpoint: &str, now: Instant) {
-        let targets = self.targets.load();
-        let mut its = targets
-            .iter()
-            .filter(|t| t.endpoint.to_string() == endpoint);
-        let (Some(target), None) = (its.next(), its.next()) else {
-            return;
-        };
-        let vouched = target.vouched.load(Relaxed);
-        if target
-            .record()
-            .ends_by_check(vouched, self.since_start(now))
-        {
-            target.vouched.store(true, Relaxed);
-            self.take_back(target, now);
-            tracing::info!(endpoint, "a health check passed: it is used again");
-        }
-    }
-
-    fn take_back(&self, target: &TargetAddress, now: Instant) {
-        let now = self.since_start(now).as_millis() as u64;
-        target.until_ms.store(now, Relaxed);
-        self.changed();
-    }
-
-    /// A request to it failed. Ejects it after a configured number in a row.
-    pub(crate) fn failed(&self, target: &TargetAddress, now: Instant) {
-        let settings = self.ejection.load();
-        if !settings.counts_failure(target.record(), self.since_start(now)) {
-            return;
-        }
-        let failures = target.failures.fetch_add(1, Relaxed).saturating_add(1);
-        if settings.is_due(failures) {
-            self.eject(target, &settings, now);
-        }
-    }
-
-    fn eject(&self, target: &TargetAddress, settings: &Ejection, now: Instant) {
-        let Ok(_alone) = self.ejecting.try_lock() else {
-            return;
-        };
-        if self.ejected_for(target, now).is_some() {
-            return;
-        }
-        let targets = self.targets.load();
-        let time = self.since_start(now);
-        let Some(room) = settings.room(targets.as_slice(), |t| t.record(), time) else {
-            return;
-        };
-        if let Some(other) = room.restore {
-            self.take_back(other, now);
-        }
-        let record = target.record().ejected(time, settings);
-        target.set_record(record);
-        target.failures.store(settings.probation(), Relaxed);
-        self.changed();
-        let (endpoint, address) = (&target.endpoint, target.address);
-        let seconds = record.left(time).unwrap_or_default().as_secs();
-        tracing::warn!(%endpoint, ?address, seconds, "an endpoint failed too often in a row and is left out");
-    }
-
-    /// The rest of its ejection, if it is ejected.
-    pub(crate) fn ejected_for(&self, target: &TargetAddress, now: Instant) -> Option<Duration> {
-        target.record().left(self.since_start(now))
-    }
-
     /// The time that [`breaker_core::endpoints`] is told for this backend.
     pub(crate) fn since_start(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.start)
     }
+}
+
+/// Clears a flag, and returns whether it was set. Reads first: a write would slow down other
+/// cores.
+fn take(flag: &AtomicBool) -> bool {
+    flag.load(Relaxed) && flag.swap(false, Relaxed)
 }
 
 /// The endpoint's addresses, in its place. Nothing, if it left the configuration.
@@ -386,6 +324,7 @@ fn with_addresses(
     endpoint: &Endpoint,
     addresses: &[SocketAddr],
     absent: &[(Arc<TargetAddress>, Instant)],
+    now: Duration,
 ) -> Vec<Arc<TargetAddress>> {
     let mut targets = before.to_vec();
     let Some(place) = targets.iter().position(|t| t.endpoint == *endpoint) else {
@@ -396,7 +335,10 @@ fn with_addresses(
         let same = |t: &&Arc<TargetAddress>| t.endpoint == *endpoint && t.address == Some(*address);
         let absent = absent.iter().map(|(target, _)| target);
         let known = before.iter().chain(absent).find(same).cloned();
-        known.unwrap_or_else(|| TargetAddress::new(endpoint.clone(), Some(*address)))
+        known.unwrap_or_else(|| {
+            let newcomer = Newcomer::after(&before[place], now);
+            TargetAddress::new(endpoint.clone(), Some(*address), newcomer)
+        })
     };
     targets.splice(place..place, addresses.iter().map(target));
     targets

@@ -18,7 +18,7 @@ use crate::{
     backend::{
         addresses::{REMEMBERED, TargetAddress},
         connections::Connections,
-        pool::Pool,
+        pool::{Pool, Siblings},
         stalled::{Search, Wanted},
         tied::Tie,
     },
@@ -51,6 +51,7 @@ pub(crate) struct Endpoints {
     connections: Rc<Connections>,
     /// Connections to all of them.
     open: Rc<Cell<u32>>,
+    siblings: Rc<Siblings>,
     search: Search,
     /// `Live::missed` when it was last looked at.
     missed: Cell<u32>,
@@ -79,6 +80,7 @@ impl Endpoints {
             live,
             connections,
             open: Rc::default(),
+            siblings: Rc::default(),
             search: Search::default(),
             missed: Cell::new(0),
             view: RefCell::default(),
@@ -94,7 +96,7 @@ impl Endpoints {
             [only] => only,
             usable => {
                 let now = self.live.addresses.since_start(clock::instant());
-                choice::cheaper_of_two(usable, |at| view.pools[*at].cost(), roll, now)?
+                choice::cheaper_of_two(usable, |at| view.pools[*at].cost(now), roll)?
             }
         };
         view.pools.get(*at).cloned()
@@ -113,7 +115,9 @@ impl Endpoints {
         self.refresh();
         let view = self.view.borrow();
         let at = choice::for_key(&view.usable, |at| view.pools[*at].target().salt(), key)?;
-        view.pools.get(*at).cloned()
+        let pool = view.pools.get(*at)?;
+        pool.picked_for(key);
+        Some(pool.clone())
     }
 
     /// An endpoint not among `tried`: a usable one, else an ejected one, which may have
@@ -234,7 +238,8 @@ impl Endpoints {
 
     fn pool(&self, target: &Arc<TargetAddress>) -> Rc<Pool> {
         let connections = (self.connections.clone(), self.open.clone());
-        Pool::new(target.clone(), self.live.clone(), connections)
+        let siblings = self.siblings.clone();
+        Pool::new(target.clone(), self.live.clone(), connections, siblings)
     }
 
     /// Sets which endpoints may be used.
@@ -244,6 +249,7 @@ impl Endpoints {
         let usable = Usable::of(
             &view.pools,
             |pool| !unhealthy.0.contains(&pool.endpoint().to_string()),
+            |pool| pool.target().is_unchecked(),
             |pool| addresses.ejected_for(pool.target(), now),
         );
         view.until = usable.holds_for.map(|left| now + left);

@@ -4,15 +4,11 @@
 use std::{
     cell::{Cell, RefCell},
     collections::VecDeque,
-    rc::{Rc, Weak},
+    rc::Rc,
     sync::Arc,
     time::Duration,
 };
 
-use breaker_core::{
-    OutcomeClass,
-    endpoints::peak_ewma::{Cost, PeakEwma},
-};
 use fleet_config::Endpoint;
 use http::HeaderValue;
 use tokio::time::{Instant, timeout};
@@ -24,16 +20,20 @@ use crate::{
         connection::{Connection, IdleHttp1, Multiplexed},
         connections::Connections,
         header_timeout::Alarm,
-        stalled::{Clients, Search, Stands},
+        stalled::{Clients, Search},
         tied::{Owner, Tie},
     },
-    clock,
 };
 
 mod connecting;
+mod load;
+mod record;
 
 use connecting::Connecting;
 pub(crate) use connecting::{ConnectError, Open, Switched, http1_builder};
+pub(crate) use load::Load;
+use record::Record;
+pub(crate) use record::Siblings;
 
 /// Time for a request to finish after its response, before its connection is dropped.
 const READY_AGAIN: Duration = Duration::from_secs(1);
@@ -57,7 +57,8 @@ pub(crate) struct Pool {
     pub(crate) connections: Rc<Connections>,
     /// Connections of all of its backend's pools on this core.
     of_backend: Rc<Cell<u32>>,
-    latency: Cell<PeakEwma>,
+    record: Record,
+    siblings: Rc<Siblings>,
     /// When it was last logged that TLS fails.
     tls_logged: Cell<Option<Instant>>,
     open: Cell<u32>,
@@ -81,67 +82,23 @@ struct Idle {
     owner: Owner,
 }
 
-/// One request in an endpoint's load.
-#[derive(Debug)]
-pub(crate) struct Load(Rc<Pool>);
-
-impl Load {
-    /// Its endpoint.
-    pub(crate) fn endpoint(&self) -> &Endpoint {
-        self.0.endpoint()
-    }
-
-    /// Registers a client that may stall.
-    pub(crate) fn may_stand(&self, client: Weak<dyn Stands>) {
-        self.0.standing.add(client);
-    }
-
-    /// Adds the latency of a good answer or a time-out. Errors are left out, as failing
-    /// endpoints are often quick.
-    pub(crate) fn observe(&self, waited: Duration, now: Instant) {
-        let now = self.0.live.addresses.since_start(now.into_std());
-        let latency = self.0.latency.get().with(waited, now);
-        self.0.latency.set(latency);
-    }
-
-    /// Applies the request's outcome. An overload does not eject the endpoint: its load would
-    /// only move to the others.
-    pub(crate) fn judge(&self, class: OutcomeClass) {
-        let Pool { target, live, .. } = &*self.0;
-        match class {
-            OutcomeClass::Success => live.addresses.succeeded(target),
-            OutcomeClass::Failure(_) => live.addresses.failed(target, clock::instant()),
-            OutcomeClass::Overload | OutcomeClass::ClientGone => {}
-        }
-    }
-}
-
-impl Drop for Load {
-    fn drop(&mut self) {
-        let pool = &self.0;
-        pool.in_flight.update(|n| n - 1);
-        if pool.retired.get() && pool.in_flight.get() == 0 {
-            pool.retire();
-        }
-    }
-}
-
 impl Pool {
     /// A pool without connections.
     pub(crate) fn new(
         target: Arc<TargetAddress>,
         live: Arc<Live>,
         (connections, of_backend): (Rc<Connections>, Rc<Cell<u32>>),
+        siblings: Rc<Siblings>,
     ) -> Rc<Self> {
         let authority = HeaderValue::try_from(target.endpoint.authority());
-        let now = live.addresses.since_start(clock::instant());
         let pool = Rc::new(Self {
             authority: authority.unwrap_or(HeaderValue::from_static("upstream.invalid")),
             target,
             live,
             connections,
             of_backend,
-            latency: Cell::new(PeakEwma::unknown(now)),
+            record: Record::default(),
+            siblings,
             tls_logged: Cell::new(None),
             open: Cell::new(0),
             in_flight: Cell::new(0),
@@ -177,17 +134,6 @@ impl Pool {
     /// Whether both belong to one backend.
     pub(crate) fn is_sibling_of(&self, other: &Self) -> bool {
         self.is_of_backend(&other.live)
-    }
-
-    /// Its cost for this core.
-    pub(crate) fn cost(&self) -> Cost {
-        Cost::new(self.latency.get(), self.in_flight.get())
-    }
-
-    /// Adds a request to its load.
-    pub(crate) fn enter(self: &Rc<Self>) -> Load {
-        self.in_flight.update(|n| n + 1);
-        Load(self.clone())
     }
 
     /// Closes idle connections, now and later. Needed because their tasks and the pool keep

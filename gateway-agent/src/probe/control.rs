@@ -20,6 +20,7 @@ impl Control {
         // Includes backends whose check was removed.
         let backends: Vec<_> = self.backends.keys().cloned().collect();
         backends.iter().for_each(|name| self.apply_health(name));
+        self.look_for_unchecked();
     }
 
     /// A stream is up, or ended.
@@ -84,7 +85,27 @@ impl Control {
         sooner.extend(ejected.iter().cloned());
         sooner.retain(|target| self.probing.is_ours(target));
         self.probing.eject(ejected);
+        self.look_for_unchecked();
         sooner
+    }
+
+    /// Updates which new endpoints this agent probes itself. One that was found unhealthy is left
+    /// to its probers.
+    fn look_for_unchecked(&mut self) {
+        let mut unchecked = BTreeSet::new();
+        for backend in &*self.probing.checked() {
+            let Some(watched) = self.backends.get(backend) else {
+                continue;
+            };
+            let addresses = &watched.backend.live.addresses;
+            let mut endpoints = addresses.unchecked();
+            endpoints.retain(|endpoint| !addresses.unhealthy().0.contains(endpoint));
+            unchecked.extend(endpoints.into_iter().map(|endpoint| ProbeTarget {
+                backend: backend.clone(),
+                endpoint,
+            }));
+        }
+        self.probing.set_unchecked(unchecked);
     }
 
     fn apply_all_health(&mut self) {

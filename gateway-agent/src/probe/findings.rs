@@ -99,6 +99,8 @@ pub(crate) struct Findings {
     assigned: BTreeSet<ProbeTarget>,
     /// Endpoints ejected by this agent's requests. It probes them itself, also if others do.
     ejected: BTreeSet<ProbeTarget>,
+    /// New endpoints that wait for their first health check. It probes them itself as well.
+    unchecked: BTreeSet<ProbeTarget>,
     found: BTreeMap<ProbeTarget, OwnFinding>,
     /// Endpoints that the fleet finds unhealthy at this agent's POP.
     by_fleet: BTreeMap<BackendName, BTreeSet<String>>,
@@ -121,6 +123,7 @@ impl Findings {
             alone: BTreeSet::new(),
             assigned: BTreeSet::new(),
             ejected: BTreeSet::new(),
+            unchecked: BTreeSet::new(),
             found: BTreeMap::new(),
             by_fleet: BTreeMap::new(),
             counts: BTreeMap::new(),
@@ -205,6 +208,19 @@ impl Findings {
         }
     }
 
+    /// Sets the new endpoints that wait for their first health check.
+    pub(crate) fn set_unchecked(&mut self, unchecked: BTreeSet<ProbeTarget>) {
+        if self.unchecked != unchecked {
+            self.unchecked = unchecked;
+            self.changed.notify_one();
+        }
+    }
+
+    /// Whether the endpoint waits for its first health check.
+    pub(crate) fn is_unchecked(&self, target: &ProbeTarget) -> bool {
+        self.unchecked.contains(target)
+    }
+
     /// Whether this agent is the endpoint's prober.
     pub(crate) fn is_ours(&self, target: &ProbeTarget) -> bool {
         self.alone.contains(target.backend.service()) || self.assigned.contains(target)
@@ -236,7 +252,8 @@ impl Findings {
                     backend: name.clone(),
                     endpoint: endpoint.to_string(),
                 };
-                if self.is_ours(&target) || self.ejected.contains(&target) {
+                let is_awaited = self.ejected.contains(&target) || self.is_unchecked(&target);
+                if self.is_ours(&target) || is_awaited {
                     let job = Job::new(endpoint, check, (service, backend));
                     jobs.insert(target, job);
                 }

@@ -33,7 +33,7 @@ pub(crate) const AT_A_TIME: usize = 128;
 const LOOK: Duration = Duration::from_millis(100);
 
 /// Refused or ejected endpoints are probed this many times as often, as requests need them
-/// back.
+/// back. The first probe of a new endpoint comes this much sooner.
 const SOONER: u32 = 5;
 
 /// Random variation of the interval, so that probers do not stay synchronised.
@@ -104,7 +104,11 @@ async fn watch(
     (job, sooner, places): (Job, Rc<Notify>, Rc<Semaphore>),
 ) {
     let interval = job.check.interval;
-    sleep(interval.mul_f64(uniform())).await;
+    let first_within = match control.lock().probing.is_unchecked(&target) {
+        true => interval / SOONER,
+        false => interval,
+    };
+    sleep(first_within.mul_f64(uniform())).await;
     loop {
         // Never closed.
         let place = places.acquire().await;

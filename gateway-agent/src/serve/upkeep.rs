@@ -23,7 +23,8 @@ use crate::{
     dice::uniform,
 };
 
-/// Interval of checks for a new configuration.
+/// Interval of checks for a new configuration and for failed connections. So a name is looked up
+/// at most this often, however many connections fail.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// Interval of DNS look-ups and file checks, plus up to half of it at random.
@@ -37,7 +38,8 @@ const AT_A_TIME: usize = 16;
 
 type Resolved = Result<Vec<SocketAddr>, String>;
 
-/// Refreshes names and files for ever, and at once when woken.
+/// Refreshes names and files for ever, and at once when woken. A name to which a connection
+/// failed is looked up before its turn.
 pub(crate) async fn run(core: Rc<Core>) {
     let mut seen: Option<Arc<Snapshot>> = None;
     let mut due = Instant::now();
@@ -48,10 +50,14 @@ pub(crate) async fn run(core: Rc<Core>) {
             .as_ref()
             .is_some_and(|seen| Arc::ptr_eq(seen, &snapshot));
         if news || due <= Instant::now() {
-            resolve(&snapshot, &mut failing).await;
+            let names = names(&snapshot, false);
+            failing.retain(|endpoint| names.contains(endpoint));
+            resolve(&snapshot, &names, &mut failing).await;
             reread(&snapshot).await;
             due = Instant::now() + REFRESH.mul_f64(1.0 + uniform() / 2.0);
             seen = Some(snapshot);
+        } else {
+            resolve(&snapshot, &names(&snapshot, true), &mut failing).await;
         }
         tokio::select! {
             () = sleep(LOOK) => {}
@@ -60,18 +66,39 @@ pub(crate) async fn run(core: Rc<Core>) {
     }
 }
 
-/// Resolves every name once, for all backends that have it.
-async fn resolve(snapshot: &Snapshot, failing: &mut BTreeSet<Endpoint>) {
+/// The endpoints that have names. `only_failed`: those to which a connection failed since the
+/// last call.
+fn names(snapshot: &Snapshot, only_failed: bool) -> BTreeSet<Endpoint> {
+    let mut names = BTreeSet::new();
+    for backend in snapshot.backends() {
+        for target in backend.live.addresses.targets().iter() {
+            let is_wanted = target.take_look_up() || !only_failed;
+            if is_wanted && target.endpoint.host.parse::<std::net::IpAddr>().is_err() {
+                names.insert(target.endpoint.clone());
+            }
+        }
+    }
+    names
+}
+
+/// Resolves each name once, for all backends that have it.
+async fn resolve(
+    snapshot: &Snapshot,
+    names: &BTreeSet<Endpoint>,
+    failing: &mut BTreeSet<Endpoint>,
+) {
+    if names.is_empty() {
+        return;
+    }
     let mut users: BTreeMap<Endpoint, Vec<&Arc<Backend>>> = BTreeMap::new();
     for backend in snapshot.backends() {
         for target in backend.live.addresses.targets().iter() {
-            if target.endpoint.host.parse::<std::net::IpAddr>().is_err() {
+            if names.contains(&target.endpoint) {
                 let users = users.entry(target.endpoint.clone()).or_default();
                 users.push(backend);
             }
         }
     }
-    failing.retain(|endpoint| users.contains_key(endpoint));
     let lookups = users
         .keys()
         .map(async |endpoint| (endpoint.clone(), lookup(endpoint).await));

@@ -1,4 +1,5 @@
 use super::*;
+use breaker_core::endpoints::{cost::SLOW_START, ejection::EjectionReason};
 use fleet_config::Scheme;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -11,11 +12,33 @@ fn endpoint(host: &str) -> Endpoint {
     }
 }
 
+fn configure(known: &Addresses, hosts: &[&str], ejection: Ejection) {
+    let endpoints: Vec<_> = hosts.iter().copied().map(endpoint).collect();
+    known.configure(&endpoints, ejection, false);
+}
+
 fn known(hosts: &[&str]) -> Addresses {
     let known = Addresses::default();
-    let endpoints: Vec<_> = hosts.iter().copied().map(endpoint).collect();
-    known.configure(&endpoints, Ejection::default(), false);
+    configure(&known, hosts, Ejection::default());
     known
+}
+
+/// With settings that a file has changed.
+fn known_by_file(hosts: &[&str]) -> Addresses {
+    let known = Addresses::default();
+    let ejection = Ejection {
+        base_ejection_time: 20 * SECOND,
+        ..Ejection::default()
+    };
+    configure(&known, hosts, ejection);
+    known
+}
+
+/// For each address: whether it waits for a health check, and whether it starts slowly.
+fn newness(known: &Addresses, now: Instant) -> Vec<(bool, bool)> {
+    let is_starting = |t: &TargetAddress| !t.slow_start_left(known.since_start(now)).is_zero();
+    let newness = |t: &Arc<TargetAddress>| (t.is_unchecked(), is_starting(t));
+    known.targets().iter().map(newness).collect()
 }
 
 fn ejected(known: &Addresses, now: Instant) -> Vec<usize> {
@@ -26,8 +49,11 @@ fn ejected(known: &Addresses, now: Instant) -> Vec<usize> {
 }
 
 fn fail(known: &Addresses, at: usize, times: usize, now: Instant) {
+    let target = &known.targets()[at];
     for _ in 0..times {
-        known.failed(&known.targets()[at], now);
+        if known.failed(target, now) {
+            known.eject(target, (EjectionReason::FailuresInARow, false), now);
+        }
     }
 }
 
@@ -128,7 +154,7 @@ fn the_first_ejected_address_gives_its_place_to_one_that_fails_now() {
 fn a_refused_connection_is_reported_to_health_checks_once_and_an_ejection_always() {
     let known = known(&["10.0.0.1", "10.0.0.2"]);
     let now = Instant::now();
-    known.refused(&known.targets()[1], now);
+    known.refused(&known.targets()[1]);
     assert_eq!(known.take_refused(), ["http://10.0.0.2:80"]);
     assert_eq!(known.take_refused(), [""; 0]);
     fail(&known, 0, 5, now);
@@ -138,8 +164,72 @@ fn a_refused_connection_is_reported_to_health_checks_once_and_an_ejection_always
 }
 
 #[test]
+fn failures_in_a_row_beside_a_sibling_that_fails_too_eject_only_if_a_file_says_so() {
+    let hosts = ["10.0.0.1", "10.0.0.2"];
+    let (by_default, by_file, now) = (known(&hosts), known_by_file(&hosts), Instant::now());
+    for known in [&by_default, &by_file] {
+        fail(known, 1, 1, now);
+        fail(known, 0, 9, now);
+    }
+    assert_eq!(ejected(&by_default, now), [0; 0]);
+    assert_eq!(ejected(&by_file, now), [0]);
+    let later = now + 31 * SECOND;
+    fail(&by_default, 0, 1, later);
+    assert_eq!(ejected(&by_default, later), [0], "now it fails alone");
+}
+
+#[test]
+fn a_health_check_does_not_bring_back_an_endpoint_that_served_most_requests() {
+    for (served_most, stays_out) in [(true, vec![0]), (false, vec![])] {
+        let (known, now) = (known(&["10.0.0.1", "10.0.0.2"]), Instant::now());
+        let why = (EjectionReason::FailsMoreOften, served_most);
+        known.eject(&known.targets()[0], why, now);
+        known.passed("http://10.0.0.1:80", now + SECOND);
+        assert_eq!(ejected(&known, now + SECOND), stays_out);
+    }
+}
+
+#[test]
+fn only_an_endpoint_that_joins_others_waits_for_a_check_and_then_starts_slowly() {
+    let (known, now) = (Addresses::default(), Instant::now());
+    known.set_health_check(true);
+    let old = (false, false);
+    configure(&known, &["10.0.0.1"], Ejection::default());
+    assert_eq!(newness(&known, now), [old]);
+    configure(&known, &["10.0.0.1", "10.0.0.2"], Ejection::default());
+    assert_eq!(known.unchecked(), ["http://10.0.0.2:80"]);
+    let passed = now + 2 * SLOW_START;
+    known.passed("http://10.0.0.2:80", passed);
+    assert_eq!(newness(&known, passed), [old, (false, true)]);
+    assert_eq!(newness(&known, passed + SLOW_START), [old, old]);
+    configure(&known, &["10.0.0.3", "10.0.0.4"], Ejection::default());
+    assert_eq!(newness(&known, now), [old, old], "all are new");
+    configure(&known, &["10.0.0.3", "10.0.0.5"], Ejection::default());
+    known.set_health_check(false);
+    assert_eq!(newness(&known, now), [old, (false, true)]);
+}
+
+#[test]
+fn the_first_addresses_of_a_name_are_as_new_as_it_and_later_ones_start_slowly() {
+    let (known, now) = (known(&["old"]), Instant::now());
+    known.set_health_check(true);
+    let resolve = |name: &str, numbers: &[u8]| {
+        let address = |n: &u8| SocketAddr::from(([10, 0, 0, *n], 80));
+        known.resolved(&endpoint(name), numbers.iter().map(address).collect(), now);
+    };
+    resolve("old", &[1]);
+    resolve("old", &[1, 2]);
+    configure(&known, &["old", "new"], Ejection::default());
+    resolve("new", &[3, 4]);
+    let (old, starting, waiting) = ((false, false), (false, true), (true, true));
+    assert_eq!(newness(&known, now), [old, starting, waiting, waiting]);
+    known.passed("http://new:80", now);
+    assert_eq!(newness(&known, now), [old, starting, starting, starting]);
+}
+
+#[test]
 fn at_most_half_are_ejected() {
-    let known = known(&["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4"]);
+    let known = known_by_file(&["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4"]);
     let now = Instant::now();
     for at in 0..4 {
         fail(&known, at, 9, now);

@@ -32,7 +32,6 @@ use crate::{
         reset_on_close::{Owes, ResetOnClose},
         stalled::Wanted,
     },
-    clock,
     limits::{
         H2_BACKEND_WINDOW, H2_SEND_BUFFER, H2_STREAM_WINDOW, MAX_BUFFER_BYTES,
         response_buffer_bytes, response_list_bytes,
@@ -296,7 +295,8 @@ impl Pool {
                 }
                 Err(_) => failed = ConnectError::Timeout(each),
             }
-            addresses.refused(target, clock::instant());
+            addresses.refused(target);
+            self.count_failure(target);
         }
         Err(failed)
     }

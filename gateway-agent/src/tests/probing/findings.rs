@@ -152,6 +152,15 @@ fn an_agent_looks_by_itself_whether_what_it_ejected_is_back() {
 }
 
 #[test]
+fn an_agent_checks_a_new_endpoint_itself_until_it_has_passed() {
+    let mut rig = Rig::connected();
+    rig.findings.set_unchecked([target(2)].into());
+    assert_eq!(rig.ports(), [url(2)]);
+    rig.findings.set_unchecked([].into());
+    assert_eq!(rig.ports(), [""; 0]);
+}
+
+#[test]
 fn an_agent_with_a_file_of_its_own_is_alone_from_the_start() {
     assert_eq!(Rig::new(true).ports().len(), 3);
     let mut waiting = Rig::new(false);

@@ -195,6 +195,43 @@ async fn alone_an_agent_leaves_out_what_its_own_probes_find_dead_but_never_all()
 }
 
 #[tokio::test]
+async fn an_endpoint_that_is_added_while_it_starts_gets_no_request_before_it_passes_a_check() {
+    let (old, new) = (Checked::start().await, Checked::start().await);
+    new.answer(503);
+    let settings = "path: /ready, interval: 100ms, timeout: 100ms, fall: 10";
+    let dir = tempfile::tempdir().expect("a directory");
+    let agent = alone(dir.path(), &fleet(&[old.address], settings));
+    let both = fleet(&[old.address, new.address], settings);
+    std::fs::write(dir.path().join("fleet.yaml"), both).expect("written");
+    let awaits = async |check: bool| {
+        eventually("a new endpoint", &agent, |state| {
+            let endpoints = state["backends"][0]["endpoints"].as_array();
+            endpoints.into_iter().flatten().any(|endpoint| {
+                endpoint["address"] == new.address.to_string()
+                    && endpoint["awaits_health_check"] == check
+                    && endpoint["slow_start_for_ms"].is_u64()
+            })
+        })
+        .await;
+    };
+    let ask = async || assert_eq!(get(agent.listen, "GET", "/").await.0, 200);
+    awaits(true).await;
+    for _ in 0..100 {
+        ask().await;
+    }
+    assert_eq!(new.requests(), 0);
+    new.answer(200);
+    awaits(false).await;
+    test_support::within("it gets a request", async {
+        while new.requests() == 0 {
+            ask().await;
+        }
+    })
+    .await;
+    agent.stop().await;
+}
+
+#[tokio::test]
 async fn a_region_without_a_healthy_endpoint_leaves_its_requests_to_the_next_and_has_them_back() {
     let (east, west) = (Checked::start().await, Checked::start().await);
     let settings = "path: /ready, interval: 100ms, timeout: 100ms, rise: 1, fall: 2";

@@ -56,19 +56,19 @@ impl Same {
     }
 }
 
-fn fleet(endpoints: &[String], settings: &str) -> String {
+pub(super) fn fleet(endpoints: &[String], settings: &str) -> String {
     format!(
         "pops: {{p: {{region_order: [r]}}}}\nservices:\n  s:\n    routes: [{{path_prefix: /}}]\n    \
          backends: {{r: {{endpoints: {endpoints:?}}}}}\n    {settings}"
     )
 }
 
-fn url(endpoint: &Same) -> String {
+pub(super) fn url(endpoint: &Same) -> String {
     format!("http://{}", endpoint.address)
 }
 
 /// Makes requests one after another on one connection, and counts good answers.
-async fn ask(rig: &Rig, requests: usize) -> usize {
+pub(super) async fn ask(rig: &Rig, requests: usize) -> usize {
     let mut client = rig.client().await;
     let mut good = 0;
     for _ in 0..requests {
@@ -90,9 +90,9 @@ async fn an_endpoint_that_fails_five_times_in_a_row_is_left_out() {
     let bad = Same::start(StatusCode::INTERNAL_SERVER_ERROR).await;
     let good = Same::start(StatusCode::OK).await;
     let rig = Rig::start(&fleet(&[url(&bad), url(&good)], ""));
-    let answered = ask(&rig, 200).await;
+    let answered = ask(&rig, 600).await;
     assert_eq!(bad.requests(), 5);
-    assert_eq!((answered, good.requests()), (195, 195));
+    assert_eq!((answered, good.requests()), (595, 595));
     assert_eq!(rig.count("r", Tally::Http5xx), 5);
 }
 
@@ -130,19 +130,16 @@ async fn one_client_keeps_to_one_endpoint_where_that_is_wanted() {
 }
 
 #[tokio::test]
-async fn an_overload_ejects_nobody_and_neither_does_zero() {
-    for (status, settings) in [
-        (StatusCode::SERVICE_UNAVAILABLE, ""),
-        (
-            StatusCode::INTERNAL_SERVER_ERROR,
-            "ejection: {consecutive_failures: 0}",
-        ),
-    ] {
+async fn zero_failures_in_a_row_eject_nobody() {
+    let settings = "ejection: {consecutive_failures: 0}";
+    for status in [StatusCode::SERVICE_UNAVAILABLE, StatusCode::BAD_GATEWAY] {
         let bad = Same::start(status).await;
         let good = Same::start(StatusCode::OK).await;
         let rig = Rig::start(&fleet(&[url(&bad), url(&good)], settings));
-        ask(&rig, 100).await;
-        assert!(bad.requests() > 10, "{status}: {}", bad.requests());
+        while bad.requests() < 12 {
+            ask(&rig, 10).await;
+            assert_eq!(super::siblings::ejected(&rig), [], "{status}");
+        }
     }
 }
 
@@ -205,6 +202,30 @@ async fn a_name_is_served_by_whichever_of_its_addresses_listens() {
 }
 
 #[tokio::test]
+async fn a_failed_connection_has_its_name_looked_up_before_its_turn() {
+    let good = Same::start(StatusCode::OK).await;
+    let url = format!("http://localhost:{}", good.address.port());
+    let started = std::time::Instant::now();
+    let rig = Rig::start(&fleet(&[url], ""));
+    rig.resolved("r").await;
+    // Bound, so that nobody else listens there.
+    let old = tokio::net::TcpSocket::new_v4().expect("a socket");
+    old.bind(super::rig::local()).expect("a port");
+    let old = old.local_addr().map(|address| (address, old));
+    let (old, _socket) = old.expect("an address");
+    let addresses = &rig.backend("r").live.addresses;
+    let name = addresses.targets()[0].endpoint.clone();
+    addresses.resolved(&name, vec![old], started);
+    within(async {
+        while ask(&rig, 1).await == 0 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    })
+    .await;
+    assert!(started.elapsed() < Duration::from_secs(10), "its turn");
+}
+
+#[tokio::test]
 async fn a_black_holed_endpoint_costs_few_requests() {
     // A full backlog: it takes no connection and refuses none.
     let hole = tokio::net::TcpSocket::new_v4().expect("a socket");
@@ -223,7 +244,7 @@ async fn a_black_holed_endpoint_costs_few_requests() {
     let good = Same::start(StatusCode::OK).await;
     let settings = "timeouts: {connect: 50ms}\n    retry: {}";
     let rig = Rig::start(&fleet(&[format!("http://{address}"), url(&good)], settings));
-    assert_eq!(ask(&rig, 200).await, 200, "nobody noticed");
+    assert_eq!(ask(&rig, 600).await, 600, "nobody noticed");
     assert_eq!(rig.count("r", Tally::Retry), 5);
     assert_eq!(rig.count("r", Tally::Connect), 0, "the other one had them");
 }

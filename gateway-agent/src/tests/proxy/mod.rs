@@ -26,6 +26,7 @@ mod retries;
 mod rig;
 mod room;
 mod routing;
+mod siblings;
 mod standing;
 mod steering;
 mod streams;

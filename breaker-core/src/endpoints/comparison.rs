@@ -1,0 +1,203 @@
+//! Whether an endpoint fails or refuses clearly more often than its siblings, and whether its
+//! ejection then helps.
+//!
+//! A comparison begins with an error. From then on the endpoint's requests are counted beside
+//! those of its siblings, so both are of the same time and a trouble that all share makes no
+//! difference. It ends when the endpoint is not clearly worse, or when chance cannot explain that
+//! it is. No clock takes part: it needs the same few errors at any rate of requests.
+
+use std::time::Duration;
+
+use super::{
+    Ending, MORE_OFTEN, SLOWER,
+    ejection::{Ejection, EjectionReason},
+    peak_ewma::FLOOR,
+};
+
+/// An endpoint with a lower share of errors is worth more than it costs.
+const LEAST_SHARE: f64 = 0.1;
+
+/// The log-likelihood ratio that rules out chance: among equal endpoints it is reached less than
+/// once in ten million requests.
+const CERTAIN: f64 = 17.0;
+
+/// An ejection ends when the siblings have served so many requests badly, beyond the share at
+/// which they would still be clearly better.
+const TOLERATED: f64 = 5.0;
+
+/// Requests that have ended.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Totals {
+    requests: u64,
+    /// Failed, refused or abandoned.
+    lost: u64,
+}
+
+impl Totals {
+    /// After one more request.
+    #[inline]
+    #[must_use]
+    pub const fn with(self, ending: Ending) -> Self {
+        Self {
+            requests: self.requests + 1,
+            lost: self.lost + ending.is_lost() as u64,
+        }
+    }
+
+    const fn without(self, part: Self) -> Self {
+        Self {
+            requests: self.requests.saturating_sub(part.requests),
+            lost: self.lost.saturating_sub(part.lost),
+        }
+    }
+
+    fn share(self) -> f64 {
+        self.lost as f64 / self.requests.max(1) as f64
+    }
+
+    /// The logarithm of the likelihood of these counts at their own share.
+    fn likelihood(self) -> f64 {
+        let term = |count: u64| match count {
+            0 => 0.0,
+            _ => count as f64 * (count as f64 / self.requests as f64).ln(),
+        };
+        term(self.lost) + term(self.requests.saturating_sub(self.lost))
+    }
+}
+
+/// One endpoint beside its siblings. The default is a comparison that has not begun.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Comparison {
+    /// The totals of the whole backend when it began.
+    before: Totals,
+    own: Totals,
+    failed: u64,
+    refused: u64,
+    served: u64,
+    /// For the headers of those served, together.
+    waited: Duration,
+}
+
+impl Comparison {
+    /// Whether the endpoint is being compared.
+    #[inline]
+    pub const fn has_begun(&self) -> bool {
+        self.own.requests > 0
+    }
+
+    /// Adds a request of the endpoint. `all`: the backend's totals without that request.
+    #[inline]
+    pub fn add(&mut self, ending: Ending, all: Totals) {
+        if self.has_begun() {
+            self.count(ending);
+            let (own, siblings) = (self.errors().share(), self.siblings(all.with(ending)));
+            if own >= LEAST_SHARE && own > MORE_OFTEN * siblings.share() {
+                return;
+            }
+            *self = Self::default();
+        }
+        if ending.is_error() {
+            self.before = all;
+            self.count(ending);
+        }
+    }
+
+    fn count(&mut self, ending: Ending) {
+        self.own = self.own.with(ending);
+        match ending {
+            Ending::Served(waited) => {
+                self.served += 1;
+                self.waited = self.waited.saturating_add(waited.max(FLOOR));
+            }
+            Ending::Failed => self.failed += 1,
+            Ending::Refused => self.refused += 1,
+            Ending::ClientError | Ending::Abandoned => {}
+        }
+    }
+
+    /// Its requests, of which only errors count as lost: callers also leave an endpoint that
+    /// pauses for a moment, and the balancer avoids that one for no longer than it must.
+    const fn errors(&self) -> Totals {
+        Totals {
+            requests: self.own.requests,
+            lost: self.failed + self.refused,
+        }
+    }
+
+    const fn siblings(&self, all: Totals) -> Totals {
+        all.without(self.before).without(self.own)
+    }
+
+    /// Why the endpoint is to be ejected, if it is. It takes at least as many errors as the
+    /// settings ask for in a row.
+    pub fn verdict(&self, all: Totals, settings: &Ejection) -> Option<EjectionReason> {
+        let (own, siblings) = (self.errors(), self.siblings(all));
+        let least = u64::from(settings.consecutive_failures);
+        if least == 0 || own.lost < least || own.share() <= MORE_OFTEN * siblings.share() {
+            return None;
+        }
+        let together = Totals {
+            requests: own.requests + siblings.requests,
+            lost: own.lost + siblings.lost,
+        };
+        let ratio = own.likelihood() + siblings.likelihood() - together.likelihood();
+        (ratio >= CERTAIN).then_some(match self.refused > self.failed {
+            true => EjectionReason::RefusesMoreOften,
+            false => EjectionReason::FailsMoreOften,
+        })
+    }
+
+    /// Whether it serves most requests. A health check that passes is then no news.
+    pub const fn serves_most(&self) -> bool {
+        2 * self.served > self.own.requests
+    }
+
+    /// Its errors and the requests that its siblings lost, in words.
+    pub fn describe(&self, all: Totals) -> String {
+        let (own, siblings) = (self.errors(), self.siblings(all));
+        format!(
+            "{} of {} requests, its siblings {} of {}",
+            own.lost, own.requests, siblings.lost, siblings.requests
+        )
+    }
+
+    /// The review of an ejection that begins now. An endpoint that was not compared is taken to
+    /// serve nothing.
+    pub fn review(&self) -> Review {
+        let errors = match self.has_begun() {
+            true => self.errors().share(),
+            false => 1.0,
+        };
+        // The fewer requests it serves, the longer it is worth waiting for a sibling.
+        let served = self.served as f64;
+        let slow = SLOWER * self.waited.as_secs_f64() / served * self.own.requests as f64 / served;
+        Review {
+            allowed: errors / MORE_OFTEN,
+            slow: Duration::try_from_secs_f64(slow).unwrap_or(Duration::MAX),
+            excess: 0.0,
+        }
+    }
+}
+
+/// Checks an ejection by its effect: do the siblings, with the load of the ejected endpoint,
+/// still serve clearly better than it did?
+#[derive(Debug, Clone, Copy)]
+pub struct Review {
+    /// The share of requests that they may serve badly.
+    allowed: f64,
+    /// An answer that takes longer is served badly.
+    slow: Duration,
+    /// Requests served badly beyond that share. Good times earn no credit.
+    excess: f64,
+}
+
+impl Review {
+    /// Adds a request of a sibling. Returns whether the ejection still helps.
+    #[inline]
+    pub fn add(&mut self, ending: Ending) -> bool {
+        let is_slow = matches!(ending, Ending::Served(waited) if waited > self.slow);
+        let bad = f64::from(u8::from(is_slow || ending.is_lost()));
+        self.excess = (self.excess + bad - self.allowed).max(0.0);
+        self.excess < TOLERATED
+    }
+}

@@ -1,0 +1,234 @@
+//! The rules together: one balancer in front of endpoints that behave as a test says.
+
+use std::time::Duration;
+
+use super::{
+    Ending::{self, Abandoned, ClientError, Failed, Refused, Served},
+    choice::cheaper_of_two,
+    comparison::{Comparison, Totals},
+    cost::{Cost, Misses, SLOW_START},
+    ejection::{Ejection, EjectionReason},
+    peak_ewma::PeakEwma,
+};
+
+const MS: Duration = Duration::from_millis(1);
+const GOOD: Ending = Served(Duration::from_millis(10));
+
+#[derive(Clone, Copy, Default)]
+struct Endpoint {
+    latency: PeakEwma,
+    misses: Misses,
+    comparison: Comparison,
+    in_flight: u32,
+    /// What is left of its slow start, throughout.
+    starting: Duration,
+    requests: usize,
+    errors: usize,
+    /// Its first verdict, and its errors until then. It stays in use.
+    verdict: Option<(EjectionReason, usize)>,
+}
+
+/// Sends a request every millisecond. `ends` gets an endpoint's place, the request's number and
+/// a number in [0, 1). Errors are immediate, and callers leave after 10 ms.
+fn run(
+    mut endpoints: Vec<Endpoint>,
+    requests: u32,
+    ends: impl Fn(usize, u32, f64) -> Ending,
+) -> Vec<Endpoint> {
+    let places = Vec::from_iter(0..endpoints.len());
+    let mut running: Vec<(Duration, usize, Ending)> = Vec::new();
+    let (mut all, mut dice) = (Totals::default(), 0x9e37_79b9_7f4a_7c15_u64);
+    let mut roll = || {
+        dice ^= dice << 13;
+        dice ^= dice >> 7;
+        dice ^= dice << 17;
+        dice
+    };
+    for step in 0..requests {
+        let now = step * MS;
+        for (_, at, ending) in running.extract_if(.., |(end, ..)| *end <= now) {
+            let endpoint = &mut endpoints[at];
+            endpoint.in_flight -= 1;
+            endpoint.misses = endpoint.misses.with(ending);
+            endpoint.comparison.add(ending, all);
+            all = all.with(ending);
+            if let Served(waited) = ending {
+                endpoint.latency = endpoint.latency.with(waited, now);
+            } else if ending.is_error() {
+                endpoint.errors += 1;
+                let reason = endpoint.comparison.verdict(all, &Ejection::default());
+                let verdict = reason.map(|reason| (reason, endpoint.errors));
+                endpoint.verdict = endpoint.verdict.or(verdict);
+            }
+        }
+        let cost = |at: &usize| {
+            let e = &endpoints[*at];
+            Cost::new(e.latency, e.misses, e.in_flight).starting(e.starting)
+        };
+        let at = *cheaper_of_two(&places, cost, roll()).expect("an endpoint");
+        let ending = ends(at, step, (roll() >> 11) as f64 / (1_u64 << 53) as f64);
+        let takes = match ending {
+            Served(waited) => waited,
+            Abandoned => 10 * MS,
+            _ => Duration::ZERO,
+        };
+        endpoints[at].requests += 1;
+        endpoints[at].in_flight += 1;
+        running.push((now + takes, at, ending));
+    }
+    endpoints
+}
+
+fn equals(count: usize) -> Vec<Endpoint> {
+    vec![Endpoint::default(); count]
+}
+
+fn requests(endpoints: &[Endpoint]) -> Vec<usize> {
+    endpoints.iter().map(|e| e.requests).collect()
+}
+
+fn ejected(endpoints: &[Endpoint]) -> Vec<usize> {
+    Vec::from_iter((0..endpoints.len()).filter(|at| endpoints[*at].verdict.is_some()))
+}
+
+/// The comparison of an endpoint whose requests ended so, beside siblings that serve.
+fn compared(endings: &[Ending]) -> Comparison {
+    let (mut comparison, mut all) = (Comparison::default(), Totals::default());
+    for ending in endings {
+        comparison.add(*ending, all);
+        all = all.with(*ending).with(GOOD);
+    }
+    comparison
+}
+
+#[test]
+fn equals_get_the_same() {
+    let got = requests(&run(equals(4), 1000, |_, _, _| GOOD));
+    assert!(got.iter().all(|n| (200..300).contains(n)), "{got:?}");
+}
+
+#[test]
+fn a_slow_endpoint_gets_clearly_fewer_requests() {
+    let takes = [10, 10, 100];
+    let got = requests(&run(equals(3), 1000, |at, _, _| Served(takes[at] * MS)));
+    assert!((1..70).contains(&got[2]), "{got:?}");
+}
+
+#[test]
+fn an_endpoint_without_good_answers_gets_few_requests_however_quick_it_is() {
+    for ending in [Failed, Refused, ClientError, Abandoned] {
+        let ends = |at, _, _| if at == 0 { ending } else { GOOD };
+        let got = requests(&run(equals(3), 3000, ends));
+        assert!((30..180).contains(&got[0]), "{ending:?}: {got:?}");
+    }
+}
+
+#[test]
+fn quick_errors_get_no_more_than_an_even_share_also_among_errors_that_all_have() {
+    for (own, shared) in [(0.33, 0.0), (1.0, 0.3), (1.0, 0.75)] {
+        let ends = |at, _, luck| match luck < if at == 0 { own } else { shared } {
+            true => Refused,
+            false => GOOD,
+        };
+        let got = requests(&run(equals(3), 9000, ends));
+        assert!(got[0] < 3150, "{own} beside {shared}: {got:?}");
+    }
+}
+
+#[test]
+fn an_endpoint_that_refuses_everything_is_ejected_after_a_few_requests() {
+    for count in [2, 3, 8] {
+        let ends = |at, _, _| if at == 0 { Refused } else { GOOD };
+        let endpoints = run(equals(count), 1000, ends);
+        assert_eq!(ejected(&endpoints), [0]);
+        let (reason, errors) = endpoints[0].verdict.expect("it is ejected");
+        assert_eq!(reason, EjectionReason::RefusesMoreOften);
+        assert!((5..=8).contains(&errors), "of {count}: {errors}");
+    }
+}
+
+#[test]
+fn one_of_five_that_fails_a_third_is_ejected_also_among_other_errors() {
+    for (shared, most) in [(0.0, 15), (0.02, 30)] {
+        let ends = |at, _, luck| match luck < if at == 0 { 0.33 } else { shared } {
+            true => Failed,
+            false => GOOD,
+        };
+        let endpoints = run(equals(5), 3000, ends);
+        assert_eq!(ejected(&endpoints), [0]);
+        let (reason, errors) = endpoints[0].verdict.expect("it is ejected");
+        assert_eq!(reason, EjectionReason::FailsMoreOften);
+        assert!(errors <= most, "beside {shared}: {errors}");
+    }
+}
+
+#[test]
+fn errors_that_all_share_eject_nobody_and_move_no_load() {
+    for count in [2, 5] {
+        for share in [0.01, 0.15, 0.3, 0.6, 0.9] {
+            let ends = |_, _, luck| if luck < share { Refused } else { GOOD };
+            let endpoints = run(equals(count), 200_000, ends);
+            assert_eq!(ejected(&endpoints), [0; 0], "{share} of {count}");
+            let got = requests(&endpoints);
+            assert!(got.iter().all(|n| n * count > 180_000), "{share}: {got:?}");
+        }
+    }
+}
+
+#[test]
+fn blips_of_all_endpoints_eject_nobody() {
+    for lasts in [5, 30, 300] {
+        let ends = |_, step, _| if step % 1000 < lasts { Failed } else { GOOD };
+        assert_eq!(ejected(&run(equals(3), 200_000, ends)), [0; 0], "{lasts}");
+    }
+}
+
+#[test]
+fn callers_that_leave_eject_nobody() {
+    let ends = |at, step, _| match at {
+        0 if step % 50 == 0 => Failed,
+        0 => Abandoned,
+        _ => GOOD,
+    };
+    assert_eq!(ejected(&run(equals(3), 10_000, ends)), [0; 0]);
+}
+
+#[test]
+fn a_new_endpoint_gets_more_as_its_slow_start_goes_on_though_it_is_slow() {
+    let got = |left, takes: [u32; 3]| {
+        let mut endpoints = equals(3);
+        endpoints[0].starting = left;
+        run(endpoints, 3000, |at, _, _| Served(takes[at] * MS))[0].requests
+    };
+    assert!((30..180).contains(&got(SLOW_START, [10, 10, 10])));
+    assert!((450..900).contains(&got(SLOW_START / 2, [10, 10, 10])));
+    assert!(got(SLOW_START / 2, [10, 1, 1]) > 100, "it must get warm");
+    let relief = got(SLOW_START, [10, 300, 300]);
+    assert!(relief > 1000, "its siblings have a queue: {relief}");
+}
+
+#[test]
+fn endpoints_that_are_all_new_get_the_same() {
+    let mut endpoints = equals(3);
+    endpoints.iter_mut().for_each(|e| e.starting = SLOW_START);
+    let got = requests(&run(endpoints, 900, |_, _, _| GOOD));
+    assert!(got.iter().all(|n| (250..350).contains(n)), "{got:?}");
+}
+
+#[test]
+fn an_ejection_ends_when_the_siblings_do_no_better() {
+    let lasts = |comparison: Comparison, siblings: &[Ending]| {
+        let mut review = comparison.review();
+        let endings = siblings.iter().cycle().take(1000);
+        endings.take_while(|ending| review.add(**ending)).count()
+    };
+    let (dead, flaky) = (compared(&[Failed; 5]), compared(&[Failed, GOOD, GOOD]));
+    let queued = Served(100 * MS);
+    assert_eq!(lasts(dead, &[Failed]), 9);
+    assert_eq!(lasts(dead, &[GOOD, GOOD, Failed]), 1000);
+    assert_eq!(lasts(dead, &[queued]), 1000, "late is better than never");
+    assert_eq!(lasts(flaky, &[GOOD, ClientError]), 1000);
+    for bad in [queued, Refused, Abandoned] {
+        assert!(lasts(flaky, &[GOOD, bad]) < 20, "{bad:?}");
+    }
+}

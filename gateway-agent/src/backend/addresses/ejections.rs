@@ -1,0 +1,177 @@
+//! Which addresses are ejected, and their failures in a row.
+
+use std::{
+    sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use breaker_core::endpoints::ejection::{EjectionReason, EjectionRecord};
+use fleet_config::Ejection;
+
+use super::{Addresses, TargetAddress};
+
+/// [`Ejections::reason`] is a place in this.
+const REASONS: [EjectionReason; 3] = [
+    EjectionReason::FailuresInARow,
+    EjectionReason::FailsMoreOften,
+    EjectionReason::RefusesMoreOften,
+];
+
+/// One address's part. Times are milliseconds since [`Addresses::start`].
+#[derive(Debug, Default)]
+pub(super) struct Ejections {
+    /// Failures in a row.
+    failures: AtomicU32,
+    /// When it last failed; 0: never.
+    failed_ms: AtomicU64,
+    /// See [`EjectionRecord`].
+    since_ms: AtomicU64,
+    until_ms: AtomicU64,
+    times: AtomicU32,
+    /// Of the last ejection.
+    reason: AtomicU8,
+    /// It served most requests when it was last ejected, so health checks pass anyway.
+    served_most: AtomicBool,
+    /// A health check ended its last ejection, and no request has succeeded since then.
+    vouched: AtomicBool,
+}
+
+impl Ejections {
+    fn record(&self) -> EjectionRecord {
+        let time = |millis: &AtomicU64| Duration::from_millis(millis.load(Relaxed));
+        let times = self.times.load(Relaxed);
+        EjectionRecord::new(time(&self.since_ms), time(&self.until_ms), times)
+    }
+
+    fn set_record(&self, record: EjectionRecord) {
+        self.times.store(record.times, Relaxed);
+        self.since_ms.store(millis(record.since), Relaxed);
+        self.until_ms.store(millis(record.until), Relaxed);
+    }
+}
+
+impl TargetAddress {
+    /// Why it was last ejected.
+    pub(crate) fn ejection_reason(&self) -> EjectionReason {
+        REASONS[usize::from(self.ejections.reason.load(Relaxed))]
+    }
+
+    /// Its ejections so far.
+    pub(crate) fn ejection_record(&self) -> EjectionRecord {
+        self.ejections.record()
+    }
+}
+
+impl Addresses {
+    /// The settings of ejections.
+    pub(crate) fn ejection(&self) -> Ejection {
+        **self.ejection.load()
+    }
+
+    /// A request to it succeeded.
+    pub(crate) fn succeeded(&self, target: &TargetAddress) {
+        let own = &target.ejections;
+        // Read first: a write would slow down other cores.
+        if own.failures.load(Relaxed) > 0 || own.vouched.load(Relaxed) {
+            own.failures.store(0, Relaxed);
+            own.vouched.store(false, Relaxed);
+        }
+    }
+
+    /// A request or a connection to it failed. Returns whether it is to be ejected for its
+    /// failures in a row.
+    pub(crate) fn failed(&self, target: &TargetAddress, now: Instant) -> bool {
+        let (settings, now) = (self.ejection(), self.since_start(now));
+        let own = &target.ejections;
+        if !settings.counts_failure(own.record(), now) {
+            return false;
+        }
+        own.failed_ms.store(millis(now).max(1), Relaxed);
+        let failures = own.failures.fetch_add(1, Relaxed).saturating_add(1);
+        let shares_trouble = |other: &TargetAddress| {
+            let failed_ms = other.ejections.failed_ms.load(Relaxed);
+            let is_in_use = !other.ejections.record().is_ejected(now);
+            let is_sibling = !std::ptr::eq(other, target);
+            let lately = settings.shares_trouble(Duration::from_millis(failed_ms), now);
+            is_sibling && is_in_use && failed_ms > 0 && lately
+        };
+        settings.is_due(failures)
+            && !(settings.heeds_siblings(EjectionReason::FailuresInARow)
+                && self.targets.load().iter().any(|t| shares_trouble(t)))
+    }
+
+    /// Ejects it, if there is room. Returns for how long. `served_most`: health checks are no
+    /// news about it.
+    pub(crate) fn eject(
+        &self,
+        target: &TargetAddress,
+        (reason, served_most): (EjectionReason, bool),
+        now: Instant,
+    ) -> Option<Duration> {
+        let _alone = self.ejecting.try_lock().ok()?;
+        if self.ejected_for(target, now).is_some() {
+            return None;
+        }
+        let (settings, targets) = (self.ejection(), self.targets.load());
+        let time = self.since_start(now);
+        let room = settings.room(targets.as_slice(), |t| t.ejections.record(), time)?;
+        if let Some(other) = room.restore {
+            self.take_back(other, now);
+        }
+        let own = &target.ejections;
+        let place = REASONS.iter().position(|known| *known == reason);
+        own.reason.store(place.unwrap_or_default() as u8, Relaxed);
+        let in_a_row = reason == EjectionReason::FailuresInARow;
+        own.served_most.store(served_most && !in_a_row, Relaxed);
+        let failures = if in_a_row { settings.probation() } else { 0 };
+        own.failures.store(failures, Relaxed);
+        let record = own.record().ejected(time, &settings);
+        own.set_record(record);
+        self.changed();
+        record.left(time)
+    }
+
+    /// Ends an ejection that does not help, without probation. Returns whether it still lasted.
+    pub(crate) fn end_ejection(&self, target: &TargetAddress, now: Instant) -> bool {
+        let lasts = self.ejected_for(target, now).is_some();
+        if lasts {
+            target.ejections.failures.store(0, Relaxed);
+            self.take_back(target, now);
+        }
+        lasts
+    }
+
+    /// It passed a health check, which ends its ejection, unless requests have shown that checks
+    /// say nothing about them.
+    pub(super) fn vouch_for(&self, target: &TargetAddress, now: Instant) {
+        let own = &target.ejections;
+        let is_no_news = own.vouched.load(Relaxed) || own.served_most.load(Relaxed);
+        let time = self.since_start(now);
+        if own.record().ends_by_check(is_no_news, time) {
+            own.vouched.store(true, Relaxed);
+            self.take_back(target, now);
+            let endpoint = &target.endpoint;
+            tracing::info!(%endpoint, "a health check passed: it is used again");
+        }
+    }
+
+    fn take_back(&self, target: &TargetAddress, now: Instant) {
+        let now = millis(self.since_start(now));
+        target.ejections.until_ms.store(now, Relaxed);
+        self.changed();
+    }
+
+    /// Endpoints with an address that is ejected.
+    pub(crate) fn ejected(&self, now: Instant) -> Vec<String> {
+        self.those(|target| self.ejected_for(target, now).is_some())
+    }
+
+    /// The rest of its ejection, if it is ejected.
+    pub(crate) fn ejected_for(&self, target: &TargetAddress, now: Instant) -> Option<Duration> {
+        target.ejections.record().left(self.since_start(now))
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    time.as_millis() as u64
+}

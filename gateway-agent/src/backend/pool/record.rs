@@ -1,0 +1,183 @@
+//! What one core learns of an endpoint from its requests, and the ejections that follow.
+//!
+//! Each core counts for itself, so a good answer writes nothing that others read. An ejection
+//! holds for all cores, and the one that made it reviews it.
+
+use std::{
+    cell::{Cell, RefCell},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use breaker_core::{
+    endpoints::{
+        Ending,
+        comparison::{Comparison, Review, Totals},
+        cost::{Cost, Misses},
+        ejection::EjectionReason,
+        peak_ewma::PeakEwma,
+    },
+    shed::ShedKey,
+};
+
+use super::Pool;
+use crate::{backend::addresses::TargetAddress, clock};
+
+/// One endpoint's requests on one core.
+#[derive(Debug, Default)]
+pub(super) struct Record {
+    latency: Cell<PeakEwma>,
+    misses: Cell<Misses>,
+    comparison: RefCell<Comparison>,
+    /// Of the request that was just given this endpoint.
+    next_caller: Cell<Caller>,
+    /// Callers whose refusal the comparison has counted.
+    refused_callers: Cell<u64>,
+}
+
+/// A caller that affinity keeps at one endpoint, as one of 64 bits; the default is any other.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Caller(Option<u8>);
+
+/// The requests of all of a backend's endpoints on one core.
+#[derive(Debug, Default)]
+pub(crate) struct Siblings {
+    totals: Cell<Totals>,
+    /// At most one for each ejected address.
+    reviews: RefCell<Vec<Ejected>>,
+}
+
+/// An ejection that this core made.
+#[derive(Debug)]
+struct Ejected {
+    target: Arc<TargetAddress>,
+    /// Tells it from a later one.
+    since: Duration,
+    review: Review,
+}
+
+impl Pool {
+    /// Its cost for this core. `now` is the time since the backend's start.
+    pub(crate) fn cost(&self, now: Duration) -> Cost {
+        let (latency, misses) = (self.record.latency.get(), self.record.misses.get());
+        Cost::new(latency, misses, self.in_flight.get()).starting(self.target.slow_start_left(now))
+    }
+
+    /// The request that enters next was given this endpoint by affinity.
+    pub(crate) fn picked_for(&self, key: ShedKey) {
+        let bit = key.place(key, 0) * f64::from(u64::BITS);
+        let caller = Caller(Some(bit as u8 % u64::BITS as u8));
+        self.record.next_caller.set(caller);
+    }
+
+    pub(super) fn take_caller(&self) -> Caller {
+        self.record.next_caller.take()
+    }
+
+    /// What a refusal of this caller says about the endpoint. Siblings never see a caller that
+    /// keeps to one endpoint, so its refusals count once: they may be for its own limit.
+    pub(super) fn refusal_of(&self, caller: Caller) -> Ending {
+        let bit = caller.0.map_or(0, |bit| 1 << bit);
+        let counted = match self.record.comparison.borrow().has_begun() {
+            true => self.record.refused_callers.get(),
+            false => 0,
+        };
+        self.record.refused_callers.set(counted | bit);
+        match counted & bit {
+            0 => Ending::Refused,
+            _ => Ending::ClientError,
+        }
+    }
+
+    pub(super) fn waited_at_least(&self, waited: Duration, at: Duration) {
+        self.record.latency.update(|l| l.at_least(waited, at));
+    }
+
+    pub(super) fn answered(&self, waited: Duration, at: Duration) {
+        self.record.latency.update(|l| l.with(waited, at));
+    }
+
+    /// Counts a request that has ended, and ejects the endpoint if it is clearly worse than its
+    /// siblings.
+    pub(super) fn ended(&self, ending: Ending) {
+        let (record, all) = (&self.record, self.siblings.totals.get());
+        record.misses.update(|misses| misses.with(ending));
+        record.comparison.borrow_mut().add(ending, all);
+        let all = all.with(ending);
+        self.siblings.totals.set(all);
+        if !self.siblings.reviews.borrow().is_empty() {
+            self.review(ending);
+        }
+        if !ending.is_error() {
+            return;
+        }
+        let (addresses, now) = (&self.live.addresses, clock::instant());
+        if addresses.ejected_for(&self.target, now).is_some() {
+            // Sent before the ejection, or as a last resort. It comes back with a clean slate.
+            record.comparison.take();
+            return;
+        }
+        let comparison = *record.comparison.borrow();
+        if let Some(reason) = comparison.verdict(all, &addresses.ejection()) {
+            self.eject(&self.target, reason, now);
+        }
+    }
+
+    /// Counts a failure of its own address or of another of the same name, and ejects that after
+    /// too many in a row.
+    pub(super) fn count_failure(&self, target: &Arc<TargetAddress>) {
+        let now = clock::instant();
+        if self.live.addresses.failed(target, now) {
+            self.eject(target, EjectionReason::FailuresInARow, now);
+        }
+    }
+
+    fn eject(&self, target: &Arc<TargetAddress>, reason: EjectionReason, now: Instant) {
+        let addresses = &self.live.addresses;
+        let comparison = match self.is_of(target) {
+            true => *self.record.comparison.borrow(),
+            false => Comparison::default(),
+        };
+        let Some(lasts) = addresses.eject(target, (reason, comparison.serves_most()), now) else {
+            return;
+        };
+        if self.is_of(target) {
+            self.record.comparison.take();
+        }
+        if addresses.ejection().heeds_siblings(reason) {
+            self.siblings.reviews.borrow_mut().push(Ejected {
+                target: target.clone(),
+                since: target.ejection_record().since,
+                review: comparison.review(),
+            });
+        }
+        let (backend, endpoint, address) = (&self.live.name, &target.endpoint, target.address);
+        let (seconds, in_a_row) = (lasts.as_secs(), reason == EjectionReason::FailuresInARow);
+        let reason = reason.as_str();
+        if in_a_row {
+            tracing::warn!(%backend, %endpoint, ?address, seconds, reason, "an endpoint failed too often in a row and is left out");
+        } else {
+            let errors = comparison.describe(self.siblings.totals.get());
+            tracing::warn!(%backend, %endpoint, ?address, seconds, reason, errors, "an endpoint has more errors than its siblings and is left out");
+        }
+    }
+
+    /// Adds a request to the reviews of its siblings' ejections, and ends those that do not help.
+    fn review(&self, ending: Ending) {
+        let (addresses, now) = (&self.live.addresses, clock::instant());
+        let time = addresses.since_start(now);
+        self.siblings.reviews.borrow_mut().retain_mut(|ejected| {
+            let Ejected { target, since, review } = ejected;
+            let record = target.ejection_record();
+            if record.since != *since || !record.is_ejected(time) {
+                return false;
+            }
+            let helps = self.is_of(target) || review.add(ending);
+            if !helps && addresses.end_ejection(target, now) {
+                let (backend, endpoint) = (&self.live.name, &target.endpoint);
+                tracing::info!(%backend, %endpoint, address = ?target.address, "its siblings do no better: an endpoint is used again");
+            }
+            helps
+        });
+    }
+}
