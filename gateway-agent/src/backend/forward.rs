@@ -169,8 +169,7 @@ impl Failed {
             .filter(|again| hopeful && again.body().is_whole());
         let mut again = None;
         let kind = self.why.held_against_backend();
-        // A failed connection was counted for its address already.
-        if let Some(kind) = kind.filter(|kind| *kind != FailureKind::Connect) {
+        if let Some(kind) = kind {
             load.judge(OutcomeClass::Failure(kind));
             if kind == FailureKind::Timeout {
                 load.observe(waited, Instant::now());
