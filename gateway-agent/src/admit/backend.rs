@@ -214,6 +214,8 @@ impl Live {
         // Connections with other TLS settings, or without the case of field names, are not used
         // any more.
         let anew = !same || !same_case;
+        self.addresses
+            .set_health_check(service.health_check.is_some());
         self.addresses.configure(endpoints, service.ejection, anew);
     }
 }
