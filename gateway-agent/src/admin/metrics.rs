@@ -406,7 +406,7 @@ fn probes(control: &Control, page: &mut Page) {
         (
             "rampmeter_agent_ejected_endpoints",
             "gauge",
-            "Addresses of endpoints that are left out for their failures in a row.",
+            "Addresses of endpoints that are left out for failing or refusing.",
         ),
         |watched| {
             let (addresses, now) = (&watched.backend.live.addresses, clock::instant());

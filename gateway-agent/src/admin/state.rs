@@ -214,16 +214,20 @@ fn backend(control: &Control, watched: &Watched, now: Timestamp) -> Value {
     })
 }
 
-/// Every address, and how long it is still ejected.
+/// Every address: how long it is still ejected and why, and how new it is.
 fn endpoints(watched: &Watched) -> Vec<Value> {
     let (addresses, now) = (&watched.backend.live.addresses, clock::instant());
     let targets = addresses.targets();
     let endpoint = |target: &Arc<TargetAddress>| {
         let left = addresses.ejected_for(target, now);
+        let starting = target.slow_start_left(addresses.since_start(now));
         json!({
             "endpoint": target.endpoint.to_string(),
             "address": target.address.map(|address| address.to_string()),
             "ejected_for_ms": left.map(|left| left.as_millis() as u64),
+            "ejection_reason": left.map(|_| target.ejection_reason().as_str()),
+            "awaits_health_check": target.is_unchecked(),
+            "slow_start_for_ms": (!starting.is_zero()).then_some(starting.as_millis() as u64),
         })
     };
     targets.iter().map(endpoint).collect()
