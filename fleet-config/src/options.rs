@@ -4,7 +4,7 @@
 //! A new key of a service is a field of [`ServiceOptions`]. It is read in `sections.rs`, shown in
 //! `diff/options.rs` and described in docs/fleet.schema.json.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{Tuning, ids::ServiceName};
 
@@ -51,4 +51,9 @@ impl FleetOptions {
 pub struct ServiceOptions {
     /// Of its breakers.
     pub tuning: Tuning,
+    /// The file sets `timeouts.connect`.
+    pub fixed_connect: bool,
+    /// How long a request may wait while no endpoint takes a connection, up to
+    /// `timeouts.total`; `None`: not at all.
+    pub wait_for_endpoint: Option<Duration>,
 }

@@ -68,7 +68,9 @@ pub(crate) struct Settings {
 impl Settings {
     /// Reads the settings among `fields` on top of `self`.
     pub(crate) fn read(mut self, fields: &mut Fields<'_>) -> Self {
-        section(fields, "timeouts", |f| timeouts(f, &mut self.timeouts));
+        section(fields, "timeouts", |f| {
+            timeouts(f, &mut self.timeouts, &mut self.options);
+        });
         section(fields, "breaker", |f| {
             thresholds::read(f, &mut self.thresholds, &mut self.options.tuning);
         });
@@ -115,12 +117,13 @@ pub(crate) fn section<'a>(
     section.finish();
 }
 
-fn timeouts(fields: &mut Fields<'_>, out: &mut Timeouts) {
+fn timeouts(fields: &mut Fields<'_>, out: &mut Timeouts, options: &mut ServiceOptions) {
     if fields.read("total", &mut out.total, duration(ms(1)..=secs(3600))) {
         out.total_ends_bodies = true;
         out.call_headers = out.call_headers.min(out.total);
     }
-    part_of_total(fields, "connect", &mut out.connect, out.total, secs(300));
+    options.fixed_connect |=
+        part_of_total(fields, "connect", &mut out.connect, out.total, secs(300));
     let headers = &mut out.response_headers;
     if part_of_total(fields, "response_headers", headers, out.total, secs(3600)) {
         out.call_headers = out.response_headers;
@@ -131,6 +134,11 @@ fn timeouts(fields: &mut Fields<'_>, out: &mut Timeouts) {
         within_total(at, part, total).map(Some)
     });
     out.per_try = out.per_try.filter(|part| *part <= total);
+    let mut wait = options.wait_for_endpoint.unwrap_or_default();
+    fields.read("wait_for_endpoint", &mut wait, |at| {
+        within_total(at, duration(ms(0)..=secs(3600))(at)?, total)
+    });
+    options.wait_for_endpoint = Some(wait.min(total)).filter(|wait| !wait.is_zero());
 }
 
 /// A time-out that was written must not exceed the total; one that was not is

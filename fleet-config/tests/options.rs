@@ -65,3 +65,22 @@ fn a_latency_target_out_of_range_is_refused() {
     let errors = errors.expect_err("it is too long").to_string();
     assert!(errors.contains("breaker.latency_target"), "{errors}");
 }
+
+#[test]
+fn a_wait_for_an_endpoint_is_within_the_total_and_can_be_turned_off() {
+    let wait = |own| {
+        let options = file("timeouts: {wait_for_endpoint: 10s}", own).options;
+        options.of("a").wait_for_endpoint.map(|wait| wait.as_secs())
+    };
+    assert_eq!(wait(""), Some(10));
+    assert_eq!(wait("timeouts: {total: 4s}"), Some(4));
+    assert_eq!(wait("timeouts: {wait_for_endpoint: 0s}"), None);
+    FleetFile::parse(&text("", "timeouts: {wait_for_endpoint: 2m}"), "f").expect_err("too long");
+    assert_eq!(
+        changes("", "timeouts: {connect: 1s, wait_for_endpoint: 5s}"),
+        [
+            "~ services.a.timeouts.connect: 1s (default) → 1s",
+            "+ services.a.timeouts.wait_for_endpoint: 5s"
+        ]
+    );
+}

@@ -7,8 +7,15 @@ use crate::{options::ServiceOptions, units::show_duration};
 
 pub(super) fn add(options: &ServiceOptions, service: &mut Shown) {
     // Every field by name, so that a new one cannot be forgotten here.
-    let ServiceOptions { tuning } = options;
-    let durations = [("breaker", "latency_target", tuning.latency_target)];
+    let ServiceOptions {
+        tuning,
+        fixed_connect,
+        wait_for_endpoint,
+    } = options;
+    let durations = [
+        ("breaker", "latency_target", tuning.latency_target),
+        ("timeouts", "wait_for_endpoint", *wait_for_endpoint),
+    ];
     for (name, key, value) in durations {
         if let Some((section, value)) = section(service, name).zip(value) {
             section.insert(key.to_owned(), leaf(show_duration(value)));
@@ -18,6 +25,7 @@ pub(super) fn add(options: &ServiceOptions, service: &mut Shown) {
         ("breaker", "open_duration", tuning.fixed_open_duration),
         ("breaker", "half_open_max_trials", tuning.fixed_trials),
         ("breaker", "half_open_successes", tuning.fixed_successes),
+        ("timeouts", "connect", *fixed_connect),
     ];
     for (name, key, _) in fixed.into_iter().filter(|(.., fixed)| *fixed) {
         if let Some(shown) = section(service, name).and_then(|section| section.get_mut(key))
