@@ -7,6 +7,7 @@ use std::{
     collections::{BTreeMap, HashMap},
     rc::Rc,
     sync::Arc,
+    time::Duration,
 };
 
 use breaker_core::{
@@ -94,6 +95,10 @@ pub(crate) struct Table {
 pub(crate) struct Upstream {
     pub(crate) name: BackendName,
     pub(crate) timeouts: Timeouts,
+    /// The file limits the time for a connection: by `timeouts.connect` or `timeouts.per_try`.
+    pub(crate) fixed_connect: bool,
+    /// How long a request may wait while no endpoint takes a connection.
+    pub(crate) wait_for_endpoint: Option<Duration>,
     /// `None`: `max_retries` is 0.
     pub(crate) retries: Option<Rc<Retries>>,
     pub(crate) endpoints: Rc<Endpoints>,
@@ -110,8 +115,8 @@ pub(crate) struct Upstream {
 #[derive(Debug)]
 pub(crate) struct Retries {
     pub(crate) settings: Retry,
-    /// The service has `retry:`. Without it, only requests that were refused, or whose connection
-    /// failed, are sent again, and only elsewhere, which adds no load.
+    /// The service has `retry:`. Without it, only requests that were refused, that hang or whose
+    /// connection failed are sent again, and only elsewhere.
     pub(crate) configured: bool,
     /// There is another region.
     pub(crate) regions: bool,
@@ -127,12 +132,7 @@ impl Retries {
         left.then_some(&self.settings)
     }
 
-    /// Whether a refused request may go to another region after `nth` retries.
-    pub(crate) fn may_move(&self, nth: u32) -> bool {
-        self.regions && nth < self.settings.max_retries
-    }
-
-    /// Whether a request whose connection failed may be sent elsewhere after `nth` retries.
+    /// Whether a request may be sent elsewhere after `nth` retries.
     pub(crate) fn may_resend(&self, nth: u32) -> bool {
         nth < self.settings.max_retries
     }
@@ -269,9 +269,12 @@ fn upstreams(
     let upstream = |live: &Arc<Backend>| {
         let (service, backend) = config.backend(&live.name)?;
         let known = before.and_then(|table| table.upstream(live.index));
+        let options = snapshot.options.of(live.name.service());
         let upstream = Upstream {
             name: live.name.clone(),
             timeouts: service.timeouts,
+            fixed_connect: options.fixed_connect || service.timeouts.per_try.is_some(),
+            wait_for_endpoint: options.wait_for_endpoint,
             retries: retries.get(live.name.service()).cloned().flatten(),
             endpoints: match known {
                 Some(known) => known.endpoints.clone(),

@@ -34,6 +34,10 @@ use crate::{
     dice::{Dice, unit},
 };
 
+/// A call whose deadline is too short gets a trial lease only this soon before it lapses, when
+/// no other call wanted it. Its success still counts, and its deadline only returns the lease.
+const LEFT_OVER: Duration = Duration::from_millis(100);
+
 /// The gate of one core. Clones are cheap and share the core's counts.
 #[derive(Debug, Clone)]
 pub struct CoreGate {
@@ -105,6 +109,17 @@ impl CoreGate {
         started: Instant,
         make_room: MakeRoom<'_>,
     ) -> Result<Permit, Denied> {
+        self.admit_within(service, wish, (started, None), make_room)
+    }
+
+    /// The same for a caller whose deadline leaves so much time.
+    pub(crate) fn admit_within(
+        &self,
+        service: &Service,
+        wish: &Wish,
+        (started, time_left): (Instant, Option<Duration>),
+        make_room: MakeRoom<'_>,
+    ) -> Result<Permit, Denied> {
         let served = &service.cells[self.core];
         self.take_quota(service, wish, started)
             .inspect_err(|_| served.counts.count(Tally::OverQuota))
@@ -113,6 +128,7 @@ impl CoreGate {
         let way = service.way.load();
         let request = Asking {
             make_room,
+            time_left,
             ..self.asking(service, &way, wish, started)
         };
         let admitted = match &way.course {
@@ -149,6 +165,7 @@ impl CoreGate {
             started,
             now: self.clock.at(started),
             waited: false,
+            time_left: None,
             make_room: &|_| false,
         }
     }
@@ -191,6 +208,8 @@ pub(super) struct Asking<'a> {
     pub(super) now: Timestamp,
     /// It has waited in the queue: it goes first and is not counted as demand again.
     pub(super) waited: bool,
+    /// Until its caller's deadline.
+    pub(super) time_left: Option<Duration>,
     pub(super) make_room: MakeRoom<'a>,
 }
 
@@ -292,7 +311,8 @@ impl Asking<'_> {
     ) -> Result<Arc<Lease>, RefusalReason> {
         let (now, idempotent) = (self.now, self.wish.idempotent);
         // No client is evicted for a request that gets no lease.
-        if !leases.iter().any(|lease| lease.is_for(now, idempotent)) {
+        let mut free = leases.iter().filter(|lease| lease.is_for(now, idempotent));
+        if !free.any(|lease| now + LEFT_OVER >= lease.claim_until || !self.is_hasty(cell)) {
             return Err(reason);
         }
         if !self.enter(cell) {
@@ -303,6 +323,12 @@ impl Asking<'_> {
             cell.leave();
         }
         claimed.cloned().ok_or(reason)
+    }
+
+    /// Whether its deadline is below the usual latency, so that it would prove nothing.
+    fn is_hasty(&self, cell: &Cell) -> bool {
+        let too_short = |left| cell.is_too_short(&self.wish.kind, left);
+        self.time_left.and_then(too_short) == Some(true)
     }
 
     /// Its position in the service's demand.

@@ -5,6 +5,7 @@ pub mod accused;
 pub(crate) mod avoid;
 pub mod backend;
 pub mod blame;
+mod deadline;
 pub(crate) mod diversion;
 pub mod gate;
 pub mod kind;

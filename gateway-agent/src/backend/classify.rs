@@ -127,6 +127,13 @@ pub(crate) fn refusal(
     Some(OverloadAnswer { wait })
 }
 
+/// Whether a refusal is about a quota, which another endpoint would apply as well: 429 or
+/// `RESOURCE_EXHAUSTED`.
+pub(crate) fn is_over_quota(status: StatusCode, headers: &HeaderMap) -> bool {
+    let exhausted = headers.get("grpc-status").is_some_and(|code| code == "8");
+    status == StatusCode::TOO_MANY_REQUESTS || exhausted
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

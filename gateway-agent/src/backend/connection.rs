@@ -1,4 +1,8 @@
 //! An upstream connection while one request has it.
+//!
+//! An HTTP/2 connection may be dead though it is open. It is silent once a request on it is
+//! overdue or given up, and nothing has arrived for a second since requests were sent. Then no
+//! request joins it until something does arrive. Its streams go on, and it closes with the last.
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
@@ -11,6 +15,7 @@ use hyper::{
 };
 use tokio::time::Instant;
 
+use crate::admit::overdue::NOTICED;
 use crate::backend::{
     header_timeout::Alarm,
     http2_state::{Http2State, Received},
@@ -56,12 +61,20 @@ enum Kind {
 
 /// One stream of an HTTP/2 connection.
 #[derive(Debug)]
-struct Http2Stream(Rc<Streams>);
+struct Http2Stream {
+    all: Rc<Streams>,
+    /// Its request was sent, and has no response yet.
+    waits: bool,
+}
 
 impl Drop for Http2Stream {
     fn drop(&mut self) {
-        self.0.open.update(|n| n - 1);
-        self.0.ended.set(Instant::now());
+        let now = Instant::now();
+        if self.waits {
+            self.all.check_silence(now);
+        }
+        self.all.open.update(|n| n - 1);
+        self.all.ended.set(now);
     }
 }
 
@@ -88,22 +101,40 @@ impl Connection {
                 line.owes.set(StillExpected::Answer);
                 Either::Left(line.sender.try_send_request(request))
             }
-            Kind::Http2 { sender, .. } => Either::Right(sender.try_send_request(request)),
+            Kind::Http2 { sender, stream } => {
+                stream.waits = true;
+                stream.all.ask();
+                Either::Right(sender.try_send_request(request))
+            }
         };
         sent.map(|sent| sent.map(Box::new).map_err(Box::new))
     }
 
+    /// The response's header has come.
+    pub(crate) fn answered(&mut self) {
+        if let Kind::Http2 { stream, .. } = &mut self.kind {
+            stream.waits = false;
+        }
+    }
+
+    /// Its request has waited far longer than usual.
+    pub(crate) fn note_overdue(&self) {
+        if let Kind::Http2 { stream, .. } = &self.kind {
+            stream.all.check_silence(Instant::now());
+        }
+    }
+
     /// A request has had no answer for so long, and is given up. Whether it may still have
-    /// waited for a stream, which says nothing about the endpoint.
-    pub(crate) fn ran_out_of_time(&self, waited: Duration) -> bool {
+    /// waited for a stream, which says nothing about the endpoint. `by_caller`: the time was its
+    /// caller's deadline, which may be too short to tell that the connection is silent.
+    pub(crate) fn ran_out_of_time(&self, waited: Duration, by_caller: bool) -> bool {
         let Kind::Http2 { stream, .. } = &self.kind else {
             return false;
         };
-        let Streams {
-            line, open, silent, ..
-        } = &*stream.0;
-        // The host may be dead, so no further requests join this connection.
-        silent.set(silent.get() || line.received.is_silent_for(waited));
+        let Streams { line, open, .. } = &*stream.all;
+        if !by_caller && line.received.is_silent_for(waited) {
+            stream.all.silent.set(Some(line.received.reads()));
+        }
         open.get() as usize > line.allows()
     }
 
@@ -154,13 +185,45 @@ struct Streams {
     line: Rc<Http2State>,
     open: Cell<u32>,
     used: Cell<bool>,
-    /// Nothing arrived while a request timed out: no more requests join.
-    silent: Cell<bool>,
+    /// The first request after the last read: [`Received::reads`] then, and its time.
+    asked: Cell<Option<(u64, Instant)>>,
+    /// [`Received::reads`] when it was found silent.
+    silent: Cell<Option<u64>>,
     /// Most streams, and the idle time-out.
     most: u32,
     idle: Duration,
     /// When the last one ended.
     ended: Cell<Instant>,
+}
+
+impl Streams {
+    /// Since when requests were sent and nothing has arrived.
+    fn unanswered_since(&self) -> Option<Instant> {
+        let (reads, since) = self.asked.get()?;
+        (reads == self.line.received.reads()).then_some(since)
+    }
+
+    /// A request is sent.
+    fn ask(&self) {
+        if self.unanswered_since().is_none() {
+            let reads = self.line.received.reads();
+            self.asked.set(Some((reads, Instant::now())));
+        }
+    }
+
+    /// A request is overdue or given up.
+    fn check_silence(&self, now: Instant) {
+        if self
+            .unanswered_since()
+            .is_some_and(|since| now >= since + NOTICED)
+        {
+            self.silent.set(Some(self.line.received.reads()));
+        }
+    }
+
+    fn is_silent(&self) -> bool {
+        self.silent.get() == Some(self.line.received.reads())
+    }
 }
 
 impl Multiplexed {
@@ -174,7 +237,8 @@ impl Multiplexed {
             line,
             open: Cell::new(0),
             used: Cell::new(false),
-            silent: Cell::new(false),
+            asked: Cell::new(None),
+            silent: Cell::new(None),
             most: limits.max_streams,
             idle: limits.idle_timeout,
             ended: Cell::new(Instant::now()),
@@ -183,8 +247,9 @@ impl Multiplexed {
         Self { sender, streams }
     }
 
+    /// It is closed, or silent and without a stream.
     pub(crate) fn is_closed(&self) -> bool {
-        self.sender.is_closed()
+        self.sender.is_closed() || (self.streams.is_silent() && self.streams.open.get() == 0)
     }
 
     /// It has had no stream for as long as it may.
@@ -202,15 +267,11 @@ impl Multiplexed {
     /// always does; h2 would queue others.
     pub(crate) fn has_room(&self) -> bool {
         let Streams {
-            line,
-            open,
-            silent,
-            most,
-            ..
+            line, open, most, ..
         } = &*self.streams;
         let allowed = |open| line.received.is_settled() && (open as usize) < line.allows();
         match open.get() {
-            _ if silent.get() => false,
+            _ if self.streams.is_silent() => false,
             0 => true,
             open => open < *most && allowed(open),
         }
@@ -228,7 +289,10 @@ impl Multiplexed {
         self.streams.open.update(|n| n + 1);
         let kind = Kind::Http2 {
             sender: self.sender.clone(),
-            stream: Http2Stream(self.streams.clone()),
+            stream: Http2Stream {
+                all: self.streams.clone(),
+                waits: false,
+            },
         };
         Connection {
             kind,

@@ -2,6 +2,7 @@
 
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
+use breaker_core::OutcomeClass;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body::Body as _;
 use hyper::body::Incoming;
@@ -40,11 +41,16 @@ pub(crate) fn deliver(
     let mut again = None;
     if let Some(verdict) = classify::at_header(grpc, parts.status, &parts.headers) {
         let (status, fields) = (parts.status, &parts.headers);
-        let moves = || call.may_move && classify::refusal(grpc, status, fields).is_some();
+        if matches!(verdict.class, OutcomeClass::Failure(_)) && call.runs_out() {
+            exchange.met_deadline(waited);
+        }
         let worth_it = |retry| retry::is_worth_it(retry, grpc, status, fields);
         let hopeful = |spare: &RetryCopy| {
             let twice = grpc || spare.method().is_idempotent();
-            (twice && call.retry.is_some_and(worth_it)) || moves()
+            // A 503 alone does not promise that nothing was done.
+            let refused = classify::refusal(grpc, status, fields).is_some()
+                || (status == StatusCode::SERVICE_UNAVAILABLE && spare.method().is_idempotent());
+            (twice && call.retry.is_some_and(worth_it)) || (refused && call.may_move)
         };
         match spare.filter(|spare| spare.body().is_whole() && hopeful(spare)) {
             Some(spare) => {
@@ -91,7 +97,7 @@ pub(crate) fn deliver(
             parts.extensions.insert(UntilClose);
         }
         let mut relay = Relay::new(body, exchange, patience, grpc, parts.status);
-        if let Some(deadline) = call.deadline {
+        if let Some(deadline) = call.trip.deadline {
             // A body with a length has no trailers.
             let sized = parts.headers.contains_key(header::CONTENT_LENGTH);
             relay.expire_at(deadline.at, deadline.trailers && !sized);
@@ -136,7 +142,7 @@ fn mend_length(parts: &mut http::response::Parts, body: &Incoming) {
 /// (JSON lines, a watch).
 fn patience(headers: &HeaderMap, sized: bool, left: Option<Duration>, call: Call<'_>) -> Patience {
     let streams = call.grpc || is_event_stream(headers);
-    let limits = call.limits;
+    let limits = call.trip.limits;
     let may_pause = streams || !(sized || limits.body_idle_ends_streams);
     let (idle, pause) = match may_pause {
         true => (limits.stream_idle_timeout, "limits.stream_idle_timeout"),

@@ -82,6 +82,12 @@ impl Exchange {
         self.upload.cut(UploadFault::Over);
     }
 
+    /// The backend gave up at the caller's deadline. Unless that left it time enough, it counts
+    /// as a client that left.
+    pub(crate) fn met_deadline(&mut self, waited: Duration) {
+        self.permit.take_if(|permit| !permit.is_late(waited));
+    }
+
     /// Its stalled client is evicted. For the backend it counts as a client that left.
     pub(crate) fn evict(mut self) {
         if let Some(permit) = self.permit.take() {
@@ -119,7 +125,7 @@ impl Exchange {
 /// A permit until the response begins. A client that does not finish its body may be evicted.
 #[derive(Debug)]
 pub(crate) enum SendingPermit {
-    Whole(Permit),
+    Whole(RefCell<Option<Permit>>),
     Part(Rc<Uploading>),
 }
 
@@ -147,19 +153,30 @@ impl SendingPermit {
         Self::Part(uploading)
     }
 
-    /// The backend has owed a header for this time. Returns when to call this again.
-    pub(crate) fn owed_for(&self, owed: Duration) -> Option<Duration> {
-        match self {
-            Self::Whole(permit) => permit.owed_for(owed),
-            Self::Part(uploading) => uploading.permit.borrow().as_ref()?.owed_for(owed),
-        }
+    /// For a request whose client owes nothing.
+    pub(crate) fn whole(permit: Permit) -> Self {
+        Self::Whole(RefCell::new(Some(permit)))
     }
 
-    /// The permit; `None`: the client was evicted.
-    pub(crate) fn end(self) -> Option<Permit> {
+    /// The backend has owed a header for this time. Returns when to call this again.
+    pub(crate) fn owed_for(&self, owed: Duration) -> Option<Duration> {
+        self.with(|permit| permit.owed_for(owed))
+    }
+
+    /// Asks the permit; `None`: the client was evicted.
+    pub(crate) fn with<T>(&self, ask: impl FnOnce(&Permit) -> Option<T>) -> Option<T> {
+        ask(self.permit().borrow().as_ref()?)
+    }
+
+    /// Takes the permit; `None`: the client was evicted.
+    pub(crate) fn end(&self) -> Option<Permit> {
+        self.permit().take()
+    }
+
+    fn permit(&self) -> &RefCell<Option<Permit>> {
         match self {
-            Self::Whole(permit) => Some(permit),
-            Self::Part(uploading) => uploading.permit.take(),
+            Self::Whole(permit) => permit,
+            Self::Part(uploading) => &uploading.permit,
         }
     }
 }

@@ -8,15 +8,16 @@
 use std::{rc::Rc, time::Duration};
 
 use breaker_core::outcome::{FailureKind, OutcomeClass};
-use fleet_config::{HostLimits, Retry, Timeouts};
+use fleet_config::{Retry, Timeouts};
 use futures_util::FutureExt;
 use http::{Method, Request, Response, StatusCode};
 use http_body::Body as _;
 use hyper::body::Incoming;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::{
     admit::{
+        backend::BackendIndex,
         permit::{Owed, Permit},
         refusal::RefusalReason,
     },
@@ -26,12 +27,12 @@ use crate::{
         exchange::{Exchange, SendingPermit},
         failure::Failure,
         header_timeout::{HeaderWithin, Limit, Wait, header_limit},
+        lookout::{Cancelled, Lookout},
         pool::{ConnectError, Load, Pool, Protocol},
         retry_copy::RetryCopy,
-        tied::Tie,
         upload::{Progress, Upload},
     },
-    request::{agent_error::AgentError, body::Answer, deadline::Deadline},
+    request::{agent_error::AgentError, body::Answer, trip::Trip},
 };
 
 /// Context of a request.
@@ -40,16 +41,22 @@ pub(crate) struct Call<'a> {
     pub(crate) grpc: bool,
     /// Its retry settings; `None`: no further attempt.
     pub(crate) retry: Option<&'a Retry>,
-    /// It may move to another region if this one refuses it.
+    /// It may go to another endpoint or region if this one refuses it.
     pub(crate) may_move: bool,
     /// It may be sent elsewhere if the connection failed, also without `retry`.
     pub(crate) may_resend: bool,
-    /// Limits of the client's connection.
-    pub(crate) limits: &'a HostLimits,
-    /// When a gRPC caller gives it up.
-    pub(crate) deadline: Option<&'a Deadline>,
-    /// Its client's connection, for NTLM and Negotiate.
-    pub(crate) tie: Option<Tie<'a>>,
+    /// Regions that it must not go back to.
+    pub(crate) refused: &'a [BackendIndex],
+    pub(crate) trip: &'a Trip<'a>,
+}
+
+impl Call<'_> {
+    /// Whether a failure now is due to its caller's deadline.
+    pub(crate) fn runs_out(&self) -> bool {
+        self.trip
+            .deadline
+            .is_some_and(|deadline| deadline.runs_out())
+    }
 }
 
 /// The result of one attempt.
@@ -86,18 +93,27 @@ pub(crate) fn forward(
         let progress = request.body().progress().clone();
         // Streams of gRPC pause by design.
         let sending = match progress.ended() || call.grpc {
-            true => SendingPermit::Whole(permit),
+            true => SendingPermit::whole(permit),
             false => {
                 let own = request.version() != http::Version::HTTP_2;
                 SendingPermit::part(permit, progress.clone(), own, &load)
             }
         };
         let started = Instant::now();
-        let attempted = attempt(&pool, &timeouts, (request, started), call, &sending).await;
+        let cancelled = call.trip.deadline.map(|deadline| Cancelled {
+            deadline,
+            sending: &sending,
+            load: &load,
+            progress: &progress,
+            started,
+        });
+        let attempted = attempt(&pool, &timeouts, (request, started), &call, &sending).await;
+        let permit = sending.end();
+        drop(cancelled);
         let now = Instant::now();
         let owed_since = progress.owed_since(started).unwrap_or(now);
         let waited = now.saturating_duration_since(owed_since);
-        let Some(mut permit) = sending.end() else {
+        let Some(mut permit) = permit else {
             return Attempt {
                 answer: Err(AgentError::BodyStalled),
                 waited,
@@ -114,10 +130,11 @@ pub(crate) fn forward(
                 let left = timeouts.total_ends_bodies.then_some(left);
                 let Answered {
                     response,
-                    connection,
+                    mut connection,
                     connecting,
                     spare,
                 } = answered;
+                connection.answered();
                 let exchange = Exchange::new(permit, connection, progress, load);
                 if response.status().as_u16() < 400 {
                     exchange.observe(waited.saturating_sub(connecting), now);
@@ -163,13 +180,20 @@ impl Failed {
         let fault = self.why.fault();
         let timed_out = matches!(self.why, Failure::Timeout { .. });
         let may_go_on = call.retry.is_some() || (call.may_resend && !timed_out);
-        let hopeful = may_go_on && self.why.is_worth_it();
+        let mut kind = self.why.held_against_backend();
+        // Without a connection it may still wait for one.
+        let unsent = kind == Some(FailureKind::Connect);
+        let leaves = call.trip.has_moved();
+        let hopeful = unsent || leaves || (may_go_on && self.why.is_worth_it());
         let request = self
             .again
             .filter(|again| hopeful && again.body().is_whole());
         let mut again = None;
-        let kind = self.why.held_against_backend();
-        if let Some(kind) = kind {
+        if !unsent && call.runs_out() && !permit.is_late(waited) {
+            kind = None;
+        }
+        // A hang was counted for its region.
+        if let Some(kind) = kind.filter(|_| !leaves) {
             load.judge(OutcomeClass::Failure(kind));
             if kind == FailureKind::Timeout {
                 load.observe(waited, Instant::now());
@@ -203,24 +227,29 @@ async fn attempt(
     pool: &Rc<Pool>,
     timeouts: &Timeouts,
     (request, now): (Box<Request<Upload>>, Instant),
-    call: Call<'_>,
+    call: &Call<'_>,
     sending: &SendingPermit,
 ) -> Result<Answered, Failed> {
-    let protocol = match request.version() {
-        http::Version::HTTP_2 => Protocol::Http2,
-        _ => Protocol::Http1,
-    };
-    let Some(mut connection) = pool.take(protocol, now, call.tie) else {
+    let protocol = protocol_of(&request);
+    let made = call.trip.connected.take().map(|connection| *connection);
+    let Some(mut connection) = made.or_else(|| pool.take(protocol, now, call.trip.tie)) else {
         let afresh = attempt_afresh(pool, protocol, timeouts, request, call, sending);
         return afresh.boxed_local().await;
     };
     let progress = request.body().progress().clone();
-    let spare = spare(&request, call);
+    let spare = spare(&request, *call);
     let limit = header_limit(timeouts, Duration::ZERO);
     let at = (now, progress.clone());
-    let (answered, alarm) = send(&mut connection, (request, call.tie), limit, at, sending).await;
+    let (answered, alarm) = send(
+        &mut connection,
+        (request, spare.as_deref()),
+        limit,
+        at,
+        (call, sending),
+    )
+    .await;
     connection.alarm = alarm;
-    let failure = match judge(answered, limit, (&progress, pool, &connection)) {
+    let failure = match judge(answered, limit, (&progress, pool, &connection), call) {
         Ok(response) => {
             return Ok(Answered {
                 response,
@@ -248,25 +277,53 @@ async fn attempt(
     afresh.boxed_local().await
 }
 
+/// The protocol that a request is sent in.
+pub(crate) fn protocol_of(request: &Request<Upload>) -> Protocol {
+    match request.version() {
+        http::Version::HTTP_2 => Protocol::Http2,
+        _ => Protocol::Http1,
+    }
+}
+
 /// Sends it and waits for the response's header.
 fn send<'a>(
-    connection: &mut Connection,
-    (request, tie): (Box<Request<Upload>>, Option<Tie<'_>>),
+    connection: &'a mut Connection,
+    (request, spare): (Box<Request<Upload>>, Option<&'a RetryCopy>),
     limit: Limit,
     (since, progress): (Instant, Rc<Progress>),
-    sending: &'a SendingPermit,
+    (call, sending): (&'a Call<'a>, &'a SendingPermit),
 ) -> HeaderWithin<'a, impl Future<Output = Sent> + use<>> {
-    if let Some(tie) = tie {
+    if let Some(tie) = call.trip.tie {
         tie.own(&mut connection.owner);
     }
+    let alarm = std::mem::take(&mut connection.alarm);
+    let sent = connection.send(*request);
     let wait = Wait {
         limit: limit.time,
         since,
         progress,
-        alarm: std::mem::take(&mut connection.alarm),
+        alarm,
         sending: Some(sending),
+        lookout: Some(Lookout::new(sending, connection, call, spare)),
     };
-    wait.header(connection.send(*request))
+    wait.header(sent)
+}
+
+/// Makes a connection. A caller's deadline ends the wait for it, and is no failed connection.
+async fn connect(
+    pool: &Rc<Pool>,
+    protocol: Protocol,
+    timeouts: &Timeouts,
+    call: &Call<'_>,
+) -> Result<Connection, Failure> {
+    let left = header_limit(timeouts, Duration::ZERO).time;
+    let by_deadline = call.trip.deadline.is_some_and(|d| d.left() <= left);
+    let connected = match by_deadline {
+        true => timeout(left, pool.connect(protocol, timeouts.connect)).await,
+        false => Ok(pool.connect(protocol, timeouts.connect.min(left)).await),
+    };
+    let connected = connected.map_err(|_| Failure::Timeout { per_try: false })?;
+    connected.map_err(Failure::Connect)
 }
 
 async fn attempt_afresh(
@@ -274,30 +331,34 @@ async fn attempt_afresh(
     protocol: Protocol,
     timeouts: &Timeouts,
     request: Box<Request<Upload>>,
-    call: Call<'_>,
+    call: &Call<'_>,
     sending: &SendingPermit,
 ) -> Result<Answered, Failed> {
     let progress = request.body().progress().clone();
     let started = Instant::now();
-    let limit = timeouts
-        .connect
-        .min(header_limit(timeouts, Duration::ZERO).time);
-    let mut connection = match pool.connect(protocol, limit).await {
+    let mut connection = match connect(pool, protocol, timeouts, call).await {
         Ok(connection) => connection,
-        Err(error) => {
+        Err(why) => {
             return Err(Failed {
-                why: Failure::Connect(error),
+                why,
                 again: Some(request),
             });
         }
     };
-    let spare = spare(&request, call);
+    let spare = spare(&request, *call);
     let connecting = started.elapsed();
     let limit = header_limit(timeouts, connecting);
     let at = (Instant::now(), progress.clone());
-    let (answered, alarm) = send(&mut connection, (request, call.tie), limit, at, sending).await;
+    let (answered, alarm) = send(
+        &mut connection,
+        (request, spare.as_deref()),
+        limit,
+        at,
+        (call, sending),
+    )
+    .await;
     connection.alarm = alarm;
-    match judge(answered, limit, (&progress, pool, &connection)) {
+    match judge(answered, limit, (&progress, pool, &connection), call) {
         Ok(response) => Ok(Answered {
             response,
             connection,
@@ -328,10 +389,11 @@ fn judge(
     answered: Option<Sent>,
     Limit { per_try, time }: Limit,
     (progress, pool, connection): (&Progress, &Pool, &Connection),
+    call: &Call<'_>,
 ) -> Result<Box<Response<Incoming>>, FailedSend> {
     match answered {
         None => Err(FailedSend {
-            why: match connection.ran_out_of_time(time) {
+            why: match !call.trip.has_moved() && connection.ran_out_of_time(time, call.runs_out()) {
                 true => Failure::Connect(ConnectError::Limit),
                 false => Failure::Timeout { per_try },
             },

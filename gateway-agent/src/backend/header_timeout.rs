@@ -1,6 +1,7 @@
 //! The time-out for a response's header. Time spent waiting for the client does not count.
 
 use std::{
+    ops::ControlFlow,
     pin::Pin,
     rc::Rc,
     task::{Context, Poll, ready},
@@ -11,10 +12,8 @@ use fleet_config::Timeouts;
 use pin_project_lite::pin_project;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::{
-    admit::overdue::NOTICED,
-    backend::{exchange::SendingPermit, upload::Progress},
-};
+use crate::admit::overdue::NOTICED;
+use crate::backend::{exchange::SendingPermit, lookout::Lookout, upload::Progress};
 
 /// A timer that fires this late means that the process was suspended or its core busy.
 const LATE: Duration = Duration::from_millis(250);
@@ -92,15 +91,19 @@ pub(crate) struct Wait<'a> {
     pub(crate) alarm: Alarm,
     /// Notified when the header is overdue.
     pub(crate) sending: Option<&'a SendingPermit>,
+    /// Called now and then; it may end the wait.
+    pub(crate) lookout: Option<Lookout<'a>>,
 }
 
 pin_project! {
-    /// Resolves to the response, or to `None` after the time-out.
+    /// Resolves to the response, or to `None` after the time-out or if the lookout ends it.
     pub(crate) struct HeaderWithin<'a, F> {
         #[pin]
         sent: F,
         wait: Wait<'a>,
         until: Instant,
+        // The wait after which `sending` is to be notified.
+        overdue: Option<Duration>,
         // The extra time after a late timer was used.
         forgiven: bool,
     }
@@ -109,27 +112,33 @@ pin_project! {
 impl<'a> Wait<'a> {
     /// Waits for the header. Returns the timer for reuse.
     pub(crate) fn header<F: Future>(self, sent: F) -> HeaderWithin<'a, F> {
-        let until = self.since + self.limit.min(NOTICED);
+        let first = self.lookout.as_ref().map_or(NOTICED, Lookout::first);
+        let until = self.since + self.limit.min(first);
         HeaderWithin {
             sent,
             wait: self,
             until,
+            overdue: Some(NOTICED),
             forgiven: false,
         }
     }
 
-    /// `Ok`: the time-out has expired; `Err`: when to check again.
-    fn is_over(&self, now: Instant) -> Result<(), Instant> {
+    /// `Ok`: the wait is over; `Err`: when to check again.
+    fn is_over(&mut self, now: Instant, overdue: &mut Option<Duration>) -> Result<(), Instant> {
         let owed_since = self.progress.owed_since(self.since).unwrap_or(now);
         let owed = now.saturating_duration_since(owed_since);
         if owed >= self.limit {
             return Ok(());
         }
-        let next = match self.sending {
-            _ if owed < NOTICED => Some(NOTICED),
-            Some(sending) => sending.owed_for(owed),
+        if overdue.is_some_and(|overdue| owed >= overdue) {
+            *overdue = self.sending.and_then(|sending| sending.owed_for(owed));
+        }
+        let look = match self.lookout.as_mut().map(|lookout| lookout.look(owed)) {
+            Some(ControlFlow::Break(())) => return Ok(()),
+            Some(ControlFlow::Continue(look)) => look,
             None => None,
         };
+        let next = look.into_iter().chain(*overdue).min();
         Err(owed_since + next.map_or(self.limit, |next| next.min(self.limit)))
     }
 }
@@ -150,7 +159,7 @@ impl<F: Future> Future for HeaderWithin<'_, F> {
                     *this.until = now + GRACE;
                     continue;
                 }
-                match this.wait.is_over(now) {
+                match this.wait.is_over(now, this.overdue) {
                     Ok(()) => break None,
                     Err(until) => *this.until = until,
                 }
@@ -176,6 +185,7 @@ mod tests {
             progress: Rc::new(Progress::new(ended)),
             alarm: Alarm::default(),
             sending: None,
+            lookout: None,
         }
     }
 

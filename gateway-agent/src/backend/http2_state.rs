@@ -35,6 +35,8 @@ pub(crate) struct Http2State {
 pub(crate) struct Received {
     /// When anything did.
     last: Cell<Instant>,
+    /// How often anything did.
+    reads: Cell<u64>,
     /// The backend's settings have arrived or are not waited for.
     settled: Cell<bool>,
     waiting: Notify,
@@ -44,6 +46,7 @@ impl Default for Received {
     fn default() -> Self {
         Self {
             last: Cell::new(Instant::now()),
+            reads: Cell::new(0),
             settled: Cell::new(false),
             waiting: Notify::new(),
         }
@@ -53,6 +56,12 @@ impl Default for Received {
 impl Received {
     pub(crate) fn at(&self, now: Instant) {
         self.last.set(now);
+        self.reads.update(|n| n + 1);
+    }
+
+    /// Changes whenever anything arrives.
+    pub(crate) fn reads(&self) -> u64 {
+        self.reads.get()
     }
 
     /// Marks the settings as known and wakes requests that wait for them.

@@ -1,7 +1,7 @@
 //! From a routed request to a backend's response: admits it, picks an endpoint, forwards it,
 //! and retries where that is safe.
 
-use std::rc::Rc;
+use std::{cell::Cell, rc::Rc};
 
 use breaker_core::Version;
 use fleet_config::{Scheme, Timeouts};
@@ -14,9 +14,9 @@ use crate::{
     backend::{
         forward::{Attempt, Call, forward, may_be_sent_twice},
         pool::Pool,
-        tied::Tie,
         upload::{BodyPace, Upload},
     },
+    clock,
     core::{Core, Table, Upstream},
     in_place::in_place,
     request::{
@@ -30,8 +30,9 @@ use crate::{
         intake::Unfit,
         naming::{self, Renamed},
         rejection::Rejection,
-        retries::Trip,
+        retries::Attempts,
         router::Destination,
+        trip::Trip,
         upgrade::Upgrade,
     },
     telemetry::request_record::RequestRecord,
@@ -60,7 +61,11 @@ pub(crate) async fn run(
         let upstream = table.upstream(backend);
         upstream.is_some_and(|upstream| upstream.endpoints.make_room())
     };
-    let permit = match core.gate.admit(&destination.service, &wish, &make_room) {
+    let time = (clock::instant(), deadline.as_ref().map(|d| d.left()));
+    let permit = match core
+        .gate
+        .admit_within(&destination.service, &wish, time, &make_room)
+    {
         Ok(permit) => permit,
         // Wait for a place: also rare.
         Err(Denied::Full(full)) => {
@@ -71,15 +76,25 @@ pub(crate) async fn run(
         }
         Err(denied) => return Err(denied.into()),
     };
-    let tie = client.ties.of(&asked.parts.headers);
-    let way = (core, table, destination, client);
+    let trip = Trip {
+        core,
+        table,
+        service: &destination.service,
+        wish,
+        grpc,
+        limits: &client.host.limits,
+        deadline: deadline.as_deref(),
+        tie: client.ties.of(&asked.parts.headers),
+        moved: Cell::new(None),
+        connected: Cell::new(None),
+    };
     let Begun {
         attempt,
         upstream,
         pool,
         decision,
         renamed,
-    } = begin(way, permit, (asked, deadline.as_deref(), tie), record)?;
+    } = begin(&trip, (destination, client), permit, asked, record)?;
     let mut attempt = attempt.await;
     if let Some(renamed) = &renamed {
         renamed.answered(&mut attempt.answer, (upstream, &pool));
@@ -87,19 +102,9 @@ pub(crate) async fn run(
     record.attempted(&attempt.answer);
     upstream.note_answer((core, &destination.service), grpc, &attempt.answer);
     // Retry: the rare case, so its future is boxed.
-    if let Some(again) = attempt.again.take() {
-        let trip = Trip {
-            core,
-            table,
-            service: &destination.service,
-            wish,
-            grpc,
-            limits: &client.host.limits,
-            deadline: deadline.as_deref(),
-            renamed: renamed.as_deref(),
-            tie,
-        };
-        return Box::pin(trip.again(attempt, again, (upstream, pool), decision, record)).await;
+    if attempt.again.is_some() {
+        let attempts = Attempts::new(&trip, upstream, pool);
+        return Box::pin(attempts.go_on(attempt, decision, renamed.as_deref(), record)).await;
     }
     conclude(attempt.answer, upstream, decision)
 }
@@ -117,11 +122,20 @@ struct Begun<'a> {
 /// Sends an admitted request. No `async fn`, as nothing in it waits: what it needs
 /// for a moment would be part of every request's future, which hyper moves.
 fn begin<'a>(
-    (core, table, destination, client): (&'a Core, &'a Table, &Destination, &'a Client),
+    trip: &'a Trip<'a>,
+    (destination, client): (&Destination, &Client),
     permit: Permit,
-    (asked, deadline, tie): (Box<Asked>, Option<&'a Deadline>, Option<Tie<'a>>),
+    asked: Box<Asked>,
     record: &mut RequestRecord,
 ) -> Result<Begun<'a>, Rejection> {
+    let Trip {
+        core,
+        table,
+        limits,
+        deadline,
+        tie,
+        ..
+    } = *trip;
     let Asked {
         parts,
         body,
@@ -152,16 +166,7 @@ fn begin<'a>(
     if let Some(retries) = retries {
         retries.request(core.second());
     }
-    let limits = &client.host.limits;
-    let call = Call {
-        grpc,
-        retry: retries.and_then(|retries| retries.settings(0)),
-        may_move: retries.is_some_and(|retries| retries.may_move(0)),
-        may_resend: retries.is_some_and(|retries| retries.may_resend(0)),
-        limits,
-        deadline,
-        tie,
-    };
+    let call = trip.call((upstream, &pool), retries, 0, &[]);
     // Forward and classify.
     let (host, is_sent) = client_host(&parts, &pool);
     let rewrite = destination.rewrite.as_ref();

@@ -45,10 +45,19 @@ impl Deadline {
         self.at.saturating_duration_since(Instant::now())
     }
 
-    /// Limits time-outs to the time left.
+    /// Whether a failure now is due to it. Caller and backend have timers of their own, and a
+    /// backend may keep some of the time for its answer, so its last quarter counts.
+    pub(crate) fn runs_out(self) -> bool {
+        self.left() <= (self.at - self.arrived) / 4
+    }
+
+    /// Limits time-outs to the time left. `connect` stays, as it judges the endpoint.
     pub(crate) fn bound(self, timeouts: Timeouts) -> Timeouts {
         let left = self.left();
-        timeouts.within(timeouts.total.saturating_sub(left))
+        Timeouts {
+            connect: timeouts.connect,
+            ..timeouts.within(timeouts.total.saturating_sub(left))
+        }
     }
 
     /// Writes the time left for the backend.

@@ -3,8 +3,8 @@
 use std::{rc::Rc, time::Duration};
 
 use breaker_core::Version;
-use fleet_config::HostLimits;
-use tokio::time::sleep;
+use http::StatusCode;
+use tokio::time::{Instant, sleep};
 
 use crate::{
     admit::{
@@ -12,243 +12,384 @@ use crate::{
         diversion::DiversionReason,
         permit::{Owed, Permit},
         recorder::Tally,
-        service::{Service, Wish},
     },
     backend::{
         classify,
-        forward::{Again, Attempt, Call},
+        forward::{Again, Attempt, protocol_of},
         pool::Pool,
         retry,
-        tied::Tie,
     },
-    core::{Core, Table, Upstream},
+    core::{Retries, Upstream},
     dice::unit,
     request::{
         agent_error::AgentError,
         attempts::{conclude, patience, send},
         body::Answer,
-        deadline::Deadline,
         naming::Renamed,
         rejection::Rejection,
+        trip::Trip,
+        waiting::{Waited, may_wait},
     },
     telemetry::request_record::RequestRecord,
 };
 
-/// Context of all attempts of a request.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Trip<'a> {
-    pub(crate) core: &'a Core,
-    pub(crate) table: &'a Table,
-    pub(crate) service: &'a Service,
-    pub(crate) wish: Wish,
-    pub(crate) grpc: bool,
-    pub(crate) limits: &'a HostLimits,
-    pub(crate) deadline: Option<&'a Deadline>,
-    pub(crate) renamed: Option<&'a Renamed>,
-    pub(crate) tie: Option<Tie<'a>>,
+/// Once this many endpoints have failed a request, the fault is likely their region's, and
+/// another region comes first.
+const ENDPOINTS_FIRST: u32 = 2;
+
+/// Why an attempt did not serve its request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Cause {
+    /// There was no connection, so nothing was sent.
+    Unsent(AgentError),
+    /// The connection broke.
+    Reset,
+    /// The endpoint refused it: 503.
+    Busy,
+    /// The backend refused it: 429. Its other endpoints would apply the same quota.
+    OverQuota,
+    /// Any other failure.
+    Failed,
 }
 
-impl<'a> Trip<'a> {
-    /// Retries until an attempt succeeds or no further one is allowed. Then the last attempt's
-    /// answer is passed on, since a backend's own error says more than ours.
-    pub(crate) async fn again(
-        self,
-        mut last: Attempt,
-        mut again: Box<Again>,
-        (mut upstream, pool): (&'a Upstream, Rc<Pool>),
-        mut decision: Version,
-        record: &mut RequestRecord,
-    ) -> Result<Answer, Rejection> {
-        let mut tried = vec![pool];
-        // Backends that refused the request, and without `retry:` those that failed: they are not
-        // tried again.
-        let mut refused = Vec::new();
-        let mut spent = last.waited;
-        let mut nth = 0;
-        loop {
-            let is_refused = self.is_refusal(&last.answer);
-            if is_refused {
-                refused.push(upstream.index());
-            }
-            if !self.has_place(upstream, &tried) {
-                break;
-            }
-            let Some((wait, paid)) = self.wait(upstream, nth, spent, is_refused) else {
-                break;
-            };
-            nth += 1;
-            if is_refused || !self.stays(upstream, &tried) {
-                again.owed.count_for_backend();
-            }
-            if !wait.is_zero() {
-                sleep(wait).await;
-            }
-            let Some(place) = self.place(upstream, &tried, &refused, &again.owed) else {
-                upstream.count(self.core, Tally::RetryRefused);
-                if let Some(retries) = &upstream.retries {
-                    retries.give_back(paid);
-                }
-                break;
-            };
-            let Again { mut request, owed } = *again;
-            let (mut permit, next) = match place {
-                NextTry::Here => match owed.go_on() {
-                    Some(permit) => (permit, upstream),
-                    // It was there a moment ago.
-                    None => return conclude(last.answer, upstream, decision),
-                },
-                NextTry::Elsewhere(permit, next) => {
-                    owed.forget();
-                    if !upstream.retries.as_ref().is_some_and(|r| r.configured) {
-                        refused.push(upstream.index());
-                    }
-                    (*permit, next)
-                }
-            };
-            let pool = next.endpoints.pick_other(self.core.dice.roll(), &tried);
-            let Some(pool) = pool else {
-                return conclude(last.answer, upstream, decision);
-            };
-            request.body().restart();
-            if let Some(renamed) = self.renamed
-                && let Err(fault) = renamed.ask(&mut request, (next, &pool))
-            {
-                return conclude(Err(fault), next, permit.version());
-            }
-            next.count(self.core, Tally::Retry);
-            if next.index() != upstream.index() {
-                let reason = match is_refused {
-                    true => DiversionReason::AfterRefusal,
-                    false => DiversionReason::AfterFailure,
-                };
-                upstream.count_moved(self.core, reason, &mut permit);
-                record.moved(&upstream.name, reason);
-            }
-            (upstream, decision) = (next, permit.version());
-            tried.push(pool.clone());
-            let timeouts = upstream.timeouts.within(spent + wait);
-            let mut timeouts = patience(timeouts, self.grpc, &permit);
-            if let Some(deadline) = self.deadline {
-                timeouts = deadline.bound(timeouts);
-                deadline.pass_on(request.headers_mut());
-            }
-            let (at, call) = ((upstream, pool.clone()), self.call(upstream, nth));
-            last = send(permit, at, timeouts, (request, None), call, record).await;
-            if let Some(renamed) = self.renamed {
-                renamed.answered(&mut last.answer, (upstream, &pool));
-            }
-            record.attempted(&last.answer);
-            upstream.note_answer((self.core, self.service), self.grpc, &last.answer);
-            spent += wait + last.waited;
-            again = match last.again.take() {
-                Some(again) => again,
-                None => return conclude(last.answer, upstream, decision),
-            };
-        }
-        drop(again);
-        conclude(last.answer, upstream, decision)
-    }
-
-    /// Whether the backend refused because of load.
-    fn is_refusal(self, answer: &Result<Answer, AgentError>) -> bool {
-        let refusal = |answer: &Answer| {
-            classify::refusal(self.grpc, answer.status(), answer.headers()).is_some()
-        };
-        answer.as_ref().is_ok_and(refusal)
-    }
-
-    /// Whether another endpoint of the same backend is next.
-    fn stays(self, upstream: &Upstream, tried: &[Rc<Pool>]) -> bool {
-        let only = self.service.regions.len() < 2;
-        upstream.endpoints.has_other(tried, true)
-            || (only && upstream.endpoints.has_other(tried, false))
-    }
-
-    /// Whether there is another place than the failed endpoint. With `retry:` it may be tried again.
-    fn has_place(self, upstream: &Upstream, tried: &[Rc<Pool>]) -> bool {
-        let retries = upstream.retries.as_ref();
-        retries.is_some_and(|retries| retries.configured || retries.regions)
-            || upstream.endpoints.has_other(tried, false)
-    }
-
-    fn call(self, upstream: &'a Upstream, nth: u32) -> Call<'a> {
-        let retries = upstream.retries.as_deref();
-        Call {
-            grpc: self.grpc,
-            limits: self.limits,
-            deadline: self.deadline,
-            tie: self.tie,
-            retry: retries.and_then(|retries| retries.settings(nth)),
-            may_move: retries.is_some_and(|retries| retries.may_move(nth)),
-            may_resend: retries.is_some_and(|retries| retries.may_resend(nth)),
-        }
-    }
-
-    /// The wait before the retry after `nth` others, and the second of the budget that it uses;
-    /// `None`: no retry. After a refusal, another region is tried without a wait.
-    fn wait(
-        self,
-        upstream: &Upstream,
-        nth: u32,
-        spent: Duration,
-        is_refused: bool,
-    ) -> Option<(Duration, u64)> {
-        let retries = upstream.retries.as_ref()?;
-        let wait = match is_refused {
-            true => Duration::ZERO,
-            false => retry::backoff(&retries.settings, nth + 1, unit(self.core.dice.roll())),
-        };
-        let given_up = self
-            .deadline
-            .is_some_and(|deadline| deadline.left() <= wait);
-        if given_up || spent + wait >= upstream.timeouts.total {
-            return None;
-        }
-        let second = self.core.second();
-        let affordable = retries.take(second);
-        if !affordable {
-            upstream.count(self.core, Tally::RetryBudget);
-        }
-        affordable.then_some((wait, second))
-    }
-
-    /// The next target: another endpoint of the same backend, another region, or the same
-    /// endpoint, in this order, and never a backend that refused. Without `retry:`, never the
-    /// same endpoint.
-    fn place(
-        self,
-        failed: &Upstream,
-        tried: &[Rc<Pool>],
-        refused: &[BackendIndex],
-        owed: &Owed,
-    ) -> Option<NextTry<'a>> {
-        let gate = &self.core.gate;
-        let here = || {
-            let goes_on = |permit| gate.may_go_on(self.service, permit);
-            let may = !refused.contains(&failed.index()) && owed.permit().is_some_and(goes_on);
-            may.then_some(NextTry::Here)
-        };
-        let elsewhere = || {
-            let permit = gate.readmit(self.service, &self.wish, failed.index(), refused)?;
-            let next = self.table.upstream(permit.backend())?;
-            Some(NextTry::Elsewhere(Box::new(permit), next))
-        };
-        let retries = failed.retries.as_ref();
-        let configured = retries.is_some_and(|retries| retries.configured);
-        match failed.endpoints.has_other(tried, true) {
-            true => here().or_else(elsewhere),
-            false if configured || failed.endpoints.has_other(tried, false) => {
-                elsewhere().or_else(here)
-            }
-            false => elsewhere(),
-        }
+impl Cause {
+    fn is_refusal(self) -> bool {
+        matches!(self, Self::Busy | Self::OverQuota)
     }
 }
 
 /// Where a request goes next.
-enum NextTry<'a> {
-    /// The same backend.
-    Here,
+enum NextTry {
+    /// This endpoint of the same backend.
+    Here(Rc<Pool>),
     /// Another region.
-    Elsewhere(Box<Permit>, &'a Upstream),
+    Elsewhere(Permit),
+}
+
+/// The attempts of a request so far.
+pub(crate) struct Attempts<'a> {
+    trip: &'a Trip<'a>,
+    /// The backend of the last one, and how many it has had.
+    upstream: &'a Upstream,
+    here: u32,
+    tried: Vec<Rc<Pool>>,
+    /// Those of them that refused it.
+    busy: Vec<Rc<Pool>>,
+    /// Backends that it has left.
+    left: Vec<BackendIndex>,
+    /// Those of them that it does not go back to: they refused it, or there is no `retry:`.
+    refused: Vec<BackendIndex>,
+    /// Of `timeouts.total`.
+    spent: Duration,
+    retries: u32,
+}
+
+impl<'a> Attempts<'a> {
+    /// After the first one.
+    pub(crate) fn new(trip: &'a Trip<'a>, upstream: &'a Upstream, pool: Rc<Pool>) -> Self {
+        Self {
+            trip,
+            upstream,
+            here: 1,
+            tried: vec![pool],
+            busy: Vec::new(),
+            left: Vec::new(),
+            refused: Vec::new(),
+            spent: Duration::ZERO,
+            retries: 0,
+        }
+    }
+
+    /// Retries until an attempt succeeds or no further one is allowed. Then the last attempt's
+    /// answer is passed on, since a backend's own error says more than ours.
+    pub(crate) async fn go_on(
+        mut self,
+        mut last: Attempt,
+        mut decision: Version,
+        renamed: Option<&Renamed>,
+        record: &mut RequestRecord,
+    ) -> Result<Answer, Rejection> {
+        let trip = self.trip;
+        while let Some(mut again) = last.again.take() {
+            self.spent += last.waited;
+            let cause = self.cause(&last.answer);
+            let Some(next) = self.next(cause, &mut again, &mut last.answer).await else {
+                break;
+            };
+            let Again { mut request, owed } = *again;
+            let Some((permit, pool)) = self.enter(next, cause, owed, record) else {
+                break;
+            };
+            let upstream = self.upstream;
+            decision = permit.version();
+            request.body().restart();
+            if let Some(renamed) = renamed
+                && let Err(fault) = renamed.ask(&mut request, (upstream, &pool))
+            {
+                return conclude(Err(fault), upstream, decision);
+            }
+            upstream.count(trip.core, Tally::Retry);
+            self.here += 1;
+            self.tried.push(pool.clone());
+            let timeouts = upstream.timeouts.within(self.spent);
+            let mut timeouts = patience(timeouts, trip.grpc, &permit);
+            if let Some(deadline) = trip.deadline {
+                timeouts = deadline.bound(timeouts);
+                deadline.pass_on(request.headers_mut());
+            }
+            let retries = upstream.retries.as_deref();
+            let call = trip.call((upstream, &pool), retries, self.retries, &self.refused);
+            let at = (upstream, pool.clone());
+            last = send(permit, at, timeouts, (request, None), call, record).await;
+            // A drill may have ended the attempt before it took the connection.
+            trip.connected.take();
+            if let Some(renamed) = renamed {
+                renamed.answered(&mut last.answer, (upstream, &pool));
+            }
+            record.attempted(&last.answer);
+            upstream.note_answer((trip.core, trip.service), trip.grpc, &last.answer);
+        }
+        conclude(last.answer, self.upstream, decision)
+    }
+
+    /// With `retry:`, a 503 without `Retry-After` is a failure like 502.
+    fn cause(&self, answer: &Result<Answer, AgentError>) -> Cause {
+        let (status, fields) = match answer {
+            Ok(answer) => (answer.status(), answer.headers()),
+            Err(error @ (AgentError::Connect | AgentError::ConnectTimeout)) => {
+                return Cause::Unsent(*error);
+            }
+            Err(AgentError::Reset) => return Cause::Reset,
+            Err(_) => return Cause::Failed,
+        };
+        match classify::refusal(self.trip.grpc, status, fields) {
+            Some(_) if classify::is_over_quota(status, fields) => Cause::OverQuota,
+            Some(_) => Cause::Busy,
+            None if status == StatusCode::SERVICE_UNAVAILABLE && !self.is_configured() => {
+                Cause::Busy
+            }
+            None => Cause::Failed,
+        }
+    }
+
+    fn is_configured(&self) -> bool {
+        let retries = self.upstream.retries.as_ref();
+        retries.is_some_and(|retries| retries.configured)
+    }
+
+    /// The service's retries, if this request may have another.
+    fn retries_left(&self) -> Option<&'a Retries> {
+        let retries = self.upstream.retries.as_deref();
+        retries.filter(|retries| retries.may_resend(self.retries))
+    }
+
+    /// Where the request goes: to the region that took it while it hung, to a retry, or to the
+    /// connection that it waits for. A wait in vain changes `answer`.
+    async fn next(
+        &mut self,
+        cause: Cause,
+        again: &mut Again,
+        answer: &mut Result<Answer, AgentError>,
+    ) -> Option<NextTry> {
+        if cause == Cause::Busy {
+            self.busy.extend(self.tried.last().cloned());
+        }
+        let retry = match self.trip.moved.take() {
+            Some(permit) => Some(NextTry::Elsewhere(permit)),
+            None => self.retry(cause, &mut again.owed).await,
+        };
+        if retry.is_some() {
+            self.retries += 1;
+            return retry;
+        }
+        let Cause::Unsent(error) = cause else {
+            return None;
+        };
+        if self.another_region_serves() {
+            again.owed.count_for_backend();
+        }
+        let started = Instant::now();
+        let waited = self.trip.wait_for_connection(
+            (self.upstream, protocol_of(&again.request)),
+            again.owed.permit()?,
+            (error, self.spent),
+            self.upstream.retries.as_ref().map(|_| &self.refused[..]),
+        );
+        let waited = waited.await;
+        self.spent += started.elapsed();
+        match waited {
+            Waited::Connected(pool, connection) => {
+                self.trip.connected.set(Some(connection));
+                Some(NextTry::Here(pool))
+            }
+            Waited::Moved(permit) => Some(NextTry::Elsewhere(permit)),
+            Waited::InVain(error) => {
+                *answer = Err(error);
+                None
+            }
+        }
+    }
+
+    /// Waits for a retry and finds its place, if one is allowed.
+    ///
+    /// The budget is for retries that add load. A request that was never sent adds none, nor one
+    /// whose connection broke and that goes to another endpoint.
+    async fn retry(&mut self, cause: Cause, owed: &mut Owed) -> Option<NextTry> {
+        let (retries, upstream) = (self.retries_left()?, self.upstream);
+        if !retries.regions && self.endpoint(cause).is_none() {
+            return None;
+        }
+        let wait = self.backoff(retries, cause)?;
+        let paid = match cause {
+            Cause::Unsent(_) | Cause::Reset => None,
+            Cause::Busy | Cause::OverQuota | Cause::Failed => Some(self.pay(retries)?),
+        };
+        if self.counts_at_once(cause) {
+            owed.count_for_backend();
+        }
+        if !wait.is_zero() {
+            sleep(wait).await;
+            self.spent += wait;
+        }
+        let next = self.place(cause, owed);
+        match &next {
+            None => {
+                upstream.count(self.trip.core, Tally::RetryRefused);
+                paid.inspect(|second| retries.give_back(*second));
+            }
+            Some(NextTry::Here(pool)) if cause == Cause::Reset && self.has_tried(pool) => {
+                self.pay(retries)?;
+            }
+            Some(_) => {}
+        }
+        next
+    }
+
+    /// The wait before the next retry, none after a refusal; `None`: no time is left.
+    fn backoff(&self, retries: &Retries, cause: Cause) -> Option<Duration> {
+        let roll = unit(self.trip.core.dice.roll());
+        let wait = match cause.is_refusal() {
+            true => Duration::ZERO,
+            false => retry::backoff(&retries.settings, self.retries + 1, roll),
+        };
+        let given_up = self.trip.deadline.is_some_and(|d| d.left() <= wait);
+        (!given_up && self.spent + wait < self.upstream.timeouts.total).then_some(wait)
+    }
+
+    /// Takes a retry out of the budget. Returns the second that has paid.
+    fn pay(&self, retries: &Retries) -> Option<u64> {
+        let second = self.trip.core.second();
+        let affordable = retries.take(second);
+        if !affordable {
+            self.upstream.count(self.trip.core, Tally::RetryBudget);
+        }
+        affordable.then_some(second)
+    }
+
+    /// Whether the backend's breaker learns of a failure before the backoff. Not while another
+    /// of its endpoints may serve the request, nor while that waits for the only backend.
+    fn counts_at_once(&self, cause: Cause) -> bool {
+        let (endpoints, only) = (
+            &self.upstream.endpoints,
+            self.trip.service.regions.len() < 2,
+        );
+        let stays = endpoints.has_other(&self.tried, !only);
+        match cause {
+            Cause::Unsent(_) => !stays && self.another_region_serves(),
+            Cause::Reset | Cause::Failed => !stays,
+            Cause::Busy | Cause::OverQuota => false,
+        }
+    }
+
+    /// Whether a region that it has not been to takes requests.
+    fn another_region_serves(&self) -> bool {
+        let is_new = |index| index != self.upstream.index() && !self.left.contains(&index);
+        let mut regions = self.trip.service.regions.iter();
+        regions.any(|other| is_new(other.index) && other.serves(self.trip.core.gate.now()))
+    }
+
+    fn has_tried(&self, pool: &Rc<Pool>) -> bool {
+        self.tried.iter().any(|tried| Rc::ptr_eq(tried, pool))
+    }
+
+    /// An endpoint of the same backend: a usable one that it has not tried; after a failure also
+    /// an ejected one, and with `retry:` one that it has tried. Never one that refused it.
+    fn endpoint(&self, cause: Cause) -> Option<Rc<Pool>> {
+        let endpoints = &self.upstream.endpoints;
+        let not = |these: &[Rc<Pool>], usable| {
+            let pick = || endpoints.pick_other(self.trip.core.dice.roll(), these);
+            endpoints.has_other(these, usable).then(pick)?
+        };
+        match cause {
+            Cause::OverQuota => None,
+            Cause::Busy => not(&self.tried, true),
+            // Waiting tries them again, and sooner.
+            Cause::Unsent(error) if may_wait(self.upstream, error).is_some() => {
+                not(&self.tried, false)
+            }
+            Cause::Unsent(_) | Cause::Reset | Cause::Failed => {
+                let once_more = || self.is_configured().then(|| not(&self.busy, false))?;
+                not(&self.tried, false).or_else(once_more)
+            }
+        }
+    }
+
+    /// The next target: a second endpoint of the same backend, else another region, else any
+    /// other [endpoint](Self::endpoint).
+    fn place(&self, cause: Cause, owed: &Owed) -> Option<NextTry> {
+        let Trip {
+            core,
+            service,
+            wish,
+            ..
+        } = self.trip;
+        let here = || {
+            let pool = self.endpoint(cause)?;
+            let goes_on = core.gate.may_go_on(service, owed.permit()?);
+            goes_on.then_some(NextTry::Here(pool))
+        };
+        let elsewhere = || {
+            let from = self.upstream.index();
+            let permit = core.gate.readmit(service, wish, from, &self.refused);
+            permit.map(NextTry::Elsewhere)
+        };
+        match self.here < ENDPOINTS_FIRST && self.upstream.endpoints.has_other(&self.tried, true) {
+            true => here().or_else(elsewhere),
+            false => elsewhere().or_else(here),
+        }
+    }
+
+    /// Settles the last attempt, and returns the permit and the endpoint of the next one.
+    fn enter(
+        &mut self,
+        next: NextTry,
+        cause: Cause,
+        owed: Owed,
+        record: &mut RequestRecord,
+    ) -> Option<(Permit, Rc<Pool>)> {
+        let mut permit = match next {
+            NextTry::Here(pool) => return Some((owed.go_on()?, pool)),
+            NextTry::Elsewhere(permit) => permit,
+        };
+        let (core, from) = (self.trip.core, self.upstream);
+        let to = self.trip.table.upstream(permit.backend())?;
+        let shunned = match to.endpoints.has_other(&self.tried, false) {
+            true => &self.tried,
+            false => &self.busy,
+        };
+        let pool = to.endpoints.pick_other(core.dice.roll(), shunned)?;
+        owed.forget();
+        let reason = match cause.is_refusal() {
+            true => DiversionReason::AfterRefusal,
+            false => DiversionReason::AfterFailure,
+        };
+        from.count_moved(core, reason, &mut permit);
+        record.moved(&from.name, reason);
+        self.left.push(from.index());
+        if cause.is_refusal() || !self.is_configured() {
+            self.refused.push(from.index());
+        }
+        (self.upstream, self.here) = (to, 0);
+        Some((permit, pool))
+    }
 }

@@ -269,6 +269,7 @@ impl Upgrade {
             progress: progress.clone(),
             alarm: Alarm::default(),
             sending: None,
+            lookout: None,
         };
         let (answered, _) = wait.header(connection.send(request)).await;
         let response = answered.ok_or(Failure::Timeout {

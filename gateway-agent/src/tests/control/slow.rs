@@ -206,13 +206,14 @@ fn wait(sending: &SendingPermit) -> Wait<'_> {
         progress: Rc::new(Progress::new(true)),
         alarm: Alarm::default(),
         sending: Some(sending),
+        lookout: None,
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_region_that_hangs_is_found_out_a_second_later_and_its_caller_waits_on() {
     let rig = known();
-    let sending = SendingPermit::Whole(rig.ask(true).expect("admitted"));
+    let sending = SendingPermit::whole(rig.ask(true).expect("admitted"));
     let started = Tick::now();
     let hanging = wait(&sending).header(std::future::pending::<()>());
     let watching = async {
@@ -232,7 +233,7 @@ async fn a_region_that_hangs_is_found_out_a_second_later_and_its_caller_waits_on
 #[tokio::test(start_paused = true)]
 async fn an_answer_that_came_while_the_agent_was_stopped_is_no_time_out() {
     let rig = known();
-    let sending = SendingPermit::Whole(rig.ask(true).expect("admitted"));
+    let sending = SendingPermit::whole(rig.ask(true).expect("admitted"));
     let (answer, answered) = tokio::sync::oneshot::channel();
     let mut waiting = std::pin::pin!(wait(&sending).header(answered));
     let begun = tokio::time::timeout(millis(100), waiting.as_mut()).await;

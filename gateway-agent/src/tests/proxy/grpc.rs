@@ -62,7 +62,7 @@ async fn a_caller_s_deadline_bounds_the_call_and_is_passed_on_less_what_went_by(
         .parse()
         .expect("digits");
     assert!((1_000_000..5_000_000).contains(&micros), "{left}");
-    assert_eq!(rig.count("r", Tally::Timeout), 1);
+    assert_eq!(rig.count("r", Tally::ClientGone), 1);
 }
 
 #[tokio::test]

@@ -6,16 +6,19 @@ mod bodies;
 mod checks;
 mod connections;
 mod cors;
+mod deadlines;
 mod edge;
 mod endpoints;
 mod fallback;
 mod fresh;
 mod grpc;
+mod hanging;
 #[path = "../hostile/mod.rs"]
 mod hostile;
 mod http2;
 mod lifecycle;
 mod naming;
+mod other_endpoint;
 mod outcomes;
 mod passing;
 mod pauses;
@@ -27,6 +30,7 @@ mod rig;
 mod room;
 mod routing;
 mod siblings;
+mod silent;
 mod standing;
 mod steering;
 mod streams;
@@ -37,6 +41,7 @@ mod undone;
 mod upgrades;
 mod uploads;
 mod upstream_tls;
+mod waiting;
 mod websocket;
 
 /// A request without a body.

@@ -29,7 +29,7 @@ use crate::admit::{
 const RETRY: &str = "retry: {}";
 
 /// Endpoints of region `r`.
-fn endpoints(all: &[SocketAddr], settings: &str) -> String {
+pub(super) fn endpoints(all: &[SocketAddr], settings: &str) -> String {
     let all: Vec<_> = all.iter().map(|at| format!("'http://{at}'")).collect();
     format!(
         "pops: {{p: {{region_order: [r]}}}}\nservices:\n  s:\n    routes: [{{path_prefix: /}}]\n    \
@@ -39,7 +39,7 @@ fn endpoints(all: &[SocketAddr], settings: &str) -> String {
 }
 
 /// A closed port.
-async fn nobody() -> SocketAddr {
+pub(super) async fn nobody() -> SocketAddr {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
     listener.local_addr().expect("an address")
 }
@@ -370,8 +370,11 @@ async fn a_body_that_is_still_coming_is_sent_again_from_its_start() {
 
 #[tokio::test]
 async fn retries_end_with_their_budget() {
-    let dead = nobody().await;
-    let rig = Rig::in_front_of(dead, "retry: {max_retries: 10, base_backoff: 1ms}");
+    let broken = Flaky::start(1).await;
+    let rig = Rig::in_front_of(
+        broken.address,
+        "retry: {max_retries: 10, base_backoff: 1ms}",
+    );
     for _ in 0..10 {
         let mut client = rig.client().await;
         client.write(GET).await;
@@ -380,7 +383,7 @@ async fn retries_end_with_their_budget() {
     // Three a second over ten seconds, whatever the share of ten requests is.
     assert_eq!(rig.count("r", Tally::Retry), 30);
     assert_eq!(rig.count("r", Tally::RetryBudget), 7);
-    assert_eq!(rig.count("r", Tally::Connect), 10);
+    assert_eq!(rig.count("r", Tally::Reset), 10);
     assert_eq!(rig.served(Tally::Failed), 10);
 }
 

@@ -20,6 +20,7 @@ use crate::{
         backend::Backend,
         diversion::{DiversionCounts, DiversionReason, Diverted},
         gate::CoreGate,
+        lease::Lease,
         recorder::Tally,
         refusal::RefusalReason,
         rule::{AdmissionRule, Rule},
@@ -206,12 +207,30 @@ impl Rig {
 
     /// Refuses everything for a region.
     pub(super) fn refuse(&self, region: &str, reason: RefusalReason, until: Duration) {
+        self.shut(region, reason, until, Vec::new());
+    }
+
+    /// Lets a region have one trial.
+    pub(super) fn grant_trial(&self, region: &str) -> Arc<Lease> {
+        let (start, long) = (Timestamp::default(), Duration::from_secs(1 << 32));
+        let lease = Arc::new(Lease::new(
+            "1".to_owned(),
+            start,
+            long,
+            Duration::ZERO,
+            false,
+        ));
+        self.shut(region, RefusalReason::HalfOpen, long, vec![lease.clone()]);
+        lease
+    }
+
+    fn shut(&self, region: &str, reason: RefusalReason, until: Duration, leases: Vec<Arc<Lease>>) {
         let stance = AdmissionRule {
             rule: Rule::Refuse {
                 reason,
                 until: Timestamp::from_millis(until.as_millis() as u64),
                 ramp: Duration::ZERO,
-                leases: Vec::new(),
+                leases,
             },
             version: Version {
                 epoch: 3,
@@ -281,6 +300,16 @@ impl Rig {
     /// Counts of a region.
     pub(super) fn count(&self, region: &str, tally: Tally) -> u64 {
         self.backend(region).cells[0].recorder.read().get(tally)
+    }
+
+    /// Waits until a region has counted so many.
+    pub(super) async fn counted(&self, region: &str, tally: Tally, count: u64) {
+        within(async {
+            while self.count(region, tally) < count {
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+        })
+        .await;
     }
 
     /// Requests that were diverted from a region for this reason.

@@ -1,0 +1,113 @@
+//! What happens while a request waits for a response's header, and when its caller leaves then.
+
+use std::{ops::ControlFlow, time::Duration};
+
+use breaker_core::outcome::{FailureKind, OutcomeClass};
+use tokio::time::Instant;
+
+use crate::{
+    admit::overdue::NOTICED,
+    backend::{
+        connection::Connection, exchange::SendingPermit, forward::Call, pool::Load,
+        retry_copy::RetryCopy, upload::Progress,
+    },
+    request::{deadline::Deadline, hanging::ShutWatch},
+};
+
+/// Time between two looks. It grows to an eighth of the wait, so that long polls cost little.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// Looks after one request without a header: has a silent HTTP/2 connection replaced, and lets
+/// the request leave a region that has opened.
+#[derive(Debug)]
+pub(crate) struct Lookout<'a> {
+    sending: &'a SendingPermit,
+    connection: &'a Connection,
+    call: &'a Call<'a>,
+    /// Its copy, if it may go to another region.
+    spare: Option<&'a RetryCopy>,
+    shut: ShutWatch,
+}
+
+impl<'a> Lookout<'a> {
+    pub(crate) fn new(
+        sending: &'a SendingPermit,
+        connection: &'a Connection,
+        call: &'a Call<'a>,
+        spare: Option<&'a RetryCopy>,
+    ) -> Self {
+        let may_leave = call.may_move && call.trip.service.regions.len() > 1;
+        Self {
+            sending,
+            connection,
+            call,
+            spare: spare.filter(|spare| may_leave && spare.method().is_idempotent()),
+            shut: ShutWatch::default(),
+        }
+    }
+
+    /// The wait before the first look.
+    pub(crate) fn first(&self) -> Duration {
+        match self.spare {
+            Some(_) => LOOK_EVERY,
+            None => NOTICED,
+        }
+    }
+
+    /// The backend has owed the header for this time. `Break`: another region has admitted the
+    /// request. Else the wait, from the same start, before the next look.
+    pub(crate) fn look(&mut self, owed: Duration) -> ControlFlow<(), Option<Duration>> {
+        if owed < self.first() {
+            return ControlFlow::Continue(Some(self.first()));
+        }
+        let hangs = self.sending.with(|permit| permit.hangs(owed));
+        if hangs == Some(true) {
+            self.connection.note_overdue();
+        }
+        if let Some(spare) = self.spare {
+            let Call { trip, refused, .. } = *self.call;
+            let other = self.sending.with(|permit| {
+                let is_shut = self.shut.has_lasted(permit, trip.core.gate.now());
+                let leaves = is_shut && hangs != Some(false) && spare.body().is_whole();
+                leaves.then(|| trip.leave_paid(permit, refused, &mut self.shut))?
+            });
+            if other.is_some() {
+                trip.moved.set(other);
+                return ControlFlow::Break(());
+            }
+        }
+        let goes_on = self.spare.is_some() || !self.connection.is_own();
+        ControlFlow::Continue(goes_on.then(|| owed + LOOK_EVERY.max(owed / 8)))
+    }
+}
+
+/// Judges a call that its caller cancels at its deadline, when it is dropped. The caller's timer
+/// and ours race, and the winner must not matter.
+pub(crate) struct Cancelled<'a> {
+    pub(crate) deadline: &'a Deadline,
+    pub(crate) sending: &'a SendingPermit,
+    pub(crate) load: &'a Load,
+    pub(crate) progress: &'a Progress,
+    pub(crate) started: Instant,
+}
+
+impl Drop for Cancelled<'_> {
+    fn drop(&mut self) {
+        let permit = self.sending.end().filter(|_| self.deadline.runs_out());
+        let Some((mut permit, since)) = permit.zip(self.progress.owed_since(self.started)) else {
+            return;
+        };
+        let waited = since.elapsed();
+        // Without a usual latency it is a client that left, like any other.
+        let Some(had_time) = permit.had_time(waited) else {
+            return;
+        };
+        permit.waited_for(waited);
+        if had_time {
+            let class = OutcomeClass::Failure(FailureKind::Timeout);
+            self.load.judge(class);
+            self.load.observe(waited, Instant::now());
+            permit.finish(class, None);
+        }
+    }
+}

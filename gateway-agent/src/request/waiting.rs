@@ -1,0 +1,102 @@
+//! A request without a connection and without another place to go waits for one: while packets
+//! are lost, and with `timeouts.wait_for_endpoint` while an instance restarts.
+//!
+//! Nothing of it was sent, so its method does not matter. It keeps its slot in `max_concurrency`,
+//! which bounds how many wait. Its failure counts only once it gives up or its caller leaves, and
+//! a breaker that opens meanwhile does not end it.
+
+use std::{rc::Rc, time::Duration};
+
+use tokio::time::{Instant, sleep, timeout_at};
+
+use crate::{
+    admit::{backend::BackendIndex, permit::Permit},
+    backend::{
+        connection::Connection,
+        failure::Failure,
+        pool::{ConnectError, Pool, Protocol},
+    },
+    core::Upstream,
+    dice::unit,
+    request::{agent_error::AgentError, hanging::ShutWatch, trip::Trip},
+};
+
+/// Time between two tries: from this to twice as much, so that waiting requests do not all
+/// arrive at once.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// The time for a connection doubles with each time-out, up to this. A longer try would be slow
+/// to notice that packets arrive again, as the kernel's pauses double, too.
+const LONGEST_TRY: Duration = Duration::from_secs(8);
+
+/// The end of a wait.
+pub(crate) enum Waited {
+    Connected(Rc<Pool>, Box<Connection>),
+    /// Its region has opened, and another one admits it.
+    Moved(Permit),
+    /// Its time is over; this was the last error.
+    InVain(AgentError),
+}
+
+/// How long after its start a request may wait for a connection after this error.
+pub(crate) fn may_wait(upstream: &Upstream, error: AgentError) -> Option<Duration> {
+    match error {
+        AgentError::ConnectTimeout if !upstream.fixed_connect => Some(upstream.timeouts.total),
+        AgentError::ConnectTimeout | AgentError::Connect => upstream.wait_for_endpoint,
+        _ => None,
+    }
+}
+
+impl Trip<'_> {
+    /// Tries the backend's endpoints in turn. `spent`: of its total so far. `refused`: regions
+    /// that it must not go to; `None`: all.
+    pub(crate) async fn wait_for_connection(
+        &self,
+        (upstream, protocol): (&Upstream, Protocol),
+        permit: &Permit,
+        (mut error, spent): (AgentError, Duration),
+        refused: Option<&[BackendIndex]>,
+    ) -> Waited {
+        let (started, endpoints) = (Instant::now(), &upstream.endpoints);
+        let (mut tried, mut shut) = (Vec::new(), ShutWatch::default());
+        let (mut limit, mut timed_out) = (upstream.timeouts.connect, true);
+        while let Some(longest) = may_wait(upstream, error) {
+            let end = started + longest.saturating_sub(spent);
+            let end = self.deadline.map_or(end, |deadline| deadline.at.min(end));
+            let pause = PAUSE.mul_f64(1.0 + unit(self.core.dice.roll()));
+            if Instant::now() + pause >= end {
+                break;
+            }
+            sleep(pause).await;
+            if let Some(refused) = refused
+                && shut.has_lasted(permit, self.core.gate.now())
+                && let Some(other) = self.leave(permit, refused, &mut shut)
+            {
+                return Waited::Moved(other);
+            }
+            if !endpoints.has_other(&tried, false) {
+                tried.clear();
+            }
+            let Some(pool) = endpoints.pick_other(self.core.dice.roll(), &tried) else {
+                break;
+            };
+            if timed_out && !upstream.fixed_connect {
+                limit = LONGEST_TRY.min(limit * 2);
+            }
+            let connected = match pool.take(protocol, Instant::now(), self.tie) {
+                Some(connection) => Ok(Ok(connection)),
+                None => timeout_at(end, pool.connect(protocol, limit)).await,
+            };
+            timed_out = matches!(connected, Ok(Err(ConnectError::Timeout(_))));
+            match connected {
+                Ok(Ok(connection)) => return Waited::Connected(pool, Box::new(connection)),
+                // Others that have waited may soon be done with theirs.
+                Ok(Err(ConnectError::Limit)) => {}
+                Ok(Err(why)) => error = Failure::Connect(why).fault(),
+                Err(_) => break,
+            }
+            tried.push(pool);
+        }
+        Waited::InVain(error)
+    }
+}

@@ -1,0 +1,86 @@
+//! Requests that hang in a region whose breaker has opened.
+
+use std::time::{Duration, Instant};
+
+use super::{
+    GET, OK,
+    rig::{Rig, Scripted, Wire, fleet},
+};
+use crate::admit::{recorder::Tally, refusal::RefusalReason, steer::Bands, way::Course};
+
+const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";
+
+/// Regions `r` and `far`.
+struct Two {
+    rig: Rig,
+    near: Scripted,
+    far: Scripted,
+}
+
+impl Two {
+    async fn start() -> Self {
+        let (near, far) = (Scripted::start().await, Scripted::start().await);
+        let rig = Rig::start(&fleet(&[("r", near.address), ("far", far.address)], ""));
+        Self { rig, near, far }
+    }
+
+    /// Both ends of a request that the near region has got.
+    async fn hang(&self, request: &str) -> (Wire, Wire) {
+        let mut client = self.rig.client().await;
+        client.write(request).await;
+        let mut upstream = self.near.accept().await;
+        upstream.head().await;
+        (client, upstream)
+    }
+
+    fn open(&self, region: &str) {
+        self.rig.refuse(region, RefusalReason::Open, Duration::MAX);
+    }
+}
+
+#[tokio::test]
+async fn a_get_goes_to_another_region_after_a_second_and_a_post_and_a_trial_stay() {
+    let two = Two::start().await;
+    let post = two.hang(POST).await;
+    let (mut client, mut hung) = two.hang(GET).await;
+    let opened = Instant::now();
+    two.rig.grant_trial("r");
+    let trial = two.hang(GET).await;
+    let mut upstream = two.far.accept().await;
+    assert!(opened.elapsed() >= Duration::from_secs(1));
+    upstream.head().await;
+    upstream.write(OK).await;
+    client.until("ok").await;
+    assert_eq!(hung.rest().await, "", "the first attempt is cancelled");
+    // The others have had a look more.
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    for (mut client, mut upstream) in [post, trial] {
+        upstream.write(OK).await;
+        client.until("ok").await;
+    }
+    assert_eq!(two.rig.count("far", Tally::Retry), 1);
+    assert_eq!(two.rig.served(Tally::Failed), 0);
+}
+
+#[tokio::test]
+async fn it_is_still_answered_where_it_is_if_no_other_region_admits_it() {
+    let stays = async |shut_out: fn(&Two)| {
+        let two = Two::start().await;
+        let (mut client, mut upstream) = two.hang(GET).await;
+        shut_out(&two);
+        two.open("r");
+        // It would have left by then.
+        tokio::time::sleep(Duration::from_millis(1800)).await;
+        upstream.write(OK).await;
+        client.until("ok").await;
+        assert_eq!(two.rig.count("far", Tally::Retry), 0);
+    };
+    tokio::join!(
+        stays(|two| two.open("far")),
+        stays(|two| drop(two.rig.grant_trial("far"))),
+        stays(|two| {
+            let no_room = Course::Planned(Bands::new([(0.0, 0.0), (0.0, 0.0)]));
+            two.rig.steer(|_, way| way.course = no_room);
+        }),
+    );
+}
