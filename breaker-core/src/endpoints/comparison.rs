@@ -11,7 +11,6 @@ use std::time::Duration;
 use super::{
     Ending, MORE_OFTEN, SLOWER,
     ejection::{Ejection, EjectionReason},
-    peak_ewma::FLOOR,
 };
 
 /// An endpoint with a lower share of errors is worth more than it costs.
@@ -24,6 +23,9 @@ const CERTAIN: f64 = 17.0;
 /// An ejection ends when the siblings have served so many requests badly, beyond the share at
 /// which they would still be clearly better.
 const TOLERATED: f64 = 5.0;
+
+/// An answer within this time is better than the risk of an error, however quick others are.
+const QUICK: Duration = Duration::from_millis(250);
 
 /// Requests that have ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -107,7 +109,7 @@ impl Comparison {
         match ending {
             Ending::Served(waited) => {
                 self.served += 1;
-                self.waited = self.waited.saturating_add(waited.max(FLOOR));
+                self.waited = self.waited.saturating_add(waited);
             }
             Ending::Failed => self.failed += 1,
             Ending::Refused => self.refused += 1,
@@ -168,12 +170,13 @@ impl Comparison {
             true => self.errors().share(),
             false => 1.0,
         };
-        // The fewer requests it serves, the longer it is worth waiting for a sibling.
+        // The fewer requests it serves, the longer it is worth waiting for a sibling. The siblings'
+        // own latency is no measure: it would grow with their queue, from ejection to ejection.
         let served = self.served as f64;
         let slow = SLOWER * self.waited.as_secs_f64() / served * self.own.requests as f64 / served;
         Review {
             allowed: errors / MORE_OFTEN,
-            slow: Duration::try_from_secs_f64(slow).unwrap_or(Duration::MAX),
+            slow: Duration::try_from_secs_f64(slow).map_or(Duration::MAX, |slow| slow.max(QUICK)),
             excess: 0.0,
         }
     }

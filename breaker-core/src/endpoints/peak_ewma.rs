@@ -14,7 +14,7 @@ use super::SLOWER;
 const DECAY: Duration = Duration::from_secs(5);
 
 /// Lower bound of measured latencies.
-pub(super) const FLOOR: Duration = Duration::from_millis(1);
+const FLOOR: Duration = Duration::from_millis(1);
 
 /// The latency of one endpoint, as one balancer sees it. The default knows nothing.
 #[derive(Debug, Clone, Copy, Default)]

@@ -223,7 +223,8 @@ fn an_ejection_ends_when_the_siblings_do_no_better() {
         endings.take_while(|ending| review.add(**ending)).count()
     };
     let (dead, flaky) = (compared(&[Failed; 5]), compared(&[Failed, GOOD, GOOD]));
-    let queued = Served(100 * MS);
+    let queued = Served(900 * MS);
+    assert_eq!(lasts(flaky, &[Served(200 * MS)]), 1000, "slower, but quick");
     assert_eq!(lasts(dead, &[Failed]), 9);
     assert_eq!(lasts(dead, &[GOOD, GOOD, Failed]), 1000);
     assert_eq!(lasts(dead, &[queued]), 1000, "late is better than never");
