@@ -22,7 +22,7 @@ const REASONS: [EjectionReason; 3] = [
 pub(super) struct Ejections {
     /// Failures in a row.
     failures: AtomicU32,
-    /// When it last failed; 0: never.
+    /// When it last failed; 0: not since its last ejection began.
     failed_ms: AtomicU64,
     /// See [`EjectionRecord`].
     since_ms: AtomicU64,
@@ -90,10 +90,9 @@ impl Addresses {
         let failures = own.failures.fetch_add(1, Relaxed).saturating_add(1);
         let shares_trouble = |other: &TargetAddress| {
             let failed_ms = other.ejections.failed_ms.load(Relaxed);
-            let is_in_use = !other.ejections.record().is_ejected(now);
             let is_sibling = !std::ptr::eq(other, target);
             let lately = settings.shares_trouble(Duration::from_millis(failed_ms), now);
-            is_sibling && is_in_use && failed_ms > 0 && lately
+            is_sibling && failed_ms > 0 && lately
         };
         settings.is_due(failures)
             && !(settings.heeds_siblings(EjectionReason::FailuresInARow)
@@ -125,6 +124,7 @@ impl Addresses {
         own.served_most.store(served_most && !in_a_row, Relaxed);
         let failures = if in_a_row { settings.probation() } else { 0 };
         own.failures.store(failures, Relaxed);
+        own.failed_ms.store(0, Relaxed);
         let record = own.record().ejected(time, &settings);
         own.set_record(record);
         self.changed();

@@ -228,6 +228,16 @@ fn the_first_addresses_of_a_name_are_as_new_as_it_and_later_ones_start_slowly() 
 }
 
 #[test]
+fn in_a_rolling_restart_each_endpoint_is_ejected_as_soon_as_the_first() {
+    let (known, start) = (known(&["10.0.0.1", "10.0.0.2", "10.0.0.3"]), Instant::now());
+    for at in 0..3 {
+        let now = start + 3 * SECOND * at as u32;
+        fail(&known, at, 5, now);
+        assert_eq!(ejected(&known, now), [at]);
+    }
+}
+
+#[test]
 fn at_most_half_are_ejected() {
     let known = known_by_file(&["10.0.0.1", "10.0.0.2", "10.0.0.3", "10.0.0.4"]);
     let now = Instant::now();

@@ -35,6 +35,15 @@ pub(super) struct Record {
     refused_callers: Cell<u64>,
 }
 
+impl Record {
+    /// An ejected endpoint comes back with a clean slate, or its old errors would excuse those of
+    /// the sibling that restarts next.
+    fn forget_errors(&self) {
+        self.misses.take();
+        self.comparison.take();
+    }
+}
+
 /// A caller that affinity keeps at one endpoint, as one of 64 bits; the default is any other.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Caller(Option<u8>);
@@ -113,8 +122,8 @@ impl Pool {
         }
         let (addresses, now) = (&self.live.addresses, clock::instant());
         if addresses.ejected_for(&self.target, now).is_some() {
-            // Sent before the ejection, or as a last resort. It comes back with a clean slate.
-            record.comparison.take();
+            // Sent before the ejection, or as a last resort.
+            record.forget_errors();
             return;
         }
         let comparison = *record.comparison.borrow();
@@ -142,7 +151,7 @@ impl Pool {
             return;
         };
         if self.is_of(target) {
-            self.record.comparison.take();
+            self.record.forget_errors();
         }
         if addresses.ejection().heeds_siblings(reason) {
             self.siblings.reviews.borrow_mut().push(Ejected {
