@@ -149,9 +149,9 @@ impl Comparison {
         })
     }
 
-    /// Whether it serves most requests. A health check that passes is then no news.
-    pub const fn serves_most(&self) -> bool {
-        2 * self.served > self.own.requests
+    /// Whether it serves requests between its errors. A health check that passes is then no news.
+    pub const fn serves_some(&self) -> bool {
+        self.served > 0
     }
 
     /// Its errors and the requests that its siblings lost, in words.

@@ -47,11 +47,12 @@ impl Control {
         now: Timestamp,
     ) {
         let why = answer.as_ref().err().cloned().unwrap_or_default();
-        if answer.is_ok()
-            && let Some(watched) = self.backends.get(&target.backend)
-        {
+        if let Some(watched) = self.backends.get(&target.backend) {
             let addresses = &watched.backend.live.addresses;
-            addresses.passed(&target.endpoint, clock::instant());
+            match answer {
+                Ok(()) => addresses.passed(&target.endpoint, clock::instant()),
+                Err(_) => addresses.check_failed(&target.endpoint),
+            }
         }
         if self.probing.probed(target, limits, answer, now) {
             let ProbeTarget { backend, endpoint } = target;

@@ -30,8 +30,8 @@ pub(super) struct Ejections {
     times: AtomicU32,
     /// Of the last ejection.
     reason: AtomicU8,
-    /// It served most requests when it was last ejected, so health checks pass anyway.
-    served_most: AtomicBool,
+    /// It served some requests when it was last ejected, and no health check has failed since.
+    served_some: AtomicBool,
     /// A health check ended its last ejection, and no request has succeeded since then.
     vouched: AtomicBool,
 }
@@ -99,12 +99,12 @@ impl Addresses {
                 && self.targets.load().iter().any(|t| shares_trouble(t)))
     }
 
-    /// Ejects it, if there is room. Returns for how long. `served_most`: health checks are no
+    /// Ejects it, if there is room. Returns for how long. `served_some`: health checks are no
     /// news about it.
     pub(crate) fn eject(
         &self,
         target: &TargetAddress,
-        (reason, served_most): (EjectionReason, bool),
+        (reason, served_some): (EjectionReason, bool),
         now: Instant,
     ) -> Option<Duration> {
         let _alone = self.ejecting.try_lock().ok()?;
@@ -121,7 +121,7 @@ impl Addresses {
         let place = REASONS.iter().position(|known| *known == reason);
         own.reason.store(place.unwrap_or_default() as u8, Relaxed);
         let in_a_row = reason == EjectionReason::FailuresInARow;
-        own.served_most.store(served_most && !in_a_row, Relaxed);
+        own.served_some.store(served_some && !in_a_row, Relaxed);
         let failures = if in_a_row { settings.probation() } else { 0 };
         own.failures.store(failures, Relaxed);
         own.failed_ms.store(0, Relaxed);
@@ -145,13 +145,24 @@ impl Addresses {
     /// say nothing about them.
     pub(super) fn vouch_for(&self, target: &TargetAddress, now: Instant) {
         let own = &target.ejections;
-        let is_no_news = own.vouched.load(Relaxed) || own.served_most.load(Relaxed);
+        let is_no_news = own.vouched.load(Relaxed) || own.served_some.load(Relaxed);
         let time = self.since_start(now);
         if own.record().ends_by_check(is_no_news, time) {
             own.vouched.store(true, Relaxed);
             self.take_back(target, now);
             let endpoint = &target.endpoint;
             tracing::info!(%endpoint, "a health check passed: it is used again");
+        }
+    }
+
+    /// A health check of an endpoint failed. So checks see its trouble, and one that passes may
+    /// end its ejection.
+    pub(crate) fn check_failed(&self, endpoint: &str) {
+        for target in self.targets.load().iter() {
+            let served_some = &target.ejections.served_some;
+            if served_some.load(Relaxed) && target.endpoint.to_string() == endpoint {
+                served_some.store(false, Relaxed);
+            }
         }
     }
 

@@ -179,13 +179,16 @@ fn failures_in_a_row_beside_a_sibling_that_fails_too_eject_only_if_a_file_says_s
 }
 
 #[test]
-fn a_health_check_does_not_bring_back_an_endpoint_that_served_most_requests() {
-    for (served_most, stays_out) in [(true, vec![0]), (false, vec![])] {
+fn an_endpoint_that_served_between_its_errors_is_brought_back_only_by_checks_that_failed() {
+    for (served_some, stays_out) in [(true, vec![0]), (false, vec![])] {
         let (known, now) = (known(&["10.0.0.1", "10.0.0.2"]), Instant::now());
-        let why = (EjectionReason::FailsMoreOften, served_most);
+        let why = (EjectionReason::FailsMoreOften, served_some);
         known.eject(&known.targets()[0], why, now);
         known.passed("http://10.0.0.1:80", now + SECOND);
         assert_eq!(ejected(&known, now + SECOND), stays_out);
+        known.check_failed("http://10.0.0.1:80");
+        known.passed("http://10.0.0.1:80", now + SECOND);
+        assert_eq!(ejected(&known, now + SECOND), [0; 0]);
     }
 }
 

@@ -147,7 +147,7 @@ impl Pool {
             true => *self.record.comparison.borrow(),
             false => Comparison::default(),
         };
-        let Some(lasts) = addresses.eject(target, (reason, comparison.serves_most()), now) else {
+        let Some(lasts) = addresses.eject(target, (reason, comparison.serves_some()), now) else {
             return;
         };
         if self.is_of(target) {
