@@ -16,7 +16,8 @@ const FILES: [&str; 7] = [
 ];
 
 /// Types that may gain fields or variants without breaking the code that uses them.
-const NON_EXHAUSTIVE: [&str; 5] = [
+const NON_EXHAUSTIVE: [&str; 6] = [
+    ".rampmeter.v1.WaitsReport",
     ".rampmeter.v1.DiversionReason",
     ".rampmeter.v1.DiversionsReport",
     ".rampmeter.store.v1.DiversionsRegister",
@@ -26,7 +27,10 @@ const NON_EXHAUSTIVE: [&str; 5] = [
 
 /// Fields that released messages gained, as (message, field). They are on the wire and in reflection,
 /// but not in the message's Rust struct, whose literals they would break: a new type has them.
-const NOT_IN_RUST: [(&str, &str); 1] = [("ConnectRequest", "diversions")];
+const NOT_IN_RUST: [(&str, &str); 2] = [
+    ("ConnectRequest", "diversions"),
+    ("ConnectRequest", "waits"),
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");

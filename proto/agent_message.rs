@@ -21,6 +21,9 @@ pub struct AgentMessage {
     /// Requests that the agent moved or refused apart from the plan.
     #[prost(message, optional, tag = "7")]
     pub diversions: Option<v1::DiversionsReport>,
+    /// Beside a report: one for each of its backends, in their order.
+    #[prost(message, repeated, tag = "8")]
+    pub waits: Vec<v1::WaitsReport>,
 }
 
 impl AgentMessage {
@@ -46,7 +49,7 @@ impl From<v1::ConnectRequest> for AgentMessage {
     fn from(request: v1::ConnectRequest) -> Self {
         Self {
             message: request.message,
-            diversions: None,
+            ..Self::default()
         }
     }
 }
@@ -54,8 +57,8 @@ impl From<v1::ConnectRequest> for AgentMessage {
 impl From<v1::DiversionsReport> for AgentMessage {
     fn from(diversions: v1::DiversionsReport) -> Self {
         Self {
-            message: None,
             diversions: Some(diversions),
+            ..Self::default()
         }
     }
 }
@@ -72,7 +75,7 @@ mod tests {
         let set = FileDescriptorSet::decode(crate::DESCRIPTOR_SET).unwrap();
         let mut messages = set.file.iter().flat_map(|file| &file.message_type);
         let request = messages.find(|m| m.name() == "ConnectRequest").unwrap();
-        assert_eq!(request.field.len(), 7);
+        assert_eq!(request.field.len(), 8);
         for field in &request.field {
             // An empty message in this field.
             let bytes = [(field.number() as u8) << 3 | 2, 0];

@@ -338,11 +338,12 @@ impl Circuit {
     }
 
     /// When to try it early: it was opened for long because other regions could serve, and now
-    /// none can. Only with one trial at a time, as others may still be out.
+    /// none can. Not where a limit counts several trials, which may still be out.
     pub(crate) fn tried_at(&self, policy: &BreakerPolicy) -> Option<Timestamp> {
         match self {
             Self::Open { since, trips, .. }
-                if policy.is_alone && policy.half_open_max_trials <= 1 =>
+                if policy.is_alone
+                    && (policy.half_open_max_trials <= 1 || policy.tries_side_by_side()) =>
             {
                 Some(*since + Opening::longest(policy, *trips))
             }

@@ -21,8 +21,9 @@
 
 mod look;
 mod observations;
+mod outage;
+mod refusals;
 mod schedule;
-mod slowness;
 mod trials;
 
 use std::collections::BTreeMap;
@@ -37,8 +38,8 @@ use crate::{
     breaker::Breaker,
     evidence::{Baseline, Evidence},
     ids::PopId,
-    latency_limit::LatencyLimiter,
     policy::BreakerPolicy,
+    queue::{Limiter, QueueMonitor, QueueState},
     time::Timestamp,
     vantage::FleetView,
     window::Counts,
@@ -57,7 +58,12 @@ pub struct Controller {
     baseline: Baseline,
     /// The last second that the baseline learned from.
     learned_s: u64,
-    limiter: LatencyLimiter,
+    /// Made with the first request.
+    queue: Option<Box<QueueMonitor>>,
+    limiter: Limiter,
+    refusals: refusals::Refusals,
+    /// When the first circuit that is not CLOSED opened.
+    down_since: Option<Timestamp>,
     /// HALF_OPEN circuits without demand, and since when.
     unwanted: BTreeMap<Option<PopId>, Timestamp>,
     /// Trials that have ended and are not committed yet.
@@ -71,6 +77,14 @@ impl Controller {
         self.baseline
     }
 
+    /// The backend's queue as of the last look.
+    pub fn queue(&self) -> QueueState {
+        self.queue
+            .as_ref()
+            .map(|queue| queue.state())
+            .unwrap_or_default()
+    }
+
     /// Keeps a trial's result for the next look. One without a lease has no effect.
     pub fn trial_ended(&mut self, result: TrialResult) {
         if self.trials.len() < TRIALS_KEPT {
@@ -78,7 +92,7 @@ impl Controller {
         }
     }
 
-    /// Begins a look at the backend. `policy` is the one [in force](BreakerPolicy::in_force).
+    /// Begins a look at the backend. `policy` is the one [in force](Self::policy).
     pub fn look<'a>(
         &'a mut self,
         observed: &'a Observations<'a>,

@@ -111,8 +111,6 @@ pub struct Rule {
     /// Everyday refusals long before the others do not count: see [`Late`]. A single POP has too few
     /// requests to tell them from those of a backend that is nearly overloaded.
     forgives: bool,
-    /// No other region can serve, and the threshold opens only a backend that serves next to nothing.
-    opens_only_if_dead: bool,
 }
 
 impl Rule {
@@ -153,7 +151,6 @@ impl Rule {
             known: Timestamp::from_millis(u64::MAX),
             partly_known: Timestamp::from_millis(u64::MAX),
             forgives: false,
-            opens_only_if_dead: policy.is_alone && intolerable >= change::DEAD,
         })
     }
 

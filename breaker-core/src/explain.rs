@@ -12,15 +12,19 @@ use crate::{
     evidence::{CONVICT_SCORE, Evidence, PopEvidence, Score, TripReason},
     ids::PopId,
     outcome::FailureCounts,
+    queue::QueueState,
     shed::{Mix, Priority},
 };
+
+/// The [`evidence`] of a backend without a bad outcome.
+pub const NO_TROUBLE: &str = "no sign of trouble in the window";
 
 /// The evidence for the fleet, convicted or not.
 pub fn evidence(evidence: &Evidence) -> String {
     let quiet = evidence.pops.iter().all(|pop| !pop.failing) && evidence.suspects.is_empty();
     let mut text = match evidence.overall.bad {
         0 if quiet => match failures(&evidence.failures) {
-            none if none.is_empty() => return "no sign of trouble in the window".to_owned(),
+            none if none.is_empty() => return NO_TROUBLE.to_owned(),
             kinds => return format!("too few failures to say anything: {kinds} in the last 10 s"),
         },
         0 => "nothing stands out fleet-wide".to_owned(),
@@ -63,6 +67,27 @@ pub fn throttle(name: &str, admission: f64, accepted: f64, wanted: f64) -> Strin
         rate(accepted),
         rate(wanted),
     )
+}
+
+/// A queue in callers' terms: "requests wait 2.4 s (usually 60 ms), callers leave after 2.9 s; it
+/// serves 30 of 90 a second".
+pub fn queue(queue: &QueueState) -> String {
+    let mut text = format!("requests wait {}", seconds(queue.latency));
+    if queue.usual > 0.0 {
+        let _ = write!(text, " (usually {})", seconds(queue.usual));
+    }
+    if let Some(patience) = queue.patience {
+        let _ = write!(text, ", callers leave after {}", seconds(patience));
+    }
+    let (served, wanted) = (rate(queue.served), rate(queue.wanted));
+    text + &format!("; it serves {served} of {wanted} a second")
+}
+
+fn seconds(seconds: f64) -> String {
+    match seconds < 0.95 {
+        true => format!("{:.0} ms", seconds * 1e3),
+        false => format!("{seconds:.1} s"),
+    }
 }
 
 /// Which priorities an admission sheds: "LOW wholly, NORMAL 40 %". Empty if it admits

@@ -32,6 +32,7 @@ pub struct Availability {
     drained: bool,
     unhealthy: bool,
     failing: bool,
+    full: bool,
     /// A throttle or an override is in force.
     managed: bool,
 }
@@ -44,6 +45,7 @@ impl Availability {
             drained: false,
             unhealthy: false,
             failing: false,
+            full: false,
             managed: false,
         }
     }
@@ -98,6 +100,13 @@ impl Availability {
         Self { unhealthy, ..self }
     }
 
+    /// Sets whether more callers would wait there, or fare no better than where they are: see
+    /// [`QueueState::can_replace`](crate::queue::QueueState::can_replace).
+    #[must_use]
+    pub const fn full(self, full: bool) -> Self {
+        Self { full, ..self }
+    }
+
     /// The share of its capacity that may be used, 0 to 1.
     pub const fn admission(self) -> f64 {
         if self.drained { 0.0 } else { self.admission }
@@ -110,7 +119,7 @@ impl Availability {
 
     /// Whether requests that go there are likely to be served.
     pub fn can_serve(self) -> bool {
-        self.admission() > 0.0 && !self.unhealthy && !self.failing
+        self.admission() > 0.0 && !self.unhealthy && !self.failing && !self.full
     }
 
     /// Whether it serves all that it is sent, so that its rate says something about its capacity.

@@ -21,12 +21,12 @@ pub mod explain;
 pub mod health;
 pub mod histogram;
 pub mod ids;
-pub mod latency_limit;
 pub mod local;
 pub mod outcome;
 pub mod plan;
 pub mod policy;
 pub mod probing;
+pub mod queue;
 pub mod quota;
 pub mod reporting;
 pub mod session;
@@ -37,12 +37,8 @@ pub mod throttle;
 pub mod time;
 pub mod trial;
 pub mod vantage;
+pub mod waits;
 pub mod window;
-
-/// The former names of [`latency_limit`].
-pub mod queue {
-    pub use crate::latency_limit::{Flow, LatencyLimiter as Queue, SPAN, Slowness};
-}
 
 pub use accused::{Accused, AccusedKind};
 pub use breaker::{Breaker, Circuit, Ramp, TrialLease, Version};

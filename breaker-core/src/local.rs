@@ -11,7 +11,7 @@ use crate::{
     controller::{Controller, Observations, Surroundings, TrialResult},
     evidence::{Baseline, Rule, TripReason},
     ids::{AgentId, PopId},
-    policy::BreakerPolicy,
+    policy::{BreakerPolicy, Tuning},
     time::Timestamp,
     vantage::{FleetView, PopView},
     window::{Seen, Window},
@@ -41,6 +41,8 @@ pub struct Situation<'a> {
     pub alone: bool,
     /// URLs and callers whose requests fail.
     pub accused: &'a [Accused],
+    /// Which settings the file has.
+    pub tuning: Tuning,
 }
 
 impl<'a> Situation<'a> {
@@ -55,6 +57,7 @@ impl<'a> Situation<'a> {
             metered: false,
             alone: false,
             accused: &[],
+            tuning: Tuning::default(),
         }
     }
 }
@@ -115,9 +118,14 @@ impl LocalBreaker {
         &self.breaker.fleet
     }
 
-    /// The lease for the next trial; there is one at most.
+    /// The lease for the next trial. Those before it are of trials that take long.
     pub fn lease(&self) -> Option<&TrialLease> {
-        self.circuit().leases().first()
+        self.circuit().leases().last()
+    }
+
+    /// Whether a lease is still out.
+    pub fn holds(&self, lease: &str) -> bool {
+        self.circuit().leases().iter().any(|held| held.id == lease)
     }
 
     /// Nothing is due.
@@ -188,11 +196,11 @@ impl LocalBreaker {
         trial: Option<TrialResult>,
         now: Timestamp,
     ) -> Vec<Happening> {
-        self.choose_policy(situation.alone);
+        self.choose_policy(situation, now);
         if let Some(trial) = trial {
             self.outdated &= trial.outcome != TrialOutcome::Failed;
             self.controller.trial_ended(trial);
-        } else if !self.dirty && self.wake_at.is_none_or(|at| now < at) {
+        } else if !self.dirty && self.lease().is_none() && self.wake_at.is_none_or(|at| now < at) {
             return Vec::new();
         }
         self.dirty = false;
@@ -236,12 +244,14 @@ impl LocalBreaker {
         score.is_some_and(|score| score.failing && now.since(score.onset) >= SLOW_FOR)
     }
 
-    fn choose_policy(&mut self, alone: bool) {
-        self.was_alone = alone;
+    fn choose_policy(&mut self, situation: &Situation<'_>, now: Timestamp) {
+        self.was_alone = situation.alone;
         self.outdated &= !self.circuit().is_steady();
-        let mild = alone || self.outdated;
-        if mild != self.policy.is_alone {
-            self.policy = Arc::new(self.configured.in_force(mild).into_owned());
+        let mild = situation.alone || self.outdated;
+        let configured = (&*self.configured, situation.tuning);
+        let policy = self.controller.policy(configured, mild, &self.breaker, now);
+        if *policy != *self.policy {
+            self.policy = Arc::new(policy.into_owned());
             self.dirty = true;
         }
     }

@@ -118,7 +118,8 @@ pub struct PlanInput {
     pub origins: BTreeMap<RegionOrder, ByPriority>,
     /// Share of a region's capacity that traffic from other regions may fill, (0, 1].
     pub target_utilization: f64,
-    /// Share of an origin's demand that moves back home each second, (0, 1].
+    /// Share of an origin's demand that moves back home each second, (0, 1]; infinite: all of it at
+    /// once, as the regions that took it are full.
     pub failback_per_second: f64,
 }
 

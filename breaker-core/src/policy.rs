@@ -100,7 +100,8 @@ pub struct Alone {
     /// As [`BreakerPolicy::failure_rate_threshold`], but high: only a backend that is down
     /// opens.
     pub failure_rate_threshold: f64,
-    /// As [`BreakerPolicy::open_duration`], but short: callers wait for its recovery.
+    /// As [`BreakerPolicy::open_duration`], but short: callers wait for its recovery. A younger
+    /// outage is tried [sooner still](BreakerPolicy::during_outage).
     pub open_duration: Duration,
     /// As [`BreakerPolicy::max_open_duration`].
     pub max_open_duration: Duration,
@@ -114,12 +115,21 @@ impl Default for Alone {
             failure_rate_threshold: 0.9,
             open_duration: Duration::from_secs(5),
             max_open_duration: Duration::from_secs(10),
-            ramp_duration: Duration::from_secs(3),
+            ramp_duration: Duration::ZERO,
         }
     }
 }
 
 impl BreakerPolicy {
+    /// As [`half_open_max_trials`](Self::half_open_max_trials): a trial that takes long holds up no
+    /// other.
+    pub const SIDE_BY_SIDE: u32 = u32::MAX;
+
+    /// Whether a trial may start while others are out, whatever their number.
+    pub const fn tries_side_by_side(&self) -> bool {
+        self.half_open_max_trials == Self::SIDE_BY_SIDE
+    }
+
     /// The policy while no other region can serve.
     #[must_use]
     pub fn alone(&self) -> Self {

@@ -26,7 +26,7 @@ pub struct Throttle {
     pub admission: f64,
     /// When it was first set.
     pub since: Timestamp,
-    /// When `admission` last changed, as it rises by a limited amount a second.
+    /// When `admission` last changed, as changes are some time apart.
     pub changed: Timestamp,
     /// The admission of the last event, 0 to 1.
     pub told: f64,
@@ -35,8 +35,9 @@ pub struct Throttle {
 /// Requests let through for each accepted one.
 pub const MARGIN: f64 = 1.1;
 
-/// Admission rises by at most this much a second.
-const RISE: f64 = 0.1;
+/// While nothing is refused, each change adds the margin, which soon fills a queue. After this time
+/// the throttle ends.
+const ALL_TAKEN: Duration = Duration::from_millis(1400);
 
 /// Least admission, which shows when the backend accepts more. One that accepts less than a
 /// tenth is opened instead.
@@ -91,7 +92,7 @@ pub struct Load {
     pub tried: u64,
     /// Of those, answered other than with an overload.
     pub accepted: u64,
-    /// Not only the worst witness saw overloads, or there is only one.
+    /// Not only the worst witness saw overloads, or there is only one. Otherwise nothing is metered.
     pub confirmed: bool,
 }
 
@@ -124,7 +125,12 @@ impl Load {
         }
     }
 
-    fn since(view: &FleetView, metered: &Window, suspects: &[Suspect], from: Timestamp) -> Self {
+    pub(crate) fn since(
+        view: &FleetView,
+        metered: &Window,
+        suspects: &[Suspect],
+        from: Timestamp,
+    ) -> Self {
         let mut sent = Counts::default();
         for pop in &view.pops {
             sent += trusted(pop, suspects, from);
@@ -145,13 +151,29 @@ impl Load {
         count as f64 / self.span.as_secs_f64().max(0.1)
     }
 
+    /// Requests that the backend, or a gateway's own limit, refused.
+    pub(crate) const fn overloads(&self) -> u64 {
+        self.tried.saturating_sub(self.accepted)
+    }
+
+    /// Their share of those that were tried.
+    pub(crate) fn refused(&self) -> f64 {
+        share(self.overloads(), self.tried)
+    }
+
+    /// [`MARGIN`] · accepted / wanted.
+    pub(crate) fn admission(&self) -> f64 {
+        MARGIN * share(self.accepted, self.wanted)
+    }
+
     /// Overloaded by more than the margin that probes for more capacity.
     fn is_overloaded(&self) -> bool {
-        let overloads = self.tried.saturating_sub(self.accepted);
-        self.confirmed
-            && overloads >= MIN_OVERLOADS
-            && MARGIN * (self.accepted as f64) < self.tried as f64
+        self.overloads() >= MIN_OVERLOADS && MARGIN * (self.accepted as f64) < self.tried as f64
     }
+}
+
+fn share(part: u64, whole: u64) -> f64 {
+    part as f64 / whole.max(1) as f64
 }
 
 /// A POP's counts without its suspects.
@@ -261,41 +283,23 @@ fn deserves_event(reported: f64, next: f64) -> bool {
 
 fn admission_after(held: Option<Throttle>, load: &Load, now: Timestamp) -> f64 {
     let admission = held.map_or(1.0, |held| held.admission);
-    let target = target(held, load, now);
-    if target < admission {
-        // Without overload, something else let fewer requests through.
-        return if load.is_overloaded() {
-            target.max(FLOOR)
-        } else {
-            admission
-        };
+    if !load.confirmed || load.wanted == 0 {
+        return 1.0;
     }
-    let since = held.map_or(Duration::MAX, |held| now.since(held.changed));
-    let rise = RISE * since.min(SPACING * 2).as_secs_f64();
-    target.min(admission + rise).min(1.0)
-}
-
-/// [`MARGIN`] · accepted / wanted. While the admission was changing, the share let through
-/// comes from the counts; once it was constant over the whole span, the admission itself is
-/// used, which does not depend on how shed keys spread the requests.
-fn target(held: Option<Throttle>, load: &Load, now: Timestamp) -> f64 {
-    let share = |part: u64, whole: u64| part as f64 / whole.max(1) as f64;
-    // Overloads that only one witness sees do not count.
-    let accepted = match load.confirmed {
-        true => load.accepted,
-        false => load.tried,
+    if load.overloads() == 0 {
+        let risen = (MARGIN * admission).max(load.admission()).min(1.0);
+        return if load.span >= ALL_TAKEN { 1.0 } else { risen };
+    }
+    // A constant admission is more exact than the counts, which depend on how shed keys spread the
+    // requests.
+    let target = match held.is_some_and(|held| now.since(held.changed) >= load.span + LAG) {
+        true => MARGIN * (1.0 - load.refused()) * admission,
+        false => load.admission(),
     };
-    let unchanged = held.map(|held| (now.since(held.changed), held.admission));
-    let metered = MARGIN * share(accepted, load.wanted);
-    match unchanged {
-        _ if load.wanted == 0 => 1.0,
-        Some((since, admission)) if load.tried == accepted && since >= SHORTEST => {
-            metered.max(MARGIN * admission)
-        }
-        Some((since, admission)) if since >= load.span + LAG => {
-            MARGIN * share(accepted, load.tried) * admission
-        }
-        _ => metered,
+    match target >= admission || load.is_overloaded() {
+        true => target.clamp(FLOOR.min(admission), 1.0),
+        // Something else let fewer requests through.
+        false => admission,
     }
 }
 

@@ -9,13 +9,17 @@ use crate::{
     time::Timestamp,
 };
 
+/// Most leases of one backend at a time.
+const MOST_TRIALS: u32 = 100;
+
 impl Breaker {
     /// Circuits that are HALF_OPEN and may grant another lease now; `None` is the fleet's.
     /// Choose an agent with [`choose_trial`]. Each grant is a step of its own; call this again
     /// after it.
     pub fn wants_trial(&self, policy: &BreakerPolicy, now: Timestamp) -> Vec<Option<PopId>> {
         let acting = self.mode(policy) == Mode::Enforce;
-        let room = self.outstanding(now) < policy.half_open_max_trials as usize;
+        let most = policy.half_open_max_trials.min(MOST_TRIALS);
+        let room = self.outstanding(now) < most as usize;
         if !acting || !room {
             return Vec::new();
         }
@@ -24,7 +28,9 @@ impl Breaker {
                 // One at a time in a POP: a failure ends the others, and other POPs' circuits
                 // would not wait for them.
                 let alone = pop.is_none() || circuit.outstanding(now) == 0;
-                alone && circuit.has_room(policy, now)
+                let is_half_open = matches!(circuit, Circuit::HalfOpen { .. });
+                (alone && circuit.has_room(policy, now))
+                    || (is_half_open && policy.tries_side_by_side())
             })
             .map(|(pop, _)| pop.cloned())
             .collect()
@@ -75,11 +81,19 @@ pub fn choose_trial<'a>(
     pop: Option<&PopId>,
     candidates: &'a [TrialCandidate],
 ) -> Option<&'a TrialCandidate> {
-    let circuit = match pop {
-        None => &breaker.fleet,
-        Some(pop) => breaker.pops.get(pop)?,
-    };
-    let Circuit::HalfOpen { leases, tried, .. } = circuit else {
+    let leases = breaker.circuit(pop)?.leases();
+    let is_free = |c: &TrialCandidate| leases.iter().all(|lease| lease.agent != c.agent);
+    choose_among(breaker, pop, candidates, is_free)
+}
+
+/// As [`choose_trial`], among the agents that `may_try`.
+pub(crate) fn choose_among<'a>(
+    breaker: &Breaker,
+    pop: Option<&PopId>,
+    candidates: &'a [TrialCandidate],
+    may_try: impl Fn(&TrialCandidate) -> bool,
+) -> Option<&'a TrialCandidate> {
+    let Circuit::HalfOpen { tried, .. } = breaker.circuit(pop)? else {
         return None;
     };
     // Once for all candidates: there may be thousands.
@@ -94,7 +108,7 @@ pub fn choose_trial<'a>(
     candidates
         .iter()
         .filter(|c| c.demand > 0.0 && pop.is_none_or(|pop| c.pop == *pop))
-        .filter(|c| leases.iter().all(|lease| lease.agent != c.agent))
+        .filter(|c| may_try(c))
         .min_by_key(|c| {
             (
                 last_failure(&c.agent),

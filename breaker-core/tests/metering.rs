@@ -129,18 +129,17 @@ fn traffic_without_an_overload_of_the_backend_is_not_metered() {
 }
 
 #[test]
-fn it_falls_at_once_and_rises_by_ten_points_a_second_at_most() {
+fn it_falls_at_once_and_rises_by_a_tenth_with_each_look_while_nothing_is_refused() {
     let mut scene = Scene::metered(0.6);
     scene.look(ms(0), &load(400, 240, 50));
     assert_eq!(scene.percent(), 14);
     let mut scene = Scene::metered(0.6);
     let mut passed = Vec::new();
-    for _ in 0..10 {
-        scene.look(ms(200), &load(400, 400, 400));
+    for _ in 0..3 {
+        scene.look(ms(200), &load(400, 240, 240));
         passed.push(scene.percent());
     }
-    assert!(passed.windows(2).all(|p| p[1] > p[0]), "{passed:?}");
-    assert!((78..=82).contains(&passed[9]), "{passed:?}");
+    assert_eq!(passed, [66, 73, 80]);
 }
 
 #[test]
@@ -172,7 +171,7 @@ fn once_steady_its_own_share_counts_and_not_the_share_that_came_of_it() {
     assert_eq!(scene.percent(), 39, "or it would never fall far enough");
     // And the other way round.
     let mut scene = Scene::metered(0.5);
-    scene.look(ms(0), &load(400, 120, 120));
+    scene.look(ms(0), &load(400, 120, 118));
     assert_eq!(scene.percent(), 54, "or it would never rise");
 }
 

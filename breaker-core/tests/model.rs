@@ -89,8 +89,13 @@ mod naive {
 
     /// (failing, nats) by every possible onset, with p0 = 3 % and p1 = 50 %.
     pub(super) fn score(events: &[Seen], bar: f64, volume: usize) -> (bool, f64) {
+        score_of_part(events, events, bar, volume)
+    }
+
+    /// The same for a part of `all` events. An onset may be any slot of those.
+    fn score_of_part(events: &[Seen], all: &[Seen], bar: f64, volume: usize) -> (bool, f64) {
         let mut best = (false, 0.0);
-        let onsets: BTreeSet<u64> = events.iter().map(|seen| slot(seen.at_ms)).collect();
+        let onsets: BTreeSet<u64> = all.iter().map(|seen| slot(seen.at_ms)).collect();
         for onset in onsets {
             let since: Vec<_> = events.iter().filter(|s| slot(s.at_ms) >= onset).collect();
             let bad = since.iter().filter(|s| s.failed).count();
@@ -100,7 +105,7 @@ mod naive {
             let failing = nats >= bar
                 && bad >= good
                 && since.len() >= volume
-                && changes((since.len(), bad), &before, bar);
+                && changes(onset, (since.len(), bad), &before, bar);
             if (failing, nats) > best {
                 best = (failing, nats);
             }
@@ -108,25 +113,30 @@ mod naive {
         best
     }
 
-    /// No long stretch of slots right before the onset fails about as often.
-    fn changes((requests, bad): (usize, usize), before: &[&Seen], bar: f64) -> bool {
-        let onsets: BTreeSet<u64> = before.iter().map(|seen| slot(seen.at_ms)).collect();
-        let mut long = (6 * requests).max(20);
-        while long <= before.len() {
-            let stretch = |onset: u64| before.iter().filter(move |s| slot(s.at_ms) >= onset);
-            let enough = |onset: &u64| stretch(*onset).count() >= long;
-            let onset = onsets.iter().copied().rev().find(enough);
-            let onset = onset.expect("they are as many");
-            let (theirs, failed) = (stretch(onset), stretch(onset).filter(|s| s.failed));
-            let failed = failed.count() as f64;
-            let rate = (failed - 1.5 * failed.sqrt()) / theirs.count() as f64;
-            let own = bad as f64 / requests as f64;
-            let good = (requests - bad) as f64;
+    /// It is clearly beyond the threshold, or no stretch of slots right before the onset fails about as often.
+    fn changes(onset: u64, (requests, bad): (usize, usize), before: &[&Seen], bar: f64) -> bool {
+        let own = bad as f64 / requests as f64;
+        let good = (requests - bad) as f64;
+        let nats_against = |rate: f64| {
             let mut nats = bad as f64 * (own / rate).ln();
             if good > 0.0 {
                 nats += good * ((1.0 - own) / (1.0 - rate)).ln();
             }
-            if rate > 0.03 && nats < bar {
+            nats
+        };
+        if nats_against(0.5) >= 5.5 {
+            return true;
+        }
+        let onsets: BTreeSet<u64> = before.iter().map(|seen| slot(seen.at_ms)).collect();
+        let stretch = |onset: u64| before.iter().filter(move |s| slot(s.at_ms) >= onset);
+        let mut long = stretch(onset - 500).count().max(8);
+        while long <= before.len() {
+            let enough = |onset: &u64| stretch(*onset).count() >= long;
+            let onset = onsets.iter().copied().rev().find(enough);
+            let onset = onset.expect("they are as many");
+            let (theirs, failed) = (stretch(onset), stretch(onset).filter(|s| s.failed));
+            let rate = failed.count() as f64 / theirs.count() as f64;
+            if rate > 0.03 && nats_against(rate.min(0.999)) < bar {
                 return false;
             }
             long *= 2;
@@ -154,19 +164,24 @@ mod naive {
 
     pub(super) fn pop(events: &[Seen]) -> Pop {
         let all = score(events, CONVICT_SCORE, 5);
-        let agents: BTreeSet<usize> = events.iter().map(|s| s.agent).collect();
-        if agents.len() == 1 {
+        let own = |agent: usize| score(&without(events, |s| s.agent != agent), CONVICT_SCORE, 5);
+        let mut agents: BTreeSet<usize> = events.iter().map(|s| s.agent).collect();
+        let is_alone = agents.len() == 1;
+        // Only agents that accuse are left out.
+        agents.retain(|agent| own(*agent).1 > 0.0);
+        if is_alone || agents.is_empty() {
             return Pop {
                 score: all,
                 failing: all.0,
                 trusted: events.to_vec(),
             };
         }
-        let confirm =
-            |agent: usize| score(&without(events, |s| s.agent == agent), CONFIRM_SCORE, 4);
-        let left = weakest(agents.iter().map(|agent| confirm(*agent))).expect("two agents");
+        let confirm = |agent: usize| {
+            let rest = without(events, |s| s.agent == agent);
+            score_of_part(&rest, events, CONFIRM_SCORE, 4)
+        };
+        let left = weakest(agents.iter().map(|agent| confirm(*agent))).expect("one accuses");
         // Of agents whose loss weakens the case equally, the loudest is the suspect.
-        let own = |agent: usize| score(&without(events, |s| s.agent != agent), CONVICT_SCORE, 5);
         let suspect = agents
             .iter()
             .filter(|agent| confirm(**agent) == left && own(**agent).0 && !left.0)
@@ -205,7 +220,7 @@ mod naive {
         let left = pops.iter().map(|(_, pop)| {
             let rest = pops.iter().filter(|(_, other)| !std::ptr::eq(other, pop));
             let rest: Vec<Seen> = rest.flat_map(|(_, p)| p.trusted.clone()).collect();
-            score(&rest, CONFIRM_SCORE, 4)
+            score_of_part(&rest, &trusted, CONFIRM_SCORE, 4)
         });
         let confirmed = weakest(left).is_some_and(|(failing, _)| failing);
         let needed = 2.max(pops.len().div_ceil(2));

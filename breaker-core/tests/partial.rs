@@ -46,8 +46,8 @@ fn a_backend_without_another_region_serves_all_that_it_can() {
 #[test]
 fn with_another_region_a_steady_part_below_the_threshold_seldom_opens_it() {
     let policy = BreakerPolicy::default();
-    // A sudden fifth of failures may open it by chance.
-    for (share, most) in [(0.1, 1), (0.2, 2)] {
+    // Its first few requests may fail by chance.
+    for (share, most) in [(0.1, 0), (0.2, 0), (0.3, 5)] {
         let runs: Vec<_> = (1..=20).map(|seed| lost(share, seed, &policy)).collect();
         let opened: usize = runs.iter().map(|(_, opened)| opened).sum();
         println!("{share}: opened {opened} times in 20 minutes");

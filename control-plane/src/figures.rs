@@ -11,6 +11,7 @@ pub mod probes;
 pub mod quotas;
 mod rates;
 mod services;
+mod waits;
 
 use std::{
     collections::HashMap,

@@ -60,11 +60,6 @@ impl Peers {
         self.lock().population.clone()
     }
 
-    /// Whether no live replica's name sorts before this one.
-    pub(crate) fn is_first(&self, me: &ReplicaId) -> bool {
-        self.lock().replicas.iter().all(|(name, _)| name >= me)
-    }
-
     /// Lost agents that did not come back, by the replica that served them last.
     pub fn lost(&self, now: Timestamp) -> Vec<(ReplicaId, AgentPresence)> {
         let known = self.lock();

@@ -161,7 +161,6 @@ impl Plane {
     }
 
     /// What tunes a backend's breaker, by the configuration in force.
-    #[allow(dead_code, reason = "no rule reads it yet")]
     pub(crate) fn tuning(&self, name: &BackendName) -> Tuning {
         let in_force = self.in_force.borrow();
         in_force

@@ -49,6 +49,14 @@ groups:
           summary: "{{ $labels.backend_name }} has not recovered for 10 minutes"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#backend-open"
 
+      - alert: RampmeterBackendSlow
+        expr: max by (service, backend_name) (avg_over_time(rampmeter_control_backend_slow[1m])) > 0.5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.backend_name }} has been much slower than usual for 5 minutes"
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#backend-slow"
+
   - name: rampmeter-fleet
     rules:
       - alert: RampmeterPopWithoutAgent

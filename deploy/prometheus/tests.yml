@@ -89,6 +89,21 @@ tests:
               summary: search/us-east has not recovered for 10 minutes
               runbook_url: /consoles/rampmeter-runbook.html#backend-open
 
+  - name: one backend stays slow, another pauses now and then
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_backend_slow{service="pay",backend_name="pay/us-east",instance="c"}', values: "1 1 1 1 1 1 0 1x33"}
+      - {series: 'rampmeter_control_backend_slow{service="pay",backend_name="pay/us-west",instance="c"}', values: "0 1 0 0 0 1 0 0 0 1 0 0 0 1 0 0 0 1 0 0 0 1 0 0 0 1"}
+    alert_rule_test:
+      - {alertname: RampmeterBackendSlow, eval_time: 4m, exp_alerts: []}
+      - alertname: RampmeterBackendSlow
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, service: pay, backend_name: pay/us-east}
+            exp_annotations:
+              summary: pay/us-east has been much slower than usual for 5 minutes
+              runbook_url: /consoles/rampmeter-runbook.html#backend-slow
+
   - name: a plan waits for approval
     interval: 15s
     input_series:

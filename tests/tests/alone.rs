@@ -20,7 +20,8 @@ async fn an_agent_starts_from_its_state_directory_while_the_control_plane_is_awa
     let file = FleetFile::new(1, &["us-east"])
         .service("pay", &[("us-east", pay.address())])
         .service("dead", &[("us-east", dead.address())])
-        .service("idle", &[("us-east", dead.address())]);
+        .service("idle", &[("us-east", dead.address())])
+        .breaker("open_duration", "60s");
     let mut fleet = Fleet::start(&file, 2).await.expect("a fleet");
     dead.behave(Behaviour::status(503));
     let traffic = fleet.load("dead", 100.0).start();

@@ -15,7 +15,9 @@ async fn grpcurl_lists_describes_and_explains_an_outage() {
     let backend = ScriptedBackend::local("us-east")
         .await
         .expect("a free port");
-    let file = FleetFile::new(2, &["us-east"]).service("pay", &[("us-east", backend.address())]);
+    let file = FleetFile::new(2, &["us-east"])
+        .service("pay", &[("us-east", backend.address())])
+        .breaker("open_duration", "60s");
     let fleet = Fleet::start(&file, 2).await.expect("a fleet");
     let address = fleet.control_planes[0].address;
 

@@ -117,6 +117,8 @@ async fn five_outages(fault: &Behaviour, counted: Counted, metered: bool) -> Vec
     let _alone = alone().await;
     let mut file = FleetFile::new(4, &["us-east"])
         .timeout("response_headers", "500ms")
+        // No trial comes between the refusals.
+        .breaker("open_duration", "30s")
         .breaker("overload_throttle", metered);
     let mut backends = Vec::new();
     for index in 0..BACKENDS {

@@ -98,6 +98,7 @@ impl Dead {
             .service("pay", &[("us-east", backend.address())])
             .breaker("open_duration", "2s")
             .breaker("max_open_duration", "2s")
+            .breaker("half_open_max_trials", 1)
             .breaker("ramp_duration", "1s")
             .timeout("response_headers", time_out)
             .timeout("total", time_out);

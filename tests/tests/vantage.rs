@@ -141,9 +141,9 @@ async fn a_pop_with_a_broken_path_gets_a_decision_of_its_own() {
     let open: Vec<_> = backend
         .pops
         .iter()
-        .map(|pop| (&*pop.pop, pop.state()))
+        .map(|pop| (&*pop.pop, pop.state() == BreakerState::Closed))
         .collect();
-    assert_eq!(open, [("pop0", BreakerState::Open)]);
+    assert_eq!(open, [("pop0", false)], "OPEN, or being tried");
     let scopes: Vec<_> = transitions(&fleet).await;
     assert!(
         scopes.iter().all(|scope| scope == "SCOPE_POP pop0"),

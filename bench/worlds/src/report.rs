@@ -126,7 +126,11 @@ pub(crate) fn summary(
         out,
         "trouble    worlds  rampmeter   plain   envoy   behind  far behind   ahead   worst"
     )?;
-    for (name, group) in groups.into_iter().chain([("all", all.iter().collect())]) {
+    // A file with `capacity_rps` asks for refusals that the plain proxy is not asked for.
+    let by_default = Vec::from_iter(all.iter().filter(|run| !run.world.tell));
+    let sums = [("defaults", by_default), ("all", all.iter().collect())];
+    let rows = groups.into_iter().chain(sums);
+    for (name, group) in rows.filter(|(_, group)| !group.is_empty()) {
         let count = group.len();
         let [rampmeter, plain, envoy] =
             [0, 1, 2].map(|side| mean(&group, |run| run.scores[side].good));

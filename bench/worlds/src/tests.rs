@@ -6,7 +6,7 @@ use std::sync::Arc;
 use clap::Parser;
 
 use crate::{
-    Command,
+    Command, compare,
     gateways::Side::{self, Envoy, Plain, Rampmeter},
     log::Log,
     model::Stage,
@@ -84,6 +84,49 @@ fn the_fleet_leaves_a_dead_region_sooner_than_agents_alone_and_a_plain_proxy_nev
     assert!(alone.reached_dead > 3.0 * fleet.reached_dead, "{alone:?}");
     assert!(fleet.moved > 95.0 && alone.moved > 60.0);
     assert_eq!(score(Plain, world).good, 0.0);
+}
+
+#[test]
+fn callers_of_drawn_worlds_seldom_fare_worse_than_behind_a_plain_proxy_and_never_much() {
+    // Small ones, as tests are built without optimisation.
+    let is_small = |world: &World| world.agents <= 4 && world.rate <= 25.0 && !world.tell;
+    let worlds = (200_001..).map(World::draw).filter(is_small).take(30);
+    let compared = compare::all(&Vec::from_iter(worlds), |_| {}).unwrap();
+    let leads = Vec::from_iter(compared.iter().map(|run| (run.world.seed, run.lead())));
+    let behind = |points: f64| leads.iter().filter(|(_, lead)| *lead < -points).count();
+    let mean = leads.iter().map(|(_, lead)| lead).sum::<f64>() / 30.0;
+    assert!(behind(3.0) <= 2 && behind(12.0) == 0, "{leads:.1?}");
+    assert!(mean >= 6.0, "{mean:.1}");
+}
+
+#[test]
+fn callers_fare_far_better_when_things_break() {
+    for (world, least) in [
+        ("pod status=503", 95.0),
+        ("abuse", 98.0),
+        ("blip regions=2 cap=45 west=0.3 scale=3", 94.0),
+        ("storm", 75.0),
+        ("flash", 38.0),
+        ("hang regions=2", 93.0),
+    ] {
+        let good = score(Rampmeter, world).good;
+        assert!(good >= least, "{world}: {good:.1}");
+    }
+}
+
+#[test]
+fn explain_says_how_long_requests_and_callers_wait() {
+    let text = output("replay flash end=35");
+    let said = text
+        .lines()
+        .rfind(|line| line.contains("explain: "))
+        .unwrap();
+    assert!(said.contains(" It is slow: requests wait "), "{said}");
+    assert!(
+        said.contains("callers leave after 2.9 s; it serves "),
+        "{said}"
+    );
+    assert!(!said.contains("no sign of trouble"), "{said}");
 }
 
 #[test]

@@ -2,12 +2,17 @@
 
 use std::{collections::VecDeque, time::Duration};
 
-use super::{Controller, Observations, Surroundings, schedule, slowness, trials};
+use super::{
+    Controller, Observations, Surroundings,
+    refusals::{Figures, Refusals},
+    schedule, trials,
+};
 use crate::{
     breaker::{Breaker, Happening, Input, StateName, Step},
+    evidence::TripReason,
     ids::PopId,
-    latency_limit::Slowness,
     policy::BreakerPolicy,
+    queue::{Limiter, QueueMonitor, Terms},
     throttle::Load,
     time::Timestamp,
     vantage::{Verdict, awaits_reports, judge},
@@ -15,6 +20,12 @@ use crate::{
 
 /// Attempts when another replica commits first. Each lost one means that the other made progress.
 pub const ATTEMPTS: usize = 4;
+
+/// A share that differs by less than one part in so many stays as it is.
+const SHARE_PARTS: f64 = 20.0;
+
+/// Calls that are slower than usual for less time may be a pause.
+const PAUSE: Duration = Duration::from_millis(1500);
 
 /// A look in progress: see the [module](super) for the loop that drives it.
 #[derive(Debug)]
@@ -27,7 +38,8 @@ pub struct Look<'a> {
     attempts_left: usize,
     /// Circuits that this stage has yet to visit, once each.
     circuits: VecDeque<Option<PopId>>,
-    slowness: Slowness,
+    /// The share of the demand that the queue has room for.
+    share: f64,
     verdict: Option<Verdict>,
     load: Option<Load>,
     wake_at: Option<Timestamp>,
@@ -48,7 +60,7 @@ pub struct Decision<'a> {
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Conclusion {
-    /// The verdict on the evidence, after the veto for slowness.
+    /// The verdict on the evidence. Slow calls of a crowd or a pause convict nobody.
     pub verdict: Verdict,
     /// When the breaker changes next by time alone.
     pub wake_at: Option<Timestamp>,
@@ -65,7 +77,7 @@ pub struct Conclusion {
 enum Stage {
     UndoDrill,
     EndTrials,
-    MeterSlowness,
+    LimitQueue,
     Judge,
     ProbesAsTrials,
     GrantTrials,
@@ -94,7 +106,7 @@ impl<'a> Look<'a> {
             stage: Stage::UndoDrill,
             attempts_left: ATTEMPTS,
             circuits: VecDeque::new(),
-            slowness: Slowness::None,
+            share: 1.0,
             verdict: None,
             load: None,
             wake_at: None,
@@ -129,7 +141,7 @@ impl<'a> Look<'a> {
                 self.controller.trials.pop();
                 self.attempts_left = ATTEMPTS;
             }
-            Stage::MeterSlowness => self.attempts_left = 0,
+            Stage::LimitQueue => self.attempts_left = 0,
             Stage::Judge => {
                 self.wake_at = step.wake_at;
                 self.attempts_left = 0;
@@ -152,7 +164,8 @@ impl<'a> Look<'a> {
         if let (Some(second), Some(own)) = (second, self.observed.own_view) {
             self.controller.learn(own, breaker, evidence, second);
         }
-        let interval = schedule::interval(breaker, evidence, self.slowness, self.observed);
+        let is_full = self.controller.queue().is_full;
+        let interval = schedule::interval(breaker, evidence, is_full, self.observed);
         Conclusion {
             wake_at: self.wake_at,
             next_look: schedule::next_look(interval, self.wake_at, now),
@@ -193,11 +206,10 @@ impl<'a> Look<'a> {
                 Stage::EndTrials
             }
             Stage::EndTrials => {
-                let limiter = &mut self.controller.limiter;
-                self.slowness = slowness::cause(limiter, breaker, observed, now);
-                Stage::MeterSlowness
+                self.share = self.measure_queue(breaker, now);
+                Stage::LimitQueue
             }
-            Stage::MeterSlowness => Stage::Judge,
+            Stage::LimitQueue => Stage::Judge,
             Stage::Judge => {
                 self.visit(trials::tried_by_probes(breaker, observed, policy, now));
                 Stage::ProbesAsTrials
@@ -231,9 +243,9 @@ impl<'a> Look<'a> {
                 .is_left_by_drill(breaker, now)
                 .then_some(Proposal::Input(Input::Reset)),
             Stage::EndTrials => self.controller.trials.last().map(|_| Proposal::EndTrial),
-            Stage::MeterSlowness => {
-                let share = slowness::share_to_commit(self.slowness, breaker);
-                let admission = share.filter(|_| around.meters_slowness())?;
+            Stage::LimitQueue => {
+                let share = share_to_commit(self.share, breaker);
+                let admission = share.filter(|_| around.meters())?;
                 self.load = Some(self.observed.load(&[], breaker.evidence_since(), now)?);
                 Some(Proposal::Meter { admission })
             }
@@ -258,8 +270,62 @@ impl<'a> Look<'a> {
     fn judge(&self, breaker: &Breaker, now: Timestamp) -> Verdict {
         let since = breaker.evidence_since();
         let mut verdict = judge(self.observed.view, self.policy, since, now);
-        slowness::veto(&mut verdict, self.slowness, self.policy);
+        if verdict.evidence.rule == TripReason::SlowCallRate {
+            // A crowd would follow to the next region, and a pause ends by itself: the throttle moves
+            // only what would wait meanwhile.
+            let queue = self.observed.queue.unwrap_or(self.controller.queue());
+            let is_learned = self.policy.slow_call_duration.is_none();
+            let may_be_pause = is_learned && now.since(verdict.evidence.overall.onset) < PAUSE;
+            verdict.fleet &= !(queue.is_crowded || may_be_pause);
+            // The agents of one POP leave a region that is slower than usual by themselves.
+            if queue.is_crowded || is_learned {
+                verdict.pops.clear();
+            }
+        }
         verdict
+    }
+
+    /// Returns the share of the demand that the queue has room for.
+    fn measure_queue(&mut self, breaker: &Breaker, now: Timestamp) -> f64 {
+        let Controller { queue, limiter, .. } = &mut *self.controller;
+        let waits = self.observed.waits;
+        let Some(waits) = waits.filter(|waits| queue.is_some() || waits.wanted > 0) else {
+            return 1.0;
+        };
+        let queue = queue.get_or_insert_with(|| Box::new(QueueMonitor::new(now)));
+        queue.expect(self.observed.elsewhere.stay);
+        queue.observe(waits, now);
+        if breaker.fleet.state() != StateName::Closed {
+            *limiter = Limiter::default();
+            return 1.0;
+        }
+        let terms = Terms {
+            latency_target: self.observed.latency_target,
+            elsewhere: self.observed.elsewhere,
+            mix: breaker.mix,
+        };
+        limiter.share(queue, waits, &terms, now)
+    }
+
+    /// The load by which the throttle follows the backend's refusals.
+    fn load(&mut self, breaker: &Breaker, verdict: &Verdict, now: Timestamp) -> Option<Load> {
+        let suspects = &verdict.evidence.suspects;
+        let load = self
+            .observed
+            .load(suspects, breaker.evidence_since(), now)?;
+        if breaker.is_metered_for_slowness() {
+            self.controller.refusals = Refusals::Free;
+            return Some(load);
+        }
+        let figures = Figures {
+            view: self.observed.view,
+            metered: self.observed.metered?,
+            suspects,
+            load,
+            now,
+        };
+        let admission = breaker.throttle.map_or(1.0, |held| held.admission);
+        self.controller.refusals.load(admission, &figures)
     }
 
     fn tick(&mut self, breaker: &Breaker, around: &impl Surroundings, now: Timestamp) -> Proposal {
@@ -270,12 +336,9 @@ impl<'a> Look<'a> {
             && around.can_ask()
             && awaits_reports(self.observed.view, self.policy, since, now);
         let opens = verdict.fleet || !verdict.pops.is_empty();
-        self.load = match self.slowness {
-            // The latency limiter sets the throttle.
-            Slowness::Load(_) => None,
-            Slowness::None | Slowness::Unclear | Slowness::Itself => {
-                self.observed.load(&verdict.evidence.suspects, since, now)
-            }
+        self.load = match around.meters() {
+            true => self.load(breaker, &verdict, now),
+            false => None,
         };
         self.verdict = Some(verdict);
         self.wanted_reports |= wants_reports;
@@ -309,5 +372,15 @@ impl<'a> Look<'a> {
             input,
             wants_reports,
         })
+    }
+}
+
+/// The queue's `share`, if it is worth a commit that every agent gets. 1 ends the limit.
+fn share_to_commit(share: f64, breaker: &Breaker) -> Option<f64> {
+    let held = breaker.throttle.map_or(1.0, |held| held.admission);
+    let differs = (share - held).abs() >= held / SHARE_PARTS;
+    match breaker.is_metered_for_slowness() {
+        true => (differs || share >= 1.0).then_some(share),
+        false => (differs && share < held).then_some(share),
     }
 }

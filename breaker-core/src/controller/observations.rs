@@ -6,10 +6,12 @@ use crate::{
     breaker::{Breaker, TrialCandidate},
     evidence::Suspect,
     ids::{AgentId, PopId},
+    queue::{Elsewhere, QueueState},
     shed::ByPriority,
     throttle::Load,
     time::Timestamp,
     vantage::FleetView,
+    waits::Waits,
     window::Window,
 };
 
@@ -37,14 +39,14 @@ pub struct Observations<'a> {
     pub wanting: &'a [TrialCandidate],
     /// The largest Retry-After that an agent saw, and the largest that another one did.
     pub retry_after: [Option<Duration>; 2],
-    /// Requests that wait for a response's header.
-    pub waiting: u64,
-    /// Recent requests whose usual latency is known; 0: the cause of slowness is not looked for.
-    pub timed: u64,
-    /// How long these requests took together, in microseconds.
-    pub took_us: u64,
-    /// Their usual latencies together, in microseconds.
-    pub usual_us: u64,
+    /// How long requests have waited since the last look; `None`: the queue is not measured.
+    pub waits: Option<&'a Waits>,
+    /// Instead of `waits`: the queue as another controller measures it.
+    pub queue: Option<QueueState>,
+    /// Requests that would wait longer are refused; `None`: callers show how long they wait.
+    pub latency_target: Option<Duration>,
+    /// The service's other regions.
+    pub elsewhere: Elsewhere,
     /// How often endpoints are probed; `None` without health checks.
     pub check_interval: Option<Duration>,
     /// Set while no agent uses or wants the backend: the time between looks then. A report must wake
@@ -64,10 +66,10 @@ impl<'a> Observations<'a> {
             demand: None,
             wanting: &[],
             retry_after: [None; 2],
-            waiting: 0,
-            timed: 0,
-            took_us: 0,
-            usual_us: 0,
+            waits: None,
+            queue: None,
+            latency_target: None,
+            elsewhere: Elsewhere::default(),
             check_interval: None,
             idle_interval: None,
         }
@@ -138,9 +140,9 @@ pub trait Surroundings {
         false
     }
 
-    /// Whether this driver sets the share of a slow backend. Only one of several replicas may, or
+    /// Whether this driver sets the throttle. Only one of several replicas may, or
     /// they would keep correcting each other.
-    fn meters_slowness(&self) -> bool {
+    fn meters(&self) -> bool {
         true
     }
 }

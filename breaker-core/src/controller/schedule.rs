@@ -6,7 +6,6 @@ use super::Observations;
 use crate::{
     breaker::{Breaker, StateName},
     evidence::{CONVICT_SCORE, Evidence},
-    latency_limit::Slowness,
     time::Timestamp,
 };
 
@@ -20,14 +19,14 @@ pub const HOT: Duration = Duration::from_millis(100);
 pub const SPACING: Duration = Duration::from_millis(5);
 
 /// The regular time between looks. A report with a failure wakes the driver, so everyday failures need
-/// no more looks; the cause of slowness shows only to frequent ones.
+/// no more looks; a queue is limited by frequent ones.
 pub(super) fn interval(
     breaker: &Breaker,
     evidence: &Evidence,
-    slowness: Slowness,
+    is_full: bool,
     observed: &Observations<'_>,
 ) -> Duration {
-    let is_well = breaker.is_unrestricted() && evidence.is_calm() && slowness == Slowness::None;
+    let is_well = breaker.is_unrestricted() && evidence.is_calm() && !is_full;
     // The first findings of health checks wake nobody.
     let is_checked = observed.check_interval.is_some();
     match observed.idle_interval {

@@ -12,6 +12,7 @@ use crate::{
     ids::PopId,
     policy::BreakerPolicy,
     time::Timestamp,
+    trial::choose_among,
 };
 
 /// Time with no request in flight after which an agent loses its lease.
@@ -19,6 +20,9 @@ pub const IDLE_FOR: Duration = Duration::from_secs(5);
 
 /// Time without demand, while agents report, after which a HALF_OPEN circuit closes.
 const UNWANTED_FOR: Duration = Duration::from_secs(10);
+
+/// Requests a second of the agents that hold leases while callers wait for a recovery.
+const TRIAL_DEMAND: f64 = 3.0;
 
 /// How a trial ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,7 +89,10 @@ pub(super) fn grant(
         let spares = spares_unhealthy(breaker.circuit(pop.as_ref())?, policy, now);
         let may_try = |agent: &&TrialCandidate| !(spares && around.is_unhealthy_at(&agent.pop));
         let candidates: Vec<_> = candidates.iter().filter(may_try).cloned().collect();
-        let chosen = choose_trial(breaker, pop.as_ref(), &candidates)?;
+        let chosen = match policy.tries_side_by_side() {
+            true => beside_others(breaker, pop.as_ref(), &candidates, policy, now)?,
+            false => choose_trial(breaker, pop.as_ref(), &candidates)?,
+        };
         let lease = TrialLease {
             id: around.lease_id(),
             agent: chosen.agent.clone(),
@@ -94,6 +101,27 @@ pub(super) fn grant(
         };
         Some(Input::Grant { pop, lease })
     })
+}
+
+/// The agent for one more trial, if the leases that are out have taken a whole pause without a
+/// result, or if their agents see too few requests to use them soon.
+fn beside_others<'a>(
+    breaker: &Breaker,
+    pop: Option<&PopId>,
+    candidates: &'a [TrialCandidate],
+    policy: &BreakerPolicy,
+    now: Timestamp,
+) -> Option<&'a TrialCandidate> {
+    let pause = policy.open_duration.min(policy.when_alone.open_duration);
+    let is_recent = |lease: &&TrialLease| now.since(lease.expires - policy.trial_timeout) < pause;
+    let recent = Vec::from_iter(breaker.circuit(pop)?.leases().iter().filter(is_recent));
+    let holds = |c: &TrialCandidate| recent.iter().any(|lease| lease.agent == c.agent);
+    let demand: f64 = candidates
+        .iter()
+        .filter(|c| holds(c))
+        .map(|c| c.demand)
+        .sum();
+    (demand < TRIAL_DEMAND).then(|| choose_among(breaker, pop, candidates, |c| !holds(c)))?
 }
 
 /// Whether agents for which all endpoints are unhealthy are spared a trial. After the longest open

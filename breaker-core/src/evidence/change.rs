@@ -5,24 +5,13 @@ use std::time::Duration;
 use super::{Rule, Score};
 use crate::window::slot_start;
 
-/// The time before an onset is compared only where it holds this many times the requests since
-/// the onset. A shorter time contains the first failures of the same outage and late answers.
-const LONG_BEFORE: u64 = 6;
-
-/// Least requests in the time before an onset that is compared.
-const LONG_VOLUME: u64 = 20;
-
-/// A threshold from this on asks whether a backend is dead. A lower one means that its owner wants it
-/// opened while it still serves a part, also if its failures rise slowly.
-pub(super) const DEAD: f64 = 0.9;
-
-/// The least time before an onset that is compared for a backend that is alone, and its least
+/// The least time before an onset that is compared, and its least
 /// requests. In less time, the late answers of a dead backend look like a partial failure.
 const SHORT_SPAN: Duration = Duration::from_millis(500);
 const SHORT_VOLUME: u64 = 8;
 
-/// Standard deviations by which the time before an onset may have failed more than its true rate.
-const BY_CHANCE: f64 = 1.5;
+/// Nats against the threshold itself that convict whatever came before: 8 failures in a row at 50 %.
+const BEYOND_THRESHOLD: f64 = 5.5;
 
 impl Rule {
     /// The strongest onset at which the failure rate changed; `best` is the strongest of all
@@ -55,20 +44,15 @@ impl Rule {
 
     /// Whether the failure rate changed at this onset. A backend that always fails a part of
     /// its requests has runs of failures by chance, which score many nats against a healthy
-    /// baseline. So no long time right before the onset may explain them as well. `sums` holds
-    /// requests and bad requests since each slot, newest first.
-    ///
-    /// The doubt goes to the cheaper mistake. Opening a backend that is alone loses all that it
-    /// still serves, so there a short time counts too, with the rate that was seen.
+    /// baseline. So no time right before the onset may explain them as well, unless they are clearly
+    /// beyond the threshold, as after a slow rise. `sums` holds requests and bad requests since each
+    /// slot, newest first.
     fn is_change(&self, found: &Score, sums: &[(u64, (u64, u64))], bar: f64) -> bool {
         let since = (found.requests, found.bad);
-        let (mut long, deviations) = match self.opens_only_if_dead {
-            true => (shortly_before(found, sums).max(SHORT_VOLUME), 0.0),
-            false => (
-                since.0.saturating_mul(LONG_BEFORE).max(LONG_VOLUME),
-                BY_CHANCE,
-            ),
-        };
+        if nats_against(since, self.intolerable.min(0.999)) >= BEYOND_THRESHOLD {
+            return true;
+        }
+        let mut long = shortly_before(found, sums).max(SHORT_VOLUME);
         let before = |long: u64| {
             let enough = since.0.saturating_add(long);
             let at = sums.partition_point(|(_, (requests, _))| *requests < enough);
@@ -80,8 +64,7 @@ impl Rule {
             Some((requests.max(1), bad as f64))
         };
         while let Some((requests, bad)) = before(long) {
-            // The lowest rate that chance explains well.
-            let rate = (bad - deviations * bad.sqrt()) / requests as f64;
+            let rate = bad / requests as f64;
             if rate > self.tolerated && nats_against(since, rate.min(0.999)) < bar {
                 return false;
             }

@@ -295,7 +295,9 @@ impl<'a> Flow<'a> {
 /// For each region, the share of an origin's demand that may be there or nearer while it
 /// returns gradually. The last region has no such limit, as nothing returns to it.
 fn reach(input: &PlanInput, bounds: Bounds<'_>, order: &RegionOrder, now: Timestamp) -> Vec<f64> {
-    let bounding = bounds.back;
+    let bounding = bounds
+        .back
+        .filter(|_| input.failback_per_second.is_finite());
     let Some((plan, origin)) = bounding.and_then(|plan| Some((plan, plan.origins.get(order)?)))
     else {
         return Vec::new();

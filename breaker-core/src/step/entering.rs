@@ -25,12 +25,12 @@ impl Stepping<'_> {
         let again = self.policy.is_alone && reason == TripReason::TrialFailed;
         let trips = before.saturating_sub(u32::from(again));
         let mut until = self.now + opening.duration(self.policy, trips);
-        // Outstanding trials must have ended before the next round.
-        let out = self
-            .next
-            .circuits()
-            .flat_map(|(_, circuit)| circuit.leases());
-        until = out.map(|lease| lease.expires).fold(until, Timestamp::max);
+        if !self.policy.tries_side_by_side() {
+            // Outstanding trials must have ended before the next round.
+            let circuits = self.next.circuits();
+            let out = circuits.flat_map(|(_, circuit)| circuit.leases());
+            until = out.map(|lease| lease.expires).fold(until, Timestamp::max);
+        }
         if pop.is_none() {
             self.next.pops.clear();
         }

@@ -181,12 +181,14 @@ impl Stepping<'_> {
         let metered =
             self.policy.overload_throttle && verdict.evidence.rule == TripReason::OverloadRate;
         let cut = bad_recently && !metered && nats >= TROUBLE_SCORE;
+        // It began while other regions could serve the rest.
+        let is_needed = self.policy.is_alone && self.policy.ramp_duration.is_zero();
         let Some(Circuit::Closed { ramp, .. }) = self.next.circuit_mut(pop) else {
             return;
         };
         let Some(current) = *ramp else { return };
         let admission = current.admission(now);
-        if admission >= 1.0 {
+        if admission >= 1.0 || is_needed {
             *ramp = None;
             self.happened(Happening::RampFinished { pop: pop.cloned() });
         } else if cut && current.from_at <= now {

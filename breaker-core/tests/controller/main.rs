@@ -2,7 +2,10 @@
 
 mod health;
 mod judging;
+mod loaded;
+mod outage;
+mod queue;
 mod races;
+mod refusals;
 mod scene;
-mod slowness;
 mod trials;

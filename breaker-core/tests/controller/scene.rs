@@ -82,12 +82,12 @@ impl Surroundings for Around {
         true
     }
 
-    fn meters_slowness(&self) -> bool {
+    fn meters(&self) -> bool {
         !self.another_replica_meters
     }
 }
 
-/// Two agents in one POP, each with 100 requests a second that usually take 10 ms.
+/// Two agents in one POP, each with 100 requests a second.
 pub(crate) struct Scene {
     pub(crate) now: Timestamp,
     pub(crate) policy: BreakerPolicy,
@@ -95,8 +95,6 @@ pub(crate) struct Scene {
     pub(crate) controller: Controller,
     pub(crate) around: Around,
     pub(crate) happenings: Vec<Happening>,
-    pub(crate) waiting: u64,
-    pub(crate) took: Duration,
     pub(crate) retry_after: [Option<Duration>; 2],
     pub(crate) check_interval: Option<Duration>,
     pub(crate) idle_interval: Option<Duration>,
@@ -128,8 +126,6 @@ impl Scene {
                 ..Around::default()
             },
             happenings: Vec::new(),
-            waiting: 2,
-            took: Duration::from_millis(10),
             retry_after: [None; 2],
             check_interval: None,
             idle_interval: None,
@@ -170,10 +166,6 @@ impl Scene {
         observed.demand = Some(self.around.candidates.iter().map(|c| c.demand).sum());
         observed.wanting = &self.around.candidates;
         observed.retry_after = self.retry_after;
-        observed.waiting = self.waiting;
-        observed.timed = 1;
-        observed.took_us = self.took.as_micros() as u64;
-        observed.usual_us = 10_000;
         observed.check_interval = self.check_interval;
         observed.idle_interval = self.idle_interval;
         let look = self.controller.look(&observed, &self.policy);

@@ -44,6 +44,8 @@ pub struct Inbound {
     pub message: Option<v1::connect_request::Message>,
     /// What it moved or refused apart from the plan.
     pub(crate) diversions: Option<v1::DiversionsReport>,
+    /// Beside a report: how long the requests of its backends waited.
+    pub(crate) waits: Vec<v1::WaitsReport>,
     /// A stream's first message, for [`held`](Self::held).
     whole: Bytes,
 }
@@ -57,6 +59,7 @@ impl Inbound {
             size: whole.len(),
             message: hello.map(v1::connect_request::Message::Hello),
             diversions: None,
+            waits: Vec::new(),
             whole,
         })
     }
@@ -68,6 +71,7 @@ impl Inbound {
             size: bytes.len(),
             message: request.message,
             diversions: request.diversions,
+            waits: request.waits,
             whole: Bytes::new(),
         })
     }
@@ -300,6 +304,7 @@ mod tests {
             size: whole.len(),
             message: None,
             diversions: None,
+            waits: Vec::new(),
             whole,
         };
         let held = inbound.held().expect("valid");

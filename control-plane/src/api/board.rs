@@ -10,7 +10,8 @@ use std::{
 };
 
 use breaker_core::{
-    AgentId, BackendName, Breaker, Evidence, Seen as Outcomes, Timestamp, blast, breaker::StateName,
+    AgentId, BackendName, Breaker, Evidence, Seen as Outcomes, Timestamp, blast,
+    breaker::StateName, queue::QueueState,
 };
 use bytes::Bytes;
 use rampmeter_api::{
@@ -23,10 +24,15 @@ use rampmeter_api::{
 
 use crate::{figures::SPAN, store::ReplicaView};
 
+/// A backend is shown as slow if most calls of this time were, and at least so many.
+const SLOW_SPAN: Duration = Duration::from_secs(5);
+const SLOW_CALLS: u64 = 3;
+
 /// All backends, and services.
 #[derive(Debug, Default)]
 pub struct Board {
     backends: RwLock<BTreeMap<BackendName, Arc<Seen>>>,
+    queues: RwLock<BTreeMap<BackendName, QueueState>>,
     /// All services.
     pub services: services::Services,
 }
@@ -88,6 +94,28 @@ impl Board {
         );
     }
 
+    /// A backend's queue.
+    pub(crate) fn queue(&self, name: &BackendName) -> QueueState {
+        let queues = self.queues.read().unwrap_or_else(PoisonError::into_inner);
+        queues.get(name).copied().unwrap_or_default()
+    }
+
+    /// Whether a backend's requests take much longer than usual, whatever is done about it.
+    pub(crate) fn is_slow(&self, name: &BackendName, seen: &Seen, now: Timestamp) -> bool {
+        let mut lately = Outcomes::default();
+        for pop in &seen.figures.fleet.pops {
+            lately += pop.total.seen_since(now - SLOW_SPAN);
+        }
+        let counts = lately.as_slow();
+        self.queue(name).is_slow()
+            || (counts.slow >= SLOW_CALLS && 2 * counts.slow > counts.requests)
+    }
+
+    pub(crate) fn show_queue(&self, name: &BackendName, queue: QueueState) {
+        let mut queues = self.queues.write().unwrap_or_else(PoisonError::into_inner);
+        queues.insert(name.clone(), queue);
+    }
+
     /// Shows new figures of a backend that is shown already.
     pub fn show_figures(&self, name: &BackendName, figures: &ReplicaView) {
         let mut board = self
@@ -106,6 +134,8 @@ impl Board {
             .write()
             .unwrap_or_else(PoisonError::into_inner);
         board.retain(|name, _| keep(name));
+        let mut queues = self.queues.write().unwrap_or_else(PoisonError::into_inner);
+        queues.retain(|name, _| keep(name));
     }
 
     /// Backends for which an agent's evidence stands alone.

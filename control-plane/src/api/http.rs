@@ -273,6 +273,7 @@ fn states(plane: &Plane, page: &mut Page) {
         }
     });
     throttles(page, &board);
+    queues(plane, page, &board);
     let name = "rampmeter_control_drill_running";
     page.head(name, "gauge", "A drill fails requests of the service.");
     for (service, seen) in plane.board.services.all() {
@@ -289,6 +290,24 @@ fn throttles(page: &mut Page, board: &[(BackendName, Arc<Seen>)]) {
         if let Some(throttle) = seen.breaker.throttle {
             let admission = throttle.admission;
             page.line(format_args!("{name}{{{}}} {admission}", labels(backend)));
+        }
+    }
+}
+
+fn queues(plane: &Plane, page: &mut Page, board: &[(BackendName, Arc<Seen>)]) {
+    let name = "rampmeter_control_backend_slow";
+    page.head(name, "gauge", "Requests take much longer than usual.");
+    let now = plane.clock.now();
+    for (backend, seen) in board {
+        let is_slow = u8::from(plane.board.is_slow(backend, seen, now));
+        page.line(format_args!("{name}{{{}}} {is_slow}", labels(backend)));
+    }
+    let name = "rampmeter_control_backend_patience_seconds";
+    let text = "Time after which half of the callers have left; absent: they were not seen to.";
+    page.head(name, "gauge", text);
+    for (backend, _) in board {
+        if let Some(patience) = plane.board.queue(backend).patience {
+            page.line(format_args!("{name}{{{}}} {patience}", labels(backend)));
         }
     }
 }

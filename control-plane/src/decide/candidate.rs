@@ -13,7 +13,7 @@ use std::{
 
 use breaker_core::{
     BackendName, Breaker, BreakerPolicy, Mode, PopId, Timestamp, TripReason, breaker::StateName,
-    controller::Controller,
+    controller::Controller, queue::QueueState,
 };
 
 pub use room::room;
@@ -59,6 +59,8 @@ pub struct Episode {
 pub struct Beside {
     breaker: Breaker,
     controller: Controller,
+    /// As the live controller measures it.
+    queue: QueueState,
     looked: Timestamp,
     /// Oldest first.
     episodes: VecDeque<Episode>,
@@ -88,7 +90,6 @@ impl Candidates {
         let Some((set, policy)) = judged_by(&fleet, name) else {
             return;
         };
-        let policy = policy.in_force(plane.table.is_alone(name));
         let now = plane.clock.now();
         let flowing = fleet
             .config
@@ -109,6 +110,12 @@ impl Candidates {
         }
         let beside = state.backends.entry(name.clone());
         let beside = beside.or_insert_with(|| Beside::new(now));
+        let configured = (&policy, fleet.candidate_tuning(name));
+        let is_alone = plane.table.is_alone(name);
+        let policy = beside
+            .controller
+            .policy(configured, is_alone, &beside.breaker, now);
+        beside.queue = plane.board.queue(name);
         beside.look(&samples, &policy, now);
     }
 
@@ -179,6 +186,7 @@ impl Beside {
         Self {
             breaker: Breaker::new(0, now),
             controller: Controller::default(),
+            queue: QueueState::default(),
             looked: now,
             episodes: VecDeque::new(),
             forgotten: (0, 0.0),
@@ -201,7 +209,8 @@ impl Beside {
         if open && !samples.flowing {
             return;
         }
-        let observed = figures.observations(samples.jitter);
+        let mut observed = figures.observations(samples.jitter);
+        observed.queue = Some(self.queue);
         let look = self.controller.look(&observed, policy);
         let (conclusion, _) = look.run(&mut self.breaker, &(), now);
         // Metering is not counted as an episode.

@@ -12,6 +12,7 @@ mod due;
 mod health;
 mod judging;
 mod memory;
+mod regions;
 mod steering;
 mod surroundings;
 

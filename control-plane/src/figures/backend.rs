@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use breaker_core::{
     Accused, AgentId, BreakerPolicy, FleetView, PopId, PopView, Timestamp, Window, accused,
-    asking::Refusals, breaker::TrialCandidate, evidence::Baseline,
+    asking::Refusals, breaker::TrialCandidate, evidence::Baseline, waits::Waits,
 };
 use indexmap::IndexMap;
 
@@ -17,6 +17,7 @@ use super::{
     latency::{self, Latency},
     load,
     rates::{self, Lately, Rates},
+    waits::AgentWaits,
 };
 use crate::store::ReplicaView;
 
@@ -37,6 +38,8 @@ pub(super) struct BackendFigures {
     pub(super) compacted: Compaction,
     pub(super) refusals: Refusals,
     pub(super) latency: Latency,
+    /// Requests since the last look.
+    pub(super) waits: Waits,
 }
 
 #[derive(Debug)]
@@ -85,6 +88,7 @@ pub(super) struct AgentFigures {
     /// When it was last known to have a request in flight.
     pub(super) busy: Timestamp,
     pub(super) waiting: u64,
+    pub(super) waits: AgentWaits,
     pub(super) queued: u64,
     /// Its own breaker is open.
     pub(super) is_open: bool,

@@ -77,9 +77,20 @@ impl Figures {
         known: impl Fn(&BackendName) -> bool,
         now: Timestamp,
     ) -> Intake {
+        self.record_with_waits((agent, pop), (report, &[]), known, now)
+    }
+
+    /// The same with the waits of the report's backends, which older agents do not send.
+    pub(crate) fn record_with_waits(
+        &self,
+        (agent, pop): (&AgentId, &PopId),
+        (report, waits): (&v1::Report, &[v1::WaitsReport]),
+        known: impl Fn(&BackendName) -> bool,
+        now: Timestamp,
+    ) -> Intake {
         let mut intake = Intake::default();
         let mut backends = self.lock();
-        for wire in &report.backends {
+        for (nth, wire) in report.backends.iter().enumerate() {
             // Those that are there have names of ours.
             let known_name = backends.get_key_value(wire.backend.as_str());
             let name = known_name.map(|(name, _)| name.clone()).or_else(|| {
@@ -96,7 +107,7 @@ impl Figures {
             if of_backend.agents.is_empty() {
                 intake.woken.push(name.clone());
             }
-            if of_backend.record(agent, pop, wire, now, &mut intake.cut) {
+            if of_backend.record(agent, pop, (wire, waits.get(nth)), now, &mut intake.cut) {
                 if of_backend.refuses(wire, now) {
                     intake.overloaded.push(name.clone());
                 }
@@ -120,7 +131,7 @@ impl BackendFigures {
         &mut self,
         agent: &AgentId,
         pop: &PopId,
-        wire: &v1::BackendReport,
+        (wire, waits): (&v1::BackendReport, Option<&v1::WaitsReport>),
         now: Timestamp,
         cut: &mut Noted,
     ) -> bool {
@@ -147,7 +158,10 @@ impl BackendFigures {
         of_agent.queued = u64::from(wire.queue_depth);
         of_agent.is_open = wire.local_state() == v1::BreakerState::Open;
         of_agent.record_retry_after(wire, now);
-        for (second, demand) in demand(wire, cut).by_second(oldest(wire), now) {
+        of_agent.waits.record((wire, waits), &mut self.waits, now);
+        let demand = demand(wire, cut);
+        self.waits.wanted += demand.directed.total().round() as u64;
+        for (second, demand) in demand.by_second(oldest(wire), now) {
             of_agent.lately.add(second, demand);
             self.rates.add(second, demand);
         }

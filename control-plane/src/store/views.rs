@@ -64,10 +64,6 @@ impl ReplicaView {
         observed.demand = Some(self.demand_milli as f64 / 1000.0);
         observed.wanting = &self.candidates;
         observed.retry_after = [self.max_retry_after, self.second_retry_after];
-        observed.waiting = self.waiting;
-        observed.timed = self.timed;
-        observed.took_us = self.took_us;
-        observed.usual_us = self.usual_us;
         observed
     }
 

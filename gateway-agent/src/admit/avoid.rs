@@ -71,6 +71,15 @@ impl Avoid {
         self.extend(&self.slow_until_ms, now, wait)
     }
 
+    /// Its slowness is no reason any more, as no other region is better.
+    pub(crate) fn end_slow(&self, now: Timestamp) {
+        if self.holds(DiversionReason::Slow, now) {
+            self.slow_until_ms.store(now.as_millis(), Relaxed);
+            let others = self.retry_after_until_ms.load(Relaxed);
+            self.until_ms.store(others, Relaxed);
+        }
+    }
+
     /// Makes one reason's deadline at least `wait` away. Returns whether it had passed.
     fn extend(&self, deadline_ms: &AtomicU64, now: Timestamp, wait: Duration) -> bool {
         let until = (now + wait).as_millis();

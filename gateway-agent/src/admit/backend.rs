@@ -24,12 +24,13 @@ use crate::{
         kind::Kind,
         permit::Permit,
         queue::Queue,
-        recorder::Recorder,
+        recorder::{Recorder, Tally},
         rule::AdmissionRule,
         service::Wish,
         shed_order::ByPriority,
         touched::Mark,
         usual::{Judged, Usual, Usuals},
+        waits::WaitCounts,
     },
     backend::{addresses::Addresses, tls::Tls},
 };
@@ -89,6 +90,7 @@ impl Backend {
             Arc::new(Cell {
                 recorder: Recorder::marking(mark.clone()),
                 diversions: DiversionCounters::default(),
+                waits: WaitCounts::default(),
                 places: ByPriority::default(),
                 usuals: Mutex::default(),
                 notes: Notes::default(),
@@ -226,6 +228,7 @@ pub(crate) struct Cell {
     pub(crate) recorder: Recorder,
     /// Requests that were meant for it and went elsewhere or nowhere.
     pub(crate) diversions: DiversionCounters,
+    pub(crate) waits: WaitCounts,
     /// Positions of requests without a shed key.
     pub(crate) places: ByPriority,
     /// Usual latencies. Only this core takes the lock, so it never waits; the control side
@@ -238,6 +241,12 @@ pub(crate) struct Cell {
 }
 
 impl Cell {
+    /// A request that was admitted at this time starts to wait for a response's header.
+    pub(crate) fn start_wait(&self, admitted: Timestamp) {
+        self.recorder.count(Tally::Waits);
+        self.waits.start(admitted);
+    }
+
     /// Whether such a request should try other regions first.
     pub(crate) fn is_avoided(&self, wish: &Wish, now: Timestamp) -> bool {
         self.live.avoid.is_on(now) || self.live.moved.is_on(wish.kind.url, now)

@@ -374,7 +374,7 @@ impl Asking<'_> {
         shuts: u32,
         trial: Option<Arc<Lease>>,
     ) -> Permit {
-        cell.recorder.count(Tally::Waits);
+        cell.start_wait(self.now);
         cell.live.moved.sent(self.wish.kind.url, self.now);
         Permit(Box::new(Admitted {
             waits: true,
@@ -384,6 +384,7 @@ impl Asking<'_> {
             admitted: self.now,
             waited: Default::default(),
             untimed: false,
+            has_header: false,
             latency: None,
             delay: Duration::ZERO,
             trial,

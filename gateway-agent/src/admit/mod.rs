@@ -27,4 +27,5 @@ pub mod stance;
 pub mod steer;
 pub(crate) mod touched;
 mod usual;
+pub(crate) mod waits;
 pub mod way;

@@ -7,10 +7,7 @@ use std::time::Duration;
 
 use breaker_core::outcome::OutcomeClass;
 
-use crate::{
-    admit::{permit::Permit, recorder::Tally},
-    clock,
-};
+use crate::{admit::permit::Permit, clock};
 
 /// A failed attempt. When dropped, it counts as the backend's failure, as its caller saw it.
 #[derive(Debug)]
@@ -44,7 +41,7 @@ impl Owed {
         permit.tentative = false;
         permit.latency = None;
         if !std::mem::replace(&mut permit.waits, true) {
-            permit.cell.recorder.count(Tally::Waits);
+            permit.cell.start_wait(permit.admitted);
         }
         Some(permit)
     }

@@ -8,7 +8,10 @@ use std::{
 };
 
 use breaker_core::{
-    Counts as Outcome, Seen, Timestamp, breaker::Version, outcome::OutcomeClass, steering::Fault,
+    Counts as Outcome, Seen, Timestamp,
+    breaker::Version,
+    outcome::{FailureKind, OutcomeClass},
+    steering::Fault,
 };
 
 use crate::admit::{
@@ -43,6 +46,8 @@ pub struct Admitted {
     pub(crate) admitted: Timestamp,
     /// Time until the response's header came.
     pub(crate) latency: Option<Duration>,
+    /// A header came, and no time-out or error instead.
+    pub(crate) has_header: bool,
     /// How long it waited for that.
     pub(crate) waited: cell::Cell<Waited>,
     /// Its latency is not known, as the agent itself was suspended meanwhile.
@@ -106,6 +111,7 @@ impl Permit {
     /// whole time until the end.
     pub fn answered(&mut self, latency: Duration) {
         self.waited_for(latency);
+        self.has_header = true;
         self.cell.answered(self.admitted + latency);
     }
 
@@ -118,6 +124,7 @@ impl Permit {
     fn end_wait(&mut self) {
         if std::mem::take(&mut self.waits) {
             self.cell.recorder.count(Tally::Waited);
+            self.cell.waits.end(self.admitted);
         }
     }
 
@@ -213,6 +220,7 @@ impl Permit {
         if std::mem::replace(&mut self.counted, true) {
             return;
         }
+        self.count_wait(class);
         let slow = match class {
             OutcomeClass::ClientGone => {
                 let abandoned = self.is_abandoned();
@@ -235,6 +243,23 @@ impl Permit {
         }
         if urgent {
             self.cell.live.wake.notify_one();
+        }
+    }
+
+    /// Counts how long it waited, if it was served or given up. Errors say nothing about a queue.
+    fn count_wait(&self, class: OutcomeClass) {
+        let waited = || self.latency.unwrap_or_else(|| clock::elapsed(self.started));
+        let has_header = self.has_header && self.latency.is_some();
+        match class {
+            _ if self.untimed => {}
+            OutcomeClass::Success => self.cell.waits.answered(waited()),
+            OutcomeClass::ClientGone if has_header => self.cell.waits.answered(waited()),
+            OutcomeClass::ClientGone | OutcomeClass::Failure(FailureKind::Timeout)
+                if !has_header =>
+            {
+                self.cell.waits.left(waited());
+            }
+            OutcomeClass::ClientGone | OutcomeClass::Failure(_) | OutcomeClass::Overload => {}
         }
     }
 

@@ -113,12 +113,22 @@ impl Asking<'_> {
             Ok(permit) => return Ok(permit),
             Err(turned) => turned,
         };
-        let refused_by = |at: usize| match turned.among {
-            None if at == placed.region => 1.0,
-            _ => 1.0 - self.regions[at].live.stance.load().share(self.now, planned),
+        let placed = Placed {
+            within: turned.among.unwrap_or(placed.within),
+            ..placed
         };
-        let within = turned.among.unwrap_or(placed.within);
-        let other = bands.alternate(Placed { within, ..placed }, refused_by);
+        // A throttle admits as many as its region has room for, whoever sends them.
+        let other = |also_throttled: bool| {
+            bands.alternate(placed, |at| {
+                let rule = self.regions[at].live.stance.load();
+                match at == placed.region {
+                    true if turned.among.is_none() => 1.0,
+                    false if also_throttled && rule.is_only_throttled(self.now, planned) => 0.0,
+                    _ => 1.0 - rule.share(self.now, planned),
+                }
+            })
+        };
+        let other = other(false).or_else(|| other(true));
         match other.map(|at| self.ask(&self.regions[at], planned)) {
             Some(Ok(permit)) => Ok(self.moved(backend, Some(turned), permit)),
             Some(Err(_)) | None => Err(self.refuse(backend, turned)),

@@ -12,9 +12,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::{
-    BackendName, Steering, Timestamp, breaker::TrialOutcome, health, ids::ServiceName,
-};
+use breaker_core::{BackendName, Steering, Timestamp, breaker::TrialOutcome, ids::ServiceName};
 use fleet_config::{CacheBytes, FleetConfig, FleetFile};
 use rampmeter_api::{
     convert::{decision::Decision, duration_up_to},
@@ -76,6 +74,8 @@ pub struct Control {
     pub(crate) steerings: Decisions<ServiceName, Steering>,
     pub(crate) services: BTreeMap<ServiceName, Box<Steered>>,
     pub(crate) valid_for: Duration,
+    /// Services whose callers a decision has refused since the stream ended.
+    pub(super) refusing: BTreeSet<ServiceName>,
     /// Name of the decisions' fleet; empty until a control plane sends it.
     pub(crate) fleet: String,
     pub(crate) link: Option<Link>,
@@ -145,6 +145,7 @@ impl Control {
             steerings: Decisions::default(),
             services: BTreeMap::new(),
             valid_for: VALID_FOR,
+            refusing: BTreeSet::new(),
             fleet: String::new(),
             link: None,
             status: LinkStatus::default(),
@@ -332,6 +333,7 @@ impl Control {
         let at_most = Duration::from_secs(3600);
         let valid_for = duration_up_to("valid_for", welcome.valid_for.as_ref(), at_most);
         self.valid_for = valid_for.ok().filter(|d| !d.is_zero()).unwrap_or(VALID_FOR);
+        self.refusing.clear();
         self.decisions.begin_stream();
         self.steerings.begin_stream();
         self.enter(&welcome.fleet, self.clock.now());
@@ -387,12 +389,13 @@ impl Control {
             }
         }
         for name in std::mem::take(&mut self.awake_services) {
+            let valid_for = self.valid_for(name.as_str());
             let Some(steered) = self.services.get_mut(&name) else {
                 continue;
             };
             steered.drain(now, self.stood_still);
             let held = self.steerings.get(name.as_str());
-            let outdated = steered.is_outdated(held, self.valid_for, now);
+            let outdated = steered.is_outdated(held, valid_for, now);
             if steered.is_awake() {
                 self.awake_services.insert(name.clone());
             }
@@ -431,38 +434,31 @@ impl Control {
     }
 
     pub(super) fn steer(&mut self, name: &ServiceName, now: Timestamp) {
+        let valid_for = self.valid_for(name.as_str());
         if let Some(steered) = self.services.get_mut(name) {
             let held = self.steerings.get(name.as_str());
-            steered.refresh(held, self.valid_for, &self.identity.pop, now);
+            steered.refresh(held, valid_for, &self.identity.pop, now);
         }
-    }
-
-    /// Whether no other region of its service can serve, with the drains of `steering`.
-    fn is_alone(&self, name: &BackendName, steering: Option<&Steering>, now: Timestamp) -> bool {
-        let table = self.table.load();
-        let service = table.services.get(name.service());
-        let regions = service.iter().flat_map(|service| &service.regions);
-        let others = regions.filter(|other| other.name != *name);
-        health::is_alone(others.map(|other| {
-            let drained = steering.is_some_and(|s| s.is_drained(other.name.region(), now));
-            other.availability(now).drained(drained)
-        }))
     }
 
     pub(super) fn refresh(&mut self, name: &BackendName, now: Timestamp) {
         let steering = self.steerings.get(name.service());
         let alone = self.is_alone(name, steering.map(|held| &held.decision), now);
         let by_drain = alone && !self.is_alone(name, None, now);
+        let alone = alone || !self.fits_elsewhere(name);
+        self.note_refusing(name, alone, now);
+        let (valid_for, stay) = (self.valid_for(name.service()), self.stay_elsewhere(name));
         let Some(watched) = self.backends.get_mut(name) else {
             return;
         };
+        watched.expect(stay);
         if by_drain {
             watched.local.left_alone_by_drain(now);
         }
         let context = Context {
             identity: &self.identity,
             held: self.decisions.get(name.as_str()),
-            valid_for: self.valid_for,
+            valid_for,
             alone,
             now,
         };
@@ -523,7 +519,12 @@ impl Control {
         };
         let calm_of = |watched: &Watched| {
             let service = services.get(watched.backend.name.service());
-            match service.is_some_and(|steered| steered.rehearses()) {
+            // A region that takes another one's callers may be full any moment.
+            let fails_over = |steered: &Steered| {
+                let mut regions = steered.service.regions.iter();
+                regions.any(|region| region.live.stance.load().is_shut())
+            };
+            match service.is_some_and(|steered| steered.rehearses() || fails_over(steered)) {
                 true => hot,
                 false => calm,
             }

@@ -9,7 +9,10 @@ use breaker_core::{
     reporting::{self, CalmRound},
 };
 use prost::Message;
-use rampmeter_api::v1::{self, connect_request::Message as Up};
+use rampmeter_api::{
+    AgentMessage,
+    v1::{self, connect_request::Message as Up},
+};
 use tokio::sync::mpsc;
 
 use crate::{
@@ -33,7 +36,7 @@ const LARGEST_PART: usize = 32 * 1024;
 #[derive(Debug)]
 pub struct Link {
     /// Towards the control plane.
-    up: mpsc::Sender<v1::ConnectRequest>,
+    up: Outbox,
     /// Sequence number of the last report.
     sequence: u64,
     /// Calm report interval.
@@ -44,6 +47,34 @@ pub struct Link {
     pub(crate) told: Timestamp,
     /// When calm backends and services report next, all together.
     pub(crate) calm_round: CalmRound,
+}
+
+/// The queue's sending end.
+#[derive(Debug)]
+enum Outbox {
+    Messages(mpsc::Sender<AgentMessage>),
+    /// It takes only what the first releases sent.
+    Requests(mpsc::Sender<v1::ConnectRequest>),
+}
+
+impl Outbox {
+    fn has_room(&self) -> bool {
+        match self {
+            Self::Messages(up) => up.try_reserve().is_ok(),
+            Self::Requests(up) => up.try_reserve().is_ok(),
+        }
+    }
+
+    /// Returns whether there was room.
+    fn send(&self, message: AgentMessage) -> bool {
+        match self {
+            Self::Messages(up) => up.try_send(message).is_ok(),
+            Self::Requests(up) => {
+                let message = message.message;
+                up.try_send(v1::ConnectRequest { message }).is_ok()
+            }
+        }
+    }
 }
 
 /// A backend or service with a report due.
@@ -72,6 +103,19 @@ pub struct Sent {
 impl Link {
     /// A link over a queue of [`QUEUE`] messages.
     pub fn new(up: mpsc::Sender<v1::ConnectRequest>, calm: Duration, hot: Duration) -> Self {
+        Self::over(Outbox::Requests(up), calm, hot)
+    }
+
+    /// The same for messages with all their fields.
+    pub(super) fn of_messages(
+        up: mpsc::Sender<AgentMessage>,
+        calm: Duration,
+        hot: Duration,
+    ) -> Self {
+        Self::over(Outbox::Messages(up), calm, hot)
+    }
+
+    fn over(up: Outbox, calm: Duration, hot: Duration) -> Self {
         Self {
             up,
             sequence: 0,
@@ -84,9 +128,7 @@ impl Link {
 
     /// Queues a trial's result, if there is room.
     pub fn trial_result(&self, result: &v1::TrialResult) -> bool {
-        self.up
-            .try_send(wrap(Up::TrialResult(result.clone())))
-            .is_ok()
+        self.up.send(wrap(Up::TrialResult(result.clone())))
     }
 
     /// Reports on all of `due` in one or more messages, while there is room.
@@ -98,24 +140,23 @@ impl Link {
     ) -> Sent {
         let mut sent = Sent::default();
         let mut due = due.into_iter().peekable();
-        while due.peek().is_some() {
-            let Ok(slot) = self.up.try_reserve() else {
-                break;
-            };
+        while due.peek().is_some() && self.up.has_room() {
             self.sequence += 1;
             let mut report = v1::Report {
                 sequence: self.sequence,
                 ..v1::Report::default()
             };
-            let mut bytes = 0;
+            let (mut waits, mut bytes) = (Vec::new(), 0);
             while bytes < MAX_REPORT_BYTES - LARGEST_PART
                 && let Some(due) = due.next()
             {
-                bytes += sources.add(&due, &mut report, now, self.calm);
+                bytes += sources.add(&due, (&mut report, &mut waits), now, self.calm);
             }
             sent.reports += 1;
-            sent.bytes += report.encoded_len() as u64;
-            slot.send(wrap(Up::Report(report)));
+            let mut message = wrap(Up::Report(report));
+            message.waits = waits;
+            sent.bytes += message.encoded_len() as u64;
+            self.up.send(message);
             self.told = now;
         }
         sent
@@ -124,13 +165,22 @@ impl Link {
 
 impl Sources<'_> {
     /// Adds one part to a report and returns its size.
-    fn add(&mut self, due: &Due, report: &mut v1::Report, now: Timestamp, calm: Duration) -> usize {
+    fn add(
+        &mut self,
+        due: &Due,
+        (report, waits): (&mut v1::Report, &mut Vec<v1::WaitsReport>),
+        now: Timestamp,
+        calm: Duration,
+    ) -> usize {
         match due {
             Due::Backend(name) => {
-                let watched = self.backends.get_mut(name);
-                let part = watched.map(|watched| watched.report(now, calm));
-                let bytes = part.as_ref().map_or(0, Message::encoded_len);
-                report.backends.extend(part);
+                let Some(watched) = self.backends.get_mut(name) else {
+                    return 0;
+                };
+                let (part, its_waits) = (watched.report(now, calm), watched.report_waits(now));
+                let bytes = part.encoded_len() + its_waits.encoded_len();
+                report.backends.push(part);
+                waits.push(its_waits);
                 bytes
             }
             Due::Service(name) => {
@@ -156,7 +206,7 @@ impl Link {
             self.sequence += 1;
             report.sequence = self.sequence;
             let bytes = report.encoded_len() as u64;
-            if self.up.try_send(wrap(Up::Report(report))).is_ok() {
+            if self.up.send(wrap(Up::Report(report))) {
                 sent.reports += 1;
                 sent.bytes += bytes;
             }
@@ -166,10 +216,9 @@ impl Link {
 }
 
 /// Wraps a message for the wire.
-pub(crate) fn wrap(message: Up) -> v1::ConnectRequest {
-    v1::ConnectRequest {
-        message: Some(message),
-    }
+pub(crate) fn wrap(message: Up) -> AgentMessage {
+    let message = Some(message);
+    v1::ConnectRequest { message }.into()
 }
 
 /// The stream's state for `/state` and metrics.

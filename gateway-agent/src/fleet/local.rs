@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use breaker_core::{
-    Accused, AgentId, BreakerPolicy, Circuit, PopId, Seen, Timestamp,
+    Accused, AgentId, BreakerPolicy, Circuit, PopId, Seen, Timestamp, TrialLease, Tuning,
     breaker::{Happening, StateName},
     controller::TrialResult,
     local::{LocalBreaker, Situation},
@@ -46,8 +46,8 @@ pub struct Moment<'a> {
 #[derive(Debug)]
 pub struct Local {
     breaker: LocalBreaker,
-    /// The breaker's lease, as requests claim it.
-    lease: Option<Arc<Lease>>,
+    /// The breaker's leases, as requests claim them; the newest last.
+    leases: Vec<Arc<Lease>>,
     pub(super) configured: Arc<BreakerPolicy>,
 }
 
@@ -57,7 +57,7 @@ impl Local {
         let configured = Arc::new(policy.clone());
         Self {
             breaker: LocalBreaker::new(configured.clone(), now),
-            lease: None,
+            leases: Vec::new(),
             configured,
         }
     }
@@ -72,9 +72,9 @@ impl Local {
         self.circuit().state()
     }
 
-    /// The trial lease that it granted.
+    /// The trial lease that it granted last.
     pub fn lease(&self) -> Option<&Arc<Lease>> {
-        self.lease.as_ref()
+        self.leases.last()
     }
 
     /// Nothing is due.
@@ -96,7 +96,7 @@ impl Local {
     /// Closes it and drops its evidence, as the fleet decides.
     pub fn reset(&mut self, now: Timestamp) {
         self.breaker.reset(now);
-        self.withdraw_ended_lease();
+        self.withdraw_ended_leases();
     }
 
     /// The control plane is back: see [`LocalBreaker::rejoined`].
@@ -107,31 +107,38 @@ impl Local {
     /// See [`LocalBreaker::left_alone_by_drain`].
     pub(super) fn left_alone_by_drain(&mut self, now: Timestamp) {
         self.breaker.left_alone_by_drain(now);
-        self.withdraw_ended_lease();
+        self.withdraw_ended_leases();
     }
 
     /// Continues the fleet's OPEN or HALF_OPEN circuit after losing the control plane.
     pub fn take_over(&mut self, fleet: &Circuit, now: Timestamp) {
         self.breaker.take_over(fleet, now);
-        self.withdraw_ended_lease();
+        self.withdraw_ended_leases();
     }
 
     /// Evaluates evidence, deadlines and trials. Returns what happened.
     pub fn evaluate(&mut self, moment: &Moment<'_>) -> Vec<Happening> {
+        self.evaluate_tuned(moment, Tuning::default())
+    }
+
+    /// The same for a service whose file has this `tuning`.
+    pub(super) fn evaluate_tuned(&mut self, moment: &Moment<'_>, tuning: Tuning) -> Vec<Happening> {
         let (Identity { agent, pop }, now) = (moment.identity, moment.now);
         let lease_id = || uuid::Uuid::new_v4().to_string();
         let mut situation = Situation::new(agent, pop, lease_id, uniform());
         situation.retry_after = moment.retry_after;
         situation.metered = moment.metered;
         situation.alone = moment.alone;
+        situation.tuning = tuning;
         situation.accused = &moment.accused;
         let trial = self.ended_trial(now);
         let happenings = self.breaker.evaluate(&situation, trial, now);
-        self.withdraw_ended_lease();
-        if let (None, Some(granted)) = (&self.lease, self.breaker.lease()) {
+        self.withdraw_ended_leases();
+        let is_new = |granted: &&TrialLease| self.leases.iter().all(|lease| lease.id != granted.id);
+        if let Some(granted) = self.breaker.lease().filter(is_new) {
             let (id, expires_in) = (granted.id.clone(), now.until(granted.expires));
             let lease = Lease::new(id, now, expires_in, moment.total, moment.idempotent);
-            self.lease = Some(Arc::new(lease));
+            self.leases.push(Arc::new(lease));
         }
         happenings
     }
@@ -141,24 +148,27 @@ impl Local {
         self.breaker.is_slow(now)
     }
 
-    /// The trial's result, if it has one. A lease that no request claimed in time is returned.
+    /// A trial's result, if one has ended. A lease that no request claimed in time is returned.
     fn ended_trial(&self, now: Timestamp) -> Option<TrialResult> {
-        let lease = self.lease.as_ref()?;
-        if now >= lease.claim_until {
-            lease.give_back();
-        }
-        let outcome = lease.outcome()?;
-        Some(TrialResult::new(
-            lease.id.clone(),
-            outcome,
-            lease.was_slow(),
-        ))
+        self.leases.iter().find_map(|lease| {
+            if now >= lease.claim_until {
+                lease.give_back();
+            }
+            let outcome = lease.outcome()?;
+            Some(TrialResult::new(
+                lease.id.clone(),
+                outcome,
+                lease.was_slow(),
+            ))
+        })
     }
 
-    /// Keeps requests from claiming a lease that the breaker no longer holds.
-    fn withdraw_ended_lease(&mut self) {
-        let held = self.breaker.lease().map(|lease| &lease.id);
-        if let Some(ended) = self.lease.take_if(|lease| Some(&lease.id) != held) {
+    /// Keeps requests from claiming leases that the breaker no longer holds.
+    fn withdraw_ended_leases(&mut self) {
+        for ended in self
+            .leases
+            .extract_if(.., |lease| !self.breaker.holds(&lease.id))
+        {
             ended.give_back();
         }
     }

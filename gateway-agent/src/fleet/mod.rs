@@ -9,6 +9,8 @@ pub mod drive;
 pub mod link;
 pub mod local;
 mod messages;
+mod queue;
+mod regions;
 pub mod report;
 mod session;
 pub mod steered;

@@ -120,6 +120,11 @@ impl Pending {
         self.rhythm.is_hot(now)
     }
 
+    /// Makes reports hot, as requests wait in a queue.
+    pub(super) fn heat(&mut self, now: Timestamp) {
+        self.rhythm.heat(now);
+    }
+
     /// Requests an expedited report after a change of state.
     pub fn hurry(&mut self) {
         self.rhythm.hurry();

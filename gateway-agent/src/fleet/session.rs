@@ -8,6 +8,7 @@ use breaker_core::session::{
 };
 use futures_util::TryStreamExt;
 use rampmeter_api::{
+    AgentMessage,
     convert::{duration, duration_up_to},
     v1::{self, connect_request::Message as Up, connect_response::Message as Down},
 };
@@ -44,7 +45,7 @@ const FAREWELL: Duration = Duration::from_secs(1);
 pub(crate) struct Session<'a> {
     control: &'a Shared,
     to: &'a ControlPlane,
-    up: mpsc::Sender<v1::ConnectRequest>,
+    up: mpsc::Sender<AgentMessage>,
     diversions: mpsc::Sender<v1::DiversionsReport>,
     activity: Pulse,
     /// Sequence number of the newest decisions applied, and when they were.
@@ -68,7 +69,7 @@ impl<'a> Session<'a> {
         control: &'a Shared,
         to: &'a ControlPlane,
         welcome: &v1::Welcome,
-        up: mpsc::Sender<v1::ConnectRequest>,
+        up: mpsc::Sender<AgentMessage>,
         diversions: mpsc::Sender<v1::DiversionsReport>,
     ) -> Self {
         to.trust(&welcome.authorities);
@@ -94,7 +95,7 @@ impl<'a> Session<'a> {
             replica = welcome.replica,
             "connected to the control plane"
         );
-        let link = Link::new(up.clone(), calm, hot);
+        let link = Link::of_messages(up.clone(), calm, hot);
         control.lock().welcome(welcome, link, connected);
         Self {
             control,

@@ -242,7 +242,7 @@ impl Dialer {
     async fn call(&mut self, to: &ControlPlane, stop: &mut watch::Receiver<bool>) -> End {
         let (up, queue) = mpsc::channel(QUEUE);
         let (diversions, diverted) = mpsc::channel(1);
-        let queue = ReceiverStream::new(queue).map(AgentMessage::from);
+        let queue = ReceiverStream::new(queue);
         let diverted = ReceiverStream::new(diverted).map(AgentMessage::from);
         let messages = futures_util::stream::select(queue, diverted).boxed();
         let opened = tokio::select! {
@@ -268,7 +268,7 @@ impl Dialer {
     async fn open(
         &self,
         to: &ControlPlane,
-        up: &mpsc::Sender<v1::ConnectRequest>,
+        up: &mpsc::Sender<AgentMessage>,
         messages: Upstream,
     ) -> Result<(Downstream, v1::Welcome, Connection), End> {
         let who = self.control.lock().identity.clone();

@@ -8,6 +8,7 @@ use breaker_core::{
     breaker::{Happening, StateName, TrialOutcome},
     explain,
     histogram::BUCKETS,
+    queue::QueueState,
 };
 use fleet_config::Service;
 use rampmeter_api::{convert::decision::Decision, v1};
@@ -17,6 +18,7 @@ use crate::{
         accused::Note,
         backend::Backend,
         blame::Blame,
+        diversion::DiversionReason,
         lease::Lease,
         recorder::{Counters, Reading, Tally},
         rule::{AdmissionRule, Inputs, Rule, ruling},
@@ -25,6 +27,7 @@ use crate::{
     fleet::{
         apply::Held,
         local::{Identity, Local, Moment},
+        queue::LocalQueue,
         report::{Gauges, Latencies, Pending, accused, seen},
     },
 };
@@ -85,11 +88,11 @@ pub struct Watched {
     /// Its latest changes, oldest first.
     pub changes: VecDeque<Change>,
     /// Of its service, as configured now.
-    #[allow(dead_code, reason = "no rule reads it yet")]
     pub(crate) tuning: Tuning,
     /// Longest time a request takes.
     total: Duration,
     read: Reading,
+    queue: Option<Box<LocalQueue>>,
     /// The backend's own, as long as evidence counts.
     retry_after: Duration,
     retry_after_at: Timestamp,
@@ -101,6 +104,8 @@ pub struct Watched {
     taken_over: bool,
     /// An override is in force, which ends by itself.
     overridden: bool,
+    /// It is avoided for slowness, which other regions may end.
+    is_avoided: bool,
 }
 
 impl Watched {
@@ -117,6 +122,7 @@ impl Watched {
             tuning: Tuning::default(),
             total: service.timeouts.total,
             read: Reading::new(total(&backend)),
+            queue: None,
             retry_after: Duration::ZERO,
             retry_after_at: now,
             idempotent_at: None,
@@ -124,6 +130,7 @@ impl Watched {
             wanted_at: now,
             taken_over: false,
             overridden: false,
+            is_avoided: false,
             backend,
         }
     }
@@ -153,6 +160,26 @@ impl Watched {
         self.read.get()
     }
 
+    /// Its queue, by this agent's requests.
+    pub(super) fn queue(&self) -> QueueState {
+        self.queue
+            .as_ref()
+            .map(|queue| queue.state())
+            .unwrap_or_default()
+    }
+
+    /// See [`QueueMonitor::expect`](breaker_core::queue::QueueMonitor::expect).
+    pub(super) fn expect(&mut self, stay: f64) {
+        if let Some(queue) = &mut self.queue {
+            queue.monitor.expect(stay);
+        }
+    }
+
+    /// Whether other regions are, or should be, asked first because it is slow.
+    pub(super) fn is_slow(&self, now: Timestamp) -> bool {
+        self.backend.live.avoid.holds(DiversionReason::Slow, now) || self.local.is_slow(now)
+    }
+
     /// The admission rule in force.
     pub fn stance(&self) -> Arc<AdmissionRule> {
         self.backend.live.stance.load_full()
@@ -161,6 +188,13 @@ impl Watched {
     /// Reads new counts of all cores. Returns whether there were any.
     pub fn drain(&mut self, now: Timestamp) -> bool {
         let news = self.count(now);
+        let waiting = self.waiting();
+        if let Some(queue) = &mut self.queue {
+            queue.follow(&self.backend, waiting, now);
+            if queue.state().is_full {
+                self.pending.heat(now);
+            }
+        }
         let live = &self.backend.live;
         if live.failing.load(Relaxed) {
             self.blame(now);
@@ -188,6 +222,8 @@ impl Watched {
             self.idempotent_at = Some(now);
         }
         self.want(&delta, now);
+        let queue = self.queue.get_or_insert_with(|| LocalQueue::new(now));
+        queue.want(delta.wanted().total() as u64);
         self.pending.add(now, &delta, wanted);
         self.local.record(now, seen(&delta));
         true
@@ -236,7 +272,11 @@ impl Watched {
     /// Whether nothing changes without requests or decisions.
     pub fn is_quiet(&self) -> bool {
         let passes = self.backend.live.stance.load().rule == Rule::Pass;
-        passes && !self.overridden && self.leases.is_empty() && self.local.is_quiet()
+        passes
+            && !self.is_avoided
+            && !self.overridden
+            && self.leases.is_empty()
+            && self.local.is_quiet()
     }
 
     /// Whether it needs a look at each turn, also without requests.
@@ -293,6 +333,7 @@ impl Watched {
         let over = context.held.and_then(|held| held.decision.over.as_ref());
         self.overridden = over.is_some_and(|over| now < over.expires);
         self.move_local(context, fresh);
+        self.is_avoided = self.backend.live.avoid.holds(DiversionReason::Slow, now);
         let ended = self.ended_leases(now);
         let stance = AdmissionRule::of(&Inputs {
             decision: context.held.map(|held| &held.decision),
@@ -351,16 +392,20 @@ impl Watched {
             accused: self.blame.accused().iter().map(|a| a.evidence()).collect(),
             now,
         };
-        for happening in self.local.evaluate(&moment) {
+        for happening in self.local.evaluate_tuned(&moment, self.tuning) {
             self.log(&happening);
         }
         // A metered backend is slow because of its load, which the fleet's throttle handles.
         let metered = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
-        if !metered && self.local.is_slow(now) {
-            let avoid = &self.backend.live.avoid;
-            if avoid.slow(now, self.local.configured.open_duration) && !context.alone {
-                tracing::info!(backend = %self.backend.name, "it is much slower than usual here: another region is asked first");
-            }
+        let avoid = &self.backend.live.avoid;
+        if context.alone {
+            avoid.end_slow(now);
+        } else if !metered
+            && !self.queue().is_crowded
+            && self.local.is_slow(now)
+            && avoid.slow(now, self.local.configured.open_duration)
+        {
+            tracing::info!(backend = %self.backend.name, "it is much slower than usual here: another region is asked first");
         }
     }
 
@@ -451,6 +496,15 @@ impl Watched {
             accused: accused(&mut self.blame, now),
             ..self.pending.take(name, gauges, latencies.as_deref(), now)
         }
+    }
+
+    /// Takes the waits not yet reported.
+    pub(super) fn report_waits(&mut self, now: Timestamp) -> v1::WaitsReport {
+        let waiting = self.waiting();
+        let queue = self.queue.as_mut();
+        queue.map_or_else(Default::default, |queue| {
+            queue.report(&self.backend, waiting, now)
+        })
     }
 
     /// Latencies since the start, and their sum in microseconds.

@@ -214,6 +214,7 @@ fn begin<'a>(
     }
     let mut timeouts = patience(upstream.timeouts, grpc, &permit);
     if let Some(deadline) = deadline {
+        permit.cell.waits.deadline(deadline.left());
         deadline.pass_on(request.headers_mut());
         timeouts = deadline.bound(timeouts);
     }

@@ -134,7 +134,7 @@ impl Reader<'_> {
             self.diversions(report);
         }
         match inbound.message {
-            Some(Message::Report(report)) => self.report(&report),
+            Some(Message::Report(report)) => self.report(&report, &inbound.waits),
             Some(Message::Acknowledge(ack)) => self.acknowledge(ack),
             Some(Message::TrialResult(result)) => self.trial(result),
             Some(Message::Heartbeat(beat)) => self.heartbeat(beat.nonce),
@@ -149,7 +149,7 @@ impl Reader<'_> {
         None
     }
 
-    fn report(&mut self, report: &v1::Report) {
+    fn report(&mut self, report: &v1::Report, waits: &[v1::WaitsReport]) {
         let metrics = &self.plane.metrics;
         if report.sequence != 0 && report.sequence <= self.sequence {
             metrics.reports_repeated.add(1);
@@ -164,7 +164,12 @@ impl Reader<'_> {
         let known = |name: &BackendName| fleet.config.backend(name).is_some();
         let now = self.plane.clock.now();
         let figures = &self.plane.figures;
-        let mut intake = figures.record(&identity.agent, &identity.pop, report, known, now);
+        let mut intake = figures.record_with_waits(
+            (&identity.agent, &identity.pop),
+            (report, waits),
+            known,
+            now,
+        );
         let has_quota = |name: &ServiceName| {
             let service = fleet.config.services.get(name);
             service.is_some_and(|s| s.throttle.is_some())

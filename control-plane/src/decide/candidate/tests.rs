@@ -33,7 +33,6 @@ struct Scene {
     /// Calls take fifty times as long as usual.
     slow: bool,
     /// Requests that wait for an answer.
-    waiting: u64,
     /// The Retry-After that each agent saw, the larger first.
     retry_after: [Option<Duration>; 2],
 }
@@ -49,7 +48,6 @@ impl Scene {
             room: 150.0,
             flowing: true,
             slow: false,
-            waiting: 0,
             retry_after: [None; 2],
         }
     }
@@ -86,10 +84,6 @@ impl Scene {
             demand_milli: 200_000,
             max_retry_after: self.retry_after[0],
             second_retry_after: self.retry_after[1],
-            waiting: self.waiting,
-            timed: 1,
-            took_us: if self.slow { 500_000 } else { 10_000 },
-            usual_us: 10_000,
             ..ReplicaView::default()
         };
         figures.fleet.pops.push(view);
@@ -190,19 +184,20 @@ fn the_oldest_episodes_are_dropped_and_still_counted() {
 
 #[test]
 fn a_backend_that_is_slow_because_of_its_load_would_be_metered_and_not_opened() {
-    let reasons = |queue_grows_by: u64| {
+    let reasons = |is_crowded: bool| {
         let mut scene = Scene::new(policy());
         scene.run(Duration::from_secs(5), false);
-        (scene.slow, scene.waiting) = (true, 100);
-        for _ in 0..30 {
-            scene.waiting += queue_grows_by;
-            scene.run(TICK, false);
-        }
+        (scene.slow, scene.beside.queue.is_crowded) = (true, is_crowded);
+        scene.run(Duration::from_secs(3), false);
         let episodes = scene.beside.episodes();
         episodes.map(|episode| episode.reason).collect::<Vec<_>>()
     };
-    assert_eq!(reasons(10), []);
-    assert_eq!(reasons(0), [TripReason::SlowCallRate], "whatever the load");
+    assert_eq!(reasons(true), []);
+    assert_eq!(
+        reasons(false),
+        [TripReason::SlowCallRate],
+        "whatever the load"
+    );
 }
 
 #[test]

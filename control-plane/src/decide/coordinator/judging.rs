@@ -9,7 +9,7 @@ use breaker_core::{
 };
 use tokio::time::Instant;
 
-use super::{Coordinator, memory::RecentEvents, surroundings::BackendSurroundings};
+use super::{Coordinator, HOT, memory::RecentEvents, policy, surroundings::BackendSurroundings};
 use crate::{
     agents::{Grant, stream::asking},
     api::board::Seen,
@@ -29,28 +29,39 @@ impl Coordinator {
         fleet: &Fleet,
     ) -> Result<Duration, StoreError> {
         let name = &state.name.clone();
-        let policy = &*self.policy_now(fleet, name);
         let figures = self.figures(&state);
+        let meters = self.meters(&state);
         self.judge_endpoints(&state, fleet, &figures).await;
         let plane = &self.plane;
         let mut record = BackendRecord::of(state);
+        let others = self.others(fleet, name, &record.breaker);
+        let memory = self.memory.entry(name.clone()).or_default();
+        let (tuning, mut now) = (plane.tuning(name), plane.clock.now());
+        let configured = (policy(fleet, name), tuning);
+        let policy = memory
+            .controller
+            .policy(configured, others.is_alone, &record.breaker, now);
+        let policy = &*policy;
         record.publish(plane, policy);
 
-        let memory = self.memory.entry(name.clone()).or_default();
         let around = BackendSurroundings {
             plane,
             fleet,
             name,
             health: memory.health.as_ref(),
+            meters,
         };
+        let waits = plane.figures.take_waits(name);
         let mut observed = figures.observations(jitter());
+        observed.waits = Some(&waits);
+        observed.latency_target = tuning.latency_target;
+        observed.elsewhere = others.elsewhere;
         observed.own_view = memory.view.as_ref().map(|own| &own.fleet);
         observed.check_interval = around.check_interval();
         observed.idle_interval = figures.is_idle().then_some(self.idle);
         let recent = &mut memory.recent_events;
 
         let mut look = memory.controller.look(&observed, policy);
-        let mut now = plane.clock.now();
         while let Some(decision) = look.next(&record.breaker, &around, now) {
             if decision.wants_reports {
                 asking::for_verdict(plane, name);
@@ -71,6 +82,11 @@ impl Coordinator {
         }
         let conclusion = look.finish(&record.breaker, now);
 
+        // This replica's agents are a sample of all.
+        let own_demand = memory.view.as_ref().map_or(0, |own| own.demand_milli);
+        let factor = figures.demand_milli.max(1) as f64 / own_demand.max(1) as f64;
+        memory.queue = memory.controller.queue().times(factor);
+        plane.board.show_queue(name, memory.queue);
         let evidence = conclusion.verdict.evidence;
         report_suspects(plane, &record, recent, &evidence, now).await;
         plane
@@ -87,7 +103,30 @@ impl Coordinator {
             wake_at: conclusion.wake_at,
         };
         plane.board.show(name, seen);
-        Ok(conclusion.next_look)
+        // A region that takes another one's callers may be full any moment.
+        Ok(match others.sends_callers {
+            true => conclusion.next_look.min(HOT),
+            false => conclusion.next_look,
+        })
+    }
+
+    /// Whether this replica sets a backend's throttle: the first by name of those whose agents send
+    /// it much.
+    fn meters(&self, state: &BackendState) -> bool {
+        let own = self.memory.get(&state.name).and_then(|m| m.view.as_ref());
+        let own = (&self.plane.name, own.map_or(0, |view| view.demand_milli));
+        let others = state
+            .others
+            .iter()
+            .map(|(id, view)| (id, view.demand_milli));
+        let most = others
+            .clone()
+            .map(|(_, demand)| demand)
+            .fold(own.1, u64::max);
+        let busy = others
+            .chain([own])
+            .filter(|(_, demand)| *demand >= most / 2);
+        busy.map(|(id, _)| id).min() == Some(own.0)
     }
 
     /// The sum of all replicas' views, with the agents that are known, report and are connected.

@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{AgentId, Evidence, Timestamp, controller::Controller, evidence::Suspect};
+use breaker_core::{
+    AgentId, Evidence, Timestamp, controller::Controller, evidence::Suspect, queue::QueueState,
+};
 
 use super::health::EndpointHealth;
 use crate::store::ReplicaView;
@@ -17,6 +19,8 @@ const SHADOW_AGAIN: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct BackendMemory {
     pub(super) controller: Controller,
+    /// Its queue, for the requests of all replicas.
+    pub(super) queue: QueueState,
     /// This replica's register, as last sent.
     pub(super) view: Option<ReplicaView>,
     /// Endpoints without requests, as last sent to agents; `None` before

@@ -105,6 +105,13 @@ impl Coordinator {
         (decided != Some(&seen.breaker.version)).then(|| name.clone())
     }
 
+    /// Whether callers wait in a queue, so that those of other regions should return at once.
+    fn is_any_region_full(&self, name: &ServiceName, fleet: &Fleet) -> bool {
+        let service = fleet.config.services.get(name);
+        let mut backends = service.iter().flat_map(|service| service.backends.values());
+        backends.any(|backend| self.queue(&backend.name).is_full)
+    }
+
     /// Decides about one service; returns when to look again.
     pub(super) async fn steer(
         &mut self,
@@ -125,6 +132,7 @@ impl Coordinator {
             return Ok(CALM);
         }
         let plane = self.plane.clone();
+        let is_full = self.is_any_region_full(name, fleet);
         let own = self.views.remove(name);
         let own = own.unwrap_or_else(|| own_view(&plane, name, fleet));
         let (Some(service), Some(held)) =
@@ -134,7 +142,12 @@ impl Coordinator {
         };
         let figures: ServiceView = own.into_iter().chain([held.others.clone()]).sum();
         plane.board.services.show_figures(name, figures.clone());
-        let settings = config::settings(service);
+        let mut settings = config::settings(service);
+        if is_full
+            && settings.failback_per_second == SteeringSettings::default().failback_per_second
+        {
+            settings.failback_per_second = f64::INFINITY;
+        }
         held.forget_gone_regions(&plane, fleet, service, &figures)
             .await?;
         let regions = Regions::read(&plane, service);

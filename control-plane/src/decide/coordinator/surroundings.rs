@@ -1,20 +1,17 @@
 //! Gathers what a decision about one backend depends on beside its own figures: other regions, other
 //! backends, agents and health checks.
 
-use std::{borrow::Cow, collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use breaker_core::{
-    AgentId, BackendName, Breaker, BreakerPolicy, PopId, Timestamp,
-    breaker::TrialCandidate,
+    AgentId, BackendName, Breaker, PopId, Timestamp, breaker::TrialCandidate,
     controller::Surroundings,
-    health::{self, Availability},
 };
 use tokio::time::Instant;
 
 use super::{
     Coordinator,
     health::{EndpointHealth, is_all_unhealthy},
-    policy,
 };
 use crate::{config::Fleet, decide::drills, plane::Plane, store::ReplicaView};
 
@@ -40,35 +37,6 @@ impl Population {
 }
 
 impl Coordinator {
-    /// The policy in force, which differs while no other region can serve.
-    pub(super) fn policy_now<'a>(
-        &self,
-        fleet: &'a Fleet,
-        name: &BackendName,
-    ) -> Cow<'a, BreakerPolicy> {
-        let service = fleet.config.backend(name).map(|(service, _)| service);
-        let regions = service.iter().flat_map(|service| service.backends.values());
-        let others = regions.filter(|other| other.name != *name);
-        let others = others.map(|other| self.availability(fleet, &other.name));
-        policy(fleet, name).in_force(health::is_alone(others))
-    }
-
-    /// A backend as of the last look at it. One that was not judged yet counts as healthy.
-    fn availability(&self, fleet: &Fleet, name: &BackendName) -> Availability {
-        let (board, now) = (&self.plane.board, self.plane.clock.now());
-        let judged = board.get(name).map(|seen| {
-            let evidence = seen.evidence.as_ref();
-            Availability::of(&seen.breaker, evidence, policy(fleet, name), now)
-        });
-        let service = board.services.get(name.service());
-        let drained = service.is_some_and(|seen| seen.steering.is_drained(name.region(), now));
-        let health = self.memory.get(name).and_then(|m| m.health.as_ref());
-        judged
-            .unwrap_or(Availability::admitting(1.0))
-            .drained(drained)
-            .unhealthy(is_all_unhealthy(fleet, name, health, None))
-    }
-
     /// Adds the number of connected agents to each POP's view.
     pub(super) fn count_agents(&mut self, figures: &mut ReplicaView) {
         let population = &mut self.population;
@@ -89,6 +57,8 @@ pub(super) struct BackendSurroundings<'a> {
     pub(super) fleet: &'a Fleet,
     pub(super) name: &'a BackendName,
     pub(super) health: Option<&'a EndpointHealth>,
+    /// This replica sets its throttle.
+    pub(super) meters: bool,
 }
 
 impl BackendSurroundings<'_> {
@@ -137,7 +107,7 @@ impl Surroundings for BackendSurroundings<'_> {
         true
     }
 
-    fn meters_slowness(&self) -> bool {
-        self.plane.peers.is_first(&self.plane.name)
+    fn meters(&self) -> bool {
+        self.meters
     }
 }

@@ -12,7 +12,8 @@ fn a_stale_open_runs_out_as_if_it_had_been_local() {
     };
     rig.decide(open_for(secs(40)));
     rig.control.disconnected(None);
-    rig.pass(secs(29));
+    // Its callers have no other region, and nobody would end it.
+    rig.pass(secs(2));
     assert_eq!(rig.reason(), Some(RefusalReason::Open));
     rig.pass(secs(2));
     assert_eq!(
@@ -20,7 +21,7 @@ fn a_stale_open_runs_out_as_if_it_had_been_local() {
         Some(RefusalReason::Local),
         "stale, but not over"
     );
-    rig.pass(secs(10));
+    rig.pass(secs(37));
     for _ in 0..3 {
         assert!(rig.ask(true).expect("a trial of our own").is_trial());
         assert_eq!(rig.state(), StateName::HalfOpen);
@@ -169,7 +170,7 @@ fn an_override_keeps_its_expiry_and_its_reason_over_a_restart() {
 #[test]
 fn decisions_of_an_earlier_run_keep_their_age() {
     for (age_ms, reason) in [
-        (5_000, RefusalReason::Open),
+        (2_000, RefusalReason::Open),
         // Stale, but its 20 s are over: our own trial.
         (40_000, RefusalReason::Local),
     ] {

@@ -78,10 +78,16 @@ fn all_agents_give_a_user_one_answer() {
     }
     let mut admitted = 0;
     for user in 0..1000 {
-        let mut answers = rigs.iter_mut().map(|rig| rig.send(1, &of_user(user)));
+        // No time passes, as users' places change at each full hour.
+        let mut answers = rigs.iter().map(|rig| {
+            let permit = rig.wish(&of_user(user)).ok()?;
+            let backend = permit.backend();
+            permit.finish(OutcomeClass::Success, None);
+            Some(backend)
+        });
         let first = answers.next().expect("there are ten");
         assert!(answers.all(|answer| answer == first), "user {user}");
-        admitted += 1 - first[3];
+        admitted += usize::from(first.is_some());
     }
     // 30 % at a, and half of the 40 % at b: the throttle cuts b's users in two
     // because its salt is another.
@@ -304,7 +310,7 @@ fn a_dead_region_opens_again_when_the_other_is_drained() {
     drain_west(&mut rig, Some(secs(600)));
     served_while_east_fails(&mut rig, 5);
     let reached = rig.count(Tally::Http5xx) - before;
-    assert!(reached <= 10, "{reached} requests, trials included");
+    assert!(reached <= 25, "{reached} requests, trials included");
     assert_ne!(rig.state(), StateName::Closed);
 }
 

@@ -1,5 +1,7 @@
 //! "Why is it in the state it is in?", in one answer.
 
+use std::time::Duration;
+
 use breaker_core::{
     BackendName, Breaker, BreakerPolicy, Circuit, FailureCounts, Mode, Timestamp,
     breaker::Override, explain,
@@ -31,13 +33,30 @@ pub(super) async fn explain(
     let configured = fleet.config.policy(name).ok_or_else(status::no_config)?;
     let now = plane.clock.now();
     let seen = plane.board.get(name);
-    let policy = &*configured.in_force(plane.table.is_alone(name));
+    let in_force = configured.during_outage(
+        plane.tuning(name),
+        plane.table.is_alone(name),
+        Duration::MAX,
+    );
+    let policy = &*in_force;
     let fresh = Breaker::new(0, fleet.applied);
     let breaker = seen.as_ref().map_or(&fresh, |s| &s.breaker);
-    let evidence = seen
+    let diverted = diversions::of(plane, [name]);
+    let is_slow = seen
+        .as_ref()
+        .is_some_and(|s| plane.board.is_slow(name, s, now));
+    let mut evidence = seen
         .as_ref()
         .and_then(|s| s.evidence.as_ref())
         .map(v1::Evidence::from);
+    let is_left = plane.board.queue(name).leaving > 0.1;
+    let is_troubled = is_slow || is_left || !diverted.is_empty() || !breaker.is_unrestricted();
+    if let Some(evidence) = &mut evidence
+        && evidence.summary == explain::NO_TROUBLE
+        && (is_troubled || is_refusing(plane, name))
+    {
+        "no request has failed in the window".clone_into(&mut evidence.summary);
+    }
     let last = seen
         .as_ref()
         .map(|s| s.last_transition.clone())
@@ -66,7 +85,11 @@ pub(super) async fn explain(
         backend.as_ref().is_some_and(|b| b.drain.is_some()),
         now,
     ));
-    text.push_str(&diversions::of(plane, [name]));
+    if is_slow || breaker.is_metered_for_slowness() {
+        let queue = explain::queue(&plane.board.queue(name));
+        text.push_str(&format!(" It is slow: {queue}."));
+    }
+    text.push_str(&diverted);
     if let Some(seen) = &seen {
         text.push_str(&throttle(name, seen, now));
         let live = breaker.admission(policy, None, now) > 0.0;
@@ -89,6 +112,12 @@ pub(super) async fn explain(
         history: decode(&history.events),
         failures: seen.as_ref().map(|seen| failures(seen).into()),
     })
+}
+
+/// Whether any caller of its service is refused.
+fn is_refusing(plane: &Plane, name: &BackendName) -> bool {
+    let service = plane.board.services.get(name.service());
+    service.is_some_and(|seen| seen.figures.rates.refused > 0.0)
 }
 
 fn summary(
@@ -318,7 +347,12 @@ fn next(
     match &breaker.fleet {
         Circuit::Open { until, .. } => {
             let left = now.until(*until).as_secs_f64();
-            let text = format!("HALF_OPEN in {left:.1} s, then one trial request at a time");
+            let text = match policy.tries_side_by_side() {
+                true => {
+                    format!("HALF_OPEN in {left:.1} s: no other region can serve all its callers")
+                }
+                false => format!("HALF_OPEN in {left:.1} s, then one trial request at a time"),
+            };
             (text, Some(*until))
         }
         Circuit::HalfOpen {
@@ -355,6 +389,12 @@ fn next(
         ),
         Circuit::Closed { ramp: None, .. } => match (&breaker.over, &breaker.throttle) {
             (Some(over), _) => ("the override ends".to_owned(), Some(over.expires)),
+            (None, Some(_)) if breaker.slow => (
+                "the throttle lets through what is answered in time, and ends with the queue; the \
+                 rest goes to regions with room"
+                    .to_owned(),
+                None,
+            ),
             (None, Some(_)) => (
                 "the throttle lets a tenth more through than is taken, until everything is"
                     .to_owned(),
@@ -370,8 +410,6 @@ fn next(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

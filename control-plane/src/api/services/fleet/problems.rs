@@ -1,5 +1,6 @@
 //! Problems that an operator should look at, each with the command that shows more.
 
+use breaker_core::explain;
 use rampmeter_api::v1;
 
 use super::render;
@@ -22,6 +23,7 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
         }
     };
     add(refusing(plane), "services refuse requests");
+    add(slow(plane), "backends are slow");
     add(foreign(plane), "control planes have another authority");
     add(waiting(plane), "plans wait for approval");
     add(empty_pops(fleet, agents), "POPs have no agent");
@@ -41,6 +43,17 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
 fn is_recent(agent: &v1::Agent) -> bool {
     let silence = agent.last_heard.as_ref();
     silence.is_some_and(|ago| ago.seconds < LOST_FOR)
+}
+
+fn slow(plane: &Plane) -> Vec<String> {
+    let (board, now) = (&plane.board, plane.clock.now());
+    let all = board.all().into_iter();
+    let slow = all.filter(|(name, seen)| board.is_slow(name, seen, now));
+    let said = slow.map(|(name, _)| {
+        let queue = explain::queue(&board.queue(&name));
+        format!("{name} is slow, {queue}: `rampctl explain {name}`")
+    });
+    said.collect()
 }
 
 fn refusing(plane: &Plane) -> Vec<String> {

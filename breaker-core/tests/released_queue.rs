@@ -1,11 +1,11 @@
-//! A backend that queues excess requests, in virtual time: metered if load makes it slow, and
-//! left alone otherwise.
+//! `queue::Queue` behaves as it was released: a backend is metered if load makes it slow, and left
+//! alone otherwise.
 
 use std::{collections::VecDeque, time::Duration};
 
 use breaker_core::{
     Timestamp,
-    latency_limit::{Flow, LatencyLimiter, SPAN, Slowness},
+    queue::{Flow, Queue, SPAN, Slowness},
 };
 
 /// Workers that each take some time for a request, and a queue without end.
@@ -73,7 +73,7 @@ fn run(
     mut backend: Backend,
     change: impl Fn(&mut Backend, u64),
 ) -> Run {
-    let (mut limiter, mut share, mut next_share) = (LatencyLimiter::default(), 1.0_f64, 1.0_f64);
+    let (mut limiter, mut share, mut next_share) = (Queue::default(), 1.0_f64, 1.0_f64);
     let (mut due, mut lot, mut refused) = (0.0, 0.0, 0);
     let mut refusals: VecDeque<u64> = VecDeque::new();
     let mut last = Slowness::None;
@@ -107,7 +107,7 @@ fn run(
                 took: backend.took_lately(now),
                 usual: Duration::from_millis(usual),
             };
-            last = limiter.update(flow, Timestamp::from_millis(now));
+            last = limiter.look(flow, Timestamp::from_millis(now));
             next_share = match last {
                 Slowness::Load(share) => share,
                 _ => 1.0,

@@ -1,17 +1,6 @@
-//! Slow because of load, or slow whatever the load?
-//!
-//! An overloaded backend with a queue refuses nothing: requests wait longer and longer until
-//! callers time out. By latency alone it looks like a backend whose database is slow, which less
-//! load would not help. The number of requests in flight distinguishes the two. Under overload it
-//! keeps growing; if each request merely takes longer, it grows once and then stays.
-//!
-//! Requests in flight count only if others wait as well. Long polls wait by nature, and some
-//! requests may hang while all others are as quick as ever; less load would help neither.
-//!
-//! So both are watched for a second. If load is the cause, the rate of answers is the backend's
-//! capacity. The queue beyond the usual (Little, 1961: in flight = rate · time) is drained
-//! first; then the backend gets its capacity, and a little more from time to time to find out
-//! whether it has grown.
+//! The limit of the first releases, kept for programs that are written against it. Rampmeter itself
+//! uses [`QueueMonitor`](super::QueueMonitor), as this one takes a backend with idle workers for an
+//! overloaded one whenever requests in flight grow for a second.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -95,7 +84,7 @@ const FLOOR: f64 = 0.05;
 
 /// Finds the cause of one backend's slowness, and the share of its demand that it can answer.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct LatencyLimiter {
+pub struct Queue {
     /// Recent requests in flight, oldest first.
     seen: VecDeque<(Timestamp, f64)>,
     state: State,
@@ -121,9 +110,9 @@ enum State {
     },
 }
 
-impl LatencyLimiter {
+impl Queue {
     /// Judges the current traffic. Call it at least every 100 ms while the backend is slow.
-    pub fn update(&mut self, flow: Flow, now: Timestamp) -> Slowness {
+    pub fn look(&mut self, flow: Flow, now: Timestamp) -> Slowness {
         self.seen.push_back((now, flow.in_flight));
         while self
             .seen
@@ -135,11 +124,6 @@ impl LatencyLimiter {
         let (next, slowness) = self.next(flow, flow.waits(), now);
         self.state = next;
         slowness
-    }
-
-    /// The former name of [`update`](Self::update).
-    pub fn look(&mut self, flow: Flow, now: Timestamp) -> Slowness {
-        self.update(flow, now)
     }
 
     /// Takes over from another replica that meters it already.

@@ -1,0 +1,58 @@
+//! The policy in force. While another region serves its callers, a backend stays open as long as its
+//! settings say. While they are refused or late, it is tried soon.
+
+use std::{borrow::Cow, time::Duration};
+
+use super::Controller;
+use crate::{
+    breaker::{Breaker, Circuit},
+    policy::{BreakerPolicy, Tuning},
+    time::Timestamp,
+};
+
+/// The pause before the first trial.
+const FIRST_PAUSE: Duration = Duration::from_millis(500);
+
+/// The pause between two trials grows by one part in so many of the outage's age.
+const AGE_PARTS: u32 = 20;
+
+impl Controller {
+    /// The policy for the next look. `is_alone`: see [`is_alone`](crate::health::is_alone).
+    pub fn policy<'a>(
+        &mut self,
+        (configured, tuning): (&'a BreakerPolicy, Tuning),
+        is_alone: bool,
+        breaker: &Breaker,
+        now: Timestamp,
+    ) -> Cow<'a, BreakerPolicy> {
+        let shut = breaker.circuits().filter_map(|(_, circuit)| match circuit {
+            Circuit::Open { since, .. } | Circuit::HalfOpen { since, .. } => Some(*since),
+            Circuit::Closed { .. } => None,
+        });
+        self.down_since = shut.min().map(|since| self.down_since.unwrap_or(since));
+        let age = self.down_since.map(|since| now.since(since));
+        configured.during_outage(tuning, is_alone, age.unwrap_or_default())
+    }
+}
+
+impl BreakerPolicy {
+    /// The policy [in force](Self::in_force) for an outage of this age. What the file sets stays.
+    pub fn during_outage(&self, tuning: Tuning, is_alone: bool, age: Duration) -> Cow<'_, Self> {
+        if !is_alone {
+            return Cow::Borrowed(self);
+        }
+        let mut policy = self.alone();
+        if !tuning.fixed_open_duration {
+            policy.open_duration = policy.open_duration.min(FIRST_PAUSE + age / AGE_PARTS);
+            policy.max_open_duration = policy.open_duration;
+        }
+        if !tuning.fixed_trials {
+            policy.half_open_max_trials = Self::SIDE_BY_SIDE;
+        }
+        // An owner who sets the pause prefers a proven recovery to a quick one.
+        if !tuning.fixed_successes && !tuning.fixed_open_duration {
+            policy.half_open_successes = 1;
+        }
+        Cow::Owned(policy)
+    }
+}

@@ -1,0 +1,246 @@
+//! The share of a backend's demand that it can answer in time.
+//!
+//! The backend gets as many requests as it serves, and as many more or fewer as bring its queue to
+//! the longest wait that is still of use. So it is always busy, and the limit ends by itself when
+//! the queue shrinks.
+
+use std::time::Duration;
+
+use super::{Elsewhere, QueueMonitor, QueueState};
+use crate::{
+    shed::{Mix, Priority},
+    time::Timestamp,
+    waits::Waits,
+};
+
+/// Seconds beyond three times the usual latency that callers are assumed to wait until some leave.
+const DEFAULT_PATIENCE: f64 = 30.0;
+
+/// The share of callers' patience that is kept as a reserve, and its most seconds.
+const RESERVE: (f64, f64) = (0.2, 2.0);
+
+/// Requests of priority LOW may wait for this share of the time.
+const LOW_WAITS: f64 = 0.75;
+
+/// Seconds that a request must save to be sent to another region.
+const WORTH_MOVING: f64 = 1.0;
+
+/// Callers that wait for this many seconds without any answer may be long polls.
+const LONG_POLL: f64 = 8.0;
+
+/// Seconds over which the rate of answers counts as its capacity.
+const CAPACITY_SPAN: f64 = 1.5;
+
+/// So many requests may always be in flight.
+const FEW: f64 = 2.0;
+
+/// The least share: its answers show when the backend has room again.
+const FLOOR: f64 = 0.02;
+
+/// Limits one backend's queue.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub(crate) struct Limiter {
+    state: State,
+    /// Requests a second that it served while callers got its answers.
+    capacity: f64,
+    /// A wait in seconds that less load did not shorten.
+    tolerated: f64,
+    /// It served as many as ever while its queue grew.
+    is_outgrown: bool,
+    /// Since when most callers leave.
+    leaving_since: Option<Timestamp>,
+    at: Timestamp,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+enum State {
+    #[default]
+    Free,
+    Limited {
+        since: Timestamp,
+        /// Requests a second that it served then.
+        served: f64,
+        /// When its answers last showed a queue.
+        queued_at: Timestamp,
+    },
+    /// It works on requests whose callers have left, so no answer shows how far it is.
+    Draining { abandoned: f64 },
+}
+
+/// What a limit depends on beside the queue.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Terms {
+    pub(crate) latency_target: Option<Duration>,
+    pub(crate) elsewhere: Elsewhere,
+    pub(crate) mix: Mix,
+}
+
+impl Limiter {
+    /// The share of the demand to let through, up to 1. `monitor` has just observed `waits`.
+    pub(crate) fn share(
+        &mut self,
+        monitor: &mut QueueMonitor,
+        waits: &Waits,
+        terms: &Terms,
+        now: Timestamp,
+    ) -> f64 {
+        let queue = monitor.state();
+        let patience = queue.patience.or(terms.elsewhere.patience);
+        let limit = longest_wait(&queue, patience, terms.latency_target);
+        self.follow(&queue, limit, now);
+        let limit = limit.max(self.tolerated);
+        // Beyond the limit some requests are late, beyond this most are.
+        let late = match (terms.latency_target, terms.mix.shares()[Priority::Low]) {
+            (None, 0.0) => limit.max(patience_of(&queue, patience) - queue.usual),
+            _ => limit,
+        };
+        let is_long = queue.delay > limit / 2.0 && queue.waiting > queue.served * late;
+        let is_late = is_long && self.is_late(&queue, patience, terms, now);
+        self.state = match self.state {
+            State::Free if is_late => self.limited(&queue, now),
+            State::Free => State::Free,
+            State::Limited { .. } if queue.leaving > 0.5 && self.is_silent(monitor) => {
+                State::Draining {
+                    abandoned: queue.waiting,
+                }
+            }
+            State::Limited {
+                since,
+                served,
+                queued_at,
+            } => self.check_effect(&queue, limit, (since, served, queued_at), now),
+            State::Draining { abandoned } if waits.answered.is_empty() => State::Draining {
+                abandoned: abandoned + waits.left.total() as f64,
+            },
+            // All that was sent before an answered request is done.
+            State::Draining { .. } => {
+                monitor.restart(self.capacity);
+                self.limited(&monitor.state(), now)
+            }
+        };
+        let queue = monitor.state();
+        let in_time = match self.state {
+            State::Free => 1.0,
+            State::Limited { .. } => by_priority(&queue, limit, terms.mix),
+            // More requests would lengthen the drain, fewer would show its end later.
+            State::Draining { abandoned } => {
+                self.capacity / (FEW + abandoned).sqrt() / queue.wanted
+            }
+        };
+        let share = in_time.min(kept_home(&queue, terms.elsewhere));
+        if share.is_nan() {
+            1.0
+        } else {
+            share.clamp(FLOOR, 1.0)
+        }
+    }
+
+    fn follow(&mut self, queue: &QueueState, limit: f64, now: Timestamp) {
+        let passed = now.since(std::mem::replace(&mut self.at, now));
+        if !queue.is_slow() && self.state == State::Free {
+            self.capacity = queue.served.max(queue.usual_rate);
+        } else if (queue.is_answering || !queue.is_slow()) && queue.leaving < 0.4 {
+            let kept = (-passed.as_secs_f64() / CAPACITY_SPAN).exp();
+            self.capacity = self.capacity * kept + queue.served * (1.0 - kept);
+        }
+        self.tolerated = self.tolerated.min(2.0 * queue.latency);
+        let grows = queue.keeps_pace() && queue.wanted > 1.1 * queue.served;
+        let waited = queue.delay > limit / 2.0 && queue.is_answering;
+        self.is_outgrown = queue.is_slow() && (self.is_outgrown || (grows && waited));
+        self.leaving_since = (queue.leaving > 0.5).then(|| self.leaving_since.unwrap_or(now));
+    }
+
+    fn limited(&self, queue: &QueueState, now: Timestamp) -> State {
+        State::Limited {
+            since: now,
+            served: queue.served.max(self.capacity),
+            queued_at: now,
+        }
+    }
+
+    /// Whether a few answers are missing.
+    fn is_silent(&self, monitor: &QueueMonitor) -> bool {
+        let silent = monitor.at.since(monitor.served_at).as_secs_f64();
+        silent * self.capacity > 2.0 * FEW
+    }
+
+    /// Whether a long wait means that new requests will be late. A backend that has slowed down or
+    /// stands still may have idle workers, and may be well again before their callers leave: it is
+    /// limited only when hardly anybody has been served for as long as callers wait.
+    fn is_late(
+        &self,
+        queue: &QueueState,
+        patience: Option<f64>,
+        terms: &Terms,
+        now: Timestamp,
+    ) -> bool {
+        let starved_for = self.leaving_since.map(|since| now.since(since));
+        let starved = patience.zip(starved_for).is_some_and(|(patience, since)| {
+            patience < LONG_POLL && since.as_secs_f64() >= patience && queue.leaving > 0.75
+        });
+        let is_by_load = self.is_outgrown || queue.is_crowded;
+        (queue.is_slow() && (starved || (is_by_load && queue.is_answering)))
+            || terms.latency_target.is_some()
+    }
+
+    /// Ends a limit that shortens no wait, or that has no queue to shorten.
+    fn check_effect(
+        &mut self,
+        queue: &QueueState,
+        limit: f64,
+        (since, served, queued_at): (Timestamp, f64, Timestamp),
+        now: Timestamp,
+    ) -> State {
+        let is_queued = queue.delay > limit / 2.0;
+        let shows =
+            |from: Timestamp| now.since(from).as_secs_f64() > queue.latency.max(limit) + 1.0;
+        if is_queued && shows(since) && queue.served < 0.6 * served {
+            self.tolerated = 1.5 * queue.latency;
+            return State::Free;
+        }
+        if !is_queued && shows(queued_at) {
+            return State::Free;
+        }
+        // A crowd that fits now would overrun it again before the limit is back.
+        let is_queued = is_queued || (queue.is_crowded && share_for(queue, limit) >= 1.0);
+        State::Limited {
+            since,
+            served,
+            queued_at: if is_queued { now } else { queued_at },
+        }
+    }
+}
+
+fn patience_of(queue: &QueueState, learned: Option<f64>) -> f64 {
+    learned.unwrap_or(DEFAULT_PATIENCE + 3.0 * queue.usual)
+}
+
+/// The longest wait that is of use to callers, in seconds.
+fn longest_wait(queue: &QueueState, patience: Option<f64>, target: Option<Duration>) -> f64 {
+    let patience = patience_of(queue, patience);
+    // Some requests take longer than the mean.
+    let reserve = (RESERVE.0 * patience).min(RESERVE.1) + 1.5 * queue.usual;
+    let longest = (patience - reserve).max(patience / 2.0);
+    target.map_or(longest, |target| longest.min(target.as_secs_f64()))
+}
+
+/// The share of the demand that brings the wait to `limit`; above 1 if there is room for more.
+fn share_for(queue: &QueueState, limit: f64) -> f64 {
+    let room = (queue.served * limit).max(FEW) - queue.waiting;
+    (queue.served + room / (limit / 2.0).max(1.0)) / queue.wanted
+}
+
+fn by_priority(queue: &QueueState, limit: f64, mix: Mix) -> f64 {
+    let above_low = 1.0 - mix.shares()[Priority::Low];
+    let for_low = share_for(queue, LOW_WAITS * limit);
+    share_for(queue, limit).min(for_low.max(above_low))
+}
+
+/// The share that stays when the rest would be answered sooner in another region.
+fn kept_home(queue: &QueueState, elsewhere: Elsewhere) -> f64 {
+    let limit = 2.0 * queue.usual + WORTH_MOVING + elsewhere.excess;
+    match elsewhere.room > 0.0 && queue.is_slow() && queue.delay > limit / 2.0 {
+        true => share_for(queue, limit).max(1.0 - elsewhere.room / queue.wanted),
+        false => 1.0,
+    }
+}

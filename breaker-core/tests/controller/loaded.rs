@@ -1,0 +1,199 @@
+//! A controller before a backend with workers and a queue, by the millisecond.
+
+use std::{collections::VecDeque, time::Duration};
+
+use breaker_core::{
+    AgentId, Breaker, BreakerPolicy, ByPriority, Counts, FleetView, PopId, PopView, Timestamp,
+    Window,
+    controller::{Controller, Observations},
+    queue::Elsewhere,
+    waits::Waits,
+};
+
+/// Milliseconds between two looks.
+const LOOK: u64 = 100;
+
+/// What became of the requests of some seconds.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(crate) struct Got {
+    pub(crate) served: u64,
+    /// By the throttle.
+    pub(crate) refused: u64,
+    /// By the backend.
+    pub(crate) shed: u64,
+    pub(crate) late: u64,
+    pub(crate) longest_ms: u64,
+}
+
+/// Times are milliseconds. The backend works on requests whose callers have left, too.
+pub(crate) struct Loaded {
+    pub(crate) rate: f64,
+    pub(crate) workers: usize,
+    pub(crate) takes: u64,
+    /// More waiting requests get a 503.
+    pub(crate) queue: usize,
+    /// So does every n-th request, whatever the load.
+    pub(crate) sheds_every: u64,
+    pub(crate) patience: u64,
+    pub(crate) stands_still: bool,
+    /// Requests that hang beside the others.
+    pub(crate) hanging: u64,
+    pub(crate) latency_target: Option<Duration>,
+    pub(crate) elsewhere: Elsewhere,
+    pub(crate) directed: ByPriority,
+    pub(crate) breaker: Breaker,
+    pub(crate) controller: Controller,
+    now: u64,
+    /// Parts of a request that are due, and admitted.
+    due: (f64, f64),
+    sent: u64,
+    /// When each waiting request came; when each running one ends, and came.
+    waiting: VecDeque<u64>,
+    running: Vec<(u64, u64)>,
+    waits: Waits,
+    outcomes: Window,
+    metered: Window,
+    got: Got,
+}
+
+impl Loaded {
+    /// It can serve 100 requests a second, and has served 50 for a while.
+    pub(crate) fn new() -> Self {
+        let mut loaded = Self {
+            rate: 50.0,
+            workers: 10,
+            takes: 100,
+            queue: usize::MAX,
+            sheds_every: u64::MAX,
+            patience: 3000,
+            stands_still: false,
+            hanging: 0,
+            latency_target: None,
+            elsewhere: Elsewhere::default(),
+            directed: ByPriority::default(),
+            breaker: Breaker::new(1, Timestamp::default()),
+            controller: Controller::default(),
+            now: 0,
+            due: (0.0, 0.0),
+            sent: 0,
+            waiting: VecDeque::new(),
+            running: Vec::new(),
+            waits: Waits::default(),
+            outcomes: Window::default(),
+            metered: Window::default(),
+            got: Got::default(),
+        };
+        loaded.run(15);
+        loaded
+    }
+
+    pub(crate) fn run(&mut self, seconds: u64) -> Got {
+        for _ in 0..seconds * 1000 {
+            self.now += 1;
+            self.arrive();
+            self.work();
+            if self.now.is_multiple_of(LOOK) {
+                self.look();
+            }
+        }
+        std::mem::take(&mut self.got)
+    }
+
+    fn count(window: &mut Window, now: u64, overloads: u64) {
+        let counts = Counts {
+            requests: 1,
+            overloads,
+            ..Counts::default()
+        };
+        window.record(Timestamp::from_millis(now), counts);
+    }
+
+    fn arrive(&mut self) {
+        self.due.0 += self.rate / 1000.0;
+        while self.due.0 >= 1.0 {
+            self.due.0 -= 1.0;
+            self.waits.wanted += 1;
+            self.due.1 += self.breaker.throttle.map_or(1.0, |t| t.admission);
+            if self.due.1 < 1.0 {
+                self.got.refused += 1;
+                Self::count(&mut self.metered, self.now, 0);
+                continue;
+            }
+            self.due.1 -= 1.0;
+            self.sent += 1;
+            if self.waiting.len() >= self.queue || self.sent.is_multiple_of(self.sheds_every) {
+                self.got.shed += 1;
+                Self::count(&mut self.outcomes, self.now, 1);
+            } else {
+                self.waiting.push_back(self.now);
+            }
+        }
+    }
+
+    fn work(&mut self) {
+        let (now, patience) = (self.now, self.patience);
+        let leaving = self.came().filter(|came| now - came == patience).count();
+        self.got.late += leaving as u64;
+        self.waits
+            .left
+            .add(Duration::from_millis(patience), leaving as u32);
+        if self.stands_still {
+            return;
+        }
+        let ended = self.running.extract_if(.., |(end, _)| *end <= now);
+        for took in ended
+            .map(|(_, came)| now - came)
+            .filter(|took| *took < patience)
+        {
+            self.got.served += 1;
+            self.got.longest_ms = self.got.longest_ms.max(took);
+            self.waits.answered.add(Duration::from_millis(took), 1);
+            Self::count(&mut self.outcomes, now, 0);
+        }
+        while self.running.len() < self.workers
+            && let Some(came) = self.waiting.pop_front()
+        {
+            self.running.push((now + self.takes, came));
+        }
+    }
+
+    fn came(&self) -> impl Iterator<Item = u64> {
+        let running = self.running.iter().map(|(_, came)| *came);
+        running.chain(self.waiting.iter().copied())
+    }
+
+    fn look(&mut self) {
+        let (now, policy) = (
+            Timestamp::from_millis(self.now),
+            BreakerPolicy::default().alone(),
+        );
+        let mut waits = std::mem::take(&mut self.waits);
+        for age in self
+            .came()
+            .map(|came| self.now - came)
+            .filter(|age| *age < self.patience)
+        {
+            waits.waiting.add(Duration::from_millis(age), 1);
+        }
+        waits.in_flight = waits.waiting.total() + self.hanging;
+        waits.confirmed = Duration::MAX;
+        self.outcomes.compact(now, policy.window);
+        self.metered.compact(now, policy.window);
+        let agent = AgentId::new("a").expect("a valid id");
+        let pop = PopId::new("p").expect("a valid id");
+        let (only, since) = ([(&agent, &self.outcomes)], self.breaker.evidence_since());
+        let pop = PopView::of_agents(pop, only.into_iter(), &policy, Default::default(), since);
+        let view = FleetView {
+            pops: vec![pop],
+            ..FleetView::default()
+        };
+        let mut observed = Observations::new(&view, 0.5);
+        observed.metered = Some(&self.metered);
+        observed.waits = Some(&waits);
+        observed.directed = self.directed;
+        observed.latency_target = self.latency_target;
+        observed.elsewhere = self.elsewhere;
+        let look = self.controller.look(&observed, &policy);
+        look.run(&mut self.breaker, &(), now);
+    }
+}

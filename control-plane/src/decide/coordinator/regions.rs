@@ -1,0 +1,130 @@
+//! Whether a backend's callers could be served in its service's other regions, and how well.
+
+use breaker_core::{
+    BackendName, Breaker, TripReason,
+    health::{self, Availability},
+    queue::{Elsewhere, QueueState},
+    steering::FailoverMode,
+};
+use fleet_config::{Backend, Service};
+
+use super::{Coordinator, health::is_all_unhealthy, policy};
+use crate::config::Fleet;
+
+/// The other regions of one backend.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Others {
+    /// None can take its callers.
+    pub(super) is_alone: bool,
+    /// One of them is limited, so this backend may be getting its callers.
+    pub(super) sends_callers: bool,
+    pub(super) elsewhere: Elsewhere,
+}
+
+impl Coordinator {
+    /// The other regions as of the last looks at them.
+    pub(super) fn others(&self, fleet: &Fleet, name: &BackendName, breaker: &Breaker) -> Others {
+        let service = fleet.config.backend(name).map(|(service, _)| service);
+        let regions = service.iter().flat_map(|service| service.backends.values());
+        let others = regions.filter(|other| other.name != *name);
+        let (board, own) = (&self.plane.board, self.queue(name));
+        let evidence = board
+            .get(name)
+            .and_then(|seen| seen.evidence.as_ref().map(|e| e.rule));
+        let is_slow = match breaker.is_steady() {
+            true => evidence == Some(TripReason::SlowCallRate),
+            false => breaker.slow,
+        };
+        let replaces = |other: &&Backend| {
+            let is_metered = board
+                .get(&other.name)
+                .is_some_and(|s| s.breaker.throttle.is_some());
+            let is_full = is_metered || !self.queue(&other.name).can_replace(&own, is_slow);
+            !health::is_alone([self.availability(fleet, &other.name).full(is_full)])
+        };
+        let room = others
+            .clone()
+            .filter(replaces)
+            .map(|other| room(service, other));
+        let room: f64 = room.sum();
+        let seen = board.services.get(name.service());
+        let demand = seen.map_or(0.0, |seen| seen.figures.demand().total());
+        let mut elsewhere = Elsewhere::default();
+        elsewhere.patience = others
+            .clone()
+            .find_map(|other| self.queue(&other.name).patience);
+        elsewhere.stay = others
+            .clone()
+            .map(|other| self.queue(&other.name).stay)
+            .fold(0.0, f64::max);
+        if let Some(service) = service.filter(|_| own.is_slow()) {
+            self.find_room((fleet, service), name, breaker, &mut elsewhere);
+        }
+        let mut seen = others.filter_map(|other| board.get(&other.name));
+        Others {
+            is_alone: room <= 0.0 || room < demand,
+            sends_callers: seen.any(|seen| !seen.breaker.is_unrestricted()),
+            elsewhere,
+        }
+    }
+
+    /// Adds the room of regions that refuse nothing, and that every agent which uses this backend
+    /// may use instead.
+    fn find_room(
+        &self,
+        (fleet, service): (&Fleet, &Service),
+        name: &BackendName,
+        breaker: &Breaker,
+        elsewhere: &mut Elsewhere,
+    ) {
+        let services = fleet.config.services.get_key_value(name.service());
+        let is_automatic = service.failover.unwrap_or_default().mode == FailoverMode::Automatic;
+        let Some((service_name, _)) = services.filter(|_| is_automatic) else {
+            return;
+        };
+        let mut orders = fleet.orders(service_name);
+        orders.retain(|order| order.iter().any(|region| region.as_str() == name.region()));
+        let moved = self.queue(name).wanted * breaker.throttle.map_or(0.0, |t| 1.0 - t.admission);
+        let mut least = f64::INFINITY;
+        for (region, other) in &service.backends {
+            let availability = self.availability(fleet, &other.name);
+            let takes = availability.admission() >= 1.0 && availability.can_serve();
+            if other.name != *name && takes && orders.iter().all(|order| order.contains(region)) {
+                let queue = self.queue(&other.name);
+                let used = (queue.wanted - moved).max(0.0);
+                elsewhere.room += (room(Some(service), other) - used).max(0.0);
+                least = least.min(queue.queued());
+            }
+        }
+        elsewhere.excess = if least.is_finite() { least } else { 0.0 };
+    }
+
+    pub(super) fn queue(&self, name: &BackendName) -> QueueState {
+        self.memory.get(name).map(|m| m.queue).unwrap_or_default()
+    }
+
+    /// A backend as of the last look at it. One that was not judged yet counts as healthy.
+    fn availability(&self, fleet: &Fleet, name: &BackendName) -> Availability {
+        let (board, now) = (&self.plane.board, self.plane.clock.now());
+        let judged = board.get(name).map(|seen| {
+            let evidence = seen.evidence.as_ref();
+            Availability::of(&seen.breaker, evidence, policy(fleet, name), now)
+        });
+        let service = board.services.get(name.service());
+        let drained = service.is_some_and(|seen| seen.steering.is_drained(name.region(), now));
+        let health = self.memory.get(name).and_then(|m| m.health.as_ref());
+        judged
+            .unwrap_or(Availability::admitting(1.0))
+            .drained(drained)
+            .unhealthy(is_all_unhealthy(fleet, name, health, None))
+    }
+}
+
+/// Requests a second that a region may get with other regions' callers.
+fn room(service: Option<&Service>, backend: &Backend) -> f64 {
+    let failover = service.and_then(|service| service.failover);
+    let utilization = failover.unwrap_or_default().target_utilization;
+    backend
+        .capacity_rps
+        .map_or(f64::INFINITY, |all| utilization * all)
+}

@@ -1,0 +1,94 @@
+//! How long one backend's requests wait: the figures of its [queue](breaker_core::queue).
+
+use std::time::Duration;
+
+use breaker_core::{
+    BackendName, Timestamp,
+    waits::{Ages, Waits},
+};
+use rampmeter_api::v1;
+
+use super::{AgentFigures, BackendFigures, Figures, intake::COUNT_LIMIT};
+
+/// An agent's longest wait counts for this long, and then until its next answer.
+const WITNESSED_FOR: Duration = Duration::from_secs(2);
+
+/// One agent's part.
+#[derive(Debug, Default)]
+pub(super) struct AgentWaits {
+    /// Ages of its requests that wait.
+    waiting: Ages,
+    /// Its longest recent wait, and until when that counts.
+    longest: (Duration, Timestamp),
+}
+
+impl AgentWaits {
+    /// Adds a report to the backend's `sum`. Older agents do not say how long each request waited,
+    /// so theirs count with their mean.
+    pub(super) fn record(
+        &mut self,
+        (wire, waits): (&v1::BackendReport, Option<&v1::WaitsReport>),
+        sum: &mut Waits,
+        now: Timestamp,
+    ) {
+        let kept = |count: u64| count.min(COUNT_LIMIT) as u32;
+        let ages = |counts: &[u32]| Ages::from_counts(counts.iter().map(|n| kept((*n).into())));
+        let mut new = Waits::default();
+        if let Some(waits) = waits {
+            new.answered = ages(&waits.answered);
+            new.left = ages(&waits.left);
+            new.waiting = ages(&waits.waiting);
+            sum.deadlines.merge(&ages(&waits.deadlines));
+        } else {
+            let mean = wire.took_us.checked_div(wire.timed);
+            let mean = mean.map_or(self.longest.0, Duration::from_micros);
+            new.answered.add(mean, kept(wire.timed));
+            new.left
+                .add(mean, kept(wire.failures.unwrap_or_default().abandoned));
+        }
+        let (longest, until) = self.longest;
+        if new.longest() >= longest || (now >= until && !new.answered.is_empty()) {
+            self.longest = (new.longest(), now + WITNESSED_FOR);
+        }
+        let served = wire
+            .slots
+            .iter()
+            .filter(|s| s.requests > s.failures.saturating_add(s.overloads));
+        let ago = served
+            .map(|slot| slot.age_ms)
+            .min()
+            .filter(|_| !new.answered.is_empty());
+        sum.answered_at = sum
+            .answered_at
+            .max(ago.map(|ms| now - Duration::from_millis(ms.into())));
+        sum.answered.merge(&new.answered);
+        sum.left.merge(&new.left);
+        self.waiting = new.waiting;
+    }
+}
+
+impl BackendFigures {
+    /// The requests since the last call, and those that wait now.
+    fn take_waits(&mut self) -> Waits {
+        let mut waits = std::mem::take(&mut self.waits);
+        let mut longest = [None; 2];
+        let has_waited = |agent: &&AgentFigures| !agent.waits.longest.0.is_zero();
+        for agent in self.agents.values().filter(has_waited) {
+            waits.in_flight += agent.waiting;
+            waits.waiting.merge(&agent.waits.waiting);
+            let own = Some(agent.waits.longest.0);
+            longest = [longest[0].max(own), longest[1].max(longest[0].min(own))];
+        }
+        waits.confirmed = longest[1].or(longest[0]).unwrap_or_default();
+        waits
+    }
+}
+
+impl Figures {
+    /// What this replica's agents have reported about a backend since the last call.
+    pub(crate) fn take_waits(&self, name: &BackendName) -> Waits {
+        let mut backends = self.lock();
+        let backend = backends.get_mut(name);
+        backend.map(BackendFigures::take_waits).unwrap_or_default()
+    }
+}

@@ -1,0 +1,101 @@
+//! Whether a backend's callers could be served elsewhere, as this agent sees it.
+
+use std::time::Duration;
+
+use breaker_core::{BackendName, Steering, Timestamp, health};
+
+use crate::fleet::control::Control;
+
+/// Without a control plane, a decision that refuses callers is stale after this time: nobody would
+/// end it.
+const REFUSED_FOR: Duration = Duration::from_secs(3);
+
+/// The share of the requests that must fit into other regions, rounding aside.
+const ALL_FIT: f64 = 0.99;
+
+impl Control {
+    /// Whether no other region of its service can serve, with the drains of `steering`.
+    pub(super) fn is_alone(
+        &self,
+        name: &BackendName,
+        steering: Option<&Steering>,
+        now: Timestamp,
+    ) -> bool {
+        let table = self.table.load();
+        let Some(service) = table.services.get(name.service()) else {
+            return true;
+        };
+        let queue = |name| self.backends.get(name).map(|watched| watched.queue());
+        let own = queue(name).unwrap_or_default();
+        let is_slow = own.is_slow() || self.backends.get(name).is_some_and(|w| w.is_slow(now));
+        let others = service.regions.iter().filter(|other| other.name != *name);
+        health::is_alone(others.map(|other| {
+            let drained = steering.is_some_and(|s| s.is_drained(other.name.region(), now));
+            let has_room = queue(&other.name).is_none_or(|other| other.can_replace(&own, is_slow));
+            let is_metered = other.live.stance.load().throttle().is_some();
+            other
+                .availability(now)
+                .drained(drained)
+                .full(is_metered || !has_room)
+        }))
+    }
+
+    /// How long requests stay in the other regions of a backend's service, at most.
+    pub(super) fn stay_elsewhere(&self, name: &BackendName) -> f64 {
+        let table = self.table.load();
+        let service = table.services.get(name.service());
+        let others = service
+            .iter()
+            .flat_map(|s| &s.regions)
+            .filter(|other| other.name != *name);
+        let others = others.filter_map(|other| self.backends.get(&other.name));
+        others.map(|other| other.queue().stay).fold(0.0, f64::max)
+    }
+
+    /// Whether the plan has room for all requests in other regions than this one.
+    pub(super) fn fits_elsewhere(&self, name: &BackendName) -> bool {
+        let table = self.table.load();
+        let Some(service) = table.services.get(name.service()) else {
+            return false;
+        };
+        let way = service.way.load();
+        way.plan().is_none_or(|(bands, _)| {
+            let regions = service.regions.iter().zip(bands.regions());
+            let others = regions.filter(|(other, _)| other.name != *name);
+            others
+                .map(|(_, band)| band.share + band.headroom)
+                .sum::<f64>()
+                >= ALL_FIT
+        })
+    }
+
+    /// The age at which decisions about a service are stale.
+    pub(super) fn valid_for(&self, service: &str) -> Duration {
+        match self.refusing.contains(service) {
+            true => self.valid_for.min(REFUSED_FOR),
+            false => self.valid_for,
+        }
+    }
+
+    /// Notes a service whose callers are refused by a decision while the control plane is away.
+    pub(super) fn note_refusing(&mut self, name: &BackendName, is_alone: bool, now: Timestamp) {
+        let Some(held) = self
+            .decisions
+            .get(name.as_str())
+            .filter(|_| self.link.is_none())
+        else {
+            return;
+        };
+        let is_shut = held
+            .decision
+            .for_pop(&self.identity.pop)
+            .circuit(now)
+            .admission(now)
+            <= 0.0;
+        if (held.decision.throttle.is_some() || (is_shut && is_alone))
+            && let Some((service, _)) = self.services.get_key_value(name.service())
+        {
+            self.refusing.insert(service.clone());
+        }
+    }
+}

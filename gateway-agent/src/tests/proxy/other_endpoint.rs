@@ -1,0 +1,104 @@
+//! A request that one endpoint refuses or resets goes to another one of the same backend.
+
+use http::StatusCode;
+
+use super::{
+    GET,
+    endpoints::Same,
+    retries::{endpoints, nobody},
+    rig::{Rig, Scripted},
+};
+use crate::admit::recorder::Tally;
+
+const BUSY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
+const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";
+
+async fn status(rig: &Rig, request: &str) -> String {
+    let mut client = rig.client().await;
+    client.write(request).await;
+    client.head().await["http/1.1 ".len()..][..3].to_owned()
+}
+
+/// Region `r` with these endpoints, and `far`.
+fn with_far(near: &[std::net::SocketAddr], far: &Same, settings: &str) -> Rig {
+    let far = format!(
+        "backends: {{far: {{endpoints: ['http://{}']}}, ",
+        far.address
+    );
+    let file = endpoints(near, settings).replace("backends: {", &far);
+    Rig::start(&file.replace("[r]", "[r, far]"))
+}
+
+#[tokio::test]
+async fn a_refused_get_that_another_endpoint_serves_is_no_overload_and_stays_in_its_region() {
+    let (busy, good) = (Same::start(BUSY).await, Same::start(StatusCode::OK).await);
+    let far = Same::start(StatusCode::OK).await;
+    let near = [busy.address, good.address];
+    for rig in [Rig::start(&endpoints(&near, "")), with_far(&near, &far, "")] {
+        while rig.count("r", Tally::Retry) == 0 {
+            assert_eq!(status(&rig, GET).await, "200");
+        }
+        assert_eq!(rig.count("r", Tally::Overload), 0);
+    }
+    assert_eq!(far.requests(), 0);
+}
+
+#[tokio::test]
+async fn no_endpoint_is_asked_twice_and_neither_a_post_nor_a_429_goes_to_another() {
+    let quota = StatusCode::TOO_MANY_REQUESTS;
+    for (answer, request, asked) in [(BUSY, GET, 2), (BUSY, POST, 1), (quota, GET, 1)] {
+        let both = [Same::start(answer).await, Same::start(answer).await];
+        let rig = Rig::start(&endpoints(&both.each_ref().map(|one| one.address), ""));
+        assert_eq!(status(&rig, request).await, answer.as_str());
+        assert!(both.iter().all(|one| one.requests() <= 1));
+        assert_eq!(both.iter().map(Same::requests).sum::<usize>(), asked);
+        rig.settled(Tally::Overload).await;
+    }
+}
+
+#[tokio::test]
+async fn after_two_endpoints_another_region_comes_first() {
+    let (one, two) = (Same::start(BUSY).await, Same::start(BUSY).await);
+    let (three, far) = (Same::start(BUSY).await, Same::start(StatusCode::OK).await);
+    let rig = with_far(&[one.address, two.address, three.address], &far, "");
+    assert_eq!(status(&rig, GET).await, "200");
+    assert_eq!(one.requests() + two.requests() + three.requests(), 2);
+    assert_eq!(rig.count("r", Tally::Overload), 1);
+}
+
+#[tokio::test]
+async fn refusals_are_sent_on_within_the_budget() {
+    let both = [Same::start(BUSY).await, Same::start(BUSY).await];
+    let addresses = both.each_ref().map(|one| one.address);
+    let rig = Rig::start(&endpoints(
+        &addresses,
+        "ejection: {consecutive_failures: 0}",
+    ));
+    while rig.count("r", Tally::RetryBudget) == 0 {
+        assert_eq!(status(&rig, GET).await, "503");
+    }
+    assert_eq!(rig.count("r", Tally::Retry), 30);
+}
+
+#[tokio::test]
+async fn a_resend_after_a_failed_connection_needs_no_budget() {
+    let resets = Scripted::start().await;
+    let (far, resetting) = (Same::start(StatusCode::OK).await, resets.address);
+    let asking = async {
+        for near in [nobody().await, resetting] {
+            let rig = with_far(&[near], &far, "retry: {base_backoff: 1ms}");
+            for _ in 0..40 {
+                assert_eq!(status(&rig, GET).await, "200");
+            }
+        }
+    };
+    let resetting = async {
+        loop {
+            resets.accept().await.head().await;
+        }
+    };
+    tokio::select! {
+        () = asking => {}
+        () = resetting => {}
+    }
+}
