@@ -12,6 +12,7 @@ use crate::{
     evidence::{Baseline, Rule, TripReason},
     ids::{AgentId, PopId},
     policy::{BreakerPolicy, Tuning},
+    queue::QueueState,
     time::Timestamp,
     vantage::{FleetView, PopView},
     window::{Seen, Window},
@@ -43,6 +44,8 @@ pub struct Situation<'a> {
     pub accused: &'a [Accused],
     /// Which settings the file has.
     pub tuning: Tuning,
+    /// The backend's queue, by this agent's requests.
+    pub queue: QueueState,
 }
 
 impl<'a> Situation<'a> {
@@ -58,6 +61,7 @@ impl<'a> Situation<'a> {
             alone: false,
             accused: &[],
             tuning: Tuning::default(),
+            queue: QueueState::default(),
         }
     }
 }
@@ -208,6 +212,7 @@ impl LocalBreaker {
         let view = self.view(situation);
         let mut observed = Observations::new(&view, situation.jitter);
         observed.retry_after = [situation.retry_after, None];
+        observed.queue = Some(situation.queue);
         let judged_by = BreakerPolicy {
             // Without the fleet there is no throttle.
             overload_throttle: self.policy.overload_throttle && situation.metered,

@@ -90,6 +90,8 @@ pub struct Tuning {
     pub fixed_trials: bool,
     /// The file sets `half_open_successes`.
     pub fixed_successes: bool,
+    /// The file sets `min_request_volume`.
+    pub fixed_volume: bool,
 }
 
 /// Settings for a backend that no other region can replace. Refusing its callers then helps

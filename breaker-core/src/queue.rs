@@ -81,6 +81,10 @@ pub struct QueueState {
     /// Requests in flight for each one a second while there is no queue: how long they stay,
     /// whether they are answered or not. 0: not known.
     pub stay: f64,
+    /// How fast the requests in flight become more; negative: fewer.
+    pub(crate) growth: f64,
+    /// The wait of the newest request that has waited much longer than failures take.
+    pub(crate) outlasts_failures: Option<f64>,
     /// Requests that it serves while there is no queue.
     usual_rate: f64,
     /// The highest `latency` since its answers were last as quick as usual.
@@ -136,9 +140,12 @@ pub struct QueueMonitor {
     wanted: Mean,
     served: Mean,
     leaving: Mean,
+    growth: Mean,
     /// Waits of the latest answers.
     latest: [f32; BUCKETS],
     patience: Patience,
+    /// The longest wait of the latest failures.
+    fails_within: Option<f64>,
     /// When a request was last served, or none waited.
     served_at: Timestamp,
     /// The wait of its quick answers while there is no queue.
@@ -162,8 +169,10 @@ impl QueueMonitor {
             wanted: Mean::default(),
             served: Mean::default(),
             leaving: Mean::default(),
+            growth: Mean::default(),
             latest: [0.0; BUCKETS],
             patience: Patience::default(),
+            fails_within: None,
             served_at: now,
             usual_quick: None,
             usual_latency: Mean::default(),
@@ -195,6 +204,8 @@ impl QueueMonitor {
         let mut gave_up = waits.left.longer_than(self.usual_latency.get());
         let (answered, left) = (waits.answered.total() as f64, gave_up.total() as f64);
         self.wanted.add_rate(waits.wanted as f64, passed, SAMPLE.1);
+        let grown = waits.in_flight as f64 - self.state.waiting;
+        self.growth.add(grown, passed, (-passed / SAMPLE.1).exp());
         // A long queue changes slowly, and its length needs a precise rate.
         let span = SAMPLE.1.max(self.state.delay / 2.0);
         self.served.add_rate(answered, passed, span);
@@ -210,6 +221,11 @@ impl QueueMonitor {
             self.served_at = now;
         } else if answered > 0.0 {
             self.served_at = self.served_at.max(waits.answered_at.unwrap_or(now));
+        }
+        if !waits.failed.is_empty() {
+            let kept = (-(waits.failed.total() as f64) / SAMPLE.0).exp();
+            let earlier = self.fails_within.unwrap_or_default() * kept;
+            self.fails_within = Some(waits.failed.longest().as_secs_f64().max(earlier));
         }
         self.measure(waits, now);
         self.learn(&waits.answered, passed);
@@ -235,6 +251,7 @@ impl QueueMonitor {
             served: self.served.get(),
             waiting: waits.in_flight as f64,
             leaving: self.leaving.get(),
+            growth: self.growth.get(),
             latency: mean(self.latest.iter().copied()).max(silent),
             usual,
             delay: quick.unwrap_or_default().max(silent),
@@ -246,14 +263,15 @@ impl QueueMonitor {
                 false => self.expected_stay,
             },
             is_answering: quick.is_some_and(|quick| quick > silent),
+            outlasts_failures: self
+                .fails_within
+                .and_then(|within| waits.waiting.longer_than(2.0 * within + NOISE).shortest()),
             ..QueueState::default()
         };
         let within = |at: Option<Timestamp>, span| at.is_some_and(|at| now.since(at) < span);
         let chance = 1.5 / self.wanted.sum.max(1.0).sqrt();
         let is_crowded = state.wanted > (1.1 + chance) * state.usual_rate && state.keeps_pace();
-        // The queue of a crowd outlasts it.
-        let drains = state.is_slow() && self.state.is_crowded;
-        if is_crowded || drains {
+        if is_crowded {
             self.crowded_at = Some(now);
         }
         let backed_up = state.waiting - BY_CHANCE > state.wanted * (2.0 * state.stay + NOISE);

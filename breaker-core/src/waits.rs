@@ -70,6 +70,11 @@ impl Ages {
         last.map_or(Duration::ZERO, |at| Duration::from_secs_f64(middle(at)))
     }
 
+    /// The shortest wait in seconds.
+    pub(crate) fn shortest(&self) -> Option<f64> {
+        self.0.iter().position(|count| *count > 0).map(middle)
+    }
+
     /// Those that waited for more than so many seconds.
     pub(crate) fn longer_than(&self, seconds: f64) -> Self {
         let counts = self.0.iter().enumerate();
@@ -89,6 +94,8 @@ pub struct Waits {
     pub answered_at: Option<Timestamp>,
     /// Requests that ended without an answer: the caller left, or a time-out expired.
     pub left: Ages,
+    /// Requests that failed or were refused, by a time-out too.
+    pub failed: Ages,
     /// How long the callers of new requests said that they would wait.
     pub deadlines: Ages,
     /// Requests that wait now, as far as their ages are known.

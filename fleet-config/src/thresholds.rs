@@ -86,7 +86,7 @@ pub(crate) fn read(fields: &mut Fields<'_>, out: &mut Thresholds, tuning: &mut T
     let metered = fields.read("overload_throttle", &mut policy.overload_throttle, boolean);
     check_overload(fields, metered && policy.overload_throttle, out);
     let policy = &mut out.policy;
-    fields.read(
+    tuning.fixed_volume |= fields.read(
         "min_request_volume",
         &mut policy.min_request_volume,
         count(1..=1_000_000),

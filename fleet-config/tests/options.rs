@@ -26,12 +26,13 @@ fn changes(old: &str, new: &str) -> Vec<String> {
 fn options_merge_with_the_defaults_key_by_key() {
     let file = file(
         "breaker: {latency_target: 2s, half_open_successes: 3}",
-        "breaker: {latency_target: 300ms, max_open_duration: 5m}",
+        "breaker: {latency_target: 300ms, max_open_duration: 5m, min_request_volume: 5}",
     );
     let (a, b) = (file.options.of("a").tuning, file.options.of("b").tuning);
     assert_eq!(a.latency_target, Some(Duration::from_millis(300)));
     assert_eq!(b.latency_target, Some(Duration::from_secs(2)));
     assert!(a.fixed_successes && a.fixed_open_duration && !a.fixed_trials);
+    assert!(a.fixed_volume && !b.fixed_volume);
     assert!(b.fixed_successes && !b.fixed_open_duration);
 }
 

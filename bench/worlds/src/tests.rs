@@ -100,6 +100,29 @@ fn callers_of_drawn_worlds_seldom_fare_worse_than_behind_a_plain_proxy_and_never
 }
 
 #[test]
+fn no_rule_misfires_in_the_worlds_that_need_it() {
+    let worlds = [
+        (100_338, "a trial waits in a queue after quick failures"),
+        (100_578, "60 % fail, and the standby is too small"),
+        (100_187, "a POP's breakers open in both regions"),
+        (100_695, "packets to the only region are lost"),
+        (300_059, "the only region stands still, and callers retry"),
+        (
+            100_828,
+            "the control plane is away, and the standby is full",
+        ),
+        (100_071, "a queue outlasts its crowd, and callers stay"),
+        (400_227, "one caller's 429s are most of the traffic"),
+        (400_393, "slow answers beside quick 503s"),
+    ];
+    let drawn = worlds.map(|(seed, _)| World::draw(seed));
+    let compared = compare::all(&drawn, |_| {}).unwrap();
+    for (run, (seed, what)) in compared.iter().zip(worlds) {
+        assert!(run.lead() > -12.0, "{seed}, {what}: {:.1}", run.lead());
+    }
+}
+
+#[test]
 fn callers_fare_far_better_when_things_break() {
     for (world, least) in [
         ("pod status=503", 95.0),

@@ -4,7 +4,7 @@ use std::{collections::VecDeque, time::Duration};
 
 use super::{
     Controller, Observations, Surroundings,
-    refusals::{Figures, Refusals},
+    refusals::{Figures, Refusals, with_growth},
     schedule, trials,
 };
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
     evidence::TripReason,
     ids::PopId,
     policy::BreakerPolicy,
-    queue::{Limiter, QueueMonitor, Terms},
+    queue::{Limiter, QueueMonitor, QueueState, Terms},
     throttle::Load,
     time::Timestamp,
     vantage::{Verdict, awaits_reports, judge},
@@ -200,15 +200,15 @@ impl<'a> Look<'a> {
         self.attempts_left = ATTEMPTS;
         self.stage = match self.stage {
             Stage::UndoDrill => {
-                for unused in trials::unused_leases(breaker, around, policy) {
-                    self.controller.trial_ended(unused);
+                self.share = self.measure_queue(breaker, now);
+                let accepted = trials::accepted(breaker, &self.queue(), policy, now);
+                let unused = trials::unused_leases(breaker, around, policy);
+                for ended in unused.into_iter().chain(accepted) {
+                    self.controller.trial_ended(ended);
                 }
                 Stage::EndTrials
             }
-            Stage::EndTrials => {
-                self.share = self.measure_queue(breaker, now);
-                Stage::LimitQueue
-            }
+            Stage::EndTrials => Stage::LimitQueue,
             Stage::LimitQueue => Stage::Judge,
             Stage::Judge => {
                 self.visit(trials::tried_by_probes(breaker, observed, policy, now));
@@ -246,7 +246,11 @@ impl<'a> Look<'a> {
             Stage::LimitQueue => {
                 let share = share_to_commit(self.share, breaker);
                 let admission = share.filter(|_| around.meters())?;
-                self.load = Some(self.observed.load(&[], breaker.evidence_since(), now)?);
+                let mut load = self.observed.load(&[], breaker.evidence_since(), now)?;
+                // For the event: requests that are still in the queue have no outcome.
+                let wanted = self.queue().wanted * load.span.as_secs_f64();
+                load.wanted = load.wanted.max(wanted as u64);
+                self.load = Some(load);
                 Some(Proposal::Meter { admission })
             }
             Stage::Judge => Some(self.tick(breaker, around, now)),
@@ -273,7 +277,7 @@ impl<'a> Look<'a> {
         if verdict.evidence.rule == TripReason::SlowCallRate {
             // A crowd would follow to the next region, and a pause ends by itself: the throttle moves
             // only what would wait meanwhile.
-            let queue = self.observed.queue.unwrap_or(self.controller.queue());
+            let queue = self.queue();
             let is_learned = self.policy.slow_call_duration.is_none();
             let may_be_pause = is_learned && now.since(verdict.evidence.overall.onset) < PAUSE;
             verdict.fleet &= !(queue.is_crowded || may_be_pause);
@@ -282,7 +286,20 @@ impl<'a> Look<'a> {
                 verdict.pops.clear();
             }
         }
+        let is_metered =
+            verdict.evidence.rule == TripReason::OverloadRate && self.policy.overload_throttle;
+        if is_metered && self.policy.is_alone {
+            // Opening for a part of the fleet, such as the gateway of one heavy caller, would refuse
+            // its other callers and move nobody.
+            let sees_fleet = self.observed.metered.is_some();
+            verdict.pops.clear();
+            verdict.fleet &= sees_fleet;
+        }
         verdict
+    }
+
+    fn queue(&self) -> QueueState {
+        self.observed.queue.unwrap_or(self.controller.queue())
     }
 
     /// Returns the share of the demand that the queue has room for.
@@ -321,7 +338,8 @@ impl<'a> Look<'a> {
             view: self.observed.view,
             metered: self.observed.metered?,
             suspects,
-            load,
+            load: with_growth(load, self.queue().growth),
+            growth: self.queue().growth,
             now,
         };
         let admission = breaker.throttle.map_or(1.0, |held| held.admission);

@@ -16,6 +16,10 @@ const FIRST_PAUSE: Duration = Duration::from_millis(500);
 /// The pause between two trials grows by one part in so many of the outage's age.
 const AGE_PARTS: u32 = 20;
 
+/// Requests that open a backend again which has just served a trial. One that fails 60 % of its
+/// requests fails eight in a row every few seconds, and its callers gain nothing by an opening.
+const RELAPSE_VOLUME: u32 = 32;
+
 impl Controller {
     /// The policy for the next look. `is_alone`: see [`is_alone`](crate::health::is_alone).
     pub fn policy<'a>(
@@ -31,8 +35,18 @@ impl Controller {
         });
         self.down_since = shut.min().map(|since| self.down_since.unwrap_or(since));
         let age = self.down_since.map(|since| now.since(since));
-        configured.during_outage(tuning, is_alone, age.unwrap_or_default())
+        let mut policy = configured.during_outage(tuning, is_alone, age.unwrap_or_default());
+        let is_unproven = breaker.circuits().any(|(_, circuit)| is_unproven(circuit));
+        if is_alone && is_unproven && !tuning.fixed_volume {
+            policy.to_mut().min_request_volume = RELAPSE_VOLUME;
+        }
+        policy
     }
+}
+
+/// Whether it has closed, and requests have been failing ever since.
+fn is_unproven(circuit: &Circuit) -> bool {
+    matches!(circuit, Circuit::Closed { trips: 1.., served, .. } if served.is_zero())
 }
 
 impl BreakerPolicy {

@@ -69,17 +69,32 @@ pub(super) struct Figures<'a> {
     pub(super) suspects: &'a [Suspect],
     /// Over the throttle's own span.
     pub(super) load: Load,
+    /// See [`with_growth`].
+    pub(super) growth: f64,
     pub(super) now: Timestamp,
+}
+
+/// The load by requests that were sent, from those that have `ended` and the `growth` a second of those
+/// in flight. Refusals come at once and answers late, so ended requests would flatter every cut.
+pub(super) fn with_growth(ended: Load, growth: f64) -> Load {
+    let more = (growth * ended.span.as_secs_f64()).max(-(ended.accepted as f64)) as i64;
+    Load {
+        wanted: ended.wanted.saturating_add_signed(more),
+        tried: ended.tried.saturating_add_signed(more),
+        accepted: ended.accepted.saturating_add_signed(more),
+        ..ended
+    }
 }
 
 impl Figures<'_> {
     fn since(&self, from: Timestamp) -> Load {
-        Load {
+        let ended = Load {
             directed: self.load.directed,
             confirmed: self.load.confirmed,
             span: self.now.since(from),
             ..Load::since(self.view, self.metered, self.suspects, from)
-        }
+        };
+        with_growth(ended, self.growth)
     }
 
     /// The shortest recent span of which `is_enough` holds.
@@ -94,8 +109,7 @@ impl Figures<'_> {
     /// The load since the last refusal, if that was a while ago.
     fn calm(&self) -> Option<Load> {
         let spans = (3..=7).map(|steps| self.since(self.now - SPACING * steps));
-        let calm = spans.take_while(|load| load.overloads() == 0).last();
-        calm.filter(|load| load.tried > 0)
+        spans.take_while(|load| load.overloads() == 0).last()
     }
 
     /// The latest load, if the backend refuses many requests of many URLs and callers.
@@ -104,18 +118,23 @@ impl Figures<'_> {
             return None;
         }
         let load = self.latest(|load| load.overloads() >= START.1)?;
-        let is_of_all =
-            !self.belongs_to_few(AccusedKind::Url) && !self.belongs_to_few(AccusedKind::Caller);
-        (load.refused() >= START.0 && is_of_all).then_some(load)
+        (load.refused() >= START.0 && self.is_of_all()).then_some(load)
     }
 
-    /// Whether hardly any request is refused but those of URLs or callers that mostly are.
+    fn is_of_all(&self) -> bool {
+        !self.belongs_to_few(AccusedKind::Url) && !self.belongs_to_few(AccusedKind::Caller)
+    }
+
+    /// Whether a few URLs or callers are mostly refused, and the others fare clearly better.
     fn belongs_to_few(&self, kind: AccusedKind) -> bool {
         let mut accused = Vec::new();
         for pop in &self.view.pops {
             accused::merge(&mut accused, &pop.accused);
         }
-        let is_refused = |one: &Accused| one.window.total_since(Timestamp::default()).overloads > 1;
+        let is_refused = |one: &Accused| {
+            let own = one.window.total_since(Timestamp::default());
+            own.overloads > 1 && 2 * own.overloads > own.requests
+        };
         accused.retain(|one| one.kind == kind && is_refused(one));
         // Their requests are counted from their first refusal on.
         let first = accused.iter().filter_map(|one| one.window.slots().next());
@@ -128,7 +147,9 @@ impl Figures<'_> {
         let theirs = accused.iter().map(|one| one.window.total_since(from));
         let others = theirs.fold(all, Counts::saturating_sub);
         let refused = |counts: Counts| counts.overloads as f64 / counts.requests as f64;
-        10 * others.requests >= all.requests && 3.0 * refused(others) < refused(all)
+        // Too few others may all be served by chance.
+        let nats = -(others.requests as f64) * (1.0 - refused(all)).ln();
+        nats >= DECIDES && 2.0 * refused(others) < refused(all)
     }
 }
 
@@ -147,6 +168,10 @@ impl Refusals {
                 let cut_at = cut_at.unwrap_or(now);
                 let after = figures.since(cut_at + before.settles_in());
                 let accepted = after.per_second(after.accepted);
+                let paused = Self::Paused {
+                    until: now + before.pause,
+                    wanted: after.per_second(after.wanted),
+                };
                 *self = match before.helps(&after) {
                     None if now.since(cut_at) < LONGEST => {
                         let cut_at = Some(cut_at);
@@ -154,17 +179,15 @@ impl Refusals {
                         return None;
                     }
                     Some(true) => Self::Metered { accepted },
-                    // The trouble has grown meanwhile, so the cut was too small to tell.
+                    _ if !figures.is_of_all() => paused,
+                    // Refusing has eaten more of its capacity meanwhile, so the cut was too small to tell.
                     _ if HELD * after.refused() > before.refused => {
                         return self.cut(after, accepted);
                     }
                     _ if accepted >= HELD * before.accepted => {
                         return self.cut(after, before.accepted);
                     }
-                    _ => Self::Paused {
-                        until: now + before.pause,
-                        wanted: after.per_second(after.wanted),
-                    },
+                    _ => paused,
                 };
                 self.load(admission, figures)
             }

@@ -11,6 +11,7 @@ use crate::{
     breaker::{Breaker, Circuit, Input, TrialCandidate, TrialLease, TrialOutcome, choose_trial},
     ids::PopId,
     policy::BreakerPolicy,
+    queue::QueueState,
     time::Timestamp,
     trial::choose_among,
 };
@@ -71,6 +72,28 @@ pub(super) fn unused_leases(
         |lease: &TrialLease| TrialResult::new(lease.id.clone(), TrialOutcome::Returned, false);
     let leases = breaker.circuits().flat_map(|(_, circuit)| circuit.leases());
     leases.filter(is_unused).map(returned).collect()
+}
+
+/// A trial that has waited much longer than failures take was accepted. While callers are refused,
+/// they need not wait for its answer.
+pub(super) fn accepted(
+    breaker: &Breaker,
+    queue: &QueueState,
+    policy: &BreakerPolicy,
+    now: Timestamp,
+) -> Option<TrialResult> {
+    let may_close = policy.tries_side_by_side() && policy.half_open_successes == 1 && !breaker.slow;
+    let waited = queue.outlasts_failures.filter(|_| may_close)?;
+    // The queue does not show which POP a request is from.
+    let Circuit::HalfOpen { since, leases, .. } = &breaker.fleet else {
+        return None;
+    };
+    // An older request was sent before the breaker opened.
+    let lease = leases
+        .first()
+        .filter(|_| waited < now.since(*since).as_secs_f64())?;
+    let outcome = TrialOutcome::Succeeded;
+    Some(TrialResult::new(lease.id.clone(), outcome, false))
 }
 
 /// One more lease, if a circuit wants a trial and an agent can send it.

@@ -94,7 +94,8 @@ impl Limiter {
             (None, 0.0) => limit.max(patience_of(&queue, patience) - queue.usual),
             _ => limit,
         };
-        let is_long = queue.delay > limit / 2.0 && queue.waiting > queue.served * late;
+        let is_long =
+            queue.delay > self.tolerated.max(limit / 2.0) && queue.waiting > queue.served * late;
         let is_late = is_long && self.is_late(&queue, patience, terms, now);
         self.state = match self.state {
             State::Free if is_late => self.limited(&queue, now),

@@ -38,6 +38,7 @@ impl AgentWaits {
             new.answered = ages(&waits.answered);
             new.left = ages(&waits.left);
             new.waiting = ages(&waits.waiting);
+            sum.failed.merge(&ages(&waits.failed));
             sum.deadlines.merge(&ages(&waits.deadlines));
         } else {
             let mean = wire.took_us.checked_div(wire.timed);

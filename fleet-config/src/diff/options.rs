@@ -25,6 +25,7 @@ pub(super) fn add(options: &ServiceOptions, service: &mut Shown) {
         ("breaker", "open_duration", tuning.fixed_open_duration),
         ("breaker", "half_open_max_trials", tuning.fixed_trials),
         ("breaker", "half_open_successes", tuning.fixed_successes),
+        ("breaker", "min_request_volume", tuning.fixed_volume),
         ("timeouts", "connect", *fixed_connect),
     ];
     for (name, key, _) in fixed.into_iter().filter(|(.., fixed)| *fixed) {

@@ -28,6 +28,7 @@ use crate::{
         rule::AdmissionRule,
         service::Wish,
         shed_order::ByPriority,
+        stall::Stall,
         touched::Mark,
         usual::{Judged, Usual, Usuals},
         waits::WaitCounts,
@@ -78,6 +79,7 @@ impl Backend {
             tunnels: AtomicU32::new(0),
             missed: AtomicU32::new(0),
             queue: Queue::default(),
+            stall: Stall::default(),
             slow_us: AtomicU64::new(u64::MAX),
             slow_factor: AtomicU32::new(0),
             answered_ms: AtomicU64::new(0),
@@ -157,6 +159,8 @@ pub(crate) struct Live {
     pub(crate) missed: AtomicU32,
     /// Requests that wait for a slot.
     pub(crate) queue: Queue,
+    /// Requests that wait until it answers again.
+    pub(crate) stall: Stall,
     /// Configured latency of a slow call; `u64::MAX`: `slow_factor` decides.
     slow_us: AtomicU64,
     /// A call is slow if it takes this many times its usual latency; 0: off. The bits of an

@@ -411,8 +411,12 @@ impl Asking<'_> {
     }
 }
 
-pub(super) fn refused(backend: &Backend, turned: Turned) -> Denied {
-    let may_wait = turned.reason == RefusalReason::Limit && backend.live.queue.is_on();
+pub(super) fn refused(backend: &Backend, turned: Turned, now: Timestamp) -> Denied {
+    let may_wait = match turned.reason {
+        RefusalReason::Limit => backend.live.queue.is_on(),
+        RefusalReason::Throttle => backend.live.is_stalled(now),
+        _ => false,
+    };
     match may_wait {
         true => Denied::Full(refusal(backend, turned)),
         false => Denied::Refused(refusal(backend, turned)),

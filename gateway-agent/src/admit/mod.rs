@@ -23,6 +23,7 @@ pub mod rule;
 pub mod service;
 mod shed_order;
 pub mod snapshot;
+pub(crate) mod stall;
 pub mod stance;
 pub mod steer;
 pub(crate) mod touched;

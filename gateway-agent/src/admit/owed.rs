@@ -12,12 +12,16 @@ use crate::{admit::permit::Permit, clock};
 /// A failed attempt. When dropped, it counts as the backend's failure, as its caller saw it.
 #[derive(Debug)]
 #[must_use = "dropped at once, it says that the caller saw the failure"]
-pub struct Owed(Option<(Permit, OutcomeClass)>);
+pub struct Owed {
+    attempt: Option<(Permit, OutcomeClass)>,
+    /// It still waits for the backend: when dropped, it counts as a caller that has left.
+    pub(crate) is_waiting: bool,
+}
 
 impl Owed {
     /// The request moves to another backend: counts the failure here, and not for the service.
     pub fn forget(mut self) {
-        if let Some((permit, class)) = self.0.take() {
+        if let Some((permit, class)) = self.attempt.take() {
             permit.finish(class, None);
         }
     }
@@ -25,19 +29,19 @@ impl Owed {
     /// Counts the failure now, without waiting for the next attempt, as no other endpoint of
     /// this backend will be tried.
     pub(crate) fn count_for_backend(&mut self) {
-        if let Some((permit, class)) = &mut self.0 {
+        if let Some((permit, class)) = &mut self.attempt {
             permit.count_for_backend(*class);
         }
     }
 
     /// The request's permit.
     pub(crate) fn permit(&self) -> Option<&Permit> {
-        self.0.as_ref().map(|(permit, _)| permit)
+        self.attempt.as_ref().map(|(permit, _)| permit)
     }
 
     /// The same backend is tried again. A failure that was not counted yet is dropped.
     pub(crate) fn go_on(mut self) -> Option<Permit> {
-        let (mut permit, _) = self.0.take()?;
+        let (mut permit, _) = self.attempt.take()?;
         permit.tentative = false;
         permit.latency = None;
         if !std::mem::replace(&mut permit.waits, true) {
@@ -49,9 +53,12 @@ impl Owed {
 
 impl Drop for Owed {
     fn drop(&mut self) {
-        if let Some((mut permit, class)) = self.0.take() {
+        if let Some((mut permit, class)) = self.attempt.take() {
             permit.tentative = false;
-            permit.finish(class, None);
+            match self.is_waiting {
+                true => permit.latency = None,
+                false => permit.finish(class, None),
+            }
         }
     }
 }
@@ -65,6 +72,9 @@ impl Permit {
         self.tentative = true;
         let started = self.started;
         self.latency.get_or_insert_with(|| clock::elapsed(started));
-        Owed(Some((self, class)))
+        Owed {
+            attempt: Some((self, class)),
+            is_waiting: false,
+        }
     }
 }

@@ -246,8 +246,12 @@ impl Permit {
         }
     }
 
-    /// Counts how long it waited, if it was served or given up. Errors say nothing about a queue.
+    /// Counts how long it waited until it was served, failed or was given up.
     fn count_wait(&self, class: OutcomeClass) {
+        if matches!(class, OutcomeClass::Failure(_) | OutcomeClass::Overload) {
+            // With all its attempts, as a trial would.
+            self.cell.waits.failed(clock::elapsed(self.started));
+        }
         let waited = || self.latency.unwrap_or_else(|| clock::elapsed(self.started));
         let has_header = self.has_header && self.latency.is_some();
         match class {
@@ -258,6 +262,9 @@ impl Permit {
                 if !has_header =>
             {
                 self.cell.waits.left(waited());
+                if class == OutcomeClass::ClientGone {
+                    self.cell.live.stall.caller_left(self.admitted, waited());
+                }
             }
             OutcomeClass::ClientGone | OutcomeClass::Failure(_) | OutcomeClass::Overload => {}
         }

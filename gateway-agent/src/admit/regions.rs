@@ -64,7 +64,7 @@ impl Asking<'_> {
 
     /// Refuses a request that no region takes, and counts it unless it may still wait in the queue.
     fn refuse(&self, backend: &Backend, turned: Turned) -> Denied {
-        let denied = refused(backend, turned);
+        let denied = refused(backend, turned, self.now);
         if !matches!(denied, Denied::Full(_)) {
             backend.cells[self.gate.core()].count_refused(turned.reason);
         }
@@ -131,7 +131,13 @@ impl Asking<'_> {
         let other = other(false).or_else(|| other(true));
         match other.map(|at| self.ask(&self.regions[at], planned)) {
             Some(Ok(permit)) => Ok(self.moved(backend, Some(turned), permit)),
-            Some(Err(_)) | None => Err(self.refuse(backend, turned)),
+            Some(Err(_)) => Err(self.refuse(backend, turned)),
+            // A farther region that is shut gets no other requests.
+            None => {
+                let trial = self.try_on_the_way(&self.regions[placed.region + 1..]);
+                let trial = trial.map(|trial| self.moved(backend, Some(turned), trial));
+                trial.ok_or_else(|| self.refuse(backend, turned))
+            }
         }
     }
 
@@ -165,7 +171,7 @@ impl Asking<'_> {
             Answer::Refuse(reason) | Answer::Trial(_, reason) if shed >= 1.0 => {
                 let cell = &home.cells[self.gate.core()];
                 cell.recorder.count(Tally::of_refusal(reason));
-                Err(refused(home, self.turned(&stance, reason, None)))
+                Err(refused(home, self.turned(&stance, reason, None), self.now))
             }
             _ => Err(Denied::Shed(Shed {
                 retry_after: retry_after::without_room(shed, self.gate.roll()),
@@ -175,8 +181,7 @@ impl Asking<'_> {
         }
     }
 
-    /// Tries regions that are preferred to the planned one and HALF_OPEN: the request may be
-    /// their trial.
+    /// Tries those of these regions that are HALF_OPEN: the request may be their trial.
     fn try_on_the_way(&self, regions: &[Arc<Backend>]) -> Option<Permit> {
         regions.iter().find_map(|backend| {
             let cell = &backend.cells[self.gate.core()];

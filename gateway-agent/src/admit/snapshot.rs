@@ -102,6 +102,14 @@ impl Snapshot {
 
     /// The same with the options of its file.
     pub(crate) fn with_options(self, options: FleetOptions) -> Self {
+        for backend in self.backends() {
+            let tuning = options.of(backend.name.service()).tuning;
+            // An owner who sets a target prefers a quick refusal.
+            let found = self.config.as_ref().and_then(|c| c.backend(&backend.name));
+            let holding = found.filter(|_| tuning.latency_target.is_none());
+            let longest = holding.map(|(service, _)| service.timeouts.total);
+            backend.live.stall.configure(longest.unwrap_or_default());
+        }
         Self { options, ..self }
     }
 

@@ -28,6 +28,7 @@ struct Counts {
     /// By bucket, since the control side last took them.
     answered: [AtomicU32; BUCKETS],
     left: [AtomicU32; BUCKETS],
+    failed: [AtomicU32; BUCKETS],
     deadlines: [AtomicU32; BUCKETS],
     /// By the step of their start.
     waiting: [AtomicU16; STEPS as usize],
@@ -38,6 +39,7 @@ impl Counts {
         Box::new(Self {
             answered: [const { AtomicU32::new(0) }; BUCKETS],
             left: [const { AtomicU32::new(0) }; BUCKETS],
+            failed: [const { AtomicU32::new(0) }; BUCKETS],
             deadlines: [const { AtomicU32::new(0) }; BUCKETS],
             waiting: [const { AtomicU16::new(0) }; STEPS as usize],
         })
@@ -75,6 +77,11 @@ impl WaitCounts {
         self.counts().left[waits::bucket(waited)].fetch_add(1, Relaxed);
     }
 
+    /// A request failed or was refused after this wait.
+    pub(crate) fn failed(&self, waited: Duration) {
+        self.counts().failed[waits::bucket(waited)].fetch_add(1, Relaxed);
+    }
+
     /// A request's caller says that it waits for this long.
     pub(crate) fn deadline(&self, left: Duration) {
         self.counts().deadlines[waits::bucket(left)].fetch_add(1, Relaxed);
@@ -91,6 +98,7 @@ impl WaitCounts {
         let taken = |all: &[AtomicU32]| Ages::from_counts(all.iter().map(take));
         into.answered.merge(&taken(&counts.answered));
         into.left.merge(&taken(&counts.left));
+        into.failed.merge(&taken(&counts.failed));
         into.deadlines.merge(&taken(&counts.deadlines));
         let mut missing = into.in_flight.saturating_sub(into.waiting.total());
         for age_ms in (0..STEPS).map(|step| step * STEP_MS) {

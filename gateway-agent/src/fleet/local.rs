@@ -8,6 +8,7 @@ use breaker_core::{
     breaker::{Happening, StateName},
     controller::TrialResult,
     local::{LocalBreaker, Situation},
+    queue::QueueState,
 };
 
 use crate::{admit::lease::Lease, dice::uniform};
@@ -118,11 +119,16 @@ impl Local {
 
     /// Evaluates evidence, deadlines and trials. Returns what happened.
     pub fn evaluate(&mut self, moment: &Moment<'_>) -> Vec<Happening> {
-        self.evaluate_tuned(moment, Tuning::default())
+        self.evaluate_with(moment, Tuning::default(), QueueState::default())
     }
 
-    /// The same for a service whose file has this `tuning`.
-    pub(super) fn evaluate_tuned(&mut self, moment: &Moment<'_>, tuning: Tuning) -> Vec<Happening> {
+    /// The same for a service whose file has this `tuning`, and a backend with this `queue`.
+    pub(super) fn evaluate_with(
+        &mut self,
+        moment: &Moment<'_>,
+        tuning: Tuning,
+        queue: QueueState,
+    ) -> Vec<Happening> {
         let (Identity { agent, pop }, now) = (moment.identity, moment.now);
         let lease_id = || uuid::Uuid::new_v4().to_string();
         let mut situation = Situation::new(agent, pop, lease_id, uniform());
@@ -130,6 +136,7 @@ impl Local {
         situation.metered = moment.metered;
         situation.alone = moment.alone;
         situation.tuning = tuning;
+        situation.queue = queue;
         situation.accused = &moment.accused;
         let trial = self.ended_trial(now);
         let happenings = self.breaker.evaluate(&situation, trial, now);

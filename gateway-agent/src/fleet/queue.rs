@@ -69,6 +69,7 @@ impl LocalQueue {
         }
         self.unreported.answered.merge(&waits.answered);
         self.unreported.left.merge(&waits.left);
+        self.unreported.failed.merge(&waits.failed);
         self.unreported.deadlines.merge(&waits.deadlines);
         self.unreported.waiting = waits.waiting;
     }
@@ -86,6 +87,7 @@ impl LocalQueue {
         let mut report = v1::WaitsReport::default();
         report.answered = waits.answered.counts().to_vec();
         report.left = waits.left.counts().to_vec();
+        report.failed = waits.failed.counts().to_vec();
         report.deadlines = waits.deadlines.counts().to_vec();
         report.waiting = waits.waiting.counts().to_vec();
         report

@@ -1,10 +1,10 @@
 //! Whether a backend's callers could be served elsewhere, as this agent sees it.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use breaker_core::{BackendName, Steering, Timestamp, health};
 
-use crate::fleet::control::Control;
+use crate::{admit::backend::Backend, fleet::control::Control};
 
 /// Without a control plane, a decision that refuses callers is stale after this time: nobody would
 /// end it.
@@ -25,10 +25,15 @@ impl Control {
         let Some(service) = table.services.get(name.service()) else {
             return true;
         };
-        let queue = |name| self.backends.get(name).map(|watched| watched.queue());
+        let queue = |name: &BackendName| self.backends.get(name).map(|watched| watched.queue());
         let own = queue(name).unwrap_or_default();
         let is_slow = own.is_slow() || self.backends.get(name).is_some_and(|w| w.is_slow(now));
         let others = service.regions.iter().filter(|other| other.name != *name);
+        // Only the fleet moves callers on from a region that is full.
+        let is_full = |other: &Arc<Backend>| queue(&other.name).is_some_and(|queue| queue.is_full);
+        if self.link.is_none() && others.clone().any(is_full) {
+            return true;
+        }
         health::is_alone(others.map(|other| {
             let drained = steering.is_some_and(|s| s.is_drained(other.name.region(), now));
             let has_room = queue(&other.name).is_none_or(|other| other.can_replace(&own, is_slow));

@@ -392,7 +392,7 @@ impl Watched {
             accused: self.blame.accused().iter().map(|a| a.evidence()).collect(),
             now,
         };
-        for happening in self.local.evaluate_tuned(&moment, self.tuning) {
+        for happening in self.local.evaluate_with(&moment, self.tuning, self.queue()) {
             self.log(&happening);
         }
         // A metered backend is slow because of its load, which the fleet's throttle handles.

@@ -10,7 +10,10 @@ use http::{HeaderValue, Request, Uri, header, request::Parts};
 use hyper::{ext::Protocol, upgrade::OnUpgrade};
 
 use crate::{
-    admit::{permit::Permit, refusal::Denied},
+    admit::{
+        permit::Permit,
+        refusal::{Denied, RefusalReason},
+    },
     backend::{
         forward::{Attempt, Call, forward, may_be_sent_twice},
         pool::Pool,
@@ -67,6 +70,13 @@ pub(crate) async fn run(
         .admit_within(&destination.service, &wish, time, &make_room)
     {
         Ok(permit) => permit,
+        Err(Denied::Full(stalled)) if stalled.reason == RefusalReason::Throttle => {
+            let (request, until) = (
+                (&*destination.service, &wish),
+                deadline.as_ref().map(|d| d.at),
+            );
+            Box::pin(core.gate.hold(request, stalled, until, &make_room)).await?
+        }
         // Wait for a place: also rare.
         Err(Denied::Full(full)) => {
             let wait = core

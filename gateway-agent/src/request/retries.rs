@@ -194,6 +194,7 @@ impl<'a> Attempts<'a> {
         if cause == Cause::Busy {
             self.busy.extend(self.tried.last().cloned());
         }
+        again.owed.is_waiting = self.waits_for_packets(cause, &again.owed);
         let retry = match self.trip.moved.take() {
             Some(permit) => Some(NextTry::Elsewhere(permit)),
             None => self.retry(cause, &mut again.owed).await,
@@ -216,6 +217,7 @@ impl<'a> Attempts<'a> {
             self.upstream.retries.as_ref().map(|_| &self.refused[..]),
         );
         let waited = waited.await;
+        again.owed.is_waiting = false;
         self.spent += started.elapsed();
         match waited {
             Waited::Connected(pool, connection) => {
@@ -228,6 +230,16 @@ impl<'a> Attempts<'a> {
                 None
             }
         }
+    }
+
+    /// Whether packets to its only region are lost and may soon arrive again. A caller that leaves then
+    /// does not shorten our time-out.
+    fn waits_for_packets(&self, cause: Cause, owed: &Owed) -> bool {
+        let may_recover = |permit: &Permit| permit.cell.live.may_recover(self.trip.core.gate.now());
+        cause == Cause::Unsent(AgentError::ConnectTimeout)
+            && !self.upstream.fixed_connect
+            && !self.another_region_serves()
+            && owed.permit().is_some_and(may_recover)
     }
 
     /// Waits for a retry and finds its place, if one is allowed.

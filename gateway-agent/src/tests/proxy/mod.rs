@@ -31,6 +31,7 @@ mod room;
 mod routing;
 mod siblings;
 mod silent;
+mod stall;
 mod standing;
 mod steering;
 mod streams;

@@ -210,6 +210,12 @@ impl Rig {
         self.shut(region, reason, until, Vec::new());
     }
 
+    /// As if region `r` had answered a request just before the agent started.
+    pub(super) fn has_answered(&self) {
+        let start = Clock::new().now();
+        self.backend("r").cells[0].answered(start - Duration::from_millis(10));
+    }
+
     /// Lets a region have one trial.
     pub(super) fn grant_trial(&self, region: &str) -> Arc<Lease> {
         let (start, long) = (Timestamp::default(), Duration::from_secs(1 << 32));

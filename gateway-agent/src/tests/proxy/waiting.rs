@@ -107,3 +107,12 @@ async fn a_time_for_connections_that_the_file_sets_is_obeyed() {
         rig.settled(Tally::Connect).await;
     }
 }
+
+#[tokio::test]
+async fn a_caller_that_leaves_while_packets_are_lost_is_no_failure() {
+    let (_listener, address, _filler) = black_hole().await;
+    let rig = Rig::in_front_of(address, "");
+    rig.has_answered();
+    drop(post(&rig).await);
+    rig.settled(Tally::ClientGone).await;
+}
