@@ -97,12 +97,8 @@ async fn less_capacity(capacity: u32, throttle: bool) -> (Vec<usize>, Fleet) {
         .service("pay", &[("us-east", backend.address())])
         .breaker("overload_throttle", throttle)
         .breaker("open_duration", "2s")
-        .breaker("ramp_duration", "2s");
-    // As a breaker without a throttle is usually set.
-    let file = match throttle {
-        true => file,
-        false => file.breaker("failure_rate_threshold", "50%"),
-    };
+        // A ramp that failures keep cutting would meter the backend, too.
+        .breaker("ramp_duration", if throttle { "2s" } else { "0s" });
     let fleet = Fleet::start(&file, 3).await.expect("a fleet");
     let traffic = Load {
         pacing: Pacing::Even,
