@@ -80,7 +80,11 @@ pub fn queue(queue: &QueueState) -> String {
         let _ = write!(text, ", callers leave after {}", seconds(patience));
     }
     let (served, wanted) = (rate(queue.served), rate(queue.wanted));
-    text + &format!("; it serves {served} of {wanted} a second")
+    let _ = write!(text, "; it serves {served} of {wanted} a second");
+    if queue.held >= 1.0 {
+        let _ = write!(text, ", and agents hold {:.0} until it answers", queue.held);
+    }
+    text
 }
 
 fn seconds(seconds: f64) -> String {

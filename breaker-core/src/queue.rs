@@ -60,6 +60,8 @@ pub struct QueueState {
     pub served: f64,
     /// Requests that wait for an answer, as a number.
     pub waiting: f64,
+    /// Requests that wait at agents until it answers again, as a number.
+    pub held: f64,
     /// The share of the latest requests that ended without an answer.
     pub leaving: f64,
     /// Mean wait of the latest answers; since the last one, if that is longer and requests wait.
@@ -121,6 +123,7 @@ impl QueueState {
             wanted: self.wanted * factor,
             served: self.served * factor,
             waiting: self.waiting * factor,
+            held: self.held * factor,
             usual_rate: self.usual_rate * factor,
             ..self
         }
@@ -250,6 +253,7 @@ impl QueueMonitor {
             wanted: self.wanted.get(),
             served: self.served.get(),
             waiting: waits.in_flight as f64,
+            held: waits.held as f64,
             leaving: self.leaving.get(),
             growth: self.growth.get(),
             latency: mean(self.latest.iter().copied()).max(silent),

@@ -153,6 +153,12 @@ fn explain_says_how_long_requests_and_callers_wait() {
 }
 
 #[test]
+fn explain_says_how_many_requests_are_held_during_a_stall() {
+    let text = output("replay storm lasts=10 end=25");
+    assert!(text.contains(" a second, and agents hold "), "{text}");
+}
+
+#[test]
 fn agents_go_on_while_the_control_plane_is_away_and_connect_again() {
     let (stage, log) = (stage("away lasts=10 warm=2 end=20"), Log::default());
     let run = Rampmeter.simulate(&stage, Some(&log)).unwrap();

@@ -18,6 +18,8 @@ const WITNESSED_FOR: Duration = Duration::from_secs(2);
 pub(super) struct AgentWaits {
     /// Ages of its requests that wait.
     waiting: Ages,
+    /// Requests that it holds.
+    held: u32,
     /// Its longest recent wait, and until when that counts.
     longest: (Duration, Timestamp),
 }
@@ -65,6 +67,7 @@ impl AgentWaits {
         sum.answered.merge(&new.answered);
         sum.left.merge(&new.left);
         self.waiting = new.waiting;
+        self.held = kept(waits.map_or(0, |waits| waits.held.into()));
     }
 }
 
@@ -76,6 +79,7 @@ impl BackendFigures {
         let has_waited = |agent: &&AgentFigures| !agent.waits.longest.0.is_zero();
         for agent in self.agents.values().filter(has_waited) {
             waits.in_flight += agent.waiting;
+            waits.held += u64::from(agent.waits.held);
             waits.waiting.merge(&agent.waits.waiting);
             let own = Some(agent.waits.longest.0);
             longest = [longest[0].max(own), longest[1].max(longest[0].min(own))];

@@ -279,6 +279,15 @@ fn requests(control: &Control, page: &mut Page) {
     page.each(
         control,
         (
+            "rampmeter_agent_held",
+            "gauge",
+            "Requests that wait until a throttled backend answers again.",
+        ),
+        |w| w.backend.live.stall.held(),
+    );
+    page.each(
+        control,
+        (
             "rampmeter_agent_tunnels",
             "gauge",
             "Requests in flight that have switched protocols: WebSocket and others.",

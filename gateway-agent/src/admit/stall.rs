@@ -41,7 +41,6 @@ impl Stall {
     }
 
     /// Requests that are held now.
-    #[cfg(test)]
     pub(crate) fn held(&self) -> u32 {
         self.held.load(Relaxed)
     }

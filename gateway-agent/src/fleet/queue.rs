@@ -90,6 +90,7 @@ impl LocalQueue {
         report.failed = waits.failed.counts().to_vec();
         report.deadlines = waits.deadlines.counts().to_vec();
         report.waiting = waits.waiting.counts().to_vec();
+        report.held = backend.live.stall.held();
         report
     }
 }
