@@ -182,6 +182,9 @@ mod tests {
 
     use super::*;
 
+    /// Keeps one test's files out of another's count.
+    static OPENS_FILES: Mutex<()> = Mutex::new(());
+
     fn value(page: &str, name: &str) -> f64 {
         let mut lines = page.lines();
         let value = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
@@ -192,6 +195,7 @@ mod tests {
     #[test]
     fn few_open_files_are_counted_at_once_and_many_on_another_thread() {
         static MANY: LastCount = LastCount::new();
+        let _turn = OPENS_FILES.lock();
         let _files: Vec<_> = (0..50)
             .map(|_| fs::File::open("/proc/self/stat").expect("it is there"))
             .collect();
@@ -212,6 +216,7 @@ mod tests {
 
     #[test]
     fn this_process_shows_what_it_uses() {
+        let _turn = OPENS_FILES.lock();
         let before = metrics();
         let files: Vec<_> = (0..50)
             .map(|_| fs::File::open("/proc/self/stat").expect("it is there"))
