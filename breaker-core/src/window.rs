@@ -267,15 +267,16 @@ impl Window {
             self.slots.pop_back();
         }
         let (expired, merging) = ((now - keep).as_millis(), (now - FINE).as_millis());
-        let old = self
-            .slots
-            .partition_point(|slot| end(slot.index) <= merging);
-        let mut kept = 0;
-        for read in 0..old {
+        let ended_by = |at: u64| move |slot: &Slot| end(slot.index) <= at;
+        let gone = self.slots.partition_point(ended_by(expired.min(merging)));
+        self.slots.drain(..gone);
+        let old = self.slots.partition_point(ended_by(merging));
+        // Earlier calls have merged most of them.
+        let is_merged = |slot: &&Slot| slot.index.is_multiple_of(MERGED);
+        let merged = self.slots.range(..old).take_while(is_merged).count();
+        let mut kept = merged;
+        for read in merged..old {
             let mut slot = self.slots[read];
-            if end(slot.index) <= expired {
-                continue;
-            }
             slot.index = slot.index / MERGED * MERGED;
             if kept > 0 && self.slots[kept - 1].index == slot.index {
                 self.slots[kept - 1].add(slot);
@@ -350,11 +351,10 @@ impl Window {
     /// The same with what was overdue.
     pub fn seen_since(&self, since: Timestamp) -> Seen {
         let first = first_slot(since);
-        let mut total = Seen::default();
-        for (_, seen) in self.seen().rev().take_while(|(i, _)| *i >= first) {
-            total += seen;
-        }
-        total
+        let from = self.slots.partition_point(|slot| slot.index < first);
+        // A slot's counts have 32 bits, so these sums need not saturate.
+        let add = |total: Seen, slot: &Slot| total.zip(slot.seen(), u64::wrapping_add);
+        self.slots.range(from..).fold(Seen::default(), add)
     }
 
     /// Whether any outcome was bad.
