@@ -19,6 +19,7 @@
 //! simulators all drive it so. They differ only in what they observe: a rule whose observations are
 //! missing does nothing.
 
+mod in_flight;
 mod look;
 mod observations;
 mod outage;
@@ -62,6 +63,7 @@ pub struct Controller {
     queue: Option<Box<QueueMonitor>>,
     limiter: Limiter,
     refusals: refusals::Refusals,
+    in_flight: in_flight::InFlight,
     /// When the first circuit that is not CLOSED opened.
     down_since: Option<Timestamp>,
     /// HALF_OPEN circuits without demand, and since when.

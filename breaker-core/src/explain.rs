@@ -82,7 +82,7 @@ pub fn queue(queue: &QueueState) -> String {
     let (served, wanted) = (rate(queue.served), rate(queue.wanted));
     let _ = write!(text, "; it serves {served} of {wanted} a second");
     if queue.held >= 1.0 {
-        let _ = write!(text, ", and agents hold {:.0} until it answers", queue.held);
+        let _ = write!(text, ", and agents hold {:.0} more", queue.held);
     }
     text
 }

@@ -44,6 +44,9 @@ const WHILE_FULL: f64 = 0.05;
 /// Requests in flight that chance explains.
 const BY_CHANCE: f64 = 5.0;
 
+/// A new request waits at most so many times as long as the latest quick answers did.
+const OVERTAKES: f64 = 4.0;
+
 /// A crowd's queue shows within this time.
 const CROWDED_FOR: Duration = Duration::from_secs(2);
 
@@ -60,7 +63,7 @@ pub struct QueueState {
     pub served: f64,
     /// Requests that wait for an answer, as a number.
     pub waiting: f64,
-    /// Requests that wait at agents until it answers again, as a number.
+    /// Requests that its throttle has not admitted, and that wait at agents, as a number.
     pub held: f64,
     /// The share of the latest requests that ended without an answer.
     pub leaving: f64,
@@ -83,10 +86,10 @@ pub struct QueueState {
     /// Requests in flight for each one a second while there is no queue: how long they stay,
     /// whether they are answered or not. 0: not known.
     pub stay: f64,
-    /// How fast the requests in flight become more; negative: fewer.
-    pub(crate) growth: f64,
     /// The wait of the newest request that has waited much longer than failures take.
     pub(crate) outlasts_failures: Option<f64>,
+    /// It is asked for more than usual.
+    is_in_demand: bool,
     /// Requests that it serves while there is no queue.
     usual_rate: f64,
     /// The highest `latency` since its answers were last as quick as usual.
@@ -129,9 +132,26 @@ impl QueueState {
         }
     }
 
-    /// Whether it serves about as many requests as usual, or more.
-    fn keeps_pace(&self) -> bool {
-        self.served >= 0.8 * self.usual_rate
+    /// Requests a second that leave its queue, answered or not. Callers that leave at the end of a
+    /// long queue make it no quicker, so they count for half at most.
+    fn outflow(&self) -> f64 {
+        self.served / (1.0 - self.leaving.min(0.5))
+    }
+
+    /// Requests that a new one waits for. Not all that wait, if quick answers overtake them.
+    fn ahead(&self) -> f64 {
+        match self.is_answering {
+            true => self.waiting.min(OVERTAKES * self.delay * self.served),
+            false => self.waiting,
+        }
+    }
+
+    /// The share of the demand that makes `part` of what it serves; 0 while it is silent.
+    fn share_to_serve(&self, part: f64) -> f64 {
+        match self.is_answering {
+            true => part * self.served / self.wanted,
+            false => 0.0,
+        }
     }
 }
 
@@ -143,7 +163,6 @@ pub struct QueueMonitor {
     wanted: Mean,
     served: Mean,
     leaving: Mean,
-    growth: Mean,
     /// Waits of the latest answers.
     latest: [f32; BUCKETS],
     patience: Patience,
@@ -172,7 +191,6 @@ impl QueueMonitor {
             wanted: Mean::default(),
             served: Mean::default(),
             leaving: Mean::default(),
-            growth: Mean::default(),
             latest: [0.0; BUCKETS],
             patience: Patience::default(),
             fails_within: None,
@@ -207,8 +225,6 @@ impl QueueMonitor {
         let mut gave_up = waits.left.longer_than(self.usual_latency.get());
         let (answered, left) = (waits.answered.total() as f64, gave_up.total() as f64);
         self.wanted.add_rate(waits.wanted as f64, passed, SAMPLE.1);
-        let grown = waits.in_flight as f64 - self.state.waiting;
-        self.growth.add(grown, passed, (-passed / SAMPLE.1).exp());
         // A long queue changes slowly, and its length needs a precise rate.
         let span = SAMPLE.1.max(self.state.delay / 2.0);
         self.served.add_rate(answered, passed, span);
@@ -255,7 +271,6 @@ impl QueueMonitor {
             waiting: waits.in_flight as f64,
             held: waits.held as f64,
             leaving: self.leaving.get(),
-            growth: self.growth.get(),
             latency: mean(self.latest.iter().copied()).max(silent),
             usual,
             delay: quick.unwrap_or_default().max(silent),
@@ -274,8 +289,8 @@ impl QueueMonitor {
         };
         let within = |at: Option<Timestamp>, span| at.is_some_and(|at| now.since(at) < span);
         let chance = 1.5 / self.wanted.sum.max(1.0).sqrt();
-        let is_crowded = state.wanted > (1.1 + chance) * state.usual_rate && state.keeps_pace();
-        if is_crowded {
+        state.is_in_demand = state.wanted > (1.1 + chance) * state.usual_rate;
+        if state.is_in_demand && state.served >= 0.8 * state.usual_rate {
             self.crowded_at = Some(now);
         }
         let backed_up = state.waiting - BY_CHANCE > state.wanted * (2.0 * state.stay + NOISE);
@@ -405,4 +420,6 @@ pub struct Elsewhere {
     pub patience: Option<f64>,
     /// How long requests [`stay`](QueueState::stay) in another region.
     pub stay: f64,
+    /// One of them is limited, so this backend may be getting its callers.
+    pub sends_callers: bool,
 }

@@ -56,6 +56,9 @@ enum Command {
         /// How many of the worst to list
         #[arg(long, default_value_t = 10)]
         worst: usize,
+        /// Skips worlds whose fleet file sets `capacity_rps`
+        #[arg(long)]
+        defaults: bool,
     },
     /// Shows one world: a timeline, and the reasons of control plane and agents
     Replay(One),
@@ -112,9 +115,11 @@ impl Command {
                 count,
                 first,
                 worst,
+                defaults,
             } => {
-                let seeds = (u64::from(first)..).take(count as usize);
-                let compared = compare(&seeds.map(World::draw).collect::<Vec<_>>())?;
+                let worlds = (u64::from(first)..).map(World::draw);
+                let worlds = worlds.filter(|world| !(defaults && world.tell));
+                let compared = compare(&Vec::from_iter(worlds.take(count as usize)))?;
                 report::summary(out, &compared, worst, COMMAND)?;
             }
             Self::Replay(one) => {

@@ -114,12 +114,36 @@ fn no_rule_misfires_in_the_worlds_that_need_it() {
         (100_071, "a queue outlasts its crowd, and callers stay"),
         (400_227, "one caller's 429s are most of the traffic"),
         (400_393, "slow answers beside quick 503s"),
+        (400_703, "a hang's callers overrun a small region"),
+        (520_081, "a crowd would follow its region's opening"),
+        (520_097, "three callers get 429 for 40 % of their calls"),
+        (520_137, "a crowd ends during a test of the throttle"),
+        (520_536, "half get 503 whatever the load, and retry"),
+        (520_617, "a pause would open a region"),
     ];
-    let drawn = worlds.map(|(seed, _)| World::draw(seed));
+    let by_default = |seed| World {
+        tell: false,
+        ..World::draw(seed)
+    };
+    let drawn = worlds.map(|(seed, _)| by_default(seed));
     let compared = compare::all(&drawn, |_| {}).unwrap();
     for (run, (seed, what)) in compared.iter().zip(worlds) {
         assert!(run.lead() > -12.0, "{seed}, {what}: {:.1}", run.lead());
     }
+}
+
+#[test]
+fn requests_stay_in_a_slow_region_if_the_other_is_no_quicker() {
+    let world = "cold regions=2 far=0.3 requests=fixed times=4 lasts=40";
+    let score = score(Rampmeter, world);
+    assert!(score.moved < 15.0 && score.p50 < 100.0, "{score:?}");
+}
+
+#[test]
+fn callers_that_wait_long_without_any_answer_are_not_throttled() {
+    let world = "hole agents=2 deadline=10 lasts=35 end=60";
+    let [ours, plain] = [Rampmeter, Plain].map(|side| score(side, world));
+    assert!(ours.good >= plain.good - 2.0, "{ours:?}, {plain:?}");
 }
 
 #[test]

@@ -4,12 +4,12 @@ use std::{collections::VecDeque, time::Duration};
 
 use super::{
     Controller, Observations, Surroundings,
-    refusals::{Figures, Refusals, with_growth},
+    refusals::{Figures, Refusals},
     schedule, trials,
 };
 use crate::{
     breaker::{Breaker, Happening, Input, StateName, Step},
-    evidence::TripReason,
+    evidence::{Evidence, TripReason},
     ids::PopId,
     policy::BreakerPolicy,
     queue::{Limiter, QueueMonitor, QueueState, Terms},
@@ -295,7 +295,23 @@ impl<'a> Look<'a> {
             verdict.pops.clear();
             verdict.fleet &= sees_fleet;
         }
+        if self.policy.is_alone && self.takes_requests(&verdict.evidence) {
+            verdict.pops.clear();
+            verdict.fleet = false;
+        }
         verdict
+    }
+
+    /// Whether failures reach their threshold only among the requests that have ended, as errors come
+    /// at once and answers late.
+    fn takes_requests(&self, evidence: &Evidence) -> bool {
+        let score = &evidence.overall;
+        let grown = self.controller.in_flight.grown_since(score.onset).max(0);
+        let sent = score.requests as f64 + grown as f64;
+        evidence.rule != TripReason::SlowCallRate
+            && self.queue().outlasts_failures.is_some()
+            && grown > 0
+            && (score.bad as f64) < evidence.intolerable * sent
     }
 
     fn queue(&self) -> QueueState {
@@ -304,7 +320,15 @@ impl<'a> Look<'a> {
 
     /// Returns the share of the demand that the queue has room for.
     fn measure_queue(&mut self, breaker: &Breaker, now: Timestamp) -> f64 {
-        let Controller { queue, limiter, .. } = &mut *self.controller;
+        let Controller {
+            queue,
+            limiter,
+            in_flight,
+            ..
+        } = &mut *self.controller;
+        if let Some(queue) = self.observed.queue {
+            in_flight.record(queue.waiting as u64, now);
+        }
         let waits = self.observed.waits;
         let Some(waits) = waits.filter(|waits| queue.is_some() || waits.wanted > 0) else {
             return 1.0;
@@ -312,6 +336,7 @@ impl<'a> Look<'a> {
         let queue = queue.get_or_insert_with(|| Box::new(QueueMonitor::new(now)));
         queue.expect(self.observed.elsewhere.stay);
         queue.observe(waits, now);
+        in_flight.record(waits.in_flight, now);
         if breaker.fleet.state() != StateName::Closed {
             *limiter = Limiter::default();
             return 1.0;
@@ -334,12 +359,13 @@ impl<'a> Look<'a> {
             self.controller.refusals = Refusals::Free;
             return Some(load);
         }
+        let in_flight = &self.controller.in_flight;
         let figures = Figures {
             view: self.observed.view,
             metered: self.observed.metered?,
             suspects,
-            load: with_growth(load, self.queue().growth),
-            growth: self.queue().growth,
+            load: in_flight.as_sent(load, now),
+            in_flight,
             now,
         };
         let admission = breaker.throttle.map_or(1.0, |held| held.admission);

@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
+use super::in_flight::InFlight;
 use crate::{
     accused::{self, Accused, AccusedKind},
     evidence::Suspect,
-    throttle::{LONGEST, Load, MARGIN, SPACING},
+    throttle::{Load, MARGIN, SPACING},
     time::Timestamp,
     vantage::FleetView,
     window::{Counts, Window, slot_start},
@@ -18,16 +19,22 @@ use crate::{
 /// callers than it serves before its effect is known.
 const START: (f64, u64) = (0.2, 20);
 
+/// So many URLs or callers are a few.
+const FEW: usize = 6;
+
 /// Time until reports show a cut; also the step in which spans are chosen.
 const LAG: Duration = Duration::from_millis(400);
 
 /// Evidence that decides a test, in nats.
 const DECIDES: f64 = 3.0;
 
+/// A test takes no longer than this once the cut shows, however few requests there are.
+const LONGEST_TEST: Duration = Duration::from_millis(1500);
+
 /// A cut after which it serves less than this share of what it did fails its test.
 const HELD: f64 = 0.85;
 
-/// A throttle under which it serves less than this share of what it did ends, and is tested anew.
+/// A throttle under which it serves less than this share of what it did ends, whatever its test said.
 const LOST: f64 = 0.6;
 
 /// After a first failed test, and after later ones, the same demand is not metered for this long. The
@@ -46,13 +53,13 @@ pub(super) enum Refusals {
         before: Before,
     },
     /// Load was the cause, and it has served so many requests a second since.
-    Metered { accepted: f64 },
+    Metered { accepted: f64, before: Before },
     /// Load was not the cause at this demand, in requests a second.
     Paused { until: Timestamp, wanted: f64 },
 }
 
 /// A backend before a cut.
-#[derive(Debug, Clone, Copy, PartialEq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Before {
     /// The share that it refused.
     refused: f64,
@@ -69,21 +76,8 @@ pub(super) struct Figures<'a> {
     pub(super) suspects: &'a [Suspect],
     /// Over the throttle's own span.
     pub(super) load: Load,
-    /// See [`with_growth`].
-    pub(super) growth: f64,
+    pub(super) in_flight: &'a InFlight,
     pub(super) now: Timestamp,
-}
-
-/// The load by requests that were sent, from those that have `ended` and the `growth` a second of those
-/// in flight. Refusals come at once and answers late, so ended requests would flatter every cut.
-pub(super) fn with_growth(ended: Load, growth: f64) -> Load {
-    let more = (growth * ended.span.as_secs_f64()).max(-(ended.accepted as f64)) as i64;
-    Load {
-        wanted: ended.wanted.saturating_add_signed(more),
-        tried: ended.tried.saturating_add_signed(more),
-        accepted: ended.accepted.saturating_add_signed(more),
-        ..ended
-    }
 }
 
 impl Figures<'_> {
@@ -94,7 +88,7 @@ impl Figures<'_> {
             span: self.now.since(from),
             ..Load::since(self.view, self.metered, self.suspects, from)
         };
-        with_growth(ended, self.growth)
+        self.in_flight.as_sent(ended, self.now)
     }
 
     /// The shortest recent span of which `is_enough` holds.
@@ -125,17 +119,19 @@ impl Figures<'_> {
         !self.belongs_to_few(AccusedKind::Url) && !self.belongs_to_few(AccusedKind::Caller)
     }
 
-    /// Whether a few URLs or callers are mostly refused, and the others fare clearly better.
+    /// Whether the others fare clearly better than the few URLs or callers with most refusals.
     fn belongs_to_few(&self, kind: AccusedKind) -> bool {
         let mut accused = Vec::new();
         for pop in &self.view.pops {
             accused::merge(&mut accused, &pop.accused);
         }
-        let is_refused = |one: &Accused| {
-            let own = one.window.total_since(Timestamp::default());
-            own.overloads > 1 && 2 * own.overloads > own.requests
-        };
-        accused.retain(|one| one.kind == kind && is_refused(one));
+        let refusals = |one: &Accused| one.window.total_since(Timestamp::default()).overloads;
+        accused.retain(|one| one.kind == kind && refusals(one) > 1);
+        accused.sort_by_cached_key(|one| std::cmp::Reverse(refusals(one)));
+        (1..=accused.len().min(FEW)).any(|few| self.others_fare_better(&accused[..few]))
+    }
+
+    fn others_fare_better(&self, accused: &[Accused]) -> bool {
         // Their requests are counted from their first refusal on.
         let first = accused.iter().filter_map(|one| one.window.slots().next());
         let first = first.map(|(slot, _)| slot_start(slot)).min();
@@ -168,20 +164,17 @@ impl Refusals {
                 let cut_at = cut_at.unwrap_or(now);
                 let after = figures.since(cut_at + before.settles_in());
                 let accepted = after.per_second(after.accepted);
-                let paused = Self::Paused {
-                    until: now + before.pause,
-                    wanted: after.per_second(after.wanted),
-                };
-                *self = match before.helps(&after) {
-                    None if now.since(cut_at) < LONGEST => {
+                let paused = Self::paused(now + before.pause, &after);
+                *self = match before.helps(&after, now.since(cut_at)) {
+                    None => {
                         let cut_at = Some(cut_at);
                         *self = Self::Testing { cut_at, before };
                         return None;
                     }
-                    Some(true) => Self::Metered { accepted },
+                    Some(true) => Self::Metered { accepted, before },
                     _ if !figures.is_of_all() => paused,
                     // Refusing has eaten more of its capacity meanwhile, so the cut was too small to tell.
-                    _ if HELD * after.refused() > before.refused => {
+                    _ if before.has_worsened(&after) => {
                         return self.cut(after, accepted);
                     }
                     _ if accepted >= HELD * before.accepted => {
@@ -191,13 +184,19 @@ impl Refusals {
                 };
                 self.load(admission, figures)
             }
-            Self::Metered { accepted } if is_cut && accepted_now < LOST * accepted => {
-                Some(not_by_load)
-            }
-            Self::Metered { accepted } if is_cut => {
+            Self::Metered { accepted, before } if is_cut => {
+                // The test may have passed by chance.
+                let is_unchanged = figures.load.refused() >= HELD * before.refused;
+                if is_unchanged && accepted_now < LOST * before.accepted {
+                    *self = Self::paused(now + before.pause, &figures.load);
+                    return Some(not_by_load);
+                }
+                if accepted_now < LOST * accepted {
+                    return Some(not_by_load);
+                }
                 // It follows a rise slowly, as rates of a second scatter.
                 let accepted = accepted + (accepted_now - accepted).max(0.0) / 50.0;
-                *self = Self::Metered { accepted };
+                *self = Self::Metered { accepted, before };
                 Some(figures.calm().unwrap_or(figures.load))
             }
             Self::Paused { until, wanted }
@@ -207,7 +206,10 @@ impl Refusals {
             }
             // Another replica has metered it so far.
             Self::Free if is_cut => {
-                *self = Self::Metered { accepted: 0.0 };
+                *self = Self::Metered {
+                    accepted: 0.0,
+                    before: Before::default(),
+                };
                 Some(figures.load)
             }
             _ => match figures.overload() {
@@ -218,6 +220,11 @@ impl Refusals {
                 }
             },
         }
+    }
+
+    fn paused(until: Timestamp, load: &Load) -> Self {
+        let wanted = load.per_second(load.wanted);
+        Self::Paused { until, wanted }
     }
 
     fn cut(&mut self, load: Load, accepted: f64) -> Option<Load> {
@@ -245,12 +252,23 @@ impl Before {
         LAG.div_f64((1.0 - self.refused).max(0.25))
     }
 
-    /// Whether the share of refusals has fallen since; `None`: it is not known yet.
-    fn helps(&self, after: &Load) -> Option<bool> {
-        let unchanged = self.refused.clamp(0.01, 0.95);
-        let fallen = (unchanged / 2.0).min(2.0 * (MARGIN - 1.0));
-        let nats = after.overloads() as f64 * (fallen / unchanged).ln()
-            + after.accepted as f64 * ((1.0 - fallen) / (1.0 - unchanged)).ln();
-        (nats.abs() >= DECIDES && after.span >= LAG).then_some(nats > 0.0)
+    /// Whether the share of refusals has fallen since a cut of this age; `None`: it is not known yet.
+    fn helps(&self, after: &Load, age: Duration) -> Option<bool> {
+        let fallen = (self.refused / 2.0).min(2.0 * (MARGIN - 1.0));
+        let nats = self.nats_for(fallen, after);
+        let is_known = nats.abs() >= DECIDES && after.span >= LAG;
+        (is_known || age > self.settles_in() + LONGEST_TEST).then_some(nats >= 0.0)
+    }
+
+    /// Whether the share of refusals has risen by more than chance explains.
+    fn has_worsened(&self, after: &Load) -> bool {
+        HELD * after.refused() > self.refused && self.nats_for(after.refused(), after) >= DECIDES
+    }
+
+    /// How much better this share of refusals explains a load than the share before does.
+    fn nats_for(&self, refused: f64, load: &Load) -> f64 {
+        let (now, before) = (refused.clamp(0.01, 0.99), self.refused.clamp(0.01, 0.95));
+        load.overloads() as f64 * (now / before).ln()
+            + load.accepted as f64 * ((1.0 - now) / (1.0 - before)).ln()
     }
 }

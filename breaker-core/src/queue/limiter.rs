@@ -34,6 +34,13 @@ const CAPACITY_SPAN: f64 = 1.5;
 /// So many requests may always be in flight.
 const FEW: f64 = 2.0;
 
+/// A backend that answers gets at least this share of what it serves, so that a fifth of its answers
+/// shows how long new requests take.
+const KEPT_BUSY: f64 = 0.3;
+
+/// A region keeps at least this share of what it serves of a crowd.
+const KEPT_HOME: f64 = 0.7;
+
 /// The least share: its answers show when the backend has room again.
 const FLOOR: f64 = 0.02;
 
@@ -45,8 +52,6 @@ pub(crate) struct Limiter {
     capacity: f64,
     /// A wait in seconds that less load did not shorten.
     tolerated: f64,
-    /// It served as many as ever while its queue grew.
-    is_outgrown: bool,
     /// Since when most callers leave.
     leaving_since: Option<Timestamp>,
     at: Timestamp,
@@ -87,7 +92,7 @@ impl Limiter {
         let queue = monitor.state();
         let patience = queue.patience.or(terms.elsewhere.patience);
         let limit = longest_wait(&queue, patience, terms.latency_target);
-        self.follow(&queue, limit, now);
+        self.follow(&queue, now);
         let limit = limit.max(self.tolerated);
         // Beyond the limit some requests are late, beyond this most are.
         let late = match (terms.latency_target, terms.mix.shares()[Priority::Low]) {
@@ -95,7 +100,7 @@ impl Limiter {
             _ => limit,
         };
         let is_long =
-            queue.delay > self.tolerated.max(limit / 2.0) && queue.waiting > queue.served * late;
+            queue.delay > self.tolerated.max(limit / 2.0) && queue.waiting > queue.outflow() * late;
         let is_late = is_long && self.is_late(&queue, patience, terms, now);
         self.state = match self.state {
             State::Free if is_late => self.limited(&queue, now),
@@ -122,7 +127,9 @@ impl Limiter {
         let queue = monitor.state();
         let in_time = match self.state {
             State::Free => 1.0,
-            State::Limited { .. } => by_priority(&queue, limit, terms.mix),
+            State::Limited { .. } => {
+                by_priority(&queue, limit, terms.mix).max(queue.share_to_serve(KEPT_BUSY))
+            }
             // More requests would lengthen the drain, fewer would show its end later.
             State::Draining { abandoned } => {
                 self.capacity / (FEW + abandoned).sqrt() / queue.wanted
@@ -136,7 +143,7 @@ impl Limiter {
         }
     }
 
-    fn follow(&mut self, queue: &QueueState, limit: f64, now: Timestamp) {
+    fn follow(&mut self, queue: &QueueState, now: Timestamp) {
         let passed = now.since(std::mem::replace(&mut self.at, now));
         if !queue.is_slow() && self.state == State::Free {
             self.capacity = queue.served.max(queue.usual_rate);
@@ -145,9 +152,6 @@ impl Limiter {
             self.capacity = self.capacity * kept + queue.served * (1.0 - kept);
         }
         self.tolerated = self.tolerated.min(2.0 * queue.latency);
-        let grows = queue.keeps_pace() && queue.wanted > 1.1 * queue.served;
-        let waited = queue.delay > limit / 2.0 && queue.is_answering;
-        self.is_outgrown = queue.is_slow() && (self.is_outgrown || (grows && waited));
         self.leaving_since = (queue.leaving > 0.5).then(|| self.leaving_since.unwrap_or(now));
     }
 
@@ -179,9 +183,9 @@ impl Limiter {
         let starved = patience.zip(starved_for).is_some_and(|(patience, since)| {
             patience < LONG_POLL && since.as_secs_f64() >= patience && queue.leaving > 0.75
         });
-        let is_by_load = self.is_outgrown || queue.is_crowded;
-        (queue.is_slow() && (starved || (is_by_load && queue.is_answering)))
-            || terms.latency_target.is_some()
+        let is_by_load = (queue.is_crowded && queue.is_answering)
+            || (queue.is_in_demand && terms.elsewhere.sends_callers);
+        (queue.is_slow() && (starved || is_by_load)) || terms.latency_target.is_some()
     }
 
     /// Ends a limit that shortens no wait, or that has no queue to shorten.
@@ -227,7 +231,7 @@ fn longest_wait(queue: &QueueState, patience: Option<f64>, target: Option<Durati
 
 /// The share of the demand that brings the wait to `limit`; above 1 if there is room for more.
 fn share_for(queue: &QueueState, limit: f64) -> f64 {
-    let room = (queue.served * limit).max(FEW) - queue.waiting;
+    let room = (queue.outflow() * limit).max(FEW) - queue.ahead();
     (queue.served + room / (limit / 2.0).max(1.0)) / queue.wanted
 }
 
@@ -240,8 +244,15 @@ fn by_priority(queue: &QueueState, limit: f64, mix: Mix) -> f64 {
 /// The share that stays when the rest would be answered sooner in another region.
 fn kept_home(queue: &QueueState, elsewhere: Elsewhere) -> f64 {
     let limit = 2.0 * queue.usual + WORTH_MOVING + elsewhere.excess;
+    // A whole crowd would only overrun the next region.
+    let least = match queue.is_crowded {
+        true => queue.share_to_serve(KEPT_HOME),
+        false => 0.0,
+    };
     match elsewhere.room > 0.0 && queue.is_slow() && queue.delay > limit / 2.0 {
-        true => share_for(queue, limit).max(1.0 - elsewhere.room / queue.wanted),
+        true => share_for(queue, limit)
+            .max(least)
+            .max(1.0 - elsewhere.room / queue.wanted),
         false => 1.0,
     }
 }

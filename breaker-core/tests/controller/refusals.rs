@@ -20,8 +20,8 @@ fn refusals_that_do_not_fall_with_load_cost_others_a_moment_at_most() {
         let mut backend = Loaded::new();
         backend.sheds_every = every;
         let got = backend.run(25);
-        // Two tests, of 30 each.
-        assert!(got.refused <= 60, "every {every}: {got:?}");
+        // Two tests, of 35 each.
+        assert!(got.refused <= 70, "every {every}: {got:?}");
         assert_eq!(backend.breaker.throttle, None);
     }
 }

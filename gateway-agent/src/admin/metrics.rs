@@ -281,7 +281,7 @@ fn requests(control: &Control, page: &mut Page) {
         (
             "rampmeter_agent_held",
             "gauge",
-            "Requests that wait until a throttled backend answers again.",
+            "Requests that a throttle has not admitted, and that wait at the agent.",
         ),
         |w| w.backend.live.stall.held(),
     );

@@ -414,7 +414,7 @@ impl Asking<'_> {
 pub(super) fn refused(backend: &Backend, turned: Turned, now: Timestamp) -> Denied {
     let may_wait = match turned.reason {
         RefusalReason::Limit => backend.live.queue.is_on(),
-        RefusalReason::Throttle => backend.live.is_stalled(now),
+        RefusalReason::Throttle => backend.live.may_hold(now),
         _ => false,
     };
     match may_wait {

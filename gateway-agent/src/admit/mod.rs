@@ -19,6 +19,7 @@ mod readmit;
 pub mod recorder;
 pub mod refusal;
 mod regions;
+pub(crate) mod repeats;
 pub mod rule;
 pub mod service;
 mod shed_order;

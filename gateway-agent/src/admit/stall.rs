@@ -1,7 +1,9 @@
-//! Requests that wait at the agent while their throttled backend answers nobody.
+//! Requests that a throttle does not admit, and that wait at the agent where a quick refusal would fail
+//! callers whom a plain proxy serves.
 //!
-//! Sending them would leave the backend with work for callers that have left. Refusing them would fail
-//! those that a plain proxy serves when the stall ends. So they are held until it answers again.
+//! * While the backend answers nobody, all are held until it answers again.
+//! * While it has a queue, a caller's retry is held for as long as that queue takes. Refusals would use up
+//!   its retries within a second.
 
 use std::{
     sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
@@ -18,6 +20,7 @@ use crate::admit::{
     permit::Permit,
     recorder::Tally,
     refusal::{Denied, Refusal, RefusalReason},
+    repeats::{Fingerprint, Repeats},
     service::{Service, ServiceCell, Wish},
 };
 
@@ -31,6 +34,9 @@ pub(crate) struct Stall {
     left_ms: AtomicU64,
     /// Requests are held until so many milliseconds after its last answer.
     longest_ms: AtomicU64,
+    /// How long requests spend in its queue, in milliseconds.
+    queued_ms: AtomicU64,
+    repeats: Repeats,
     held: AtomicU32,
 }
 
@@ -38,6 +44,17 @@ impl Stall {
     /// Sets how long after its last answer a backend counts as dead. Zero holds no request.
     pub(crate) fn configure(&self, longest: Duration) {
         self.longest_ms.store(longest.as_millis() as u64, Relaxed);
+    }
+
+    /// Sets how many seconds requests spend in the backend's queue.
+    pub(crate) fn set_queued(&self, seconds: f64) {
+        self.queued_ms.store((seconds * 1e3) as u64, Relaxed);
+    }
+
+    /// How long a retry is held.
+    fn retry_waits(&self) -> Duration {
+        let longest = self.longest_ms.load(Relaxed);
+        Duration::from_millis(self.queued_ms.load(Relaxed).min(longest))
     }
 
     /// Requests that are held now.
@@ -53,8 +70,17 @@ impl Stall {
 }
 
 impl Live {
+    /// Whether a request that its throttle does not admit may be held.
+    pub(crate) fn may_hold(&self, now: Timestamp) -> bool {
+        self.is_stalled(now) || !self.stall.retry_waits().is_zero()
+    }
+
+    fn is_throttled(&self) -> bool {
+        self.stance.load().throttle().is_some()
+    }
+
     /// Whether it has answered nobody since shortly before a caller left, and may still recover.
-    pub(crate) fn is_stalled(&self, now: Timestamp) -> bool {
+    fn is_stalled(&self, now: Timestamp) -> bool {
         self.answered_ms.load(Relaxed) < self.stall.left_ms.load(Relaxed) && self.may_recover(now)
     }
 
@@ -82,14 +108,14 @@ impl Drop for Held<'_> {
 }
 
 impl CoreGate {
-    /// Holds a request that the throttle of a stalled backend has not admitted, at most `until` its
-    /// caller's deadline. As many are held as may be in flight.
+    /// Holds a request that a backend's throttle has not admitted, at most `until` its caller's
+    /// deadline. As many are held as may be in flight.
     ///
     /// # Errors
-    /// When the backend does not admit it after the stall either.
+    /// When it is not to be held, or the backend does not admit it afterwards either.
     pub(crate) async fn hold(
         &self,
-        (service, wish): (&Service, &Wish),
+        (service, wish, request): (&Service, &Wish, Fingerprint),
         refusal: Refusal,
         until: Option<Instant>,
         make_room: MakeRoom<'_>,
@@ -98,28 +124,60 @@ impl CoreGate {
         let Some(backend) = regions.find(|backend| backend.name == refusal.backend) else {
             return Err(Denied::Refused(refusal));
         };
-        let (live, arrived) = (&backend.live, Instant::now());
+        let live = &backend.live;
         let before = live.stall.held.fetch_add(1, Relaxed);
         let mut held = Held {
             cell: &backend.cells[self.core()],
             served: &service.cells[self.core()],
             refused_for: Some(refusal.reason),
         };
-        let has_time = |wait| until.is_none_or(|until| Instant::now() + wait < until);
-        while live.is_stalled(self.now()) && live.stance.load().throttle().is_some() {
-            if before >= live.max_concurrency.load(Relaxed) || !has_time(LOOK_EVERY) {
-                return Err(Denied::Refused(refusal));
-            }
-            sleep(LOOK_EVERY).await;
-        }
-        // The newest first, and not all at once: the throttle must see the queue that they make.
-        let turn = arrived.elapsed() / 2;
-        if !has_time(turn) {
+        let has_waited = if before >= live.max_concurrency.load(Relaxed) {
+            false
+        } else if live.is_stalled(self.now()) {
+            self.wait_for_answer(live, until).await
+        } else {
+            live.stall.repeats.refuse(request, self.now())
+                && self.wait_for_room(live, request, until).await
+        };
+        if !has_waited {
             return Err(Denied::Refused(refusal));
         }
-        sleep(turn).await;
         let admitted = self.admit_waiting(service, wish, backend, make_room);
         held.refused_for = admitted.as_ref().err().map(|refusal| refusal.reason);
         admitted.map_err(Denied::Refused)
     }
+
+    /// Returns whether the stall has ended in time.
+    async fn wait_for_answer(&self, live: &Live, until: Option<Instant>) -> bool {
+        let arrived = Instant::now();
+        while live.is_stalled(self.now()) && live.is_throttled() {
+            if !pause(LOOK_EVERY, until).await {
+                return false;
+            }
+        }
+        // The newest first, and not all at once: the throttle must see the queue that they make.
+        pause(arrived.elapsed() / 2, until).await
+    }
+
+    /// Returns whether the throttle has ended in time.
+    async fn wait_for_room(&self, live: &Live, retry: Fingerprint, until: Option<Instant>) -> bool {
+        let end = Instant::now() + live.stall.retry_waits();
+        let end = until.map_or(end, |until| until.min(end));
+        while live.is_throttled() {
+            if !pause(LOOK_EVERY, Some(end)).await {
+                live.stall.repeats.refuse(retry, self.now());
+                return false;
+            }
+        }
+        true
+    }
+}
+
+/// Sleeps and returns true, unless that would last `until` then.
+async fn pause(time: Duration, until: Option<Instant>) -> bool {
+    let has_time = until.is_none_or(|until| Instant::now() + time < until);
+    if has_time {
+        sleep(time).await;
+    }
+    has_time
 }

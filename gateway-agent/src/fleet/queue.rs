@@ -61,7 +61,8 @@ impl LocalQueue {
         }
         // It is its own only witness.
         waits.confirmed = Duration::MAX;
-        self.monitor.observe(&waits, now);
+        let state = self.monitor.observe(&waits, now);
+        backend.live.stall.set_queued(state.queued());
         self.sampled = now;
         // The control plane would take older waits for recent ones.
         if now.since(self.reported) > MAX_AGE {

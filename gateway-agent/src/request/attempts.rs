@@ -13,6 +13,7 @@ use crate::{
     admit::{
         permit::Permit,
         refusal::{Denied, RefusalReason},
+        repeats::Fingerprint,
     },
     backend::{
         forward::{Attempt, Call, forward, may_be_sent_twice},
@@ -70,12 +71,11 @@ pub(crate) async fn run(
         .admit_within(&destination.service, &wish, time, &make_room)
     {
         Ok(permit) => permit,
-        Err(Denied::Full(stalled)) if stalled.reason == RefusalReason::Throttle => {
-            let (request, until) = (
-                (&*destination.service, &wish),
-                deadline.as_ref().map(|d| d.at),
-            );
-            Box::pin(core.gate.hold(request, stalled, until, &make_room)).await?
+        Err(Denied::Full(refusal)) if refusal.reason == RefusalReason::Throttle => {
+            let fingerprint = Fingerprint::of(wish.client, &asked.parts);
+            let request = (&*destination.service, &wish, fingerprint);
+            let until = deadline.as_ref().map(|d| d.at);
+            Box::pin(core.gate.hold(request, refusal, until, &make_room)).await?
         }
         // Wait for a place: also rare.
         Err(Denied::Full(full)) => {

@@ -104,7 +104,7 @@ impl Coordinator {
         };
         plane.board.show(name, seen);
         // A region that takes another one's callers may be full any moment.
-        Ok(match others.sends_callers {
+        Ok(match others.elsewhere.sends_callers {
             true => conclusion.next_look.min(HOT),
             false => conclusion.next_look,
         })

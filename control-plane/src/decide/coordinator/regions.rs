@@ -16,8 +16,6 @@ use crate::config::Fleet;
 pub(super) struct Others {
     /// None can take its callers.
     pub(super) is_alone: bool,
-    /// One of them is limited, so this backend may be getting its callers.
-    pub(super) sends_callers: bool,
     pub(super) elsewhere: Elsewhere,
 }
 
@@ -61,9 +59,9 @@ impl Coordinator {
             self.find_room((fleet, service), name, breaker, &mut elsewhere);
         }
         let mut seen = others.filter_map(|other| board.get(&other.name));
+        elsewhere.sends_callers = seen.any(|seen| !seen.breaker.is_unrestricted());
         Others {
             is_alone: room <= 0.0 || room < demand,
-            sends_callers: seen.any(|seen| !seen.breaker.is_unrestricted()),
             elsewhere,
         }
     }

@@ -97,6 +97,38 @@ async fn no_more_are_held_than_may_be_in_flight_and_one_whose_caller_leaves_coun
     assert_eq!(rig.served(Tally::Refused), 2);
 }
 
+/// A backend that answers after a queue of so many seconds, and that admits nothing.
+async fn queued(settings: &str, seconds: f64) -> (Rig, Scripted) {
+    let script = Scripted::start().await;
+    let rig = Rig::in_front_of(script.address, settings);
+    rig.backend("r").live.stall.set_queued(seconds);
+    meter(&rig, Some(0.0));
+    (rig, script)
+}
+
+#[tokio::test]
+async fn beside_a_queue_a_request_is_refused_at_once_and_its_retry_waits_for_room() {
+    let (rig, script) = queued("", 60.0).await;
+    is_refused(&rig).await;
+    let mut client = held(&rig).await;
+    meter(&rig, None);
+    let mut upstream = script.accept().await;
+    upstream.head().await;
+    upstream.write(OK).await;
+    assert!(client.head().await.starts_with("http/1.1 200"));
+    assert_eq!(rig.served(Tally::Refused), 1);
+}
+
+#[tokio::test]
+async fn a_retry_is_refused_after_the_time_of_the_queue_and_at_once_with_a_latency_target() {
+    for (settings, seconds) in [("", 0.3), ("breaker: {latency_target: 1s}", 60.0)] {
+        let (rig, _script) = queued(settings, seconds).await;
+        is_refused(&rig).await;
+        is_refused(&rig).await;
+        assert_eq!(rig.served(Tally::Refused), 2);
+    }
+}
+
 #[tokio::test]
 async fn nothing_is_held_with_a_latency_target_or_after_the_total_time_out() {
     for settings in ["breaker: {latency_target: 1s}", "timeouts: {total: 2s}"] {
