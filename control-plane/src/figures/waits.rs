@@ -22,11 +22,13 @@ pub(super) struct AgentWaits {
     held: u32,
     /// Its longest recent wait, and until when that counts.
     longest: (Duration, Timestamp),
+    /// Since when the requests of an older agent have been waiting without any answer.
+    silent_since: Option<Timestamp>,
 }
 
 impl AgentWaits {
     /// Adds a report to the backend's `sum`. Older agents do not say how long each request waited,
-    /// so theirs count with their mean.
+    /// so theirs count with their mean, or with the time for which none was answered.
     pub(super) fn record(
         &mut self,
         (wire, waits): (&v1::BackendReport, Option<&v1::WaitsReport>),
@@ -44,7 +46,11 @@ impl AgentWaits {
             sum.deadlines.merge(&ages(&waits.deadlines));
         } else {
             let mean = wire.took_us.checked_div(wire.timed);
-            let mean = mean.map_or(self.longest.0, Duration::from_micros);
+            let since = self.silent_since.filter(|_| mean.is_none()).unwrap_or(now);
+            self.silent_since = (wire.waiting > 0).then_some(since);
+            let silent = now.since(since);
+            let mean = mean.map_or(self.longest.0.max(silent), Duration::from_micros);
+            new.waiting.add(silent, wire.waiting.min(1));
             new.answered.add(mean, kept(wire.timed));
             new.left
                 .add(mean, kept(wire.failures.unwrap_or_default().abandoned));
@@ -95,5 +101,31 @@ impl Figures {
         let mut backends = self.lock();
         let backend = backends.get_mut(name);
         backend.map(BackendFigures::take_waits).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_older_agent_shows_a_hang_by_the_time_without_an_answer() {
+        let (mut agent, mut sum) = (AgentWaits::default(), Waits::default());
+        let mut longest_after = |millis, timed, waiting| {
+            let wire = v1::BackendReport {
+                took_us: 50_000 * timed,
+                timed,
+                waiting,
+                ..v1::BackendReport::default()
+            };
+            agent.record((&wire, None), &mut sum, Timestamp::from_millis(millis));
+            agent.longest.0.as_secs_f64().round()
+        };
+        assert_eq!(longest_after(1000, 10, 1), 0.0);
+        assert_eq!(longest_after(2000, 0, 10), 1.0);
+        assert_eq!(longest_after(4000, 0, 30), 3.0);
+        assert_eq!(longest_after(7000, 30, 0), 0.0);
+        // A time without requests is no wait.
+        assert_eq!(longest_after(60_000, 0, 1), 0.0);
     }
 }
