@@ -159,7 +159,7 @@ pub(crate) struct Live {
     pub(crate) missed: AtomicU32,
     /// Requests that wait for a slot.
     pub(crate) queue: Queue,
-    /// Requests that wait until it answers again.
+    /// Requests that its throttle has not admitted, and that are held.
     pub(crate) stall: Stall,
     /// Configured latency of a slow call; `u64::MAX`: `slow_factor` decides.
     slow_us: AtomicU64,
