@@ -286,12 +286,18 @@ async fn a_replica_that_forgot_takes_over_the_throttle_that_agents_hold() {
         throttle: Some(0.3),
         ..v1::Decision::default()
     };
-    let hello = v1::Hello {
-        held: vec![decision],
-        ..hello("holds", "fra1")
-    };
-    let mut agent = replica.try_agent(hello).await.expect("let in");
-    let decision = agent.state(EAST, BreakerState::Closed).await;
-    let throttle = decision.throttle.expect("never everything in between");
-    assert!((0.3..0.6).contains(&throttle), "{throttle}");
+    let mut gates = Vec::new();
+    for (name, pop) in [("f1", "fra1"), ("i1", "iad1")] {
+        let hello = v1::Hello {
+            held: vec![decision.clone()],
+            ..hello(name, pop)
+        };
+        gates.push(Gate {
+            agent: replica.try_agent(hello).await.expect("let in"),
+            admission: decision.throttle,
+        });
+    }
+    // The backend is still overloaded, so the replica lowers the share that it took over.
+    let is_lowered = |share: Option<f64>| share.expect("never everything in between") < 0.3;
+    until(&mut gates, 4, is_lowered).await;
 }
