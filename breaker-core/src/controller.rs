@@ -22,6 +22,7 @@
 mod in_flight;
 mod look;
 mod observations;
+mod opening;
 mod outage;
 mod refusals;
 mod schedule;

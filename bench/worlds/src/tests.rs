@@ -87,6 +87,22 @@ fn the_fleet_leaves_a_dead_region_sooner_than_agents_alone_and_a_plain_proxy_nev
 }
 
 #[test]
+fn a_backend_that_hangs_opens_within_an_eighth_of_a_second_of_its_first_time_out() {
+    let world = "hang agents=20 pops=4 rate=200 endpoints=1 control=0.004 requests=fixed scale=0.05 \
+                 warm=2.5 end=3.5 deadline=1";
+    for seed in 1..=5 {
+        let mut world = parse(world).unwrap();
+        (world.seed, world.yaml) = (seed, "timeouts: {response_headers: 500ms}".into());
+        let (stage, log) = (Arc::new(Stage::new(world)), Log::default());
+        Rampmeter.simulate(&stage, Some(&log)).unwrap();
+        let mut lines = log.lines().into_iter();
+        let opened = lines.find(|line| line.message.contains("opened for the fleet"));
+        let after = opened.map(|line| line.at - 3.0);
+        assert!(after.is_some_and(|after| after < 0.125), "{after:?}");
+    }
+}
+
+#[test]
 fn callers_of_drawn_worlds_seldom_fare_worse_than_behind_a_plain_proxy_and_never_much() {
     // Small ones, as tests are built without optimisation.
     let is_small = |world: &World| world.agents <= 4 && world.rate <= 25.0 && !world.tell;
@@ -130,6 +146,38 @@ fn no_rule_misfires_in_the_worlds_that_need_it() {
     for (run, (seed, what)) in compared.iter().zip(worlds) {
         assert!(run.lead() > -12.0, "{seed}, {what}: {:.1}", run.lead());
     }
+}
+
+/// Points by which callers fare better than behind the plain proxy.
+fn lead(world: &str) -> f64 {
+    score(Rampmeter, world).good - score(Plain, world).good
+}
+
+#[test]
+fn the_only_region_is_not_opened_for_the_503s_of_a_full_queue_nor_after_them() {
+    for world in ["530139 tell=0", "600221 end=26", "600981"] {
+        let lead = lead(world);
+        assert!(lead > -6.0, "{world}: {lead:.1}");
+    }
+}
+
+#[test]
+fn a_region_that_was_full_gets_no_more_of_anothers_callers_than_it_has_room_for() {
+    let lead = lead("600829");
+    assert!(lead > 45.0, "{lead:.1}");
+}
+
+#[test]
+fn callers_are_not_refused_for_long_by_a_control_plane_that_has_fallen_silent() {
+    let lead = lead("600631 end=30");
+    assert!(lead > -12.0, "{lead:.1}");
+}
+
+#[test]
+fn a_request_that_moves_out_of_a_hang_is_no_caller_that_left() {
+    let text = output("replay 600155 rate=40 cap=55 end=21");
+    assert!(text.contains("It is slow: requests wait "), "{text}");
+    assert!(!text.contains("callers leave after"), "{text}");
 }
 
 #[test]

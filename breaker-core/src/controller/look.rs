@@ -4,12 +4,12 @@ use std::{collections::VecDeque, time::Duration};
 
 use super::{
     Controller, Observations, Surroundings,
+    opening::Opening,
     refusals::{Figures, Refusals},
     schedule, trials,
 };
 use crate::{
     breaker::{Breaker, Happening, Input, StateName, Step},
-    evidence::{Evidence, TripReason},
     ids::PopId,
     policy::BreakerPolicy,
     queue::{Limiter, QueueMonitor, QueueState, Terms},
@@ -23,9 +23,6 @@ pub const ATTEMPTS: usize = 4;
 
 /// A share that differs by less than one part in so many stays as it is.
 const SHARE_PARTS: f64 = 20.0;
-
-/// Calls that are slower than usual for less time may be a pause.
-const PAUSE: Duration = Duration::from_millis(1500);
 
 /// A look in progress: see the [module](super) for the loop that drives it.
 #[derive(Debug)]
@@ -273,45 +270,13 @@ impl<'a> Look<'a> {
 
     fn judge(&self, breaker: &Breaker, now: Timestamp) -> Verdict {
         let since = breaker.evidence_since();
-        let mut verdict = judge(self.observed.view, self.policy, since, now);
-        if verdict.evidence.rule == TripReason::SlowCallRate {
-            // A crowd would follow to the next region, and a pause ends by itself: the throttle moves
-            // only what would wait meanwhile.
-            let queue = self.queue();
-            let is_learned = self.policy.slow_call_duration.is_none();
-            let may_be_pause = is_learned && now.since(verdict.evidence.overall.onset) < PAUSE;
-            verdict.fleet &= !(queue.is_crowded || may_be_pause);
-            // The agents of one POP leave a region that is slower than usual by themselves.
-            if queue.is_crowded || is_learned {
-                verdict.pops.clear();
-            }
-        }
-        let is_metered =
-            verdict.evidence.rule == TripReason::OverloadRate && self.policy.overload_throttle;
-        if is_metered && self.policy.is_alone {
-            // Opening for a part of the fleet, such as the gateway of one heavy caller, would refuse
-            // its other callers and move nobody.
-            let sees_fleet = self.observed.metered.is_some();
-            verdict.pops.clear();
-            verdict.fleet &= sees_fleet;
-        }
-        if self.policy.is_alone && self.takes_requests(&verdict.evidence) {
-            verdict.pops.clear();
-            verdict.fleet = false;
-        }
-        verdict
-    }
-
-    /// Whether failures reach their threshold only among the requests that have ended, as errors come
-    /// at once and answers late.
-    fn takes_requests(&self, evidence: &Evidence) -> bool {
-        let score = &evidence.overall;
-        let grown = self.controller.in_flight.grown_since(score.onset).max(0);
-        let sent = score.requests as f64 + grown as f64;
-        evidence.rule != TripReason::SlowCallRate
-            && self.queue().outlasts_failures.is_some()
-            && grown > 0
-            && (score.bad as f64) < evidence.intolerable * sent
+        let opening = Opening {
+            policy: self.policy,
+            queue: self.queue(),
+            in_flight: &self.controller.in_flight,
+            sees_fleet: self.observed.metered.is_some(),
+        };
+        opening.restrict(judge(self.observed.view, self.policy, since, now), now)
     }
 
     fn queue(&self) -> QueueState {

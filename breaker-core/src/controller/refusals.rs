@@ -15,9 +15,9 @@ use crate::{
     window::{Counts, Window, slot_start},
 };
 
-/// The throttle starts at this share of refusals, and at so many. A cut for fewer would cost more
-/// callers than it serves before its effect is known.
-const START: (f64, u64) = (0.2, 20);
+/// The throttle starts at this share of refusals, and at so many within this time. A cut for fewer would
+/// cost more callers than it serves before its effect is known.
+const START: (f64, u64, Duration) = (0.2, 20, Duration::from_millis(2400));
 
 /// So many URLs or callers are a few.
 const FEW: usize = 6;
@@ -53,13 +53,13 @@ pub(super) enum Refusals {
         before: Before,
     },
     /// Load was the cause, and it has served so many requests a second since.
-    Metered { accepted: f64, before: Before },
+    Metered { accepted: f64 },
     /// Load was not the cause at this demand, in requests a second.
     Paused { until: Timestamp, wanted: f64 },
 }
 
 /// A backend before a cut.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Before {
     /// The share that it refused.
     refused: f64,
@@ -112,7 +112,7 @@ impl Figures<'_> {
             return None;
         }
         let load = self.latest(|load| load.overloads() >= START.1)?;
-        (load.refused() >= START.0 && self.is_of_all()).then_some(load)
+        (load.refused() >= START.0 && load.span <= START.2 && self.is_of_all()).then_some(load)
     }
 
     fn is_of_all(&self) -> bool {
@@ -171,7 +171,7 @@ impl Refusals {
                         *self = Self::Testing { cut_at, before };
                         return None;
                     }
-                    Some(true) => Self::Metered { accepted, before },
+                    Some(true) => Self::Metered { accepted },
                     _ if !figures.is_of_all() => paused,
                     // Refusing has eaten more of its capacity meanwhile, so the cut was too small to tell.
                     _ if before.has_worsened(&after) => {
@@ -184,19 +184,13 @@ impl Refusals {
                 };
                 self.load(admission, figures)
             }
-            Self::Metered { accepted, before } if is_cut => {
-                // The test may have passed by chance.
-                let is_unchanged = figures.load.refused() >= HELD * before.refused;
-                if is_unchanged && accepted_now < LOST * before.accepted {
-                    *self = Self::paused(now + before.pause, &figures.load);
-                    return Some(not_by_load);
-                }
+            Self::Metered { accepted } if is_cut => {
                 if accepted_now < LOST * accepted {
                     return Some(not_by_load);
                 }
                 // It follows a rise slowly, as rates of a second scatter.
                 let accepted = accepted + (accepted_now - accepted).max(0.0) / 50.0;
-                *self = Self::Metered { accepted, before };
+                *self = Self::Metered { accepted };
                 Some(figures.calm().unwrap_or(figures.load))
             }
             Self::Paused { until, wanted }
@@ -206,10 +200,7 @@ impl Refusals {
             }
             // Another replica has metered it so far.
             Self::Free if is_cut => {
-                *self = Self::Metered {
-                    accepted: 0.0,
-                    before: Before::default(),
-                };
+                *self = Self::Metered { accepted: 0.0 };
                 Some(figures.load)
             }
             _ => match figures.overload() {

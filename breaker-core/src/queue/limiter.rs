@@ -38,9 +38,6 @@ const FEW: f64 = 2.0;
 /// shows how long new requests take.
 const KEPT_BUSY: f64 = 0.3;
 
-/// A region keeps at least this share of what it serves of a crowd.
-const KEPT_HOME: f64 = 0.7;
-
 /// The least share: its answers show when the backend has room again.
 const FLOOR: f64 = 0.02;
 
@@ -229,10 +226,15 @@ fn longest_wait(queue: &QueueState, patience: Option<f64>, target: Option<Durati
     target.map_or(longest, |target| longest.min(target.as_secs_f64()))
 }
 
-/// The share of the demand that brings the wait to `limit`; above 1 if there is room for more.
-fn share_for(queue: &QueueState, limit: f64) -> f64 {
+/// Requests a second that bring the wait to `limit`.
+fn rate_for(queue: &QueueState, limit: f64) -> f64 {
     let room = (queue.outflow() * limit).max(FEW) - queue.ahead();
-    (queue.served + room / (limit / 2.0).max(1.0)) / queue.wanted
+    queue.served + room / (limit / 2.0).max(1.0)
+}
+
+/// The same as a share of the demand; above 1 if there is room for more.
+fn share_for(queue: &QueueState, limit: f64) -> f64 {
+    rate_for(queue, limit) / queue.wanted
 }
 
 fn by_priority(queue: &QueueState, limit: f64, mix: Mix) -> f64 {
@@ -241,18 +243,32 @@ fn by_priority(queue: &QueueState, limit: f64, mix: Mix) -> f64 {
     share_for(queue, limit).min(for_low.max(above_low))
 }
 
+impl QueueState {
+    /// A wait in seconds that is not worth moving a request for.
+    fn short_wait(&self) -> f64 {
+        2.0 * self.usual + WORTH_MOVING
+    }
+
+    /// Requests a second that it takes without a longer wait, its own callers' included. Only a queue
+    /// shows that: it is infinite unless the backend was full lately.
+    pub fn room(&self) -> f64 {
+        let served = match (self.is_full, self.was_full) {
+            (true, _) => self.served,
+            (false, true) => self.served.max(self.usual_rate),
+            (false, false) => return f64::INFINITY,
+        };
+        // Callers that leave make no room for others.
+        let mut queue = *self;
+        (queue.served, queue.leaving) = (served, 0.0);
+        rate_for(&queue, self.short_wait())
+    }
+}
+
 /// The share that stays when the rest would be answered sooner in another region.
 fn kept_home(queue: &QueueState, elsewhere: Elsewhere) -> f64 {
-    let limit = 2.0 * queue.usual + WORTH_MOVING + elsewhere.excess;
-    // A whole crowd would only overrun the next region.
-    let least = match queue.is_crowded {
-        true => queue.share_to_serve(KEPT_HOME),
-        false => 0.0,
-    };
+    let limit = queue.short_wait() + elsewhere.excess;
     match elsewhere.room > 0.0 && queue.is_slow() && queue.delay > limit / 2.0 {
-        true => share_for(queue, limit)
-            .max(least)
-            .max(1.0 - elsewhere.room / queue.wanted),
+        true => share_for(queue, limit).max(1.0 - elsewhere.room / queue.wanted),
         false => 1.0,
     }
 }

@@ -258,15 +258,15 @@ impl Permit {
             _ if self.untimed => {}
             OutcomeClass::Success => self.cell.waits.answered(waited()),
             OutcomeClass::ClientGone if has_header => self.cell.waits.answered(waited()),
-            OutcomeClass::ClientGone | OutcomeClass::Failure(FailureKind::Timeout)
-                if !has_header =>
-            {
+            OutcomeClass::ClientGone => {
                 self.cell.waits.left(waited());
-                if class == OutcomeClass::ClientGone {
-                    self.cell.live.stall.caller_left(self.admitted, waited());
-                }
+                self.cell.live.stall.caller_left(self.admitted, waited());
             }
-            OutcomeClass::ClientGone | OutcomeClass::Failure(_) | OutcomeClass::Overload => {}
+            // The caller of a request that goes on elsewhere still waits.
+            OutcomeClass::Failure(FailureKind::Timeout) if !has_header && !self.tentative => {
+                self.cell.waits.left(waited());
+            }
+            OutcomeClass::Failure(_) | OutcomeClass::Overload => {}
         }
     }
 

@@ -74,8 +74,12 @@ pub struct Control {
     pub(crate) steerings: Decisions<ServiceName, Steering>,
     pub(crate) services: BTreeMap<ServiceName, Box<Steered>>,
     pub(crate) valid_for: Duration,
-    /// Services whose callers a decision has refused since the stream ended.
+    /// Services whose callers a decision has refused since the control plane fell silent.
     pub(super) refusing: BTreeSet<ServiceName>,
+    /// When a decision last refused callers.
+    pub(super) refused_at: Option<Timestamp>,
+    /// A heartbeat has had no answer.
+    pub(super) is_unanswered: bool,
     /// Name of the decisions' fleet; empty until a control plane sends it.
     pub(crate) fleet: String,
     pub(crate) link: Option<Link>,
@@ -146,6 +150,8 @@ impl Control {
             services: BTreeMap::new(),
             valid_for: VALID_FOR,
             refusing: BTreeSet::new(),
+            refused_at: None,
+            is_unanswered: false,
             fleet: String::new(),
             link: None,
             status: LinkStatus::default(),
@@ -333,7 +339,7 @@ impl Control {
         let at_most = Duration::from_secs(3600);
         let valid_for = duration_up_to("valid_for", welcome.valid_for.as_ref(), at_most);
         self.valid_for = valid_for.ok().filter(|d| !d.is_zero()).unwrap_or(VALID_FOR);
-        self.refusing.clear();
+        self.answered();
         self.decisions.begin_stream();
         self.steerings.begin_stream();
         self.enter(&welcome.fleet, self.clock.now());

@@ -6,9 +6,9 @@ use breaker_core::{BackendName, Steering, Timestamp, health};
 
 use crate::{admit::backend::Backend, fleet::control::Control};
 
-/// Without a control plane, a decision that refuses callers is stale after this time: nobody would
-/// end it.
-const REFUSED_FOR: Duration = Duration::from_secs(3);
+/// A decision that refuses callers is stale once the control plane has been silent for this time:
+/// nobody would end it.
+const REFUSED_FOR: Duration = Duration::from_secs(2);
 
 /// The share of the requests that must fit into other regions, rounding aside.
 const ALL_FIT: f64 = 0.99;
@@ -82,13 +82,21 @@ impl Control {
         }
     }
 
-    /// Notes a service whose callers are refused by a decision while the control plane is away.
+    /// The control plane is not silent any more.
+    pub(super) fn answered(&mut self) {
+        self.is_unanswered = false;
+        self.refusing.clear();
+    }
+
+    /// Whether a decision has refused callers lately.
+    pub(super) fn is_refusing(&self, now: Timestamp) -> bool {
+        self.refused_at
+            .is_some_and(|at| now.since(at) < REFUSED_FOR)
+    }
+
+    /// Notes a service whose callers are refused by a decision.
     pub(super) fn note_refusing(&mut self, name: &BackendName, is_alone: bool, now: Timestamp) {
-        let Some(held) = self
-            .decisions
-            .get(name.as_str())
-            .filter(|_| self.link.is_none())
-        else {
+        let Some(held) = self.decisions.get(name.as_str()) else {
             return;
         };
         let is_shut = held
@@ -97,7 +105,11 @@ impl Control {
             .circuit(now)
             .admission(now)
             <= 0.0;
-        if (held.decision.throttle.is_some() || (is_shut && is_alone))
+        if held.decision.throttle.is_none() && !(is_shut && is_alone) {
+            return;
+        }
+        self.refused_at = Some(now);
+        if (self.link.is_none() || self.is_unanswered)
             && let Some((service, _)) = self.services.get_key_value(name.service())
         {
             self.refusing.insert(service.clone());

@@ -31,6 +31,9 @@ use crate::{
 /// The longest silence that Welcome may allow: decisions are stale after half a minute.
 const HEARD_LATELY_MOST: Duration = Duration::from_secs(15);
 
+/// While a decision refuses callers, a silence is questioned so many times as soon.
+const SOONER: u32 = 5;
+
 /// The longest time over which a control plane may spread acknowledgements.
 const ACKNOWLEDGED_WITHIN: Duration = Duration::from_secs(5);
 
@@ -133,6 +136,7 @@ impl<'a> Session<'a> {
                     if self.activity.unanswered >= UNANSWERED {
                         return End::Lost(format!("{UNANSWERED} heartbeats had no answer"));
                     }
+                    self.control.lock().is_unanswered = self.activity.unanswered > 0;
                     self.report_diversions();
                     if self.is_busy() {
                         continue;
@@ -165,8 +169,11 @@ impl<'a> Session<'a> {
         let control = self.control.lock();
         let now = control.clock.now();
         let within = reported_within(self.has_quota);
-        self.activity.received.elapsed() < self.heartbeat_after
-            && control.reported_within(within, now)
+        let heard_within = match control.is_refusing(now) {
+            true => self.heartbeat_after / SOONER,
+            false => self.heartbeat_after,
+        };
+        self.activity.received.elapsed() < heard_within && control.reported_within(within, now)
     }
 
     /// Reports what this agent moved or refused by itself, unless the last such report still waits.
@@ -232,6 +239,7 @@ impl<'a> Session<'a> {
         let mut control = self.control.lock();
         let now = control.clock.now();
         control.heard(now);
+        control.answered();
         said.is_err().then(deaf)
     }
 

@@ -90,7 +90,7 @@ impl Coordinator {
             if other.name != *name && takes && orders.iter().all(|order| order.contains(region)) {
                 let queue = self.queue(&other.name);
                 let used = (queue.wanted - moved).max(0.0);
-                elsewhere.room += (room(Some(service), other) - used).max(0.0);
+                elsewhere.room += (room(Some(service), other).min(queue.room()) - used).max(0.0);
                 least = least.min(queue.queued());
             }
         }

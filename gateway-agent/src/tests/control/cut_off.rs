@@ -13,9 +13,9 @@ fn a_stale_open_runs_out_as_if_it_had_been_local() {
     rig.decide(open_for(secs(40)));
     rig.control.disconnected(None);
     // Its callers have no other region, and nobody would end it.
-    rig.pass(secs(2));
+    rig.pass(secs(1));
     assert_eq!(rig.reason(), Some(RefusalReason::Open));
-    rig.pass(secs(2));
+    rig.pass(secs(3));
     assert_eq!(
         rig.reason(),
         Some(RefusalReason::Local),
@@ -170,7 +170,7 @@ fn an_override_keeps_its_expiry_and_its_reason_over_a_restart() {
 #[test]
 fn decisions_of_an_earlier_run_keep_their_age() {
     for (age_ms, reason) in [
-        (2_000, RefusalReason::Open),
+        (1_000, RefusalReason::Open),
         // Stale, but its 20 s are over: our own trial.
         (40_000, RefusalReason::Local),
     ] {

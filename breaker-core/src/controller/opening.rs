@@ -1,0 +1,73 @@
+//! Whether opening a backend helps its callers. Evidence that convicts it does not say so yet.
+
+use std::time::Duration;
+
+use super::in_flight::InFlight;
+use crate::{
+    evidence::{Evidence, TripReason},
+    policy::BreakerPolicy,
+    queue::QueueState,
+    time::Timestamp,
+    vantage::Verdict,
+};
+
+/// Calls that are slower than usual for less time may be a pause.
+const PAUSE: Duration = Duration::from_millis(1500);
+
+/// What is known of a backend beside its outcomes.
+pub(super) struct Opening<'a> {
+    pub(super) policy: &'a BreakerPolicy,
+    pub(super) queue: QueueState,
+    pub(super) in_flight: &'a InFlight,
+    /// The outcomes are the fleet's, not one agent's.
+    pub(super) sees_fleet: bool,
+}
+
+impl Opening<'_> {
+    /// The verdict without the openings that would help nobody.
+    pub(super) fn restrict(&self, mut verdict: Verdict, now: Timestamp) -> Verdict {
+        let (for_fleet, for_pops) = match verdict.evidence.rule {
+            TripReason::SlowCallRate => self.if_slow(&verdict.evidence, now),
+            _ if self.policy.is_alone => self.if_alone(&verdict),
+            _ => (true, true),
+        };
+        verdict.fleet &= for_fleet;
+        verdict.pops.retain(|_| for_pops);
+        verdict
+    }
+
+    /// Whether a slow backend may open for the fleet, and for POPs. A crowd would follow to the next
+    /// region, and a pause ends by itself: the throttle moves only what would wait meanwhile. The agents
+    /// of one POP leave a region that is slower than usual by themselves.
+    fn if_slow(&self, evidence: &Evidence, now: Timestamp) -> (bool, bool) {
+        let is_learned = self.policy.slow_call_duration.is_none();
+        let may_be_pause = is_learned && now.since(evidence.overall.onset) < PAUSE;
+        let is_crowded = self.queue.is_crowded;
+        (!is_crowded && !may_be_pause, !is_crowded && !is_learned)
+    }
+
+    /// The same for a failing backend whose callers have nowhere else to go: it must be down now.
+    fn if_alone(&self, verdict: &Verdict) -> (bool, bool) {
+        let still_fails = verdict.recent.failures > 0 || verdict.recent.overloads > 0;
+        let is_down = still_fails && !self.takes_requests(&verdict.evidence);
+        if verdict.evidence.rule != TripReason::OverloadRate || !self.policy.overload_throttle {
+            return (is_down, is_down);
+        }
+        // It refuses requests because its queue is full, so the throttle is enough.
+        let is_busy = self.queue.is_slow() && self.queue.waiting > 0.0;
+        // Opening for a part of the fleet, such as the gateway of one heavy caller, would refuse its
+        // other callers and move nobody.
+        (is_down && !is_busy && self.sees_fleet, false)
+    }
+
+    /// Whether failures reach their threshold only among the requests that have ended, as errors come
+    /// at once and answers late.
+    fn takes_requests(&self, evidence: &Evidence) -> bool {
+        let score = &evidence.overall;
+        let grown = self.in_flight.grown_since(score.onset).max(0);
+        let sent = score.requests as f64 + grown as f64;
+        self.queue.outlasts_failures.is_some()
+            && grown > 0
+            && (score.bad as f64) < evidence.intolerable * sent
+    }
+}
