@@ -20,6 +20,10 @@ const MEASURED: Duration = Duration::from_secs(1);
 /// higher thresholds.
 const MOST_NEEDED: f64 = 0.5;
 
+/// The first failure may be so much later than its onset says, but no more than this share of the time
+/// since: both the agent and the control plane round it down to a slot.
+const ROUNDED: (Duration, f64) = (Duration::from_millis(25), 0.7);
+
 /// Whether `score` would be below its threshold with the requests that the agents of `pops` have
 /// probably served and not reported.
 pub(super) fn may_outweigh(rule: &Rule, score: &Score, pops: &[&PopView], now: Timestamp) -> bool {
@@ -30,24 +34,41 @@ pub(super) fn may_outweigh(rule: &Rule, score: &Score, pops: &[&PopView], now: T
     let newest = pops.iter().filter_map(|pop| pop.total.slots().next_back());
     let end = newest.map(|(index, _)| slot_start(index) + SLOT).max();
     let end = end.unwrap_or(now).min(now);
+    let began = began(rule, score, pops, end);
     let missing = pops
         .iter()
-        .map(|pop| served(rule, pop, score.onset..end, now));
+        .map(|pop| served(rule, pop, score.onset, began..end, now));
     let requests = score.requests.saturating_add(missing.sum::<f64>() as u64);
     (score.bad as f64) < rule.intolerable.min(MOST_NEEDED) * requests as f64
         || rule.nats(requests, score.bad) < CONVICT_SCORE
 }
 
-/// Estimates the requests of one POP during the `failures` that are not reported, by its rate in the last
-/// second that is known.
-fn served(rule: &Rule, pop: &PopView, failures: Range<Timestamp>, now: Timestamp) -> f64 {
+/// When the failures of `score` began. Only the first failures of several POPs get the benefit of
+/// [`ROUNDED`]: among many POPs, or in a long time of failures, some slot is bad by chance.
+fn began(rule: &Rule, score: &Score, pops: &[&PopView], end: Timestamp) -> Timestamp {
+    let bad = |pop: &&PopView| rule.bad_of(rule.total(&pop.total, score.onset - MEASURED));
+    let before = pops.iter().map(bad).sum::<u64>().saturating_sub(score.bad);
+    match pops.len() > 1 && before < score.bad {
+        true => score.onset + end.since(score.onset).mul_f64(ROUNDED.1).min(ROUNDED.0),
+        false => score.onset,
+    }
+}
+
+/// Estimates the requests of one POP during the `failures` that are not among those since the `onset`,
+/// by its rate in the last second that is known.
+fn served(
+    rule: &Rule,
+    pop: &PopView,
+    onset: Timestamp,
+    failures: Range<Timestamp>,
+    now: Timestamp,
+) -> f64 {
     let known = pop.heard.clamp(now - REPORTED_WITHIN, now);
     let since = |time| rule.total(&pop.total, time);
     let measured = since(known - MEASURED).requests - since(known).requests;
-    let from = known.max(failures.start);
-    let span = failures.end.since(from);
+    let span = failures.end.since(known.max(failures.start));
     let expected = measured as f64 * span.div_duration_f64(MEASURED);
-    let reported = since(from);
+    let reported = since(known.max(onset));
     // An agent with a failure has reported all that it served.
     let without_failure = (-(rule.bad_of(reported) as f64) / f64::from(pop.agents.max(1))).exp();
     (expected - reported.requests as f64) * without_failure
