@@ -2,14 +2,14 @@
 
 use std::{
     fmt::{self, Write},
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
 };
 
 use tracing::{
-    Event, Level, Subscriber,
+    Dispatch, Event, Level, Subscriber,
     field::Field,
     span::{Attributes, Id},
-    subscriber::DefaultGuard,
+    subscriber::{DefaultGuard, NoSubscriber},
 };
 use tracing_subscriber::{
     Layer, filter::LevelFilter, layer::Context, layer::SubscriberExt, registry::LookupSpan,
@@ -41,6 +41,10 @@ pub(crate) struct Log(Arc<Mutex<Vec<Line>>>);
 impl Log {
     /// Records what this thread logs, until the guard is dropped.
     pub(crate) fn record(&self, clock: Clock) -> DefaultGuard {
+        // While there is only one subscriber, tracing disables a line for all threads if a thread without
+        // one reaches it first.
+        static SECOND: OnceLock<Dispatch> = OnceLock::new();
+        SECOND.get_or_init(|| Dispatch::new(NoSubscriber::new()));
         let recorder = Recorder(self.clone(), clock).with_filter(LevelFilter::from(Level::INFO));
         tracing::subscriber::set_default(tracing_subscriber::registry().with(recorder))
     }
