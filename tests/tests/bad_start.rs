@@ -208,10 +208,7 @@ async fn a_store_that_is_not_there_or_not_redis_is_named() {
     let backend = ScriptedBackend::local("not Redis")
         .await
         .expect("a free port");
-    let nobody = {
-        let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free port");
-        listener.local_addr().expect("an address")
-    };
+    let nobody = ([127, 0, 0, 1], test_support::free_port()).into();
     for address in [nobody, backend.address()] {
         let store = format!("redis://:s3cret@{address}/0");
         let mut command = Command::new(binary("control-plane").expect("built"));

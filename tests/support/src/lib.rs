@@ -1,5 +1,6 @@
-//! Shared by the tests of several crates: waiting for conditions, and a real Redis.
+//! Shared by the tests of several crates: waiting for conditions, free ports, and a real Redis.
 
+mod port;
 mod redis_cluster;
 mod redis_server;
 mod sentinel_server;
@@ -9,7 +10,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 pub use self::{
-    redis_cluster::RedisCluster, redis_server::RedisServer, sentinel_server::Sentinels,
+    port::free_port, redis_cluster::RedisCluster, redis_server::RedisServer,
+    sentinel_server::Sentinels,
 };
 
 /// Longer than any condition takes that a test waits for: a test that reaches it has failed.

@@ -1,8 +1,6 @@
 //! A real Redis Cluster on free ports.
 
-use std::net::TcpListener;
-
-use crate::{RedisServer, soon};
+use crate::{RedisServer, free_port, soon};
 
 /// One master with all slots, until others get some. It ends with the test.
 #[derive(Debug)]
@@ -12,9 +10,7 @@ pub struct RedisCluster {
 
 /// A node that knows no other, and has no slots.
 fn node() -> RedisServer {
-    let free = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let bus = free.local_addr().expect("its address").port().to_string();
-    drop(free);
+    let bus = free_port().to_string();
     let more = [
         "--cluster-node-timeout",
         "1000",

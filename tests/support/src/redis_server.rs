@@ -1,15 +1,14 @@
 //! A real Redis on a free port, which a test may kill, freeze and restart.
 
 use std::{
-    collections::BTreeSet,
-    net::TcpListener,
     process::{Child, Command, Stdio},
-    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use redis::{Client, FromRedisValue};
 use tempfile::TempDir;
+
+use crate::free_port;
 
 /// To start: a server without data takes some 20 ms.
 const START: Duration = Duration::from_secs(10);
@@ -116,20 +115,6 @@ pub(crate) fn run<T: FromRedisValue>(port: u16, command: &[&str]) -> T {
     cmd.arg(&command[1..]);
     cmd.query(&mut connection)
         .unwrap_or_else(|error| panic!("{command:?}: {error}"))
-}
-
-/// A port that no other test of this process got: two servers that start on one port at the same
-/// time would both seem to listen, until the test that owns the real one ends.
-pub(crate) fn free_port() -> u16 {
-    static GIVEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
-    loop {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-        let port = listener.local_addr().expect("its address").port();
-        let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
-        if given.insert(port) {
-            return port;
-        }
-    }
 }
 
 fn spawn(port: u16, args: &[String], dir: &TempDir) -> Child {

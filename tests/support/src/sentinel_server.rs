@@ -9,8 +9,8 @@ use std::{
 use tempfile::TempDir;
 
 use crate::{
-    RedisServer,
-    redis_server::{free_port, listens, run},
+    RedisServer, free_port,
+    redis_server::{listens, run},
 };
 
 /// The master's name.

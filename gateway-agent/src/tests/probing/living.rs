@@ -70,9 +70,7 @@ async fn an_http_probe_wants_an_answer_of_200_to_399_in_time() {
         let answer = ask(server.address).await;
         assert_eq!(answer, expected.map_err(str::to_owned), "{status}");
     }
-    let gone = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-    let address = gone.local_addr().expect("bound");
-    drop(gone);
+    let address = ([127, 0, 0, 1], test_support::free_port()).into();
     let refused = ask(address).await.expect_err("nobody listens");
     assert!(refused.starts_with("cannot connect: "), "{refused}");
 }

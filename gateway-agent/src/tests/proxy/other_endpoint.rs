@@ -85,7 +85,7 @@ async fn a_resend_after_a_failed_connection_needs_no_budget() {
     let resets = Scripted::start().await;
     let (far, resetting) = (Same::start(StatusCode::OK).await, resets.address);
     let asking = async {
-        for near in [nobody().await, resetting] {
+        for near in [nobody(), resetting] {
             let rig = with_far(&[near], &far, "retry: {base_backoff: 1ms}");
             for _ in 0..40 {
                 assert_eq!(status(&rig, GET).await, "200");

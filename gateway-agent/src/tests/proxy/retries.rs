@@ -39,9 +39,8 @@ pub(super) fn endpoints(all: &[SocketAddr], settings: &str) -> String {
 }
 
 /// A closed port.
-pub(super) async fn nobody() -> SocketAddr {
-    let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
-    listener.local_addr().expect("an address")
+pub(super) fn nobody() -> SocketAddr {
+    ([127, 0, 0, 1], test_support::free_port()).into()
 }
 
 /// A backend that closes the connection on every so many requests, and keeps a
@@ -188,8 +187,8 @@ async fn without_the_setting_nothing_is_retried() {
 async fn without_the_setting_a_request_that_was_never_sent_goes_elsewhere() {
     const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
     let there = Scripted::start().await;
-    let regions = fleet(&[("near", nobody().await), ("r", there.address)], "");
-    for file in [regions, endpoints(&[nobody().await, there.address], "")] {
+    let regions = fleet(&[("near", nobody()), ("r", there.address)], "");
+    for file in [regions, endpoints(&[nobody(), there.address], "")] {
         let rig = Rig::start(&file);
         while rig.count("r", Tally::Retry) == 0 {
             let mut client = rig.client().await;
@@ -204,7 +203,7 @@ async fn without_the_setting_a_request_that_was_never_sent_goes_elsewhere() {
         assert_eq!(rig.served(Tally::Failed), 0);
     }
     // The only endpoint is asked once.
-    let rig = Rig::start(&endpoints(&[nobody().await], ""));
+    let rig = Rig::start(&endpoints(&[nobody()], ""));
     let mut client = rig.client().await;
     client.write(POST).await;
     assert!(client.head().await.starts_with("http/1.1 502"));
@@ -214,7 +213,7 @@ async fn without_the_setting_a_request_that_was_never_sent_goes_elsewhere() {
 #[tokio::test]
 async fn without_the_setting_no_region_is_asked_twice() {
     let there = Scripted::start().await;
-    let (near, next) = (nobody().await, nobody().await);
+    let (near, next) = (nobody(), nobody());
     let regions = [("near", near), ("next", next), ("far", there.address)];
     let rig = Rig::start(&fleet(&regions, ""));
     let mut client = rig.client().await;
@@ -272,7 +271,7 @@ async fn the_backend_s_own_answer_is_the_last_word_when_retries_are_used_up() {
 #[tokio::test]
 async fn a_post_that_was_never_sent_goes_to_another_endpoint() {
     let backend = Scripted::start().await;
-    let rig = Rig::start(&endpoints(&[nobody().await, backend.address], RETRY));
+    let rig = Rig::start(&endpoints(&[nobody(), backend.address], RETRY));
     let mut sent = 0;
     while rig.count("r", Tally::Retry) == 0 {
         sent += 1;
@@ -294,7 +293,7 @@ async fn a_post_that_was_never_sent_goes_to_another_endpoint() {
 
 #[tokio::test]
 async fn another_region_helps_out_when_there_is_no_other_endpoint() {
-    let (near, far) = (nobody().await, Scripted::start().await);
+    let (near, far) = (nobody(), Scripted::start().await);
     let rig = Rig::start(&fleet(&[("near", near), ("far", far.address)], RETRY));
     let mut client = rig.client().await;
     client.write(GET).await;

@@ -308,12 +308,11 @@ async fn a_heartbeat_of_the_control_plane_is_answered_with_its_number() {
 
 #[tokio::test]
 async fn the_next_address_is_tried_when_one_does_not_answer() {
-    let gone = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let gone = ([127, 0, 0, 1], test_support::free_port()).into();
     // Accepts in the kernel, and never answers.
     let hung = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
     let mut plane = Plane::start().await;
-    let addresses = [gone.local_addr(), hung.local_addr()].map(|address| address.expect("bound"));
-    drop(gone);
+    let addresses = [gone, hung.local_addr().expect("bound")];
     let agent = Client::start(&[addresses[0], addresses[1], plane.address]);
     let mut answering = plane.call().await;
     answering.greet().await;

@@ -1,6 +1,6 @@
 //! A store over TLS that wants to see a certificate.
 
-use std::{fs, net::TcpListener};
+use std::fs;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use tempfile::TempDir;
@@ -41,9 +41,7 @@ async fn a_store_over_tls_is_verified_and_sees_our_certificate() {
         fs::write(&path, text).expect("written");
         path.display().to_string()
     };
-    let free = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let port = free.local_addr().expect("its address").port().to_string();
-    drop(free);
+    let port = test_support::free_port().to_string();
     let server = RedisServer::start(&[
         "--tls-port",
         &port,
