@@ -136,7 +136,7 @@ impl Backends {
         let mut troubles = self.stage.world.troubles_in(place.region, now);
         troubles.any(|(trouble, _)| match trouble.fault {
             Fault::Errors { share, .. } => share >= 1.0,
-            Fault::BadEndpoint { .. } => place.endpoint == 0,
+            Fault::BadEndpoint { share, .. } => share >= 1.0 && place.endpoint == 0,
             Fault::Hang | Fault::BlackHole => true,
             _ => false,
         })
@@ -183,7 +183,9 @@ impl Backends {
         let mut troubles = world.troubles_in(place.region, now);
         troubles.find_map(|(trouble, _)| match trouble.fault {
             Fault::Errors { share, status } if luck.f64() < share => Some(Reply::failure(status)),
-            Fault::BadEndpoint { status } if place.endpoint == 0 => Some(Reply::failure(status)),
+            Fault::BadEndpoint { share, status } if place.endpoint == 0 && luck.f64() < share => {
+                Some(Reply::failure(status))
+            }
             Fault::BadUrl { status } if call.kind.is_search() => Some(Reply::failure(status)),
             Fault::Abuse { retry_after, .. } if call.caller == Caller::Abuser => {
                 let (second, count) = state.limiter.entry((place.region, call.user)).or_default();

@@ -196,7 +196,7 @@ impl World {
             1 => errors(1.0).lasting(dice.between(0.5..3.0)),
             2 => errors(1.0).lasting(dice.between(3.0..15.0)).everywhere(),
             3 => errors(1.0).lasting(dice.one_of(&[span, FOR_GOOD])),
-            4 => Fault::BadEndpoint { status }.lasting(FOR_GOOD),
+            4 => Fault::BadEndpoint { share: 1.0, status }.lasting(FOR_GOOD),
             5 if self.profile.has_search() => Fault::BadUrl { status }.lasting(span).everywhere(),
             5 | 6 => Fault::Slow {
                 times: dice.between(3.0..15.0),

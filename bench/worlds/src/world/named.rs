@@ -129,7 +129,13 @@ fn troubles(name: &str) -> Vec<Trouble> {
         "db" => vec![errors(1.0).lasting(10.0).everywhere()],
         "dead" => vec![errors(1.0).lasting(FOR_GOOD)],
         "hang" => vec![Fault::Hang.lasting(20.0)],
-        "pod" => vec![Fault::BadEndpoint { status: 500 }.lasting(FOR_GOOD)],
+        "pod" => vec![
+            Fault::BadEndpoint {
+                share: 1.0,
+                status: 500,
+            }
+            .lasting(FOR_GOOD),
+        ],
         "url" => vec![Fault::BadUrl { status: 503 }.lasting(40.0).everywhere()],
         "abuse" => vec![
             Fault::Abuse {

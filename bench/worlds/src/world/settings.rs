@@ -124,8 +124,10 @@ impl Trouble {
             ("after", _) => self.after = within(value, SECONDS)?,
             ("lasts", _) => self.lasts = within(value, 0.0..=f64::INFINITY)?,
             ("both", _) => self.everywhere = switch(value)?,
-            ("share", Errors { share, .. }) => *share = within(value, SHARE)?,
-            ("status", Errors { status, .. } | BadEndpoint { status } | BadUrl { status }) => {
+            ("share", Errors { share, .. } | BadEndpoint { share, .. }) => {
+                *share = within(value, SHARE)?
+            }
+            ("status", Errors { status, .. } | BadEndpoint { status, .. } | BadUrl { status }) => {
                 *status = match value {
                     "0" => 0,
                     _ => within(value, 400..=599)?,

@@ -25,8 +25,8 @@ pub(crate) struct Trouble {
 pub(crate) enum Fault {
     /// A share of the requests fails at once.
     Errors { share: f64, status: u16 },
-    /// The first endpoint fails every request.
-    BadEndpoint { status: u16 },
+    /// The first endpoint fails a share of its requests.
+    BadEndpoint { share: f64, status: u16 },
     /// One URL fails.
     BadUrl { status: u16 },
     /// The workers stand still.
@@ -134,8 +134,12 @@ impl fmt::Display for Trouble {
             Fault::Errors { share, status } => {
                 format!("{at} answers {:.0} % with {}", share * 100.0, with(status))
             }
-            Fault::BadEndpoint { status } => {
-                format!("one endpoint of {at} answers with {}", with(status))
+            Fault::BadEndpoint { share, status } => {
+                let percent = share * 100.0;
+                format!(
+                    "one endpoint of {at} answers {percent:.0} % with {}",
+                    with(status)
+                )
             }
             Fault::BadUrl { status } => format!("one URL of {at} answers with {}", with(status)),
             Fault::Hang => format!("{at} stands still"),
