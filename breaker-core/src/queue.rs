@@ -77,6 +77,8 @@ pub struct QueueState {
     pub excess: f64,
     /// When half of the callers have left; `None`: they were not seen to.
     pub patience: Option<f64>,
+    /// It is asked for more than usual.
+    pub is_in_demand: bool,
     /// It is asked for more than usual and has not slowed down, so load is the cause of a queue.
     pub is_crowded: bool,
     /// It has a queue, or more requests in flight than it usually has at this rate.
@@ -88,8 +90,6 @@ pub struct QueueState {
     pub stay: f64,
     /// The wait of the newest request that has waited much longer than failures take.
     pub(crate) outlasts_failures: Option<f64>,
-    /// It is asked for more than usual.
-    is_in_demand: bool,
     /// Requests that it serves while there is no queue.
     usual_rate: f64,
     /// The highest `latency` since its answers were last as quick as usual.

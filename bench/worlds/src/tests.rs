@@ -136,6 +136,7 @@ fn no_rule_misfires_in_the_worlds_that_need_it() {
         (520_137, "a crowd ends during a test of the throttle"),
         (520_536, "half get 503 whatever the load, and retry"),
         (520_617, "a pause would open a region"),
+        (700_521, "retries would move without a control plane"),
     ];
     let by_default = |seed| World {
         tell: false,
@@ -158,6 +159,24 @@ fn the_only_region_is_not_opened_for_the_503s_of_a_full_queue_nor_after_them() {
     for world in ["530139 tell=0", "600221 end=26", "600981"] {
         let lead = lead(world);
         assert!(lead > -6.0, "{world}: {lead:.1}");
+    }
+}
+
+#[test]
+fn no_rule_about_endpoints_misfires_in_the_worlds_that_need_it() {
+    let worlds = [
+        // Siblings that are full get no refused requests.
+        "flash cap=30 peak=32 queue=2 retries=1 refusal_cost=0.3 end=45",
+        // Failures that all share eject nobody.
+        "blip cap=30 rate=22 agents=1 pops=1 endpoints=4 end=50",
+        // An ejection ends when the sibling queues.
+        "pod share=0.4 endpoints=2 cap=50 rate=38 agents=1 pops=1 end=60",
+        // Quick errors attract nobody, though most answers of the siblings are 429.
+        "abuse+pod abuse=80 agents=1 pops=1 scale=5 end=40",
+    ];
+    for world in worlds {
+        let lead = lead(world);
+        assert!(lead > -5.0, "{world}: {lead:.1}");
     }
 }
 

@@ -45,6 +45,12 @@ impl Misses {
         }
     }
 
+    /// Whether its last two requests got no good answer.
+    #[inline]
+    pub const fn are_repeated(self) -> bool {
+        self.in_a_row >= 2
+    }
+
     /// The part that it keeps: halved for each miss in a row, if it misses clearly more often
     /// than the `other` or serves clearly less often.
     #[inline]

@@ -131,6 +131,18 @@ impl Endpoints {
         other.or_else(|| self.pick(roll))
     }
 
+    /// A usable endpoint that is not among `tried` and has served lately. Where all are full, more
+    /// attempts would only cost them more refusals.
+    pub(crate) fn pick_serving(&self, roll: u64, tried: &[Rc<Pool>]) -> Option<Rc<Pool>> {
+        self.refresh();
+        let view = self.view.borrow();
+        let is_out = |pool: &Rc<Pool>| is_among(pool, tried) || pool.keeps_missing();
+        if view.usable.iter().all(|at| is_out(&view.pools[*at])) {
+            return None;
+        }
+        choice::untried(&view.pools, &view.usable, is_out, roll).cloned()
+    }
+
     /// Whether there is an endpoint not among `tried`; `usable`: that may be used.
     pub(crate) fn has_other(&self, tried: &[Rc<Pool>], usable: bool) -> bool {
         self.refresh();

@@ -324,24 +324,22 @@ impl<'a> Attempts<'a> {
         self.tried.iter().any(|tried| Rc::ptr_eq(tried, pool))
     }
 
-    /// An endpoint of the same backend: a usable one that it has not tried; after a failure also
-    /// an ejected one, and with `retry:` one that it has tried. Never one that refused it.
+    /// An endpoint of the same backend: after a refusal one that serves; after a failure any that
+    /// it has not tried, and with `retry:` one that it has tried. Never one that refused it.
     fn endpoint(&self, cause: Cause) -> Option<Rc<Pool>> {
         let endpoints = &self.upstream.endpoints;
-        let not = |these: &[Rc<Pool>], usable| {
+        let not = |these: &[Rc<Pool>]| {
             let pick = || endpoints.pick_other(self.trip.core.dice.roll(), these);
-            endpoints.has_other(these, usable).then(pick)?
+            endpoints.has_other(these, false).then(pick)?
         };
         match cause {
             Cause::OverQuota => None,
-            Cause::Busy => not(&self.tried, true),
+            Cause::Busy => endpoints.pick_serving(self.trip.core.dice.roll(), &self.tried),
             // Waiting tries them again, and sooner.
-            Cause::Unsent(error) if may_wait(self.upstream, error).is_some() => {
-                not(&self.tried, false)
-            }
+            Cause::Unsent(error) if may_wait(self.upstream, error).is_some() => not(&self.tried),
             Cause::Unsent(_) | Cause::Reset | Cause::Failed => {
-                let once_more = || self.is_configured().then(|| not(&self.busy, false))?;
-                not(&self.tried, false).or_else(once_more)
+                let once_more = || self.is_configured().then(|| not(&self.busy))?;
+                not(&self.tried).or_else(once_more)
             }
         }
     }

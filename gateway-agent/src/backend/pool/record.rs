@@ -72,6 +72,11 @@ impl Pool {
         Cost::new(latency, misses, self.in_flight.get()).starting(self.target.slow_start_left(now))
     }
 
+    /// Whether its last two requests of this core got no good answer.
+    pub(crate) fn keeps_missing(&self) -> bool {
+        self.record.misses.get().are_repeated()
+    }
+
     /// The request that enters next was given this endpoint by affinity.
     pub(crate) fn picked_for(&self, key: ShedKey) {
         let bit = key.place(key, 0) * f64::from(u64::BITS);

@@ -4,9 +4,10 @@ use http::StatusCode;
 
 use super::{
     GET,
-    endpoints::Same,
+    endpoints::{Same, fleet},
     retries::{endpoints, nobody},
     rig::{Rig, Scripted},
+    siblings::endpoint,
 };
 use crate::admit::recorder::Tally;
 
@@ -68,16 +69,23 @@ async fn after_two_endpoints_another_region_comes_first() {
 
 #[tokio::test]
 async fn refusals_are_sent_on_within_the_budget() {
-    let both = [Same::start(BUSY).await, Same::start(BUSY).await];
-    let addresses = both.each_ref().map(|one| one.address);
-    let rig = Rig::start(&endpoints(
-        &addresses,
-        "ejection: {consecutive_failures: 0}",
-    ));
+    let every_other = |nth, _: &str| if nth % 2 == 0 { 503 } else { 200 };
+    let both = [endpoint(every_other).await, endpoint(every_other).await];
+    let rig = Rig::with_held_clock(&fleet(&both, "ejection: {consecutive_failures: 0}"));
     while rig.count("r", Tally::RetryBudget) == 0 {
-        assert_eq!(status(&rig, GET).await, "503");
+        status(&rig, GET).await;
     }
     assert_eq!(rig.count("r", Tally::Retry), 30);
+}
+
+#[tokio::test]
+async fn a_refused_request_does_not_go_to_an_endpoint_that_keeps_refusing() {
+    let both = [Same::start(BUSY).await, Same::start(BUSY).await];
+    let rig = Rig::start(&endpoints(&both.each_ref().map(|one| one.address), ""));
+    for _ in 0..6 {
+        assert_eq!(status(&rig, GET).await, "503");
+    }
+    assert_eq!(rig.count("r", Tally::Retry), 2);
 }
 
 #[tokio::test]

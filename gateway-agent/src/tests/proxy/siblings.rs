@@ -22,7 +22,9 @@ use super::{
 use crate::clock;
 
 /// An endpoint that answers with the status that `status` gives for a request's number and text.
-async fn endpoint(status: impl Fn(usize, &str) -> u16 + Send + Sync + 'static) -> String {
+pub(super) async fn endpoint(
+    status: impl Fn(usize, &str) -> u16 + Send + Sync + 'static,
+) -> String {
     let listener = TcpListener::bind(local()).await.expect("a port");
     let address = listener.local_addr().expect("an address");
     let shared = Arc::new((status, AtomicUsize::new(0)));
