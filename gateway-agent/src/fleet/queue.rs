@@ -14,6 +14,9 @@ use crate::{admit::backend::Backend, fleet::report::MAX_AGE};
 /// Time between two samples, unless a report needs one sooner.
 const SAMPLED_EVERY: Duration = Duration::from_millis(100);
 
+/// A backend counts as one that turns requests away for this long after an error.
+const ERROR_COUNTS_FOR: Duration = Duration::from_secs(30);
+
 /// Made with a backend's first request.
 #[derive(Debug)]
 pub(super) struct LocalQueue {
@@ -23,6 +26,8 @@ pub(super) struct LocalQueue {
     wanted: u64,
     unreported: Waits,
     reported: Timestamp,
+    /// When it last refused or failed a request.
+    failed: Option<Timestamp>,
 }
 
 impl LocalQueue {
@@ -33,6 +38,7 @@ impl LocalQueue {
             wanted: 0,
             unreported: Waits::default(),
             reported: now,
+            failed: None,
         })
     }
 
@@ -62,7 +68,15 @@ impl LocalQueue {
         // It is its own only witness.
         waits.confirmed = Duration::MAX;
         let state = self.monitor.observe(&waits, now);
-        backend.live.stall.set_queued(state.queued());
+        if !waits.failed.is_empty() {
+            self.failed = Some(now);
+        }
+        let turns_away = self
+            .failed
+            .is_some_and(|at| now.since(at) < ERROR_COUNTS_FOR);
+        let stall = &backend.live.stall;
+        stall.set_queued(state.queued());
+        stall.set_patience(state.patience.filter(|_| turns_away));
         self.sampled = now;
         // The control plane would take older waits for recent ones.
         if now.since(self.reported) > MAX_AGE {
