@@ -138,6 +138,7 @@ fn no_rule_misfires_in_the_worlds_that_need_it() {
         (520_617, "a pause would open a region"),
         (700_521, "retries would move without a control plane"),
         (800_329, "a batch client would outwait users at the agents"),
+        (900_582, "one endpoint refuses, and the other was slow"),
     ];
     let by_default = |seed| World {
         tell: false,

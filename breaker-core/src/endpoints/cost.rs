@@ -23,6 +23,7 @@ pub const SLOW_START: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Misses {
     in_a_row: u8,
+    refusals_in_a_row: u8,
     share: f64,
 }
 
@@ -35,20 +36,25 @@ impl Misses {
         match ending {
             Ending::Served(_) => Self {
                 in_a_row: 0,
+                refusals_in_a_row: 0,
                 // Arithmetic on subnormal numbers is slow.
                 share: if kept < f64::EPSILON { 0.0 } else { kept },
             },
             _ => Self {
                 in_a_row: self.in_a_row.saturating_add(1),
+                refusals_in_a_row: match ending {
+                    Ending::Refused => self.refusals_in_a_row.saturating_add(1),
+                    _ => 0,
+                },
                 share: kept + 1.0 / LATELY,
             },
         }
     }
 
-    /// Whether its last two requests got no good answer.
+    /// Whether it has refused its last two requests.
     #[inline]
-    pub const fn are_repeated(self) -> bool {
-        self.in_a_row >= 2
+    pub const fn keeps_refusing(self) -> bool {
+        self.refusals_in_a_row >= 2
     }
 
     /// The part that it keeps: halved for each miss in a row, if it misses clearly more often
@@ -102,14 +108,22 @@ impl Cost {
     /// uniform in [0, 1).
     #[inline]
     pub(super) fn wins(self, other: Self, luck: f64) -> bool {
-        // A cold endpoint is slow, and stays so unless it gets requests.
-        let times = match self.warmth < 1.0 || other.warmth < 1.0 {
-            true => 1.0,
-            false => self.latency.times(other.latency),
-        };
-        match times * self.load() <= other.load() {
+        match self.times(other) * self.load() <= other.load() {
             true => luck < self.part_beside(other),
             false => luck >= other.part_beside(self),
+        }
+    }
+
+    /// How many times as long it takes as the `other`, where that counts.
+    #[inline]
+    fn times(self, other: Self) -> f64 {
+        let times = self.latency.times(other.latency);
+        let quicker = if times < 1.0 { self } else { other };
+        // A cold endpoint is slow, and stays so unless it gets requests. And the latency of one
+        // that misses is of earlier times.
+        match self.warmth < 1.0 || other.warmth < 1.0 || quicker.misses.in_a_row > 0 {
+            true => 1.0,
+            false => times,
         }
     }
 

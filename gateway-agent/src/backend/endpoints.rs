@@ -131,12 +131,12 @@ impl Endpoints {
         other.or_else(|| self.pick(roll))
     }
 
-    /// A usable endpoint that is not among `tried` and has served lately. Where all are full, more
-    /// attempts would only cost them more refusals.
+    /// A usable endpoint that is not among `tried` and does not keep refusing. Where all are full,
+    /// more attempts would only cost them more refusals.
     pub(crate) fn pick_serving(&self, roll: u64, tried: &[Rc<Pool>]) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
-        let is_out = |pool: &Rc<Pool>| is_among(pool, tried) || pool.keeps_missing();
+        let is_out = |pool: &Rc<Pool>| is_among(pool, tried) || pool.keeps_refusing();
         if view.usable.iter().all(|at| is_out(&view.pools[*at])) {
             return None;
         }

@@ -72,9 +72,9 @@ impl Pool {
         Cost::new(latency, misses, self.in_flight.get()).starting(self.target.slow_start_left(now))
     }
 
-    /// Whether its last two requests of this core got no good answer.
-    pub(crate) fn keeps_missing(&self) -> bool {
-        self.record.misses.get().are_repeated()
+    /// Whether it has refused its last two requests of this core.
+    pub(crate) fn keeps_refusing(&self) -> bool {
+        self.record.misses.get().keeps_refusing()
     }
 
     /// The request that enters next was given this endpoint by affinity.
