@@ -175,6 +175,8 @@ fn no_rule_about_endpoints_misfires_in_the_worlds_that_need_it() {
         "pod share=0.4 endpoints=2 cap=50 rate=38 agents=1 pops=1 end=60",
         // Quick errors attract nobody, though most answers of the siblings are 429.
         "abuse+pod abuse=80 agents=1 pops=1 scale=5 end=40",
+        // The only endpoint that is left is overloaded.
+        "pod status=503 endpoints=2 cap=40 rate=30 scale=3 deadline=2 end=70",
     ];
     for world in worlds {
         let lead = lead(world);

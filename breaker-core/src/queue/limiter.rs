@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{Elsewhere, QueueMonitor, QueueState};
+use super::{Elsewhere, FULL_FOR, QueueMonitor, QueueState};
 use crate::{
     shed::{Mix, Priority},
     time::Timestamp,
@@ -24,6 +24,9 @@ const LOW_WAITS: f64 = 0.75;
 
 /// Seconds that a request must save to be sent to another region.
 const WORTH_MOVING: f64 = 1.0;
+
+/// A backend with a long queue that serves this share of its usual rate lacks workers, not speed.
+const WORKING: f64 = 0.5;
 
 /// Callers that wait for this many seconds without any answer may be long polls.
 const LONG_POLL: f64 = 8.0;
@@ -51,6 +54,8 @@ pub(crate) struct Limiter {
     tolerated: f64,
     /// Since when most callers leave.
     leaving_since: Option<Timestamp>,
+    /// When it was last limited, unless that did not help.
+    helped_at: Option<Timestamp>,
     at: Timestamp,
 }
 
@@ -121,6 +126,9 @@ impl Limiter {
                 self.limited(&monitor.state(), now)
             }
         };
+        if self.state != State::Free {
+            self.helped_at = Some(now);
+        }
         let queue = monitor.state();
         let in_time = match self.state {
             State::Free => 1.0,
@@ -166,7 +174,7 @@ impl Limiter {
         silent * self.capacity > 2.0 * FEW
     }
 
-    /// Whether a long wait means that new requests will be late. A backend that has slowed down or
+    /// Whether a long wait means that new requests will be late. A backend that serves little or
     /// stands still may have idle workers, and may be well again before their callers leave: it is
     /// limited only when hardly anybody has been served for as long as callers wait.
     fn is_late(
@@ -180,7 +188,10 @@ impl Limiter {
         let starved = patience.zip(starved_for).is_some_and(|(patience, since)| {
             patience < LONG_POLL && since.as_secs_f64() >= patience && queue.leaving > 0.75
         });
-        let is_by_load = (queue.is_crowded && queue.is_answering)
+        let is_working = queue.is_crowded
+            || (queue.usual_rate > 0.0 && queue.served >= WORKING * queue.usual_rate)
+            || self.helped_at.is_some_and(|at| now.since(at) < FULL_FOR);
+        let is_by_load = (is_working && queue.is_answering)
             || (queue.is_in_demand && terms.elsewhere.sends_callers);
         (queue.is_slow() && (starved || is_by_load)) || terms.latency_target.is_some()
     }
@@ -198,6 +209,7 @@ impl Limiter {
             |from: Timestamp| now.since(from).as_secs_f64() > queue.latency.max(limit) + 1.0;
         if is_queued && shows(since) && queue.served < 0.6 * served {
             self.tolerated = 1.5 * queue.latency;
+            self.helped_at = None;
             return State::Free;
         }
         if !is_queued && shows(queued_at) {
