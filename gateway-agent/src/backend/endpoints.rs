@@ -143,6 +143,14 @@ impl Endpoints {
         choice::untried(&view.pools, &view.usable, is_out, roll).cloned()
     }
 
+    /// Whether it has usable endpoints, and all of them keep refusing.
+    pub(crate) fn keep_refusing(&self) -> bool {
+        self.refresh();
+        let view = self.view.borrow();
+        let refuses = |at: &usize| view.pools[*at].keeps_refusing();
+        !view.usable.is_empty() && view.usable.iter().all(refuses)
+    }
+
     /// Whether there is an endpoint not among `tried`; `usable`: that may be used.
     pub(crate) fn has_other(&self, tried: &[Rc<Pool>], usable: bool) -> bool {
         self.refresh();

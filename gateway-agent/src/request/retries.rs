@@ -360,13 +360,24 @@ impl<'a> Attempts<'a> {
         };
         let elsewhere = || {
             let from = self.upstream.index();
-            let permit = core.gate.readmit(service, wish, from, &self.refused);
+            let permit = core.gate.readmit(service, wish, from, &self.shunned(cause));
             permit.map(NextTry::Elsewhere)
         };
         match self.here < ENDPOINTS_FIRST && self.upstream.endpoints.has_other(&self.tried, true) {
             true => here().or_else(elsewhere),
             false => elsewhere().or_else(here),
         }
+    }
+
+    /// Backends that it must not go to. After a refusal, also those that keep refusing others.
+    fn shunned(&self, cause: Cause) -> Vec<BackendIndex> {
+        let keeps_refusing = |index: &BackendIndex| {
+            let upstream = self.trip.table.upstream(*index);
+            cause.is_refusal() && upstream.is_some_and(|other| other.endpoints.keep_refusing())
+        };
+        let regions = self.trip.service.regions.iter().map(|region| region.index);
+        let full = regions.filter(keeps_refusing);
+        full.chain(self.refused.iter().copied()).collect()
     }
 
     /// Settles the last attempt, and returns the permit and the endpoint of the next one.

@@ -23,11 +23,16 @@ use breaker_core::{
 use super::Pool;
 use crate::{backend::addresses::TargetAddress, clock};
 
+/// An endpoint's refusals keep refused requests away for this long: a standby gets no others.
+const REFUSALS_COUNT_FOR: Duration = Duration::from_secs(3);
+
 /// One endpoint's requests on one core.
 #[derive(Debug, Default)]
 pub(super) struct Record {
     latency: Cell<PeakEwma>,
     misses: Cell<Misses>,
+    /// When it last refused a request.
+    refused_at: Cell<Option<Instant>>,
     comparison: RefCell<Comparison>,
     /// Of the request that was just given this endpoint.
     next_caller: Cell<Caller>,
@@ -72,9 +77,11 @@ impl Pool {
         Cost::new(latency, misses, self.in_flight.get()).starting(self.target.slow_start_left(now))
     }
 
-    /// Whether it has refused its last two requests of this core.
+    /// Whether it has refused its last two requests of this core, the second a moment ago.
     pub(crate) fn keeps_refusing(&self) -> bool {
+        let is_recent = |at| clock::elapsed(at) < REFUSALS_COUNT_FOR;
         self.record.misses.get().keeps_refusing()
+            && self.record.refused_at.get().is_some_and(is_recent)
     }
 
     /// The request that enters next was given this endpoint by affinity.
@@ -126,6 +133,9 @@ impl Pool {
             return;
         }
         let (addresses, now) = (&self.live.addresses, clock::instant());
+        if ending == Ending::Refused {
+            record.refused_at.set(Some(now));
+        }
         if addresses.ejected_for(&self.target, now).is_some() {
             // Sent before the ejection, or as a last resort.
             record.forget_errors();

@@ -79,13 +79,15 @@ async fn refusals_are_sent_on_within_the_budget() {
 }
 
 #[tokio::test]
-async fn a_refused_request_does_not_go_to_an_endpoint_that_keeps_refusing() {
+async fn a_refused_request_does_not_go_to_an_endpoint_or_region_that_keeps_refusing() {
     let both = [Same::start(BUSY).await, Same::start(BUSY).await];
-    let rig = Rig::start(&endpoints(&both.each_ref().map(|one| one.address), ""));
-    for _ in 0..6 {
+    let far = Same::start(BUSY).await;
+    let rig = with_far(&both.each_ref().map(|one| one.address), &far, "");
+    for _ in 0..4 {
         assert_eq!(status(&rig, GET).await, "503");
     }
     assert_eq!(rig.count("r", Tally::Retry), 2);
+    assert_eq!(far.requests(), 2);
 }
 
 #[tokio::test]
