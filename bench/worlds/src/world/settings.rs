@@ -125,7 +125,7 @@ impl Trouble {
             ("lasts", _) => self.lasts = within(value, 0.0..=f64::INFINITY)?,
             ("both", _) => self.everywhere = switch(value)?,
             ("share", Errors { share, .. } | BadEndpoint { share, .. }) => {
-                *share = within(value, SHARE)?
+                *share = within(value, SHARE)?;
             }
             ("status", Errors { status, .. } | BadEndpoint { status, .. } | BadUrl { status }) => {
                 *status = match value {
