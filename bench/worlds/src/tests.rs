@@ -140,6 +140,7 @@ fn no_rule_misfires_in_the_worlds_that_need_it() {
         (800_329, "a batch client would outwait users at the agents"),
         (900_582, "one endpoint refuses, and the other was slow"),
         (1_000_087, "all regions are full, and a 503 costs work"),
+        (1_101_032, "agents would move retries past the plan"),
     ];
     let by_default = |seed| World {
         tell: false,

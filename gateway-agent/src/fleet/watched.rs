@@ -397,13 +397,12 @@ impl Watched {
         }
         // A metered backend is slow because of its load, which the fleet's throttle handles.
         let metered = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
-        // Without the fleet nobody would meter a crowd in the other region.
-        let is_crowd = self.queue().is_crowded || (self.queue().is_in_demand && !fresh);
+        // Only the fleet knows whether more than the usual demand fits into another region.
+        let is_crowd = self.queue().is_crowded || self.queue().is_in_demand;
         let avoid = &self.backend.live.avoid;
-        if context.alone {
+        if context.alone || is_crowd {
             avoid.end_slow(now);
         } else if !metered
-            && !is_crowd
             && self.local.is_slow(now)
             && avoid.slow(now, self.local.configured.open_duration)
         {
