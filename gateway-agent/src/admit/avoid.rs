@@ -71,7 +71,7 @@ impl Avoid {
         self.extend(&self.slow_until_ms, now, wait)
     }
 
-    /// Its slowness is no reason any more, as no other region is better.
+    /// Its slowness is no reason any more: no other region is better, or a crowd has come.
     pub(crate) fn end_slow(&self, now: Timestamp) {
         if self.holds(DiversionReason::Slow, now) {
             self.slow_until_ms.store(now.as_millis(), Relaxed);
