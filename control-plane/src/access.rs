@@ -282,21 +282,14 @@ impl Access {
 
     fn check_revoked(&self, known: &Known) -> Result<(), String> {
         let record = self.record.borrow();
-        let token = known
-            .token
-            .as_ref()
-            .map(|id| Subject::Token(id).to_string());
-        let holder = Subject::of(&known.holder).map(|subject| subject.to_string());
-        for subject in [token, holder].into_iter().flatten() {
-            match record.revoked(&subject) {
-                Some(revoked) if known.made <= revoked.at => {
-                    let then = match known.holder {
-                        Holder::Agent { .. } => "; a new join token lets the agent back in",
-                        _ => "",
-                    };
-                    return Err(format!("{}: {}{then}", revoked.actor, revoked.reason));
-                }
-                _ => {}
+        let token = known.token.as_deref().map(Subject::Token);
+        for subject in [token, Subject::of(&known.holder)].into_iter().flatten() {
+            if let Some(revoked) = subject.revocation(&record, known.made) {
+                let then = match known.holder {
+                    Holder::Agent { .. } => "; a new join token lets the agent back in",
+                    _ => "",
+                };
+                return Err(format!("{}: {}{then}", revoked.actor, revoked.reason));
             }
         }
         Ok(())

@@ -225,7 +225,10 @@ async fn a_revoked_agent_goes_and_returns_with_a_new_token() {
     let join = place.invitation(&[]);
     let state = place.state("one");
     let mut agent = place.connected(place.launch(&join, &state)).await;
+    // Tokens count in seconds, and these three commands take less than one.
+    let before = place.invitation(&[]);
     let revoked = place.rampctl(&["revoke", "agent", &agent.id, "--reason", "INC-42"]);
+    let after = place.invitation(&[]);
     assert!(revoked.status.success());
     agent
         .process
@@ -236,15 +239,14 @@ async fn a_revoked_agent_goes_and_returns_with_a_new_token() {
     drop(agent);
     // The token from before does not help, not even with an empty folder.
     let id = revoked_agent(&state);
-    let again = [&join[..], &["--id".to_owned(), id]].concat();
+    let again = [&before[..], &["--id".to_owned(), id]].concat();
     let mut agent = place.launch(&again, &place.state("two"));
     agent
         .line("INC-42; make a new token")
         .await
         .expect("it says why");
     drop(agent);
-    let join = place.invitation(&[]);
-    place.connected(place.launch(&join, &state)).await;
+    place.connected(place.launch(&after, &state)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -13,7 +13,7 @@ use tonic::Status;
 use crate::{
     api::services::status,
     plane::{Plane, pause},
-    store::{AccessRecord, codec},
+    store::{AccessRecord, Revocation, codec},
 };
 
 /// How often a replica looks for what others have revoked.
@@ -41,6 +41,13 @@ impl<'a> Subject<'a> {
             Holder::Person { name, .. } => Some(Self::Person(name)),
             Holder::Replica(_) => None,
         }
+    }
+
+    /// The revocation that ends a proof of it that was `made` then. A token that is revoked by its id
+    /// stays so, whatever the clock of the replica that made it said.
+    pub(crate) fn revocation(self, record: &AccessRecord, made: SystemTime) -> Option<&Revocation> {
+        let revoked = record.revoked(&self.to_string());
+        revoked.filter(|revoked| matches!(self, Self::Token(_)) || made <= revoked.at)
     }
 }
 

@@ -230,6 +230,27 @@ fn what_was_revoked_does_not_count_and_what_came_after_does() {
 }
 
 #[test]
+fn a_token_that_is_revoked_by_its_id_ends_though_its_makers_clock_was_ahead() {
+    let fleet = fleet(PlainText::ThisMachine, false);
+    let now = SystemTime::now();
+    let token = PersonToken::new("ana", Role::Admin, now + DAY);
+    let revocation = Revocation {
+        at: now - Duration::from_secs(10),
+        until: now + DAY,
+        actor: "ben".to_owned(),
+        reason: "pasted".to_owned(),
+    };
+    let mut record = AccessRecord::default();
+    let subject = format!("token/{}", token.id);
+    record.revocations.insert(subject, revocation);
+    fleet.access.record.send_replace(Arc::new(record));
+    let token = token.sign(&fleet.authority).expect("signed").to_string();
+    let asked = fleet.ask(STATUS, &plain(HERE), Some(&token));
+    let (_, why) = asked.expect_err("revoked");
+    assert!(why.contains("revoked by ben: pasted"), "{why}");
+}
+
+#[test]
 fn every_call_has_a_rule() {
     let descriptors = FileDescriptorSet::decode(rampmeter_api::DESCRIPTOR_SET).expect("ours");
     let mut open = Vec::new();

@@ -4,7 +4,7 @@ mod joining;
 
 use std::{
     sync::{Arc, Mutex},
-    time::{Duration, SystemTime},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use breaker_core::{AgentId, PopId};
@@ -131,6 +131,12 @@ fn check_person(name: &str) -> Result<(), Status> {
     holder
         .map(drop)
         .map_err(|_| status::invalid("name", message))
+}
+
+/// Tokens carry the end of the second in which they were made, so a revocation covers its whole second.
+fn end_of_second(time: SystemTime) -> SystemTime {
+    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    UNIX_EPOCH + Duration::from_secs(since.as_secs() + 1)
 }
 
 fn cannot_sign(error: AuthorityError) -> Status {
@@ -298,11 +304,11 @@ impl IdentityService for Identities {
         };
         let warning = self.check_subject(subject)?;
         let subject = subject.to_string();
-        let now = SystemTime::now();
+        let at = end_of_second(SystemTime::now());
         access::change(&self.plane, |record| {
             let revocation = Revocation {
-                at: now,
-                until: now + REVOKED_FOR,
+                at,
+                until: at + REVOKED_FOR,
                 actor: caller.actor.clone(),
                 reason: caller.reason.clone(),
             };
@@ -314,6 +320,9 @@ impl IdentityService for Identities {
         self.report(summary, Some(&caller)).await;
         let record = self.plane.access.record.borrow().clone();
         let is_lost = self.plane.store_name == "memory" && pki.keep(&record).is_err();
+        // A token that the caller makes next must not be revoked, too.
+        let rest = at.duration_since(SystemTime::now()).unwrap_or_default();
+        tokio::time::sleep(rest.min(Duration::from_secs(1))).await;
         Ok(Response::new(v1::RevokeResponse {
             warning: match is_lost {
                 true => "this is forgotten when the control plane restarts: its store is memory, \

@@ -92,16 +92,13 @@ impl Identities {
     fn check_revoked(&self, token: &JoinToken, agent: &AgentId) -> Result<(), Status> {
         let record = self.plane.access.record.borrow();
         for subject in [Subject::Token(&token.id), Subject::Agent(agent.as_str())] {
-            match record.revoked(&subject.to_string()) {
-                Some(revoked) if token.made <= revoked.at => {
-                    return Err(Status::permission_denied(format!(
-                        "{subject} was revoked by {}: {}; make a new token with {}",
-                        revoked.actor,
-                        revoked.reason,
-                        JoinToken::MADE_BY
-                    )));
-                }
-                _ => {}
+            if let Some(revoked) = subject.revocation(&record, token.made) {
+                return Err(Status::permission_denied(format!(
+                    "{subject} was revoked by {}: {}; make a new token with {}",
+                    revoked.actor,
+                    revoked.reason,
+                    JoinToken::MADE_BY
+                )));
             }
         }
         Ok(())
