@@ -53,9 +53,12 @@ pub(super) async fn explain(
     let is_troubled = is_slow || is_left || !diverted.is_empty() || !breaker.is_unrestricted();
     if let Some(evidence) = &mut evidence
         && evidence.summary == explain::NO_TROUBLE
-        && (is_troubled || is_refusing(plane, name))
     {
-        "no request has failed in the window".clone_into(&mut evidence.summary);
+        if plane.peers.population().is_empty() {
+            "no agent is connected, so its requests are unknown".clone_into(&mut evidence.summary);
+        } else if is_troubled || is_refusing(plane, name) {
+            "no request has failed in the window".clone_into(&mut evidence.summary);
+        }
     }
     let last = seen
         .as_ref()
