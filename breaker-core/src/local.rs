@@ -1,7 +1,8 @@
 //! An agent's own breaker: the fleet's [controller](crate::controller) with this agent's outcomes only.
 //! It acts where the fleet cannot: without a control plane, or when only this agent's path is broken.
 //!
-//! It observes neither load nor demand, so it meters nothing and only trials close it.
+//! It observes neither load nor demand, so it meters nothing and only trials close it. An agent without
+//! a control plane limits its queues by a [`Limiter`](crate::queue::Limiter) beside it.
 
 use std::{sync::Arc, time::Duration};
 

@@ -5,7 +5,7 @@
 //! at all; a backend with idle workers gives some quick ones however slow others are. A new request
 //! waits for those before it: requests in flight / answers a second (Little, 1961).
 //!
-//! [`QueueMonitor`] measures that, for the fleet and for one agent alike. `Limiter` turns it into a
+//! [`QueueMonitor`] measures that, for the fleet and for one agent alike. [`Limiter`] turns it into a
 //! share of the demand.
 
 mod limiter;
@@ -14,7 +14,7 @@ mod released;
 
 use std::time::Duration;
 
-pub(crate) use self::limiter::{Limiter, Terms};
+pub use self::limiter::{Limiter, Terms};
 use self::patience::Patience;
 pub use self::released::{Flow, Queue, SPAN, Slowness};
 use crate::{
@@ -46,6 +46,12 @@ const BY_CHANCE: f64 = 5.0;
 
 /// A new request waits at most so many times as long as the latest quick answers did.
 const OVERTAKES: f64 = 4.0;
+
+/// The share of callers that leave when hardly anybody is served.
+const NEARLY_ALL: f64 = 0.75;
+
+/// Callers that wait for this many seconds without any answer may be long polls.
+const LONG_POLL: f64 = 8.0;
 
 /// A crowd's queue shows within this time.
 const CROWDED_FOR: Duration = Duration::from_secs(2);
@@ -81,6 +87,8 @@ pub struct QueueState {
     pub is_in_demand: bool,
     /// It is asked for more than usual and has not slowed down, so load is the cause of a queue.
     pub is_crowded: bool,
+    /// It was asked for more than usual at some time since it became slow.
+    pub(crate) is_slow_by_demand: bool,
     /// It has a queue, or more requests in flight than it usually has at this rate.
     pub is_full: bool,
     /// It was full lately.
@@ -102,6 +110,11 @@ impl QueueState {
     /// Whether requests wait much longer than usual.
     pub fn is_slow(&self) -> bool {
         self.excess > NOISE
+    }
+
+    /// Whether it is asked for twice as much as usual, which chance does not explain.
+    pub(crate) fn is_surging(&self) -> bool {
+        self.is_in_demand && self.wanted > 2.0 * self.usual_rate
     }
 
     /// Seconds that requests spend in its queue.
@@ -264,6 +277,10 @@ impl QueueMonitor {
             _ if self.leaving.get() > 0.5 => silent,
             _ => 0.0,
         };
+        let patience = self.patience.seconds(&waits.waiting);
+        // No wait is longer than callers' patience, which may be little more than the usual latency.
+        let in_vain = patience.filter(|all| *all < LONG_POLL && self.leaving.get() > NEARLY_ALL);
+        let excess = in_vain.map_or(excess, |wait| excess.max(wait.min(confirmed) - usual));
         let is_used = waits.in_flight > 0 || self.wanted.sum >= 1.0;
         let mut state = QueueState {
             wanted: self.wanted.get(),
@@ -275,7 +292,7 @@ impl QueueMonitor {
             usual,
             delay: quick.unwrap_or_default().max(silent),
             excess: if is_used { excess.max(0.0) } else { 0.0 },
-            patience: self.patience.seconds(&waits.waiting),
+            patience,
             usual_rate: self.usual_rate.get(),
             stay: match self.usual_rate.weight >= LONGEST_SAMPLE {
                 true => self.usual_stay.get().max(usual),
@@ -290,6 +307,8 @@ impl QueueMonitor {
         let within = |at: Option<Timestamp>, span| at.is_some_and(|at| now.since(at) < span);
         let chance = 1.5 / self.wanted.sum.max(1.0).sqrt();
         state.is_in_demand = state.wanted > (1.1 + chance) * state.usual_rate;
+        state.is_slow_by_demand =
+            state.is_slow() && (state.is_in_demand || self.state.is_slow_by_demand);
         if state.is_in_demand && state.served >= 0.8 * state.usual_rate {
             self.crowded_at = Some(now);
         }
@@ -323,7 +342,12 @@ impl QueueMonitor {
         let (count, passed) = (weight * answered.total() as f64, weight * passed);
         let kept = (-passed / USUAL_AFTER).exp();
         let counts = answered.counts().iter().map(|count| *count as f32);
-        self.usual_latency.add(mean(counts) * count, count, kept);
+        // Waits of many seconds would outweigh all others.
+        let latency = match self.state.is_full && self.usual_latency.weight >= SAMPLE.0 {
+            true => mean(counts).min(self.state.short_wait()),
+            false => mean(counts),
+        };
+        self.usual_latency.add(latency * count, count, kept);
         // Neither does the time before its first answer count, nor a time without demand.
         if self.usual_quick.is_some() && self.wanted.sum >= 1.0 {
             self.usual_rate.add(count, passed, kept);

@@ -276,7 +276,10 @@ impl<'a> Look<'a> {
             in_flight: &self.controller.in_flight,
             sees_fleet: self.observed.metered.is_some(),
         };
-        opening.restrict(judge(self.observed.view, self.policy, since, now), now)
+        let judge = |policy: &BreakerPolicy| judge(self.observed.view, policy, since, now);
+        let verdict = judge(self.policy);
+        let stricter = opening.stricter(&verdict);
+        opening.restrict(stricter.as_ref().map_or(verdict, judge), now)
     }
 
     fn queue(&self) -> QueueState {
@@ -321,7 +324,7 @@ impl<'a> Look<'a> {
             .observed
             .load(suspects, breaker.evidence_since(), now)?;
         if breaker.is_metered_for_slowness() {
-            self.controller.refusals = Refusals::Free;
+            self.controller.refusals = Refusals::default();
             return Some(load);
         }
         let in_flight = &self.controller.in_flight;
@@ -331,6 +334,7 @@ impl<'a> Look<'a> {
             suspects,
             load: in_flight.as_sent(load, now),
             in_flight,
+            queue: self.controller.queue(),
             now,
         };
         let admission = breaker.throttle.map_or(1.0, |held| held.admission);

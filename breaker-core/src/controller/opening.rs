@@ -14,6 +14,9 @@ use crate::{
 /// Calls that are slower than usual for less time may be a pause.
 const PAUSE: Duration = Duration::from_millis(1500);
 
+/// The failure rate that opens a backend whose connections break, while another region can serve.
+const BROKEN: f64 = 0.15;
+
 /// What is known of a backend beside its outcomes.
 pub(super) struct Opening<'a> {
     pub(super) policy: &'a BreakerPolicy,
@@ -24,10 +27,25 @@ pub(super) struct Opening<'a> {
 }
 
 impl Opening<'_> {
+    /// The policy for a second verdict, if this one opens nothing and most failures are broken
+    /// connections. An error status may be the request's fault and come from any region; these are
+    /// the region's, and many of their requests cannot be sent again.
+    pub(super) fn stricter(&self, verdict: &Verdict) -> Option<BreakerPolicy> {
+        let (policy, kinds) = (self.policy, &verdict.evidence.failures);
+        // A file sets both thresholds, and without another region they are the same, too.
+        let is_fixed = policy.failure_rate_threshold == policy.when_alone.failure_rate_threshold;
+        let breaks = kinds.reset > kinds.timeout + kinds.http_5xx + kinds.grpc;
+        (breaks && !is_fixed && !verdict.fleet).then(|| BreakerPolicy {
+            failure_rate_threshold: policy.failure_rate_threshold.min(BROKEN),
+            ..policy.clone()
+        })
+    }
+
     /// The verdict without the openings that would help nobody.
     pub(super) fn restrict(&self, mut verdict: Verdict, now: Timestamp) -> Verdict {
         let (for_fleet, for_pops) = match verdict.evidence.rule {
             TripReason::SlowCallRate => self.if_slow(&verdict.evidence, now),
+            TripReason::OverloadRate if self.throttle_is_enough() => (false, false),
             _ if self.policy.is_alone => self.if_alone(&verdict),
             _ => (true, true),
         };
@@ -42,22 +60,41 @@ impl Opening<'_> {
     fn if_slow(&self, evidence: &Evidence, now: Timestamp) -> (bool, bool) {
         let is_learned = self.policy.slow_call_duration.is_none();
         let may_be_pause = is_learned && now.since(evidence.overall.onset) < PAUSE;
-        let is_crowded = self.queue.is_crowded;
+        let is_crowded = self.queue.is_crowded || (is_learned && self.queue.is_slow_by_demand);
         (!is_crowded && !may_be_pause, !is_crowded && !is_learned)
     }
 
     /// The same for a failing backend whose callers have nowhere else to go: it must be down now.
     fn if_alone(&self, verdict: &Verdict) -> (bool, bool) {
         let still_fails = verdict.recent.failures > 0 || verdict.recent.overloads > 0;
-        let is_down = still_fails && !self.takes_requests(&verdict.evidence);
+        let is_down =
+            still_fails && !self.takes_requests(&verdict.evidence) && !self.is_undecided(verdict);
         if verdict.evidence.rule != TripReason::OverloadRate || !self.policy.overload_throttle {
             return (is_down, is_down);
         }
-        // It refuses requests because its queue is full, so the throttle is enough.
-        let is_busy = self.queue.is_slow() && self.queue.waiting > 0.0;
         // Opening for a part of the fleet, such as the gateway of one heavy caller, would refuse its
         // other callers and move nobody.
-        (is_down && !is_busy && self.sees_fleet, false)
+        (is_down && self.sees_fleet, false)
+    }
+
+    /// Whether it refuses requests because its queue is full. A file's threshold still moves its
+    /// callers to another region.
+    fn throttle_is_enough(&self) -> bool {
+        let policy = self.policy;
+        let default = BreakerPolicy::default().overload_rate_threshold;
+        let is_ours = policy.is_alone || policy.overload_rate_threshold == default;
+        policy.overload_throttle && is_ours && self.is_busy()
+    }
+
+    fn is_busy(&self) -> bool {
+        self.queue.is_full && self.queue.waiting > 0.0
+    }
+
+    /// Whether most failures are of the last second, and more requests still wait. When a backend
+    /// goes on after a stall, errors are known before answers.
+    fn is_undecided(&self, verdict: &Verdict) -> bool {
+        let bad = verdict.evidence.overall.bad as f64;
+        self.is_busy() && self.queue.waiting > bad && 2.0 * verdict.recent.failures as f64 > bad
     }
 
     /// Whether failures reach their threshold only among the requests that have ended, as errors come

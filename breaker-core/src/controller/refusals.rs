@@ -9,6 +9,7 @@ use super::in_flight::InFlight;
 use crate::{
     accused::{self, Accused, AccusedKind},
     evidence::Suspect,
+    queue::QueueState,
     throttle::{Load, MARGIN, SPACING},
     time::Timestamp,
     vantage::FleetView,
@@ -43,7 +44,14 @@ const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_sec
 
 /// Tests the throttle of one backend by its effect.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) enum Refusals {
+pub(super) struct Refusals {
+    state: State,
+    /// There was a surge since the cut.
+    has_surged: bool,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+enum State {
     /// Nothing is metered.
     #[default]
     Free,
@@ -60,7 +68,7 @@ pub(super) enum Refusals {
 
 /// A backend before a cut.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Before {
+struct Before {
     /// The share that it refused.
     refused: f64,
     /// Requests a second that it served.
@@ -77,6 +85,7 @@ pub(super) struct Figures<'a> {
     /// Over the throttle's own span.
     pub(super) load: Load,
     pub(super) in_flight: &'a InFlight,
+    pub(super) queue: QueueState,
     pub(super) now: Timestamp,
 }
 
@@ -89,6 +98,14 @@ impl Figures<'_> {
             ..Load::since(self.view, self.metered, self.suspects, from)
         };
         self.in_flight.as_sent(ended, self.now)
+    }
+
+    /// The load that ends a throttle.
+    fn not_by_load(&self) -> Load {
+        Load {
+            confirmed: false,
+            ..self.load
+        }
     }
 
     /// The shortest recent span of which `is_enough` holds.
@@ -152,11 +169,20 @@ impl Figures<'_> {
 impl Refusals {
     /// The load that the throttle goes by, whose `admission` is in force; `None`: it stays as it is.
     pub(super) fn load(&mut self, admission: f64, figures: &Figures<'_>) -> Option<Load> {
-        let now = figures.now;
-        let not_by_load = Load {
-            confirmed: false,
-            ..figures.load
-        };
+        let queue = &figures.queue;
+        self.has_surged = queue.is_surging() || (self.has_surged && admission < 1.0);
+        // The share was cut for a crowd, and would leave the backend idle now.
+        if self.has_surged && !queue.is_in_demand {
+            self.state = State::Free;
+            return Some(figures.not_by_load());
+        }
+        self.state.load(admission, figures)
+    }
+}
+
+impl State {
+    fn load(&mut self, admission: f64, figures: &Figures<'_>) -> Option<Load> {
+        let (now, not_by_load) = (figures.now, figures.not_by_load());
         let is_cut = admission < 1.0;
         let accepted_now = figures.load.per_second(figures.load.accepted);
         match *self {
@@ -185,7 +211,8 @@ impl Refusals {
                 self.load(admission, figures)
             }
             Self::Metered { accepted } if is_cut => {
-                if accepted_now < LOST * accepted {
+                let is_of_few = figures.load.refused() >= START.0 && !figures.is_of_all();
+                if accepted_now < LOST * accepted || is_of_few {
                     return Some(not_by_load);
                 }
                 // It follows a rise slowly, as rates of a second scatter.

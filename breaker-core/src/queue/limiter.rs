@@ -6,15 +6,16 @@
 
 use std::time::Duration;
 
-use super::{Elsewhere, FULL_FOR, QueueMonitor, QueueState};
+use super::{Elsewhere, FULL_FOR, LONG_POLL, NEARLY_ALL, QueueMonitor, QueueState};
 use crate::{
     shed::{Mix, Priority},
     time::Timestamp,
     waits::Waits,
 };
 
-/// Seconds beyond three times the usual latency that callers are assumed to wait until some leave.
-const DEFAULT_PATIENCE: f64 = 30.0;
+/// Seconds beyond three times the usual latency that callers are assumed to wait until some leave:
+/// a plain proxy waits as long.
+const DEFAULT_PATIENCE: f64 = 60.0;
 
 /// The share of callers' patience that is kept as a reserve, and its most seconds.
 const RESERVE: (f64, f64) = (0.2, 2.0);
@@ -27,9 +28,6 @@ const WORTH_MOVING: f64 = 1.0;
 
 /// A backend with a long queue that serves this share of its usual rate lacks workers, not speed.
 const WORKING: f64 = 0.5;
-
-/// Callers that wait for this many seconds without any answer may be long polls.
-const LONG_POLL: f64 = 8.0;
 
 /// Seconds over which the rate of answers counts as its capacity.
 const CAPACITY_SPAN: f64 = 1.5;
@@ -46,7 +44,7 @@ const FLOOR: f64 = 0.02;
 
 /// Limits one backend's queue.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub(crate) struct Limiter {
+pub struct Limiter {
     state: State,
     /// Requests a second that it served while callers got its answers.
     capacity: f64,
@@ -76,15 +74,19 @@ enum State {
 
 /// What a limit depends on beside the queue.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Terms {
-    pub(crate) latency_target: Option<Duration>,
-    pub(crate) elsewhere: Elsewhere,
-    pub(crate) mix: Mix,
+#[non_exhaustive]
+pub struct Terms {
+    /// Its service's `breaker.latency_target`.
+    pub latency_target: Option<Duration>,
+    /// Its service's other regions.
+    pub elsewhere: Elsewhere,
+    /// The priorities of its requests.
+    pub mix: Mix,
 }
 
 impl Limiter {
     /// The share of the demand to let through, up to 1. `monitor` has just observed `waits`.
-    pub(crate) fn share(
+    pub fn share(
         &mut self,
         monitor: &mut QueueMonitor,
         waits: &Waits,
@@ -150,13 +152,18 @@ impl Limiter {
 
     fn follow(&mut self, queue: &QueueState, now: Timestamp) {
         let passed = now.since(std::mem::replace(&mut self.at, now));
-        if !queue.is_slow() && self.state == State::Free {
+        // A new limiter knows no capacity, though the backend may be slow already.
+        if self.capacity == 0.0 || (!queue.is_slow() && self.state == State::Free) {
             self.capacity = queue.served.max(queue.usual_rate);
         } else if (queue.is_answering || !queue.is_slow()) && queue.leaving < 0.4 {
             let kept = (-passed.as_secs_f64() / CAPACITY_SPAN).exp();
             self.capacity = self.capacity * kept + queue.served * (1.0 - kept);
         }
-        self.tolerated = self.tolerated.min(2.0 * queue.latency);
+        self.tolerated = match queue.leaving > NEARLY_ALL {
+            // Another try costs hardly anybody an answer.
+            true => 0.0,
+            false => self.tolerated.min(2.0 * queue.latency),
+        };
         self.leaving_since = (queue.leaving > 0.5).then(|| self.leaving_since.unwrap_or(now));
     }
 
@@ -186,7 +193,7 @@ impl Limiter {
     ) -> bool {
         let starved_for = self.leaving_since.map(|since| now.since(since));
         let starved = patience.zip(starved_for).is_some_and(|(patience, since)| {
-            patience < LONG_POLL && since.as_secs_f64() >= patience && queue.leaving > 0.75
+            patience < LONG_POLL && since.as_secs_f64() >= patience && queue.leaving > NEARLY_ALL
         });
         let is_working = queue.is_crowded
             || (queue.usual_rate > 0.0 && queue.served >= WORKING * queue.usual_rate)
@@ -207,7 +214,8 @@ impl Limiter {
         let is_queued = queue.delay > limit / 2.0;
         let shows =
             |from: Timestamp| now.since(from).as_secs_f64() > queue.latency.max(limit) + 1.0;
-        if is_queued && shows(since) && queue.served < 0.6 * served {
+        // Silence proves nothing: it may have got too few requests to answer any.
+        if is_queued && queue.is_answering && shows(since) && queue.served < 0.6 * served {
             self.tolerated = 1.5 * queue.latency;
             self.helped_at = None;
             return State::Free;
@@ -257,7 +265,7 @@ fn by_priority(queue: &QueueState, limit: f64, mix: Mix) -> f64 {
 
 impl QueueState {
     /// A wait in seconds that is not worth moving a request for.
-    fn short_wait(&self) -> f64 {
+    pub(super) fn short_wait(&self) -> f64 {
         2.0 * self.usual + WORTH_MOVING
     }
 

@@ -127,6 +127,19 @@ impl AdmissionRule {
         }
     }
 
+    /// The same with a throttle of at most this `share`, of a demand with this `mix`.
+    pub(crate) fn throttled(mut self, share: f64, mix: Mix) -> Self {
+        let shares = match self.rule {
+            Rule::Pass => Shares::default(),
+            Rule::Share(shares) => shares,
+            Rule::Refuse { .. } => return self,
+        };
+        let throttle = Some(shares.throttle.unwrap_or(1.0).min(share));
+        self.rule = Rule::Share(Shares { throttle, ..shares });
+        self.mix = mix;
+        self
+    }
+
     /// Whether it admits trials only.
     pub(crate) fn is_shut(&self) -> bool {
         matches!(self.rule, Rule::Refuse { .. }) && !self.shadow
@@ -172,7 +185,7 @@ impl AdmissionRule {
         self.share(now, false)
     }
 
-    /// The fleet's throttle, if it cuts.
+    /// The throttle, if it cuts: the fleet's, or without a control plane the agent's own.
     pub fn throttle(&self) -> Option<f64> {
         match &self.rule {
             Rule::Share(shares) => shares.throttle,

@@ -454,9 +454,11 @@ impl Control {
         let alone = alone || !self.fits_elsewhere(name);
         self.note_refusing(name, alone, now);
         let (valid_for, stay) = (self.valid_for(name.service()), self.stay_elsewhere(name));
+        let cut_off = self.cut_off(name, now);
         let Some(watched) = self.backends.get_mut(name) else {
             return;
         };
+        watched.cut_off = cut_off;
         watched.expect(stay);
         if by_drain {
             watched.local.left_alone_by_drain(now);

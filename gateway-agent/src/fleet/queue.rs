@@ -1,10 +1,11 @@
-//! A backend's queue as this agent sees it, and the waits that it has not reported yet.
+//! A backend's queue as this agent sees it, and the waits that it has not reported yet. Without a
+//! control plane the agent limits its own part of that queue, by the fleet's rule.
 
 use std::time::Duration;
 
 use breaker_core::{
-    Timestamp,
-    queue::{QueueMonitor, QueueState},
+    Timestamp, explain,
+    queue::{Limiter, QueueMonitor, QueueState, Terms},
     waits::Waits,
 };
 use rampmeter_api::v1;
@@ -17,6 +18,9 @@ const SAMPLED_EVERY: Duration = Duration::from_millis(100);
 /// A backend counts as one that turns requests away for this long after an error.
 const ERROR_COUNTS_FOR: Duration = Duration::from_secs(30);
 
+/// Least time between two log lines about a limit.
+const LOGGED_EVERY: Duration = Duration::from_mins(1);
+
 /// Made with a backend's first request.
 #[derive(Debug)]
 pub(super) struct LocalQueue {
@@ -28,6 +32,27 @@ pub(super) struct LocalQueue {
     reported: Timestamp,
     /// When it last refused or failed a request.
     failed: Option<Timestamp>,
+    limit: Option<Box<Limit>>,
+}
+
+/// The agent's own limit on a queue.
+#[derive(Debug)]
+struct Limit {
+    limiter: Limiter,
+    terms: Terms,
+    /// The share of the demand that passes.
+    share: f64,
+    logged: Option<Timestamp>,
+}
+
+impl Limit {
+    fn log(&mut self, backend: &Backend, queue: &QueueState, now: Timestamp) {
+        if self.share < 1.0 && self.logged.is_none_or(|at| now.since(at) >= LOGGED_EVERY) {
+            self.logged = Some(now);
+            let why = explain::queue(queue);
+            tracing::info!(backend = %backend.name, why, "no control plane: this agent throttles requests that would be late");
+        }
+    }
 }
 
 impl LocalQueue {
@@ -39,11 +64,31 @@ impl LocalQueue {
             unreported: Waits::default(),
             reported: now,
             failed: None,
+            limit: None,
         })
     }
 
     pub(super) fn state(&self) -> QueueState {
         self.monitor.state()
+    }
+
+    /// Limits the queue on these terms from now on, or ends that. Returns the share of the demand
+    /// that passes, if it is not all.
+    pub(super) fn limit(&mut self, terms: Option<Terms>) -> Option<f64> {
+        let Some(terms) = terms else {
+            self.limit = None;
+            return None;
+        };
+        let limit = self.limit.get_or_insert_with(|| {
+            Box::new(Limit {
+                limiter: Limiter::default(),
+                terms,
+                share: 1.0,
+                logged: None,
+            })
+        });
+        limit.terms = terms;
+        (limit.share < 1.0).then_some(limit.share)
     }
 
     /// Counts requests that are meant for the backend.
@@ -68,6 +113,12 @@ impl LocalQueue {
         // It is its own only witness.
         waits.confirmed = Duration::MAX;
         let state = self.monitor.observe(&waits, now);
+        if let Some(limit) = &mut self.limit {
+            limit.share = limit
+                .limiter
+                .share(&mut self.monitor, &waits, &limit.terms, now);
+            limit.log(backend, &state, now);
+        }
         if !waits.failed.is_empty() {
             self.failed = Some(now);
         }

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use breaker_core::{BackendName, Steering, Timestamp, health};
+use breaker_core::{BackendName, Steering, Timestamp, health, queue::Elsewhere};
 
 use crate::{admit::backend::Backend, fleet::control::Control};
 
@@ -57,6 +57,25 @@ impl Control {
         others.map(|other| other.queue().stay).fold(0.0, f64::max)
     }
 
+    /// What a backend's own throttle must know of the other regions; `None`: a control plane answers,
+    /// and throttles for the fleet.
+    pub(super) fn cut_off(&self, name: &BackendName, now: Timestamp) -> Option<Elsewhere> {
+        if !self.is_silent() {
+            return None;
+        }
+        let table = self.table.load();
+        let regions = &table.services.get(name.service())?.regions;
+        let mut others = regions.iter().filter(|other| other.name != *name);
+        let mut elsewhere = Elsewhere::default();
+        elsewhere.sends_callers = others.any(|other| other.live.stance.load().admission(now) < 1.0);
+        Some(elsewhere)
+    }
+
+    /// Whether no control plane answers.
+    fn is_silent(&self) -> bool {
+        self.link.is_none() || self.is_unanswered
+    }
+
     /// Whether the plan has room for all requests in other regions than this one.
     pub(super) fn fits_elsewhere(&self, name: &BackendName) -> bool {
         let table = self.table.load();
@@ -109,7 +128,7 @@ impl Control {
             return;
         }
         self.refused_at = Some(now);
-        if (self.link.is_none() || self.is_unanswered)
+        if self.is_silent()
             && let Some((service, _)) = self.services.get_key_value(name.service())
         {
             self.refusing.insert(service.clone());

@@ -8,7 +8,7 @@ use breaker_core::{
     breaker::{Happening, StateName, TrialOutcome},
     explain,
     histogram::BUCKETS,
-    queue::QueueState,
+    queue::{Elsewhere, QueueState, Terms},
 };
 use fleet_config::Service;
 use rampmeter_api::{convert::decision::Decision, v1};
@@ -89,6 +89,8 @@ pub struct Watched {
     pub changes: VecDeque<Change>,
     /// Of its service, as configured now.
     pub(crate) tuning: Tuning,
+    /// Its service's other regions while there is no control plane; else `None`.
+    pub(super) cut_off: Option<Elsewhere>,
     /// Longest time a request takes.
     total: Duration,
     read: Reading,
@@ -120,6 +122,7 @@ impl Watched {
             state: StateName::Closed,
             changes: VecDeque::new(),
             tuning: Tuning::default(),
+            cut_off: None,
             total: service.timeouts.total,
             read: Reading::new(total(&backend)),
             queue: None,
@@ -346,6 +349,7 @@ impl Watched {
             mix: Mix::of(self.wanted),
             now,
         });
+        let stance = self.throttle(stance, context);
         let before = self.state;
         self.take(stance);
         if self.state != before {
@@ -354,18 +358,39 @@ impl Watched {
         ended
     }
 
+    /// Whether the mode in force lets breakers and throttles decide.
+    fn decides(&self, context: &Context<'_>) -> bool {
+        let configured = self.local.configured.mode;
+        let mode = |held: &Held<Decision>| held.decision.mode(configured, context.now);
+        let mode = context.held.map_or(configured, mode);
+        matches!(mode, Mode::Enforce | Mode::Shadow)
+    }
+
+    /// Adds the agent's own limit on the backend's queue, if no control plane sets one.
+    fn throttle(&mut self, stance: AdmissionRule, context: &Context<'_>) -> AdmissionRule {
+        let may = self.local.configured.overload_throttle && self.decides(context);
+        let mix = Mix::of(self.wanted);
+        let terms = self.cut_off.filter(|_| may).map(|elsewhere| {
+            let mut terms = Terms::default();
+            terms.latency_target = self.tuning.latency_target;
+            (terms.elsewhere, terms.mix) = (elsewhere, mix);
+            terms
+        });
+        match self.queue.as_mut().and_then(|queue| queue.limit(terms)) {
+            Some(share) => stance.throttled(share, mix),
+            None => stance,
+        }
+    }
+
     fn move_local(&mut self, context: &Context<'_>, fresh: bool) {
         let now = context.now;
         let decision = context.held.map(|held| &held.decision);
-        let configured = self.local.configured.mode;
-        let mode = decision.map_or(configured, |decision| decision.mode(configured, now));
         let ruling = decision.map(|decision| ruling(decision, &context.identity.pop, now));
         let fleet_holds = matches!(
             ruling,
             Some(Circuit::Open { .. } | Circuit::HalfOpen { .. })
         );
-        let decides = matches!(mode, Mode::Enforce | Mode::Shadow);
-        if !decides || (fleet_holds && fresh) {
+        if !self.decides(context) || (fleet_holds && fresh) {
             self.taken_over = false;
             self.local.reset(now);
             return;

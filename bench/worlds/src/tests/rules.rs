@@ -1,0 +1,273 @@
+//! What the product promises, in the worlds that need its rules.
+
+use std::sync::Arc;
+
+use super::{output, parse, score, stage};
+use crate::{
+    compare,
+    gateways::Side::{Plain, Rampmeter},
+    log::Log,
+    model::Stage,
+    score::Score,
+    world::World,
+};
+
+#[test]
+fn the_fleet_leaves_a_dead_region_sooner_than_agents_alone_and_a_plain_proxy_never() {
+    let world = "dead regions=2 agents=20 pops=4 rate=200 warm=5 end=8";
+    let fleet = score(Rampmeter, world);
+    let alone = score(Rampmeter, &format!("{world} plane=0"));
+    assert!(fleet.reached_dead <= 25.0, "{fleet:?}");
+    assert!(alone.reached_dead > 3.0 * fleet.reached_dead, "{alone:?}");
+    assert!(fleet.moved > 95.0 && alone.moved > 60.0);
+    assert_eq!(score(Plain, world).good, 0.0);
+}
+
+#[test]
+fn a_backend_that_hangs_opens_within_an_eighth_of_a_second_of_its_first_time_out() {
+    let world = "hang agents=20 pops=4 rate=200 endpoints=1 control=0.004 requests=fixed scale=0.05 \
+                 warm=2.5 end=3.5 deadline=1";
+    for seed in 1..=5 {
+        let mut world = parse(world).unwrap();
+        (world.seed, world.yaml) = (seed, "timeouts: {response_headers: 500ms}".into());
+        let (stage, log) = (Arc::new(Stage::new(world)), Log::default());
+        Rampmeter.simulate(&stage, Some(&log)).unwrap();
+        let mut lines = log.lines().into_iter();
+        let opened = lines.find(|line| line.message.contains("opened for the fleet"));
+        let after = opened.map(|line| line.at - 3.0);
+        assert!(after.is_some_and(|after| after < 0.125), "{after:?}");
+    }
+}
+
+#[test]
+fn callers_of_drawn_worlds_seldom_fare_worse_than_behind_a_plain_proxy_and_never_much() {
+    // Small ones, as tests are built without optimisation.
+    let is_small = |world: &World| world.agents <= 4 && world.rate <= 25.0 && !world.tell;
+    let worlds = (200_001..).map(World::draw).filter(is_small).take(30);
+    let compared = compare::all(&Vec::from_iter(worlds), |_| {}).unwrap();
+    let leads = Vec::from_iter(compared.iter().map(|run| (run.world.seed, run.lead())));
+    let behind = |points: f64| leads.iter().filter(|(_, lead)| *lead < -points).count();
+    let mean = leads.iter().map(|(_, lead)| lead).sum::<f64>() / 30.0;
+    assert!(behind(3.0) <= 2 && behind(12.0) == 0, "{leads:.1?}");
+    assert!(mean >= 6.0, "{mean:.1}");
+}
+
+#[test]
+fn no_rule_misfires_in_the_worlds_that_need_it() {
+    let worlds = [
+        (100_338, "a trial waits in a queue after quick failures"),
+        (100_578, "60 % fail, and the standby is too small"),
+        (100_187, "a POP's breakers open in both regions"),
+        (100_695, "packets to the only region are lost"),
+        (300_059, "the only region stands still, and callers retry"),
+        (
+            100_828,
+            "the control plane is away, and the standby is full",
+        ),
+        (100_071, "a queue outlasts its crowd, and callers stay"),
+        (400_227, "one caller's 429s are most of the traffic"),
+        (400_393, "slow answers beside quick 503s"),
+        (400_703, "a hang's callers overrun a small region"),
+        (520_081, "a crowd would follow its region's opening"),
+        (520_097, "three callers get 429 for 40 % of their calls"),
+        (520_137, "a crowd ends during a test of the throttle"),
+        (520_536, "half get 503 whatever the load, and retry"),
+        (520_617, "a pause would open a region"),
+        (700_521, "retries would move without a control plane"),
+        (800_329, "a batch client would outwait users at the agents"),
+        (900_582, "one endpoint refuses, and the other was slow"),
+        (1_000_087, "all regions are full, and a 503 costs work"),
+        (1_101_032, "agents would move retries past the plan"),
+        (1_200_947, "a limit seems not to help, and all leave"),
+        (2_100_094, "a stall ends, and one endpoint refuses"),
+        (2_100_963, "no control plane, and the other region is small"),
+        (2_101_163, "callers leave before thrice the usual latency"),
+        (2_200_058, "both regions refuse as their queues are full"),
+        (2_200_594, "a stall ends, and errors come before answers"),
+    ];
+    let by_default = |seed| World {
+        tell: false,
+        ..World::draw(seed)
+    };
+    let drawn = worlds.map(|(seed, _)| by_default(seed));
+    let compared = compare::all(&drawn, |_| {}).unwrap();
+    for (run, (seed, what)) in compared.iter().zip(worlds) {
+        assert!(run.lead() > -12.0, "{seed}, {what}: {:.1}", run.lead());
+    }
+}
+
+/// Rampmeter's score with one more line in the service's file.
+fn score_with(world: &str, yaml: &str) -> Score {
+    let mut world = parse(world).unwrap();
+    world.yaml = yaml.into();
+    let stage = Arc::new(Stage::new(world));
+    Score::of(&stage, &Rampmeter.simulate(&stage, None).unwrap())
+}
+
+/// Points by which callers fare better than behind the plain proxy.
+fn lead(world: &str) -> f64 {
+    score(Rampmeter, world).good - score(Plain, world).good
+}
+
+#[test]
+fn the_only_region_is_not_opened_for_the_503s_of_a_full_queue_nor_after_them() {
+    for world in ["530139 tell=0", "600221 end=26", "600981"] {
+        let lead = lead(world);
+        assert!(lead > -6.0, "{world}: {lead:.1}");
+    }
+}
+
+#[test]
+fn no_rule_about_endpoints_misfires_in_the_worlds_that_need_it() {
+    let worlds = [
+        // Siblings that are full get no refused requests.
+        "flash cap=30 peak=32 queue=2 retries=1 refusal_cost=0.3 end=45",
+        // Failures that all share eject nobody.
+        "blip cap=30 rate=22 agents=1 pops=1 endpoints=4 end=50",
+        // An ejection ends when the sibling queues.
+        "pod share=0.4 endpoints=2 cap=50 rate=38 agents=1 pops=1 end=60",
+        // Quick errors attract nobody, though most answers of the siblings are 429.
+        "abuse+pod abuse=80 agents=1 pops=1 scale=5 end=40",
+        // The only endpoint that is left is overloaded.
+        "pod status=503 endpoints=2 cap=40 rate=30 scale=3 deadline=2 end=70",
+    ];
+    for world in worlds {
+        let lead = lead(world);
+        assert!(lead > -5.0, "{world}: {lead:.1}");
+    }
+}
+
+#[test]
+fn a_region_that_was_full_gets_no_more_of_anothers_callers_than_it_has_room_for() {
+    let lead = lead("600829");
+    assert!(lead > 45.0, "{lead:.1}");
+}
+
+#[test]
+fn callers_are_not_refused_for_long_by_a_control_plane_that_has_fallen_silent() {
+    let lead = lead("600631 end=30");
+    assert!(lead > -12.0, "{lead:.1}");
+}
+
+#[test]
+fn a_request_that_moves_out_of_a_hang_is_no_caller_that_left() {
+    let text = output("replay 600155 rate=40 cap=55 end=21");
+    assert!(text.contains("It is slow: requests wait "), "{text}");
+    assert!(!text.contains("callers leave after"), "{text}");
+}
+
+#[test]
+fn requests_stay_in_a_slow_region_if_the_other_is_no_quicker() {
+    let world = "cold regions=2 far=0.3 requests=fixed times=4 lasts=40";
+    let score = score(Rampmeter, world);
+    assert!(score.moved < 15.0 && score.p50 < 100.0, "{score:?}");
+}
+
+#[test]
+fn callers_that_wait_long_without_any_answer_are_not_throttled() {
+    let world = "hole agents=2 deadline=10 lasts=35 end=60";
+    let [ours, plain] = [Rampmeter, Plain].map(|side| score(side, world));
+    assert!(ours.good >= plain.good - 2.0, "{ours:?}, {plain:?}");
+}
+
+#[test]
+fn a_throttle_ends_soon_after_its_cause() {
+    for (world, least) in [
+        // A spike is over.
+        ("1100712 end=40", -5.0),
+        // What is still refused belongs to two callers.
+        ("2100050", -8.0),
+        // A hang ends, after an opening made the limiter forget the backend's capacity.
+        ("2200148", -6.0),
+    ] {
+        let lead = lead(world);
+        assert!(lead > least, "{world}: {lead:.1}");
+    }
+}
+
+#[test]
+fn a_region_that_demand_has_made_slow_is_not_opened() {
+    let lead = lead("1100154");
+    assert!(lead > -5.0, "{lead:.1}");
+}
+
+#[test]
+fn a_region_whose_connections_break_is_left_sooner_unless_the_file_sets_a_threshold() {
+    let world =
+        "errors status=0 share=0.3 regions=2 requests=completions deadline=10 end=30 lasts=15";
+    assert!(score(Rampmeter, world).good > 90.0);
+    let fixed = score_with(world, "breaker: {failure_rate_threshold: 50%}");
+    assert!(fixed.moved < 10.0, "{fixed:?}");
+}
+
+#[test]
+fn agents_without_a_control_plane_throttle_unless_the_file_forbids_it() {
+    for (world, least) in [("flash plane=0", 30.0), ("storm plane=0", 75.0)] {
+        let good = score(Rampmeter, world).good;
+        assert!(good >= least, "{world}: {good:.1}");
+    }
+    for world in ["cold plane=0", "spikes plane=0"] {
+        assert_eq!(score(Rampmeter, world).refused, 0.0, "{world}");
+    }
+    for yaml in [
+        "breaker: {overload_throttle: false}",
+        "breaker: {mode: SHADOW}",
+    ] {
+        let score = score_with("flash plane=0 end=30", yaml);
+        assert_eq!(score.refused, 0.0, "{yaml}");
+    }
+}
+
+#[test]
+fn callers_fare_far_better_when_things_break() {
+    for (world, least) in [
+        ("pod status=503", 95.0),
+        ("abuse", 98.0),
+        ("blip regions=2 cap=45 west=0.3 scale=3", 94.0),
+        ("storm", 75.0),
+        ("flash", 38.0),
+        ("hang regions=2", 93.0),
+    ] {
+        let good = score(Rampmeter, world).good;
+        assert!(good >= least, "{world}: {good:.1}");
+    }
+}
+
+#[test]
+fn explain_says_how_long_requests_and_callers_wait() {
+    let text = output("replay flash end=35");
+    let said = text
+        .lines()
+        .rfind(|line| line.contains("explain: "))
+        .unwrap();
+    assert!(said.contains(" It is slow: requests wait "), "{said}");
+    assert!(
+        said.contains("callers leave after 2.9 s; it serves "),
+        "{said}"
+    );
+    assert!(!said.contains("no sign of trouble"), "{said}");
+}
+
+#[test]
+fn explain_says_how_many_requests_are_held_during_a_stall() {
+    let text = output("replay storm lasts=10 end=25");
+    assert!(text.contains(" a second, and agents hold "), "{text}");
+}
+
+#[test]
+fn explain_says_when_no_agent_is_connected() {
+    let text = output("replay away after=0 warm=5 end=25");
+    assert!(text.contains("Now: no agent is connected, so "), "{text}");
+}
+
+#[test]
+fn agents_go_on_while_the_control_plane_is_away_and_connect_again() {
+    let (stage, log) = (stage("away lasts=10 warm=2 end=20"), Log::default());
+    let run = Rampmeter.simulate(&stage, Some(&log)).unwrap();
+    assert_eq!(Score::of(&stage, &run).good, 100.0);
+    let lines = log.lines();
+    let back = lines
+        .iter()
+        .filter(|line| line.message == "connected to the control plane");
+    assert_eq!(back.filter(|line| line.at > 12.0).count(), 4, "{lines:#?}");
+}

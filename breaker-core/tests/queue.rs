@@ -1,0 +1,84 @@
+//! `QueueMonitor` and `Limiter` on scripted waits.
+
+use std::time::Duration;
+
+use breaker_core::{
+    Timestamp,
+    queue::{Limiter, QueueMonitor, QueueState, Terms},
+    waits::Waits,
+};
+
+/// A backend that is asked for ten requests a second.
+struct Backend {
+    monitor: QueueMonitor,
+    limiter: Limiter,
+    now: Timestamp,
+    share: f64,
+}
+
+impl Backend {
+    /// One that has answered after so many seconds for a minute.
+    fn usually(seconds: f64) -> Self {
+        let now = Timestamp::from_millis(1000);
+        let mut backend = Self {
+            monitor: QueueMonitor::new(now),
+            limiter: Limiter::default(),
+            now,
+            share: 1.0,
+        };
+        backend.answers(seconds, 60);
+        backend
+    }
+
+    fn answers(&mut self, after: f64, lasts: u32) -> QueueState {
+        self.run(after, lasts, |waits, wait| waits.answered.add(wait, 1))
+    }
+
+    fn is_left(&mut self, after: f64, lasts: u32) -> QueueState {
+        self.run(after, lasts, |waits, wait| waits.left.add(wait, 1))
+    }
+
+    fn run(&mut self, after: f64, lasts: u32, end: impl Fn(&mut Waits, Duration)) -> QueueState {
+        let wait = Duration::from_secs_f64(after);
+        for _ in 0..10 * lasts {
+            self.now = self.now + Duration::from_millis(100);
+            let mut waits = Waits::default();
+            (waits.wanted, waits.in_flight) = (1, (10.0 * after) as u64);
+            waits.confirmed = wait;
+            end(&mut waits, wait);
+            self.monitor.observe(&waits, self.now);
+            let (monitor, terms) = (&mut self.monitor, Terms::default());
+            self.share = self.limiter.share(monitor, &waits, &terms, self.now);
+        }
+        self.monitor.state()
+    }
+}
+
+#[test]
+fn a_backend_that_all_callers_leave_is_slow_though_they_wait_little_longer_than_usual() {
+    let mut backend = Backend::usually(1.0);
+    assert!(backend.is_left(2.9, 10).is_slow());
+    assert!(backend.share < 0.5, "{}", backend.share);
+}
+
+#[test]
+fn long_polls_that_end_without_an_answer_are_not_slow() {
+    let mut backend = Backend::usually(12.0);
+    assert!(!backend.is_left(30.0, 20).is_slow());
+    assert_eq!(backend.share, 1.0);
+}
+
+#[test]
+fn a_long_queue_hardly_changes_the_usual_latency() {
+    let queue = Backend::usually(0.2).answers(20.0, 60);
+    assert!(queue.is_slow() && queue.usual < 0.35, "{queue:?}");
+}
+
+#[test]
+fn callers_that_never_leave_wait_as_long_as_behind_a_plain_proxy() {
+    let mut backend = Backend::usually(0.2);
+    backend.answers(50.0, 30);
+    assert_eq!(backend.share, 1.0);
+    backend.answers(70.0, 60);
+    assert!(backend.share < 1.0);
+}
