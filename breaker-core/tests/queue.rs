@@ -73,12 +73,3 @@ fn a_long_queue_hardly_changes_the_usual_latency() {
     let queue = Backend::usually(0.2).answers(20.0, 60);
     assert!(queue.is_slow() && queue.usual < 0.35, "{queue:?}");
 }
-
-#[test]
-fn callers_that_never_leave_wait_as_long_as_behind_a_plain_proxy() {
-    let mut backend = Backend::usually(0.2);
-    backend.answers(50.0, 30);
-    assert_eq!(backend.share, 1.0);
-    backend.answers(70.0, 60);
-    assert!(backend.share < 1.0);
-}

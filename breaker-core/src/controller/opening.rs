@@ -90,11 +90,16 @@ impl Opening<'_> {
         self.queue.is_full && self.queue.waiting > 0.0
     }
 
-    /// Whether most failures are of the last second, and more requests still wait. When a backend
-    /// goes on after a stall, errors are known before answers.
+    /// Whether most failures are errors of the last second, and more requests still wait. When a
+    /// backend goes on after a stall, errors are known before answers. Time-outs show that it has not.
     fn is_undecided(&self, verdict: &Verdict) -> bool {
         let bad = verdict.evidence.overall.bad as f64;
-        self.is_busy() && self.queue.waiting > bad && 2.0 * verdict.recent.failures as f64 > bad
+        let kinds = &verdict.evidence.failures;
+        let goes_on = kinds.http_5xx + kinds.grpc + kinds.reset > kinds.timeout + kinds.connect;
+        goes_on
+            && self.is_busy()
+            && self.queue.waiting > bad
+            && 2.0 * verdict.recent.failures as f64 > bad
     }
 
     /// Whether failures reach their threshold only among the requests that have ended, as errors come

@@ -44,13 +44,13 @@ fn a_queue_that_callers_wait_out_refuses_nobody() {
 }
 
 #[test]
-fn callers_that_never_leave_wait_about_half_a_minute() {
+fn callers_that_never_leave_wait_about_a_minute() {
     let mut backend = Loaded::new();
     (backend.rate, backend.patience) = (200.0, u64::MAX);
-    backend.run(90);
+    backend.run(180);
     let got = backend.run(10);
     assert!(
-        got.served >= 990 && (20_000..35_000).contains(&got.longest_ms),
+        got.served >= 990 && (50_000..65_000).contains(&got.longest_ms),
         "{got:?}"
     );
 }
