@@ -11,7 +11,11 @@ use crate::waits::{Ages, BUCKETS, middle};
 const REMEMBERED: f64 = 600.0;
 
 /// Callers that are assumed to stay at any time, so that one or two who leave prove nothing.
-const DOUBT: f32 = 2.0;
+const DOUBT: f32 = 1.25;
+
+/// The share of requests that outlast callers' patience. It is less than half, as impatient callers
+/// who retry leave several times.
+const STAYING: f32 = 1.0 / 3.0;
 
 /// Requests that have ended, by how long they waited.
 #[derive(Debug, Clone, PartialEq)]
@@ -42,7 +46,7 @@ impl Patience {
         super::add(&mut self.left, left);
     }
 
-    /// Seconds after which half of the callers have left; `None`: they were not seen to.
+    /// Seconds after which two of three callers have left; `None`: they were not seen to.
     pub(super) fn seconds(&self, waiting: &Ages) -> Option<f64> {
         let mut reached = self.ended;
         super::add(&mut reached, waiting);
@@ -54,11 +58,11 @@ impl Patience {
         }
         let mut staying = 1.0;
         let mut buckets = self.left.iter().zip(reached);
-        let half_left = buckets.position(|(left, reached)| {
+        let most_left = buckets.position(|(left, reached)| {
             staying *= 1.0 - left / (reached + DOUBT);
-            staying < 0.5
+            staying < STAYING
         });
-        half_left.map(middle)
+        most_left.map(middle)
     }
 }
 
@@ -98,6 +102,12 @@ mod tests {
         let impatient = (1000, 30);
         assert_eq!(learned(&[], &[impatient], &[(4000, 70)]), None);
         assert_eq!(learned(&[], &[impatient, (10_000, 70)], &[]), Some(10.0));
+    }
+
+    #[test]
+    fn impatient_callers_who_retry_do_not_outvote_the_others() {
+        // 30 callers of 100 make four attempts each.
+        assert_eq!(learned(&[], &[(1000, 120)], &[(4000, 70)]), None);
     }
 
     #[test]

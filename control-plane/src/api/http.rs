@@ -303,7 +303,7 @@ fn queues(plane: &Plane, page: &mut Page, board: &[(BackendName, Arc<Seen>)]) {
         page.line(format_args!("{name}{{{}}} {is_slow}", labels(backend)));
     }
     let name = "rampmeter_control_backend_patience_seconds";
-    let text = "Time after which half of the callers have left; absent: they were not seen to.";
+    let text = "Time after which two of three callers have left; absent: they were not seen to.";
     page.head(name, "gauge", text);
     for (backend, _) in board {
         if let Some(patience) = plane.board.queue(backend).patience {
