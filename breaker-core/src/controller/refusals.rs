@@ -10,7 +10,7 @@ use crate::{
     accused::{self, Accused, AccusedKind},
     evidence::Suspect,
     queue::QueueState,
-    throttle::{Load, MARGIN, SPACING},
+    throttle::{FLOOR, Load, MARGIN, SPACING},
     time::Timestamp,
     vantage::FleetView,
     window::{Counts, Window, slot_start},
@@ -157,6 +157,8 @@ impl Figures<'_> {
         for pop in &self.view.pops {
             all += pop.total.total_since(from);
         }
+        // Requests that wait were not refused, however late their answers come.
+        all.requests += self.in_flight.grown_since(from).max(0).unsigned_abs();
         let theirs = accused.iter().map(|one| one.window.total_since(from));
         let others = theirs.fold(all, Counts::saturating_sub);
         let refused = |counts: Counts| counts.overloads as f64 / counts.requests as f64;
@@ -199,6 +201,8 @@ impl State {
                     }
                     Some(true) => Self::Metered { accepted },
                     _ if !figures.is_of_all() => paused,
+                    // No further cut is possible.
+                    _ if admission <= MARGIN * FLOOR => paused,
                     // Refusing has eaten more of its capacity meanwhile, so the cut was too small to tell.
                     _ if before.has_worsened(&after) => {
                         return self.cut(after, accepted);
