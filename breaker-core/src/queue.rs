@@ -57,7 +57,7 @@ const LONG_POLL: f64 = 8.0;
 const CROWDED_FOR: Duration = Duration::from_secs(2);
 
 /// A region that had a queue takes no other region's place for this long.
-const FULL_FOR: Duration = Duration::from_secs(30);
+pub(crate) const FULL_FOR: Duration = Duration::from_secs(30);
 
 /// One backend's queue. Times are seconds, rates are requests a second.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -81,7 +81,7 @@ pub struct QueueState {
     pub delay: f64,
     /// How much of that is unusual.
     pub excess: f64,
-    /// When half of the callers have left; `None`: they were not seen to.
+    /// When two of three callers have left; `None`: they were not seen to.
     pub patience: Option<f64>,
     /// It is asked for more than usual.
     pub is_in_demand: bool,

@@ -43,6 +43,8 @@ pub(crate) struct Avoid {
     refused_ms: AtomicU64,
     /// Health checks find every endpoint unhealthy.
     unhealthy: AtomicBool,
+    /// It has had a queue lately, which matters only to callers of other regions.
+    was_full: AtomicBool,
 }
 
 impl Avoid {
@@ -91,6 +93,19 @@ impl Avoid {
     /// Sets the result of health checks. Returns whether it changed.
     pub(crate) fn set_unhealthy(&self, unhealthy: bool) -> bool {
         self.unhealthy.swap(unhealthy, Relaxed) != unhealthy
+    }
+
+    /// Sets whether it has had a queue lately.
+    pub(crate) fn set_was_full(&self, was_full: bool) {
+        // Read first: a write would slow down other cores.
+        if self.was_full() != was_full {
+            self.was_full.store(was_full, Relaxed);
+        }
+    }
+
+    /// Whether it has had a queue lately.
+    pub(crate) fn was_full(&self) -> bool {
+        self.was_full.load(Relaxed)
     }
 
     /// Whether to try other regions first.

@@ -19,16 +19,20 @@ use crate::admit::{
 };
 
 impl Asking<'_> {
-    /// The first region that admits it, avoided ones last. If none does, the refusal is the
-    /// first region's, to which this POP will return.
+    /// The first region that admits it; busier standbys come later, and avoided regions last. If
+    /// none does, the refusal is the first region's, to which this POP will return.
     pub(super) fn in_order(&self, order: &[usize]) -> Result<Permit, Denied> {
-        // Read once, as it may change meanwhile.
-        let avoided = order.iter().enumerate().fold(0_u64, |bits, (nth, at)| {
-            bits | u64::from(self.avoids(*at)) << (nth % 64)
+        // Two bits for each region, read once, as they may change meanwhile.
+        let turns = order.iter().enumerate().fold(0_u128, |bits, (nth, at)| {
+            let turn = match self.avoids(*at) {
+                true => 2,
+                false => u128::from(self.is_busier(*at)),
+            };
+            bits | turn << (nth % 64 * 2)
         });
         let mut first: Option<(&Arc<Backend>, Turned)> = None;
-        for turn in [0, 1] {
-            let now = |(nth, _): &(usize, &usize)| (avoided >> (nth % 64)) & 1 == turn;
+        for turn in 0..3 {
+            let now = |(nth, _): &(usize, &usize)| (turns >> (nth % 64 * 2)) & 3 == turn;
             for (nth, region) in order.iter().enumerate().filter(now) {
                 let backend = &self.regions[*region];
                 match self.ask(backend, false) {
@@ -76,6 +80,33 @@ impl Asking<'_> {
         self.regions[at].cells[self.gate.core()].is_avoided(self.wish, self.now)
     }
 
+    /// Whether this is a standby that has had a queue lately, and has more requests in flight than
+    /// another standby. Standbys are all regions but the first.
+    fn is_busier(&self, at: usize) -> bool {
+        let (region, mut standbys) = (&self.regions[at], self.regions.iter().skip(1));
+        at > 0
+            && region.live.avoid.was_full()
+            && standbys.any(|other| other.in_flight() < region.in_flight())
+    }
+
+    /// Another region with headroom, a busier standby last. See [`Bands::alternate`].
+    fn alternate(
+        &self,
+        bands: &Bands,
+        placed: Placed,
+        refused: impl Fn(usize) -> f64,
+    ) -> Option<usize> {
+        let first = bands.alternate(placed, &refused)?;
+        if !self.is_busier(first) {
+            return Some(first);
+        }
+        let refused = |at| match at != placed.region && self.is_busier(at) {
+            true => 1.0,
+            false => refused(at),
+        };
+        bands.alternate(placed, refused).or(Some(first))
+    }
+
     /// The plan's region, a preferred HALF_OPEN one with a trial lease, or another within its
     /// headroom.
     pub(super) fn planned(&self, bands: &Bands, service: &Service) -> Result<Permit, Denied> {
@@ -104,7 +135,7 @@ impl Asking<'_> {
 
     fn ask_placed(&self, bands: &Bands, placed: Placed, planned: bool) -> Result<Permit, Denied> {
         let backend = &self.regions[placed.region];
-        if self.avoids(placed.region)
+        if (self.avoids(placed.region) || self.is_busier(placed.region))
             && let Some(permit) = self.ask_instead(bands, placed, planned)
         {
             return Ok(self.moved(backend, None, permit));
@@ -119,7 +150,7 @@ impl Asking<'_> {
         };
         // A throttle admits as many as its region has room for, whoever sends them.
         let other = |also_throttled: bool| {
-            bands.alternate(placed, |at| {
+            self.alternate(bands, placed, |at| {
                 let rule = self.regions[at].live.stance.load();
                 match at == placed.region {
                     true if turned.among.is_none() => 1.0,
@@ -147,8 +178,9 @@ impl Asking<'_> {
             true => 1.0,
             false => 1.0 - self.regions[at].live.stance.load().share(self.now, planned),
         };
-        let other = bands.alternate(placed, refused_by)?;
-        self.ask(&self.regions[other], planned).ok()
+        let other = self.alternate(bands, placed, refused_by)?;
+        let is_better = self.avoids(placed.region) || !self.is_busier(other);
+        is_better.then(|| self.ask(&self.regions[other], planned).ok())?
     }
 
     /// The plan sheds it: it may still be a trial somewhere.

@@ -451,7 +451,7 @@ impl Control {
         let steering = self.steerings.get(name.service());
         let alone = self.is_alone(name, steering.map(|held| &held.decision), now);
         let by_drain = alone && !self.is_alone(name, None, now);
-        let alone = alone || !self.fits_elsewhere(name);
+        let alone = alone || !self.fits_elsewhere(name, now);
         self.note_refusing(name, alone, now);
         let (valid_for, stay) = (self.valid_for(name.service()), self.stay_elsewhere(name));
         let cut_off = self.cut_off(name, now);

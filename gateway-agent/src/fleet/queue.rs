@@ -125,6 +125,7 @@ impl LocalQueue {
         let turns_away = self
             .failed
             .is_some_and(|at| now.since(at) < ERROR_COUNTS_FOR);
+        backend.live.avoid.set_was_full(state.was_full);
         let stall = &backend.live.stall;
         stall.set_queued(state.queued());
         stall.set_patience(state.patience.filter(|_| turns_away));

@@ -76,16 +76,18 @@ impl Control {
         self.link.is_none() || self.is_unanswered
     }
 
-    /// Whether the plan has room for all requests in other regions than this one.
-    pub(super) fn fits_elsewhere(&self, name: &BackendName) -> bool {
+    /// Whether the plan has room for all requests in other regions that refuse none.
+    pub(super) fn fits_elsewhere(&self, name: &BackendName, now: Timestamp) -> bool {
         let table = self.table.load();
         let Some(service) = table.services.get(name.service()) else {
             return false;
         };
         let way = service.way.load();
-        way.plan().is_none_or(|(bands, _)| {
+        way.plan().is_none_or(|(bands, is_fresh)| {
             let regions = service.regions.iter().zip(bands.regions());
-            let others = regions.filter(|(other, _)| other.name != *name);
+            let others = regions.filter(|(other, _)| {
+                other.name != *name && other.live.stance.load().share(now, is_fresh) >= 1.0
+            });
             others
                 .map(|(_, band)| band.share + band.headroom)
                 .sum::<f64>()

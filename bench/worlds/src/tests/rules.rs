@@ -79,11 +79,16 @@ fn no_rule_misfires_in_the_worlds_that_need_it() {
         (1_000_087, "all regions are full, and a 503 costs work"),
         (1_101_032, "agents would move retries past the plan"),
         (1_200_947, "a limit seems not to help, and all leave"),
+        (1_300_719, "an old plan has room only in open regions"),
         (2_100_094, "a stall ends, and one endpoint refuses"),
         (2_100_963, "no control plane, and the other region is small"),
         (2_101_163, "callers leave before thrice the usual latency"),
         (2_200_058, "both regions refuse as their queues are full"),
         (2_200_594, "a stall ends, and errors come before answers"),
+        (2_300_548, "no control plane, and one standby is small"),
+        (2_400_419, "one of two standbys is small"),
+        (2_601_610, "impatient callers retry beside patient ones"),
+        (2_603_601, "a few get 429 while the others wait"),
     ];
     let by_default = |seed| World {
         tell: false,
@@ -144,6 +149,12 @@ fn a_region_that_was_full_gets_no_more_of_anothers_callers_than_it_has_room_for(
 }
 
 #[test]
+fn an_open_region_is_tried_soon_while_the_other_is_full_now_and_then() {
+    let lead = lead("2403574 tell=0");
+    assert!(lead > -10.0, "{lead:.1}");
+}
+
+#[test]
 fn callers_are_not_refused_for_long_by_a_control_plane_that_has_fallen_silent() {
     let lead = lead("600631 end=30");
     assert!(lead > -12.0, "{lead:.1}");
@@ -179,6 +190,8 @@ fn a_throttle_ends_soon_after_its_cause() {
         ("2100050", -8.0),
         // A hang ends, after an opening made the limiter forget the backend's capacity.
         ("2200148", -6.0),
+        // It has reached its least share, and as many are refused as before.
+        ("2100893 tell=0", -6.0),
     ] {
         let lead = lead(world);
         assert!(lead > least, "{world}: {lead:.1}");
