@@ -200,7 +200,6 @@ impl State {
                         return None;
                     }
                     Some(true) => Self::Metered { accepted },
-                    _ if !figures.is_of_all() => paused,
                     // No further cut is possible.
                     _ if admission <= MARGIN * FLOOR => paused,
                     // Refusing has eaten more of its capacity meanwhile, so the cut was too small to tell.

@@ -214,8 +214,9 @@ impl Limiter {
         let is_queued = queue.delay > limit / 2.0;
         let shows =
             |from: Timestamp| now.since(from).as_secs_f64() > queue.latency.max(limit) + 1.0;
-        // Silence proves nothing: it may have got too few requests to answer any.
-        if is_queued && queue.is_answering && shows(since) && queue.served < 0.6 * served {
+        // Silence proves nothing: it may have got too few requests to answer any. And it works on
+        // requests whose callers leave, too.
+        if is_queued && queue.is_answering && shows(since) && queue.outflow() < 0.6 * served {
             self.tolerated = 1.5 * queue.latency;
             self.helped_at = None;
             return State::Free;

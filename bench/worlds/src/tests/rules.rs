@@ -199,6 +199,15 @@ fn a_throttle_ends_soon_after_its_cause() {
 }
 
 #[test]
+fn a_limit_stays_while_the_backend_works_on_requests_whose_callers_leave() {
+    let mut world = parse("flash").unwrap();
+    world.seed = 11;
+    let stage = Arc::new(Stage::new(world));
+    let score = Score::of(&stage, &Rampmeter.simulate(&stage, None).unwrap());
+    assert!(score.good >= 38.0, "{score:?}");
+}
+
+#[test]
 fn a_region_that_demand_has_made_slow_is_not_opened() {
     let lead = lead("1100154");
     assert!(lead > -5.0, "{lead:.1}");
