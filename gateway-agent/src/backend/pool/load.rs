@@ -20,6 +20,8 @@ pub(crate) struct Load {
     /// How long a good header took, and when it came.
     header: Cell<Option<(Duration, Duration)>>,
     caller: Caller,
+    /// Among the requests of its backend on this core.
+    number: u64,
     judged: Cell<bool>,
 }
 
@@ -31,6 +33,7 @@ impl Pool {
             pool: self.clone(),
             header: Cell::new(None),
             caller: self.take_caller(),
+            number: self.siblings.begin(),
             judged: Cell::new(false),
         }
     }
@@ -72,7 +75,7 @@ impl Load {
         if matches!(class, OutcomeClass::Failure(kind) if kind != FailureKind::Connect) {
             pool.count_failure(&pool.target);
         }
-        pool.ended(ending);
+        pool.ended(self.number, ending);
     }
 
     /// If a good header came: learns its latency.
@@ -87,7 +90,7 @@ impl Drop for Load {
     fn drop(&mut self) {
         let pool = &self.pool;
         if !self.judged.get() {
-            pool.ended(self.served().unwrap_or(Ending::Abandoned));
+            pool.ended(self.number, self.served().unwrap_or(Ending::Abandoned));
         }
         pool.in_flight.update(|n| n - 1);
         if pool.retired.get() && pool.in_flight.get() == 0 {

@@ -57,6 +57,8 @@ pub(super) struct Caller(Option<u8>);
 #[derive(Debug, Default)]
 pub(crate) struct Siblings {
     totals: Cell<Totals>,
+    /// Requests that have begun.
+    begun: Cell<u64>,
     /// At most one for each ejected address.
     reviews: RefCell<Vec<Ejected>>,
 }
@@ -67,7 +69,16 @@ struct Ejected {
     target: Arc<TargetAddress>,
     /// Tells it from a later one.
     since: Duration,
+    /// Requests with a lower number began before it, and say nothing about its effect.
+    first: u64,
     review: Review,
+}
+
+impl Siblings {
+    /// The number of a request that begins.
+    pub(super) fn begin(&self) -> u64 {
+        self.begun.replace(self.begun.get() + 1)
+    }
 }
 
 impl Pool {
@@ -118,16 +129,16 @@ impl Pool {
         self.record.latency.update(|l| l.with(waited, at));
     }
 
-    /// Counts a request that has ended, and ejects the endpoint if it is clearly worse than its
-    /// siblings.
-    pub(super) fn ended(&self, ending: Ending) {
+    /// Counts the request of this number, which has ended, and ejects the endpoint if it is clearly
+    /// worse than its siblings.
+    pub(super) fn ended(&self, number: u64, ending: Ending) {
         let (record, all) = (&self.record, self.siblings.totals.get());
         record.misses.update(|misses| misses.with(ending));
         record.comparison.borrow_mut().add(ending, all);
         let all = all.with(ending);
         self.siblings.totals.set(all);
         if !self.siblings.reviews.borrow().is_empty() {
-            self.review(ending);
+            self.review(number, ending);
         }
         if !ending.is_error() {
             return;
@@ -172,6 +183,7 @@ impl Pool {
             self.siblings.reviews.borrow_mut().push(Ejected {
                 target: target.clone(),
                 since: target.ejection_record().since,
+                first: self.siblings.begun.get(),
                 review: comparison.review(),
             });
         }
@@ -187,16 +199,16 @@ impl Pool {
     }
 
     /// Adds a request to the reviews of its siblings' ejections, and ends those that do not help.
-    fn review(&self, ending: Ending) {
+    fn review(&self, number: u64, ending: Ending) {
         let (addresses, now) = (&self.live.addresses, clock::instant());
         let time = addresses.since_start(now);
         self.siblings.reviews.borrow_mut().retain_mut(|ejected| {
-            let Ejected { target, since, review } = ejected;
+            let Ejected { target, since, first, review } = ejected;
             let record = target.ejection_record();
             if record.since != *since || !record.is_ejected(time) {
                 return false;
             }
-            let helps = self.is_of(target) || review.add(ending);
+            let helps = self.is_of(target) || number < *first || review.add(ending);
             if !helps && addresses.end_ejection(target, now) {
                 let (backend, endpoint) = (&self.live.name, &target.endpoint);
                 tracing::info!(%backend, %endpoint, address = ?target.address, "its siblings do no better: an endpoint is used again");
