@@ -1,5 +1,5 @@
-//! A backend's queue as this agent sees it, and the waits that it has not reported yet. Without a
-//! control plane the agent limits its own part of that queue, by the fleet's rule.
+//! A backend's queue as this agent sees it, and the waits that it has not reported yet. The agent
+//! limits its own part of that queue, by the fleet's rule, where the fleet cannot: see [`Cause`].
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use breaker_core::{
 };
 use rampmeter_api::v1;
 
-use crate::{admit::backend::Backend, fleet::report::MAX_AGE};
+use crate::{admit::backend::Backend, clock, fleet::report::MAX_AGE};
 
 /// Time between two samples, unless a report needs one sooner.
 const SAMPLED_EVERY: Duration = Duration::from_millis(100);
@@ -20,6 +20,20 @@ const ERROR_COUNTS_FOR: Duration = Duration::from_secs(30);
 
 /// Least time between two log lines about a limit.
 const LOGGED_EVERY: Duration = Duration::from_mins(1);
+
+/// Seconds beyond twice the usual latency that requests may wait for the siblings of ejected endpoints.
+const BESIDE_EJECTED: f64 = 3.0;
+
+/// Why the agent limits a queue itself.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Cause {
+    /// No control plane answers.
+    CutOff,
+    /// It has ejected this share of the endpoints, and callers' patience is not known yet. Behind a
+    /// plain proxy their errors would shed that share and keep the siblings' queue short, so no
+    /// more than that is refused.
+    Ejected(f64),
+}
 
 /// Made with a backend's first request.
 #[derive(Debug)]
@@ -39,6 +53,7 @@ pub(super) struct LocalQueue {
 #[derive(Debug)]
 struct Limit {
     limiter: Limiter,
+    cause: Cause,
     terms: Terms,
     /// The share of the demand that passes.
     share: f64,
@@ -50,7 +65,15 @@ impl Limit {
         if self.share < 1.0 && self.logged.is_none_or(|at| now.since(at) >= LOGGED_EVERY) {
             self.logged = Some(now);
             let why = explain::queue(queue);
-            tracing::info!(backend = %backend.name, why, "no control plane: this agent throttles requests that would be late");
+            let what = match self.cause {
+                Cause::CutOff => {
+                    "no control plane: this agent throttles requests that would be late"
+                }
+                Cause::Ejected(_) => {
+                    "this agent throttles requests that queue at the siblings of an ejected endpoint"
+                }
+            };
+            tracing::info!(backend = %backend.name, why, "{what}");
         }
     }
 }
@@ -72,23 +95,48 @@ impl LocalQueue {
         self.monitor.state()
     }
 
-    /// Limits the queue on these terms from now on, or ends that. Returns the share of the demand
-    /// that passes, if it is not all.
-    pub(super) fn limit(&mut self, terms: Option<Terms>) -> Option<f64> {
-        let Some(terms) = terms else {
+    /// Why the agent should limit this queue, if it should.
+    pub(super) fn cause(
+        &self,
+        backend: &Backend,
+        terms: &Terms,
+        is_cut_off: bool,
+    ) -> Option<Cause> {
+        let addresses = &backend.live.addresses;
+        let ejected = addresses.share_answering_errors(clock::instant());
+        let knows_limit = self.state().patience.is_some() || terms.latency_target.is_some();
+        match ejected > 0.0 && !knows_limit {
+            true => Some(Cause::Ejected(ejected)),
+            false => is_cut_off.then_some(Cause::CutOff),
+        }
+    }
+
+    /// Limits the queue on these terms from now on, or ends that if there is no cause. Returns the
+    /// share of the demand that passes, if it is not all.
+    pub(super) fn limit(&mut self, cause: Option<Cause>, mut terms: Terms) -> Option<f64> {
+        let Some(cause) = cause else {
             self.limit = None;
             return None;
+        };
+        let least = match cause {
+            Cause::CutOff => 0.0,
+            Cause::Ejected(share) => {
+                let longest = 2.0 * self.state().usual + BESIDE_EJECTED;
+                terms.latency_target = Duration::try_from_secs_f64(longest).ok();
+                1.0 - share
+            }
         };
         let limit = self.limit.get_or_insert_with(|| {
             Box::new(Limit {
                 limiter: Limiter::default(),
+                cause,
                 terms,
                 share: 1.0,
                 logged: None,
             })
         });
-        limit.terms = terms;
-        (limit.share < 1.0).then_some(limit.share)
+        (limit.cause, limit.terms) = (cause, terms);
+        (limit.share < 1.0).then_some(limit.share.max(least))
     }
 
     /// Counts requests that are meant for the backend.

@@ -366,17 +366,18 @@ impl Watched {
         matches!(mode, Mode::Enforce | Mode::Shadow)
     }
 
-    /// Adds the agent's own limit on the backend's queue, if no control plane sets one.
+    /// Adds the agent's own limit on the backend's queue.
     fn throttle(&mut self, stance: AdmissionRule, context: &Context<'_>) -> AdmissionRule {
         let may = self.local.configured.overload_throttle && self.decides(context);
         let mix = Mix::of(self.wanted);
-        let terms = self.cut_off.filter(|_| may).map(|elsewhere| {
-            let mut terms = Terms::default();
-            terms.latency_target = self.tuning.latency_target;
-            (terms.elsewhere, terms.mix) = (elsewhere, mix);
-            terms
+        let mut terms = Terms::default();
+        terms.latency_target = self.tuning.latency_target;
+        (terms.elsewhere, terms.mix) = (self.cut_off.unwrap_or_default(), mix);
+        let share = self.queue.as_mut().and_then(|queue| {
+            let cause = queue.cause(&self.backend, &terms, self.cut_off.is_some());
+            queue.limit(cause.filter(|_| may), terms)
         });
-        match self.queue.as_mut().and_then(|queue| queue.limit(terms)) {
+        match share {
             Some(share) => stance.throttled(share, mix),
             None => stance,
         }

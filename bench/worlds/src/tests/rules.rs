@@ -143,6 +143,27 @@ fn no_rule_about_endpoints_misfires_in_the_worlds_that_need_it() {
 }
 
 #[test]
+fn the_sibling_of_an_ejected_endpoint_is_not_overrun_before_patience_is_known() {
+    let lead = lead(
+        "flash+pod endpoints=2 cap=40 rate=10 agents=2 pops=1 scale=1 end=60 deadline=10 lasts=30 peak=35",
+    );
+    assert!(lead > 8.0, "{lead:.1}");
+}
+
+#[test]
+fn callers_that_leave_an_older_queue_end_no_ejection() {
+    let world = "flash+pod endpoints=2 cap=40 rate=10 agents=1 pops=1 scale=1 far=0.3 end=35 \
+                 lasts=20 retries=2 deadline=3 peak=70";
+    let (stage, log) = (stage(world), Log::default());
+    Rampmeter.simulate(&stage, Some(&log)).unwrap();
+    let lines = log.lines().into_iter();
+    let ended = lines.filter(|line| line.message.contains("its siblings do no better"));
+    let ended = Vec::from_iter(ended.map(|line| line.at));
+    let is_apart = ended.windows(2).all(|two| two[1] - two[0] >= 3.0);
+    assert!(ended.len() > 1 && is_apart, "{ended:.1?}");
+}
+
+#[test]
 fn a_region_that_was_full_gets_no_more_of_anothers_callers_than_it_has_room_for() {
     let lead = lead("600829");
     assert!(lead > 45.0, "{lead:.1}");

@@ -1,7 +1,10 @@
 //! Which addresses are ejected, and their failures in a row.
 
 use std::{
-    sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -34,6 +37,8 @@ pub(super) struct Ejections {
     served_some: AtomicBool,
     /// A health check ended its last ejection, and no request has succeeded since then.
     vouched: AtomicBool,
+    /// Its last error was a response.
+    responds: AtomicBool,
 }
 
 impl Ejections {
@@ -54,6 +59,11 @@ impl TargetAddress {
     /// Why it was last ejected.
     pub(crate) fn ejection_reason(&self) -> EjectionReason {
         REASONS[usize::from(self.ejections.reason.load(Relaxed))]
+    }
+
+    /// Sets whether its last error was a response.
+    pub(crate) fn set_responds(&self, responds: bool) {
+        self.ejections.responds.store(responds, Relaxed);
     }
 
     /// Its ejections so far.
@@ -175,6 +185,18 @@ impl Addresses {
     /// Endpoints with an address that is ejected.
     pub(crate) fn ejected(&self, now: Instant) -> Vec<String> {
         self.those(|target| self.ejected_for(target, now).is_some())
+    }
+
+    /// The share of the addresses that are ejected for answering every request with an error.
+    pub(crate) fn share_answering_errors(&self, now: Instant) -> f64 {
+        let targets = self.targets.load();
+        let answers_errors = |target: &&Arc<TargetAddress>| {
+            let own = &target.ejections;
+            own.responds.load(Relaxed)
+                && !own.served_some.load(Relaxed)
+                && self.ejected_for(target, now).is_some()
+        };
+        targets.iter().filter(answers_errors).count() as f64 / targets.len().max(1) as f64
     }
 
     /// The rest of its ejection, if it is ejected.

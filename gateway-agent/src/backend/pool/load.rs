@@ -71,6 +71,9 @@ impl Load {
             OutcomeClass::ClientGone => return,
         };
         self.judged.set(true);
+        if ending.is_error() {
+            pool.target.set_responds(is_error_response(class));
+        }
         // A failed connection was counted for its address already.
         if matches!(class, OutcomeClass::Failure(kind) if kind != FailureKind::Connect) {
             pool.count_failure(&pool.target);
@@ -84,6 +87,14 @@ impl Load {
         self.pool.answered(waited, at);
         Some(Ending::Served(waited))
     }
+}
+
+const fn is_error_response(class: OutcomeClass) -> bool {
+    use FailureKind::{Grpc, Http5xx};
+    matches!(
+        class,
+        OutcomeClass::Overload | OutcomeClass::Failure(Http5xx | Grpc)
+    )
 }
 
 impl Drop for Load {
