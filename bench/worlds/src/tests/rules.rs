@@ -80,6 +80,7 @@ fn no_rule_misfires_in_the_worlds_that_need_it() {
         (1_101_032, "agents would move retries past the plan"),
         (1_200_947, "a limit seems not to help, and all leave"),
         (1_300_719, "an old plan has room only in open regions"),
+        (1_600_760, "the only endpoint is ejected, and slow"),
         (2_100_094, "a stall ends, and one endpoint refuses"),
         (2_100_963, "no control plane, and the other region is small"),
         (2_101_163, "callers leave before thrice the usual latency"),

@@ -1,10 +1,7 @@
 //! Which addresses are ejected, and their failures in a row.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
-    },
+    sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -187,16 +184,20 @@ impl Addresses {
         self.those(|target| self.ejected_for(target, now).is_some())
     }
 
-    /// The share of the addresses that are ejected for answering every request with an error.
+    /// The share of the addresses that are ejected for answering every request with an error; 0 if
+    /// all are ejected, as all are used then.
     pub(crate) fn share_answering_errors(&self, now: Instant) -> f64 {
         let targets = self.targets.load();
-        let answers_errors = |target: &&Arc<TargetAddress>| {
-            let own = &target.ejections;
-            own.responds.load(Relaxed)
-                && !own.served_some.load(Relaxed)
-                && self.ejected_for(target, now).is_some()
-        };
-        targets.iter().filter(answers_errors).count() as f64 / targets.len().max(1) as f64
+        let ejected = targets
+            .iter()
+            .filter(|t| self.ejected_for(t, now).is_some());
+        if ejected.clone().count() == targets.len() {
+            return 0.0;
+        }
+        let ejected = ejected.map(|target| &target.ejections);
+        let answering =
+            ejected.filter(|own| own.responds.load(Relaxed) && !own.served_some.load(Relaxed));
+        answering.count() as f64 / targets.len() as f64
     }
 
     /// The rest of its ejection, if it is ejected.
