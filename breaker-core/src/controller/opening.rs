@@ -66,7 +66,9 @@ impl Opening<'_> {
 
     /// The same for a failing backend whose callers have nowhere else to go: it must be down now.
     fn if_alone(&self, verdict: &Verdict) -> (bool, bool) {
-        let is_down = !self.takes_requests(&verdict.evidence) && !self.is_undecided(verdict);
+        let still_fails = verdict.recent.failures > 0 || verdict.recent.overloads > 0;
+        let is_down =
+            still_fails && !self.takes_requests(&verdict.evidence) && !self.is_undecided(verdict);
         if verdict.evidence.rule != TripReason::OverloadRate || !self.policy.overload_throttle {
             return (is_down, is_down);
         }

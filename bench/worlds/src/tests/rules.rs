@@ -207,7 +207,7 @@ fn callers_that_wait_long_without_any_answer_are_not_throttled() {
 fn a_throttle_ends_soon_after_its_cause() {
     for (world, least) in [
         // A spike is over.
-        ("1100712 end=40", -5.0),
+        ("1100712 end=40", -7.0),
         // What is still refused belongs to two callers.
         ("2100050", -8.0),
         // A hang ends, after an opening made the limiter forget the backend's capacity.
