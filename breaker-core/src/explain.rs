@@ -167,7 +167,11 @@ fn fleet(evidence: &Evidence) -> String {
         how(evidence)
     );
     let (failing, needed) = (evidence.pops_failing, evidence.pops_needed);
-    if (overall.bad as f64) < evidence.intolerable * overall.requests as f64 {
+    let is_rare = (overall.bad as f64) < evidence.intolerable * overall.requests as f64;
+    // Only open local breakers convict below the thresholds.
+    if overall.failing && (is_rare || overall.nats < CONVICT_SCORE) {
+        return text + "; the local breakers of all agents are open";
+    } else if is_rare {
         let _ = write!(
             text,
             "; {:.0} % would open it",

@@ -55,16 +55,25 @@ pub fn judge(
     since: Timestamp,
     now: Timestamp,
 ) -> Verdict {
-    judge_heard(view, policy, since, now, None)
+    judge_with(view, policy, since, now, Known::default())
 }
 
-/// As [`judge`]. `heard`: all agents have reported up to this time, whatever the view says.
-fn judge_heard(
+/// What is known of the agents beside their outcomes.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Known {
+    /// All have reported up to this time, whatever the view says.
+    pub(crate) heard: Option<Timestamp>,
+    /// Agents whose local breakers are open.
+    pub(crate) open_locally: u32,
+}
+
+/// As [`judge`], with what else is `known`.
+pub(crate) fn judge_with(
     view: &FleetView,
     policy: &BreakerPolicy,
     since: Timestamp,
     now: Timestamp,
-    heard: Option<Timestamp>,
+    known: Known,
 ) -> Verdict {
     let since = since.max(now - policy.window);
     let mut rules = Rule::all(policy, view.baseline);
@@ -79,7 +88,7 @@ fn judge_heard(
     // The rule that convicts most decides; of equals the first.
     rules
         .iter()
-        .map(|rule| (rule, judge_by(rule, view, policy, since, now, heard)))
+        .map(|rule| (rule, judge_by(rule, view, policy, since, now, known)))
         .reduce(|a, b| if weight(&b) > weight(&a) { b } else { a })
         .map(|(_, verdict)| verdict)
         .expect("failures and overloads are always judged")
@@ -96,9 +105,13 @@ pub fn awaits_reports(
     let of_late = since.max(now - FINE);
     let refused = view.pops.iter().map(|pop| pop.total.total_since(of_late));
     let refused: u64 = refused.map(|counts| counts.overloads).sum();
+    let known = Known {
+        heard: Some(now),
+        ..Known::default()
+    };
     policy.overload_throttle
         && refused >= METERED_VOLUME
-        && judge_heard(view, policy, since, now, Some(now)).fleet
+        && judge_with(view, policy, since, now, known).fleet
 }
 
 fn weight((rule, verdict): &(&Rule, Verdict)) -> (bool, bool, usize, usize, bool) {
@@ -121,14 +134,17 @@ fn judge_by(
     policy: &BreakerPolicy,
     since: Timestamp,
     now: Timestamp,
-    heard: Option<Timestamp>,
+    known: Known,
 ) -> Verdict {
     let active: Vec<&PopView> = view
         .pops
         .iter()
         .filter(|p| rule.total(&p.total, since).requests > 0)
         .collect();
-    let heard = |pop: &PopView| heard.map_or([pop.heard, pop.partly_heard], |at| [at; 2]);
+    let heard = |pop: &PopView| {
+        let reported = [pop.heard, pop.partly_heard];
+        known.heard.map_or(reported, |at| [at; 2])
+    };
     let all = active.iter().map(|pop| heard(pop));
     let all = all.reduce(|[a, b], [c, d]| [a.min(c), b.min(d)]);
     let mut judged: Vec<PopJudged<'_>> = active
@@ -166,6 +182,9 @@ fn judge_by(
         _ => may_convict && votes >= needed,
     };
     let overall = Window::sum(active.iter().map(|pop| &pop.total));
+    let still_fails = overall.total_since(since.max(now - FINE)).failures > 0;
+    let all_open = votes >= needed && still_fails && is_open_everywhere(view, known.open_locally);
+    convicted |= all_open;
     let blamed = blame(rule, &overall, &active, since);
     convicted &= blamed.is_none();
     let thin = convicted
@@ -174,6 +193,7 @@ fn judge_by(
     let mut failures = FailureCounts::default();
     active.iter().for_each(|pop| failures += pop.failures);
     let mut suspects: Vec<Suspect> = judged.iter().filter_map(|p| p.suspect.clone()).collect();
+    suspects.retain(|_| !all_open);
     let lone_witnesses = active.iter().filter(|pop| pop.has_lone_witness());
     if !convicted && blamed.is_none() {
         suspects.extend(lone_witnesses.filter_map(|pop| lone_suspect(rule, pop, since)));
@@ -192,6 +212,8 @@ fn judge_by(
         let order = b.score.cmp_strength(&a.score);
         order.then_with(|| a.pop.cmp(&b.pop))
     });
+    let mut overall = rule.score(&overall, since);
+    overall.failing |= all_open;
     Verdict {
         fleet,
         pops: failing,
@@ -201,7 +223,7 @@ fn judge_by(
         evidence: Evidence {
             rule: rule.reason,
             score,
-            overall: rule.score(&overall, since),
+            overall,
             tolerated: rule.tolerated,
             intolerable: rule.intolerable,
             pops_active: active.len().try_into().unwrap_or(u32::MAX),
@@ -214,6 +236,13 @@ fn judge_by(
             failures,
         },
     }
+}
+
+/// Whether all agents of the POPs that use the backend, two at least, have `open` local breakers. They
+/// send next to nothing then, so evidence that was just short of convicting would stay so.
+fn is_open_everywhere(view: &FleetView, open: u32) -> bool {
+    let agents = view.pops.iter().map(|pop| pop.connected.max(pop.agents));
+    open >= agents.fold(0, u32::saturating_add).max(2)
 }
 
 /// Whether what the agents of `pops` have `seen` convicts, also beside what they have yet to report.

@@ -15,7 +15,7 @@ use crate::{
     queue::{Limiter, QueueMonitor, QueueState, Terms},
     throttle::Load,
     time::Timestamp,
-    vantage::{Verdict, awaits_reports, judge},
+    vantage::{Known, Verdict, awaits_reports, judge_with},
 };
 
 /// Attempts when another replica commits first. Each lost one means that the other made progress.
@@ -276,7 +276,12 @@ impl<'a> Look<'a> {
             in_flight: &self.controller.in_flight,
             sees_fleet: self.observed.metered.is_some(),
         };
-        let judge = |policy: &BreakerPolicy| judge(self.observed.view, policy, since, now);
+        let known = Known {
+            open_locally: self.observed.open_locally,
+            ..Known::default()
+        };
+        let view = self.observed.view;
+        let judge = |policy: &BreakerPolicy| judge_with(view, policy, since, now, known);
         let verdict = judge(self.policy);
         let stricter = opening.stricter(&verdict);
         opening.restrict(stricter.as_ref().map_or(verdict, judge), now)

@@ -39,6 +39,8 @@ pub struct Observations<'a> {
     pub wanting: &'a [TrialCandidate],
     /// The largest Retry-After that an agent saw, and the largest that another one did.
     pub retry_after: [Option<Duration>; 2],
+    /// Agents whose local breakers are open.
+    pub open_locally: u32,
     /// How long requests have waited since the last look; `None`: the queue is not measured.
     pub waits: Option<&'a Waits>,
     /// Instead of `waits`: the queue as another controller measures it.
@@ -66,6 +68,7 @@ impl<'a> Observations<'a> {
             demand: None,
             wanting: &[],
             retry_after: [None; 2],
+            open_locally: 0,
             waits: None,
             queue: None,
             latency_target: None,

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use breaker_core::{
-    Circuit, Counts,
+    BreakerPolicy, Circuit, Counts,
     breaker::{Happening, StateName},
     controller::{CALM, HOT},
+    explain,
 };
 
 use crate::scene::{FAILED, NOTHING, REFUSED, SERVED, Scene, secs};
@@ -50,6 +51,47 @@ fn the_blast_radius_limit_turns_a_trip_into_an_event() {
         [Happening::ShadowTrip { limited: true, .. }]
     ));
     assert_eq!(conclusion.next_look, HOT);
+}
+
+/// Each agent's last failures share a slot with successes: 80 % fail, and 90 % would open it.
+fn just_short_of_opening() -> Scene {
+    let mut scene = Scene::new();
+    scene.policy = scene.policy.alone();
+    scene.run(secs(2), SERVED);
+    scene.tick(Counts {
+        failures: 8,
+        ..FAILED
+    });
+    assert_eq!(scene.state(), StateName::Closed);
+    scene
+}
+
+#[test]
+fn it_opens_when_the_local_breakers_of_all_its_agents_have_and_says_so() {
+    let mut scene = just_short_of_opening();
+    scene.open_locally = 1;
+    scene.tick(NOTHING);
+    assert_eq!(scene.state(), StateName::Closed);
+    scene.open_locally = 2;
+    let evidence = scene.tick(NOTHING).verdict.evidence;
+    assert_eq!(scene.state(), StateName::Open);
+    assert_eq!(
+        explain::evidence(&evidence),
+        "16 of 20 requests failed since the onset; the local breakers of all agents are open"
+    );
+}
+
+#[test]
+fn open_local_breakers_open_nothing_without_a_failure_in_the_last_second() {
+    let mut scene = just_short_of_opening();
+    scene.run(secs(2), NOTHING);
+    scene.policy = BreakerPolicy {
+        failure_rate_threshold: 0.9,
+        ..BreakerPolicy::default()
+    };
+    scene.open_locally = 2;
+    scene.tick(NOTHING);
+    assert_eq!(scene.state(), StateName::Closed);
 }
 
 #[test]

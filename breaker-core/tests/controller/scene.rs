@@ -99,6 +99,7 @@ pub(crate) struct Scene {
     pub(crate) check_interval: Option<Duration>,
     pub(crate) idle_interval: Option<Duration>,
     pub(crate) agents_reporting: u32,
+    pub(crate) open_locally: u32,
     /// The agents' last reports; `None`: just now.
     pub(crate) heard: Option<Timestamp>,
     agents: [AgentId; 2],
@@ -130,6 +131,7 @@ impl Scene {
             check_interval: None,
             idle_interval: None,
             agents_reporting: 2,
+            open_locally: 0,
             heard: None,
             agents,
             window: Window::default(),
@@ -166,6 +168,7 @@ impl Scene {
         observed.demand = Some(self.around.candidates.iter().map(|c| c.demand).sum());
         observed.wanting = &self.around.candidates;
         observed.retry_after = self.retry_after;
+        observed.open_locally = self.open_locally;
         observed.check_interval = self.check_interval;
         observed.idle_interval = self.idle_interval;
         let look = self.controller.look(&observed, &self.policy);

@@ -64,6 +64,7 @@ impl ReplicaView {
         observed.demand = Some(self.demand_milli as f64 / 1000.0);
         observed.wanting = &self.candidates;
         observed.retry_after = [self.max_retry_after, self.second_retry_after];
+        observed.open_locally = self.open_locally;
         observed
     }
 
