@@ -100,6 +100,12 @@ impl Availability {
         Self { unhealthy, ..self }
     }
 
+    /// Sets whether an agent's own evidence shows trouble.
+    #[must_use]
+    pub const fn failing(self, failing: bool) -> Self {
+        Self { failing, ..self }
+    }
+
     /// Sets whether more callers would wait there, or fare no better than where they are: see
     /// [`QueueState::can_replace`](crate::queue::QueueState::can_replace).
     #[must_use]

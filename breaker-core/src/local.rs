@@ -11,6 +11,7 @@ use crate::{
     breaker::{Breaker, Circuit, Happening, StateName, TrialCandidate, TrialLease, TrialOutcome},
     controller::{Controller, Observations, Surroundings, TrialResult},
     evidence::{Baseline, Rule, TripReason},
+    health::TROUBLE_SCORE,
     ids::{AgentId, PopId},
     policy::{BreakerPolicy, Tuning},
     queue::QueueState,
@@ -248,6 +249,14 @@ impl LocalBreaker {
         let score = rule.filter(|_| learned);
         let score = score.map(|rule| rule.score(&self.window, since));
         score.is_some_and(|score| score.failing && now.since(score.onset) >= SLOW_FOR)
+    }
+
+    /// Whether so many requests have failed lately that it should get no other region's callers.
+    pub fn is_failing(&self, now: Timestamp) -> bool {
+        let policy = &self.configured;
+        let since = self.breaker.evidence_since().max(now - policy.window);
+        let rule = Rule::new(TripReason::FailureRate, policy, Baseline::default());
+        rule.is_some_and(|rule| rule.score(&self.window, since).nats >= TROUBLE_SCORE)
     }
 
     fn choose_policy(&mut self, situation: &Situation<'_>, now: Timestamp) {

@@ -50,6 +50,9 @@ const OVERTAKES: f64 = 4.0;
 /// The share of callers that leave when hardly anybody is served.
 const NEARLY_ALL: f64 = 0.75;
 
+/// A region loses callers if this share more of them leave than in another, of so many of the latest.
+const LOSES: (f64, f64) = (0.03, 128.0);
+
 /// Callers that wait for this many seconds without any answer may be long polls.
 const LONG_POLL: f64 = 8.0;
 
@@ -102,6 +105,10 @@ pub struct QueueState {
     usual_rate: f64,
     /// The highest `latency` since its answers were last as quick as usual.
     worst: f64,
+    /// As `leaving`, of more requests and however soon their callers left.
+    lost: f64,
+    /// Time since it was last asked for twice as much as usual.
+    since_surge: Option<Duration>,
     /// Its `delay` is that of answers, not of silence.
     is_answering: bool,
 }
@@ -117,6 +124,18 @@ impl QueueState {
         self.is_in_demand && self.wanted > 2.0 * self.usual_rate
     }
 
+    /// Whether its latest answers are to requests that were sent during a surge, or before its end.
+    pub fn answers_surge(&self) -> bool {
+        self.since_surge
+            .is_some_and(|since| since.as_secs_f64() < self.latency)
+    }
+
+    /// The share of its demand that is usual, if there was a surge `within` this time.
+    pub(crate) fn usual_share(&self, within: Duration) -> Option<f64> {
+        let has_surged = self.since_surge.is_some_and(|since| since < within);
+        has_surged.then(|| (self.usual_rate / self.wanted).min(1.0))
+    }
+
     /// Seconds that requests spend in its queue.
     pub fn queued(&self) -> f64 {
         match self.is_slow() {
@@ -130,6 +149,12 @@ impl QueueState {
     pub fn can_replace(&self, other: &Self, other_is_slow: bool) -> bool {
         let is_as_slow = other_is_slow && 1.5 * self.latency > other.worst;
         !self.was_full && !is_as_slow
+    }
+
+    /// Whether more callers leave without an answer than did at `other`, as when it is too far away
+    /// for the impatient ones.
+    pub fn loses_callers_of(&self, other: &Self) -> bool {
+        self.lost > other.lost + LOSES.0
     }
 
     /// The same with the requests of other replicas, which make them `factor` times as many.
@@ -176,6 +201,7 @@ pub struct QueueMonitor {
     wanted: Mean,
     served: Mean,
     leaving: Mean,
+    lost: Mean,
     /// Waits of the latest answers.
     latest: [f32; BUCKETS],
     patience: Patience,
@@ -193,6 +219,7 @@ pub struct QueueMonitor {
     used_at: Timestamp,
     full_at: Option<Timestamp>,
     crowded_at: Option<Timestamp>,
+    surged_at: Option<Timestamp>,
 }
 
 impl QueueMonitor {
@@ -204,6 +231,7 @@ impl QueueMonitor {
             wanted: Mean::default(),
             served: Mean::default(),
             leaving: Mean::default(),
+            lost: Mean::default(),
             latest: [0.0; BUCKETS],
             patience: Patience::default(),
             fails_within: None,
@@ -216,6 +244,7 @@ impl QueueMonitor {
             used_at: now,
             full_at: None,
             crowded_at: None,
+            surged_at: None,
         }
     }
 
@@ -240,10 +269,16 @@ impl QueueMonitor {
         self.wanted.add_rate(waits.wanted as f64, passed, SAMPLE.1);
         // A long queue changes slowly, and its length needs a precise rate.
         let span = SAMPLE.1.max(self.state.delay / 2.0);
+        if answered > 0.0 && self.has_stalled(now) {
+            self.served = Mean::of_rate(self.state.usual_rate);
+        }
         self.served.add_rate(answered, passed, span);
         let latest = (SAMPLE.0 / 2.0).max(SAMPLE.1 * self.served.get());
         let ended = answered + left;
         self.leaving.add(left, ended, (-ended / latest).exp());
+        let lost = waits.left.total() as f64;
+        let all = answered + lost;
+        self.lost.add(lost, all, (-all / LOSES.1).exp());
         let kept = (-answered / latest).exp() as f32;
         self.latest.iter_mut().for_each(|count| *count *= kept);
         add(&mut self.latest, &waits.answered);
@@ -262,6 +297,13 @@ impl QueueMonitor {
         self.measure(waits, now);
         self.learn(&waits.answered, passed);
         self.state
+    }
+
+    /// Whether it has answered nobody for so long that its rate of answers says nothing about how
+    /// quickly it goes on.
+    fn has_stalled(&self, now: Timestamp) -> bool {
+        let (queue, silent) = (&self.state, now.since(self.served_at).as_secs_f64());
+        queue.is_slow() && silent > queue.short_wait() && silent * queue.usual_rate > SAMPLE.0 / 2.0
     }
 
     fn measure(&mut self, waits: &Waits, now: Timestamp) {
@@ -288,6 +330,8 @@ impl QueueMonitor {
             waiting: waits.in_flight as f64,
             held: waits.held as f64,
             leaving: self.leaving.get(),
+            // One or two that leave prove nothing.
+            lost: (self.lost.sum - 2.0).max(0.0) / self.lost.weight.max(1.0),
             latency: mean(self.latest.iter().copied()).max(silent),
             usual,
             delay: quick.unwrap_or_default().max(silent),
@@ -309,6 +353,10 @@ impl QueueMonitor {
         state.is_in_demand = state.wanted > (1.1 + chance) * state.usual_rate;
         state.is_slow_by_demand =
             state.is_slow() && (state.is_in_demand || self.state.is_slow_by_demand);
+        if state.is_surging() {
+            self.surged_at = Some(now);
+        }
+        state.since_surge = self.surged_at.map(|at| now.since(at));
         if state.is_in_demand && state.served >= 0.8 * state.usual_rate {
             self.crowded_at = Some(now);
         }
@@ -373,10 +421,7 @@ impl QueueMonitor {
     /// The queue has drained: forgets the answers that waited in it, and assumes this capacity until
     /// answers show it.
     fn restart(&mut self, capacity: f64) {
-        self.served = Mean {
-            sum: capacity * SAMPLE.1,
-            weight: SAMPLE.1,
-        };
+        self.served = Mean::of_rate(capacity);
         self.leaving = Mean::default();
         self.latest = [0.0; BUCKETS];
         self.latest[0] = 1.0;
@@ -394,6 +439,14 @@ struct Mean {
 }
 
 impl Mean {
+    /// A rate that is assumed until requests show it.
+    fn of_rate(rate: f64) -> Self {
+        Self {
+            sum: rate * SAMPLE.1,
+            weight: SAMPLE.1,
+        }
+    }
+
     fn get(self) -> f64 {
         if self.weight > 0.0 {
             self.sum / self.weight

@@ -69,6 +69,24 @@ fn long_polls_that_end_without_an_answer_are_not_slow() {
 }
 
 #[test]
+fn a_region_loses_callers_if_a_tenth_leave_but_not_if_two_do() {
+    let home = Backend::usually(0.1).monitor.state();
+    let after_leavers = |leavers: u32| {
+        let mut far = Backend::usually(0.4);
+        for _ in 0..leavers {
+            let mut waits = Waits::default();
+            waits.left.add(Duration::from_millis(300), 1);
+            far.monitor.observe(&waits, far.now);
+            far.answers(0.4, 1);
+        }
+        far.monitor.state()
+    };
+    assert!(!after_leavers(2).loses_callers_of(&home));
+    assert!(after_leavers(20).loses_callers_of(&home));
+    assert!(!after_leavers(20).loses_callers_of(&after_leavers(20)));
+}
+
+#[test]
 fn a_long_queue_hardly_changes_the_usual_latency() {
     let queue = Backend::usually(0.2).answers(20.0, 60);
     assert!(queue.is_slow() && queue.usual < 0.35, "{queue:?}");

@@ -15,7 +15,7 @@ use crate::{
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 
 /// The pause between two trials grows by one part in so many of the outage's age.
-const AGE_PARTS: u32 = 20;
+const AGE_PARTS: u32 = 50;
 
 /// Requests that open a backend again which has just served a trial. One that fails 60 % of its
 /// requests fails eight in a row every few seconds, and its callers gain nothing by an opening.

@@ -234,13 +234,25 @@ impl State {
                 Some(figures.load)
             }
             _ => match figures.overload() {
-                Some(load) => self.cut(load, load.per_second(load.accepted)),
+                Some(load) => self.start(load, figures),
                 None => {
                     *self = Self::Free;
                     Some(not_by_load)
                 }
             },
         }
+    }
+
+    /// The first cut lets the usual demand through if there is or was a surge: while a backend works that
+    /// off, it accepts less than it can.
+    fn start(&mut self, load: Load, figures: &Figures<'_>) -> Option<Load> {
+        let usual = figures.queue.usual_share(START.2).unwrap_or_default();
+        let accepted = load.accepted.max((usual * load.wanted as f64) as u64);
+        if MARGIN * accepted as f64 >= load.tried as f64 {
+            return Some(figures.not_by_load());
+        }
+        self.cut(load, load.per_second(load.accepted));
+        Some(Load { accepted, ..load })
     }
 
     fn paused(until: Timestamp, load: &Load) -> Self {

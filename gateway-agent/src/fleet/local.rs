@@ -150,6 +150,11 @@ impl Local {
         happenings
     }
 
+    /// See [`LocalBreaker::is_failing`].
+    pub(super) fn is_failing(&self, now: Timestamp) -> bool {
+        self.breaker.is_failing(now)
+    }
+
     /// Whether calls have been much slower than usual for a while.
     pub fn is_slow(&self, now: Timestamp) -> bool {
         self.breaker.is_slow(now)

@@ -38,8 +38,10 @@ impl Control {
             let drained = steering.is_some_and(|s| s.is_drained(other.name.region(), now));
             let has_room = queue(&other.name).is_none_or(|other| other.can_replace(&own, is_slow));
             let is_metered = other.live.stance.load().throttle().is_some();
+            let watched = self.backends.get(&other.name);
             other
                 .availability(now)
+                .failing(watched.is_some_and(|watched| watched.local.is_failing(now)))
                 .drained(drained)
                 .full(is_metered || !has_room)
         }))

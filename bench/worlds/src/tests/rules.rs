@@ -183,6 +183,29 @@ fn callers_are_not_refused_for_long_by_a_control_plane_that_has_fallen_silent() 
 }
 
 #[test]
+fn callers_return_from_a_region_that_serves_them_worse() {
+    for (world, least) in [
+        // The standby is too far away for impatient callers.
+        ("1801166", -6.0),
+        // A region was slow for a moment, and the other fails half of its requests.
+        ("1800414 end=35", -4.0),
+        // No control plane, and a region's late answers are to a crowd that has gone.
+        ("2902695", -4.0),
+    ] {
+        let lead = lead(world);
+        assert!(lead > least, "{world}: {lead:.1}");
+    }
+}
+
+#[test]
+fn a_backend_that_works_off_a_stall_or_a_surge_is_not_throttled_below_its_usual_rate() {
+    for (world, least) in [("1800445", -9.0), ("1600579", -10.0)] {
+        let lead = lead(world);
+        assert!(lead > least, "{world}: {lead:.1}");
+    }
+}
+
+#[test]
 fn a_request_that_moves_out_of_a_hang_is_no_caller_that_left() {
     let text = output("replay 600155 rate=40 cap=55 end=21");
     assert!(text.contains("It is slow: requests wait "), "{text}");
