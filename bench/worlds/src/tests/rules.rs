@@ -9,6 +9,7 @@ use crate::{
     log::Log,
     model::Stage,
     score::Score,
+    with_seeds,
     world::World,
 };
 
@@ -117,10 +118,14 @@ fn lead(world: &str) -> f64 {
 
 #[test]
 fn the_only_region_is_not_opened_for_the_503s_of_a_full_queue_nor_after_them() {
-    for world in ["530139 tell=0", "600221 end=26", "600981"] {
+    for world in ["530139 tell=0", "600221 end=26"] {
         let lead = lead(world);
         assert!(lead > -6.0, "{world}: {lead:.1}");
     }
+    // It has one worker and a hundred calls, so a single seed scatters by ten points.
+    let compared = compare::all(&with_seeds(&["600981"], 8).unwrap(), |_| {}).unwrap();
+    let lead = compared.iter().map(|run| run.lead()).sum::<f64>() / 8.0;
+    assert!(lead > -3.0, "{lead:.1}");
 }
 
 #[test]
