@@ -177,8 +177,7 @@ impl Limiter {
 
     /// Whether a few answers are missing.
     fn is_silent(&self, monitor: &QueueMonitor) -> bool {
-        let silent = monitor.at.since(monitor.served_at).as_secs_f64();
-        silent * self.capacity > 2.0 * FEW
+        monitor.silent_for() * self.capacity > 2.0 * FEW
     }
 
     /// Whether a long wait means that new requests will be late. A backend that serves little or

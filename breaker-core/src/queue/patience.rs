@@ -5,6 +5,7 @@
 //! callers do not speak for the others, and a quick answer says nothing about how long its caller
 //! would have waited.
 
+use super::mean::add;
 use crate::waits::{Ages, BUCKETS, middle};
 
 /// Seconds after which a request weighs a third.
@@ -41,15 +42,15 @@ impl Patience {
         for counts in [&mut self.ended, &mut self.left] {
             counts.iter_mut().for_each(|count| *count *= kept);
         }
-        super::add(&mut self.ended, answered);
-        super::add(&mut self.ended, left);
-        super::add(&mut self.left, left);
+        add(&mut self.ended, answered);
+        add(&mut self.ended, left);
+        add(&mut self.left, left);
     }
 
     /// Seconds after which two of three callers have left; `None`: they were not seen to.
     pub(super) fn seconds(&self, waiting: &Ages) -> Option<f64> {
         let mut reached = self.ended;
-        super::add(&mut reached, waiting);
+        add(&mut reached, waiting);
         let mut beyond = 0.0;
         for (here, left) in reached.iter_mut().zip(self.left).rev() {
             // Most of the others in a bucket ended just before those who left.

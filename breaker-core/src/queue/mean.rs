@@ -1,0 +1,64 @@
+//! Means and rates in which older values weigh less.
+
+use crate::waits::{Ages, BUCKETS, middle};
+
+/// A rate is measured over so many requests, a latency over half as many, and both over at least so
+/// many seconds.
+pub(super) const SAMPLE: (f64, f64) = (16.0, 0.5);
+
+/// Seconds over which a rate is measured at most.
+pub(super) const LONGEST_SAMPLE: f64 = 10.0;
+
+/// A mean in which older values weigh less.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct Mean {
+    pub(super) sum: f64,
+    pub(super) weight: f64,
+}
+
+impl Mean {
+    /// A rate that is assumed until requests show it.
+    pub(super) fn of_rate(rate: f64) -> Self {
+        Self {
+            sum: rate * SAMPLE.1,
+            weight: SAMPLE.1,
+        }
+    }
+
+    pub(super) fn get(self) -> f64 {
+        if self.weight > 0.0 {
+            self.sum / self.weight
+        } else {
+            0.0
+        }
+    }
+
+    /// Adds to the `kept` share of what was there.
+    pub(super) fn add(&mut self, sum: f64, weight: f64, kept: f64) {
+        self.sum = self.sum * kept + sum;
+        self.weight = self.weight * kept + weight;
+    }
+
+    /// Adds the requests of the last `passed` seconds to a rate over `least` seconds or more.
+    pub(super) fn add_rate(&mut self, requests: f64, passed: f64, least: f64) {
+        let span = (SAMPLE.0 / self.get()).max(least).min(LONGEST_SAMPLE);
+        // A burst is a sample by itself.
+        let faded = (passed / span).max(requests / SAMPLE.0).min(passed / least);
+        self.add(requests, passed, (-faded).exp());
+    }
+}
+
+pub(super) fn add(counts: &mut [f32; BUCKETS], ages: &Ages) {
+    for (count, more) in counts.iter_mut().zip(ages.counts()) {
+        *count += *more as f32;
+    }
+}
+
+/// The mean wait of counts by bucket, in seconds.
+pub(super) fn mean(counts: impl Iterator<Item = f32>) -> f64 {
+    let mut mean = Mean::default();
+    for (at, count) in counts.enumerate().filter(|(_, count)| *count > 0.0) {
+        mean.add(middle(at) * f64::from(count), count.into(), 1.0);
+    }
+    mean.get()
+}

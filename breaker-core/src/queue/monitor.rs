@@ -1,0 +1,271 @@
+//! Measures a backend's queue from the waits of its requests, and learns what is usual.
+
+use std::time::Duration;
+
+use super::{
+    FULL_FOR, LONG_POLL, LOSES, NEARLY_ALL, NOISE, QueueState,
+    mean::{LONGEST_SAMPLE, Mean, SAMPLE, add, mean},
+    patience::Patience,
+};
+use crate::{
+    time::Timestamp,
+    waits::{Ages, BUCKETS, Waits, middle},
+};
+
+/// The share of the latest answers that count as its quick ones.
+const QUICK: f32 = 0.2;
+
+/// Seconds after which a changed rate or latency is the usual one, by two thirds.
+const USUAL_AFTER: f64 = 120.0;
+
+/// How much a time with a queue counts for what is usual.
+const WHILE_FULL: f64 = 0.05;
+
+/// Requests in flight that chance explains.
+const BY_CHANCE: f64 = 5.0;
+
+/// A crowd's queue shows within this time.
+const CROWDED_FOR: Duration = Duration::from_secs(2);
+
+/// Measures one backend's queue.
+#[derive(Debug, Clone, PartialEq)]
+pub struct QueueMonitor {
+    state: QueueState,
+    at: Timestamp,
+    wanted: Mean,
+    served: Mean,
+    leaving: Mean,
+    lost: Mean,
+    /// Waits of the latest answers.
+    latest: [f32; BUCKETS],
+    patience: Patience,
+    /// The longest wait of the latest failures.
+    fails_within: Option<f64>,
+    /// When a request was last served, or none waited.
+    served_at: Timestamp,
+    /// The wait of its quick answers while there is no queue.
+    usual_quick: Option<f64>,
+    usual_latency: Mean,
+    usual_rate: Mean,
+    usual_stay: Mean,
+    /// The stay in another region.
+    expected_stay: f64,
+    used_at: Timestamp,
+    full_at: Option<Timestamp>,
+    crowded_at: Option<Timestamp>,
+    surged_at: Option<Timestamp>,
+}
+
+impl QueueMonitor {
+    /// Nothing is known.
+    pub fn new(now: Timestamp) -> Self {
+        Self {
+            state: QueueState::default(),
+            at: now,
+            wanted: Mean::default(),
+            served: Mean::default(),
+            leaving: Mean::default(),
+            lost: Mean::default(),
+            latest: [0.0; BUCKETS],
+            patience: Patience::default(),
+            fails_within: None,
+            served_at: now,
+            usual_quick: None,
+            usual_latency: Mean::default(),
+            usual_rate: Mean::default(),
+            usual_stay: Mean::default(),
+            expected_stay: 0.0,
+            used_at: now,
+            full_at: None,
+            crowded_at: None,
+            surged_at: None,
+        }
+    }
+
+    /// The queue as of the last sample.
+    pub const fn state(&self) -> QueueState {
+        self.state
+    }
+
+    /// Sets how long requests [`stay`](QueueState::stay) in another region: a standby gets many at
+    /// once, before anything is known of it.
+    pub const fn expect(&mut self, stay: f64) {
+        self.expected_stay = stay;
+    }
+
+    /// Seconds without an answer while requests waited, as of the last sample.
+    pub(super) fn silent_for(&self) -> f64 {
+        self.at.since(self.served_at).as_secs_f64()
+    }
+
+    /// Adds what happened since the last call. Call it every 100 ms while the backend is slow.
+    pub fn observe(&mut self, waits: &Waits, now: Timestamp) -> QueueState {
+        let passed = now.since(self.at).as_secs_f64();
+        self.at = now;
+        // A caller that does not wait for the usual latency says nothing about the backend.
+        let mut gave_up = waits.left.longer_than(self.usual_latency.get());
+        let (answered, left) = (waits.answered.total() as f64, gave_up.total() as f64);
+        self.wanted.add_rate(waits.wanted as f64, passed, SAMPLE.1);
+        // A long queue changes slowly, and its length needs a precise rate.
+        let span = SAMPLE.1.max(self.state.delay / 2.0);
+        if answered > 0.0 && self.has_stalled() {
+            self.served = Mean::of_rate(self.state.usual_rate);
+        }
+        self.served.add_rate(answered, passed, span);
+        let latest = (SAMPLE.0 / 2.0).max(SAMPLE.1 * self.served.get());
+        let ended = answered + left;
+        self.leaving.add(left, ended, (-ended / latest).exp());
+        let lost = waits.left.total() as f64;
+        let all = answered + lost;
+        self.lost.add(lost, all, (-all / LOSES.1).exp());
+        let kept = (-answered / latest).exp() as f32;
+        self.latest.iter_mut().for_each(|count| *count *= kept);
+        add(&mut self.latest, &waits.answered);
+        gave_up.merge(&waits.deadlines.longer_than(self.usual_latency.get()));
+        self.patience.add(&waits.answered, &gave_up, passed);
+        if waits.in_flight == 0 && left == 0.0 && self.state.leaving < 0.5 {
+            self.served_at = now;
+        } else if answered > 0.0 {
+            self.served_at = self.served_at.max(waits.answered_at.unwrap_or(now));
+        }
+        if !waits.failed.is_empty() {
+            let kept = (-(waits.failed.total() as f64) / SAMPLE.0).exp();
+            let earlier = self.fails_within.unwrap_or_default() * kept;
+            self.fails_within = Some(waits.failed.longest().as_secs_f64().max(earlier));
+        }
+        self.measure(waits, now);
+        self.learn(&waits.answered, passed);
+        self.state
+    }
+
+    /// Whether it has answered nobody for so long that its rate of answers says nothing about how
+    /// quickly it goes on.
+    fn has_stalled(&self) -> bool {
+        let (queue, silent) = (&self.state, self.silent_for());
+        queue.is_slow() && silent > queue.short_wait() && silent * queue.usual_rate > SAMPLE.0 / 2.0
+    }
+
+    fn measure(&mut self, waits: &Waits, now: Timestamp) {
+        let confirmed = waits.confirmed.as_secs_f64();
+        let silent = self.silent_for().min(confirmed);
+        let quick = self.quick().map(|quick| quick.min(confirmed));
+        let usual = self.usual_latency.get();
+        let excess = match (quick, self.usual_quick) {
+            (Some(quick), Some(usual_quick)) => {
+                (quick - 2.0 * usual_quick).max(silent - 3.0 * usual)
+            }
+            // Only callers that leave show that a first answer is late.
+            _ if self.leaving.get() > 0.5 => silent,
+            _ => 0.0,
+        };
+        let patience = self.patience.seconds(&waits.waiting);
+        // No wait is longer than callers' patience, which may be little more than the usual latency.
+        let in_vain = patience.filter(|all| *all < LONG_POLL && self.leaving.get() > NEARLY_ALL);
+        let excess = in_vain.map_or(excess, |wait| excess.max(wait.min(confirmed) - usual));
+        let is_used = waits.in_flight > 0 || self.wanted.sum >= 1.0;
+        let mut state = QueueState {
+            wanted: self.wanted.get(),
+            served: self.served.get(),
+            waiting: waits.in_flight as f64,
+            held: waits.held as f64,
+            leaving: self.leaving.get(),
+            // One or two that leave prove nothing.
+            lost: (self.lost.sum - 2.0).max(0.0) / self.lost.weight.max(1.0),
+            latency: mean(self.latest.iter().copied()).max(silent),
+            usual,
+            delay: quick.unwrap_or_default().max(silent),
+            excess: if is_used { excess.max(0.0) } else { 0.0 },
+            patience,
+            usual_rate: self.usual_rate.get(),
+            stay: match self.usual_rate.weight >= LONGEST_SAMPLE {
+                true => self.usual_stay.get().max(usual),
+                false => self.expected_stay,
+            },
+            is_answering: quick.is_some_and(|quick| quick > silent),
+            outlasts_failures: self
+                .fails_within
+                .and_then(|within| waits.waiting.longer_than(2.0 * within + NOISE).shortest()),
+            ..QueueState::default()
+        };
+        let within = |at: Option<Timestamp>, span| at.is_some_and(|at| now.since(at) < span);
+        let chance = 1.5 / self.wanted.sum.max(1.0).sqrt();
+        state.is_in_demand = state.wanted > (1.1 + chance) * state.usual_rate;
+        state.is_slow_by_demand =
+            state.is_slow() && (state.is_in_demand || self.state.is_slow_by_demand);
+        if state.is_surging() {
+            self.surged_at = Some(now);
+        }
+        state.since_surge = self.surged_at.map(|at| now.since(at));
+        if state.is_in_demand && state.served >= 0.8 * state.usual_rate {
+            self.crowded_at = Some(now);
+        }
+        let backed_up = state.waiting - BY_CHANCE > state.wanted * (2.0 * state.stay + NOISE);
+        state.is_full =
+            state.is_slow() || (backed_up && state.stay > 0.0 && self.wanted.sum >= 1.0);
+        if state.is_full {
+            self.full_at = Some(now);
+        }
+        state.worst = match state.is_slow() || waits.answered.is_empty() {
+            true => state.latency.max(self.state.worst),
+            false => state.latency,
+        };
+        if is_used {
+            self.used_at = now;
+        } else if !within(Some(self.used_at), FULL_FOR) {
+            state.latency = 0.0;
+        }
+        state.is_crowded = within(self.crowded_at, CROWDED_FOR);
+        state.was_full = within(self.full_at, FULL_FOR);
+        self.state = state;
+    }
+
+    /// Learns what is usual. A time with a queue counts little, but a backend that is slower for
+    /// good is not full for ever.
+    fn learn(&mut self, answered: &Ages, passed: f64) {
+        if self.state.wanted <= 0.0 {
+            return;
+        }
+        let weight = if self.state.is_full { WHILE_FULL } else { 1.0 };
+        let (count, passed) = (weight * answered.total() as f64, weight * passed);
+        let kept = (-passed / USUAL_AFTER).exp();
+        let counts = answered.counts().iter().map(|count| *count as f32);
+        // Waits of many seconds would outweigh all others.
+        let latency = match self.state.is_full && self.usual_latency.weight >= SAMPLE.0 {
+            true => mean(counts).min(self.state.short_wait()),
+            false => mean(counts),
+        };
+        self.usual_latency.add(latency * count, count, kept);
+        // Neither does the time before its first answer count, nor a time without demand.
+        if self.usual_quick.is_some() && self.wanted.sum >= 1.0 {
+            self.usual_rate.add(count, passed, kept);
+            let (waiting, wanted) = (self.state.waiting, self.state.wanted);
+            self.usual_stay.add(waiting * passed, wanted * passed, kept);
+        }
+        if let Some(quick) = self.quick() {
+            let risen = |usual: f64| usual * kept + quick * (1.0 - kept);
+            self.usual_quick = Some(self.usual_quick.map_or(quick, risen).min(quick));
+        }
+    }
+
+    /// The wait of the quick ones among the latest answers.
+    fn quick(&self) -> Option<f64> {
+        let mut left = QUICK * self.latest.iter().sum::<f32>();
+        let found = self.latest.iter().position(|count| {
+            left -= count;
+            left < 0.0
+        });
+        found.map(middle)
+    }
+
+    /// The queue has drained: forgets the answers that waited in it, and assumes this capacity until
+    /// answers show it.
+    pub(super) fn restart(&mut self, capacity: f64) {
+        self.served = Mean::of_rate(capacity);
+        self.leaving = Mean::default();
+        self.latest = [0.0; BUCKETS];
+        self.latest[0] = 1.0;
+        self.state.served = capacity;
+        self.state.leaving = 0.0;
+        self.state.delay = 0.0;
+    }
+}
