@@ -67,8 +67,6 @@ pub struct Controller {
     in_flight: in_flight::InFlight,
     /// When the first circuit that is not CLOSED opened.
     down_since: Option<Timestamp>,
-    /// When no other region could serve, for the last time since then.
-    alone_at: Option<Timestamp>,
     /// HALF_OPEN circuits without demand, and since when.
     unwanted: BTreeMap<Option<PopId>, Timestamp>,
     /// Trials that have ended and are not committed yet.

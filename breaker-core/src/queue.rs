@@ -36,7 +36,7 @@ const LOSES: (f64, f64) = (0.03, 128.0);
 const LONG_POLL: f64 = 8.0;
 
 /// A region that had a queue takes no other region's place for this long.
-pub(crate) const FULL_FOR: Duration = Duration::from_secs(30);
+const FULL_FOR: Duration = Duration::from_secs(30);
 
 /// One backend's queue. Times are seconds, rates are requests a second.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]

@@ -91,3 +91,16 @@ fn a_long_queue_hardly_changes_the_usual_latency() {
     let queue = Backend::usually(0.2).answers(20.0, 60);
     assert!(queue.is_slow() && queue.usual < 0.35, "{queue:?}");
 }
+
+#[test]
+fn a_region_that_has_been_idle_for_a_while_is_not_judged_by_its_last_queue() {
+    let home = Backend::usually(0.1).answers(1.0, 5);
+    let mut standby = Backend::usually(0.1);
+    let mut queue = standby.answers(5.0, 5);
+    assert!(!queue.can_replace(&home, true));
+    for second in 1..=90 {
+        let now = standby.now + Duration::from_secs(second);
+        queue = standby.monitor.observe(&Waits::default(), now);
+    }
+    assert!(queue.can_replace(&home, true), "{queue:?}");
+}

@@ -7,7 +7,6 @@ use super::Controller;
 use crate::{
     breaker::{Breaker, Circuit},
     policy::{BreakerPolicy, Tuning},
-    queue::FULL_FOR,
     time::Timestamp,
 };
 
@@ -35,11 +34,6 @@ impl Controller {
             Circuit::Closed { .. } => None,
         });
         self.down_since = shut.min().map(|since| self.down_since.unwrap_or(since));
-        self.alone_at = self
-            .down_since
-            .and(is_alone.then_some(now).or(self.alone_at));
-        // Regions that could not serve a moment ago may not bear its callers for long.
-        let is_alone = is_alone || self.alone_at.is_some_and(|at| now.since(at) < FULL_FOR);
         let age = self.down_since.map(|since| now.since(since));
         let mut policy = configured.during_outage(tuning, is_alone, age.unwrap_or_default());
         let is_unproven = breaker.circuits().any(|(_, circuit)| is_unproven(circuit));

@@ -163,6 +163,16 @@ fn one_of_five_that_fails_a_third_is_ejected_also_among_other_errors() {
 }
 
 #[test]
+fn an_endpoint_that_fails_one_in_fifty_is_worth_keeping() {
+    let ends = |at, _, luck| match at == 0 && luck < 0.02 {
+        true => Failed,
+        false => GOOD,
+    };
+    let endpoints = run(equals(3), 10_000, ends);
+    assert!(endpoints[0].errors > 30 && ejected(&endpoints).is_empty());
+}
+
+#[test]
 fn errors_that_all_share_eject_nobody_and_move_no_load() {
     for count in [2, 5] {
         for share in [0.01, 0.15, 0.3, 0.6, 0.9] {

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{Elsewhere, FULL_FOR, LONG_POLL, NEARLY_ALL, QueueMonitor, QueueState};
+use super::{Elsewhere, LONG_POLL, NEARLY_ALL, QueueMonitor, QueueState};
 use crate::{
     shed::{Mix, Priority},
     time::Timestamp,
@@ -52,8 +52,6 @@ pub struct Limiter {
     tolerated: f64,
     /// Since when most callers leave.
     leaving_since: Option<Timestamp>,
-    /// When it was last limited, unless that did not help.
-    helped_at: Option<Timestamp>,
     at: Timestamp,
 }
 
@@ -128,9 +126,6 @@ impl Limiter {
                 self.limited(&monitor.state(), now)
             }
         };
-        if self.state != State::Free {
-            self.helped_at = Some(now);
-        }
         let queue = monitor.state();
         let in_time = match self.state {
             State::Free => 1.0,
@@ -152,8 +147,7 @@ impl Limiter {
 
     fn follow(&mut self, queue: &QueueState, now: Timestamp) {
         let passed = now.since(std::mem::replace(&mut self.at, now));
-        // A new limiter knows no capacity, though the backend may be slow already.
-        if self.capacity == 0.0 || (!queue.is_slow() && self.state == State::Free) {
+        if !queue.is_slow() && self.state == State::Free {
             self.capacity = queue.served.max(queue.usual_rate);
         } else if (queue.is_answering || !queue.is_slow()) && queue.leaving < 0.4 {
             let kept = (-passed.as_secs_f64() / CAPACITY_SPAN).exp();
@@ -194,9 +188,7 @@ impl Limiter {
         let starved = patience.zip(starved_for).is_some_and(|(patience, since)| {
             patience < LONG_POLL && since.as_secs_f64() >= patience && queue.leaving > NEARLY_ALL
         });
-        let is_working = queue.is_crowded
-            || (queue.usual_rate > 0.0 && queue.served >= WORKING * queue.usual_rate)
-            || self.helped_at.is_some_and(|at| now.since(at) < FULL_FOR);
+        let is_working = queue.usual_rate > 0.0 && queue.served >= WORKING * queue.usual_rate;
         let is_by_load = (is_working && queue.is_answering)
             || (queue.is_in_demand && terms.elsewhere.sends_callers);
         (queue.is_slow() && (starved || is_by_load)) || terms.latency_target.is_some()
@@ -217,7 +209,6 @@ impl Limiter {
         // requests whose callers leave, too.
         if is_queued && queue.is_answering && shows(since) && queue.outflow() < 0.6 * served {
             self.tolerated = 1.5 * queue.latency;
-            self.helped_at = None;
             return State::Free;
         }
         if !is_queued && shows(queued_at) {

@@ -1,8 +1,7 @@
 //! Requests that a throttle does not admit, and that wait at the agent where a quick refusal would fail
 //! callers whom a plain proxy serves.
 //!
-//! * While the backend answers nobody, all are held until it answers again. If it turns requests away
-//!   itself, none is held much longer than most callers wait: the most patient would get all of its places.
+//! * While the backend answers nobody, all are held until it answers again.
 //! * While it has a queue, a caller's retry is held for as long as that queue takes. Refusals would use up
 //!   its retries within a second.
 
@@ -28,9 +27,6 @@ use crate::admit::{
 /// Time between two looks of a held request at its backend.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// A caller is unusually patient once it has waited so many times as long as most do.
-const OUTWAITS: f64 = 1.5;
-
 /// What requests know about a backend's stall.
 #[derive(Debug, Default)]
 pub(crate) struct Stall {
@@ -40,8 +36,6 @@ pub(crate) struct Stall {
     longest_ms: AtomicU64,
     /// How long requests spend in its queue, in milliseconds.
     queued_ms: AtomicU64,
-    /// A request is held for a stall for so many milliseconds at most; 0: no limit.
-    limit_ms: AtomicU64,
     repeats: Repeats,
     held: AtomicU32,
 }
@@ -55,16 +49,6 @@ impl Stall {
     /// Sets how many seconds requests spend in the backend's queue.
     pub(crate) fn set_queued(&self, seconds: f64) {
         self.queued_ms.store((seconds * 1e3) as u64, Relaxed);
-    }
-
-    /// Sets how many seconds most callers wait, if the backend turns requests away.
-    pub(crate) fn set_patience(&self, seconds: Option<f64>) {
-        let limit = OUTWAITS * seconds.unwrap_or_default();
-        self.limit_ms.store((limit * 1e3) as u64, Relaxed);
-    }
-
-    fn is_too_long(&self, held: Duration) -> bool {
-        (1..held.as_millis() as u64).contains(&self.limit_ms.load(Relaxed))
     }
 
     /// How long a retry is held.
@@ -167,7 +151,7 @@ impl CoreGate {
     async fn wait_for_answer(&self, live: &Live, until: Option<Instant>) -> bool {
         let arrived = Instant::now();
         while live.is_stalled(self.now()) && live.is_throttled() {
-            if live.stall.is_too_long(arrived.elapsed()) || !pause(LOOK_EVERY, until).await {
+            if !pause(LOOK_EVERY, until).await {
                 return false;
             }
         }

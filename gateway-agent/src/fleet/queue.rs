@@ -15,9 +15,6 @@ use crate::{admit::backend::Backend, clock, fleet::report::MAX_AGE};
 /// Time between two samples, unless a report needs one sooner.
 const SAMPLED_EVERY: Duration = Duration::from_millis(100);
 
-/// A backend counts as one that turns requests away for this long after an error.
-const ERROR_COUNTS_FOR: Duration = Duration::from_secs(30);
-
 /// Least time between two log lines about a limit.
 const LOGGED_EVERY: Duration = Duration::from_mins(1);
 
@@ -44,8 +41,6 @@ pub(super) struct LocalQueue {
     wanted: u64,
     unreported: Waits,
     reported: Timestamp,
-    /// When it last refused or failed a request.
-    failed: Option<Timestamp>,
     limit: Option<Box<Limit>>,
 }
 
@@ -86,7 +81,6 @@ impl LocalQueue {
             wanted: 0,
             unreported: Waits::default(),
             reported: now,
-            failed: None,
             limit: None,
         })
     }
@@ -167,16 +161,8 @@ impl LocalQueue {
                 .share(&mut self.monitor, &waits, &limit.terms, now);
             limit.log(backend, &state, now);
         }
-        if !waits.failed.is_empty() {
-            self.failed = Some(now);
-        }
-        let turns_away = self
-            .failed
-            .is_some_and(|at| now.since(at) < ERROR_COUNTS_FOR);
         backend.live.avoid.set_was_full(state.was_full);
-        let stall = &backend.live.stall;
-        stall.set_queued(state.queued());
-        stall.set_patience(state.patience.filter(|_| turns_away));
+        backend.live.stall.set_queued(state.queued());
         self.sampled = now;
         // The control plane would take older waits for recent ones.
         if now.since(self.reported) > MAX_AGE {

@@ -425,7 +425,7 @@ impl Watched {
         let metered = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
         // Only the fleet knows whether more than the usual demand fits into another region.
         let queue = self.queue();
-        let is_crowd = queue.is_crowded || queue.is_in_demand || queue.answers_surge();
+        let is_crowd = queue.is_in_demand || queue.answers_surge();
         let avoid = &self.backend.live.avoid;
         if context.alone || is_crowd {
             avoid.end_slow(now);

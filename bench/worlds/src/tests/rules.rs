@@ -75,7 +75,7 @@ fn no_rule_misfires_in_the_worlds_that_need_it() {
         (520_536, "half get 503 whatever the load, and retry"),
         (520_617, "a pause would open a region"),
         (700_521, "retries would move without a control plane"),
-        (800_329, "a batch client would outwait users at the agents"),
+        (800_329, "a batch client waits longer than users do"),
         (900_582, "one endpoint refuses, and the other was slow"),
         (1_000_087, "all regions are full, and a 503 costs work"),
         (1_101_032, "agents would move retries past the plan"),
@@ -153,7 +153,7 @@ fn the_sibling_of_an_ejected_endpoint_is_not_overrun_before_patience_is_known() 
     let lead = lead(
         "flash+pod endpoints=2 cap=40 rate=10 agents=2 pops=1 scale=1 end=60 deadline=10 lasts=30 peak=35",
     );
-    assert!(lead > 8.0, "{lead:.1}");
+    assert!(lead > 15.0, "{lead:.1}");
 }
 
 #[test]
@@ -207,6 +207,31 @@ fn a_backend_that_works_off_a_stall_or_a_surge_is_not_throttled_below_its_usual_
     for (world, least) in [("1800445", -9.0), ("1600579", -10.0)] {
         let lead = lead(world);
         assert!(lead > least, "{world}: {lead:.1}");
+    }
+}
+
+#[test]
+fn each_of_these_rules_wins_five_points_or_more_in_its_world() {
+    let slow_answers = "errors status=503 share=0.4 requests=completions deadline=30 lasts=30";
+    let quick_siblings =
+        "pod share=0.3 endpoints=2 requests=fixed scale=0.2 cap=150 rate=65 agents=1 pops=1";
+    for (world, least, rule) in [
+        (slow_answers, -6.0, "requests in flight count as accepted"),
+        (quick_siblings, 10.0, "a quick answer ends no ejection"),
+        ("3100555", 10.0, "a standby is full by the usual latency"),
+        ("3100510", 12.0, "a throttle cuts again if no fewer pass"),
+        ("3100534", 35.0, "a limit stays while its crowd does"),
+    ] {
+        let lead = lead(world);
+        assert!(lead > least, "{rule}: {lead:.1}");
+    }
+}
+
+#[test]
+fn a_backend_that_still_serves_a_quarter_is_not_opened_again_and_again() {
+    let worlds = with_seeds(&["errors", "share=0.75", "lasts=30"], 2).unwrap();
+    for run in compare::all(&worlds, |_| {}).unwrap() {
+        assert!(run.lead() > -3.0, "{:.1}", run.lead());
     }
 }
 
