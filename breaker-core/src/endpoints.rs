@@ -11,6 +11,7 @@ pub mod comparison;
 pub mod cost;
 pub mod ejection;
 pub mod peak_ewma;
+pub mod resets;
 
 /// An endpoint fails clearly more often than another if it does so this many times as often.
 const MORE_OFTEN: f64 = 2.0;

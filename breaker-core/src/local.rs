@@ -24,6 +24,9 @@ use crate::{
 /// evidence and decides sooner.
 const SLOW_FOR: Duration = Duration::from_secs(4);
 
+/// Requests that open the only region that can serve, while the fleet keeps it closed.
+const VOLUME_BESIDE_FLEET: u32 = 16;
+
 /// What an agent knows beside its outcomes.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
@@ -221,6 +224,7 @@ impl LocalBreaker {
             // Learned slowness only makes other regions preferred (see `is_slow`), as the agent
             // itself may be slow.
             slow_call_factor: 0.0,
+            min_request_volume: self.volume(situation),
             ..(*self.policy).clone()
         };
         let mut happenings = Vec::new();
@@ -257,6 +261,16 @@ impl LocalBreaker {
         let since = self.breaker.evidence_since().max(now - policy.window);
         let rule = Rule::new(TripReason::FailureRate, policy, Baseline::default());
         rule.is_some_and(|rule| rule.score(&self.window, since).nats >= TROUBLE_SCORE)
+    }
+
+    /// Requests that open it. While that would refuse callers, the fleet decides first: it has more
+    /// evidence, and one of many agents has a run of failures by chance.
+    fn volume(&self, situation: &Situation<'_>) -> u32 {
+        let volume = self.policy.min_request_volume;
+        match situation.alone && situation.metered && !situation.tuning.fixed_volume {
+            true => volume.max(VOLUME_BESIDE_FLEET),
+            false => volume,
+        }
     }
 
     fn choose_policy(&mut self, situation: &Situation<'_>, now: Timestamp) {

@@ -132,6 +132,11 @@ impl BreakerPolicy {
         self.half_open_max_trials == Self::SIDE_BY_SIDE
     }
 
+    /// Whether the failure rate's threshold is the same without another region, as when a file sets it.
+    pub fn has_fixed_failure_rate(&self) -> bool {
+        self.failure_rate_threshold == self.when_alone.failure_rate_threshold
+    }
+
     /// The policy while no other region can serve.
     #[must_use]
     pub fn alone(&self) -> Self {

@@ -12,6 +12,7 @@ use std::{
 
 use breaker_core::{
     AgentId,
+    endpoints::resets::Resets,
     ids::{BackendName, ServiceName},
 };
 use fleet_config::{FleetConfig, HostLimits, Retry, Service, Timeouts, UpstreamProtocol};
@@ -31,6 +32,7 @@ use crate::{
         classify::{self, OverloadAnswer},
         connections::Connections,
         endpoints::{Endpoints, Share},
+        pool::Pool,
         retry::Budget,
     },
     cache::flight::Flights,
@@ -323,16 +325,20 @@ impl Upstream {
         self.live.index
     }
 
-    /// Applies a refusal or success to the choice of regions.
+    /// Applies a refusal, a broken connection or a success to the choice of regions.
     pub(crate) fn note_answer(
         &self,
         (core, service): (&Core, &admit::service::Service),
-        grpc: bool,
+        (pool, grpc): (&Pool, bool),
         answer: &Result<Answer, AgentError>,
     ) {
-        let Some(answer) = answer.as_ref().ok().filter(|_| service.regions.len() > 1) else {
-            return;
+        let answer = match answer {
+            _ if service.regions.len() < 2 => return,
+            Ok(answer) => answer,
+            Err(AgentError::Reset) => return self.note_reset(core, pool),
+            Err(_) => return,
         };
+        pool.resets().update(Resets::answered);
         let avoid = &self.live.live.avoid;
         match classify::refusal(grpc, answer.status(), answer.headers()) {
             Some(OverloadAnswer { wait }) => {
@@ -343,6 +349,12 @@ impl Upstream {
             }
             None if answer.status().is_server_error() => {}
             None => avoid.served(),
+        }
+    }
+
+    fn note_reset(&self, core: &Core, pool: &Pool) {
+        if self.endpoints.count_reset(pool) && self.live.live.avoid.resets(core.gate.now()) {
+            tracing::info!(backend = %self.name, "its connections keep breaking: other regions are asked first");
         }
     }
 

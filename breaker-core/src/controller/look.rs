@@ -279,11 +279,8 @@ impl<'a> Look<'a> {
             open_locally: self.observed.open_locally,
             ..Known::default()
         };
-        let view = self.observed.view;
-        let judge = |policy: &BreakerPolicy| judge_with(view, policy, since, now, known);
-        let verdict = judge(self.policy);
-        let stricter = opening.stricter(&verdict);
-        opening.restrict(stricter.as_ref().map_or(verdict, judge), now)
+        let verdict = judge_with(self.observed.view, self.policy, since, now, known);
+        opening.restrict(verdict, now)
     }
 
     fn queue(&self) -> QueueState {

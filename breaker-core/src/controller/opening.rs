@@ -13,9 +13,6 @@ use crate::{
 /// Calls that are slower than usual for less time may be a pause.
 const PAUSE: Duration = Duration::from_millis(1500);
 
-/// The failure rate that opens a backend whose connections break, while another region can serve.
-const BROKEN: f64 = 0.15;
-
 /// What is known of a backend beside its outcomes.
 pub(super) struct Opening<'a> {
     pub(super) policy: &'a BreakerPolicy,
@@ -25,20 +22,6 @@ pub(super) struct Opening<'a> {
 }
 
 impl Opening<'_> {
-    /// The policy for a second verdict, if this one opens nothing and most failures are broken
-    /// connections. An error status may be the request's fault and come from any region; these are
-    /// the region's, and many of their requests cannot be sent again.
-    pub(super) fn stricter(&self, verdict: &Verdict) -> Option<BreakerPolicy> {
-        let (policy, kinds) = (self.policy, &verdict.evidence.failures);
-        // A file sets both thresholds, and without another region they are the same, too.
-        let is_fixed = policy.failure_rate_threshold == policy.when_alone.failure_rate_threshold;
-        let breaks = kinds.reset > kinds.timeout + kinds.http_5xx + kinds.grpc;
-        (breaks && !is_fixed && !verdict.fleet).then(|| BreakerPolicy {
-            failure_rate_threshold: policy.failure_rate_threshold.min(BROKEN),
-            ..policy.clone()
-        })
-    }
-
     /// The verdict without the openings that would help nobody.
     pub(super) fn restrict(&self, mut verdict: Verdict, now: Timestamp) -> Verdict {
         let (for_fleet, for_pops) = match verdict.evidence.rule {
@@ -79,8 +62,13 @@ impl Opening<'_> {
     fn throttle_is_enough(&self) -> bool {
         let policy = self.policy;
         let default = BreakerPolicy::default().overload_rate_threshold;
-        let is_ours = policy.is_alone || policy.overload_rate_threshold == default;
-        policy.overload_throttle && is_ours && self.is_busy()
+        let is_overloaded = match (policy.is_alone, policy.overload_rate_threshold == default) {
+            // Its queue may still be full of requests whose callers have left.
+            (true, true) => self.queue.was_full,
+            (true, false) | (false, true) => self.is_busy(),
+            (false, false) => false,
+        };
+        policy.overload_throttle && is_overloaded
     }
 
     fn is_busy(&self) -> bool {

@@ -173,9 +173,10 @@ impl Refusals {
     pub(super) fn load(&mut self, admission: f64, figures: &Figures<'_>) -> Option<Load> {
         let queue = &figures.queue;
         self.has_surged = queue.is_surging() || (self.has_surged && admission < 1.0);
-        // The share was cut for a crowd, and would leave the backend idle now.
+        // The share was cut for a crowd, and would leave the backend idle now. It rests, as retries of
+        // refused callers look like the next crowd.
         if self.has_surged && !queue.is_in_demand {
-            self.state = State::Free;
+            self.state = State::paused(figures.now + PAUSES.0, &figures.load);
             return Some(figures.not_by_load());
         }
         self.state.load(admission, figures)

@@ -35,9 +35,9 @@ const CAPACITY_SPAN: f64 = 1.5;
 /// So many requests may always be in flight.
 const FEW: f64 = 2.0;
 
-/// A backend that answers gets at least this share of what it serves, so that a fifth of its answers
-/// shows how long new requests take.
-const KEPT_BUSY: f64 = 0.3;
+/// A backend that answers gets at least this share of what it serves: the first while no caller leaves,
+/// the second in any case, so that a fifth of its answers shows how long new requests take.
+const KEPT_BUSY: (f64, f64) = (0.9, 0.3);
 
 /// The least share: its answers show when the backend has room again.
 const FLOOR: f64 = 0.02;
@@ -127,17 +127,16 @@ impl Limiter {
             }
         };
         let queue = monitor.state();
+        let least = kept_busy(&queue, terms.latency_target);
         let in_time = match self.state {
             State::Free => 1.0,
-            State::Limited { .. } => {
-                by_priority(&queue, limit, terms.mix).max(queue.share_to_serve(KEPT_BUSY))
-            }
+            State::Limited { .. } => by_priority(&queue, limit, terms.mix).max(least),
             // More requests would lengthen the drain, fewer would show its end later.
             State::Draining { abandoned } => {
                 self.capacity / (FEW + abandoned).sqrt() / queue.wanted
             }
         };
-        let share = in_time.min(kept_home(&queue, terms.elsewhere));
+        let share = in_time.min(kept_home(&queue, terms.elsewhere).max(least));
         if share.is_nan() {
             1.0
         } else {
@@ -237,10 +236,24 @@ fn longest_wait(queue: &QueueState, patience: Option<f64>, target: Option<Durati
     target.map_or(longest, |target| longest.min(target.as_secs_f64()))
 }
 
+/// The least share of the demand that is neither moved nor refused. A predicted wait may be wrong, so
+/// the cut is deep only as far as callers leave.
+fn kept_busy(queue: &QueueState, target: Option<Duration>) -> f64 {
+    queue.share_to_serve(match target {
+        Some(_) => KEPT_BUSY.1,
+        None => KEPT_BUSY.1.max(KEPT_BUSY.0 * (1.0 - queue.leaving)),
+    })
+}
+
 /// Requests a second that bring the wait to `limit`.
 fn rate_for(queue: &QueueState, limit: f64) -> f64 {
     let room = (queue.outflow() * limit).max(FEW) - queue.ahead();
-    queue.served + room / (limit / 2.0).max(1.0)
+    // Without a crowd, callers that leave are the rest of an earlier trouble, and make room.
+    let steady = match queue.is_in_demand {
+        true => queue.served,
+        false => queue.outflow(),
+    };
+    steady + room / (limit / 2.0).max(1.0)
 }
 
 /// The same as a share of the demand; above 1 if there is room for more.

@@ -189,7 +189,7 @@ impl QueueMonitor {
         };
         let within = |at: Option<Timestamp>, span| at.is_some_and(|at| now.since(at) < span);
         let chance = 1.5 / self.wanted.sum.max(1.0).sqrt();
-        state.is_in_demand = state.wanted > (1.1 + chance) * state.usual_rate;
+        state.is_in_demand = state.wanted > (1.1 + chance) * self.usual_demand();
         state.is_slow_by_demand =
             state.is_slow() && (state.is_in_demand || self.state.is_slow_by_demand);
         if state.is_surging() {
@@ -245,6 +245,13 @@ impl QueueMonitor {
             let risen = |usual: f64| usual * kept + quick * (1.0 - kept);
             self.usual_quick = Some(self.usual_quick.map_or(quick, risen).min(quick));
         }
+    }
+
+    /// Requests a second that are usually meant for it: more than it serves, as some fail or are given up.
+    fn usual_demand(&self) -> f64 {
+        let (wanted, seconds) = (self.usual_stay.weight, self.usual_rate.weight);
+        // Before its first answer that is 0 / 0, which `max` ignores.
+        (wanted / seconds).max(self.usual_rate.get())
     }
 
     /// The wait of the quick ones among the latest answers.

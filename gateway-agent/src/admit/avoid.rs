@@ -1,5 +1,6 @@
-//! Backends to use last: they sent a Retry-After, are much slower than usual here, or health checks
-//! find none of their endpoints healthy. If no other region has room, they still get the request.
+//! Backends to use last: they sent a Retry-After, their connections keep breaking, they are much slower
+//! than usual here, or health checks find none of their endpoints healthy. If no other region has room,
+//! they still get the request.
 
 use std::{
     sync::atomic::{
@@ -9,14 +10,15 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::Timestamp;
+use breaker_core::{Timestamp, endpoints::resets};
 
 use crate::admit::diversion::DiversionReason;
 
 /// The reasons to avoid a backend. Of several, a moved request is counted for the first.
-pub(crate) const AVOID_REASONS: [DiversionReason; 3] = [
+pub(crate) const AVOID_REASONS: [DiversionReason; 4] = [
     DiversionReason::Unhealthy,
     DiversionReason::RetryAfter,
+    DiversionReason::Resets,
     DiversionReason::Slow,
 ];
 
@@ -35,12 +37,16 @@ pub(crate) struct Avoid {
     retry_after_until_ms: AtomicU64,
     /// Until when it counts as slow, likewise.
     slow_until_ms: AtomicU64,
-    /// The later of the two, so that a request reads one deadline.
+    /// Until when its connections count as breaking, likewise.
+    resets_until_ms: AtomicU64,
+    /// The latest of these, so that a request reads one deadline.
     until_ms: AtomicU64,
     /// Refusals since it last served a request,
     refusals: AtomicU32,
     /// and when the first of them was, in milliseconds of the agent's clock.
     refused_ms: AtomicU64,
+    /// Broken connections are a reason.
+    resets_count: AtomicBool,
     /// Health checks find every endpoint unhealthy.
     unhealthy: AtomicBool,
     /// It has had a queue lately, which matters only to callers of other regions.
@@ -73,11 +79,26 @@ impl Avoid {
         self.extend(&self.slow_until_ms, now, wait)
     }
 
+    /// Avoids it as its connections keep breaking. Returns whether it was not avoided for that before.
+    pub(crate) fn resets(&self, now: Timestamp) -> bool {
+        self.resets_count.load(Relaxed)
+            && self.extend(&self.resets_until_ms, now, resets::AVOIDED_FOR)
+    }
+
+    /// Sets whether broken connections are a reason from now on.
+    pub(crate) fn set_resets_count(&self, count: bool) {
+        // Read first: a write would slow down other cores.
+        if self.resets_count.load(Relaxed) != count {
+            self.resets_count.store(count, Relaxed);
+        }
+    }
+
     /// Its slowness is no reason any more: no other region is better, or a crowd has come.
     pub(crate) fn end_slow(&self, now: Timestamp) {
         if self.holds(DiversionReason::Slow, now) {
             self.slow_until_ms.store(now.as_millis(), Relaxed);
             let others = self.retry_after_until_ms.load(Relaxed);
+            let others = others.max(self.resets_until_ms.load(Relaxed));
             self.until_ms.store(others, Relaxed);
         }
     }
@@ -118,6 +139,7 @@ impl Avoid {
         let deadline_ms = match reason {
             DiversionReason::RetryAfter => &self.retry_after_until_ms,
             DiversionReason::Slow => &self.slow_until_ms,
+            DiversionReason::Resets => &self.resets_until_ms,
             _ => return None,
         };
         Some(Timestamp::from_millis(deadline_ms.load(Relaxed)))

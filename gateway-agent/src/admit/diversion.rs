@@ -37,6 +37,8 @@ pub(crate) enum DiversionReason {
     /// A decision of the control plane that the plan does not include: the POP's breaker, the
     /// throttle, or any other while the plan is late or waits for approval.
     Decision,
+    /// Connections to all of its endpoints keep breaking.
+    Resets,
 }
 
 /// How many reasons there are.
@@ -44,7 +46,7 @@ const REASONS: usize = DiversionReason::ALL.len();
 
 impl DiversionReason {
     /// In the order of their numbers.
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::RetryAfter,
         Self::Slow,
         Self::Unhealthy,
@@ -55,6 +57,7 @@ impl DiversionReason {
         Self::AfterRefusal,
         Self::AfterFailure,
         Self::Decision,
+        Self::Resets,
     ];
 
     /// The reason in `/state`, metrics and the access log.
@@ -70,6 +73,7 @@ impl DiversionReason {
             Self::AfterRefusal => "after_refusal",
             Self::AfterFailure => "after_failure",
             Self::Decision => "decision",
+            Self::Resets => "resets",
         }
     }
 

@@ -9,7 +9,10 @@ use std::{
 };
 
 use breaker_core::{
-    endpoints::choice::{self, Usable},
+    endpoints::{
+        choice::{self, Usable},
+        resets,
+    },
     shed::ShedKey,
 };
 
@@ -149,6 +152,17 @@ impl Endpoints {
         let view = self.view.borrow();
         let refuses = |at: &usize| view.pools[*at].keeps_refusing();
         !view.usable.is_empty() && view.usable.iter().all(refuses)
+    }
+
+    /// Counts a broken connection to one of them. Returns whether those to all usable ones keep
+    /// breaking.
+    pub(crate) fn count_reset(&self, pool: &Pool) -> bool {
+        let now = self.live.addresses.since_start(clock::instant());
+        pool.resets().update(|resets| resets.broke(now));
+        self.refresh();
+        let view = self.view.borrow();
+        let usable = view.usable.iter().map(|at| view.pools[*at].resets().get());
+        resets::keep_breaking(usable, now)
     }
 
     /// Whether there is an endpoint not among `tried`; `usable`: that may be used.

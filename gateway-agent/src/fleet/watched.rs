@@ -336,7 +336,10 @@ impl Watched {
         let over = context.held.and_then(|held| held.decision.over.as_ref());
         self.overridden = over.is_some_and(|over| now < over.expires);
         self.move_local(context, fresh);
-        self.is_avoided = self.backend.live.avoid.holds(DiversionReason::Slow, now);
+        let (avoid, policy) = (&self.backend.live.avoid, &self.local.configured);
+        self.is_avoided = avoid.holds(DiversionReason::Slow, now);
+        let is_enforced = self.mode(context) == Mode::Enforce;
+        avoid.set_resets_count(is_enforced && !policy.has_fixed_failure_rate());
         let ended = self.ended_leases(now);
         let stance = AdmissionRule::of(&Inputs {
             decision: context.held.map(|held| &held.decision),
@@ -358,12 +361,16 @@ impl Watched {
         ended
     }
 
-    /// Whether the mode in force lets breakers and throttles decide.
-    fn decides(&self, context: &Context<'_>) -> bool {
+    /// The mode in force.
+    fn mode(&self, context: &Context<'_>) -> Mode {
         let configured = self.local.configured.mode;
         let mode = |held: &Held<Decision>| held.decision.mode(configured, context.now);
-        let mode = context.held.map_or(configured, mode);
-        matches!(mode, Mode::Enforce | Mode::Shadow)
+        context.held.map_or(configured, mode)
+    }
+
+    /// Whether the mode in force lets breakers and throttles decide.
+    fn decides(&self, context: &Context<'_>) -> bool {
+        matches!(self.mode(context), Mode::Enforce | Mode::Shadow)
     }
 
     /// Adds the agent's own limit on the backend's queue.

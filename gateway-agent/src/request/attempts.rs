@@ -110,7 +110,7 @@ pub(crate) async fn run(
         renamed.answered(&mut attempt.answer, (upstream, &pool));
     }
     record.attempted(&attempt.answer);
-    upstream.note_answer((core, &destination.service), grpc, &attempt.answer);
+    upstream.note_answer((core, &destination.service), (&pool, grpc), &attempt.answer);
     // Retry: the rare case, so its future is boxed.
     if attempt.again.is_some() {
         let attempts = Attempts::new(&trip, upstream, pool);

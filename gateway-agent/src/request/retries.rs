@@ -147,7 +147,7 @@ impl<'a> Attempts<'a> {
                 renamed.answered(&mut last.answer, (upstream, &pool));
             }
             record.attempted(&last.answer);
-            upstream.note_answer((trip.core, trip.service), trip.grpc, &last.answer);
+            upstream.note_answer((trip.core, trip.service), (&pool, trip.grpc), &last.answer);
         }
         conclude(last.answer, self.upstream, decision)
     }

@@ -116,6 +116,13 @@ fn lead(world: &str) -> f64 {
     score(Rampmeter, world).good - score(Plain, world).good
 }
 
+/// The same over so many seeds.
+fn mean_lead(world: &str, seeds: u32) -> f64 {
+    let worlds = with_seeds(&Vec::from_iter(world.split(' ')), seeds).unwrap();
+    let compared = compare::all(&worlds, |_| {}).unwrap();
+    compared.iter().map(|run| run.lead()).sum::<f64>() / f64::from(seeds)
+}
+
 #[test]
 fn the_only_region_is_not_opened_for_the_503s_of_a_full_queue_nor_after_them() {
     for world in ["530139 tell=0", "600221 end=26"] {
@@ -123,8 +130,7 @@ fn the_only_region_is_not_opened_for_the_503s_of_a_full_queue_nor_after_them() {
         assert!(lead > -6.0, "{world}: {lead:.1}");
     }
     // It has one worker and a hundred calls, so a single seed scatters by ten points.
-    let compared = compare::all(&with_seeds(&["600981"], 8).unwrap(), |_| {}).unwrap();
-    let lead = compared.iter().map(|run| run.lead()).sum::<f64>() / 8.0;
+    let lead = mean_lead("600981", 8);
     assert!(lead > -3.0, "{lead:.1}");
 }
 
@@ -219,12 +225,17 @@ fn each_of_these_rules_wins_five_points_or_more_in_its_world() {
         (slow_answers, -6.0, "requests in flight count as accepted"),
         (quick_siblings, 10.0, "a quick answer ends no ejection"),
         ("3100555", 10.0, "a standby is full by the usual latency"),
-        ("3100510", 12.0, "a throttle cuts again if no fewer pass"),
         ("3100534", 35.0, "a limit stays while its crowd does"),
     ] {
         let lead = lead(world);
         assert!(lead > least, "{rule}: {lead:.1}");
     }
+}
+
+#[test]
+fn a_throttle_cuts_again_if_no_fewer_are_served() {
+    let lead = mean_lead("3201224", 3);
+    assert!(lead > 2.0, "{lead:.1}");
 }
 
 #[test]
@@ -289,12 +300,52 @@ fn a_region_that_demand_has_made_slow_is_not_opened() {
 }
 
 #[test]
-fn a_region_whose_connections_break_is_left_sooner_unless_the_file_sets_a_threshold() {
+fn a_region_whose_connections_break_is_left_sooner_unless_the_file_says_otherwise() {
     let world =
         "errors status=0 share=0.3 regions=2 requests=completions deadline=10 end=30 lasts=15";
     assert!(score(Rampmeter, world).good > 90.0);
     let fixed = score_with(world, "breaker: {failure_rate_threshold: 50%}");
     assert!(fixed.moved < 10.0, "{fixed:?}");
+    assert_eq!(score_with(world, "breaker: {mode: SHADOW}").moved, 0.0);
+}
+
+#[test]
+fn agents_leave_breaking_connections_as_soon_as_a_plain_proxy_does() {
+    let resets = "errors status=0 regions=2 requests=completions deadline=30 lasts=30 end=45";
+    for world in ["share=0.2 plane=0", "share=0.3 cap=45 west=0.3"] {
+        let lead = lead(&format!("{resets} {world}"));
+        assert!(lead > -3.0, "{world}: {lead:.1}");
+    }
+}
+
+#[test]
+fn one_endpoint_that_breaks_connections_moves_nobody_to_another_region() {
+    let score = score(Rampmeter, "pod status=0 regions=2 end=30");
+    assert_eq!(score.moved, 0.0, "{score:?}");
+}
+
+#[test]
+fn a_backend_that_serves_a_part_keeps_getting_requests() {
+    for (world, least, rule) in [
+        ("3205653", -7.0, "a slow region keeps what it serves"),
+        ("3205676", -12.0, "callers that leave make room"),
+        ("3204610", -6.5, "a cut is small while few leave"),
+        (
+            "2903008",
+            -3.0,
+            "a queue of abandoned requests is no outage",
+        ),
+        ("3203121", -4.0, "retries are no surge"),
+    ] {
+        let lead = lead(world);
+        assert!(lead > least, "{rule}: {lead:.1}");
+    }
+}
+
+#[test]
+fn chance_runs_of_failures_seldom_open_the_only_region_at_an_agent() {
+    let lead = mean_lead("3203969", 3);
+    assert!(lead > -7.0, "{lead:.1}");
 }
 
 #[test]

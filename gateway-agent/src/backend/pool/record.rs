@@ -16,6 +16,7 @@ use breaker_core::{
         cost::{Cost, Misses},
         ejection::EjectionReason,
         peak_ewma::PeakEwma,
+        resets::Resets,
     },
     shed::ShedKey,
 };
@@ -31,6 +32,7 @@ const REFUSALS_COUNT_FOR: Duration = Duration::from_secs(3);
 pub(super) struct Record {
     latency: Cell<PeakEwma>,
     misses: Cell<Misses>,
+    resets: Cell<Resets>,
     /// When it last refused a request.
     refused_at: Cell<Option<Instant>>,
     comparison: RefCell<Comparison>,
@@ -93,6 +95,11 @@ impl Pool {
         let is_recent = |at| clock::elapsed(at) < REFUSALS_COUNT_FOR;
         self.record.misses.get().keeps_refusing()
             && self.record.refused_at.get().is_some_and(is_recent)
+    }
+
+    /// Its broken connections on this core.
+    pub(crate) fn resets(&self) -> &Cell<Resets> {
+        &self.record.resets
     }
 
     /// The request that enters next was given this endpoint by affinity.

@@ -123,6 +123,17 @@ fn unhealthy_endpoints_are_named() {
 }
 
 #[test]
+fn broken_connections_are_named_and_count_for_ten_seconds() {
+    for mut rig in rigs("") {
+        first(&rig).avoid.resets(rig.now());
+        assert_eq!(sample(&rig, "avoided", "resets"), Some(1));
+        moves_for(&mut rig, &Wish::default(), "resets", Reason::Resets);
+        rig.pass(secs(9));
+        assert_eq!(rig.send(10, &Wish::default()), [10, 0, 0, 0]);
+    }
+}
+
+#[test]
 fn a_failing_url_is_named() {
     for mut rig in rigs("") {
         let mut wish = Wish::default();

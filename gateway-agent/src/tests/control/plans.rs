@@ -310,7 +310,8 @@ fn a_dead_region_opens_again_when_the_other_is_drained() {
     drain_west(&mut rig, Some(secs(600)));
     served_while_east_fails(&mut rig, 5);
     let reached = rig.count(Tally::Http5xx) - before;
-    assert!(reached <= 25, "{reached} requests, trials included");
+    // 16 open it, as this fleet does not decide.
+    assert!(reached <= 16 + 20, "{reached} requests, trials included");
     assert_ne!(rig.state(), StateName::Closed);
 }
 
