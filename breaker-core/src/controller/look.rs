@@ -273,6 +273,7 @@ impl<'a> Look<'a> {
         let opening = Opening {
             policy: self.policy,
             queue: self.queue(),
+            in_flight: &self.controller.in_flight,
             sees_fleet: self.observed.metered.is_some(),
         };
         let known = Known {
@@ -295,6 +296,9 @@ impl<'a> Look<'a> {
             in_flight,
             ..
         } = &mut *self.controller;
+        if let Some(queue) = self.observed.queue {
+            in_flight.record(queue.waiting as u64, now);
+        }
         let waits = self.observed.waits;
         let Some(waits) = waits.filter(|waits| queue.is_some() || waits.wanted > 0) else {
             return 1.0;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::in_flight::InFlight;
 use crate::{
     evidence::{Evidence, TripReason},
     policy::BreakerPolicy,
@@ -17,6 +18,7 @@ const PAUSE: Duration = Duration::from_millis(1500);
 pub(super) struct Opening<'a> {
     pub(super) policy: &'a BreakerPolicy,
     pub(super) queue: QueueState,
+    pub(super) in_flight: &'a InFlight,
     /// The outcomes are the fleet's, not one agent's.
     pub(super) sees_fleet: bool,
 }
@@ -48,7 +50,8 @@ impl Opening<'_> {
     /// The same for a failing backend whose callers have nowhere else to go: it must be down now.
     fn if_alone(&self, verdict: &Verdict) -> (bool, bool) {
         let still_fails = verdict.recent.failures > 0 || verdict.recent.overloads > 0;
-        let is_down = still_fails && !self.is_undecided(verdict);
+        let is_down =
+            still_fails && !self.takes_requests(&verdict.evidence) && !self.is_undecided(verdict);
         if verdict.evidence.rule != TripReason::OverloadRate || !self.policy.overload_throttle {
             return (is_down, is_down);
         }
@@ -69,6 +72,17 @@ impl Opening<'_> {
             (false, false) => false,
         };
         policy.overload_throttle && is_overloaded
+    }
+
+    /// Whether failures reach their threshold only among the requests that have ended, as errors come
+    /// at once and answers late.
+    fn takes_requests(&self, evidence: &Evidence) -> bool {
+        let score = &evidence.overall;
+        let grown = self.in_flight.grown_since(score.onset).max(0);
+        let sent = score.requests as f64 + grown as f64;
+        self.queue.outlasts_failures.is_some()
+            && grown > 0
+            && (score.bad as f64) < evidence.intolerable * sent
     }
 
     fn is_busy(&self) -> bool {

@@ -335,6 +335,7 @@ fn a_backend_that_serves_a_part_keeps_getting_requests() {
             -3.0,
             "a queue of abandoned requests is no outage",
         ),
+        ("4000720 end=60", -3.0, "errors come before answers"),
         ("3203121", -4.0, "retries are no surge"),
     ] {
         let lead = lead(world);
