@@ -16,7 +16,9 @@ const FILES: [&str; 7] = [
 ];
 
 /// Types that may gain fields or variants without breaking the code that uses them.
-const NON_EXHAUSTIVE: [&str; 6] = [
+const NON_EXHAUSTIVE: [&str; 8] = [
+    ".rampmeter.v1.LiftRevocationRequest",
+    ".rampmeter.v1.LiftRevocationResponse",
     ".rampmeter.v1.WaitsReport",
     ".rampmeter.v1.DiversionReason",
     ".rampmeter.v1.DiversionsReport",

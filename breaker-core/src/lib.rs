@@ -33,6 +33,7 @@ pub mod session;
 pub mod shed;
 pub mod steering;
 pub mod step;
+pub mod text;
 pub mod throttle;
 pub mod time;
 pub mod trial;

@@ -179,3 +179,13 @@ pub fn merge<'a>(findings: impl IntoIterator<Item = Finding<'a>>) -> BTreeMap<St
     });
     judged.collect()
 }
+
+/// How a prober's error begins if it finds an endpoint healthy, but not all addresses of its name.
+pub const SOME_ADDRESSES_FAIL: &str = "some addresses fail";
+
+/// Stands among the unhealthy endpoints of a backend while only some addresses of this one fail.
+/// Names resolve differently from place to place, so each agent then checks its own addresses.
+/// Agents of e8bd73a ignore it.
+pub fn partly_unhealthy(endpoint: &str) -> String {
+    format!("{endpoint} in part")
+}

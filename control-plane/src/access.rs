@@ -3,8 +3,11 @@
 //! `agents/accept.rs` learns who is at the other end of a connection ([`Peer`]); [`Guard`] decides
 //! for each call whether that is enough, and leaves [`Who`] in the request for its handler.
 
+mod authorise;
 mod ending;
 mod guard;
+pub(crate) mod makers;
+mod metrics;
 mod oidc;
 mod peer;
 mod pki;
@@ -20,11 +23,15 @@ use std::{
 };
 
 use http::{HeaderMap, header};
-use identity::{Claims, Holder, PersonToken, Role};
+use identity::Holder;
 use tokio::sync::watch;
-use tonic::Status;
 
-pub(crate) use self::ending::until_ended;
+pub(crate) use self::{
+    ending::until_ended,
+    guard::LearnKeys,
+    oidc::{MAX_NAME, aliases},
+    revoking::{REVOKED_FOR, change_here, lift, until_lifted},
+};
 pub use self::{
     guard::{Guard, Guarded},
     oidc::{Oidc, RoleRule},
@@ -33,8 +40,7 @@ pub use self::{
     refusals::{Refusals, RefusedCaller},
     revoking::{Subject, change, run},
 };
-use crate::store::AccessRecord;
-use rules::{Need, need};
+use crate::store::{AccessRecord, StoreFiles};
 
 /// Certificates begin 5 minutes ago, as clocks differ. What was revoked since then must be known.
 const SYNCED_WITHIN: Duration = Duration::from_mins(4);
@@ -117,7 +123,13 @@ pub struct Access {
     pub synced: Mutex<Option<Instant>>,
     plain_text: PlainText,
     requires_login: bool,
-    oidc: Option<Oidc>,
+    /// No address is trusted, and plain text gets only health checks.
+    pub(crate) requires_tls: bool,
+    /// Everybody may read `/metrics`.
+    pub(crate) has_public_metrics: bool,
+    pub(crate) providers: Vec<Oidc>,
+    /// For the metrics of their certificates.
+    pub(crate) store_files: Option<Arc<StoreFiles>>,
 }
 
 /// Believes everybody, as on a trusted network.
@@ -131,7 +143,10 @@ impl Default for Access {
             synced: Mutex::default(),
             plain_text: PlainText::Everywhere,
             requires_login: false,
-            oidc: None,
+            requires_tls: false,
+            has_public_metrics: false,
+            providers: Vec::new(),
+            store_files: None,
         }
     }
 }
@@ -153,55 +168,11 @@ impl Access {
             pki,
             addresses: options.addresses,
             record: watch::Sender::new(Arc::new(kept)),
-            refusals: Refusals::default(),
-            synced: Mutex::default(),
             plain_text: options.plain_text,
             requires_login: options.requires_login,
-            oidc: options.oidc,
+            providers: options.oidc.into_iter().collect(),
+            ..Self::default()
         })
-    }
-
-    /// Whether a call may go on, and who makes it.
-    ///
-    /// # Errors
-    /// It may not, with what would help.
-    pub fn authorise(
-        &self,
-        path: &str,
-        headers: &HeaderMap,
-        peer: &Peer,
-        now: SystemTime,
-    ) -> Result<Who, Status> {
-        let need = need(path);
-        let who = match bearer(headers) {
-            // A wrong token is an error even where none is needed.
-            Some(token) => self.with_token(token, peer, now),
-            None => match self.without_token(need, peer, now) {
-                Err(_) if need == Need::Nothing => Ok(Who::Anybody),
-                who => who,
-            },
-        };
-        let who = who.map_err(Status::unauthenticated)?;
-        let may = self.may(need, &who, peer);
-        may.map(|()| who).map_err(Status::permission_denied)
-    }
-
-    /// What a caller may do who shows neither a token nor a certificate; `None`: nothing.
-    pub fn role_without_token(&self, peer: &Peer) -> Option<Role> {
-        let is_trusted = matches!(peer.proof, Proof::Plain) && self.expects(peer);
-        is_trusted.then_some(match self.requires_login {
-            true => Role::Viewer,
-            false => Role::Admin,
-        })
-    }
-
-    /// Whether a connection can be of somebody with a right to it: others have few places.
-    pub fn expects(&self, peer: &Peer) -> bool {
-        match &peer.proof {
-            Proof::Certificate(_) => true,
-            Proof::Plain => self.plain_text == PlainText::Everywhere || peer.is_local(),
-            Proof::Nothing | Proof::Refused(_) => false,
-        }
     }
 
     /// Whether this replica knows all that was revoked before a certificate would begin.
@@ -210,154 +181,23 @@ impl Access {
         synced.is_some_and(|at| at.elapsed() < SYNCED_WITHIN)
     }
 
-    /// Whether a page of the HTTP port may be read.
-    ///
-    /// # Errors
-    /// It may not, with what would help.
-    pub fn authorise_page(
-        &self,
-        path: &str,
-        headers: &HeaderMap,
-        peer: &Peer,
-        now: SystemTime,
-    ) -> Result<(), String> {
-        let is_plain = matches!(peer.proof, Proof::Plain);
-        let is_probe = matches!(path, "/healthz" | "/readyz");
-        if !self.requires_login || is_probe || (is_plain && peer.is_local()) {
-            return Ok(());
-        }
-        match bearer(headers) {
-            Some(token) if !is_plain => self.with_token(token, peer, now).map(drop),
-            _ => Err(
-                "a token is needed, over https://, as \"Authorization: Bearer TOKEN\": make one \
-                 with rampctl token create --role viewer"
-                    .to_owned(),
-            ),
+    /// Waits for a provider's new key, if the caller's token needs one.
+    pub(crate) async fn learn_key(&self, headers: &HeaderMap) {
+        if let Some(token) = bearer(headers).filter(|token| Oidc::is_token(token))
+            && let Ok(provider) = oidc::provider_of(&self.providers, token)
+        {
+            provider.learn_key_of(token).await;
         }
     }
 
-    fn with_token(&self, token: &str, peer: &Peer, now: SystemTime) -> Result<Who, String> {
-        let Some(pki) = &self.pki else {
-            return Err("this control plane knows no tokens: it runs without --pki".to_owned());
-        };
-        if matches!(peer.proof, Proof::Plain) && !peer.is_local() {
-            return Err(
-                "this token came in plain text, for others to read: revoke it, and use \
-                        https://"
-                    .to_owned(),
-            );
-        }
-        let known = match &self.oidc {
-            Some(oidc) if Oidc::is_token(token) => oidc.check(token)?,
-            _ => {
-                let checked = PersonToken::check(token, &pki.current().roots, now);
-                let token = checked.map_err(|error| error.to_string())?;
-                Known {
-                    holder: token.holder(),
-                    made: token.made,
-                    until: token.until,
-                    token: Some(token.id),
-                }
-            }
-        };
-        self.still_counts(&known, now)?;
-        Ok(Who::Known(known))
-    }
-
-    /// Whether a proof has neither expired nor been revoked.
-    ///
-    /// # Errors
-    /// It has.
-    pub fn still_counts(&self, known: &Known, now: SystemTime) -> Result<(), String> {
-        let what = match known.token {
-            Some(_) => "token",
-            None => "certificate",
-        };
-        if known.until <= now {
-            return Err(format!("the {what} has expired"));
-        }
-        self.check_revoked(known)
-            .map_err(|why| format!("the {what} was revoked by {why}"))
-    }
-
-    fn check_revoked(&self, known: &Known) -> Result<(), String> {
-        let record = self.record.borrow();
-        let token = known.token.as_deref().map(Subject::Token);
-        for subject in [token, Subject::of(&known.holder)].into_iter().flatten() {
-            if let Some(revoked) = subject.revocation(&record, known.made) {
-                let then = match known.holder {
-                    Holder::Agent { .. } => "; a new join token lets the agent back in",
-                    _ => "",
-                };
-                return Err(format!("{}: {}{then}", revoked.actor, revoked.reason));
-            }
-        }
-        Ok(())
-    }
-
-    fn without_token(&self, need: Need, peer: &Peer, now: SystemTime) -> Result<Who, String> {
-        match &peer.proof {
-            Proof::Plain if self.plain_text == PlainText::Everywhere || peer.is_local() => {
-                Ok(Who::Anybody)
-            }
-            Proof::Plain => Err(
-                "plain text is accepted only on 127.0.0.1 of the control plane's machine. People: \
-                 rampctl login --control-plane https://HOST:PORT. Agents: start with the command \
-                 that rampctl join create prints"
-                    .to_owned(),
-            ),
-            Proof::Nothing => Err(match need {
-                Need::Agent | Need::Certificate => {
-                    "an agent needs a certificate: make a join token \
-                                                    with rampctl join create"
-                }
-                _ => {
-                    "a token is needed, as \"authorization: Bearer TOKEN\": make one with \
-                      rampctl token create"
-                }
-            }
-            .to_owned()),
-            Proof::Refused(why) => Err(why.to_string()),
-            Proof::Certificate(certificate) => {
-                let known = Known {
-                    holder: certificate.holder.clone(),
-                    token: None,
-                    made: certificate.from,
-                    until: certificate.until,
-                };
-                let checked = match need {
-                    // It may have expired.
-                    Need::Certificate => self
-                        .check_revoked(&known)
-                        .map_err(|why| format!("the certificate was revoked by {why}")),
-                    _ => self.still_counts(&known, now),
-                };
-                checked.map(|()| Who::Known(known))
-            }
-        }
-    }
-
-    fn may(&self, need: Need, who: &Who, peer: &Peer) -> Result<(), String> {
-        match (need, who.holder()) {
-            (Need::Nothing, _)
-            | (Need::Agent, None | Some(Holder::Agent { .. }))
-            | (Need::Certificate, Some(Holder::Agent { .. })) => Ok(()),
-            (Need::Agent | Need::Certificate, _) => {
-                Err("this call is for agents, with their certificates".to_owned())
-            }
-            (Need::Role(role), None) => match self.requires_login && role > Role::Viewer {
-                true => Err(format!(
-                    "a token is needed even from {}, as the control plane runs with \
-                     --require-login: rampctl login",
-                    peer.shown()
-                )),
-                false => Ok(()),
-            },
-            (Need::Role(needed), Some(Holder::Person { role, .. })) if *role >= needed => Ok(()),
-            (Need::Role(needed), Some(holder)) => Err(format!(
-                "{} may not do this: it needs the role {needed}",
-                holder.in_words()
-            )),
+    /// Whether others than control planes may issue this subject's tokens or certificates.
+    pub(crate) fn has_other_issuers(&self, subject: Subject<'_>) -> bool {
+        let current = self.pki.as_ref().map(Pki::current);
+        let is_external = current.is_some_and(|current| current.roots.has_external());
+        match subject {
+            Subject::Agent(_) => is_external,
+            Subject::Person(_) => is_external || !self.providers.is_empty(),
+            Subject::Token(_) => false,
         }
     }
 }

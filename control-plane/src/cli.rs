@@ -1,21 +1,26 @@
 //! The command line.
 
+mod flags;
+mod providers;
+
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::Parser;
 use program::collector::Collector;
 
+pub use self::flags::{Flags, StartError};
 use crate::{
     access::{Access, AccessOptions, Oidc, PlainText, RoleRule},
     api::dashboard::Link,
-    store::{EVENTS_KEPT, EventsKept, StoreTls},
+    store::{EVENTS_KEPT, EventsKept, StoreFiles, StoreTls},
 };
 
 const AFTER_HELP: &str = "\
 Examples:
   control-plane --config fleet.yaml
   control-plane --config fleet.yaml --store redis://10.0.0.5:6379/0 \\
-    --listen 0.0.0.0:7700 --pki /var/lib/rampmeter/pki --advertise cp-a.example.com:7700
+    --listen 0.0.0.0:7700 --pki /var/lib/rampmeter/pki --require-tls \\
+    --advertise cp-a.example.com:7700
 
 Signals:
   SIGTERM, SIGINT  Send the agents to another replica and exit.
@@ -47,6 +52,7 @@ pub struct Args {
         long,
         value_name = "STORE",
         env = "RAMPMETER_STORE",
+        hide_env_values = true,
         default_value = "memory"
     )]
     pub store: String,
@@ -134,7 +140,7 @@ pub struct Args {
 
     /// Folder with the fleet's authority (ca.pem, ca.key), made at the first start and shared by
     /// all control planes: agents and people then prove who they are, over TLS. With an
-    /// authority of your own: ca.pem, cert.pem and key.pem
+    /// authority of your own: ca.pem, cert.pem and key.pem, or ca.crt, tls.crt and tls.key
     #[arg(long, value_name = "DIR", env = "RAMPMETER_PKI")]
     pub pki: Option<PathBuf>,
 
@@ -154,7 +160,8 @@ pub struct Args {
     #[arg(long, env = "RAMPMETER_REQUIRE_LOGIN", requires = "pki")]
     pub require_login: bool,
 
-    /// Identity provider (OpenID Connect) whose tokens count beside those of `rampctl token`
+    /// Identity provider (OpenID Connect) whose tokens count beside those of `rampctl token`; may
+    /// be given several times
     #[arg(
         long,
         value_name = "URL",
@@ -163,7 +170,7 @@ pub struct Args {
     )]
     pub oidc_issuer: Option<String>,
 
-    /// What its tokens must be for
+    /// What its tokens must be for; ISSUER#NAME sets it for one provider
     #[arg(
         long,
         value_name = "NAME",
@@ -172,7 +179,8 @@ pub struct Args {
     )]
     pub oidc_audience: String,
 
-    /// Who has which role: viewer, operator or admin, for example groups=sre=operator
+    /// Who has which role: viewer, operator or admin, for example groups=sre=operator. Rules are
+    /// for the first provider, unless they begin with ISSUER#
     #[arg(
         long,
         value_name = "CLAIM=VALUE=ROLE",
@@ -256,19 +264,14 @@ impl Args {
     /// # Errors
     /// A file cannot be read; names the flag and the file.
     pub fn store_tls(&self) -> Result<StoreTls, String> {
-        let read = |flag: &str, file: &PathBuf| {
-            let bytes = std::fs::read(file);
-            bytes.map_err(|error| format!("{flag} {}: {error}", file.display()))
-        };
-        let optional = |flag: &str, file: &Option<PathBuf>| {
-            file.as_ref().map(|file| read(flag, file)).transpose()
-        };
-        let certificate = optional("--store-cert", &self.store_cert)?;
-        let key = optional("--store-key", &self.store_key)?;
-        Ok(StoreTls {
-            authority: optional("--store-ca", &self.store_ca)?,
-            client: certificate.zip(key),
-        })
+        Ok(self.store_files()?.in_use().clone())
+    }
+
+    fn store_files(&self) -> Result<StoreFiles, String> {
+        StoreFiles::open(
+            self.store_ca.clone(),
+            self.store_cert.clone().zip(self.store_key.clone()),
+        )
     }
 
     /// The store's address, without credentials.

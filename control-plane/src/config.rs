@@ -231,7 +231,7 @@ pub async fn apply(
     }
     let mut text = text.into_owned();
     let digest = history::digest(&text);
-    let mut warnings = warnings::all(plane, current, &file.config);
+    let mut warnings = warnings::all(plane, current, &file);
     let mut kept = InUse::default();
     if let Some(live) = current {
         let in_use = InUse::dropped(plane, &live.config, &file.config);

@@ -8,6 +8,7 @@ use breaker_core::{
     steering::Steered,
 };
 use bytes::Bytes;
+use fleet_config::secrets;
 use prost::Message;
 use rampmeter_api::{
     convert::event::{self, Stamp, steering::steered},
@@ -302,4 +303,15 @@ pub fn id(millis: u64) -> String {
     let nanos = (millis % 1000) as u32 * 1_000_000;
     let at = uuid::Timestamp::from_unix(context, millis / 1000, nanos);
     uuid::Uuid::new_v7(at).to_string()
+}
+
+/// Hides the secrets that e8bd73a wrote into an event about a fleet file.
+pub(crate) fn hide_secrets(stored: &mut Bytes) {
+    let key = secrets::PROBE_HEADERS.as_bytes();
+    if stored.windows(key.len()).any(|part| part == key)
+        && let Ok(mut event) = v1::Event::decode(stored.clone())
+    {
+        secrets::hide_in_summary(&mut event.summary);
+        *stored = event.encode_to_vec().into();
+    }
 }

@@ -2,13 +2,12 @@
 
 use std::{io::Write, net::SocketAddr, process::ExitCode};
 
-use clap::{CommandFactory, FromArgMatches};
 use control_plane::{
     Beside, Listeners, Options,
-    cli::Args,
+    cli::{Flags, StartError},
     config::ConfigFile,
     serve_beside,
-    store::{self, OpenError, ReplicaId},
+    store::ReplicaId,
 };
 use fleet_config::log_filter;
 use mimalloc::MiMalloc;
@@ -27,9 +26,9 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 
 #[tokio::main]
 async fn main() -> ExitCode {
-    let matches = program::arguments(Args::command());
-    let args = Args::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    match run(args).await {
+    let matches = program::arguments(Flags::command());
+    let flags = Flags::read(&matches).unwrap_or_else(|error| error.exit());
+    match run(flags).await {
         Ok(()) => ExitCode::SUCCESS,
         Err((code, message)) => {
             eprintln!("control-plane: {message}");
@@ -46,12 +45,14 @@ fn start_log(filter: &str) -> Result<(), String> {
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_ansi(program::has_colours(&std::io::stderr()))
+        .fmt_fields(program::log::EscapedFields::default())
         .with_writer(std::io::stderr)
         .init();
     Ok(())
 }
 
-async fn run(args: Args) -> Result<(), (u8, String)> {
+async fn run(flags: Flags) -> Result<(), (u8, String)> {
+    let args = &flags.args;
     args.check().map_err(|message| (USAGE, message))?;
     start_log(&args.log).map_err(|message| (USAGE, message))?;
     let hang_ups = signal(SignalKind::hangup()).map_err(|e| (1, format!("SIGHUP: {e}")))?;
@@ -59,20 +60,16 @@ async fn run(args: Args) -> Result<(), (u8, String)> {
     let config = args.config.as_deref().map(ConfigFile::read).transpose();
     let config = config.map_err(|message| (USAGE, message))?;
     let replica = args.replica();
-    let access = args.access(&replica).map_err(|message| (USAGE, message))?;
+    let access = flags.access(&replica).await.map_err(with_code)?;
     let listeners = Listeners {
         grpc: bind("--listen", args.listen).await?,
         http: bind("--http", args.http).await?,
     };
     let name = ReplicaId::new(&replica);
-    let tls = args.store_tls().map_err(|message| (USAGE, message))?;
-    let store = store::open_keeping(args.events_kept(), &args.store, &tls, name.clone())
+    let store = flags
+        .store(&access, name.clone())
         .await
-        .map_err(|e| {
-            let is_wrong = matches!(e, OpenError::Url { .. });
-            let code = if is_wrong { USAGE } else { 1 };
-            (code, format!("--store: {e}"))
-        })?;
+        .map_err(with_code)?;
     let address = |listener: &TcpListener| listener.local_addr().map_err(|e| (1, e.to_string()));
     let (grpc, http) = (address(&listeners.grpc)?, address(&listeners.http)?);
     // A closed stdout is no reason not to serve.
@@ -88,12 +85,19 @@ async fn run(args: Args) -> Result<(), (u8, String)> {
         store_name: args.store_name(),
     };
     let beside = Beside {
-        links: args.dashboard_link,
-        collector: args.otlp_metrics,
+        links: flags.args.dashboard_link,
+        collector: flags.args.otlp_metrics,
     };
     serve_beside(options, access, beside, listeners, ended())
         .await
         .map_err(|e| (1, format!("{e:#}")))
+}
+
+fn with_code(error: StartError) -> (u8, String) {
+    match error {
+        StartError::Usage(why) => (USAGE, why),
+        other => (1, other.to_string()),
+    }
 }
 
 async fn bind(flag: &str, address: SocketAddr) -> Result<TcpListener, (u8, String)> {

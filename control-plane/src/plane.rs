@@ -241,7 +241,9 @@ impl Plane {
     /// Reads a page of events. A time-out here does not mark the store as down, as such reads
     /// are slow.
     pub async fn events(&self, query: EventQuery) -> Result<EventPage, StoreError> {
-        self.measure("events", self.store.events(query)).await
+        let mut page = self.measure("events", self.store.events(query)).await?;
+        page.events.iter_mut().for_each(events::hide_secrets);
+        Ok(page)
     }
 
     async fn measure<T>(&self, call: &'static str, answer: Answer<'_, T>) -> Result<T, StoreError> {

@@ -10,7 +10,7 @@ use tonic::transport::Server;
 use tonic_health::{pb::health_server::HealthServer, server::HealthReporter};
 
 use crate::{
-    access::{self, Access, Guard},
+    access::{self, Access, Guard, LearnKeys},
     agents::{accept, wire::AgentServer},
     api::{
         dashboard::Link,
@@ -113,13 +113,18 @@ pub async fn serve_beside(
     let mut tasks = JoinSet::new();
     spawn(&mut tasks, &plane, options.config);
     tasks.spawn(http::serve(plane.clone(), listeners.http));
+    let mut exports = JoinSet::new();
     if let Some(collector) = beside.collector {
         let sender = Sender {
             program: "control-plane",
             instance: plane.name.as_str().to_owned(),
         };
         let shared = plane.clone();
-        tasks.spawn(collector.send(sender, move || http::metrics(&shared)));
+        exports.spawn(async move {
+            collector
+                .send_until(sender, || http::metrics(&shared), until_set(&shared.ending))
+                .await;
+        });
     }
     let server = grpc(plane.clone(), listeners.grpc)?;
     tokio::pin!(server);
@@ -138,6 +143,7 @@ pub async fn serve_beside(
             "some streams did not end in time"
         ),
     }
+    exports.join_next().await;
     tasks.shutdown().await;
     Ok(())
 }
@@ -185,6 +191,7 @@ fn grpc(
         .http2_keepalive_timeout(Some(KEEPALIVE_WITHIN))
         .http2_max_header_list_size(HEADERS)
         .max_concurrent_streams(STREAMS)
+        .layer(tower::layer::layer_fn(LearnKeys))
         .layer(Guard(plane.clone()))
         .add_routes(services::all(&plane))
         .add_service(HealthServer::new(health_service))

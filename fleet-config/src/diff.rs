@@ -10,6 +10,7 @@ use crate::{
     cors,
     model::{Backend, FleetConfig, Route, Service},
     options::{FleetFile, FleetOptions},
+    secrets,
     sections::{PRIORITIES, PROTOCOLS},
     settings::{
         Ejection, Failover, FailoverMode, Fallback, HealthCheck, Limits, Priority, PriorityRule,
@@ -21,7 +22,7 @@ use crate::{
 
 /// What `new` adds to (`+`), removes from (`-`) and changes in (`~`) `old`, by key:
 /// `~ services.pay.breaker.open_duration: 30s → 2s`. Empty if they mean the same,
-/// however they are written.
+/// however they are written. Secrets are hidden.
 pub fn diff(old: &FleetConfig, new: &FleetConfig) -> Vec<String> {
     let none = FleetOptions::default();
     diff_with_options((old, &none), (new, &none))
@@ -34,6 +35,8 @@ pub fn diff_with_options(
 ) -> Vec<String> {
     let mut lines = Vec::new();
     compare("", &fleet(old.0, old.1), &fleet(new.0, new.1), &mut lines);
+    lines.extend(options::changed_order(old.1, new.1));
+    secrets::hide_in_diff(&mut lines, [old.0, new.0]);
     lines
 }
 

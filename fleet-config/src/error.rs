@@ -2,6 +2,8 @@
 
 use std::{cell::RefCell, fmt};
 
+use breaker_core::text::escape;
+
 use crate::spelling::{Respelled, Span};
 
 /// Most errors that are kept. A file of another kind given by mistake can have one on every line;
@@ -56,14 +58,14 @@ impl fmt::Display for ConfigErrors {
             if index > 0 {
                 f.write_str("\n")?;
             }
-            f.write_str(&self.source)?;
+            f.write_str(&escape(&self.source))?;
             if error.line > 0 {
                 write!(f, ":{}", error.line)?;
             }
             if !error.key.is_empty() {
                 write!(f, ": {}", error.key)?;
             }
-            write!(f, ": {}", error.message)?;
+            write!(f, ": {}", escape(&error.message))?;
         }
         match self.left_out {
             0 => Ok(()),

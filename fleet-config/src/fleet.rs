@@ -7,6 +7,7 @@ use breaker_core::ids::{PopId, RegionName, ServiceName};
 use crate::{
     backends,
     error::{ConfigErrors, Report},
+    features,
     model::{Backend, FleetConfig, Pop, Route, Scheme, Service},
     naming::warn_of_names,
     options::{FleetFile, FleetOptions},
@@ -16,7 +17,7 @@ use crate::{
     sections::Settings,
     settings::UpstreamProtocol,
     spelling::{plain_spaces, respell},
-    tree,
+    ties, tree,
 };
 
 /// Most services and POPs; more would exceed one agent's memory and one `/metrics` page.
@@ -141,10 +142,12 @@ fn sections(
         .unwrap_or_default();
     check_routes(&services);
     check_regions(&pops, &services);
+    let route_order = ties::order(&services);
+    ties::warn(&services, &route_order);
     let options = services
         .iter()
         .map(|(name, read)| (name.clone(), read.settings.options.clone()));
-    let options = FleetOptions::new(options);
+    let options = FleetOptions::new(options, route_order);
     let without_places = |(name, read): (ServiceName, ServiceRead<'_>)| (name, read.into_service());
     (
         pops.into_iter()
@@ -235,6 +238,8 @@ fn region_order(at: &At<'_>) -> Option<Vec<RegionName>> {
 /// A service, and the places of its parts in the file.
 pub(crate) struct ServiceRead<'a> {
     pub(crate) at: At<'a>,
+    /// How many services come before it.
+    pub(crate) place: usize,
     pub(crate) routes: Vec<(At<'a>, Route)>,
     pub(crate) backends: Backends<'a>,
     settings: Settings,
@@ -282,7 +287,7 @@ fn read_services<'a>(at: &At<'a>, defaults: &Settings) -> Services<'a> {
     for (name, at) in named(at, "service", MAX_SERVICES) {
         match ServiceName::new(name) {
             Ok(name) => {
-                if let Some(service) = service(at, &name, defaults) {
+                if let Some(service) = service(at, services.len(), &name, defaults) {
                     services.insert(name, service);
                 }
             }
@@ -292,7 +297,12 @@ fn read_services<'a>(at: &At<'a>, defaults: &Settings) -> Services<'a> {
     services
 }
 
-fn service<'a>(at: At<'a>, name: &ServiceName, defaults: &Settings) -> Option<ServiceRead<'a>> {
+fn service<'a>(
+    at: At<'a>,
+    place: usize,
+    name: &ServiceName,
+    defaults: &Settings,
+) -> Option<ServiceRead<'a>> {
     let mut fields = at.fields()?;
     let routes = required(
         &mut fields,
@@ -304,7 +314,8 @@ fn service<'a>(at: At<'a>, name: &ServiceName, defaults: &Settings) -> Option<Se
     let backends = backends
         .map(|at| backends::read(&at, name))
         .unwrap_or_default();
-    let settings = defaults.clone().read(&mut fields);
+    let mut settings = defaults.clone().read(&mut fields);
+    fields.read("requires", &mut settings.options.requires, features::read);
     fields.finish();
     if backends.len() == 1 && settings.failover != defaults.failover {
         at.report.warn(format!(
@@ -317,6 +328,7 @@ fn service<'a>(at: At<'a>, name: &ServiceName, defaults: &Settings) -> Option<Se
     warn_of_names(&at, &routes, &backends, &settings);
     Some(ServiceRead {
         at,
+        place,
         routes,
         backends,
         settings,

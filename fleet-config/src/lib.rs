@@ -13,6 +13,7 @@ mod cors;
 mod diff;
 mod encoding;
 mod error;
+pub mod features;
 mod fleet;
 mod host;
 mod log;
@@ -21,11 +22,14 @@ mod naming;
 mod options;
 mod read;
 mod references;
+mod rewrite;
 mod routes;
+pub mod secrets;
 mod sections;
 mod settings;
 mod spelling;
 mod thresholds;
+mod ties;
 mod tree;
 mod units;
 mod values;
@@ -44,6 +48,7 @@ pub use model::{
 };
 pub use naming::HostHeader;
 pub use options::{FleetFile, FleetOptions, ServiceOptions};
+pub use rewrite::with_services_of;
 pub use settings::{
     Affinity, Ejection, Failover, FailoverMode, Fallback, HealthCheck, KeyPair, Limits, Priority,
     PriorityRule, Probe, RequestKey, Retry, Throttle, Timeouts, UpstreamProtocol, UpstreamTls,

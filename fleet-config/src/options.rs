@@ -30,18 +30,32 @@ impl From<FleetConfig> for FleetFile {
 
 /// The options of every service; cheap to clone.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct FleetOptions(Arc<BTreeMap<ServiceName, ServiceOptions>>);
+pub struct FleetOptions {
+    services: Arc<BTreeMap<ServiceName, ServiceOptions>>,
+    route_order: Arc<[ServiceName]>,
+}
 
 impl FleetOptions {
     /// Keeps only those that are not the defaults.
-    pub(crate) fn new(all: impl Iterator<Item = (ServiceName, ServiceOptions)>) -> Self {
+    pub(crate) fn new(
+        all: impl Iterator<Item = (ServiceName, ServiceOptions)>,
+        route_order: Vec<ServiceName>,
+    ) -> Self {
         let set = all.filter(|(_, options)| *options != ServiceOptions::default());
-        Self(Arc::new(set.collect()))
+        Self {
+            services: Arc::new(set.collect()),
+            route_order: route_order.into(),
+        }
+    }
+
+    /// The services whose routes can tie, in the file's order. The first wins.
+    pub fn route_order(&self) -> &[ServiceName] {
+        &self.route_order
     }
 
     /// Those of one service; the defaults for an unknown one.
     pub fn of(&self, service: &str) -> ServiceOptions {
-        self.0.get(service).cloned().unwrap_or_default()
+        self.services.get(service).cloned().unwrap_or_default()
     }
 }
 
@@ -56,4 +70,6 @@ pub struct ServiceOptions {
     /// How long a request may wait while no endpoint takes a connection, up to
     /// `timeouts.total`; `None`: not at all.
     pub wait_for_endpoint: Option<Duration>,
+    /// The [features](crate::features) without which an agent must not serve it.
+    pub requires: Vec<String>,
 }

@@ -3,8 +3,11 @@
 
 use std::{collections::HashSet, fmt};
 
+use breaker_core::text::escape;
+
 use crate::{
     error::Report,
+    secrets,
     spelling::{Span, misleading},
     tree::{Entry, Node, Value},
 };
@@ -66,6 +69,11 @@ impl<'a> At<'a> {
     pub(crate) fn shown(&self) -> String {
         let typed = self.span.of(self.report.text).trim();
         match self.value {
+            Value::Text(_) | Value::Integer(_) | Value::Float(_)
+                if secrets::is_secret_at(&self.path) =>
+            {
+                "it".to_owned()
+            }
             Value::Text(text) if typed == text && looks_like_number(text) => typed.to_owned(),
             Value::Integer(_) | Value::Float(_) if looks_like_number(typed) => typed.to_owned(),
             value => value.to_string(),
@@ -249,7 +257,7 @@ impl<'a> Fields<'a> {
 }
 
 fn child<'a>(parent: &At<'a>, entry: &'a Entry) -> At<'a> {
-    let key: String = entry.key.chars().take(80).collect();
+    let key: String = escape(&entry.key).chars().take(80).collect();
     let path = match parent.path.is_empty() {
         true => key,
         false => format!("{}.{key}", parent.path),

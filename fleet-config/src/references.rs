@@ -55,7 +55,7 @@ fn match_keys(route: &Route) -> impl Iterator<Item = impl Eq + std::hash::Hash +
     })
 }
 
-fn or_any<T>(list: &[T]) -> Vec<Option<&T>> {
+pub(crate) fn or_any<T>(list: &[T]) -> Vec<Option<&T>> {
     match list {
         [] => vec![None],
         list => list.iter().map(Some).collect(),

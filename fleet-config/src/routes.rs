@@ -6,6 +6,7 @@ use crate::{
     model::{HostPattern, PathMatch, Route},
     naming::prefix_rewrite,
     read::{At, Fields},
+    secrets::HIDDEN,
     sections::PRIORITIES,
     tree::Value,
     values::{boolean, bytes, header_name, is_token, one_of, path},
@@ -214,6 +215,10 @@ fn header((name, value): &(&str, At<'_>)) -> Option<(String, String)> {
         ..value.clone()
     });
     let text = value.text()?;
+    if text.starts_with(HIDDEN) && !value.report.lenient {
+        value.error("the secret is hidden in this copy of the file: read the file as an admin");
+        return None;
+    }
     let plain = text.bytes().all(|byte| matches!(byte, b' '..=b'~')) && text.trim() == text;
     if !plain {
         return value.refuse(

@@ -10,7 +10,7 @@ use serde_saphyr::{
     DuplicateKeyPolicy, Error, Location, NonFiniteFloatPolicy, Spanned, UserMessageFormatter,
 };
 
-use crate::{error::ConfigErrors, read::misleading_note, spelling::Span};
+use crate::{error::ConfigErrors, read::misleading_note, secrets, spelling::Span};
 
 /// Largest file, in bytes, so that it fits into one gRPC message to an agent.
 pub const MAX_FILE_BYTES: usize = 4 << 20;
@@ -60,6 +60,9 @@ impl fmt::Display for Value {
             Self::Bool(value) => value.fmt(f),
             Self::Integer(value) => value.fmt(f),
             Self::Float(value) => value.fmt(f),
+            Self::Text(text) if let Some(url) = secrets::hide_in_url(text) => {
+                write!(f, "\"{:.80}\"", url.escape_debug().to_string())
+            }
             Self::Text(text) if text.chars().count() > 80 => {
                 let start: String = text.chars().take(80).collect();
                 write!(f, "{start:?}…")

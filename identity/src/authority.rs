@@ -10,13 +10,22 @@ use rcgen::{
 };
 use ring::{
     digest::{SHA256, digest},
-    signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey},
+    signature::{
+        ECDSA_P256_SHA256_ASN1, ECDSA_P384_SHA384_ASN1, ED25519, RSA_PKCS1_2048_8192_SHA256,
+        UnparsedPublicKey, VerificationAlgorithm,
+    },
 };
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::holder::Holder;
+
+/// The name of every authority that Rampmeter makes.
+pub(crate) const NAME: &str = "Rampmeter fleet authority";
+
+const KEYS_THAT_SIGN: &str = "it must be RSA, P-256, P-384 or Ed25519 in PKCS #8, without a password; \
+    convert it with: openssl pkcs8 -topk8 -nocrypt -in ca.key";
 
 /// How long the authority's own certificate is valid.
 const YEARS: Duration = Duration::from_hours(10 * 365 * 24);
@@ -115,9 +124,7 @@ fn of_authority(now: SystemTime) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    params
-        .distinguished_name
-        .push(DnType::CommonName, "Rampmeter fleet authority");
+    params.distinguished_name.push(DnType::CommonName, NAME);
     params.not_before = OffsetDateTime::from(now - SKEW);
     params.not_after = OffsetDateTime::from(now + YEARS);
     params
@@ -158,8 +165,16 @@ impl PublicAuthority {
 
     /// Whether it has signed this.
     pub fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
-        let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, &self.key);
-        key.verify(message, signature).is_ok()
+        // A key fits one of them at most.
+        let algorithms: [&'static dyn VerificationAlgorithm; 4] = [
+            &ECDSA_P256_SHA256_ASN1,
+            &ECDSA_P384_SHA384_ASN1,
+            &ED25519,
+            &RSA_PKCS1_2048_8192_SHA256,
+        ];
+        let keys = algorithms.map(|algorithm| UnparsedPublicKey::new(algorithm, &self.key));
+        keys.iter()
+            .any(|key| key.verify(message, signature).is_ok())
     }
 }
 
@@ -183,7 +198,7 @@ impl Authority {
     /// # Errors
     /// They cannot be read, or do not belong together.
     pub fn open(certificates: &str, key: &str) -> Result<Self, AuthorityError> {
-        let key = KeyPair::from_pem(key).map_err(|error| files("key", error))?;
+        let key = KeyPair::from_pem(key).map_err(|_| files("key", KEYS_THAT_SIGN))?;
         for der in CertificateDer::pem_slice_iter(certificates.as_bytes()) {
             let der = der.map_err(|error| files("certificate", error))?;
             let public = PublicAuthority::from_der(&der)?;
@@ -319,5 +334,20 @@ mod tests {
         assert!(!authority.public().has_signed(b"another", &signature));
         let (_, other) = Authority::create(now).expect("made");
         assert!(Authority::open(&pem, &other).is_err());
+    }
+
+    #[test]
+    fn an_authority_with_another_kind_of_key_verifies_what_it_signs() {
+        for algorithm in [&rcgen::PKCS_ECDSA_P384_SHA384, &rcgen::PKCS_ED25519] {
+            let key = KeyPair::generate_for(algorithm).expect("a key");
+            let pem = of_authority(SystemTime::now())
+                .self_signed(&key)
+                .expect("signed")
+                .pem();
+            let authority = Authority::open(&pem, &key.serialize_pem()).expect("a pair");
+            let signature = authority.sign(b"token").expect("signed");
+            assert!(authority.public().has_signed(b"token", &signature));
+            assert!(!authority.public().has_signed(b"other", &signature));
+        }
     }
 }

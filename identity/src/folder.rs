@@ -1,5 +1,5 @@
 //! The folder with a program's certificate: `ca.pem`, `cert.pem` and `key.pem`; a control plane
-//! that signs has `ca.key` as well.
+//! that signs has `ca.key` as well. cert-manager's names for the three work, too.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -18,6 +18,9 @@ pub const VOUCHER: &str = "voucher.pem";
 pub const CERTIFICATE: &str = "cert.pem";
 /// Its key.
 pub const KEY: &str = "key.pem";
+
+/// The same three as cert-manager names them.
+const OF_CERT_MANAGER: [&str; 3] = ["ca.crt", "tls.crt", "tls.key"];
 
 /// A file that cannot be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -43,6 +46,28 @@ impl Folder {
             error,
         })?;
         Ok(Self(path.to_owned()))
+    }
+
+    /// The folder at `path`, which may be missing.
+    pub fn at(path: &Path) -> Self {
+        Self(path.to_owned())
+    }
+
+    /// The names of the authorities, the certificate and its key in this folder.
+    pub fn names(&self) -> [&'static str; 3] {
+        let has = |name: &str| self.path(name).exists();
+        let [authority, certificate, key] = OF_CERT_MANAGER;
+        let is_theirs = match has(AUTHORITY) {
+            // Beside our files it may be a certificate for something else.
+            true => fs::read(self.path(certificate))
+                .is_ok_and(|pem| crate::Certificate::from_pem(&pem).is_ok()),
+            false => OF_CERT_MANAGER.into_iter().any(has),
+        };
+        match is_theirs && !has(CERTIFICATE) {
+            false => [AUTHORITY, CERTIFICATE, KEY],
+            true if has(AUTHORITY) && !has(authority) => [AUTHORITY, certificate, key],
+            true => OF_CERT_MANAGER,
+        }
     }
 
     /// A file's path.

@@ -5,6 +5,7 @@
 
 mod authority;
 mod certificate;
+pub mod expiry;
 mod folder;
 mod holder;
 pub mod rotation;

@@ -6,6 +6,7 @@ use std::{
     task::{Context, Poll},
 };
 
+use rustls::pki_types::CertificateDer;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::TcpStream,
@@ -45,6 +46,14 @@ impl Stream {
         let acceptor = acceptor.ok_or_else(|| io::Error::other("there is no certificate here"))?;
         let accepted = acceptor.accept(stream).await?;
         Ok(Self::Tls(Box::new(accepted)))
+    }
+
+    /// The certificates that the client showed, unchecked.
+    pub fn client_certificates(&self) -> Option<&[CertificateDer<'static>]> {
+        match self {
+            Self::Plain(_) => None,
+            Self::Tls(stream) => stream.get_ref().1.peer_certificates(),
+        }
     }
 
     /// Whether it is over TLS.

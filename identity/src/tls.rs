@@ -133,13 +133,14 @@ pub struct Connection(TlsStream<TcpStream>);
 /// # Errors
 /// There is no connection, or the server is no control plane of this fleet.
 pub async fn connect(uri: Uri, tls: Arc<ClientConfig>) -> io::Result<TokioIo<Connection>> {
-    let host = uri.host().unwrap_or_default();
-    let host = host.trim_start_matches('[').trim_end_matches(']');
-    let stream = TcpStream::connect((host, uri.port_u16().unwrap_or(443))).await?;
-    stream.set_nodelay(true)?;
+    let host = network::host_of(&uri);
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    let connecting = TlsConnector::from(tls).connect(name, stream).await;
-    let connected = connecting.map_err(in_a_sentence)?;
+    let connector = TlsConnector::from(tls);
+    let handshake = |stream| {
+        let connecting = connector.connect(name.clone(), stream);
+        async { connecting.await.map_err(in_a_sentence) }
+    };
+    let connected = network::connect_then(host, uri.port_u16().unwrap_or(443), handshake).await?;
     Ok(TokioIo::new(Connection(connected)))
 }
 

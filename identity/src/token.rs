@@ -356,4 +356,44 @@ mod tests {
         let renamed = signed.replacen(PersonToken::KIND, JoinToken::KIND, 1);
         assert!(JoinToken::check(&renamed, &roots, now).is_err());
     }
+
+    proptest::proptest! {
+        #![proptest_config(proptest::test_runner::Config {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(30),
+            ..Default::default()
+        })]
+
+        #[test]
+        fn a_token_reads_as_it_was_signed_and_no_changed_one_counts(
+            name in "[a-zA-Z0-9._@-]{1,100}",
+            at: proptest::sample::Index,
+            put in "[a-zA-Z0-9._ =é-]{0,2}",
+        ) {
+            let (ours, _) = Authority::create(now()).expect("made");
+            let roots = Roots::from_pem(ours.pem()).expect("one");
+            let token = PersonToken::new(&name, Role::Viewer, now() + Duration::from_hours(1));
+            let text = token.clone().sign(&ours).expect("signed").to_string();
+            assert_eq!(PersonToken::check(&text, &roots, now()), Ok(token));
+            let (at, mut changed) = (at.index(text.len()), text.clone());
+            changed.replace_range(at..=at, &put);
+            assert_eq!(PersonToken::check(&changed, &roots, now()).is_ok(), changed == text);
+        }
+
+        #[test]
+        fn whatever_body_is_read_is_written_with_the_same_meaning(
+            body in "\\PC{0,12} (admin|fra1|\\PC{0,3})( [0-9]{1,21}){2,4}",
+        ) {
+            fn again<T: Claims + PartialEq + fmt::Debug>(body: &str) {
+                let read = |body: &str| {
+                    let text = format!("{}.a.{}.b", T::KIND, BASE64.encode(body));
+                    T::unchecked(&text).map(|(token, _)| token)
+                };
+                if let Ok(token) = read(body) {
+                    assert_eq!(read(&token.body()), Ok(token));
+                }
+            }
+            again::<JoinToken>(&body);
+            again::<PersonToken>(&body);
+        }
+    }
 }

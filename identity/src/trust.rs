@@ -9,7 +9,7 @@ use rustls::{
 use webpki::{EndEntityCert, Error, KeyUsage, anchor_from_trusted_cert};
 
 use crate::{
-    authority::{AuthorityError, PublicAuthority, files},
+    authority::{AuthorityError, NAME, PublicAuthority, files},
     certificate::{Certificate, CertificateError},
 };
 
@@ -134,6 +134,13 @@ impl Roots {
         &self.authorities
     }
 
+    /// Whether one of them was not made by Rampmeter, so that others may issue certificates.
+    pub fn has_external(&self) -> bool {
+        let is_ours =
+            |der: &CertificateDer<'_>| der.windows(NAME.len()).any(|part| part == NAME.as_bytes());
+        !self.der.iter().all(is_ours)
+    }
+
     /// Their fingerprints.
     pub fn fingerprints(&self) -> String {
         let all = self.authorities.iter().map(PublicAuthority::fingerprint);
@@ -213,6 +220,11 @@ impl Roots {
             Error::UnknownIssuer | Error::InvalidSignatureForPublicKey => Refusal::Foreign {
                 trusted: self.fingerprints(),
             },
+            Error::NameConstraintViolation => Refusal::Other(
+                "a name constraint of its authority excludes it, or is about URIs, which is not \
+                 supported: use an authority without URI constraints"
+                    .to_owned(),
+            ),
             error => Refusal::Other(error.to_string()),
         }
     }

@@ -32,6 +32,9 @@ const POINTS: usize = 4000;
 /// Limit for one call.
 const CALL: Duration = Duration::from_secs(10);
 
+/// Limit for the export of a program that stops.
+const LAST_EXPORT: Duration = Duration::from_secs(1);
+
 /// A collector's address, `http://HOST:PORT`.
 #[derive(Debug, Clone)]
 pub struct Collector(Endpoint);
@@ -64,28 +67,42 @@ impl Collector {
     /// Sends what `page` returns, again and again. Never ends. What the collector does not take
     /// is not repeated, as the next page has newer sums.
     pub async fn send(self, sender: Sender, page: impl Fn() -> String) {
-        self.send_every(EVERY, sender, page).await;
+        self.send_until(sender, page, std::future::pending()).await;
     }
 
-    async fn send_every(self, every: Duration, sender: Sender, page: impl Fn() -> String) {
+    /// As [`Self::send`] until `stop`, and then a last time.
+    pub async fn send_until(
+        self,
+        sender: Sender,
+        page: impl Fn() -> String,
+        stop: impl Future<Output = ()>,
+    ) {
+        self.send_every(EVERY, sender, page, stop).await;
+    }
+
+    async fn send_every(
+        self,
+        every: Duration,
+        sender: Sender,
+        page: impl Fn() -> String,
+        stop: impl Future<Output = ()>,
+    ) {
         let mut client = Grpc::new(self.0.connect_lazy());
         let start = now();
         let mut ticks = interval(every);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut fails = false;
+        let mut stop = std::pin::pin!(stop);
         loop {
-            ticks.tick().await;
-            let metrics = reading::metrics(&page(), (start, now()));
-            let mut called = Ok(());
-            for part in reading::in_parts(metrics, POINTS) {
-                let call = timeout(CALL, call(&mut client, request(&sender, part)));
-                called = call
-                    .await
-                    .unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")));
-                if called.is_err() {
-                    break;
-                }
+            tokio::select! {
+                _ = ticks.tick() => {}
+                () = &mut stop => break,
             }
+            let text = page();
+            let called = tokio::select! {
+                called = export(&mut client, &sender, &text, start) => called,
+                () = &mut stop => break,
+            };
             match (&called, fails) {
                 (Err(status), false) => {
                     let (code, why) = (status.code(), status.message());
@@ -96,7 +113,26 @@ impl Collector {
             }
             fails = called.is_err();
         }
+        let text = page();
+        let last = timeout(LAST_EXPORT, export(&mut client, &sender, &text, start)).await;
+        if !matches!(last, Ok(Ok(()))) {
+            tracing::warn!("the collector did not take the last metrics");
+        }
     }
+}
+
+/// Sends one page, whose counters began at `start`.
+async fn export(
+    client: &mut Grpc<Channel>,
+    sender: &Sender,
+    page: &str,
+    start: u64,
+) -> Result<(), Status> {
+    for part in reading::in_parts(reading::metrics(page, (start, now())), POINTS) {
+        let called = timeout(CALL, call(client, request(sender, part))).await;
+        called.map_err(|_| Status::deadline_exceeded("no answer"))??;
+    }
+    Ok(())
 }
 
 fn now() -> u64 {

@@ -3,6 +3,7 @@
 //! they serve, what they use of the host, where their metrics go.
 
 pub mod collector;
+pub mod log;
 pub mod usage;
 
 use std::{

@@ -4,7 +4,7 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
 use bytes::Bytes;
@@ -24,7 +24,7 @@ struct Ending {
 }
 
 /// Ends `body` when `who` may not have it any more.
-pub(super) fn until_revoked(body: Body, plane: Arc<Plane>, who: Known) -> Body {
+pub(super) fn until_revoked(body: Body, plane: Arc<Plane>, who: Vec<Known>) -> Body {
     if body.is_end_stream() {
         return body;
     }
@@ -36,14 +36,19 @@ pub(super) fn until_revoked(body: Body, plane: Arc<Plane>, who: Known) -> Body {
 }
 
 /// Waits until a token or a certificate counts no more, and says why.
-pub(crate) async fn until_ended(plane: &Plane, who: &Known) -> Status {
+pub(crate) async fn until_ended(plane: &Plane, aliases: &[Known]) -> Status {
     let mut record = plane.access.record.subscribe();
     loop {
         let now = SystemTime::now();
-        if let Err(why) = plane.access.still_counts(who, now) {
+        if let Err(why) = aliases
+            .iter()
+            .try_for_each(|who| plane.access.still_counts(who, now))
+        {
             return Status::unauthenticated(why);
         }
-        let left = who.until.duration_since(now).unwrap_or_default();
+        let left = aliases.first().map_or(Duration::MAX, |who| {
+            who.until.duration_since(now).unwrap_or_default()
+        });
         tokio::select! {
             // The sender lives in the plane: no errors.
             _ = record.changed() => {}
@@ -84,8 +89,6 @@ impl http_body::Body for Ending {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use futures_util::stream;
     use http_body_util::{BodyExt, StreamBody};
     use identity::{Holder, Role};
@@ -112,7 +115,7 @@ mod tests {
             until: now + Duration::from_hours(1),
         };
         let endless = StreamBody::new(stream::pending::<Result<Frame<Bytes>, Status>>());
-        let mut answer = until_revoked(Body::new(endless), plane.clone(), who);
+        let mut answer = until_revoked(Body::new(endless), plane.clone(), vec![who]);
         let quiet = tokio::time::timeout(Duration::from_millis(10), answer.frame()).await;
         assert!(quiet.is_err(), "it goes on");
         let mut record = AccessRecord::default();

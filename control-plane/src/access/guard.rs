@@ -10,9 +10,9 @@ use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use identity::Holder;
 use tonic::body::Body;
-use tower::{Layer, Service};
+use tower::{Layer, Service, ServiceExt};
 
-use super::{Peer, Proof, Who, ending::until_revoked};
+use super::{Peer, Proof, Who, aliases, bearer, ending::until_revoked};
 use crate::plane::Plane;
 
 /// Guards all services of a replica.
@@ -63,13 +63,19 @@ where
         match access.authorise(path, request.headers(), &peer, SystemTime::now()) {
             Ok(who) => {
                 request.extensions_mut().insert(who.clone());
+                let aliases = who
+                    .known()
+                    .map(|known| aliases(known, bearer(request.headers())))
+                    .unwrap_or_default();
                 let answer = self.inner.call(request);
                 match who {
                     // An agent is sent away by its stream.
                     Who::Known(known) if matches!(known.holder, Holder::Person { .. }) => {
                         let plane = self.plane.clone();
                         Box::pin(async move {
-                            Ok(answer.await?.map(|body| until_revoked(body, plane, known)))
+                            Ok(answer
+                                .await?
+                                .map(|body| until_revoked(body, plane, aliases)))
                         })
                     }
                     _ => Box::pin(answer),
@@ -82,5 +88,31 @@ where
                 Box::pin(async move { Ok(status.into_http()) })
             }
         }
+    }
+}
+
+/// Stands before the guard, and waits for a provider's new key where a token needs one.
+#[derive(Clone)]
+pub(crate) struct LearnKeys<S>(pub(crate) Guarded<S>);
+
+impl<S> Service<Request<Body>> for LearnKeys<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+    S::Future: Send + 'static,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = BoxFuture<'static, Result<Self::Response, S::Error>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let guarded = self.0.clone();
+        Box::pin(async move {
+            guarded.plane.access.learn_key(request.headers()).await;
+            guarded.oneshot(request).await
+        })
     }
 }

@@ -1,76 +1,31 @@
 //! Tokens of a team's own identity provider (OpenID Connect), for people and for scripts of CI
 //! systems.
 
-mod fetch;
+mod claims;
+mod keys;
+mod roles;
 mod signatures;
 
-use std::{
-    sync::{Arc, PoisonError, RwLock},
-    time::{Duration, SystemTime, UNIX_EPOCH},
-};
+use std::path::PathBuf;
 
-use identity::{Holder, Role};
+use identity::{Holder, expiry::Expiry};
 use jsonwebtoken::{
     DecodingKey, Validation, decode, decode_header,
-    errors::ErrorKind,
-    jwk::{Jwk, JwkSet},
+    errors::{Error, ErrorKind},
 };
 use serde_json::Value;
-use tokio::sync::Notify;
 
+pub(crate) use self::claims::MAX_NAME;
+use self::keys::Keys;
+pub use self::roles::RoleRule;
 use super::Known;
-use crate::plane::{Plane, until_set};
-
-/// How often the provider's keys are read.
-const READ_EVERY: Duration = Duration::from_mins(10);
-
-/// Least time between two reads, when a token names an unknown key or a read failed.
-const READ_AGAIN: Duration = Duration::from_secs(10);
-
-/// Longest name of a person.
-const NAME_LIMIT: usize = 100;
-
-/// What a token must say for a role: `CLAIM=VALUE=ROLE`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RoleRule {
-    /// The claim, a text or a list of texts.
-    pub claim: String,
-    /// What it must be, or contain.
-    pub value: String,
-    /// What that allows.
-    pub role: Role,
-}
-
-impl std::str::FromStr for RoleRule {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let split = text.split_once('=').zip(text.rsplit_once('='));
-        let parsed = split.and_then(|((claim, rest), (_, role))| {
-            let value = rest.strip_suffix(role)?.strip_suffix('=')?;
-            let role = Role::parse(role)?;
-            (!claim.is_empty() && !value.is_empty()).then(|| Self {
-                claim: claim.to_owned(),
-                value: value.to_owned(),
-                role,
-            })
-        });
-        parsed.ok_or_else(|| {
-            "use CLAIM=VALUE=ROLE with a role of viewer, operator or admin, for example \
-             groups=sre=operator"
-                .to_owned()
-        })
-    }
-}
 
 /// An identity provider.
 pub struct Oidc {
     issuer: String,
     audience: String,
     roles: Vec<RoleRule>,
-    keys: RwLock<Arc<JwkSet>>,
-    /// A token has named a key that is not known.
-    unknown: Notify,
+    keys: Keys,
 }
 
 impl Oidc {
@@ -79,15 +34,35 @@ impl Oidc {
     /// # Errors
     /// The URL is not `https://`.
     pub fn new(issuer: &str, audience: &str, roles: Vec<RoleRule>) -> Result<Self, String> {
-        fetch::check(issuer).map_err(|why| format!("--oidc-issuer {issuer}: {why}"))?;
+        network::fetch::check(issuer).map_err(|why| format!("--oidc-issuer {issuer}: {why}"))?;
         signatures::install();
         Ok(Self {
             issuer: issuer.to_owned(),
             audience: audience.to_owned(),
             roles,
-            keys: RwLock::new(Arc::new(JwkSet { keys: Vec::new() })),
-            unknown: Notify::new(),
+            keys: Keys::default(),
         })
+    }
+
+    /// The same, with the files that reading its keys needs.
+    pub(crate) fn with_files(mut self, ca: Option<PathBuf>, token: Option<PathBuf>) -> Self {
+        (self.keys.ca_file, self.keys.token_file) = (ca, token);
+        self
+    }
+
+    pub(super) fn issuer(&self) -> &str {
+        &self.issuer
+    }
+
+    /// Whether the last read of its keys succeeded.
+    pub(super) fn is_up(&self) -> bool {
+        self.keys.are_current()
+    }
+
+    /// Of its authorities' file.
+    pub(super) fn expiry(&self) -> Option<Expiry> {
+        let file = self.keys.ca_file.as_ref()?;
+        Expiry::of_authorities(file, &std::fs::read(file).ok()?)
     }
 
     /// Whether a token is of the kind that providers issue.
@@ -100,7 +75,7 @@ impl Oidc {
     /// # Errors
     /// It does not count, or allows nothing.
     pub fn check(&self, token: &str) -> Result<Known, String> {
-        let refused = |error: jsonwebtoken::errors::Error| match error.kind() {
+        let refused = |error: Error| match error.kind() {
             ErrorKind::ExpiredSignature => "the token has expired: get a new one".to_owned(),
             ErrorKind::InvalidIssuer => format!("the token is not of {}", self.issuer),
             ErrorKind::InvalidAudience => {
@@ -108,98 +83,103 @@ impl Oidc {
             }
             _ => format!("the token is refused: {error}"),
         };
-        let header = decode_header(token).map_err(refused)?;
-        let keys = self
-            .keys
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
-        let is_it = |key: &&Jwk| header.kid.is_none() || key.common.key_id == header.kid;
-        let Some(key) = keys.keys.iter().find(is_it) else {
-            self.unknown.notify_one();
-            return Err(format!(
-                "{} has no such key, or has not answered yet",
+        let unknown = || {
+            format!(
+                "{} has no key that signed this token, or has not answered yet",
                 self.issuer
-            ));
+            )
+        };
+        self.verify(token).ok_or_else(unknown)?.map_err(refused)?;
+        self.known(&claims::read(token).ok_or("the token has no claims")?)
+    }
+
+    /// `None`: no known key has signed it.
+    fn verify(&self, token: &str) -> Option<Result<(), Error>> {
+        let header = match decode_header(token) {
+            Ok(header) => header,
+            Err(error) => return Some(Err(error)),
         };
         let mut validation = Validation::new(header.alg);
         validation.set_issuer(&[&self.issuer]);
         validation.set_audience(&[&self.audience]);
         validation.set_required_spec_claims(&["exp", "iss", "aud"]);
         validation.validate_nbf = true;
-        let key = DecodingKey::from_jwk(key).map_err(refused)?;
-        let claims = decode::<Value>(token, &key, &validation)
-            .map_err(refused)?
-            .claims;
-        self.known(&claims)
+        let is_of_other_key = |error: &Error| {
+            matches!(
+                error.kind(),
+                ErrorKind::InvalidSignature
+                    | ErrorKind::InvalidAlgorithm
+                    | ErrorKind::InvalidKeyFormat
+            )
+        };
+        let keys = self.keys.current();
+        keys.iter()
+            .filter(|key| header.kid.is_none() || key.common.key_id == header.kid)
+            .filter_map(|key| DecodingKey::from_jwk(key).ok())
+            .map(|key| decode::<Value>(token, &key, &validation).map(drop))
+            .find(|verified| !verified.as_ref().is_err_and(is_of_other_key))
     }
 
     fn known(&self, claims: &Value) -> Result<Known, String> {
-        let text = |claim: &str| claims[claim].as_str().filter(|text| !text.is_empty());
-        let name = ["email", "preferred_username", "sub"]
-            .into_iter()
-            .find_map(text);
-        let name: String = name.unwrap_or("unnamed").chars().take(NAME_LIMIT).collect();
-        let has = |rule: &&RoleRule| match &claims[&rule.claim] {
-            Value::Array(values) => values.iter().any(|value| value == &rule.value),
-            value => value == &rule.value,
-        };
-        let role = self.roles.iter().filter(has).map(|rule| rule.role).max();
-        let role = role.ok_or_else(|| format!("{name} has no role here (--oidc-role)"))?;
-        let time = |claim: &str| {
-            let seconds = claims[claim].as_u64().unwrap_or(0);
-            UNIX_EPOCH
-                .checked_add(Duration::from_secs(seconds))
-                .unwrap_or(UNIX_EPOCH)
+        let name = claims::names(claims).into_iter().next();
+        let name = name.unwrap_or_else(|| "unnamed".to_owned());
+        let met = self.roles.iter().filter(|rule| rule.is_met_by(claims));
+        let Some(role) = met.map(|rule| rule.role).max() else {
+            let why = match claims.get("_claim_names") {
+                Some(_) => {
+                    ": the provider left the groups out, as there are too many; use its app roles"
+                }
+                None => "",
+            };
+            return Err(format!("{name} has no role here (--oidc-role){why}"));
         };
         Ok(Known {
             holder: Holder::Person { role, name },
-            token: Some(text("jti").unwrap_or_default().to_owned()),
-            made: time("iat"),
-            until: time("exp"),
+            token: Some(claims["jti"].as_str().unwrap_or_default().to_owned()),
+            made: claims::time(&claims["iat"]),
+            until: claims::time(&claims["exp"]),
         })
     }
 
-    /// Reads the provider's keys until the process ends.
-    pub(super) async fn keep_current(&self, plane: &Plane) {
-        let mut said = None;
-        loop {
-            let read = self.read_keys().await;
-            let wait = if read.is_ok() { READ_EVERY } else { READ_AGAIN };
-            let problem = read.err();
-            match &problem {
-                Some(why) if said != problem => tracing::error!("{}: {why}", self.issuer),
-                None if said.is_some() => tracing::info!("{} answers again", self.issuer),
-                _ => {}
-            }
-            said = problem;
-            let since = SystemTime::now();
-            tokio::select! {
-                () = tokio::time::sleep(wait) => {}
-                () = self.unknown.notified() => {
-                    let gone = since.elapsed().unwrap_or_default();
-                    tokio::time::sleep(READ_AGAIN.saturating_sub(gone)).await;
-                }
-                () = until_set(&plane.ending) => return,
-            }
+    /// Reads the keys again if none of them has signed this token: providers use a new key at once.
+    pub(super) async fn learn_key_of(&self, token: &str) {
+        if self.verify(token).is_none() {
+            self.keys.refresh().await;
         }
     }
 
-    async fn read_keys(&self) -> Result<(), String> {
-        let issuer = self.issuer.trim_end_matches('/');
-        let about = fetch::json(&format!("{issuer}/.well-known/openid-configuration")).await?;
-        if about["issuer"].as_str() != Some(&self.issuer) {
-            return Err(format!(
-                "it calls itself {}: use that as --oidc-issuer",
-                about["issuer"]
-            ));
-        }
-        let keys = about["jwks_uri"].as_str().ok_or("it names no jwks_uri")?;
-        let keys = serde_json::from_value(fetch::json(keys).await?);
-        let keys: JwkSet = keys.map_err(|error| format!("its keys cannot be read: {error}"))?;
-        *self.keys.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
-        Ok(())
+    /// Reads the provider's keys for ever.
+    pub(super) async fn keep_current(&self) {
+        self.keys.keep_current(&self.issuer).await;
     }
+}
+
+/// The provider that a token names as its issuer.
+pub(super) fn provider_of<'p>(providers: &'p [Oidc], token: &str) -> Result<&'p Oidc, String> {
+    let claims = claims::read(token).unwrap_or_default();
+    let found = providers
+        .iter()
+        .find(|provider| claims["iss"] == provider.issuer);
+    found.ok_or_else(|| {
+        let issuers = Vec::from_iter(providers.iter().map(Oidc::issuer));
+        format!("the token is not of {}", issuers.join(" or "))
+    })
+}
+
+/// The holder of a checked token under each name that it has. Only a provider's token has several.
+pub(crate) fn aliases(known: &Known, token: Option<&str>) -> Vec<Known> {
+    let mut all = vec![known.clone()];
+    let claims = token
+        .filter(|token| Oidc::is_token(token))
+        .and_then(claims::read);
+    if let (Some(claims), Holder::Person { role, .. }) = (claims, &known.holder) {
+        let others = claims::names(&claims).into_iter().skip(1);
+        all.extend(others.map(|name| Known {
+            holder: Holder::Person { role: *role, name },
+            ..known.clone()
+        }));
+    }
+    all
 }
 
 #[cfg(test)]

@@ -35,10 +35,10 @@ pub enum Proof {
 }
 
 impl Peer {
-    /// Whether it is on this machine.
+    /// Whether it connects from 127.0.0.1 or ::1.
     pub fn is_local(&self) -> bool {
         self.address
-            .is_some_and(|address| address.ip().to_canonical().is_loopback())
+            .is_some_and(|address| network::is_this_machine(address.ip()))
     }
 
     /// Its host.

@@ -4,6 +4,7 @@
 //!   of the certificates in `ca.pem`; the others are trusted, too.
 //! * `voucher.pem`: by it the former authority vouches for the present one.
 //! * `cert.pem`, `key.pem`: for a team with an authority of its own, instead of `ca.key`.
+//!   cert-manager's `ca.crt`, `tls.crt` and `tls.key` work, too.
 //! * `revoked`: what was revoked, for a store that forgets.
 
 use std::{
@@ -13,8 +14,8 @@ use std::{
 };
 
 use identity::{
-    AUTHORITY, AUTHORITY_KEY, Authority, CERTIFICATE, Certificate, Folder, FolderError, Holder,
-    KEY, Own, Roots, SigningRequest, Use, VOUCHER, Validity,
+    AUTHORITY, AUTHORITY_KEY, Authority, Certificate, Folder, FolderError, Holder, Own, Roots,
+    SigningRequest, Use, VOUCHER, Validity, expiry::Expiry,
 };
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use tokio::sync::watch;
@@ -58,8 +59,10 @@ pub struct Current {
     renew_at: SystemTime,
 }
 
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 struct Files {
+    /// See [`Folder::names`].
+    names: [&'static str; 3],
     authority: Option<String>,
     authority_key: Option<String>,
     certificate: Option<String>,
@@ -69,13 +72,34 @@ struct Files {
 
 impl Files {
     fn read(folder: &Folder) -> Result<Self, FolderError> {
+        let names @ [authority, certificate, key] = folder.names();
         Ok(Self {
-            authority: folder.read(AUTHORITY)?,
+            names,
+            authority: folder.read(authority)?,
             authority_key: folder.read(AUTHORITY_KEY)?,
-            certificate: folder.read(CERTIFICATE)?,
-            key: folder.read(KEY)?,
+            certificate: folder.read(certificate)?,
+            key: folder.read(key)?,
             voucher: folder.read(VOUCHER)?,
         })
+    }
+
+    fn are_missing(&self) -> bool {
+        [
+            &self.authority,
+            &self.authority_key,
+            &self.certificate,
+            &self.key,
+            &self.voucher,
+        ]
+        .into_iter()
+        .all(Option::is_none)
+    }
+
+    fn expiry(&self, folder: &Folder) -> Option<Expiry> {
+        Expiry::of_chain(
+            &folder.path(self.names[1]),
+            self.certificate.as_ref()?.as_bytes(),
+        )
     }
 }
 
@@ -88,7 +112,7 @@ impl Pki {
             // Replicas may share it, and start at the same time.
             let lock = folder.lock()?;
             let mut files = Files::read(&folder)?;
-            if files == Files::default() {
+            if files.are_missing() {
                 create(&folder)?;
                 files = Files::read(&folder)?;
             }
@@ -113,6 +137,31 @@ impl Pki {
             names,
             current: watch::Sender::new(Arc::new(current)),
         })
+    }
+
+    /// Checks that a folder has all files, without making any.
+    pub(crate) fn check_filled(dir: &Path) -> Result<(), String> {
+        let files = Files::read(&Folder::at(dir)).map_err(|error| error.to_string())?;
+        Current::of(files, "check", &[]).map(drop)
+    }
+
+    /// Whether the certificate in a folder has expired or is not valid yet.
+    pub(crate) fn awaits_renewal(dir: &Path) -> bool {
+        let folder = Folder::at(dir);
+        let expiry = Files::read(&folder)
+            .ok()
+            .and_then(|files| files.expiry(&folder));
+        expiry.is_some_and(|expiry| expiry.check().is_err())
+    }
+
+    /// Of the files in use.
+    pub(super) fn expiries(&self) -> impl Iterator<Item = Expiry> {
+        let current = self.current();
+        let file = self.folder.path(current.files.names[0]);
+        let authorities = Expiry::of_authorities(&file, current.roots.pem().as_bytes());
+        authorities
+            .into_iter()
+            .chain(current.files.expiry(&self.folder))
     }
 
     /// What the folder holds now.
@@ -207,15 +256,23 @@ impl Current {
     fn of(files: Files, name: &str, names: &[String]) -> Result<Self, String> {
         let now = SystemTime::now();
         let text = |error: &dyn std::fmt::Display| error.to_string();
+        let [authority_file, certificate_file, key_file] = files.names;
         let missing = |file: &str| format!("{file} is missing");
         let pem = files
             .authority
             .as_deref()
-            .ok_or_else(|| missing(AUTHORITY))?;
+            .ok_or_else(|| missing(authority_file))?;
         let roots = Roots::from_pem(pem).map_err(|e| text(&e))?;
         let key = files.authority_key.as_deref();
         let authority = key.map(|key| Authority::open(pem, key)).transpose();
-        let authority = authority.map_err(|e| text(&e))?;
+        let authority = match authority {
+            // An issuer has filled the folder after a control plane made its own authority there.
+            Err(error) if files.certificate.is_some() && roots.has_external() => {
+                tracing::warn!("--pki: ignoring {AUTHORITY_KEY}: {error}");
+                None
+            }
+            authority => authority.map_err(|e| text(&e))?,
+        };
         let mut own = match (&files.certificate, &files.key, &authority) {
             (Some(certificate), Some(key), _) => Own {
                 certificate: certificate.clone(),
@@ -230,10 +287,10 @@ impl Current {
                     key: request.key,
                 }
             }
-            (None, ..) => return Err(missing(CERTIFICATE)),
-            (_, None, _) => return Err(missing(KEY)),
+            (None, ..) => return Err(missing(certificate_file)),
+            (_, None, _) => return Err(missing(key_file)),
         };
-        let certificate = check(&own, &roots, now)?;
+        let certificate = check(certificate_file, &own, &roots, now)?;
         own.certificate
             .push_str(files.voucher.as_deref().unwrap_or_default());
         let tls = |protocol| {
@@ -257,15 +314,15 @@ impl Current {
 }
 
 /// Agents would refuse another certificate.
-fn check(own: &Own, roots: &Roots, now: SystemTime) -> Result<Certificate, String> {
+fn check(file: &str, own: &Own, roots: &Roots, now: SystemTime) -> Result<Certificate, String> {
     let chain = CertificateDer::pem_slice_iter(own.certificate.as_bytes());
     let chain: Vec<_> = chain.filter_map(Result::ok).collect();
     let checked = roots.check(&chain, Use::Server, now);
-    let certificate = checked.map_err(|why| format!("{CERTIFICATE}: {why}"))?;
+    let certificate = checked.map_err(|why| format!("{file}: {why}"))?;
     match &certificate.holder {
         Holder::Replica(_) => Ok(certificate),
         other => Err(format!(
-            "{CERTIFICATE} is of {}: a control plane's URI is spiffe://DOMAIN/control-plane/NAME",
+            "{file} is of {}: a control plane's URI is spiffe://DOMAIN/control-plane/NAME",
             other.in_words()
         )),
     }

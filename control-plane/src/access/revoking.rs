@@ -4,15 +4,17 @@ use std::{
     collections::BTreeSet,
     fmt,
     sync::{Arc, PoisonError},
-    time::{Duration, Instant, SystemTime},
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
 };
 
+use futures_util::future::join_all;
 use identity::Holder;
 use tonic::Status;
 
+use super::{Oidc, makers};
 use crate::{
     api::services::status,
-    plane::{Plane, pause},
+    plane::{Plane, pause, until_set},
     store::{AccessRecord, Revocation, codec},
 };
 
@@ -21,6 +23,27 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 
 /// Attempts to be the first with a change.
 const ATTEMPTS: usize = 20;
+
+/// Revocations are kept until what was issued before them has expired, and can no more be renewed.
+pub(crate) const REVOKED_FOR: Duration = Duration::from_hours(500 * 24);
+
+/// The end of a revocation that also refuses what others issue later: the year 9999.
+pub(crate) fn until_lifted() -> SystemTime {
+    UNIX_EPOCH + Duration::from_secs(253_370_764_800)
+}
+
+/// Lets what was issued after such a revocation count. Returns whether there was one.
+pub(crate) fn lift(record: &mut AccessRecord, subject: &str) -> bool {
+    let revoked = record.revocations.get_mut(subject);
+    let Some(revoked) = revoked.filter(|revoked| revoked.until == until_lifted()) else {
+        return false;
+    };
+    // The later one wins when records are merged.
+    revoked.at += Duration::from_millis(1);
+    revoked.until = SystemTime::now() + REVOKED_FOR;
+    revoked.reason += " (lifted since)";
+    true
+}
 
 /// What can be revoked, as the record names it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,8 +88,9 @@ impl fmt::Display for Subject<'_> {
 pub async fn run(plane: &Plane) {
     if let Some(pki) = &plane.access.pki {
         let provider = async {
-            if let Some(oidc) = &plane.access.oidc {
-                oidc.keep_current(plane).await;
+            tokio::select! {
+                _ = join_all(plane.access.providers.iter().map(Oidc::keep_current)) => {}
+                () = until_set(&plane.ending) => {}
             }
         };
         tokio::join!(pki.keep_current(plane), follow(plane), provider);
@@ -93,6 +117,7 @@ async fn sync(plane: &Plane) {
     let mut ours = (**plane.access.record.borrow()).clone();
     ours.expire(SystemTime::now());
     ours.merge(&stored);
+    makers::revoke_made(&mut ours);
     if stored.merge(&ours) {
         // If that fails it is tried again.
         let _ = change(plane, |_| Ok(())).await;
@@ -117,6 +142,7 @@ pub async fn change<T>(
         next.merge(&stored);
         next.expire(SystemTime::now());
         let edited = edit(&mut next)?;
+        makers::revoke_made(&mut next);
         next.revision = stored.revision + 1;
         // As the store returns it: its times are in milliseconds.
         let next = codec::decode_access(&codec::encode_access(&next)).unwrap_or(next);
@@ -130,11 +156,25 @@ pub async fn change<T>(
     Err(status::too_fast("the list of revocations"))
 }
 
+/// Changes this replica's record, which goes to the store when that is back.
+pub(crate) fn change_here(
+    plane: &Plane,
+    edit: impl FnOnce(&mut AccessRecord) -> Result<(), Status>,
+) -> Result<(), Status> {
+    let mut next = (**plane.access.record.borrow()).clone();
+    edit(&mut next)?;
+    take(plane, next);
+    Ok(())
+}
+
 /// Puts a record in force here: agents that it newly revokes are sent away.
-fn take(plane: &Plane, next: AccessRecord) {
+fn take(plane: &Plane, mut next: AccessRecord) {
     let access = &plane.access;
     let mut revoked = BTreeSet::new();
     let changed = access.record.send_if_modified(|record| {
+        // Another change may have come meanwhile.
+        next.merge(record);
+        next.expire(SystemTime::now());
         let newly = next.revocations.iter().filter(|(subject, revocation)| {
             let before = record.revoked(subject);
             before.is_none_or(|before| before.at < revocation.at)

@@ -28,16 +28,19 @@ pub(super) fn need(path: &str) -> Need {
         | ("rampmeter.v1.IdentityService", "Join" | "GetCaller") => Need::Nothing,
         ("rampmeter.v1.IdentityService", "Renew") => Need::Certificate,
         ("rampmeter.v1.AgentService", _) => Need::Agent,
-        ("rampmeter.v1.FleetService", _) | ("rampmeter.v1.OperatorService", "GetConfig") => {
-            Need::Role(Role::Viewer)
-        }
-        ("rampmeter.v1.OperatorService", method) if !changes_configuration(method) => {
-            Need::Role(Role::Operator)
-        }
+        ("rampmeter.v1.FleetService", _)
+        | ("rampmeter.v1.OperatorService", "GetConfig")
+        | ("rampmeter.v1.IdentityService", "ListRevocations") => Need::Role(Role::Viewer),
+        (
+            "rampmeter.v1.OperatorService",
+            "OverrideBackend" | "ClearOverride" | "DrainRegion" | "ClearDrain" | "ApprovePlan"
+            | "StartDrill" | "StopDrill",
+        ) => Need::Role(Role::Operator),
         _ => Need::Role(Role::Admin),
     }
 }
 
-fn changes_configuration(method: &str) -> bool {
-    matches!(method, "ApplyConfig" | "DropCandidate")
+/// Whether this is a health check, on either port.
+pub(super) fn is_health_check(path: &str) -> bool {
+    matches!(path, "/healthz" | "/readyz") || path.starts_with("/grpc.health.v1.Health/")
 }

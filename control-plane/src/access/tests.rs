@@ -1,13 +1,16 @@
 use std::time::Duration;
 
 use breaker_core::{AgentId, PopId};
-use identity::{Authority, Certificate, SigningRequest, Validity};
+use identity::{Authority, Certificate, Claims, PersonToken, Role, SigningRequest, Validity};
 use prost::Message;
 use prost_types::FileDescriptorSet;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 use tonic::Code;
 
-use super::*;
+use super::{
+    rules::{Need, need},
+    *,
+};
 use crate::store::Revocation;
 
 const DAY: Duration = Duration::from_hours(24);
@@ -284,4 +287,52 @@ fn an_authority_is_made_once_and_half_of_one_is_named() {
     std::fs::remove_file(dir.path().join("ca.pem")).expect("removed");
     let error = open("a").err().expect("there is a key alone");
     assert!(error.contains("ca.pem is missing"), "{error}");
+}
+
+#[test]
+fn a_sidecar_and_a_proxy_that_says_so_are_not_this_machine() {
+    let (fleet, now) = (fleet(PlainText::ThisMachine, true), SystemTime::now());
+    let forwarded = HeaderMap::from_iter([(header::VIA, "1.1 proxy".parse().unwrap())]);
+    for (peer, headers) in [
+        (plain([127, 0, 0, 6]), HeaderMap::new()),
+        (plain(HERE), forwarded),
+    ] {
+        for path in [CONNECT, STATUS, APPLY] {
+            assert!(fleet.access.authorise(path, &headers, &peer, now).is_err());
+        }
+        assert!(
+            fleet
+                .access
+                .authorise_page("/metrics", &headers, &peer, now)
+                .is_err()
+        );
+    }
+}
+
+#[test]
+fn with_require_tls_no_call_is_open_to_plain_text_even_with_a_token() {
+    let mut fleet = fleet(PlainText::ThisMachine, false);
+    fleet.access.requires_tls = true;
+    let token = fleet.token(Role::Admin);
+    for service in rampmeter_api::json::pool().services() {
+        for method in service.methods() {
+            let path = format!("/{}/{}", service.full_name(), method.name());
+            for token in [None, Some(&*token)] {
+                assert!(fleet.ask(&path, &plain(HERE), token).is_err(), "{path}");
+            }
+        }
+    }
+    assert!(
+        fleet
+            .ask("/grpc.health.v1.Health/Check", &plain(THERE), None)
+            .is_ok()
+    );
+    fleet.access.has_public_metrics = true;
+    let page = |path| {
+        fleet
+            .access
+            .authorise_page(path, &HeaderMap::new(), &plain(HERE), SystemTime::now())
+            .is_ok()
+    };
+    assert_eq!(["/readyz", "/metrics", "/"].map(page), [true, true, false]);
 }

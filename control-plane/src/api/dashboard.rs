@@ -20,7 +20,7 @@ use tower::Layer;
 use self::{feed::Feed, files::Files};
 pub use self::{feed::READERS, links::Link};
 use crate::{
-    access::{Guard, Guarded, Peer},
+    access::{Guard, Guarded, Peer, aliases, bearer},
     api::{http::Lease, services},
     plane::Plane,
 };
@@ -67,7 +67,10 @@ impl Dashboard {
         lease: &Arc<Lease>,
     ) -> Response<Body> {
         let path = request.uri().path();
-        let mut answer = if path.starts_with("/rampmeter.") {
+        let mut answer = if let Err(why) = self.plane.access.check_tls(path, peer) {
+            self.plane.access.refusals.note(peer, path, "", &why);
+            calls::refused(&Status::unauthenticated(why))
+        } else if path.starts_with("/rampmeter.") {
             calls::answer(self.services.clone(), &self.plane.access, request, peer).await
         } else if request.method() != Method::GET && request.method() != Method::HEAD {
             let status = Status::unimplemented("only GET and HEAD are allowed here");
@@ -93,7 +96,7 @@ impl Dashboard {
         lease: &Arc<Lease>,
     ) -> Result<Response<Body>, Status> {
         let access = &self.plane.access;
-        origin::check(headers, &access.addresses)?;
+        origin::check(headers, access, peer)?;
         if !accepts(headers, "text/event-stream") {
             let message = "this is a stream: ask with \"Accept: text/event-stream\"";
             return Err(Status::invalid_argument(message));
@@ -102,12 +105,20 @@ impl Dashboard {
         let who = who.inspect_err(|status| {
             access.refusals.note(peer, FEED, "", status.message());
         })?;
-        let body = self.feed.open(who, lease.clone()).await?;
+        let aliases = who.known().map(|known| aliases(known, bearer(headers)));
+        let body = self
+            .feed
+            .open(aliases.unwrap_or_default(), lease.clone())
+            .await?;
         let mut answer = Response::new(body);
         let kind = HeaderValue::from_static("text/event-stream");
         answer.headers_mut().insert(header::CONTENT_TYPE, kind);
         let never = HeaderValue::from_static("no-store");
         answer.headers_mut().insert(header::CACHE_CONTROL, never);
+        // nginx would hold the messages back.
+        answer
+            .headers_mut()
+            .insert("x-accel-buffering", HeaderValue::from_static("no"));
         Ok(answer)
     }
 }

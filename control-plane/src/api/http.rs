@@ -76,14 +76,19 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
             };
             let peer = Peer {
                 address: Some(address),
-                proof: match stream.is_tls() {
-                    true => Proof::Nothing,
-                    false => Proof::Plain,
+                proof: match &plane.access.pki {
+                    Some(pki) if stream.is_tls() => Proof::of(
+                        stream.client_certificates(),
+                        &pki.current().roots,
+                        SystemTime::now(),
+                    ),
+                    _ => Proof::Plain,
                 },
             };
             let lease = Arc::new(Lease::new(CONNECTION_LIMIT));
             let (plane, dashboard, peer, of) = (&*plane, &*dashboard, &peer, &lease);
-            let service = service_fn(move |request| async move {
+            let service = service_fn(move |request: Request<Incoming>| async move {
+                plane.access.learn_key(request.headers()).await;
                 Ok::<_, Infallible>(match dashboard.takes(&request) {
                     true => dashboard.answer(request, peer, of).await,
                     false => answer(plane, peer, &request).map(Body::new),
@@ -217,16 +222,7 @@ pub fn metrics(plane: &Plane) -> String {
     steering::write(plane, &mut page);
     crate::quota::write(plane, &mut page);
     plane.metrics.write(&mut page);
-    if let Some(pki) = &plane.access.pki {
-        let [issued, expires] = pki.current().certificate.unix_seconds();
-        let text = "When this replica's certificate became valid, in Unix time.";
-        page.gauge("certificate_issued_seconds", text, issued);
-        let text = "When this replica's certificate expires, in Unix time.";
-        page.gauge("certificate_expires_seconds", text, expires);
-    }
-    let text = "Calls refused for want of a certificate, a token or a role.";
-    page.counter("calls_refused_total", text, &plane.access.refusals.total);
-    page.finish() + &program::usage::metrics()
+    page.finish() + &plane.access.metrics() + &program::usage::metrics()
 }
 
 fn states(plane: &Plane, page: &mut Page) {

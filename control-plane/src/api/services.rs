@@ -11,6 +11,7 @@ use std::sync::Arc;
 use rampmeter_api::v1::{
     fleet_service_server::FleetServiceServer, identity_service_server::IdentityServiceServer,
     operator_service_server::OperatorServiceServer,
+    revocation_service_server::RevocationServiceServer,
 };
 use tonic::service::Routes;
 
@@ -26,5 +27,6 @@ pub fn all(plane: &Arc<Plane>) -> Routes {
     let operator = OperatorServiceServer::new(Operator::new(plane.clone()));
     Routes::new(operator.max_decoding_message_size(OPERATOR_MESSAGE))
         .add_service(IdentityServiceServer::new(Identities::new(plane.clone())))
+        .add_service(RevocationServiceServer::new(Identities::new(plane.clone())))
         .add_service(FleetServiceServer::new(Reader::new(plane.clone())))
 }

@@ -4,7 +4,7 @@
 use std::{ops::Deref, sync::Arc};
 
 use breaker_core::{BackendName, Tuning};
-use fleet_config::{FleetFile, FleetOptions, diff_with_options};
+use fleet_config::{FleetFile, FleetOptions, diff_with_options, features};
 
 use super::{Candidate, Fleet};
 use crate::store::{self, ConfigRecord};
@@ -16,6 +16,8 @@ pub(crate) struct InForce {
     pub(crate) options: FleetOptions,
     /// The defaults where there is no candidate.
     pub(crate) candidate_options: FleetOptions,
+    /// By feature level, the file for agents that lack what a service requires.
+    for_older_agents: Arc<[Option<String>]>,
 }
 
 impl Deref for InForce {
@@ -47,10 +49,20 @@ impl InForce {
             .map(|(record, file)| (Candidate::of(record, file.config), file.options))
             .unzip();
         Self {
+            for_older_agents: (0..=features::LEVEL)
+                .map(|level| features::file_for(level, &fleet.yaml))
+                .collect(),
             fleet: Arc::new(Fleet { candidate, ..fleet }),
             options,
             candidate_options: candidate_options.unwrap_or_default(),
         }
+    }
+
+    /// The file for an agent of this version; `None`: the one in force.
+    pub(crate) fn file_for(&self, version: &str) -> Option<&str> {
+        self.for_older_agents
+            .get(features::level_of(version))?
+            .as_deref()
     }
 
     /// What tunes a backend's breaker.

@@ -5,7 +5,6 @@ use std::fmt;
 
 use breaker_core::ids::ServiceName;
 use fleet_config::{FleetConfig, FleetFile, Route, Service};
-use serde_json::Value;
 
 use super::Fleet;
 use crate::plane::Plane;
@@ -52,14 +51,8 @@ impl InUse {
         live: &Fleet,
     ) -> Option<(FleetFile, String)> {
         let (FleetFile { config, .. }, text) = next;
-        let read = |text: &str| serde_saphyr::from_str::<Value>(text).ok();
-        let (mut file, before) = (read(text)?, read(&live.yaml)?);
-        let services = file.get_mut("services")?.as_object_mut()?;
-        for (name, _) in &self.0 {
-            let kept = before.get("services")?.get(name.as_str())?;
-            services.insert(name.as_str().to_owned(), kept.clone());
-        }
-        let text = serde_saphyr::to_string(&file).ok()?;
+        let names = Vec::from_iter(self.0.iter().map(|(name, _)| name.as_str()));
+        let text = fleet_config::with_services_of(text, &live.yaml, &names)?;
         let kept = FleetFile::parse(&text, "the file with the services kept").ok()?;
         let same = |(name, service): (_, &Service)| kept.config.services.get(name) == Some(service);
         let rest_is_same = kept.config.pops == config.pops && config.services.iter().all(same);

@@ -184,6 +184,16 @@ pub fn unhealthy(
     merge(findings.filter(|finding| configured.contains(finding.endpoint)))
 }
 
+/// Endpoints of which a prober finds only some addresses unhealthy, each with its error.
+pub(crate) fn partly_failing(figures: &ReplicaView) -> BTreeMap<&str, &str> {
+    let views = figures.endpoints.iter();
+    let views = views.filter(|view| {
+        view.error
+            .starts_with(breaker_core::probing::SOME_ADDRESSES_FAIL)
+    });
+    views.map(|view| (&*view.endpoint, &*view.error)).collect()
+}
+
 /// Every endpoint of a backend was probed lately.
 pub fn is_complete(config: &FleetConfig, name: &BackendName, figures: &ReplicaView) -> bool {
     let probed: BTreeSet<&str> = figures.endpoints.iter().map(|v| &*v.endpoint).collect();

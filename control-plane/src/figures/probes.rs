@@ -7,7 +7,9 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{AgentId, BackendName, PopId, Timestamp};
+use breaker_core::{
+    AgentId, BackendName, PopId, Timestamp, probing::SOME_ADDRESSES_FAIL, text::is_unprintable,
+};
 use fleet_config::FleetConfig;
 use rampmeter_api::v1;
 
@@ -125,13 +127,14 @@ impl Probes {
 
 impl ProbeFinding {
     fn of(probe: &v1::ProbeReport, prober: &Identity, at: Timestamp, until: Timestamp) -> Self {
-        let printable = probe.error.chars().filter(|c| !c.is_control());
+        let printable = probe.error.chars().filter(|c| !is_unprintable(*c));
         Self {
             pop: prober.pop.clone(),
             healthy: probe.healthy,
             error: printable.take(ERROR_LIMIT).collect(),
             until,
-            succeeded: probe.error.is_empty().then_some(at),
+            succeeded: (probe.error.is_empty() || probe.error.starts_with(SOME_ADDRESSES_FAIL))
+                .then_some(at),
             sent: VecDeque::from([(seconds(at), probe.probes.min(PROBES_LIMIT))]),
         }
     }
@@ -146,6 +149,8 @@ impl ProbeFinding {
     ) -> bool {
         let before = endpoint.remove(&prober.agent);
         let changed = before.as_ref().is_none_or(|before| before.healthy) != self.healthy;
+        let is_partial = |found: &Self| found.error.starts_with(SOME_ADDRESSES_FAIL);
+        let changed = changed || before.as_ref().is_some_and(is_partial) != is_partial(&self);
         if let Some(mut before) = before {
             self.succeeded = self.succeeded.max(before.succeeded);
             before.sent.append(&mut self.sent);

@@ -13,7 +13,7 @@
 //! * the version of a backend or a service never decreases, whatever happens to
 //!   the store;
 //! * among commits on the same version one wins, the others get its record;
-//! * every call ends within [`CALL_LIMIT`], and fails fast while the store is away;
+//! * every call ends within its time-out, and fails fast while the store is away;
 //! * nothing is retried inside, and what decides may be repeated: registers are
 //!   absolute, and a commit repeated after a lost answer is recognised.
 
@@ -21,6 +21,7 @@ mod access;
 pub(crate) mod codec;
 mod diversions;
 mod events;
+mod files;
 mod hints;
 mod identity;
 pub mod memory;
@@ -38,6 +39,7 @@ use breaker_core::{
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
+pub(crate) use self::files::StoreFiles;
 pub use self::{
     access::{AccessRecord, JoinTokenUse, Revocation},
     diversions::DiversionView,
@@ -52,8 +54,8 @@ pub use self::{
 /// three calm syncs.
 pub const REPLICA_TTL: Duration = Duration::from_secs(3);
 
-/// No call takes longer. Above the link's own time-out of 250 ms, below the
-/// time after which decisions made on its answer would be old.
+/// No call to a near store takes longer: decisions made on its answer would be old. A far store
+/// gets four round trips.
 pub const CALL_LIMIT: Duration = Duration::from_millis(300);
 
 /// How long a new epoch over lost history takes no new decisions, so that each

@@ -30,6 +30,7 @@ mod refusal;
 mod scripts;
 mod seen;
 mod sentinel;
+mod settings;
 mod sync;
 mod trouble;
 mod url;
@@ -44,9 +45,10 @@ use bytes::Bytes;
 use redis::ScriptInvocation;
 use tokio::sync::broadcast;
 
+pub(crate) use self::settings::{Settings, Timeouts};
 use self::{
     connection::Connection,
-    link::{Link, LinkEvents, Timeouts},
+    link::{Link, LinkEvents},
     scripts::Scripts,
     seen::SeenRecords,
 };
@@ -133,17 +135,20 @@ impl RedisStore {
         tls: &StoreTls,
         replica: ReplicaId,
     ) -> Result<Arc<Self>, OpenError> {
-        Self::open_within(Timeouts::DEFAULT, kept, url, tls, replica).await
+        let settings = Settings {
+            tls: tls.clone(),
+            ..Settings::default()
+        };
+        Self::open_as(settings, kept, url, replica).await
     }
 
-    async fn open_within(
-        timeouts: Timeouts,
+    pub(crate) async fn open_as(
+        settings: Settings,
         kept: EventsKept,
         url: &str,
-        tls: &StoreTls,
         replica: ReplicaId,
     ) -> Result<Arc<Self>, OpenError> {
-        let target = url::parse(url, tls)?;
+        let target = url::parse(url, &settings)?;
         let db = target.db;
         let scripts = Arc::new(Scripts::new());
         let (hints, _) = broadcast::channel(HINTS_KEPT);
@@ -151,7 +156,7 @@ impl RedisStore {
             suffix: format!(":hints:{db}"),
             hints: hints.clone(),
         });
-        let link = Link::open(target, timeouts, CHANNELS, scripts.clone(), listener).await?;
+        let link = Link::open(target, settings, CHANNELS, scripts.clone(), listener).await?;
         Ok(Arc::new(Self {
             replica,
             link,

@@ -1,9 +1,12 @@
 //! Shows a service's options among its other settings, under the keys that the file has.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Shown, leaf};
-use crate::{options::ServiceOptions, units::show_duration};
+use super::{Shown, leaf, list};
+use crate::{
+    options::{FleetOptions, ServiceOptions},
+    units::show_duration,
+};
 
 pub(super) fn add(options: &ServiceOptions, service: &mut Shown) {
     // Every field by name, so that a new one cannot be forgotten here.
@@ -11,7 +14,11 @@ pub(super) fn add(options: &ServiceOptions, service: &mut Shown) {
         tuning,
         fixed_connect,
         wait_for_endpoint,
+        requires,
     } = options;
+    if let Some(parts) = parts(service).filter(|_| !requires.is_empty()) {
+        parts.insert("requires".to_owned(), leaf(list(requires)));
+    }
     let durations = [
         ("breaker", "latency_target", tuning.latency_target),
         ("timeouts", "wait_for_endpoint", *wait_for_endpoint),
@@ -35,6 +42,18 @@ pub(super) fn add(options: &ServiceOptions, service: &mut Shown) {
             *shown = Shown::Fixed(std::mem::take(value));
         }
     }
+}
+
+/// The line for services that changed places, where that can decide a tie of their routes.
+pub(super) fn changed_order(old: &FleetOptions, new: &FleetOptions) -> Option<String> {
+    let [old, new] = [(old, new), (new, old)].map(|(own, other)| {
+        let other = BTreeSet::from_iter(other.route_order());
+        Vec::from_iter(own.route_order().iter().filter(|name| other.contains(name)))
+    });
+    let (was, is) = old.iter().zip(&new).find(|(was, is)| was != is)?;
+    Some(format!(
+        "~ services: {is} now comes before {was}, and wins where their routes tie"
+    ))
 }
 
 fn section<'a>(service: &'a mut Shown, name: &str) -> Option<&'a mut BTreeMap<String, Shown>> {

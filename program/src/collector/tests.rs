@@ -76,7 +76,7 @@ async fn a_collector_gets_the_page_again_and_again() {
         instance: "edge-1".to_owned(),
     };
     let every = Duration::from_millis(10);
-    tokio::spawn(collector.send_every(every, from, || PAGE.to_owned()));
+    tokio::spawn(collector.send_every(every, from, || PAGE.to_owned(), std::future::pending()));
     came.recv().await.expect("the first");
     let again = came.recv().await.expect("the second");
 
@@ -148,4 +148,23 @@ fn a_long_page_goes_in_parts_that_lack_nothing() {
         vec![("took_seconds", 1)],
     ];
     assert_eq!(sizes.collect::<Vec<_>>(), expected);
+}
+
+#[tokio::test]
+async fn a_program_that_stops_sends_its_last_metrics() {
+    let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
+    let url = format!("http://{}", listener.local_addr().expect("bound"));
+    let (sender, mut came) = mpsc::channel(2);
+    let server = Server::builder().add_service(MetricsServiceServer::new(Receiving(sender)));
+    tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+    let collector: Collector = url.parse().expect("an address");
+    let from = Sender {
+        program: "gateway-agent",
+        instance: "edge-1".to_owned(),
+    };
+    let after_the_first = async { drop(came.recv().await) };
+    collector
+        .send_until(from, || PAGE.to_owned(), after_the_first)
+        .await;
+    came.try_recv().expect("the last");
 }

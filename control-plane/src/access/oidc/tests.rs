@@ -1,10 +1,11 @@
+use std::time::{SystemTime, UNIX_EPOCH};
+
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD as BASE64};
 use ring::{
     rand::SystemRandom,
     signature::{ECDSA_P256_SHA256_FIXED_SIGNING, EcdsaKeyPair, KeyPair},
 };
 use serde_json::json;
-use test_support::soon;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpListener,
@@ -82,7 +83,7 @@ async fn a_providers_token_has_the_highest_role_that_its_claims_allow() {
     let oidc = Oidc::new(&provider.url, "rampmeter", rules.to_vec()).expect("local");
     let early = oidc.check(&provider.token(json!({})));
     assert!(early.expect_err("no keys").contains("has not answered yet"));
-    soon("the keys are read", async || oidc.read_keys().await.ok()).await;
+    oidc.keys.update(&provider.url).await;
 
     let known = oidc.check(&provider.token(json!({}))).expect("ana");
     assert_eq!(known.holder.to_string(), "/role/operator/ana@example.com");
@@ -138,4 +139,74 @@ fn a_rule_has_a_claim_a_value_and_a_role() {
         Oidc::new("http://idp.example", "a", vec![]).is_err(),
         "plain text"
     );
+}
+
+#[tokio::test]
+async fn claims_count_in_the_shapes_that_providers_have() {
+    let provider = Provider::start().await;
+    let ana = "email=ana@example.com";
+    for (rule, claims, counts) in [
+        (
+            "realm_access.roles=sre",
+            json!({"realm_access": {"roles": ["sre"]}}),
+            true,
+        ),
+        (
+            "kubernetes.io.namespace=ci",
+            json!({"kubernetes.io": {"namespace": "ci"}}),
+            true,
+        ),
+        (
+            "https://a.example/roles=sre",
+            json!({"https://a.example/roles": "sre"}),
+            true,
+        ),
+        ("is_admin=true", json!({"is_admin": true}), true),
+        ("is_admin=true", json!({"is_admin": false}), false),
+        ("scope=read", json!({"scope": "openid read"}), true),
+        ("groups=sre", json!({"groups": "not sre"}), false),
+        ("groups=sre", json!({"exp": 4e9 + 0.5}), true),
+        (ana, json!({"email_verified": true}), true),
+        (ana, json!({"email_verified": false}), false),
+        (ana, json!({"email_verified": "false"}), false),
+        (
+            "upn=ana@example.com",
+            json!({"upn": "ana@example.com", "xms_edov": false}),
+            false,
+        ),
+    ] {
+        let rules = RoleRule::parse_list(&format!("{rule}=admin")).unwrap();
+        let oidc = Oidc::new(&provider.url, "rampmeter", rules).unwrap();
+        oidc.keys.update(&provider.url).await;
+        let known = oidc.check(&provider.token(claims.clone()));
+        assert_eq!(
+            known.is_ok_and(|known| known.until > SystemTime::now()),
+            counts,
+            "{rule}: {claims}"
+        );
+    }
+}
+
+#[test]
+fn the_commas_of_an_ldap_name_do_not_end_its_rule() {
+    let list = r"g=CN=admin,OU=Groups,DC=com=viewer,ou=sre=operator,team=a\,b=admin";
+    let rules = RoleRule::parse_list(list).unwrap();
+    let values = Vec::from_iter(rules.iter().map(|rule| rule.value.as_str()));
+    assert_eq!(values, ["CN=admin,OU=Groups,DC=com", "sre", "a,b"]);
+    assert!(RoleRule::parse_list("groups=sre=oprator,groups=all=viewer").is_err());
+}
+
+proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config {
+        rng_seed: proptest::test_runner::RngSeed::Fixed(30),
+        ..Default::default()
+    })]
+
+    #[test]
+    fn any_name_in_a_token_is_printable_and_short_enough_to_be_revoked(sub in "(?s).{1,500}") {
+        let token = format!("ey.{}.x", BASE64.encode(json!({"sub": sub}).to_string()));
+        let names = claims::names(&claims::read(&token).unwrap());
+        assert!((1..=MAX_NAME).contains(&names[0].len()));
+        assert!(!names[0].contains(breaker_core::text::is_unprintable));
+    }
 }

@@ -195,7 +195,7 @@ fn known_pop(pop: &PopId, fleet: &Fleet) -> Result<PopId, Status> {
 }
 
 fn text(field: &'static str, value: &str) -> Result<String, Status> {
-    if value.len() > TEXT_LIMIT || value.chars().any(char::is_control) {
+    if value.len() > TEXT_LIMIT || value.contains(breaker_core::text::is_unprintable) {
         let allowed = format!("must have at most {TEXT_LIMIT} bytes and no control characters");
         return Err(status::invalid(field, allowed));
     }

@@ -169,8 +169,12 @@ impl Writer {
             return self.go_away(&dismissed);
         }
         let fleet = self.plane.fleet();
-        if let Some(fleet) = &fleet {
-            self.send_config(fleet);
+        let in_force = self.plane.in_force();
+        let reduced = in_force
+            .as_ref()
+            .and_then(|f| f.file_for(&self.session.who.version));
+        if let Some(fleet) = in_force.as_deref().or(fleet.as_deref()) {
+            self.send_config(fleet, reduced);
         }
         self.send_identity();
         let identified = !self.returns || !self.fleet.is_empty();
@@ -205,7 +209,8 @@ impl Writer {
         }
     }
 
-    fn send_config(&mut self, current: &Fleet) {
+    /// `reduced`: the file without the services that need a newer agent.
+    fn send_config(&mut self, current: &Fleet, reduced: Option<&str>) {
         if !current.config.pops.contains_key(&self.session.who.pop) {
             let pop = &self.session.who.pop;
             self.session
@@ -216,12 +221,12 @@ impl Writer {
         }
         self.config_sent = current.revision;
         let held = std::mem::take(&mut self.config_hash);
-        let unchanged = held != 0 && held == current.yaml_hash;
+        let unchanged = held != 0 && held == current.yaml_hash && reduced.is_none();
         let config = v1::Config {
             revision: current.revision,
             yaml: match unchanged {
                 true => String::new(),
-                false => current.yaml.clone(),
+                false => reduced.unwrap_or(&current.yaml).to_owned(),
             },
             unchanged,
         };

@@ -59,7 +59,7 @@ pub(super) async fn answer(
         let message = format!("{} is a stream: call it with gRPC", method.name());
         return refused(&Status::unimplemented(message));
     }
-    if let Err(status) = origin::check(request.headers(), &access.addresses) {
+    if let Err(status) = origin::check(request.headers(), access, peer) {
         access
             .refusals
             .note(peer, request.uri().path(), "", status.message());

@@ -17,7 +17,7 @@ use tonic::{Status, body::Body};
 
 use super::picture::Picture;
 use crate::{
-    access::{Who, until_ended},
+    access::{Known, until_ended},
     api::{
         http::Lease,
         services::{fleet::AGENTS_FIRST, status},
@@ -92,7 +92,7 @@ impl Feed {
     }
 
     /// The whole picture, then its changes, for as long as `who` may read them and does.
-    pub(super) async fn open(&self, who: Who, lease: Arc<Lease>) -> Result<Body, Status> {
+    pub(super) async fn open(&self, who: Vec<Known>, lease: Arc<Lease>) -> Result<Body, Status> {
         let place = self.room.clone().try_acquire_owned().map_err(|_| {
             let message = format!("{READERS} dashboards are open already");
             status::try_later(message, Duration::from_secs(5))
@@ -111,12 +111,9 @@ impl Feed {
         self.opened.notify_one();
         let plane = self.plane.clone();
         let end = async move {
-            match who {
-                Who::Anybody => until_set(&plane.ending).await,
-                Who::Known(known) => tokio::select! {
-                    () = until_set(&plane.ending) => {}
-                    _ = until_ended(&plane, &known) => {}
-                },
+            tokio::select! {
+                () = until_set(&plane.ending) => {}
+                _ = until_ended(&plane, &who) => {}
             }
         };
         let all = stream::once(async move { whole }).chain(changes);

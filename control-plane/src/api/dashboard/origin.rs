@@ -9,48 +9,51 @@ use std::net::IpAddr;
 use http::{HeaderMap, Uri, header, uri::Authority};
 use tonic::Status;
 
-use crate::access::bearer;
+use crate::access::{Access, Peer, Proof, bearer};
 
 /// Endings of names that nobody can register.
 const PRIVATE: [&str; 4] = [".localhost", ".local", ".internal", ".home.arpa"];
 
-const FORWARDED_FOR: header::HeaderName = header::HeaderName::from_static("x-forwarded-for");
-
-/// Refuses requests of other sites. `advertised`: where agents reach this control plane.
-pub(super) fn check(headers: &HeaderMap, advertised: &[String]) -> Result<(), Status> {
+/// Refuses requests of other sites.
+pub(super) fn check(headers: &HeaderMap, access: &Access, peer: &Peer) -> Result<(), Status> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let host = text(header::HOST).and_then(|host| host.parse::<Authority>().ok());
     let Some(host) = host else {
         return Err(Status::permission_denied("the Host header names no host"));
     };
-    if headers.contains_key(header::ORIGIN) {
-        let origin = text(header::ORIGIN).and_then(|origin| origin.parse::<Uri>().ok());
-        if origin.as_ref().and_then(Uri::authority) != Some(&host) {
-            return Err(Status::permission_denied(format!(
-                "this call comes from another site than {host}, the one it is for; a proxy \
-                 between them must pass the Host header on"
-            )));
-        }
-    }
     let site = text(header::HeaderName::from_static("sec-fetch-site"));
     if site.is_some_and(|site| site != "same-origin" && site != "none") {
         let message = "this call comes from the page of another site";
         return Err(Status::permission_denied(message));
     }
-    // A proxy on this machine is not its clients.
-    let forwarded = [header::FORWARDED, header::VIA, FORWARDED_FOR];
-    let is_forwarded = forwarded.iter().any(|name| headers.contains_key(name));
-    // Only a token that the guard checks counts.
-    let has_token = bearer(headers).is_some();
-    if is_forwarded && !has_token {
+    // Another site has no token, and the guard checks it.
+    if bearer(headers).is_some() {
+        return Ok(());
+    }
+    // The page then shows its login form.
+    let needs_token = |message: String| match access.pki {
+        Some(_) => Status::unauthenticated(message),
+        None => Status::permission_denied(message),
+    };
+    if headers.contains_key(header::ORIGIN) {
+        let origin = text(header::ORIGIN).and_then(|origin| origin.parse::<Uri>().ok());
+        if origin.as_ref().and_then(Uri::authority) != Some(&host) {
+            return Err(needs_token(format!(
+                "this call comes from another site than {host}, the one it is for; behind a \
+                 proxy, show a token or let it pass the Host header on"
+            )));
+        }
+    }
+    // A proxy is not its clients.
+    if network::is_forwarded(headers) {
         let message = "this call came through a proxy, so it needs a token";
         return Err(Status::unauthenticated(message));
     }
-    // Another site has no token.
-    if has_token || is_ours(host.host(), advertised) {
+    // Over TLS the browser has checked the name.
+    if !matches!(peer.proof, Proof::Plain) || is_ours(host.host(), &access.addresses) {
         return Ok(());
     }
-    Err(Status::permission_denied(format!(
+    Err(needs_token(format!(
         "anybody could point the name {} at this control plane: use its address or localhost, or \
          name it in --advertise, or show a token",
         host.host()
@@ -77,8 +80,13 @@ mod tests {
             let name = header::HeaderName::from_static(name);
             (name, value.parse().expect("ASCII"))
         });
-        let advertised = ["cp-a.example.com:7700".to_owned()];
-        check(&headers.collect(), &advertised).is_ok()
+        let mut access = Access::default();
+        access.addresses = vec!["cp-a.example.com:7700".to_owned()];
+        let peer = Peer {
+            address: None,
+            proof: Proof::Plain,
+        };
+        check(&headers.collect(), &access, &peer).is_ok()
     }
 
     #[test]

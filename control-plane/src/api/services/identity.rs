@@ -1,26 +1,27 @@
 //! `IdentityService`: certificates for agents, tokens for people, revocation.
 
 mod joining;
+mod revocations;
 
 use std::{
     sync::{Arc, Mutex},
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime},
 };
 
-use breaker_core::{AgentId, PopId};
+use breaker_core::PopId;
 use bytes::Bytes;
 use identity::{Authority, AuthorityError, Claims, Holder, JoinToken, PersonToken, Role, Roots};
 use prost::Message;
-use rampmeter_api::v1::{self, identity_service_server::IdentityService, revoke_request::What};
+use rampmeter_api::v1::{self, identity_service_server::IdentityService};
 use tonic::{Request, Response, Status};
 
 use self::joining::Joined;
 use super::{operator::fields, status};
 use crate::{
-    access::{self, Peer, Subject, Who},
+    access::{self, Known, Peer, Who, makers},
     events::{self, Caller},
     plane::Plane,
-    store::{About, Revocation},
+    store::{About, AccessRecord},
 };
 
 /// Shortest and longest life of a token.
@@ -31,12 +32,6 @@ const JOIN_WITHIN: Duration = Duration::from_hours(1);
 
 /// Of a person's token, if nothing is said.
 const PERSON_FOR: Duration = Duration::from_hours(90 * 24);
-
-/// Revocations are kept until what was issued before them has expired, and can no more be renewed.
-const REVOKED_FOR: Duration = Duration::from_hours(500 * 24);
-
-/// Longest name of a person, in bytes.
-const MAX_PERSON: usize = 400;
 
 /// Most agents that a join token can be limited to: their names are kept.
 const MAX_USES: u32 = 1000;
@@ -77,32 +72,14 @@ impl Identities {
         }
     }
 
-    /// Whether something can be revoked; a warning if it is not known.
-    fn check_subject(&self, subject: Subject<'_>) -> Result<String, Status> {
-        match subject {
-            Subject::Agent(name) => {
-                let agent = AgentId::new(name);
-                let agent = agent.map_err(|error| status::invalid("agent", error.to_string()))?;
-                let agents = self.plane.peers.agents();
-                Ok(match agents.iter().any(|(_, a)| a.agent == agent) {
-                    true => String::new(),
-                    false => format!("no agent {agent} is connected: is the name right?"),
-                })
-            }
-            // An identity provider's names may be anything.
-            Subject::Person(name) => match name.len() {
-                1..=MAX_PERSON if !name.chars().any(char::is_control) => Ok(String::new()),
-                _ => Err(status::invalid("person", "must have 1 to 400 bytes")),
-            },
-            Subject::Token(id) if id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit()) => {
-                Ok(String::new())
-            }
-            Subject::Token(_) => {
-                let message = "must be a token's id, 12 hexadecimal digits, as rampctl events shows \
-                               it; not the token itself";
-                Err(status::invalid("token_id", message))
-            }
+    /// Notes who makes a token. That works without the store, too: people need tokens in an outage.
+    async fn note_maker(&self, maker: &[Known], id: &str, until: SystemTime) -> Result<(), Status> {
+        if maker.is_empty() {
+            return Ok(());
         }
+        let note = |record: &mut AccessRecord| makers::note(record, maker, id, until);
+        let stored = access::change(&self.plane, note).await;
+        stored.or_else(|_| access::change_here(&self.plane, note))
     }
 
     /// Writes an event and a line in the audit log.
@@ -133,10 +110,13 @@ fn check_person(name: &str) -> Result<(), Status> {
         .map_err(|_| status::invalid("name", message))
 }
 
-/// Tokens carry the end of the second in which they were made, so a revocation covers its whole second.
-fn end_of_second(time: SystemTime) -> SystemTime {
-    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    UNIX_EPOCH + Duration::from_secs(since.as_secs() + 1)
+/// The caller under each of its names; empty without a token or a certificate.
+fn maker<T>(request: &Request<T>) -> Vec<Known> {
+    let known = request.extensions().get::<Who>().and_then(Who::known);
+    let token = access::bearer(request.metadata().as_ref());
+    known
+        .map(|known| access::aliases(known, token))
+        .unwrap_or_default()
 }
 
 fn cannot_sign(error: AuthorityError) -> Status {
@@ -202,6 +182,8 @@ impl IdentityService for Identities {
         let who = request.extensions().get::<Who>().cloned();
         let Some(Who::Known(known)) = who else {
             let peer = request.extensions().get::<Peer>();
+            let is_forwarded = network::is_forwarded(request.metadata().as_ref());
+            let peer = peer.filter(|peer| !(is_forwarded && peer.is_local()));
             let role = peer.and_then(|peer| self.plane.access.role_without_token(peer));
             return Ok(Response::new(v1::GetCallerResponse {
                 role: role.map_or_else(String::new, |role| role.to_string()),
@@ -224,6 +206,7 @@ impl IdentityService for Identities {
         &self,
         request: Request<v1::CreateJoinTokenRequest>,
     ) -> Result<Response<v1::CreateJoinTokenResponse>, Status> {
+        let maker = maker(&request);
         let from = fields::origin(&request);
         let request = request.into_inner();
         let caller = fields::caller_with_any_reason(&request.actor, &request.reason, from)?;
@@ -245,6 +228,7 @@ impl IdentityService for Identities {
         let sign = |authority: &Authority, _: &Roots| token.sign(authority).map_err(cannot_sign);
         let signed = self.with_authority(sign)?;
         let JoinToken { id, pop, .. } = &signed.token;
+        self.note_maker(&maker, id, until).await?;
         let summary = format!("join token {id} was made for POP {pop}");
         self.report(summary, Some(&caller)).await;
         Ok(Response::new(v1::CreateJoinTokenResponse {
@@ -259,6 +243,7 @@ impl IdentityService for Identities {
         &self,
         request: Request<v1::CreateTokenRequest>,
     ) -> Result<Response<v1::CreateTokenResponse>, Status> {
+        let maker = maker(&request);
         let from = fields::origin(&request);
         let request = request.into_inner();
         let caller = fields::caller_with_any_reason(&request.actor, &request.reason, from)?;
@@ -273,6 +258,7 @@ impl IdentityService for Identities {
         let sign = |authority: &Authority, _: &Roots| token.sign(authority).map_err(cannot_sign);
         let signed = self.with_authority(sign)?;
         let PersonToken { id, name, .. } = &signed.token;
+        self.note_maker(&maker, id, until).await?;
         let summary = format!("token {id} was made for {role} {name}");
         self.report(summary, Some(&caller)).await;
         Ok(Response::new(v1::CreateTokenResponse {
@@ -286,51 +272,7 @@ impl IdentityService for Identities {
         &self,
         request: Request<v1::RevokeRequest>,
     ) -> Result<Response<v1::RevokeResponse>, Status> {
-        let from = fields::origin(&request);
-        let request = request.into_inner();
-        let caller = fields::caller(&request.actor, &request.reason, from)?;
-        let Some(pki) = &self.plane.access.pki else {
-            let message = "nothing was ever issued: this control plane runs without --pki";
-            return Err(status::precondition("NO_AUTHORITY", message));
-        };
-        let subject = match &request.what {
-            Some(What::Agent(agent)) => Subject::Agent(agent),
-            Some(What::Person(name)) => Subject::Person(name),
-            Some(What::TokenId(id)) => Subject::Token(id),
-            None => {
-                let message = "must be an agent, a person or a token's id";
-                return Err(status::invalid("what", message));
-            }
-        };
-        let warning = self.check_subject(subject)?;
-        let subject = subject.to_string();
-        let at = end_of_second(SystemTime::now());
-        access::change(&self.plane, |record| {
-            let revocation = Revocation {
-                at,
-                until: at + REVOKED_FOR,
-                actor: caller.actor.clone(),
-                reason: caller.reason.clone(),
-            };
-            record.revocations.insert(subject.clone(), revocation);
-            Ok(())
-        })
-        .await?;
-        let summary = format!("{subject} was revoked");
-        self.report(summary, Some(&caller)).await;
-        let record = self.plane.access.record.borrow().clone();
-        let is_lost = self.plane.store_name == "memory" && pki.keep(&record).is_err();
-        // A token that the caller makes next must not be revoked, too.
-        let rest = at.duration_since(SystemTime::now()).unwrap_or_default();
-        tokio::time::sleep(rest.min(Duration::from_secs(1))).await;
-        Ok(Response::new(v1::RevokeResponse {
-            warning: match is_lost {
-                true => "this is forgotten when the control plane restarts: its store is memory, \
-                         and --pki cannot be written"
-                    .to_owned(),
-                false => warning,
-            },
-        }))
+        self.revoke_subject(request).await
     }
 
     async fn list_revocations(
@@ -345,7 +287,10 @@ impl IdentityService for Identities {
             actor: revocation.actor.clone(),
             reason: revocation.reason.clone(),
         });
-        let join_tokens = record.join_tokens.iter();
+        let join_tokens = record
+            .join_tokens
+            .iter()
+            .filter(|(id, _)| !id.starts_with(makers::PREFIX));
         let join_tokens = join_tokens.map(|(id, token)| v1::JoinTokenUse {
             id: id.clone(),
             used: u32::try_from(token.agents.len()).unwrap_or(u32::MAX),

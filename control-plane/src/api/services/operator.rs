@@ -43,7 +43,7 @@ impl OperatorService for Operator {
         &self,
         request: Request<v1::GetConfigRequest>,
     ) -> Result<Response<v1::GetConfigResponse>, Status> {
-        let found = configs::get(&self.plane, request.into_inner()).await;
+        let found = configs::get(&self.plane, request).await;
         found.map(Response::new)
     }
 

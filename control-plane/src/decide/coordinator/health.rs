@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use breaker_core::{AgentId, BackendName, PopId, probing::Unhealthy};
+use breaker_core::{
+    AgentId, BackendName, PopId,
+    probing::{Unhealthy, partly_unhealthy},
+};
 use rampmeter_api::v1;
 
 use super::Coordinator;
@@ -27,7 +30,10 @@ impl Coordinator {
         figures: &ReplicaView,
     ) {
         let name = &state.name;
-        let health = probes::unhealthy(&fleet.config, name, figures);
+        let mut health = probes::unhealthy(&fleet.config, name, figures);
+        for endpoint in probes::partly_failing(figures).into_keys() {
+            health.insert(partly_unhealthy(endpoint), Unhealthy::Everywhere);
+        }
         let memory = self.memory.entry(name.clone()).or_default();
         let complete = probes::is_complete(&fleet.config, name, figures);
         if memory.health.is_none() && health.is_empty() && !complete {

@@ -1,5 +1,7 @@
 //! Checks that a server is a Redis that we can use.
 
+use std::collections::HashMap;
+
 use redis::{ErrorKind, RedisResult, ServerErrorKind, Value};
 
 use super::{
@@ -21,7 +23,13 @@ pub(super) async fn check(connection: &mut Connection, shown: &str) -> Result<()
         return Err(StoreError::Unavailable(REPLICA.to_owned()));
     }
     if matches!(connection, Connection::Cluster(_)) {
-        // Its nodes answer one by one, and a replica was found out above.
+        // Each node answers for itself. One that hangs is no reason to refuse the others.
+        let nodes: RedisResult<HashMap<String, String>> = redis::cmd("INFO")
+            .arg("memory")
+            .query_async(connection)
+            .await;
+        let nodes = nodes.unwrap_or_default();
+        warn_of_eviction(nodes.values().map(String::as_str), shown);
         return Ok(());
     }
     let info: Result<String, _> = redis::cmd("INFO").query_async(connection).await;
@@ -54,11 +62,16 @@ fn judge(info: &str, shown: &str) -> Result<(), StoreError> {
     if value("role") == Some("slave") {
         return Err(StoreError::Unavailable(REPLICA.to_owned()));
     }
-    let policy = value("maxmemory_policy").unwrap_or("noeviction");
-    if policy != "noeviction" {
+    warn_of_eviction([info], shown);
+    Ok(())
+}
+
+fn warn_of_eviction<'a>(infos: impl IntoIterator<Item = &'a str>, shown: &str) {
+    let lines = infos.into_iter().flat_map(str::lines);
+    let mut policies = lines.filter_map(|line| line.strip_prefix("maxmemory_policy:"));
+    if let Some(policy) = policies.find(|policy| *policy != "noeviction") {
         tracing::warn!(store = %shown, policy, "the store may evict decisions and what replicas saw; set maxmemory-policy noeviction");
     }
-    Ok(())
 }
 
 fn parse_version(version: &str) -> Option<(u32, u32)> {

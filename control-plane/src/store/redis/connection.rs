@@ -1,10 +1,15 @@
 //! A connection to one server, or to the nodes of a Redis Cluster.
 
+use std::time::Duration;
+
 use redis::{
     Cmd, Pipeline, RedisFuture, RedisResult, ToRedisArgs, Value,
     aio::{ConnectionLike, MultiplexedConnection},
     cluster_async::ClusterConnection,
 };
+use tokio::time::Instant;
+
+use super::Group;
 
 #[derive(Clone)]
 pub(super) enum Connection {
@@ -14,6 +19,17 @@ pub(super) enum Connection {
 }
 
 impl Connection {
+    /// Times a cheap call.
+    pub(super) async fn round_trip(&mut self) -> RedisResult<Duration> {
+        let start = Instant::now();
+        redis::cmd("HGET")
+            .arg(Group::FLEET.key("probe"))
+            .arg(1)
+            .exec_async(self)
+            .await?;
+        Ok(start.elapsed())
+    }
+
     pub(super) async fn psubscribe(&mut self, pattern: impl ToRedisArgs) -> RedisResult<()> {
         match self {
             Self::One(connection) => connection.psubscribe(pattern).await,

@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::try_join_all;
 use redis::{
     AsyncConnectionConfig, ProtocolVersion, PushInfo, PushKind, RedisError, RedisResult, TlsMode,
     Value, cluster::ClusterClient,
@@ -26,6 +27,7 @@ use tokio::{
 };
 
 use super::{
+    Settings, Timeouts,
     check::check,
     connection::Connection,
     refusal,
@@ -33,34 +35,10 @@ use super::{
     trouble::Trouble,
     url::{Address, Servers, Target, client},
 };
-use crate::store::{CALL_LIMIT, OpenError, StoreError};
+use crate::store::{OpenError, StoreError, StoreFiles, StoreTls};
 
-/// How long a store may take.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Timeouts {
-    /// To connect and greet, and for what a sentinel is asked: a healthy server takes a few round
-    /// trips.
-    connect: Duration,
-    /// For one answer: ten times what a busy server takes, below that of a whole call.
-    answer: Duration,
-    call: Duration,
-}
-
-impl Timeouts {
-    pub(super) const DEFAULT: Self = Self {
-        connect: Duration::from_millis(500),
-        answer: Duration::from_millis(250),
-        call: CALL_LIMIT,
-    };
-
-    /// For tests of what a store answers, not how soon: their host may be busy.
-    #[cfg(test)]
-    pub(super) const LONG: Self = Self {
-        connect: Duration::from_secs(10),
-        answer: Duration::from_secs(10),
-        call: Duration::from_secs(20),
-    };
-}
+/// How often the files of certificates are read.
+const FILES_EVERY: Duration = Duration::from_secs(2);
 
 /// Time-outs in a row after which the connection, not the moment, is to blame.
 const LATE_LIMIT: u32 = 2;
@@ -89,6 +67,8 @@ struct Built {
     generation: u64,
     /// Time-outs in a row.
     late: Arc<AtomicU32>,
+    /// For one call.
+    limit: Duration,
 }
 
 /// A connection was found broken.
@@ -108,7 +88,6 @@ pub(super) trait LinkEvents: Send + Sync + 'static {
 /// See the module.
 pub(super) struct Link {
     shown: String,
-    timeouts: Timeouts,
     state: watch::Receiver<State>,
     broken: mpsc::Sender<Broken>,
     task: JoinHandle<()>,
@@ -125,7 +104,7 @@ impl Link {
     /// background; one that answers wrongly is an error.
     pub(super) async fn open(
         target: Target,
-        timeouts: Timeouts,
+        settings: Settings,
         pattern: &'static str,
         scripts: Arc<Scripts>,
         listener: Arc<dyn LinkEvents>,
@@ -134,7 +113,10 @@ impl Link {
         let shown = target.shown.clone();
         let mut builder = Builder {
             target,
-            timeouts,
+            timeouts: settings.timeouts,
+            connect_within: settings.timeouts.first_connect(),
+            files: settings.files,
+            refused_files: None,
             at: None,
             shown: shown.clone(),
             pattern,
@@ -158,7 +140,6 @@ impl Link {
         let task = tokio::spawn(builder.keep_up(publish, reports));
         Ok(Self {
             shown,
-            timeouts,
             state,
             broken,
             task,
@@ -177,7 +158,7 @@ impl Link {
             State::Up(built) => built.clone(),
             State::Down(error) => return Err(error.clone()),
         };
-        let trouble = match timeout(self.timeouts.call, call(built.connection.clone())).await {
+        let trouble = match timeout(built.limit, call(built.connection.clone())).await {
             Ok(Ok(answer)) => {
                 built.late.store(0, Relaxed);
                 return Ok(answer);
@@ -227,6 +208,11 @@ impl State {
 struct Builder {
     target: Target,
     timeouts: Timeouts,
+    /// For the next connection.
+    connect_within: Duration,
+    files: Option<Arc<StoreFiles>>,
+    /// Why their new content is not in use, as last logged.
+    refused_files: Option<String>,
     /// The master that sentinels named last.
     at: Option<Address>,
     shown: String,
@@ -243,12 +229,22 @@ impl Builder {
     async fn keep_up(mut self, state: watch::Sender<State>, mut reports: mpsc::Receiver<Broken>) {
         let mut pause = PAUSES.0;
         loop {
-            let up = matches!(&*state.borrow(), State::Up(_));
-            if up {
+            let up = match &*state.borrow() {
+                State::Up(built) => Some(built.generation),
+                State::Down(_) => None,
+            };
+            if let Some(generation) = up {
                 let since = Instant::now();
                 let why = tokio::select! {
-                    why = self.wait_until_broken(&mut reports) => why,
+                    why = wait_until_broken(generation, &mut reports) => why,
                     why = self.wait_until_moved() => why,
+                    () = self.wait_until_files_change() => {
+                        if let Some(built) = self.build_with_new_files().await {
+                            state.send_replace(State::Up(built));
+                            self.listener.connected();
+                        }
+                        continue;
+                    }
                 };
                 tracing::warn!(store = %self.shown, %why, "lost the store, reconnecting");
                 let error = StoreError::Unavailable(why);
@@ -270,25 +266,60 @@ impl Builder {
         let (Servers::Watched(sentinels), Some(at)) = (&self.target.servers, &self.at) else {
             return std::future::pending().await;
         };
-        let (host, port) = sentinels.moved(at, self.timeouts.connect).await;
+        let (host, port) = sentinels.moved(at, self.connect_within).await;
         format!("{host}:{port} is the master now")
     }
 
-    async fn wait_until_broken(&self, reports: &mut mpsc::Receiver<Broken>) -> String {
-        loop {
-            match reports.recv().await {
-                Some(report) if report.generation == self.generation => return report.why,
-                Some(_) => {}
-                // Not while we hold a sender ourselves.
-                None => std::future::pending().await,
-            }
+    async fn wait_until_files_change(&self) {
+        let Some(files) = &self.files else {
+            return std::future::pending().await;
+        };
+        // Leaves time to ask the sentinels between two attempts.
+        if self.refused_files.is_some() {
+            sleep(STABLE).await;
         }
+        sleep(FILES_EVERY).await;
+        while matches!(files.changed(), Ok(None)) {
+            sleep(FILES_EVERY).await;
+        }
+    }
+
+    /// Connects with changed certificates. They replace those in use only if that works.
+    async fn build_with_new_files(&mut self) -> Option<Built> {
+        let files = self.files.clone()?;
+        let built = match files.changed().transpose()? {
+            Ok(tls) => self
+                .build_with(&tls)
+                .await
+                .inspect(|_| *files.in_use() = tls),
+            Err(why) => Err(why),
+        };
+        match &built {
+            Ok(_) => tracing::info!("new certificates for the store are in use"),
+            Err(why) if self.refused_files.as_ref() == Some(why) => {}
+            Err(why) => tracing::error!("the store's changed certificates are not in use: {why}"),
+        }
+        self.refused_files = built.as_ref().err().cloned();
+        built.ok()
+    }
+
+    async fn build_with(&mut self, tls: &StoreTls) -> Result<Built, String> {
+        let before = (self.target.clone(), self.at.clone());
+        self.target = self.target.with_tls(tls);
+        let built = self.build().await;
+        if built.is_err() {
+            (self.target, self.at) = before;
+        }
+        built.map_err(|error| error.to_string())
     }
 
     /// Tries until it is up, saying why not each time the reason changes.
     async fn rebuild(&mut self, state: &watch::Sender<State>, pause: &mut Duration) -> Built {
         let mut said = None;
         loop {
+            if let Some(built) = self.build_with_new_files().await {
+                return built;
+            }
             match self.build().await {
                 Ok(built) => return built,
                 Err(error) => {
@@ -312,30 +343,48 @@ impl Builder {
     }
 
     async fn build(&mut self) -> Result<Built, StoreError> {
+        let start = Instant::now();
+        let built = self.connect_and_greet().await;
+        self.connect_within =
+            self.timeouts
+                .next_connect(self.connect_within, start.elapsed(), built.is_err());
+        built
+    }
+
+    async fn connect_and_greet(&mut self) -> Result<Built, StoreError> {
         self.generation += 1;
         let mut connection = self.connect().await?;
         let greeted = async {
             connection.psubscribe(self.pattern).await?;
+            let mut loads = Vec::new();
             for script in self.scripts.all() {
-                script.load_async(&mut connection).await?;
+                let mut connection = connection.clone();
+                loads.push(async move { script.load_async(&mut connection).await });
             }
-            Ok(())
+            try_join_all(loads).await
         };
         greeted.await.map_err(explain)?;
         check(&mut connection, &self.shown).await?;
+        // A failure shows again at the first call.
+        let limit = self
+            .timeouts
+            .call(connection.round_trip().await.unwrap_or_default());
+        if let Connection::One(connection) = &mut connection {
+            connection.set_response_timeout(limit);
+        }
         Ok(Built {
             connection,
             generation: self.generation,
             late: Arc::default(),
+            limit,
         })
     }
 
     /// Connects to the server, which sentinels name anew each time, or to a Cluster's nodes.
     async fn connect(&mut self) -> Result<Connection, StoreError> {
         let Target { info, tls, .. } = &self.target;
-        let Timeouts {
-            connect, answer, ..
-        } = self.timeouts;
+        let connect = self.connect_within;
+        let answer = connect.max(self.timeouts.call.unwrap_or_default());
         let info = match &self.target.servers {
             Servers::One => info.clone(),
             Servers::Watched(sentinels) => {
@@ -410,6 +459,17 @@ impl Builder {
                 _ => {}
             }
             Ok(())
+        }
+    }
+}
+
+async fn wait_until_broken(generation: u64, reports: &mut mpsc::Receiver<Broken>) -> String {
+    loop {
+        match reports.recv().await {
+            Some(report) if report.generation == generation => return report.why,
+            Some(_) => {}
+            // Not while we hold a sender ourselves.
+            None => std::future::pending().await,
         }
     }
 }

@@ -7,7 +7,7 @@ use std::{collections::HashMap, future::pending, time::Duration};
 
 use futures_util::{StreamExt, future::join_all};
 use redis::{
-    AsyncConnectionConfig, Client, ConnectionInfo, RedisError, RedisResult, TlsCertificates,
+    AsyncConnectionConfig, ConnectionInfo, ErrorKind, RedisError, RedisResult, TlsCertificates,
     aio::PubSubStream,
 };
 use tokio::time::timeout;
@@ -24,9 +24,11 @@ const ASK_EVERY: Duration = Duration::from_secs(3);
 const SWITCHED: &str = "+switch-master";
 
 /// The sentinels that watch one master.
+#[derive(Clone)]
 pub(super) struct Sentinels {
-    /// Each without credentials, and with those of the URL for one that wants a password.
-    clients: Vec<[Client; 2]>,
+    /// Each with all credentials to try there, at least one.
+    logins: Vec<Vec<ConnectionInfo>>,
+    pub(super) tls: Option<TlsCertificates>,
     /// The master's name.
     name: String,
 }
@@ -39,27 +41,17 @@ struct Named {
 }
 
 impl Sentinels {
-    /// Each of `sentinels` comes without and with credentials.
     pub(super) fn new(
-        sentinels: Vec<[ConnectionInfo; 2]>,
+        logins: Vec<Vec<ConnectionInfo>>,
         name: String,
-        tls: Option<&TlsCertificates>,
-    ) -> RedisResult<Self> {
-        let open = |[plain, known]: [ConnectionInfo; 2]| {
-            RedisResult::Ok([client(plain, tls)?, client(known, tls)?])
-        };
-        Ok(Self {
-            clients: sentinels
-                .into_iter()
-                .map(open)
-                .collect::<RedisResult<_>>()?,
-            name,
-        })
+        tls: Option<TlsCertificates>,
+    ) -> Self {
+        Self { logins, tls, name }
     }
 
     /// The master's address, of the sentinels that answer `within` this time, connecting included.
     pub(super) async fn master(&self, within: Duration) -> Result<Address, StoreError> {
-        let asked = self.clients.iter().map(|clients| self.ask(clients, within));
+        let asked = self.logins.iter().map(|logins| self.ask(logins, within));
         let mut newest: Option<Named> = None;
         let mut why = None;
         for answer in join_all(asked).await {
@@ -78,18 +70,17 @@ impl Sentinels {
         })
     }
 
-    async fn ask(
-        &self,
-        [plain, known]: &[Client; 2],
-        within: Duration,
-    ) -> Result<Named, StoreError> {
+    async fn ask(&self, logins: &[ConnectionInfo], within: Duration) -> Result<Named, StoreError> {
         let asked = async {
-            match self.ask_as(plain, within).await {
-                Err(error) if error.code() == Some("NOAUTH") => self.ask_as(known, within).await,
-                answer => answer,
+            let mut answer = self.ask_as(&logins[0], within).await;
+            for login in &logins[1..] {
+                if answer.as_ref().is_err_and(is_refused_login) {
+                    answer = self.ask_as(login, within).await;
+                }
             }
+            answer
         };
-        let place = || plain.get_connection_info().addr().to_string();
+        let place = || logins[0].addr().to_string();
         match timeout(within, asked).await {
             Ok(Ok(fields)) => named(&fields).ok_or_else(|| {
                 let why = format!("sentinel {} gives no address of {:?}", place(), self.name);
@@ -110,13 +101,13 @@ impl Sentinels {
 
     async fn ask_as(
         &self,
-        client: &Client,
+        login: &ConnectionInfo,
         within: Duration,
     ) -> RedisResult<HashMap<String, String>> {
         let config = AsyncConnectionConfig::new()
             .set_connection_timeout(Some(within))
             .set_response_timeout(Some(within));
-        let mut connection = client
+        let mut connection = client(login.clone(), self.tls.as_ref())?
             .get_multiplexed_async_connection_with_config(&config)
             .await?;
         let mut command = redis::cmd("SENTINEL");
@@ -126,6 +117,14 @@ impl Sentinels {
 
     fn explain(&self, place: &str, error: &RedisError) -> StoreError {
         match Trouble::of(error) {
+            _ if is_refused_login(error) => StoreError::Wrong(format!(
+                "sentinel {place} refuses the login: set --store-sentinel-password, and \
+                 --store-sentinel-user if it has users"
+            )),
+            _ if error.code() == Some("NOPERM") => StoreError::Wrong(format!(
+                "the user of sentinel {place} may not ask for the master; on each sentinel: ACL \
+                 SETUSER … &{SWITCHED} +sentinel|master +subscribe"
+            )),
             Trouble::Wrong(why) => StoreError::Wrong(format!("sentinel {place}: {why}")),
             Trouble::Link(why) | Trouble::Command(why) => {
                 StoreError::Unavailable(format!("sentinel {place}: {why}"))
@@ -160,9 +159,11 @@ impl Sentinels {
 
     /// Messages about new masters, from the first sentinel that sends any.
     async fn listen(&self, within: Duration) -> Option<PubSubStream> {
-        for client in self.clients.iter().flatten() {
+        for login in self.logins.iter().flatten() {
             let subscribed = async {
-                let mut messages = client.get_async_pubsub().await?;
+                let mut messages = client(login.clone(), self.tls.as_ref())?
+                    .get_async_pubsub()
+                    .await?;
                 messages.subscribe(SWITCHED).await?;
                 Ok::<_, RedisError>(messages.into_on_message())
             };
@@ -172,6 +173,11 @@ impl Sentinels {
         }
         None
     }
+}
+
+fn is_refused_login(error: &RedisError) -> bool {
+    error.kind() == ErrorKind::AuthenticationFailed
+        || matches!(error.code(), Some("NOAUTH" | "WRONGPASS"))
 }
 
 fn named(fields: &HashMap<String, String>) -> Option<Named> {

@@ -9,7 +9,7 @@ mod wrong;
 
 use std::sync::Arc;
 
-use super::{RedisStore, StoreTls, link::Timeouts};
+use super::{RedisStore, Settings, Timeouts};
 use crate::store::{
     EventsKept, ReplicaId, Store,
     testing::contract::{Place, contract},
@@ -28,10 +28,12 @@ async fn join(server: &RedisServer, replica: &str) -> Arc<RedisStore> {
 
 /// Waits longer than the product does, as many tests share the host.
 async fn join_at(url: &str, replica: &str) -> Arc<RedisStore> {
-    let tls = StoreTls::default();
+    let settings = Settings {
+        timeouts: Timeouts::LONG,
+        ..Settings::default()
+    };
     let replica = ReplicaId::new(replica);
-    let opened =
-        RedisStore::open_within(Timeouts::LONG, EventsKept::default(), url, &tls, replica).await;
+    let opened = RedisStore::open_as(settings, EventsKept::default(), url, replica).await;
     opened.expect("a store")
 }
 

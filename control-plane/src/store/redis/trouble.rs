@@ -77,7 +77,10 @@ impl Trouble {
             ),
             "WRONGPASS" => Self::Wrong(format!("it refuses the user or the password ({said})")),
             "WRONGTYPE" | "MOVED" | "CROSSSLOT" => Self::Wrong(said),
-            _ if contains("unknown command") => Self::Wrong(too_old(&said)),
+            _ if contains("unknown command") => Self::Wrong(format!(
+                "it lacks a command that is needed ({said}): a managed or serverless Redis may have \
+                 turned it off; docs/operations.md lists what is needed"
+            )),
             _ if contains("db index") || contains("switch database") || contains("select") => {
                 Self::Wrong(format!("it does not have that database ({said})"))
             }

@@ -5,13 +5,14 @@ use redis::{
     RedisConnectionInfo, RedisResult, TlsCertificates,
 };
 
-use super::sentinel::Sentinels;
+use super::{Settings, sentinel::Sentinels};
 use crate::store::{OpenError, StoreTls};
 
 /// Host and port.
 pub(super) type Address = (String, u16);
 
 /// Where the Redis is.
+#[derive(Clone)]
 pub(super) struct Target {
     /// How to connect; the address is that of the first host.
     pub(super) info: ConnectionInfo,
@@ -25,6 +26,7 @@ pub(super) struct Target {
 }
 
 /// What the URL's hosts are.
+#[derive(Clone)]
 pub(super) enum Servers {
     /// The server.
     One,
@@ -44,6 +46,18 @@ const REDIS_PORT: u16 = 6_379;
 const SENTINEL_PORT: u16 = 26_379;
 
 impl Target {
+    /// The same with other certificates.
+    pub(super) fn with_tls(&self, tls: &StoreTls) -> Self {
+        let mut next = Self {
+            tls: Some(certificates(tls)),
+            ..self.clone()
+        };
+        if let Servers::Watched(sentinels) = &mut next.servers {
+            sentinels.tls.clone_from(&next.tls);
+        }
+        next
+    }
+
     /// How to connect to the server at `address`.
     pub(super) fn at(&self, (host, port): &Address) -> ConnectionInfo {
         self.info.clone().set_addr(address(
@@ -75,7 +89,8 @@ fn address(host: String, port: u16, tls: bool) -> ConnectionAddr {
 }
 
 /// Parses a store's URL.
-pub(super) fn parse(url: &str, tls: &StoreTls) -> Result<Target, OpenError> {
+pub(super) fn parse(url: &str, settings: &Settings) -> Result<Target, OpenError> {
+    let Settings { tls, sentinel, .. } = settings;
     let shown = without_password(url);
     let refuse = |reason: String| OpenError::Url {
         url: shown.clone(),
@@ -91,6 +106,11 @@ pub(super) fn parse(url: &str, tls: &StoreTls) -> Result<Target, OpenError> {
     if tls.is_given() && !secure {
         let reason = "certificates are for rediss://, and this store is not reached over TLS";
         return Err(refuse(reason.to_owned()));
+    }
+    if sentinel.is_some() && kind != "sentinel" {
+        return Err(refuse(
+            "--store-sentinel-password is for redis+sentinel://".to_owned(),
+        ));
     }
     let after_host = url.splitn(4, '/').nth(3);
     if after_host.is_some_and(|path| path.contains('@')) {
@@ -153,9 +173,22 @@ pub(super) fn parse(url: &str, tls: &StoreTls) -> Result<Target, OpenError> {
     let hosts = hosts.ok_or_else(|| refuse(format!("a host is missing; {ALLOWED}")))?;
     let servers = match kind {
         "sentinel" => {
-            let both = hosts.into_iter().map(|at| both(&info, at)).collect();
-            let sentinels = Sentinels::new(both, master, tls.as_ref());
-            Servers::Watched(sentinels.map_err(|error| refuse(error.to_string()))?)
+            let logins = logins(&info, sentinel.as_ref());
+            let each = |at: ConnectionAddr| {
+                logins
+                    .iter()
+                    .map(|login| {
+                        info.clone()
+                            .set_addr(at.clone())
+                            .set_redis_settings(login.clone())
+                    })
+                    .collect()
+            };
+            Servers::Watched(Sentinels::new(
+                hosts.into_iter().map(each).collect(),
+                master,
+                tls.clone(),
+            ))
         }
         "cluster" => {
             let nodes = hosts.into_iter().map(|at| info.clone().set_addr(at));
@@ -210,19 +243,32 @@ fn host_at(host: &str, default: u16, secure: bool) -> Option<ConnectionAddr> {
     Some(address(name.to_owned(), port, secure))
 }
 
-/// A sentinel without credentials, and with those of the URL.
-fn both(info: &ConnectionInfo, at: ConnectionAddr) -> [ConnectionInfo; 2] {
-    let mut known = RedisConnectionInfo::default();
-    if let Some(user) = info.redis_settings().username() {
-        known = known.set_username(user);
+/// The credentials to try at a sentinel: its own if they are given; else none, those of the URL, and
+/// its password alone.
+fn logins(
+    info: &ConnectionInfo,
+    own: Option<&(Option<String>, String)>,
+) -> Vec<RedisConnectionInfo> {
+    let login = |user: Option<&str>, password: &str| {
+        let login = RedisConnectionInfo::default().set_password(password);
+        match user {
+            Some(user) => login.set_username(user),
+            None => login,
+        }
+    };
+    if let Some((user, password)) = own {
+        return vec![login(user.as_deref(), password)];
     }
+    let mut logins = vec![RedisConnectionInfo::default()];
     if let Some(password) = info.redis_settings().password() {
-        known = known.set_password(password);
+        logins.extend(
+            info.redis_settings()
+                .username()
+                .map(|user| login(Some(user), password)),
+        );
+        logins.push(login(None, password));
     }
-    [RedisConnectionInfo::default(), known].map(|settings| {
-        let info = info.clone().set_addr(at.clone());
-        info.set_redis_settings(settings)
-    })
+    logins
 }
 
 fn certificates(tls: &StoreTls) -> TlsCertificates {
@@ -253,7 +299,7 @@ mod tests {
     use super::*;
 
     fn parse(url: &str) -> Result<Target, OpenError> {
-        super::parse(url, &StoreTls::default())
+        super::parse(url, &Settings::default())
     }
 
     fn refusal(url: &str) -> String {
@@ -352,10 +398,45 @@ mod tests {
             ),
             ("rediss://host", None, Some(key), "cannot be used"),
         ] {
-            let Err(refused) = super::parse(url, &StoreTls { authority, client }) else {
+            let Err(refused) = super::parse(
+                url,
+                &Settings {
+                    tls: StoreTls { authority, client },
+                    ..Settings::default()
+                },
+            ) else {
                 panic!("{url} {expected}");
             };
             assert!(refused.to_string().contains(expected), "{refused}");
+        }
+    }
+
+    proptest::proptest! {
+        #![proptest_config(proptest::test_runner::Config {
+            rng_seed: proptest::test_runner::RngSeed::Fixed(30),
+            cases: 2000,
+            ..Default::default()
+        })]
+
+        #[test]
+        fn any_encoded_password_is_read_as_it_was_meant(
+            password in "\\PC{1,20}",
+            form in 0..3_usize,
+            host in "[a-z]{1,9}|10\\.0\\.0\\.[1-9]|\\[::1\\]",
+        ) {
+            let encoded = Vec::from_iter(password.bytes().map(|b| format!("%{b:02X}"))).concat();
+            let (kind, rest) = [("", "/3"), ("+sentinel", ",b/main/3"), ("+cluster", ",b")][form];
+            let target = parse(&format!("redis{kind}://u:{encoded}@{host}:7{rest}")).unwrap();
+            assert_eq!(target.info.redis_settings().password(), Some(&*password));
+            assert_eq!(target.shown, format!("redis{kind}://***@{host}:7{rest}"));
+        }
+
+        #[test]
+        fn no_url_gets_its_password_into_a_message(
+            url in "redis(\\+sentinel|\\+cluster)?://u?:[/@,#?%:1]{0,3}hunter[/@,#?%:é]{0,3}@[h/,:1\\[\\]]{0,8}",
+        ) {
+            let said = parse(&url).map_or_else(|error| error.to_string(), |target| target.shown);
+            assert!(!said.contains("hunter"), "{said}");
         }
     }
 }

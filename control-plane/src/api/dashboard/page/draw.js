@@ -2,6 +2,10 @@
 
 const SVG = 'http://www.w3.org/2000/svg';
 
+/** Spells out the characters that break a line or change the direction of text. */
+const printable = (text) => String(text).replace(/[\p{Cc}\p{Bidi_Control}\p{Zl}\p{Zp}]/gu,
+  (c) => (c === '\n' ? '\\n' : `\\u{${c.codePointAt(0).toString(16)}}`));
+
 /** Describes an element. Children may be nested lists, texts, or nothing. */
 export const h = (tag, props, ...kids) => ({ tag, props: props ?? {}, kids: flat(kids, []) });
 
@@ -62,7 +66,7 @@ function make(parent, kid) {
 
 function update(node, kid) {
   if (!kid.tag) {
-    const text = String(kid);
+    const text = printable(kid);
     if (node.data !== text) node.data = text;
     return;
   }
@@ -87,5 +91,5 @@ function set(node, name, value, isNew) {
   else if (name === 'value' || name === 'checked' || name === 'open') {
     if (isNew || name === 'value') node[name] = value ?? '';
   } else if (value === null || value === undefined || value === false) node.removeAttribute(name);
-  else node.setAttribute(name, value === true ? '' : value);
+  else node.setAttribute(name, value === true ? '' : printable(value));
 }

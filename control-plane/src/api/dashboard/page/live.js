@@ -128,7 +128,7 @@ async function read() {
     const response = await fetch('/dashboard/feed', { headers: headers(accept), signal });
     if (!response.ok) throw await refusal(response);
     link.login = '';
-    call('IdentityService/GetCaller').then((caller) => { link.caller = caller; tell(); }, () => {});
+    call('IdentityService/GetCaller').then((caller) => { link.caller = caller; tell(); }, tell);
     const texts = response.body.pipeThrough(new TextDecoderStream()).getReader();
     let text = '';
     for (;;) {

@@ -52,12 +52,17 @@ function top(page) {
     event.preventDefault();
     document.getElementById('main').focus();
   };
+  const ask = () => {
+    link.login = 'Changes need an operator’s token.';
+    redraw();
+  };
   return h('header', { class: 'top', key: 'top' },
     h('a', { class: 'skip', href: '#main', onclick: skip }, 'To the content'),
     h('a', { class: 'brand', href: '#/' }, h('svg', { viewBox: '0 0 32 32', 'aria-hidden': 'true' },
       h('path', { d: 'M5 25h7c6 0 5-17 15-17' }), h('path', { d: 'M5 16h6M5 7h9' })), 'Rampmeter'),
     h('nav', { 'aria-label': 'Pages' }, tab('', 'Fleet'), tab('agents', 'Agents', ill, 'warn'), tab('events', 'Events'), tab('by-hand', 'By hand', hands, 'hand')),
     h('span', { class: 'right' }, links(), age(),
+      !hasToken() && !name && role === 'viewer' && h('button', { type: 'button', class: 'plain', onclick: ask }, 'Log in'),
       hasToken() && h('button', { type: 'button', class: 'plain', title: role && `role ${role}`, onclick: () => logIn('') }, `Log out ${name ?? ''}`)));
 }
 
@@ -91,7 +96,7 @@ function login() {
     h('p', { role: 'alert' }, link.login),
     isSecureContext ? [
       h('label', {}, h('span', {}, 'Token'), h('input', { name: 'token', type: 'password', required: true, autocomplete: 'off' })),
-      h('p', { class: 'faint' }, 'On a control plane’s machine: ', h('code', {}, 'rampctl token create --name YOU --role viewer'),
+      h('p', { class: 'faint' }, 'An admin makes one: ', h('code', {}, 'rampctl token create --name YOU --role viewer'),
         '. It is kept until this tab is closed.'),
       h('button', { type: 'submit', class: 'main' }, 'Log in'),
     ] : h('p', {}, 'A token must not travel in plain text: ', h('a', { href: location.href.replace('http:', 'https:') }, 'open this page over https')));

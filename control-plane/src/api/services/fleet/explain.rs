@@ -327,10 +327,11 @@ fn health(fleet: &Fleet, name: &BackendName, figures: Option<&ReplicaView>) -> P
         let error = of_endpoint.map_or("", |s| s.error.as_str());
         text.push_str(&format!(" {endpoint} takes no requests {place} ({error})."));
     }
+    for (endpoint, error) in probes::partly_failing(figures) {
+        text.push_str(&format!(" Of {endpoint}, {error}."));
+    }
     if hopeless {
-        text.push_str(
-            " All of them being so, requests go to any, as far as the breaker lets them.",
-        );
+        text.push_str(" Other regions are preferred; without one, requests go to any endpoint.");
     }
     ProbeSummary {
         text,

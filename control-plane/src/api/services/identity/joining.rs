@@ -125,6 +125,18 @@ impl Identities {
         // Before the token counts as used: a wrong request costs nothing.
         let (certificate, authorities) = self.certify(&request.signing_request, &holder)?;
         self.use_up(&token, &agent).await?;
+        // An admin made the token after the revocation.
+        let subject = Subject::Agent(agent.as_str()).to_string();
+        let until = self
+            .plane
+            .access
+            .record
+            .borrow()
+            .revoked(&subject)
+            .map(|revoked| revoked.until);
+        if until == Some(access::until_lifted()) {
+            access::change(&self.plane, |record| Ok(access::lift(record, &subject))).await?;
+        }
         self.report_join(&token, &agent);
         Ok(v1::JoinResponse {
             certificate,

@@ -1,12 +1,14 @@
 //! The fleet file: applied whole or not at all.
 
-use fleet_config::ConfigErrors;
+use fleet_config::{ConfigErrors, secrets};
+use identity::{Holder, Role};
 use rampmeter_api::{convert::timestamp, v1};
 use tonic::{Code, Request, Status};
 use tonic_types::{ErrorDetails, FieldViolation};
 
 use super::fields;
 use crate::{
+    access::{Peer, Who},
     api::services::status,
     config::{self, ApplyError, Fleet},
     events::Caller,
@@ -77,21 +79,49 @@ pub(super) async fn drop_candidate(
 
 pub(super) async fn get(
     plane: &Plane,
-    request: v1::GetConfigRequest,
+    request: Request<v1::GetConfigRequest>,
 ) -> Result<v1::GetConfigResponse, Status> {
     let fleet = plane.fleet().ok_or_else(status::no_config)?;
-    let found = match request.revision {
+    let found = match request.get_ref().revision {
         0 => ConfigRecord::from(&*fleet),
         revision if revision == fleet.revision => ConfigRecord::from(&*fleet),
         revision => earlier(plane, &fleet, revision).await?,
     };
+    let yaml = match is_admin(plane, &request) {
+        true => found.yaml,
+        false => {
+            let hidden = tokio::task::spawn_blocking(move || secrets::hide_in_file(&found.yaml));
+            hidden
+                .await
+                .map_err(|error| Status::internal(error.to_string()))?
+        }
+    };
     Ok(v1::GetConfigResponse {
         revision: found.revision,
-        yaml: found.yaml,
+        yaml,
         apply_time: Some(timestamp(found.applied)),
         source: found.source,
         changes: found.changes.into_iter().map(change).collect(),
     })
+}
+
+fn is_admin<T>(plane: &Plane, request: &Request<T>) -> bool {
+    let extensions = request.extensions();
+    match (
+        extensions.get::<Who>().and_then(Who::holder),
+        extensions.get::<Peer>(),
+    ) {
+        (Some(holder), _) => matches!(
+            holder,
+            Holder::Person {
+                role: Role::Admin,
+                ..
+            }
+        ),
+        (None, Some(peer)) => plane.access.role_without_token(peer) == Some(Role::Admin),
+        // A program calls the service itself.
+        (None, None) => true,
+    }
 }
 
 async fn earlier(plane: &Plane, fleet: &Fleet, revision: u64) -> Result<ConfigRecord, Status> {
@@ -107,7 +137,8 @@ async fn earlier(plane: &Plane, fleet: &Fleet, revision: u64) -> Result<ConfigRe
     })
 }
 
-fn change(change: ConfigChange) -> v1::ConfigChange {
+fn change(mut change: ConfigChange) -> v1::ConfigChange {
+    secrets::hide_in_summary(&mut change.summary);
     v1::ConfigChange {
         revision: change.revision,
         apply_time: Some(timestamp(change.applied)),

@@ -82,7 +82,8 @@ fn bounded(field: &str, text: &str) -> Result<String, Status> {
         let message = format!("has {} bytes: at most {TEXT_LIMIT} are allowed", text.len());
         return Err(status::invalid(field, message));
     }
-    Ok(text.to_owned())
+    // Older clients and grpcurl print it as it is.
+    Ok(breaker_core::text::escape(text).into_owned())
 }
 
 pub(super) fn expiry(value: Option<&prost_types::Duration>) -> Result<Duration, Status> {

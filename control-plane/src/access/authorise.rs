@@ -1,0 +1,275 @@
+//! Decides for one call or page who the caller is, and whether that is enough.
+
+use std::time::SystemTime;
+
+use http::HeaderMap;
+use identity::{Certificate, Claims, Holder, PersonToken, Role};
+use tonic::Status;
+
+use super::{
+    Access, Known, Oidc, Peer, PlainText, Proof, Subject, Who, aliases, bearer,
+    oidc::provider_of,
+    rules::{Need, is_health_check, need},
+    until_lifted,
+};
+
+impl Access {
+    /// Whether a call may go on, and who makes it.
+    ///
+    /// # Errors
+    /// It may not, with what would help.
+    pub fn authorise(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        peer: &Peer,
+        now: SystemTime,
+    ) -> Result<Who, Status> {
+        self.check_tls(path, peer)
+            .map_err(Status::unauthenticated)?;
+        let need = need(path);
+        let who = match bearer(headers) {
+            // A wrong token is an error even where none is needed.
+            Some(token) => self.with_token(token, peer, now),
+            None => match self.without_token(need, headers, peer, now) {
+                Err(_) if need == Need::Nothing => Ok(Who::Anybody),
+                who => who,
+            },
+        };
+        let who = who.map_err(Status::unauthenticated)?;
+        let may = self.may(need, &who, peer);
+        may.map(|()| who).map_err(Status::permission_denied)
+    }
+
+    /// What a caller may do who shows neither a token nor a certificate; `None`: nothing.
+    pub fn role_without_token(&self, peer: &Peer) -> Option<Role> {
+        let is_trusted = matches!(peer.proof, Proof::Plain) && self.expects(peer);
+        is_trusted.then_some(match self.requires_login {
+            true => Role::Viewer,
+            false => Role::Admin,
+        })
+    }
+
+    /// Whether a connection can be of somebody with a right to it: others have few places.
+    pub fn expects(&self, peer: &Peer) -> bool {
+        match &peer.proof {
+            Proof::Certificate(_) => true,
+            Proof::Plain if self.requires_tls => false,
+            Proof::Plain => self.plain_text == PlainText::Everywhere || peer.is_local(),
+            Proof::Nothing | Proof::Refused(_) => false,
+        }
+    }
+
+    /// Whether a page of the HTTP port may be read.
+    ///
+    /// # Errors
+    /// It may not, with what would help.
+    pub fn authorise_page(
+        &self,
+        path: &str,
+        headers: &HeaderMap,
+        peer: &Peer,
+        now: SystemTime,
+    ) -> Result<(), String> {
+        self.check_tls(path, peer)?;
+        let is_plain = matches!(peer.proof, Proof::Plain);
+        let is_local = is_plain && peer.is_local() && !network::is_forwarded(headers);
+        if !(self.requires_login || self.requires_tls) || self.is_public(path) || is_local {
+            return Ok(());
+        }
+        let need = Need::Role(Role::Viewer);
+        let who = match (bearer(headers), &peer.proof) {
+            (Some(token), _) => self.with_token(token, peer, now)?,
+            (None, Proof::Plain | Proof::Nothing) => {
+                let why = "a token is needed, over https://, as \"Authorization: Bearer TOKEN\": make \
+                           one with rampctl token create --role viewer";
+                return Err(why.to_owned());
+            }
+            (None, _) => self.without_token(need, headers, peer, now)?,
+        };
+        self.may(need, &who, peer)
+    }
+
+    fn is_public(&self, path: &str) -> bool {
+        is_health_check(path) || self.has_public_metrics && path == "/metrics"
+    }
+
+    /// Refuses plain text where `--require-tls` does.
+    pub(crate) fn check_tls(&self, path: &str, peer: &Peer) -> Result<(), String> {
+        if self.requires_tls && matches!(peer.proof, Proof::Plain) && !self.is_public(path) {
+            let why = "this control plane runs with --require-tls: use https:// with a token or a \
+                       certificate. On its machine: rampctl --local-pki DIR, with its --pki folder";
+            return Err(why.to_owned());
+        }
+        Ok(())
+    }
+
+    fn with_token(&self, token: &str, peer: &Peer, now: SystemTime) -> Result<Who, String> {
+        let Some(pki) = &self.pki else {
+            return Err("this control plane knows no tokens: it runs without --pki".to_owned());
+        };
+        let has_crossed_network = !peer.ip().is_some_and(|ip| ip.is_loopback());
+        if matches!(peer.proof, Proof::Plain) && has_crossed_network {
+            let why = "this token came in plain text: use https://, also from a proxy to this port. \
+                       Revoke the token if others could read it on the way";
+            return Err(why.to_owned());
+        }
+        if Oidc::is_token(token) && !self.providers.is_empty() {
+            let known = provider_of(&self.providers, token)?.check(token)?;
+            for alias in aliases(&known, Some(token)) {
+                self.check_locked_out(&alias.holder)?;
+                self.still_counts(&alias, now)?;
+            }
+            return Ok(Who::Known(known));
+        }
+        let checked = PersonToken::check(token, &pki.current().roots, now);
+        let token = checked.map_err(|error| error.to_string())?;
+        let known = Known {
+            holder: token.holder(),
+            made: token.made,
+            until: token.until,
+            token: Some(token.id),
+        };
+        self.still_counts(&known, now)?;
+        Ok(Who::Known(known))
+    }
+
+    /// Whether a proof has neither expired nor been revoked.
+    ///
+    /// # Errors
+    /// It has.
+    pub fn still_counts(&self, known: &Known, now: SystemTime) -> Result<(), String> {
+        let what = match known.token {
+            Some(_) => "token",
+            None => "certificate",
+        };
+        if known.until <= now {
+            return Err(format!("the {what} has expired"));
+        }
+        self.check_revoked(known)
+            .map_err(|why| format!("the {what} was revoked by {why}"))
+    }
+
+    fn check_revoked(&self, known: &Known) -> Result<(), String> {
+        let record = self.record.borrow();
+        let token = known.token.as_deref().map(Subject::Token);
+        for subject in [token, Subject::of(&known.holder)].into_iter().flatten() {
+            if let Some(revoked) = subject.revocation(&record, known.made) {
+                let then = match known.holder {
+                    Holder::Agent { .. } => "; a new join token lets the agent back in",
+                    _ => "",
+                };
+                return Err(format!("{}: {}{then}", revoked.actor, revoked.reason));
+            }
+        }
+        Ok(())
+    }
+
+    /// Other issuers renew by themselves, so their newer proofs do not end a revocation.
+    fn check_locked_out(&self, holder: &Holder) -> Result<(), String> {
+        let subject = Subject::of(holder)
+            .map(|subject| subject.to_string())
+            .unwrap_or_default();
+        let record = self.record.borrow();
+        match record
+            .revoked(&subject)
+            .filter(|revoked| revoked.until == until_lifted())
+        {
+            None => Ok(()),
+            Some(revoked) => Err(format!(
+                "{subject} was revoked by {}: {}; an admin undoes that with rampctl revoke lift {subject}",
+                revoked.actor, revoked.reason
+            )),
+        }
+    }
+
+    /// Whoever shows this replica's own certificate can read `--pki`, and so is its admin.
+    fn holder_of(&self, certificate: &Certificate) -> Holder {
+        let is_own = self
+            .pki
+            .as_ref()
+            .is_some_and(|pki| pki.current().certificate == *certificate);
+        match &certificate.holder {
+            Holder::Replica(name) if is_own => Holder::Person {
+                role: Role::Admin,
+                name: format!("admin@{name}"),
+            },
+            holder => holder.clone(),
+        }
+    }
+
+    fn without_token(
+        &self,
+        need: Need,
+        headers: &HeaderMap,
+        peer: &Peer,
+        now: SystemTime,
+    ) -> Result<Who, String> {
+        match &peer.proof {
+            Proof::Plain if self.plain_text == PlainText::Everywhere => Ok(Who::Anybody),
+            Proof::Plain if network::is_forwarded(headers) => Err(
+                "this call came through a proxy, so it needs a token or a certificate".to_owned(),
+            ),
+            Proof::Plain if self.expects(peer) => Ok(Who::Anybody),
+            Proof::Plain => Err(
+                "plain text is accepted only on 127.0.0.1 of the control plane's machine. People: \
+                 rampctl login --control-plane https://HOST:PORT. Agents: start with the command \
+                 that rampctl join create prints"
+                    .to_owned(),
+            ),
+            Proof::Nothing => Err(match need {
+                Need::Agent | Need::Certificate => {
+                    "an agent needs a certificate: make a join token \
+                                                    with rampctl join create"
+                }
+                _ => {
+                    "a token is needed, as \"authorization: Bearer TOKEN\": make one with \
+                      rampctl token create"
+                }
+            }
+            .to_owned()),
+            Proof::Refused(why) => Err(why.to_string()),
+            Proof::Certificate(certificate) => {
+                self.check_locked_out(&certificate.holder)?;
+                let known = Known {
+                    holder: self.holder_of(certificate),
+                    token: None,
+                    made: certificate.from,
+                    until: certificate.until,
+                };
+                let checked = match need {
+                    // It may have expired.
+                    Need::Certificate => self
+                        .check_revoked(&known)
+                        .map_err(|why| format!("the certificate was revoked by {why}")),
+                    _ => self.still_counts(&known, now),
+                };
+                checked.map(|()| Who::Known(known))
+            }
+        }
+    }
+
+    fn may(&self, need: Need, who: &Who, peer: &Peer) -> Result<(), String> {
+        match (need, who.holder()) {
+            (Need::Nothing, _)
+            | (Need::Agent, None | Some(Holder::Agent { .. }))
+            | (Need::Certificate, Some(Holder::Agent { .. })) => Ok(()),
+            (Need::Agent | Need::Certificate, _) => {
+                Err("this call is for agents, with their certificates".to_owned())
+            }
+            (Need::Role(role), None) => match self.requires_login && role > Role::Viewer {
+                true => Err(format!(
+                    "a token is needed even from {}, as the control plane runs with \
+                     --require-login: rampctl login",
+                    peer.shown()
+                )),
+                false => Ok(()),
+            },
+            (Need::Role(needed), Some(Holder::Person { role, .. })) if *role >= needed => Ok(()),
+            (Need::Role(needed), Some(holder)) => Err(format!(
+                "{} may not do this: it needs the role {needed}",
+                holder.in_words()
+            )),
+        }
+    }
+}

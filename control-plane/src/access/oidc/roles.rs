@@ -1,0 +1,98 @@
+//! The rules of `--oidc-role`: how they are written, and which claims meet them.
+
+use identity::Role;
+use serde_json::Value;
+
+/// What the parts of an LDAP name begin with.
+const LDAP_ATTRIBUTES: [&str; 8] = ["c", "cn", "dc", "l", "o", "ou", "st", "uid"];
+
+/// Claims that are words with spaces between them (RFC 8693 §4.2).
+const SCOPES: [&str; 2] = ["scope", "scp"];
+
+/// What a token must say for a role: `CLAIM=VALUE=ROLE`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RoleRule {
+    /// The claim; dots lead into nested ones.
+    pub claim: String,
+    /// What it must be, or contain.
+    pub value: String,
+    /// What that allows.
+    pub role: Role,
+}
+
+impl std::str::FromStr for RoleRule {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let split = text.split_once('=').zip(text.rsplit_once('='));
+        let parsed = split.and_then(|((claim, rest), (_, role))| {
+            let value = rest.strip_suffix(role)?.strip_suffix('=')?;
+            let role = Role::parse(role)?;
+            (!claim.is_empty() && !value.is_empty()).then(|| Self {
+                claim: claim.to_owned(),
+                value: value.to_owned(),
+                role,
+            })
+        });
+        parsed.ok_or_else(|| {
+            "use CLAIM=VALUE=ROLE with a role of viewer, operator or admin, for example \
+             groups=sre=operator"
+                .to_owned()
+        })
+    }
+}
+
+impl RoleRule {
+    /// Reads rules with commas between them. The commas of an LDAP name belong to it, as does `\,`.
+    pub(crate) fn parse_list(text: &str) -> Result<Vec<Self>, String> {
+        let mut rules: Vec<String> = Vec::new();
+        for part in text.split(',') {
+            match rules.last_mut() {
+                Some(rule) if rule.ends_with('\\') => {
+                    rule.pop();
+                    rule.extend([",", part]);
+                }
+                Some(rule) if continues_ldap_name(rule, part) => rule.extend([",", part]),
+                _ => rules.push(part.to_owned()),
+            }
+        }
+        rules.iter().map(|rule| rule.parse()).collect()
+    }
+
+    pub(super) fn is_met_by(&self, claims: &Value) -> bool {
+        let is_it = |value: &Value| match value {
+            Value::String(text) => {
+                let is_scope = SCOPES.contains(&self.claim.as_str());
+                *text == self.value || is_scope && text.split(' ').any(|word| word == self.value)
+            }
+            Value::Bool(flag) => self.value.parse() == Ok(*flag),
+            Value::Number(number) => self.value == number.to_string(),
+            _ => false,
+        };
+        match find(claims, &self.claim) {
+            Some(Value::Array(values)) => values.iter().any(is_it),
+            value => value.is_some_and(is_it),
+        }
+    }
+}
+
+/// Whether `rule` is `CLAIM=CN=sre` or the like, still without a role, and `next` is `OU=…`.
+fn continues_ldap_name(rule: &str, next: &str) -> bool {
+    let is_attribute = |part: &str| {
+        let (name, _) = part.split_once('=').unwrap_or_default();
+        LDAP_ATTRIBUTES
+            .iter()
+            .any(|known| known.eq_ignore_ascii_case(name.trim()))
+    };
+    let (_, value) = rule.split_once('=').unwrap_or_default();
+    let has_role = value.split(',').any(|part| part.matches('=').count() > 1);
+    is_attribute(value) && !has_role && is_attribute(next)
+}
+
+/// The claim at a path. Names may have dots themselves: `kubernetes.io.namespace`.
+fn find<'c>(claims: &'c Value, path: &str) -> Option<&'c Value> {
+    claims.get(path).or_else(|| {
+        let mut dots = path.match_indices('.');
+        dots.find_map(|(at, _)| find(claims.get(&path[..at])?, &path[at + 1..]))
+    })
+}

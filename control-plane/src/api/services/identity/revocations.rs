@@ -1,0 +1,148 @@
+//! Revokes agents, people and tokens, and lifts revocations.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use breaker_core::{AgentId, text::is_unprintable};
+use rampmeter_api::v1::{self, revocation_service_server::RevocationService, revoke_request::What};
+use tonic::{Request, Response, Status};
+
+use super::Identities;
+use crate::{
+    access::{self, MAX_NAME, REVOKED_FOR, Subject, makers, until_lifted},
+    api::services::{operator::fields, status},
+    store::Revocation,
+};
+
+impl Identities {
+    pub(super) async fn revoke_subject(
+        &self,
+        request: Request<v1::RevokeRequest>,
+    ) -> Result<Response<v1::RevokeResponse>, Status> {
+        let from = fields::origin(&request);
+        let request = request.into_inner();
+        let caller = fields::caller(&request.actor, &request.reason, from)?;
+        let Some(pki) = &self.plane.access.pki else {
+            let message = "nothing was ever issued: this control plane runs without --pki";
+            return Err(status::precondition("NO_AUTHORITY", message));
+        };
+        let subject = match &request.what {
+            Some(What::Agent(agent)) => Subject::Agent(agent),
+            Some(What::Person(name)) => Subject::Person(name),
+            Some(What::TokenId(id)) => Subject::Token(id),
+            None => {
+                let message = "must be an agent, a person or a token's id";
+                return Err(status::invalid("what", message));
+            }
+        };
+        let mut warnings = vec![self.check_subject(subject)?];
+        let locks_out = self.plane.access.has_other_issuers(subject);
+        let fate = match subject {
+            Subject::Person(_) => "are revoked, too",
+            _ => "stay valid",
+        };
+        let subject = subject.to_string();
+        let at = end_of_second(SystemTime::now());
+        let made = access::change(&self.plane, |record| {
+            // The later one wins when records are merged, whatever the clocks say.
+            let earlier = record
+                .revoked(&subject)
+                .map(|earlier| earlier.at + Duration::from_millis(1));
+            let revocation = Revocation {
+                at: earlier.unwrap_or(at).max(at),
+                until: if locks_out {
+                    until_lifted()
+                } else {
+                    at + REVOKED_FOR
+                },
+                actor: caller.actor.clone(),
+                reason: caller.reason.clone(),
+            };
+            record.revocations.insert(subject.clone(), revocation);
+            Ok(makers::made_by(record, &subject))
+        })
+        .await?;
+        let summary = format!("{subject} was revoked");
+        self.report(summary, Some(&caller)).await;
+        let record = self.plane.access.record.borrow().clone();
+        let is_lost = self.plane.store_name == "memory" && pki.keep(&record).is_err();
+        // A token that the caller makes next must not be revoked, too.
+        let rest = at.duration_since(SystemTime::now()).unwrap_or_default();
+        tokio::time::sleep(rest.min(Duration::from_secs(1))).await;
+        if is_lost {
+            let why = "this is forgotten when the control plane restarts: its store is memory, and \
+                       --pki cannot be written";
+            warnings.push(why.to_owned());
+        }
+        if !made.is_empty() {
+            warnings.push(format!(
+                "the tokens that {subject} made {fate}: {}",
+                made.join(", ")
+            ));
+        }
+        warnings.retain(|warning| !warning.is_empty());
+        Ok(Response::new(v1::RevokeResponse {
+            warning: warnings.join("; "),
+        }))
+    }
+
+    /// Whether something can be revoked; a warning if it is not known.
+    fn check_subject(&self, subject: Subject<'_>) -> Result<String, Status> {
+        match subject {
+            Subject::Agent(name) => {
+                let agent = AgentId::new(name);
+                let agent = agent.map_err(|error| status::invalid("agent", error.to_string()))?;
+                let agents = self.plane.peers.agents();
+                Ok(match agents.iter().any(|(_, a)| a.agent == agent) {
+                    true => String::new(),
+                    false => format!("no agent {agent} is connected: is the name right?"),
+                })
+            }
+            // An identity provider's names may be anything.
+            Subject::Person(name) => match name.len() {
+                1..=MAX_NAME if !name.contains(is_unprintable) => Ok(String::new()),
+                _ => Err(status::invalid("person", "must have 1 to 400 bytes")),
+            },
+            Subject::Token(id) if id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit()) => {
+                Ok(String::new())
+            }
+            Subject::Token(_) => {
+                let message = "must be a token's id, 12 hexadecimal digits, as rampctl events shows \
+                               it; not the token itself";
+                Err(status::invalid("token_id", message))
+            }
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl RevocationService for Identities {
+    async fn lift_revocation(
+        &self,
+        request: Request<v1::LiftRevocationRequest>,
+    ) -> Result<Response<v1::LiftRevocationResponse>, Status> {
+        let from = fields::origin(&request);
+        let request = request.into_inner();
+        let caller = fields::caller(&request.actor, &request.reason, from)?;
+        let subject = &request.subject;
+        access::change(&self.plane, |record| {
+            let why = "nobody of this name is locked out: use agent/NAME or person/NAME of rampctl \
+                       revoke list. What was revoked stays so; a new token or certificate counts";
+            access::lift(record, subject)
+                .then_some(())
+                .ok_or_else(|| Status::not_found(why))
+        })
+        .await?;
+        self.report(
+            format!("the revocation of {subject} was lifted"),
+            Some(&caller),
+        )
+        .await;
+        Ok(Response::new(v1::LiftRevocationResponse::default()))
+    }
+}
+
+/// Tokens carry the end of the second in which they were made, so a revocation covers its whole second.
+fn end_of_second(time: SystemTime) -> SystemTime {
+    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
+    UNIX_EPOCH + Duration::from_secs(since.as_secs() + 1)
+}

@@ -1,0 +1,76 @@
+//! The files of `--store-ca`, `--store-cert` and `--store-key`, read again when they change.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use identity::expiry::{Expiry, check_replacement};
+
+use super::StoreTls;
+
+/// The files, and what is in use of them.
+pub(crate) struct StoreFiles {
+    authority: Option<PathBuf>,
+    /// Our certificate and its key.
+    client: Option<(PathBuf, PathBuf)>,
+    in_use: Mutex<StoreTls>,
+}
+
+impl StoreFiles {
+    pub(crate) fn open(
+        authority: Option<PathBuf>,
+        client: Option<(PathBuf, PathBuf)>,
+    ) -> Result<Self, String> {
+        let files = Self {
+            authority,
+            client,
+            in_use: Mutex::default(),
+        };
+        *files.in_use() = files.read()?;
+        Ok(files)
+    }
+
+    pub(crate) fn in_use(&self) -> MutexGuard<'_, StoreTls> {
+        self.in_use.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Their new content; `None`: it is in use already.
+    pub(super) fn changed(&self) -> Result<Option<StoreTls>, String> {
+        let (next, in_use) = (self.read()?, self.in_use().clone());
+        if next.authority == in_use.authority && next.client == in_use.client {
+            return Ok(None);
+        }
+        check_replacement(&self.expiries_of(&in_use), &self.expiries_of(&next))?;
+        Ok(Some(next))
+    }
+
+    pub(crate) fn expiries(&self) -> Vec<Expiry> {
+        self.expiries_of(&self.in_use())
+    }
+
+    fn expiries_of(&self, tls: &StoreTls) -> Vec<Expiry> {
+        let authority = self.authority.as_ref().zip(tls.authority.as_ref());
+        let authority = authority.and_then(|(file, pem)| Expiry::of_authorities(file, pem));
+        let client = self.client.as_ref().zip(tls.client.as_ref());
+        let client = client.and_then(|((file, _), (pem, _))| Expiry::of_chain(file, pem));
+        authority.into_iter().chain(client).collect()
+    }
+
+    fn read(&self) -> Result<StoreTls, String> {
+        let read = |flag: &str, file: &Path| {
+            std::fs::read(file).map_err(|error| format!("{flag} {}: {error}", file.display()))
+        };
+        let mut tls = StoreTls::default();
+        if let Some((certificate, key)) = &self.client {
+            tls.client = Some((
+                read("--store-cert", certificate)?,
+                read("--store-key", key)?,
+            ));
+        }
+        if let Some(file) = &self.authority {
+            tls.authority = Some(read("--store-ca", file)?);
+        }
+        Ok(tls)
+    }
+}

@@ -1,0 +1,127 @@
+//! Keeps the secrets of a fleet file out of diffs, errors and viewers' answers.
+//!
+//! Secrets are the values of `health_check.headers`, and those of a route's `headers` whose names
+//! suggest one.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeSet, HashMap},
+};
+
+use crate::{model::FleetConfig, rewrite, tree::Value};
+
+/// Stands in place of a secret.
+pub(crate) const HIDDEN: &str = "<hidden>";
+
+/// The key whose values are all secrets.
+pub const PROBE_HEADERS: &str = "health_check.headers";
+
+/// Parts of the names of header fields that have secrets.
+const SECRET_NAMES: [&str; 9] = [
+    "auth",
+    "cookie",
+    "credential",
+    "key",
+    "pass",
+    "secret",
+    "session",
+    "signature",
+    "token",
+];
+
+fn is_secret_name(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    SECRET_NAMES.iter().any(|part| name.contains(part))
+}
+
+/// Whether the value of a key such as `defaults.health_check.headers.cookie` is a secret.
+pub(crate) fn is_secret_at(path: &str) -> bool {
+    let of_route = path.split_once("].headers.");
+    path.contains(PROBE_HEADERS) || of_route.is_some_and(|(_, name)| is_secret_name(name))
+}
+
+/// A URL without its user and password; `None` if the text has none.
+pub(crate) fn hide_in_url(text: &str) -> Option<String> {
+    let (scheme, rest) = text.split_once("://")?;
+    let (_, host) = rest.rsplit_once('@')?;
+    Some(format!("{scheme}://{HIDDEN}@{host}"))
+}
+
+/// A fleet file without its secrets. One that has any loses its comments and anchors, too.
+pub fn hide_in_file(text: &str) -> String {
+    let hide = || {
+        let mut file = rewrite::read(text)?;
+        let mut hidden = HashMap::new();
+        hide_below("", &mut file, &mut hidden);
+        match hidden.is_empty() {
+            true => Some(text.to_owned()),
+            false => rewrite::write(&file),
+        }
+    };
+    hide().unwrap_or_default()
+}
+
+/// Numbers the secrets, as routes may differ in nothing else.
+fn hide_below(path: &str, value: &mut Value, hidden: &mut HashMap<String, usize>) {
+    match value {
+        Value::Map(entries) => {
+            for entry in entries {
+                hide_below(
+                    &format!("{path}.{}", entry.key),
+                    &mut entry.node.value,
+                    hidden,
+                );
+            }
+        }
+        Value::List(items) => {
+            for item in items {
+                hide_below(&format!("{path}[]"), &mut item.value, hidden);
+            }
+        }
+        Value::Text(text) if is_secret_at(path) => {
+            let next = hidden.len() + 1;
+            *text = format!("{HIDDEN}{}", hidden.entry(text.clone()).or_insert(next));
+        }
+        _ => {}
+    }
+}
+
+/// Hides the secrets of two fleets in the lines of their diff.
+pub(crate) fn hide_in_diff(lines: &mut [String], fleets: [&FleetConfig; 2]) {
+    // The longest first: one secret may begin with another.
+    let mut secrets = BTreeSet::new();
+    let mut add = |name: String, value: &str| {
+        secrets.insert((
+            Reverse(value.len()),
+            format!("{name}{value}"),
+            name + HIDDEN,
+        ))
+    };
+    for service in fleets.iter().flat_map(|fleet| fleet.services.values()) {
+        for (name, value) in service.health_check.iter().flat_map(|check| &check.headers) {
+            add(format!("{name}: "), value);
+        }
+        let headers = service.routes.iter().flat_map(|route| &route.headers);
+        for (name, value) in headers.filter(|(name, _)| is_secret_name(name)) {
+            add(format!("{name}="), &format!("{value:?}"));
+        }
+    }
+    for line in lines
+        .iter_mut()
+        .filter(|line| line.contains(PROBE_HEADERS) || line.contains(".routes."))
+    {
+        for (_, shown, hidden) in &secrets {
+            if line.contains(shown) {
+                *line = line.replace(shown, hidden);
+            }
+        }
+    }
+}
+
+/// Cuts a summary of changes where e8bd73a has stored the headers of a health check.
+pub fn hide_in_summary(summary: &mut String) {
+    let key = format!("{PROBE_HEADERS}: [");
+    if let Some(at) = summary.find(&key).filter(|_| !summary.contains(HIDDEN)) {
+        summary.replace_range(at + key.len().., &format!("{HIDDEN}] …"));
+    }
+}

@@ -1,0 +1,69 @@
+//! Routes that are equally specific, and that one request can match: the first in the file wins.
+
+use std::collections::{BTreeMap, HashMap};
+
+use breaker_core::ids::ServiceName;
+
+use crate::{
+    fleet::{ServiceRead, Services},
+    model::Route,
+    read::At,
+    references::or_any,
+};
+
+/// Most comparisons of one route with earlier ones, so that a large file is read quickly.
+const MAX_COMPARED: usize = 100;
+
+/// Earlier routes of one host, path and rank, by the names of their header fields. Those with the
+/// same names differ in a value.
+type Rivals<'a> = BTreeMap<Vec<&'a str>, Vec<&'a (At<'a>, Route)>>;
+
+/// The services whose routes can tie, in the file's order. Only routes with `headers` can: two
+/// others that match alike are an error.
+pub(crate) fn order(services: &Services<'_>) -> Vec<ServiceName> {
+    let can_tie = |service: &ServiceRead<'_>| {
+        service
+            .routes
+            .iter()
+            .any(|(_, route)| !route.headers.is_empty())
+    };
+    let mut order = Vec::from_iter(services.iter().filter(|(_, service)| can_tie(service)));
+    order.sort_by_key(|(_, service)| service.place);
+    order.into_iter().map(|(name, _)| name.clone()).collect()
+}
+
+/// Warns of each route that loses a tie.
+pub(crate) fn warn(services: &Services<'_>, order: &[ServiceName]) {
+    let mut earlier: HashMap<_, Rivals<'_>> = HashMap::new();
+    for placed @ (at, route) in order.iter().flat_map(|name| &services[name].routes) {
+        let names = Vec::from_iter(route.headers.iter().map(|(name, _)| name.as_str()));
+        let mut winner = None;
+        for host in or_any(&route.hosts) {
+            let rivals = earlier
+                .entry((host, &route.path, names.len(), route.methods.is_empty()))
+                .or_default();
+            let others = rivals.iter().filter(|(theirs, _)| **theirs != names);
+            let mut others = others.flat_map(|(_, routes)| routes).take(MAX_COMPARED);
+            winner = winner.or(others.find(|(_, other)| overlap(route, other)).copied());
+            rivals.entry(names.clone()).or_default().push(placed);
+        }
+        if let Some((first, _)) = winner {
+            at.warn(format_args!(
+                "ties with {} (line {}), which gets the requests that match both, as it comes first \
+                 in the file",
+                first.path, first.line
+            ));
+        }
+    }
+}
+
+fn overlap(one: &Route, other: &Route) -> bool {
+    let shares_method = one
+        .methods
+        .iter()
+        .any(|method| other.methods.contains(method));
+    let differs = |(name, value): &(String, String)| {
+        other.headers.iter().any(|(n, v)| n == name && v != value)
+    };
+    (one.methods.is_empty() || shares_method) && !one.headers.iter().any(differs)
+}

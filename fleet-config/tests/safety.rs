@@ -1,0 +1,146 @@
+//! Ties of routes, required features, and secrets.
+
+use fleet_config::{FleetFile, diff, diff_with_options, features, secrets, with_services_of};
+
+/// Services by name, each with one route's conditions and other keys.
+fn file(services: &[(&str, &str, &str)]) -> String {
+    let mut text = "pops: {p: {region_order: [r]}}\nservices:\n".to_owned();
+    for (name, route, more) in services {
+        text += &format!("  {name}:\n    routes: [{{path_prefix: /, {route}}}]\n    {more}\n");
+        text += "    backends: {r: {endpoints: ['http://a']}}\n";
+    }
+    text
+}
+
+fn parse(text: &str) -> FleetFile {
+    FleetFile::parse(text, "f").expect("valid")
+}
+
+fn refusal(text: &str) -> String {
+    FleetFile::parse(text, "f").expect_err("wrong").to_string()
+}
+
+const Z: (&str, &str, &str) = ("z", "headers: {x-canary: 'true'}", "");
+const A: (&str, &str, &str) = ("a", "headers: {x-tenant: blue}", "");
+
+#[test]
+fn routes_that_tie_get_a_warning_and_their_order_is_a_change() {
+    let (one, other) = (parse(&file(&[Z, A])), parse(&file(&[A, Z])));
+    let warning = one.config.warnings.concat();
+    assert!(
+        warning.starts_with("services.a.routes[0]: ties with services.z.routes[0]"),
+        "{warning}"
+    );
+    let changes = diff_with_options((&one.config, &one.options), (&other.config, &other.options));
+    assert!(
+        changes.concat().contains("a now comes before z"),
+        "{changes:?}"
+    );
+    let joined = with_services_of(&file(&[Z]), &file(&[A]), &["a"]).unwrap();
+    assert_eq!(parse(&joined).options, one.options);
+}
+
+#[test]
+fn routes_that_exclude_or_outrank_each_other_do_not_tie() {
+    for route in [
+        "headers: {x-tenant: red}",
+        "headers: {b: c, d: e}",
+        "headers: {b: c}, methods: [GET]",
+        "headers: {b: c}, hosts: [b.test]",
+    ] {
+        assert_eq!(
+            parse(&file(&[A, ("b", route, "")])).config.warnings,
+            [""; 0],
+            "{route}"
+        );
+    }
+}
+
+#[test]
+fn an_agent_that_lacks_a_feature_gets_the_services_routes_and_no_region_for_them() {
+    let needy = (A.0, A.1, "requires: [route_order]");
+    let other = (
+        Z.0,
+        Z.1,
+        "breaker: {failure_rate_threshold: 0.5, min_request_volume: 20}",
+    );
+    let text = file(&[needy, other]);
+    assert_eq!(features::file_for(features::LEVEL, &text), None);
+    let (whole, old) = (
+        parse(&text).config,
+        parse(&features::file_for(0, &text).unwrap()).config,
+    );
+    assert_eq!(old.services["z"], whole.services["z"]);
+    assert!(!old.services.contains_key("a"));
+    let closed = &old.services["a-needs-newer-agent-1"];
+    assert_eq!(closed.routes, whole.services["a"].routes);
+    assert!(!closed.backends.contains_key("r"));
+    parse(&features::file_for(0, &file(&[needy])).unwrap());
+}
+
+#[test]
+fn an_unknown_feature_is_refused_from_people_and_closes_its_service_at_an_agent() {
+    let text = file(&[("a", "", "requires: [teleport]\n    protocol: http9")]);
+    assert!(refusal(&text).contains("\"teleport\" is not a feature"));
+    let closed = parse(&features::file_for(features::LEVEL, &text).unwrap());
+    assert!(!closed.config.services.contains_key("a"));
+    assert_eq!(features::level_of("0.1.0"), 0);
+    assert_eq!(
+        features::level_of(&features::version_with_level("0.1.0")),
+        features::LEVEL
+    );
+}
+
+fn with_secret(secret: &str) -> String {
+    let service = (
+        "a",
+        "headers: {x-api-key: *s, x-tenant: blue}",
+        "health_check: {headers: {x-probe: *s}}",
+    );
+    format!("x-s: &s {secret} # {secret}\n{}", file(&[service]))
+}
+
+#[test]
+fn a_diff_names_a_changed_secret_and_does_not_show_it() {
+    let [old, new] = ["hunter", "hunter2"].map(|secret| parse(&with_secret(secret)).config);
+    let changes = diff(&old, &new).join("\n");
+    assert!(
+        changes.contains("headers: [x-probe: <hidden>] → [x-probe: <hidden>]"),
+        "{changes}"
+    );
+    assert!(
+        changes.contains("blue") && !changes.contains("hunter"),
+        "{changes}"
+    );
+    let mut stored = "~ services.a.health_check.headers: [] → [x-probe: hunter]".to_owned();
+    secrets::hide_in_summary(&mut stored);
+    assert_eq!(stored, "~ services.a.health_check.headers: [<hidden>] …");
+}
+
+#[test]
+fn a_file_with_hidden_secrets_can_be_read_and_cannot_be_applied() {
+    let hidden = secrets::hide_in_file(&with_secret("hunter"));
+    assert!(
+        hidden.contains("blue") && !hidden.contains("hunter"),
+        "{hidden}"
+    );
+    FleetFile::parse_lenient(&hidden, "f").unwrap();
+    assert!(refusal(&hidden).contains("read the file as an admin"));
+    assert_eq!(secrets::hide_in_file(&file(&[A])), file(&[A]));
+}
+
+#[test]
+fn errors_have_no_secret_and_no_raw_escape() {
+    for text in [
+        with_secret("4711"),
+        with_secret("'4711 '"),
+        file(&[A]).replace("//a", "//u:4711@a"),
+    ] {
+        assert!(!refusal(&text).contains("4711"), "{}", refusal(&text));
+    }
+    let said = refusal(&file(&[("a", "", r#""\e[2J\n": 1"#)]));
+    assert!(
+        said.contains(r"services.a.\u{1b}[2J\n: unknown key"),
+        "{said}"
+    );
+}

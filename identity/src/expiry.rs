@@ -1,0 +1,172 @@
+//! When certificates in files expire: for metrics, and so that a valid one is never replaced by one
+//! that is not.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use rustls::pki_types::{CertificateDer, pem::PemObject};
+use time::OffsetDateTime;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+/// From when until when the certificates of a file are of use.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Expiry {
+    file: PathBuf,
+    /// In Unix time.
+    from: i64,
+    until: i64,
+}
+
+impl Expiry {
+    /// Of a certificate and its chain, which ends with the first of them to expire. Links that have
+    /// expired already do not count, as some chains have one for old clients. `None`: there is none.
+    pub fn of_chain(file: &Path, pem: &[u8]) -> Option<Self> {
+        let mut all = Self::each(file, pem).into_iter();
+        let own = all.next()?;
+        let ends = all.map(|link| link.until).filter(|until| *until > now());
+        Some(Self {
+            until: ends.fold(own.until, i64::min),
+            ..own
+        })
+    }
+
+    /// Of authorities: the valid one that lasts longest, as bundles keep retired ones. `None`: there
+    /// is none.
+    pub fn of_authorities(file: &Path, pem: &[u8]) -> Option<Self> {
+        let all = Self::each(file, pem).into_iter();
+        all.max_by_key(|one| (one.check().is_ok(), one.until))
+    }
+
+    fn each(file: &Path, pem: &[u8]) -> Vec<Self> {
+        let read = |der: CertificateDer<'_>| {
+            let (_, certificate) = X509Certificate::from_der(&der).ok()?;
+            let validity = certificate.validity();
+            Some(Self {
+                file: file.to_owned(),
+                from: validity.not_before.timestamp(),
+                until: validity.not_after.timestamp(),
+            })
+        };
+        CertificateDer::pem_slice_iter(pem)
+            .map_while(Result::ok)
+            .filter_map(read)
+            .collect()
+    }
+
+    /// The file.
+    pub fn file(&self) -> &Path {
+        &self.file
+    }
+
+    /// Checks that it is valid now.
+    ///
+    /// # Errors
+    /// It has expired, or is not valid yet.
+    pub fn check(&self) -> Result<(), String> {
+        let file = self.file.display();
+        match now() {
+            now if now < self.from => {
+                Err(format!("{file} is not valid before {}", shown(self.from)))
+            }
+            now if now > self.until => Err(format!("{file} expired at {}", shown(self.until))),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Checks that the files `next` may replace those `in_use`.
+///
+/// # Errors
+/// One of them is not valid now, and was before.
+pub fn check_replacement(in_use: &[Expiry], next: &[Expiry]) -> Result<(), String> {
+    let was_invalid = |new: &Expiry| {
+        in_use
+            .iter()
+            .any(|old| old.file == new.file && old.check().is_err())
+    };
+    next.iter()
+        .filter(|new| !was_invalid(new))
+        .try_for_each(Expiry::check)
+}
+
+/// The part of a Prometheus page about these files. `prefix` begins the metrics' names.
+pub fn metrics(prefix: &str, mut files: Vec<Expiry>) -> String {
+    // Of two versions of a file that are in use, the one that expires first.
+    files.sort_by_key(|expiry| expiry.until);
+    let mut seen = BTreeSet::new();
+    files.retain(|expiry| seen.insert(expiry.file.clone()));
+    let family = |word: &str, help: &str, value: fn(&Expiry) -> i64| {
+        let name = format!("{prefix}_certificate_file_{word}_seconds");
+        let mut text = format!(
+            "# HELP {name} When the certificate in use from a file {help}, in Unix time.\n# TYPE {name} gauge\n"
+        );
+        for expiry in &files {
+            let file = expiry.file.to_string_lossy();
+            let file = breaker_core::text::escape(&file)
+                .replace('\\', r"\\")
+                .replace('"', "\\\"");
+            text += &format!("{name}{{file=\"{file}\"}} {}\n", value(expiry));
+        }
+        text
+    };
+    family("issued", "became valid", |e| e.from) + &family("expires", "expires", |e| e.until)
+}
+
+fn now() -> i64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH);
+    since.unwrap_or_default().as_secs().cast_signed()
+}
+
+fn shown(seconds: i64) -> String {
+    let at = OffsetDateTime::from_unix_timestamp(seconds).unwrap_or(OffsetDateTime::UNIX_EPOCH);
+    format!("{} {:02}:{:02} UTC", at.date(), at.hour(), at.minute())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pem(years: &[(i32, i32)]) -> Vec<u8> {
+        let one = |(from, until): &(i32, i32)| {
+            let mut params = rcgen::CertificateParams::default();
+            params.not_before = rcgen::date_time_ymd(*from, 1, 1);
+            params.not_after = rcgen::date_time_ymd(*until, 1, 1);
+            params
+                .self_signed(&rcgen::KeyPair::generate().unwrap())
+                .unwrap()
+                .pem()
+        };
+        years.iter().map(one).collect::<String>().into_bytes()
+    }
+
+    fn chain(years: &[(i32, i32)]) -> Vec<Expiry> {
+        vec![Expiry::of_chain("a.pem".as_ref(), &pem(years)).unwrap()]
+    }
+
+    #[test]
+    fn only_a_valid_certificate_replaces_a_valid_one() {
+        let [valid, expired, early] =
+            [(2020, 2100), (2020, 2021), (2099, 2100)].map(|years| chain(&[years]));
+        assert_eq!(
+            check_replacement(&valid, &expired).unwrap_err(),
+            "a.pem expired at 2021-01-01 00:00 UTC"
+        );
+        assert!(check_replacement(&valid, &early).is_err());
+        assert_eq!(check_replacement(&expired, &valid), Ok(()));
+        assert_eq!(check_replacement(&expired, &early), Ok(()));
+    }
+
+    #[test]
+    fn a_chain_ends_with_its_first_link_and_a_bundle_with_its_last_authority() {
+        let page = metrics("x", chain(&[(2020, 2200), (2020, 2100), (2000, 2001)]));
+        assert!(
+            page.ends_with("x_certificate_file_expires_seconds{file=\"a.pem\"} 4102444800\n"),
+            "{page}"
+        );
+        let bundle = Expiry::of_authorities("ca.pem".as_ref(), &pem(&[(2000, 2001), (2020, 2100)]));
+        assert_eq!(bundle.unwrap().until, 4_102_444_800);
+    }
+}

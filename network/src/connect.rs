@@ -1,0 +1,106 @@
+//! Looks up a name, and connects to the first of its addresses that answers.
+
+use std::{io, net::SocketAddr};
+
+use dns_lookup::{AddrInfoHints, LookupErrorKind, SockType, getaddrinfo};
+use http::Uri;
+use hyper_util::rt::TokioIo;
+use tokio::{net::TcpStream, task::spawn_blocking};
+
+use crate::{ATTEMPT_DELAY, alternate_families, race};
+
+/// Why a name has no addresses.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum LookupError {
+    /// The resolver says that there are none.
+    #[error("{0}")]
+    NoSuchName(io::Error),
+    /// The resolver failed.
+    #[error("{0}")]
+    Failed(io::Error),
+}
+
+/// The addresses of a host, by the system's resolver.
+///
+/// # Errors
+/// There are none, or the resolver failed.
+pub async fn lookup(host: &str, port: u16) -> Result<Vec<SocketAddr>, LookupError> {
+    if let Ok(address) = host.parse() {
+        return Ok(vec![SocketAddr::new(address, port)]);
+    }
+    let host = host.to_owned();
+    let found = spawn_blocking(move || {
+        let hints = AddrInfoHints {
+            socktype: SockType::Stream.into(),
+            ..AddrInfoHints::default()
+        };
+        match getaddrinfo(Some(&host), Some(&port.to_string()), Some(hints)) {
+            Ok(found) => Ok(found.flatten().map(|info| info.sockaddr).collect()),
+            Err(error) => Err(match error.kind() {
+                LookupErrorKind::NoName | LookupErrorKind::NoData => {
+                    LookupError::NoSuchName(error.into())
+                }
+                _ => LookupError::Failed(error.into()),
+            }),
+        }
+    });
+    found
+        .await
+        .map_err(|error| LookupError::Failed(error.into()))?
+}
+
+/// Connects to a host.
+///
+/// # Errors
+/// It has no address, or all of them fail.
+pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
+    connect_then(host, port, |stream| std::future::ready(Ok(stream))).await
+}
+
+/// As [`connect`], but an address wins only once `handshake` has succeeded there.
+///
+/// # Errors
+/// It has no address, or all of them fail.
+pub async fn connect_then<T, F: Future<Output = io::Result<T>>>(
+    host: &str,
+    port: u16,
+    handshake: impl Fn(TcpStream) -> F,
+) -> io::Result<T> {
+    let addresses = lookup(host, port).await;
+    let addresses =
+        addresses.map_err(|(LookupError::NoSuchName(error) | LookupError::Failed(error))| error)?;
+    let refused = &std::sync::OnceLock::new();
+    let (handshake, mut attempts) = (&handshake, Vec::new());
+    for address in alternate_families(addresses, SocketAddr::is_ipv6) {
+        attempts.push(async move {
+            let stream = TcpStream::connect(address).await?;
+            stream.set_nodelay(true)?;
+            handshake(stream).await.inspect_err(|error| {
+                refused.get_or_init(|| (error.kind(), error.to_string()));
+            })
+        });
+    }
+    race(attempts, ATTEMPT_DELAY)
+        .await
+        .map_err(|last| match refused.get() {
+            // A refused certificate says more than another address at which nobody listens.
+            Some((kind, why)) => io::Error::new(*kind, why.as_str()),
+            None => last.unwrap_or_else(|| io::Error::other("the name has no address")),
+        })
+}
+
+/// Connects in plain text, for tonic's `connect_with_connector`.
+///
+/// # Errors
+/// As [`connect`].
+pub async fn connect_plain(uri: Uri) -> io::Result<TokioIo<TcpStream>> {
+    connect(host_of(&uri), uri.port_u16().unwrap_or(80))
+        .await
+        .map(TokioIo::new)
+}
+
+/// The host of a URL; an IPv6 address without its brackets.
+pub fn host_of(uri: &Uri) -> &str {
+    uri.host().unwrap_or_default().trim_matches(['[', ']'])
+}

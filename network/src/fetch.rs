@@ -1,0 +1,134 @@
+//! The HTTP client for documents of other products. It obeys `HTTPS_PROXY` and `NO_PROXY`, follows
+//! redirects, and speaks plain text only on this machine.
+
+use std::{error::Error, iter::successors, path::Path, sync::Arc, time::Duration};
+
+use reqwest::{StatusCode, Url, header::ACCEPT, redirect::Policy};
+use rustls::{
+    ClientConfig, RootCertStore,
+    crypto::ring::default_provider,
+    pki_types::{CertificateDer, pem::PemObject},
+};
+
+use crate::is_loopback_host;
+
+/// How long a document may take.
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Its largest size.
+const MAX_BYTES: usize = 1 << 20;
+
+/// Most redirects on the way to it.
+const MAX_REDIRECTS: usize = 5;
+
+/// An HTTP client.
+#[derive(Debug, Clone)]
+pub struct Client {
+    remote: reqwest::Client,
+    /// For this machine, which a proxy cannot reach.
+    local: reqwest::Client,
+}
+
+impl Client {
+    /// Trusts the system's authorities and those in a PEM file. Reads both, so it blocks.
+    ///
+    /// # Errors
+    /// The file cannot be read, or has no certificate.
+    pub fn new(authorities: Option<&Path>) -> Result<Self, String> {
+        let mut roots = RootCertStore::empty();
+        if let Some(path) = authorities {
+            let read = CertificateDer::pem_file_iter(path);
+            let read = read.map_err(|error| format!("{}: {error}", path.display()))?;
+            roots.add_parsable_certificates(read.flatten());
+            if roots.is_empty() {
+                return Err(format!("{} has no certificate in PEM", path.display()));
+            }
+        }
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        let tls = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        let builder = || {
+            reqwest::Client::builder()
+                .tls_backend_preconfigured(tls.clone())
+                .user_agent(concat!("rampmeter/", env!("CARGO_PKG_VERSION")))
+                .redirect(redirects())
+                .timeout(TIMEOUT)
+        };
+        Ok(Self {
+            remote: builder().https_only(true).build().map_err(causes)?,
+            local: builder().no_proxy().build().map_err(causes)?,
+        })
+    }
+
+    /// Reads a document. A redirect to another host does not get the bearer `token`.
+    ///
+    /// # Errors
+    /// There is no answer with status 200 in time, or it is too large.
+    pub async fn get(
+        &self,
+        url: &str,
+        accept: &str,
+        token: Option<&str>,
+    ) -> Result<Vec<u8>, String> {
+        let url = parse(url)?;
+        let client = if is_local(&url) {
+            &self.local
+        } else {
+            &self.remote
+        };
+        let mut request = client.get(url).header(ACCEPT, accept);
+        if let Some(token) = token {
+            request = request.bearer_auth(token);
+        }
+        let mut answer = request.send().await.map_err(causes)?;
+        if answer.status() != StatusCode::OK {
+            return Err(format!("it answers {}", answer.status()));
+        }
+        let mut body = Vec::new();
+        while let Some(chunk) = answer.chunk().await.map_err(causes)? {
+            body.extend_from_slice(&chunk);
+            if body.len() > MAX_BYTES {
+                return Err(format!("the answer has more than {MAX_BYTES} bytes"));
+            }
+        }
+        Ok(body)
+    }
+}
+
+/// Checks that a URL may be read.
+///
+/// # Errors
+/// It is none, or plain text to another machine.
+pub fn check(url: &str) -> Result<(), String> {
+    parse(url).map(drop)
+}
+
+fn parse(url: &str) -> Result<Url, String> {
+    let url = Url::parse(url).map_err(|error| format!("it is no URL: {error}"))?;
+    match url.scheme() {
+        "https" => Ok(url),
+        "http" if is_local(&url) => Ok(url),
+        _ => Err("allowed is https://HOST/PATH".to_owned()),
+    }
+}
+
+fn is_local(url: &Url) -> bool {
+    url.host_str().is_some_and(is_loopback_host)
+}
+
+fn redirects() -> Policy {
+    Policy::custom(|attempt| match check(attempt.url().as_str()) {
+        Err(why) => attempt.error(why),
+        Ok(()) => Policy::limited(MAX_REDIRECTS).redirect(attempt),
+    })
+}
+
+/// The library's own message is only "error sending request".
+fn causes(error: reqwest::Error) -> String {
+    let error = error.without_url();
+    let all = successors(Some(&error as &dyn Error), |error| (*error).source());
+    Vec::from_iter(all.map(ToString::to_string)).join(": ")
+}

@@ -1,0 +1,12 @@
+//! How the programs reach others, and which callers are on their own machine.
+
+mod connect;
+pub mod fetch;
+mod local;
+mod race;
+
+pub use self::{
+    connect::{LookupError, connect, connect_plain, connect_then, host_of, lookup},
+    local::{is_forwarded, is_loopback_host, is_this_machine},
+    race::{ATTEMPT_DELAY, alternate_families, race},
+};

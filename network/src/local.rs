@@ -1,0 +1,67 @@
+//! Which callers are on this machine.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use http::HeaderMap;
+
+/// Header fields that proxies add.
+const OF_PROXIES: [&str; 7] = [
+    "forwarded",
+    "via",
+    "x-forwarded-client-cert",
+    "x-forwarded-for",
+    "x-forwarded-host",
+    "x-forwarded-proto",
+    "x-real-ip",
+];
+
+/// Whether a caller's address is 127.0.0.1 or ::1. Other loopback addresses do not count: Istio's
+/// sidecar forwards other pods' connections from 127.0.0.6.
+pub fn is_this_machine(caller: IpAddr) -> bool {
+    let caller = caller.to_canonical();
+    caller == Ipv4Addr::LOCALHOST || caller == Ipv6Addr::LOCALHOST
+}
+
+/// Whether a request says that it came through a proxy. Many proxies do not say so.
+pub fn is_forwarded(headers: &HeaderMap) -> bool {
+    OF_PROXIES.iter().any(|name| headers.contains_key(*name))
+}
+
+/// Whether what is sent to this host of a URL stays on this machine.
+pub fn is_loopback_host(host: &str) -> bool {
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sidecars_address_is_not_this_machine() {
+        for (caller, expected) in [
+            ("127.0.0.1", true),
+            ("::1", true),
+            ("::ffff:127.0.0.1", true),
+            ("127.0.0.6", false),
+            ("::ffff:127.0.0.6", false),
+            ("::6", false),
+        ] {
+            assert_eq!(
+                is_this_machine(caller.parse().unwrap()),
+                expected,
+                "{caller}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_name_that_begins_like_a_loopback_address_is_none() {
+        assert!(
+            ["127.0.0.2", "[::1]", "localhost"]
+                .into_iter()
+                .all(is_loopback_host)
+        );
+        assert!(!is_loopback_host("127.example.com"));
+    }
+}
