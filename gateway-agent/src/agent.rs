@@ -408,13 +408,11 @@ impl ControlParts {
                 instance: control.lock().identity.agent.as_str().to_owned(),
             };
             let (control, credentials) = (control.clone(), self.link.credentials());
-            let page = move || port::metrics_page(&control, credentials.as_deref());
+            let host = self.host.host().clone();
+            let page = move || port::metrics_page(&control, Some(&host), credentials.as_deref());
             let mut left = leaving.clone();
             alone.spawn_local(async move {
-                tokio::select! {
-                    () = collector.send(sender, page) => {}
-                    () = stopped(&mut left) => {}
-                }
+                collector.send_until(sender, page, stopped(&mut left)).await;
             });
         }
         if let Some(dir) = self.state_dir {

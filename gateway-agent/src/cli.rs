@@ -9,7 +9,9 @@ use std::{
 };
 
 use breaker_core::{AgentId, PopId};
-use clap::{ArgGroup, CommandFactory, FromArgMatches, Parser, parser::ValueSource};
+use clap::{
+    ArgGroup, ArgMatches, Args, CommandFactory, FromArgMatches, Parser, parser::ValueSource,
+};
 use identity::{Claims, JoinToken};
 use program::collector::Collector;
 
@@ -79,8 +81,8 @@ pub struct Cli {
     )]
     pub join: Option<String>,
 
-    /// Folder with this agent's certificate: ca.pem, cert.pem and key.pem. Without it, pki in
-    /// the state directory.
+    /// Folder with this agent's certificate: ca.pem, cert.pem and key.pem, or ca.crt, tls.crt and
+    /// tls.key. Without it, pki in the state directory.
     #[arg(long, env = "RAMPMETER_AGENT_PKI", value_name = "DIR")]
     pub pki: Option<PathBuf>,
 
@@ -127,7 +129,7 @@ pub struct Cli {
     )]
     pub admin: SocketAddr,
 
-    /// Show the admin port to other machines over TLS only, and for a viewer's token; health
+    /// Show the admin port to other machines over TLS only, and for a token or a certificate; health
     /// and readiness stay open. Needs a certificate: see --join.
     #[arg(long, env = "RAMPMETER_ADMIN_LOGIN")]
     pub admin_login: bool,
@@ -164,13 +166,54 @@ pub struct Cli {
     pub log: String,
 }
 
+#[derive(Debug, Default, Args)]
+struct Newer {
+    /// As --admin-login, and for this machine, too: plain text gets only health checks. Needed
+    /// behind any proxy or sidecar.
+    #[arg(long, env = "RAMPMETER_ADMIN_REQUIRE_TLS")]
+    admin_require_tls: bool,
+
+    /// Let everybody read /metrics, in spite of --admin-require-tls and --admin-login.
+    #[arg(long, env = "RAMPMETER_PUBLIC_METRICS")]
+    public_metrics: bool,
+}
+
+/// The whole command line: [`Cli`], which is released and gains no field, and the newer flags.
+#[derive(Debug)]
+pub struct Flags {
+    /// Those of the first releases.
+    pub cli: Cli,
+    newer: Newer,
+}
+
+impl Flags {
+    /// As [`Cli::read`].
+    pub fn read() -> Self {
+        let matches = program::arguments(Newer::augment_args(Cli::command()));
+        Self {
+            cli: Cli::of(&matches),
+            newer: Newer::from_arg_matches(&matches).unwrap_or_else(|error| error.exit()),
+        }
+    }
+
+    /// As [`Cli::settings`].
+    ///
+    /// # Errors If a flag or the host file is invalid, in sentences.
+    pub fn settings(self) -> Result<Settings, String> {
+        self.cli.settings_with(&self.newer)
+    }
+}
+
 impl Cli {
     /// Reads the command line and the environment, or ends the process with what is wrong.
     /// Of --control-plane and --config, the one that is typed counts: the other may be set
     /// for another program of this host.
     pub fn read() -> Self {
-        let matches = program::arguments(Self::command());
-        let mut cli = Self::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+        Self::of(&program::arguments(Self::command()))
+    }
+
+    fn of(matches: &ArgMatches) -> Self {
+        let mut cli = Self::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
         let typed = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
         match (typed("control_plane") || typed("join"), typed("config")) {
             (true, false) => cli.config = None,
@@ -186,9 +229,13 @@ impl Cli {
     /// Turns the command line into settings.
     ///
     /// # Errors If the host file is invalid, in sentences.
-    pub fn settings(mut self) -> Result<Settings, String> {
+    pub fn settings(self) -> Result<Settings, String> {
+        self.settings_with(&Newer::default())
+    }
+
+    fn settings_with(mut self, newer: &Newer) -> Result<Settings, String> {
         let all = || thread::available_parallelism().map_or(1, usize::from);
-        self.join()?;
+        self.join(newer)?;
         if self.config.is_some() && !self.control_plane.is_empty() {
             let why = "--control-plane (RAMPMETER_CONTROL_PLANE) and --config \
                        (RAMPMETER_CONFIG) exclude each other: leave one out";
@@ -216,7 +263,7 @@ impl Cli {
 
 impl Cli {
     /// Finds the control planes and the POP of a token, and the certificate for both.
-    fn join(&mut self) -> Result<(), String> {
+    fn join(&mut self, newer: &Newer) -> Result<(), String> {
         let kept = self.state_dir.as_ref().map(|dir| dir.join("pki"));
         let dir = self.pki.clone().or(kept);
         let mut token = None;
@@ -234,6 +281,9 @@ impl Cli {
                 () if token.is_some() => {
                     Err("--join: the control plane is missing: TOKEN@HOST:PORT".to_owned())
                 }
+                () if newer.admin_require_tls => {
+                    Err("--admin-require-tls needs a certificate: see --join".to_owned())
+                }
                 () if self.admin_login => {
                     Err("--admin-login needs a certificate: join a fleet with --join".to_owned())
                 }
@@ -245,7 +295,9 @@ impl Cli {
             let why = "https:// control planes need --state-dir, where the certificate is kept";
             return Err(why.to_owned());
         };
-        let credentials = Credentials::open(&dir, token.as_deref(), self.admin_login)?;
+        let mut credentials = Credentials::open(&dir, token.as_deref(), self.admin_login)?;
+        credentials.admin.requires_tls = newer.admin_require_tls;
+        credentials.admin.has_public_metrics = newer.public_metrics;
         let credentials = Arc::new(credentials);
         match credentials.pop() {
             Some(pop) if is_unplaced => self.pop = pop,

@@ -233,7 +233,9 @@ impl Table {
         let mut services = config.iter().flat_map(|config| config.services.values());
         Self {
             router: config
-                .map(|config| Router::new(config, &snapshot.services))
+                .map(|config| {
+                    Router::new(config, &snapshot.services, snapshot.options.route_order())
+                })
                 .unwrap_or_default(),
             upstreams: upstreams.unwrap_or_default(),
             keeps_case: services.any(|service| service.preserve_header_case),

@@ -129,16 +129,19 @@ impl HeaderLimits {
 
     /// The limit that a header exceeds, if any.
     pub(crate) fn exceeded_by(self, headers: &HeaderMap) -> Option<Excess> {
-        let (mut longest, mut all) = (0, 0);
+        let (mut longest, mut all, mut cookies) = (0, 0, 0_usize);
         for (name, value) in headers {
             let length = name.as_str().len() + value.len();
             longest = length.max(longest);
             all += length;
+            cookies += usize::from(name == http::header::COOKIE);
         }
+        // HTTP/2 sends each cookie by itself; they are joined into one field.
+        let fields = headers.len() - cookies.saturating_sub(1);
         [
             Excess::of(LimitedPart::Field, longest, self.field),
             Excess::of(LimitedPart::Header, all, self.all),
-            Excess::of(LimitedPart::Fields, headers.len(), self.number),
+            Excess::of(LimitedPart::Fields, fields, self.number),
         ]
         .into_iter()
         .flatten()

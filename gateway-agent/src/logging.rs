@@ -36,6 +36,7 @@ pub fn start(filter: EnvFilter) {
     tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_ansi(program::has_colours(&io::stderr()))
+        .fmt_fields(program::log::EscapedFields::default())
         .event_format(Limited::new(format::format()))
         .with_writer(io::stderr)
         .init();

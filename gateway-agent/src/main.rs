@@ -5,7 +5,7 @@ use std::{process::ExitCode, time::Duration};
 use fleet_config::log_filter;
 use gateway_agent::{
     agent::{Agent, End, Sockets},
-    cli::{self, Cli},
+    cli::{self, Flags},
     logging,
 };
 use mimalloc::MiMalloc;
@@ -24,7 +24,7 @@ const USAGE: u8 = 2;
 const ONE_SIGNAL: Duration = Duration::from_millis(300);
 
 fn main() -> ExitCode {
-    match run(Cli::read()) {
+    match run(Flags::read()) {
         Ok(code) => code,
         Err(error) => {
             eprintln!("gateway-agent: {error:#}");
@@ -34,7 +34,8 @@ fn main() -> ExitCode {
 }
 
 #[tokio::main(flavor = "current_thread")]
-async fn run(cli: Cli) -> anyhow::Result<ExitCode> {
+async fn run(flags: Flags) -> anyhow::Result<ExitCode> {
+    let cli = &flags.cli;
     let invalid = |why: String| {
         let log = &cli.log;
         anyhow::anyhow!("--log {log:?}: {why}; for example: info, or warn,gateway_agent=debug")
@@ -44,7 +45,7 @@ async fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     logging::start(filter);
     let collector = cli.otlp_metrics.clone();
     let (listen, admin, handover) = (cli.listen, cli.admin, cli.handover.clone());
-    let settings = cli.settings().map_err(anyhow::Error::msg)?;
+    let settings = flags.settings().map_err(anyhow::Error::msg)?;
     let addresses = cli::addresses(listen, &settings.host.host().load());
     let addresses = addresses.map_err(anyhow::Error::msg)?;
     let sockets = Sockets::open(&addresses, admin, settings.cores, handover).await;

@@ -121,15 +121,17 @@ pub(crate) async fn serve_with(
             let Ok(Ok(stream)) = accepted else {
                 return;
             };
-            let is_tls = stream.is_tls();
-            let is_local = address.ip().to_canonical().is_loopback() && !is_tls;
+            let tls = stream
+                .is_tls()
+                .then(|| stream.client_certificates().unwrap_or_default().to_vec());
             let service = service_fn(async |request: Request<Incoming>| {
                 let draining = *stopping.borrow();
                 let path = request.uri().path();
-                let is_open = is_local || matches!(path, "/healthz" | "/readyz");
-                let guard = credentials.as_ref().filter(|_| !is_open);
-                let may = guard.map(|guard| guard.authorise_page(request.headers(), is_tls));
-                if let Some(Err(why)) = may {
+                if let Some(guard) = &credentials
+                    && let Err(why) = guard
+                        .authorise_page(path, request.headers(), address.ip(), tls.as_deref())
+                        .await
+                {
                     return Ok(unauthorized(why));
                 }
                 let own = credentials.as_deref();
@@ -171,7 +173,7 @@ fn answer(
         "/readyz" => ready(control, draining),
         "/metrics" | "/metrics/all" => {
             let page = match path {
-                "/metrics" => metrics_page(control, credentials),
+                "/metrics" => metrics_page(control, host.map(|host| &host.host), credentials),
                 _ => metrics::page_of_all(&control.lock()),
             };
             respond(
@@ -195,12 +197,29 @@ fn answer(
 }
 
 /// What `/metrics` has.
-pub(crate) fn metrics_page(control: &Shared, credentials: Option<&Credentials>) -> String {
+pub(crate) fn metrics_page(
+    control: &Shared,
+    host: Option<&SharedHost>,
+    credentials: Option<&Credentials>,
+) -> String {
     let mut page = metrics::page(&control.lock());
     if let Some(certificate) = credentials.and_then(Credentials::certificate) {
         page += &metrics::of_certificate(&certificate);
     }
-    page + &program::usage::metrics()
+    let mut files = credentials.map(Credentials::expiries).unwrap_or_default();
+    files.extend(host.iter().flat_map(|host| host.load().expiries.clone()));
+    for watched in control.lock().backends.values() {
+        files.extend(
+            watched
+                .backend
+                .live
+                .tls
+                .load()
+                .iter()
+                .flat_map(|tls| tls.expiries.clone()),
+        );
+    }
+    page + &identity::expiry::metrics("rampmeter_agent", files) + &program::usage::metrics()
 }
 
 fn unauthorized(why: String) -> Response<Full<Bytes>> {

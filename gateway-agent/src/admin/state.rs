@@ -40,6 +40,7 @@ pub fn state(control: &Control) -> Value {
         "agent": control.identity.agent.as_str(),
         "pop": control.identity.pop.as_str(),
         "version": env!("CARGO_PKG_VERSION"),
+        "features": fleet_config::features::known(),
         "ready": control.is_ready(),
         "config": {
             "revision": control.config_revision(),
@@ -227,6 +228,7 @@ fn endpoints(watched: &Watched) -> Vec<Value> {
             "address": target.address.map(|address| address.to_string()),
             "ejected_for_ms": left.map(|left| left.as_millis() as u64),
             "ejection_reason": left.map(|_| target.ejection_reason().as_str()),
+            "fails_health_check": target.is_failing(),
             "awaits_health_check": target.is_unchecked(),
             "slow_start_for_ms": (!starting.is_zero()).then_some(starting.as_millis() as u64),
         })

@@ -24,20 +24,24 @@ use fleet_config::{Ejection, Endpoint};
 use crate::{clock, probe::Unhealthy};
 
 mod ejections;
+mod health;
 mod newcomers;
 
 use ejections::Ejections;
 use newcomers::Newcomer;
 
 /// Most addresses of one name that are used.
-const MAX_ADDRESSES: usize = 64;
+const MAX_ADDRESSES: usize = 1024;
+
+/// Most addresses of a name that one connection tries.
+const MAX_CANDIDATES: usize = 4;
 
 /// How long addresses that DNS no longer returns are remembered, unused. Some names return a
 /// changing part of their addresses.
 pub(crate) const REMEMBERED: Duration = Duration::from_secs(300);
 
 /// Addresses of a backend's names that are remembered.
-const MAX_ABSENT: usize = 4 * MAX_ADDRESSES;
+const MAX_ABSENT: usize = 256;
 
 /// One backend's endpoints.
 #[derive(Debug)]
@@ -75,6 +79,8 @@ pub(crate) struct TargetAddress {
     look_up: AtomicBool,
     /// Its name does not resolve to it now, and may again.
     absent: AtomicBool,
+    /// It is one of several addresses of its name, and fails its own health checks.
+    failing: AtomicBool,
 }
 
 impl TargetAddress {
@@ -88,6 +94,7 @@ impl TargetAddress {
             look_up: AtomicBool::new(false),
             refused: AtomicBool::new(false),
             absent: AtomicBool::new(false),
+            failing: AtomicBool::new(false),
         })
     }
 
@@ -225,6 +232,7 @@ impl Addresses {
     ) {
         addresses.sort_unstable();
         addresses.dedup();
+        let found = addresses.len();
         addresses.truncate(MAX_ADDRESSES);
         let targets = self.targets();
         let known = targets.iter().filter(|t| t.endpoint == *endpoint);
@@ -233,6 +241,9 @@ impl Addresses {
             .eq(addresses.iter().copied().map(Some));
         if same || addresses.is_empty() {
             return;
+        }
+        if found > MAX_ADDRESSES {
+            tracing::warn!(%endpoint, found, "only {MAX_ADDRESSES} addresses of a name are used");
         }
         let mut absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
         absent.retain(|(_, since)| now.saturating_duration_since(*since) < REMEMBERED);
@@ -245,8 +256,9 @@ impl Addresses {
             absent.push((target.clone(), now));
         }
         let time = self.since_start(now);
+        let is_checked = self.has_health_check.load(Relaxed) && addresses.len() > 1;
         self.targets
-            .rcu(|before| with_addresses(before, endpoint, &addresses, &absent, time));
+            .rcu(|before| with_addresses(before, endpoint, &addresses, &absent, time, is_checked));
         let back = |target: &Arc<TargetAddress>| {
             self.targets.load().iter().any(|t| Arc::ptr_eq(t, target))
         };
@@ -261,15 +273,45 @@ impl Addresses {
         self.changed();
     }
 
-    /// Other addresses of the same name, to try after a failed connection.
-    pub(crate) fn siblings(&self, target: &Arc<TargetAddress>) -> Vec<Arc<TargetAddress>> {
-        let targets = self.targets.load();
+    /// Drops the addresses of a name that no longer exists, and their connections: another workload
+    /// may get them.
+    pub(crate) fn forget(&self, endpoint: &Endpoint) {
+        let unresolved = TargetAddress::new(endpoint.clone(), None, Newcomer::default());
+        self.targets.rcu(|before| {
+            let mut unresolved = Some(unresolved.clone());
+            let kept = before
+                .iter()
+                .filter_map(|target| match target.endpoint == *endpoint {
+                    true => unresolved.take(),
+                    false => Some(target.clone()),
+                });
+            kept.collect::<Vec<_>>()
+        });
+        self.changed();
+    }
+
+    /// The addresses that a connection to `target` tries: it, then healthy ones of the same name.
+    pub(crate) fn candidates(&self, target: &Arc<TargetAddress>) -> Vec<Arc<TargetAddress>> {
+        let (targets, now) = (self.targets.load(), clock::instant());
         let sibling = |other: &&Arc<TargetAddress>| {
-            other.endpoint == target.endpoint && !Arc::ptr_eq(other, target)
+            other.endpoint == target.endpoint
+                && !Arc::ptr_eq(other, target)
+                && (!other.is_failing() || target.is_failing())
         };
-        let mut siblings: Vec<_> = targets.iter().filter(sibling).cloned().collect();
-        siblings.sort_by_key(|sibling| self.ejected_for(sibling, clock::instant()));
-        siblings
+        let mut all: Vec<_> = targets.iter().filter(sibling).collect();
+        // From its own on, so that not all fall back to the same one.
+        all.sort_by_cached_key(|other| {
+            (
+                self.ejected_for(other, now),
+                other.is_unchecked(),
+                other.address < target.address,
+            )
+        });
+        all.insert(0, target);
+        let all = network::alternate_families(all, |one| {
+            one.address.is_some_and(|address| address.is_ipv6())
+        });
+        all.into_iter().take(MAX_CANDIDATES).cloned().collect()
     }
 
     /// No connection to it could be made. Health checks and the look-up of its name then come
@@ -282,22 +324,6 @@ impl Addresses {
     /// Endpoints that refused a connection since the last call.
     pub(crate) fn take_refused(&self) -> Vec<String> {
         self.those(|target| take(&target.refused))
-    }
-
-    /// A health check of an endpoint passed.
-    pub(crate) fn passed(&self, endpoint: &str, now: Instant) {
-        let targets = self.targets.load();
-        let its = targets
-            .iter()
-            .filter(|t| t.endpoint.to_string() == endpoint);
-        let its = Vec::from_iter(its);
-        for target in &its {
-            self.admit(target, now);
-        }
-        // Of a name with several addresses it is not known which one answered.
-        if let [target] = its[..] {
-            self.vouch_for(target, now);
-        }
     }
 
     fn those(&self, are: impl Fn(&TargetAddress) -> bool) -> Vec<String> {
@@ -325,6 +351,7 @@ fn with_addresses(
     addresses: &[SocketAddr],
     absent: &[(Arc<TargetAddress>, Instant)],
     now: Duration,
+    is_checked: bool,
 ) -> Vec<Arc<TargetAddress>> {
     let mut targets = before.to_vec();
     let Some(place) = targets.iter().position(|t| t.endpoint == *endpoint) else {
@@ -336,7 +363,7 @@ fn with_addresses(
         let absent = absent.iter().map(|(target, _)| target);
         let known = before.iter().chain(absent).find(same).cloned();
         known.unwrap_or_else(|| {
-            let newcomer = Newcomer::after(&before[place], now);
+            let newcomer = Newcomer::after(&before[place], now, is_checked);
             TargetAddress::new(endpoint.clone(), Some(*address), newcomer)
         })
     };

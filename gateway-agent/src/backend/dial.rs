@@ -58,7 +58,7 @@ pub(crate) async fn dial(
     }
     let connected = match address {
         Some(address) => connect(address).await,
-        None => TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await,
+        None => network::connect(&endpoint.host, endpoint.port).await,
     };
     let stream = connected.map_err(refused)?;
     stream.set_nodelay(true).map_err(refused)?;

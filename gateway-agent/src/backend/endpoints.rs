@@ -282,7 +282,9 @@ impl Endpoints {
         let unhealthy = addresses.unhealthy();
         let usable = Usable::of(
             &view.pools,
-            |pool| !unhealthy.0.contains(&pool.endpoint().to_string()),
+            |pool| {
+                !pool.target().is_failing() && !unhealthy.0.contains(&pool.endpoint().to_string())
+            },
             |pool| pool.target().is_unchecked(),
             |pool| addresses.ejected_for(pool.target(), now),
         );

@@ -1,15 +1,16 @@
 //! TLS to endpoints: trusted authorities and our client certificate. Files are read with each
-//! configuration and when they change, never by requests; if a file cannot be read, the
+//! configuration and when they change, never by requests; if a file cannot be read or has expired, the
 //! previous one stays in force.
 
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock},
-    time::SystemTime,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant, SystemTime},
 };
 
 use fleet_config::{Endpoint, KeyPair, UpstreamTls};
+use identity::expiry::{Expiry, check_replacement};
 use rustls::{
     ClientConfig, RootCertStore,
     crypto::ring,
@@ -18,7 +19,12 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use crate::serve::tls::KEYS_THAT_WORK;
+use crate::{clock, serve::tls::KEYS_THAT_WORK};
+
+/// How often the system's authorities are read.
+const SYSTEM_EVERY: Duration = Duration::from_mins(1);
+
+const NO_AUTHORITY: &str = "this host trusts no authority: set tls.ca_file";
 
 /// How to speak TLS to one backend's endpoints.
 #[derive(Debug)]
@@ -28,11 +34,13 @@ pub(crate) struct Tls {
     loaded: Result<Loaded, String>,
     /// When each file was last changed.
     stamps: Vec<Option<SystemTime>>,
+    pub(crate) expiries: Vec<Expiry>,
 }
 
 /// One for each protocol, as ALPN must choose the one that the request needs.
 #[derive(Debug)]
 struct Loaded {
+    roots: Arc<RootCertStore>,
     http1: Arc<ClientConfig>,
     http2: Arc<ClientConfig>,
 }
@@ -57,23 +65,37 @@ impl Tls {
         Self {
             stamps: stamps(settings),
             loaded: load(settings),
+            expiries: expiries(settings),
             settings: settings.clone(),
         }
     }
 
     /// Reads the files again if they changed; `None`: unchanged or invalid.
     pub(crate) fn reload(&self) -> Option<Self> {
-        if stamps(&self.settings) == self.stamps {
+        if stamps(&self.settings) == self.stamps && !self.system_has_changed() {
             return None;
         }
         let next = Self::load(&self.settings);
-        match (&next.loaded, &self.loaded) {
+        let usable = next
+            .loaded
+            .as_ref()
+            .map_err(String::clone)
+            .and_then(|_| check_replacement(&self.expiries, &next.expiries));
+        match (usable, &self.loaded) {
             (Err(why), Ok(_)) => {
                 tracing::warn!("TLS files changed, but what was read before stays: {why}");
                 None
             }
             _ => Some(next),
         }
+    }
+
+    fn system_has_changed(&self) -> bool {
+        let is_new = |roots: Arc<RootCertStore>| match &self.loaded {
+            Ok(loaded) => !Arc::ptr_eq(&loaded.roots, &roots),
+            Err(why) => why == NO_AUTHORITY,
+        };
+        self.settings.ca_file.is_none() && own_authorities().is_ok_and(is_new)
     }
 
     /// Why no connection can be made, if that is known.
@@ -119,6 +141,17 @@ fn stamps(settings: &UpstreamTls) -> Vec<Option<SystemTime>> {
     files(settings).map(stamp).collect()
 }
 
+fn expiries(settings: &UpstreamTls) -> Vec<Expiry> {
+    let authorities = settings
+        .ca_file
+        .iter()
+        .filter_map(|file| Expiry::of_authorities(file, &fs::read(file).ok()?));
+    let own = settings.client.iter().map(|pair| &pair.cert_file);
+    authorities
+        .chain(own.filter_map(|file| Expiry::of_chain(file, &fs::read(file).ok()?)))
+        .collect()
+}
+
 fn load(settings: &UpstreamTls) -> Result<Loaded, String> {
     let roots = match &settings.ca_file {
         Some(path) => Arc::new(authorities(path)?),
@@ -127,7 +160,7 @@ fn load(settings: &UpstreamTls) -> Result<Loaded, String> {
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?
-        .with_root_certificates(roots);
+        .with_root_certificates(roots.clone());
     let mut config = match &settings.client {
         None => builder.with_no_client_auth(),
         Some(pair) => {
@@ -142,6 +175,7 @@ fn load(settings: &UpstreamTls) -> Result<Loaded, String> {
         Arc::new(config.clone())
     };
     Ok(Loaded {
+        roots,
         http1: with(b"http/1.1"),
         http2: with(b"h2"),
     })
@@ -165,19 +199,19 @@ fn authorities(path: &Path) -> Result<RootCertStore, String> {
     Ok(roots)
 }
 
-/// The system's authorities, read once.
+/// The system's authorities: the same `Arc` until they change.
 fn own_authorities() -> Result<Arc<RootCertStore>, String> {
-    static OWN: OnceLock<Arc<RootCertStore>> = OnceLock::new();
-    let roots = OWN.get_or_init(|| {
-        let mut roots = RootCertStore::empty();
-        let found = rustls_native_certs::load_native_certs();
-        roots.add_parsable_certificates(found.certs);
-        Arc::new(roots)
-    });
-    match roots.is_empty() {
-        true => Err("this host trusts no authority: set tls.ca_file".to_owned()),
-        false => Ok(roots.clone()),
+    static OWN: Mutex<(Option<Instant>, Option<Arc<RootCertStore>>)> = Mutex::new((None, None));
+    let (read_at, known) = &mut *OWN.lock().unwrap_or_else(PoisonError::into_inner);
+    if read_at.is_none_or(|at| clock::elapsed(at) >= SYSTEM_EVERY) {
+        *read_at = Some(clock::instant());
+        let mut read = RootCertStore::empty();
+        read.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        if !read.is_empty() && known.as_ref().is_none_or(|known| known.roots != read.roots) {
+            *known = Some(Arc::new(read));
+        }
     }
+    known.clone().ok_or_else(|| NO_AUTHORITY.to_owned())
 }
 
 type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
@@ -187,4 +221,30 @@ fn key_pair(pair: &KeyPair) -> Result<Identity, String> {
     let key = PrivateKeyDer::from_pem_file(&pair.key_file);
     let key = key.map_err(|error| format!("{}: {error}", pair.key_file.display()))?;
     Ok((chain, key))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tests::pki::Authority;
+
+    #[test]
+    fn only_a_valid_client_certificate_replaces_a_valid_one() {
+        let authority = Authority::new();
+        authority.sign_for_years("a", 2020..2100);
+        let mut tls = Tls::load(&UpstreamTls {
+            ca_file: Some(authority.path("ca.pem")),
+            client: Some(KeyPair {
+                cert_file: authority.path("a.pem"),
+                key_file: authority.path("a.key"),
+            }),
+            ..UpstreamTls::default()
+        });
+        // Files that are written within one tick of the clock have the same time.
+        tls.stamps.clear();
+        for (years, is_taken) in [(2020..2021, false), (2099..2100, false), (2020..2101, true)] {
+            authority.sign_for_years("a", years);
+            assert_eq!(tls.reload().is_some(), is_taken);
+        }
+    }
 }

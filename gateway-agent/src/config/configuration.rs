@@ -1,6 +1,6 @@
 //! Sources of configurations, and parsing those from other hosts.
 
-use fleet_config::FleetFile;
+use fleet_config::{FleetFile, features};
 
 /// Longest error text of a refused configuration, as it is logged, shown and sent to the
 /// control plane.
@@ -53,7 +53,17 @@ impl FleetText {
     /// Parses it; unknown keys are only logged, as a newer control plane may have accepted
     /// them. Slow for a large fleet.
     pub fn read(revision: u64, yaml: String) -> Self {
-        let parsed = FleetFile::parse_lenient(&yaml, &format!("configuration {revision}"));
+        let reduced = features::file_for(features::LEVEL, &yaml);
+        if reduced.is_some() {
+            tracing::error!(
+                revision,
+                "a service requires a newer agent, and answers 503 here"
+            );
+        }
+        let parsed = FleetFile::parse_lenient(
+            reduced.as_ref().unwrap_or(&yaml),
+            &format!("configuration {revision}"),
+        );
         if let Ok(file) = &parsed {
             for warning in &file.config.warnings {
                 tracing::warn!(revision, "{warning}");

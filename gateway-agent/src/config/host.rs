@@ -4,9 +4,9 @@
 //! A connection keeps the [`Host`] it was accepted with, so changes apply to new connections
 //! only.
 
+mod files;
+
 use std::{
-    collections::BTreeMap,
-    fs,
     hash::{BuildHasher, RandomState},
     net::SocketAddr,
     path::{Path, PathBuf},
@@ -16,11 +16,13 @@ use std::{
 
 use arc_swap::ArcSwap;
 use fleet_config::{HostConfig, HostLimits, Scheme};
+use identity::expiry::{Expiry, check_replacement};
 use tokio::{
     sync::{Notify, watch},
     time::{MissedTickBehavior, interval},
 };
 
+use self::files::Files;
 use crate::{
     config::configuration::cut,
     fleet::drive::{Shared, stopped},
@@ -29,9 +31,6 @@ use crate::{
 
 /// Interval of checks for changed files.
 const LOOK: Duration = Duration::from_secs(5);
-
-/// Largest file that is read.
-const MAX_FILE_BYTES: u64 = 16 << 20;
 
 /// The host settings in force.
 pub type SharedHost = Arc<ArcSwap<Host>>;
@@ -45,6 +44,8 @@ pub struct Host {
     pub limits: HostLimits,
     /// The parsed file.
     pub config: HostConfig,
+    /// Of its certificates.
+    pub(crate) expiries: Vec<Expiry>,
 }
 
 /// Settings of one listener.
@@ -96,70 +97,17 @@ impl Host {
         for warning in &config.warnings {
             tracing::warn!("{}: {warning}", path.display());
         }
+        let expiries = files.expiries(&config);
+        for why in expiries.iter().filter_map(|expiry| expiry.check().err()) {
+            tracing::error!("{why}: clients refuse it");
+        }
         Ok(Self {
+            expiries,
             listeners: listeners?,
             limits: config.limits.clone(),
             config,
         })
     }
-}
-
-/// The host file and all files that it names, or why they cannot be read. They include private
-/// keys, so only their hash is kept, to detect changes.
-#[derive(Default, Hash)]
-struct Files(BTreeMap<PathBuf, Result<Vec<u8>, String>>);
-
-impl Files {
-    /// Reads the host file and all files named by it or by the running configuration.
-    fn read(path: &Path, running: &HostConfig) -> Self {
-        let mut files = Self::default();
-        files.add(path);
-        // Errors are reported by loading.
-        files.add_named_by(&files.config(path).unwrap_or_default());
-        files.add_named_by(running);
-        files
-    }
-
-    fn add_named_by(&mut self, config: &HostConfig) {
-        for tls in config.listeners.iter().filter_map(|l| l.tls.as_ref()) {
-            for pair in &tls.certificates {
-                self.add(&pair.cert_file);
-                self.add(&pair.key_file);
-            }
-            if let Some(path) = &tls.client_ca_file {
-                self.add(path);
-            }
-        }
-    }
-
-    fn add(&mut self, path: &Path) {
-        if !self.0.contains_key(path) {
-            self.0.insert(path.to_owned(), read(path));
-        }
-    }
-
-    fn bytes(&self, path: &Path) -> Result<&[u8], String> {
-        match self.0.get(path) {
-            Some(Ok(bytes)) => Ok(bytes),
-            Some(Err(error)) => Err(format!("{} cannot be read: {error}", path.display())),
-            None => Err(format!("{} was not read", path.display())),
-        }
-    }
-
-    fn config(&self, path: &Path) -> Result<HostConfig, String> {
-        let named = path.display().to_string();
-        let text = fleet_config::decode(self.bytes(path)?.to_vec());
-        let text = text.map_err(|error| format!("{named}: {error}"))?;
-        HostConfig::parse(&text, &named).map_err(|errors| errors.to_string())
-    }
-}
-
-fn read(path: &Path) -> Result<Vec<u8>, String> {
-    let length = fs::metadata(path).map_err(|error| error.to_string())?.len();
-    if length > MAX_FILE_BYTES {
-        return Err(format!("its {length} bytes are more than {MAX_FILE_BYTES}"));
-    }
-    fs::read(path).map_err(|error| error.to_string())
 }
 
 /// A host, and the file it can be loaded from again.
@@ -168,6 +116,8 @@ pub struct HostFile {
     path: Option<PathBuf>,
     /// The hash of the files last loaded or refused.
     seen: u64,
+    /// What `host` was loaded from.
+    in_use: Files,
     hasher: RandomState,
     host: SharedHost,
 }
@@ -186,8 +136,9 @@ impl HostFile {
         let host = Host::load(&path, files.config(&path)?, &files)?;
         let hasher = RandomState::new();
         Ok(Self {
+            seen: hasher.hash_one((&files, files.validity(&path))),
             path: Some(path),
-            seen: hasher.hash_one(&files),
+            in_use: files,
             hasher,
             host: Arc::new(ArcSwap::from_pointee(host)),
         })
@@ -208,21 +159,30 @@ impl HostFile {
             return Ok(false);
         };
         let running = self.host.load_full();
-        let files = Files::read(path, &running.config);
-        let seen = self.hasher.hash_one(&files);
+        let mut files = Files::read(path, &running.config);
+        let seen = self.hasher.hash_one((&files, files.validity(path)));
         if seen == std::mem::replace(&mut self.seen, seen) {
             return Ok(false);
         }
+        let refused = files.keep_valid(&self.in_use, &running.config);
         let config = files.config(path);
         let config = config.and_then(|config| fits(path, &running, config));
+        let config = config.and_then(|config| {
+            check_replacement(&running.expiries, &files.expiries(&config)).map(|()| config)
+        });
         match config.and_then(|config| Host::load(path, config, &files)) {
             Ok(next) => {
                 self.host.store(Arc::new(next));
-                Ok(true)
+                self.in_use = files;
+                match refused.is_empty() {
+                    true => Ok(true),
+                    false => Err(refused.join("; ")),
+                }
             }
             Err(error) => {
                 if let Ok(renewed) = Host::load(path, running.config.clone(), &files) {
                     self.host.store(Arc::new(renewed));
+                    self.in_use = files;
                 }
                 Err(error)
             }
@@ -276,7 +236,7 @@ pub(crate) async fn watch(
             }
             Err(error) => {
                 tracing::error!(
-                    "the changed host file is refused, the one before stays in force: {error}"
+                    "the changed host file or certificate is refused, the one before stays in force: {error}"
                 );
                 control.lock().host_error = Some(cut(error));
             }
@@ -400,5 +360,31 @@ mod tests {
         .await;
         stop.send_replace(true);
         watching.await.expect("it stops");
+    }
+
+    #[test]
+    fn an_expired_certificate_replaces_no_valid_one_and_holds_up_no_other() {
+        let authority = crate::tests::pki::Authority::new();
+        authority.sign_for_years("a", 2020..2100);
+        authority.sign_for_years("b", 2020..2100);
+        let (_dir, path) = file(&authority.host(&["a", "b"], ""));
+        let mut file = HostFile::open(Some(path.clone())).expect("a good file");
+        let before = file.host().load().expiries.clone();
+        authority.sign_for_years("b", 2020..2101);
+        for (years, why) in [
+            (2020..2021, "a.pem expired at 2021"),
+            (2099..2100, "not valid before 2099"),
+        ] {
+            authority.sign_for_years("a", years);
+            assert!(file.reload().expect_err(why).contains(why));
+            let now = &file.host().load().expiries;
+            assert!(now[0] == before[0] && now[1] != before[1]);
+        }
+        authority.sign_for_years("a", 2020..2102);
+        assert_eq!(file.reload(), Ok(true));
+        authority.sign_for_years("c", 2020..2021);
+        fs::write(path, authority.host(&["c"], "")).expect("written");
+        file.reload().expect_err("under another name");
+        assert_eq!(file.host().load().expiries.len(), 2);
     }
 }

@@ -3,24 +3,25 @@
 //! `cert.pem` has the certificate and its key in one file, so that a crash cannot part them. A
 //! team with an authority of its own may keep the key in `key.pem`, and renews both itself.
 
+mod admin;
+mod files;
+
 use std::{
     fmt,
     path::Path,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::{Duration, SystemTime},
 };
 
 use breaker_core::{AgentId, PopId};
-use http::{HeaderMap, header::AUTHORIZATION};
 use identity::{
-    AUTHORITY, CERTIFICATE, Certificate, Claims, Folder, Holder, JoinToken, KEY, Own, PersonToken,
-    Roots, SigningRequest, Trust,
+    AUTHORITY, CERTIFICATE, Certificate, Claims, Folder, Holder, JoinToken, Own, Roots,
+    SigningRequest, Trust, expiry::Expiry,
 };
 use rampmeter_api::v1::{self, identity_service_client::IdentityServiceClient};
-use rustls::pki_types::{CertificateDer, pem::PemObject};
 use tokio::{
     sync::Notify,
     time::{sleep, timeout},
@@ -32,6 +33,10 @@ use tonic::{
 };
 use tower::service_fn;
 
+use self::{
+    admin::AdminGuard,
+    files::{Files, InUse},
+};
 use crate::{
     dice::uniform,
     fleet::{
@@ -62,8 +67,8 @@ pub struct Credentials {
     token: Option<(JoinToken, String)>,
     /// The token was refused, and there is a certificate without it.
     refused: AtomicBool,
-    /// The admin port wants a token, too.
-    guards_admin: bool,
+    pub(crate) admin: AdminGuard,
+    in_use: Mutex<InUse>,
     /// Other authorities are trusted now.
     trusts_others: Notify,
 }
@@ -95,21 +100,6 @@ impl Joined {
     }
 }
 
-/// The files' content.
-struct Files {
-    roots: Roots,
-    own: Own,
-    certificate: Certificate,
-    /// It was signed by the authority that signs now.
-    is_current: bool,
-}
-
-impl Files {
-    fn is_due(&self, now: SystemTime) -> bool {
-        !self.is_current || now >= self.certificate.renew_at()
-    }
-}
-
 impl Credentials {
     /// Those in a folder, or to be got with a token. An agent that has joined before starts in any
     /// case, as it has requests to serve.
@@ -125,7 +115,8 @@ impl Credentials {
                 _ => None,
             },
             refused: AtomicBool::new(false),
-            guards_admin,
+            admin: AdminGuard::new(guards_admin),
+            in_use: Mutex::default(),
             trusts_others: Notify::new(),
         };
         let problem = match (read, credentials.files()) {
@@ -169,23 +160,21 @@ impl Credentials {
     }
 
     fn files(&self) -> Result<Files, String> {
-        let read = |name: &str| {
-            let text = self.folder.read(name).map_err(|error| error.to_string())?;
-            text.ok_or_else(|| format!("{} is missing", self.folder.path(name).display()))
-        };
-        let certificate = read(CERTIFICATE)?;
-        let key = read(KEY).unwrap_or_else(|_| certificate.clone());
-        let roots = Roots::from_pem(&read(AUTHORITY)?).map_err(|error| error.to_string())?;
-        let der = CertificateDer::from_pem_slice(certificate.as_bytes());
-        let der = der.map_err(|error| format!("{CERTIFICATE}: {error}"))?;
-        let read = Certificate::from_der(&der);
-        let read = read.map_err(|error| format!("{CERTIFICATE}: {error}"))?;
-        Ok(Files {
-            is_current: roots.first_signed(&der),
-            own: Own { certificate, key },
-            roots: roots.within(&read.domain),
-            certificate: read,
-        })
+        let mut in_use = self
+            .in_use
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner);
+        let read = Files::read(&self.folder);
+        // What a control plane has issued counts, also if it begins in a moment.
+        match self.token.is_some() || Joined::read(&self.folder).is_some() {
+            true => read,
+            false => in_use.replace(read),
+        }
+    }
+
+    /// Of the files in use.
+    pub(crate) fn expiries(&self) -> Vec<Expiry> {
+        self.files().map(|files| files.expiries).unwrap_or_default()
     }
 
     /// The agent's own certificate.
@@ -198,30 +187,6 @@ impl Credentials {
         let files = self.files().ok()?;
         let config = identity::server(&files.roots, &files.own, "http/1.1").ok()?;
         Some(TlsAcceptor::from(config))
-    }
-
-    /// Whether a page of the admin port may be read, from another machine or over TLS.
-    ///
-    /// # Errors
-    /// It may not, with what would help.
-    pub(crate) fn authorise_page(&self, headers: &HeaderMap, is_tls: bool) -> Result<(), String> {
-        if !self.guards_admin {
-            return Ok(());
-        }
-        let token = headers
-            .get(AUTHORIZATION)
-            .and_then(|value| value.to_str().ok());
-        let token = token
-            .and_then(|value| value.split_once(' '))
-            .filter(|_| is_tls);
-        let Some((_, token)) = token else {
-            let why = "a token is needed, over https://, as \"Authorization: Bearer TOKEN\": make \
-                       one with rampctl token create --role viewer";
-            return Err(why.to_owned());
-        };
-        let roots = self.files()?.roots;
-        let checked = PersonToken::check(token.trim(), &roots, SystemTime::now());
-        checked.map(drop).map_err(|error| error.to_string())
     }
 
     /// Connects as `who`. Joins or renews first where that is due.
@@ -298,7 +263,7 @@ impl Credentials {
             false => Err(End::Refused(Status::permission_denied(format!(
                 "{} is for {}, but this agent runs as {}: remove --id and --pop, or join with a new \
                  join token",
-                self.folder.path(CERTIFICATE).display(),
+                self.folder.path(self.folder.names()[1]).display(),
                 files.certificate.holder.in_words(),
                 wanted.in_words()
             )))),
@@ -396,9 +361,11 @@ impl Credentials {
 
     /// Renews the certificate over a connection, each time it is due.
     pub(crate) async fn keep_valid(&self, channel: Channel) -> std::convert::Infallible {
-        if Joined::read(&self.folder).is_none() {
-            // Another authority renews it.
-            return std::future::pending().await;
+        let _connected = self.admin.ask_over(channel.clone());
+        while Joined::read(&self.folder).is_none() {
+            // Another authority renews it. Reading the files logs a bad renewal.
+            sleep(LOOK_EVERY).await;
+            drop(self.files());
         }
         loop {
             tokio::select! {

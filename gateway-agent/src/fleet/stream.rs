@@ -1,5 +1,7 @@
 //! Connects to the control plane and reconnects. `session.rs` has the conversation.
 
+mod with_store;
+
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 pub(crate) use breaker_core::session::PATIENCE;
@@ -71,7 +73,6 @@ impl ControlPlane {
         }
         let endpoint = Endpoint::from(uri)
             .connect_timeout(PATIENCE)
-            .tcp_nodelay(true)
             .http2_keep_alive_interval(KEEPALIVE.0)
             .keep_alive_timeout(KEEPALIVE.1)
             .keep_alive_while_idle(true);
@@ -131,7 +132,12 @@ impl ControlPlane {
             ));
         }
         // The endpoint's own time-out begins when its name is resolved.
-        let connected = timeout(PATIENCE, self.endpoint.connect()).await;
+        let connected = timeout(
+            PATIENCE,
+            self.endpoint
+                .connect_with_connector(tower::service_fn(network::connect_plain)),
+        )
+        .await;
         let late = |_| End::Lost(format!("no connection within {PATIENCE:?}"));
         let connected = connected.map_err(late)?;
         connected.map_err(|error| End::Lost(with_causes(&error)))
@@ -186,6 +192,8 @@ pub(crate) enum End {
     Refused(Status),
     /// It asked to reconnect after this time.
     GoAway(Duration),
+    /// It has no store, and the control plane at this place of the list has one.
+    Move(usize),
     /// We stop.
     Stopped,
 }
@@ -230,7 +238,10 @@ impl Dialer {
             }
             let wait = self.wait(&end);
             self.log(&to, &end, wait);
-            next += 1;
+            next = match end {
+                End::Move(place) => place,
+                _ => next + 1,
+            };
             tokio::select! {
                 () = sleep(wait) => {}
                 () = stopped(&mut stop) => return,
@@ -257,6 +268,7 @@ impl Dialer {
                 let ended = tokio::select! {
                     ended = session.run(down, stop) => ended,
                     never = to.keep_valid(connection) => match never {},
+                    place = with_store::find(&self.control, &self.addresses) => End::Move(place),
                 };
                 self.alone = (Instant::now(), None);
                 ended
@@ -299,7 +311,7 @@ impl Dialer {
             agent: control.identity.agent.as_str().to_owned(),
             instance: self.instance.clone(),
             pop: control.identity.pop.as_str().to_owned(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: fleet_config::features::version_with_level(env!("CARGO_PKG_VERSION")),
             config_revision: control.config_revision(),
             held: control.decisions.to_wire(control.clock.now()),
             address: self.address.to_string(),
@@ -315,7 +327,7 @@ impl Dialer {
     /// Wait before the next attempt.
     fn wait(&mut self, end: &End) -> Duration {
         match end {
-            End::Stopped => Duration::ZERO,
+            End::Stopped | End::Move(_) => Duration::ZERO,
             End::GoAway(asked) => wait_after_go_away(*asked, uniform()),
             End::Refused(status) => {
                 let asked = status.get_details_retry_info();
@@ -357,6 +369,7 @@ impl Dialer {
             End::GoAway(_) => {
                 tracing::info!(address, again_in, "asked to come back later or elsewhere");
             }
+            End::Move(_) => tracing::warn!(address, "it has no store: moving to one that has"),
             End::Stopped => {}
         }
     }
@@ -386,6 +399,7 @@ fn describe(end: &End) -> Option<String> {
         End::Lost(why) => Some(why.clone()),
         End::Refused(status) => Some(format!("refused: {}", status.message())),
         End::GoAway(_) => Some("asked to come back later or elsewhere".to_owned()),
+        End::Move(_) => Some("the control plane had no store".to_owned()),
         End::Stopped => None,
     }
 }

@@ -1,7 +1,7 @@
 //! One probe of one endpoint, on a new connection, which proves that the endpoint accepts
 //! connections.
 
-use std::convert::Infallible;
+use std::{convert::Infallible, net::SocketAddr};
 
 use bytes::Bytes;
 use fleet_config::{HealthCheck, Probe, UpstreamLimits};
@@ -45,23 +45,31 @@ const MAX_REASON: usize = 120;
 /// Why the endpoint counts as failed, in a few words.
 pub(crate) async fn ask(
     job: &Job,
+    address: Option<SocketAddr>,
     tls: Option<&Tls>,
     limits: &UpstreamLimits,
 ) -> Result<(), String> {
     let limit = job.check.timeout;
-    let asked = timeout(limit, exchange(job, tls, limits)).await;
+    let asked = timeout(limit, exchange(job, address, tls, limits)).await;
     let answer = asked.unwrap_or_else(|_| Err(format!("no answer within {limit:?}")));
     answer.map_err(|why| {
-        let printable = why.chars().filter(|c| !c.is_control());
+        let printable = why
+            .chars()
+            .filter(|c| !breaker_core::text::is_unprintable(*c));
         printable.take(MAX_REASON).collect()
     })
 }
 
 /// Uses the service's protocol, as many servers speak only one.
-async fn exchange(job: &Job, tls: Option<&Tls>, limits: &UpstreamLimits) -> Result<(), String> {
+async fn exchange(
+    job: &Job,
+    address: Option<SocketAddr>,
+    tls: Option<&Tls>,
+    limits: &UpstreamLimits,
+) -> Result<(), String> {
     let http2 = job.http2 || matches!(job.check.probe, Probe::Grpc { .. });
     let connect = async || {
-        let connected = dial(&job.endpoint, None, tls, http2).await;
+        let connected = dial(&job.endpoint, address, tls, http2).await;
         let stream = connected.map_err(|error| format!("cannot connect: {error}"))?;
         Ok::<_, String>(TokioIo::new(stream))
     };

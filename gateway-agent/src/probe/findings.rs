@@ -10,7 +10,7 @@ use std::{
 use breaker_core::{
     BackendName, Timestamp,
     ids::{PopId, ServiceName},
-    probing::{Health, RiseFall},
+    probing::{Health, RiseFall, partly_unhealthy},
 };
 use fleet_config::{
     Backend, Endpoint, FleetConfig, HealthCheck, HostHeader, Service, UpstreamProtocol,
@@ -74,6 +74,8 @@ pub(crate) struct OwnFinding {
     pub(crate) at: Timestamp,
     /// Probes since the last report.
     unreported: u32,
+    /// Some addresses of its name are unhealthy.
+    fails_in_part: bool,
 }
 
 /// Probes of one backend since the start.
@@ -153,7 +155,12 @@ impl Findings {
             // Its own findings are newer than the fleet's old ones, and hold until the control
             // plane sends new ones.
             for backend in &*self.checked() {
-                let unhealthy = self.unhealthy(backend);
+                let mut unhealthy = self.unhealthy(backend);
+                let in_part = self
+                    .found
+                    .iter()
+                    .filter(|(target, found)| found.fails_in_part && target.backend == *backend);
+                unhealthy.extend(in_part.map(|(target, _)| partly_unhealthy(&target.endpoint)));
                 self.by_fleet.insert(backend.clone(), unhealthy);
             }
         }
@@ -226,6 +233,28 @@ impl Findings {
         self.alone.contains(target.backend.service()) || self.assigned.contains(target)
     }
 
+    /// Whether it probes all addresses of the endpoint: as its prober, or as others find that some
+    /// fail.
+    pub(crate) fn checks_all_addresses(&self, target: &ProbeTarget) -> bool {
+        let by_fleet = self.by_fleet.get(&target.backend);
+        self.is_ours(target)
+            || by_fleet
+                .is_some_and(|by_fleet| by_fleet.contains(&partly_unhealthy(&target.endpoint)))
+    }
+
+    /// Adds to a probe that succeeded which other addresses of its endpoint fail.
+    pub(crate) fn set_failing_addresses(&mut self, target: &ProbeTarget, error: String) {
+        if let Some(found) = self
+            .found
+            .get_mut(target)
+            .filter(|found| found.error.is_empty())
+        {
+            self.urgent |= found.fails_in_part == error.is_empty();
+            found.fails_in_part = !error.is_empty();
+            found.error = error;
+        }
+    }
+
     /// Applies the fleet's findings about one backend.
     pub(crate) fn take_fleet(
         &mut self,
@@ -237,6 +266,7 @@ impl Findings {
         let unhealthy = health.unhealthy.iter().filter(|e| here(&e.pops));
         let unhealthy = unhealthy.map(|e| e.endpoint.clone()).collect();
         self.by_fleet.insert(backend.clone(), unhealthy);
+        self.changed.notify_one();
         Some(backend)
     }
 
@@ -253,7 +283,7 @@ impl Findings {
                     endpoint: endpoint.to_string(),
                 };
                 let is_awaited = self.ejected.contains(&target) || self.is_unchecked(&target);
-                if self.is_ours(&target) || is_awaited {
+                if self.checks_all_addresses(&target) || is_awaited {
                     let job = Job::new(endpoint, check, (service, backend));
                     jobs.insert(target, job);
                 }
@@ -286,6 +316,7 @@ impl Findings {
                 error: String::new(),
                 at: now,
                 unreported: 0,
+                fails_in_part: false,
             });
         let before = found.health.is_healthy();
         found.health = found.health.after(answer.is_ok(), limits);

@@ -2,6 +2,7 @@
 //! merged findings of the fleet. Without a control plane, the agent probes every endpoint
 //! itself. All of it runs on the control thread; requests only read which endpoints to skip.
 
+mod addresses;
 pub mod ask;
 pub(crate) mod control;
 pub(crate) mod findings;

@@ -3,12 +3,12 @@
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
+    net::SocketAddr,
     rc::Rc,
-    sync::Arc,
     time::Duration,
 };
 
-use breaker_core::BackendName;
+use futures_util::future::join_all;
 use tokio::{
     sync::{Notify, Semaphore, watch},
     task::{AbortHandle, JoinSet},
@@ -16,11 +16,12 @@ use tokio::{
 };
 
 use super::{
+    addresses::AddressHealth,
     ask::ask,
     findings::{Job, ProbeTarget},
 };
 use crate::{
-    backend::tls::Tls,
+    clock,
     config::host::SharedHost,
     dice::uniform,
     fleet::drive::{Shared, stopped},
@@ -90,13 +91,6 @@ pub async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bo
     }
 }
 
-/// Probes use the TLS settings of requests.
-fn tls(control: &Shared, backend: &BackendName) -> Option<Arc<Tls>> {
-    let control = control.lock();
-    let watched = control.backends.get(backend)?;
-    watched.backend.live.tls.load_full()
-}
-
 /// Probes one endpoint for ever.
 async fn watch(
     (control, host): (Shared, SharedHost),
@@ -109,20 +103,49 @@ async fn watch(
         false => interval,
     };
     sleep(first_within.mul_f64(uniform())).await;
-    loop {
+    let live = control
+        .lock()
+        .backends
+        .get(&target.backend)
+        .map(|watched| watched.backend.live.clone());
+    // The job of a backend that has left ends, too.
+    let Some(live) = live else { return };
+    let probe = async |address: Option<SocketAddr>| {
         // Never closed.
-        let place = places.acquire().await;
+        let _place = places.acquire().await;
+        // Probes use the TLS settings of requests.
+        let (tls, limits) = (live.tls.load_full(), host.load().config.upstream);
+        ask(&job, address, tls.as_deref(), &limits).await
+    };
+    let (mut health, limits) = (AddressHealth::new(live.clone()), job.check.rise_fall());
+    loop {
         let now = Instant::now();
         let next = now + interval.mul_f64(1.0 - JITTER + 2.0 * JITTER * uniform());
         let soonest = now + (interval / SOONER).max(LOOK);
-        let tls = tls(&control, &target.backend);
-        let limits = host.load().config.upstream;
-        let answer = ask(&job, tls.as_deref(), &limits).await;
-        drop(place);
-        {
+        let mut addresses = live.addresses.of(&target.endpoint);
+        let has_several = addresses.len() > 1;
+        let is_whole = !has_several || control.lock().probing.checks_all_addresses(&target);
+        addresses.retain(|one| {
+            is_whole
+                || one.is_unchecked()
+                || live.addresses.ejected_for(one, clock::instant()).is_some()
+        });
+        let round = join_all(
+            addresses
+                .iter()
+                .map(async |one| (one.clone(), probe(one.address).await)),
+        )
+        .await;
+        let failing = health.record(if has_several { &round } else { &[] }, limits);
+        let best = round
+            .into_iter()
+            .map(|(_, answer)| answer)
+            .reduce(Result::or);
+        if let Some(answer) = best.filter(|_| is_whole) {
             let mut control = control.lock();
             let now = control.clock.now();
-            control.probed(&target, job.check.rise_fall(), answer, now);
+            control.probed(&target, limits, answer, now);
+            control.probing.set_failing_addresses(&target, failing);
         }
         let wanted = async {
             sleep_until(soonest).await;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use breaker_core::shed::ShedKey;
-use http::{HeaderValue, Request, request::Parts};
+use http::{HeaderMap, HeaderValue, Request, request::Parts};
 use hyper::body::Incoming;
 
 use crate::{
     backend::{classify, tied::Ties},
     config::host::Host,
-    request::{intake, upgrade::Upgrade},
+    request::{client_address, intake, upgrade::Upgrade},
     serve::{client_body::ClientBody, interim::Voice},
 };
 
@@ -27,6 +27,14 @@ pub(crate) struct Client {
     /// The host in force when it connected.
     pub(crate) host: Arc<Host>,
     pub(crate) ties: Ties,
+}
+
+impl Client {
+    /// If it is a trusted proxy, the address for which it forwards a request.
+    pub(crate) fn forwards_for<'h>(&self, headers: &'h HeaderMap) -> Option<&'h [u8]> {
+        self.trusted
+            .then(|| client_address::forwarded(&self.host, headers))?
+    }
 }
 
 /// A client's request. Boxed from its arrival on, because it is moved often.

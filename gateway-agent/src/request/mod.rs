@@ -10,6 +10,7 @@ pub(crate) mod body;
 pub(crate) mod broken_call;
 mod cacheable;
 mod cached;
+mod client_address;
 mod cors;
 pub(crate) mod deadline;
 mod disguised;

@@ -10,9 +10,6 @@ use crate::{
     request::asked::{Asked, Client},
 };
 
-/// Its last entry is the client of a trusted proxy.
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-
 /// A route's way to rank its requests.
 #[derive(Debug)]
 pub(crate) struct Ranking {
@@ -80,12 +77,7 @@ impl Ranking {
 
 /// The client's address, also behind a trusted proxy.
 pub(super) fn address(client: &Client, headers: &HeaderMap) -> ShedKey {
-    let forwarded = || headers.get_all(FORWARDED_FOR).into_iter().next_back();
-    let Some(hops) = client.trusted.then(forwarded).flatten() else {
-        return client.key;
-    };
-    let mut hops = hops.as_bytes().rsplit(|byte| *byte == b',');
-    ShedKey::of(hops.next().unwrap_or_default().trim_ascii())
+    client.forwards_for(headers).map_or(client.key, ShedKey::of)
 }
 
 /// The hash of a field's value; `None` for a request without one.

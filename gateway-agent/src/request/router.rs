@@ -2,7 +2,8 @@
 //!
 //! An exact host beats a wildcard, a longer wildcard a shorter one, and any of
 //! them a route for every host; then an exact path beats a prefix and a longer
-//! prefix a shorter one; then more conditions on method and headers beat fewer.
+//! prefix a shorter one; then more header fields beat fewer, and a method beats none; then the
+//! first in the file wins.
 
 use std::{cmp::Reverse, collections::HashMap, rc::Rc, sync::Arc};
 
@@ -57,8 +58,15 @@ struct Rule {
 }
 
 impl Router {
-    /// The routes of `config` to its services.
-    pub(crate) fn new(config: &FleetConfig, services: &HashMap<ServiceName, Arc<Service>>) -> Self {
+    /// The routes of `config` to its services. `order` decides ties.
+    pub(crate) fn new(
+        config: &FleetConfig,
+        services: &HashMap<ServiceName, Arc<Service>>,
+        order: &[ServiceName],
+    ) -> Self {
+        let places: HashMap<_, _> = order.iter().zip(0_usize..).collect();
+        let mut services = Vec::from_iter(services);
+        services.sort_by_key(|(name, _)| (places.get(name), *name));
         let mut router = Self::default();
         for (name, service) in services {
             let Some(settings) = config.services.get(name) else {

@@ -11,10 +11,8 @@ use std::{
 
 use fleet_config::Endpoint;
 use futures_util::{StreamExt, stream};
-use tokio::{
-    net::lookup_host,
-    time::{Instant, sleep, timeout},
-};
+use network::LookupError;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
     admit::{backend::Backend, snapshot::Snapshot},
@@ -36,14 +34,38 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Names that are resolved at a time.
 const AT_A_TIME: usize = 16;
 
-type Resolved = Result<Vec<SocketAddr>, String>;
+/// A name loses its addresses once DNS has said for so long that it has none.
+const GONE_AFTER: Duration = Duration::from_secs(15);
+
+type Resolved = Result<Vec<SocketAddr>, LookupError>;
+
+/// A name whose last look-up failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Failing {
+    /// The resolver fails, which says nothing about the name.
+    Resolver,
+    /// Since then it has no addresses. It is looked up at every [`LOOK`].
+    Missing(Instant),
+    Gone,
+}
+
+impl Failing {
+    fn after(self, error: &LookupError, now: Instant) -> Self {
+        match (self, error) {
+            (Self::Resolver, LookupError::NoSuchName(_)) => Self::Missing(now),
+            (Self::Missing(since), LookupError::NoSuchName(_)) if now < since + GONE_AFTER => self,
+            (Self::Gone, _) | (_, LookupError::NoSuchName(_)) => Self::Gone,
+            _ => Self::Resolver,
+        }
+    }
+}
 
 /// Refreshes names and files for ever, and at once when woken. A name to which a connection
 /// failed is looked up before its turn.
 pub(crate) async fn run(core: Rc<Core>) {
     let mut seen: Option<Arc<Snapshot>> = None;
     let mut due = Instant::now();
-    let mut failing = BTreeSet::new();
+    let mut failing = BTreeMap::new();
     loop {
         let snapshot = core.gate.snapshot();
         let news = !seen
@@ -51,13 +73,18 @@ pub(crate) async fn run(core: Rc<Core>) {
             .is_some_and(|seen| Arc::ptr_eq(seen, &snapshot));
         if news || due <= Instant::now() {
             let names = names(&snapshot, false);
-            failing.retain(|endpoint| names.contains(endpoint));
+            failing.retain(|endpoint, _| names.contains(endpoint));
             resolve(&snapshot, &names, &mut failing).await;
             reread(&snapshot).await;
             due = Instant::now() + REFRESH.mul_f64(1.0 + uniform() / 2.0);
             seen = Some(snapshot);
         } else {
-            resolve(&snapshot, &names(&snapshot, true), &mut failing).await;
+            let mut names = names(&snapshot, true);
+            let missing = failing
+                .iter()
+                .filter(|(_, state)| matches!(state, Failing::Missing(_)));
+            names.extend(missing.map(|(name, _)| name.clone()));
+            resolve(&snapshot, &names, &mut failing).await;
         }
         tokio::select! {
             () = sleep(LOOK) => {}
@@ -85,7 +112,7 @@ fn names(snapshot: &Snapshot, only_failed: bool) -> BTreeSet<Endpoint> {
 async fn resolve(
     snapshot: &Snapshot,
     names: &BTreeSet<Endpoint>,
-    failing: &mut BTreeSet<Endpoint>,
+    failing: &mut BTreeMap<Endpoint, Failing>,
 ) {
     if names.is_empty() {
         return;
@@ -95,7 +122,9 @@ async fn resolve(
         for target in backend.live.addresses.targets().iter() {
             if names.contains(&target.endpoint) {
                 let users = users.entry(target.endpoint.clone()).or_default();
-                users.push(backend);
+                if !users.last().is_some_and(|last| Arc::ptr_eq(last, backend)) {
+                    users.push(backend);
+                }
             }
         }
     }
@@ -112,10 +141,20 @@ async fn resolve(
                     known.resolved(&endpoint, addresses.clone(), clock::instant());
                 }
             }
-            Err(why) if failing.insert(endpoint.clone()) => {
-                tracing::warn!(%endpoint, why, "DNS lookup failed, keeping the previous addresses");
+            Err(why) => {
+                let before = *failing.entry(endpoint.clone()).or_insert_with(|| {
+                    tracing::warn!(%endpoint, %why, "DNS lookup failed, keeping the previous addresses");
+        Failing::Resolver
+    });
+                let state = before.after(&why, Instant::now());
+                if state == Failing::Gone && before != state {
+                    tracing::warn!(%endpoint, "DNS no longer has this name, dropping its addresses");
+                    for backend in &users[&endpoint] {
+                        backend.live.addresses.forget(&endpoint);
+                    }
+                }
+                failing.insert(endpoint, state);
             }
-            Err(_) => {}
         }
     }
 }
@@ -123,13 +162,10 @@ async fn resolve(
 async fn lookup(endpoint: &Endpoint) -> Resolved {
     let found = timeout(
         RESOLVE_TIMEOUT,
-        lookup_host((endpoint.host.as_str(), endpoint.port)),
-    );
-    match found.await {
-        Ok(Ok(addresses)) => Ok(addresses.collect()),
-        Ok(Err(error)) => Err(error.to_string()),
-        Err(_) => Err(format!("no answer within {RESOLVE_TIMEOUT:?}")),
-    }
+        network::lookup(&endpoint.host, endpoint.port),
+    )
+    .await;
+    found.unwrap_or_else(|late| Err(LookupError::Failed(late.into())))
 }
 
 /// Reads TLS files again that changed, away from this core's requests.
@@ -148,5 +184,26 @@ async fn reread(snapshot: &Snapshot) {
             tracing::info!(backend = %backend.name, "TLS files were read again");
             live.tls.store(Some(Arc::new(next)));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    #[test]
+    fn a_name_is_gone_when_dns_keeps_saying_so_and_never_because_dns_fails() {
+        let missing = LookupError::NoSuchName(io::Error::other("NXDOMAIN"));
+        let failed = LookupError::Failed(io::Error::other("SERVFAIL"));
+        let start = Instant::now();
+        let first = Failing::Resolver.after(&missing, start);
+        assert_eq!(first.after(&missing, start + GONE_AFTER / 2), first);
+        assert_eq!(first.after(&missing, start + GONE_AFTER), Failing::Gone);
+        assert_eq!(
+            first.after(&failed, start + 100 * GONE_AFTER),
+            Failing::Resolver
+        );
     }
 }

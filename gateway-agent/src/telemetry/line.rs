@@ -101,7 +101,12 @@ pub(crate) fn write(record: &Record, into: &mut Vec<u8>) {
         .map_err(Into::into)
         .and_then(|()| into.write_all(b"\n"))
     {
-        Ok(()) => {}
+        Ok(()) if into[whole..].iter().all(|byte| *byte < 0x7f) => {}
+        // JSON allows characters that command a terminal.
+        Ok(()) => {
+            let line = into.split_off(whole);
+            into.extend(breaker_core::text::escape_json(&String::from_utf8_lossy(&line)).bytes());
+        }
         // Text and numbers in memory always can be; half a line never stays.
         Err(_) => into.truncate(whole),
     }

@@ -242,6 +242,8 @@ fn record(client: &Client, request: &Parts, trace: Option<Trace>, recorded: bool
             cut_bytes(host, MAX_HOST)
         }
     };
+    let forwarded = recorded.then(|| client.forwards_for(headers)).flatten();
+    let forwarded = forwarded.and_then(|address| http::HeaderValue::from_bytes(address).ok());
     let user_agent = headers.get(header::USER_AGENT).filter(|_| recorded);
     Record {
         at: SystemTime::now(),
@@ -252,7 +254,7 @@ fn record(client: &Client, request: &Parts, trace: Option<Trace>, recorded: bool
         path: cut(if recorded { uri.path() } else { "" }, MAX_PATH).into(),
         user_agent: user_agent.map(|agent| cut_bytes(agent.as_bytes(), MAX_USER_AGENT)),
         version: request.version,
-        client: client.address.clone(),
+        client: forwarded.unwrap_or_else(|| client.address.clone()),
         scheme: match client.scheme.as_bytes() {
             b"https" => "https",
             _ => "http",

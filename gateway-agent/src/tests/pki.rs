@@ -39,7 +39,18 @@ impl Authority {
     /// A new certificate for these names, in `{file}.pem` and `{file}.key`.
     pub(crate) fn sign(&self, file: &str, names: &[&str]) -> CertificateDer<'static> {
         let names: Vec<_> = names.iter().map(ToString::to_string).collect();
-        let params = CertificateParams::new(names).expect("good names");
+        self.issue(file, &CertificateParams::new(names).expect("good names"))
+    }
+
+    /// The same without names, valid in these years.
+    pub(crate) fn sign_for_years(&self, file: &str, years: std::ops::Range<i32>) {
+        let mut params = CertificateParams::default();
+        params.not_before = rcgen::date_time_ymd(years.start, 1, 1);
+        params.not_after = rcgen::date_time_ymd(years.end, 1, 1);
+        self.issue(file, &params);
+    }
+
+    fn issue(&self, file: &str, params: &CertificateParams) -> CertificateDer<'static> {
         let key = KeyPair::generate().expect("a key");
         let certificate = params.signed_by(&key, &self.issuer).expect("signed");
         self.write(&format!("{file}.pem"), &certificate.pem());

@@ -63,6 +63,11 @@ impl TargetAddress {
         self.ejections.responds.store(responds, Relaxed);
     }
 
+    /// Its health check failed. So checks see its trouble, and one that passes may end its ejection.
+    pub(crate) fn check_failed(&self) {
+        self.ejections.served_some.store(false, Relaxed);
+    }
+
     /// Its ejections so far.
     pub(crate) fn ejection_record(&self) -> EjectionRecord {
         self.ejections.record()
@@ -159,17 +164,6 @@ impl Addresses {
             self.take_back(target, now);
             let endpoint = &target.endpoint;
             tracing::info!(%endpoint, "a health check passed: it is used again");
-        }
-    }
-
-    /// A health check of an endpoint failed. So checks see its trouble, and one that passes may
-    /// end its ejection.
-    pub(crate) fn check_failed(&self, endpoint: &str) {
-        for target in self.targets.load().iter() {
-            let served_some = &target.ejections.served_some;
-            if served_some.load(Relaxed) && target.endpoint.to_string() == endpoint {
-                served_some.store(false, Relaxed);
-            }
         }
     }
 

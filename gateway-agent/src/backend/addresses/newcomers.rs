@@ -14,7 +14,7 @@ use crate::clock;
 /// How new an address is. The default is not new.
 #[derive(Debug, Default)]
 pub(super) struct Newcomer {
-    /// Its endpoint has not passed a health check yet.
+    /// It has not passed a health check yet.
     unchecked: AtomicBool,
     /// When its slow start ends, in milliseconds since [`Addresses::start`].
     warm_ms: AtomicU64,
@@ -29,14 +29,16 @@ impl Newcomer {
     }
 
     /// For an address that a name resolves to, after `earlier` of the same name. The first
-    /// addresses of a name are as new as the name. Later ones start slowly without a health check
-    /// of their own, as checks ask for names.
-    pub(super) fn after(earlier: &TargetAddress, now: Duration) -> Self {
-        let warm_ms = match earlier.address {
-            None => earlier.newcomer.warm_ms.load(Relaxed),
-            Some(_) => warm_ms(now),
-        };
-        Self::new(earlier.is_unchecked(), warm_ms)
+    /// addresses of a name are as new as the name. Later ones start slowly; if
+    /// `is_checked`, after a health check of their own.
+    pub(super) fn after(earlier: &TargetAddress, now: Duration, is_checked: bool) -> Self {
+        match earlier.address {
+            None => Self::new(
+                earlier.is_unchecked(),
+                earlier.newcomer.warm_ms.load(Relaxed),
+            ),
+            Some(_) => Self::new(is_checked || earlier.is_unchecked(), warm_ms(now)),
+        }
     }
 }
 

@@ -306,3 +306,35 @@ fn an_address_that_an_answer_leaves_out_is_remembered_for_minutes() {
     resolve(&[1], 7 * SECOND + REMEMBERED);
     assert!(!Arc::ptr_eq(&known.targets()[0], &first));
 }
+
+fn pods(count: u8) -> Vec<SocketAddr> {
+    (1..=count)
+        .map(|nth| ([10, 0, 0, nth], 80).into())
+        .collect()
+}
+
+#[test]
+fn all_of_a_hundred_addresses_are_used_until_their_name_is_gone() {
+    let known = known(&["pods"]);
+    known.resolved(&endpoint("pods"), pods(100), Instant::now());
+    assert_eq!(known.targets().len(), 100);
+    known.forget(&endpoint("pods"));
+    assert_eq!(
+        Vec::from_iter(known.targets().iter().map(|t| t.address)),
+        [None]
+    );
+    known.resolved(&endpoint("pods"), pods(2), Instant::now());
+    assert_eq!(known.targets().len(), 2);
+}
+
+#[test]
+fn a_connection_falls_back_to_the_next_healthy_addresses() {
+    let (known, pods) = (known(&["pods"]), pods(6));
+    known.resolved(&endpoint("pods"), pods.clone(), Instant::now());
+    known.set_failing(&known.targets()[4], true);
+    let tried = known.candidates(&known.targets()[3]);
+    assert_eq!(
+        Vec::from_iter(tried.iter().filter_map(|t| t.address)),
+        [3, 5, 0, 1].map(|at| pods[at])
+    );
+}

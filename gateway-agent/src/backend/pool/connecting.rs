@@ -1,6 +1,12 @@
 //! Makes connections to an endpoint, within the limits, over either protocol.
 
-use std::{cell::Cell, future::poll_fn, rc::Rc, sync::atomic::Ordering::Relaxed, time::Duration};
+use std::{
+    cell::Cell,
+    future::poll_fn,
+    rc::Rc,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use fleet_config::UpstreamLimits;
@@ -13,6 +19,7 @@ use hyper::client::conn::{
     http2,
 };
 use hyper_util::rt::TokioIo;
+use network::{ATTEMPT_DELAY, race};
 use tokio::{
     sync::oneshot,
     task::{JoinError, yield_now},
@@ -22,7 +29,7 @@ use tokio::{
 use super::{Pool, Protocol};
 use crate::{
     backend::{
-        addresses::TargetConnection,
+        addresses::{TargetAddress, TargetConnection},
         connection::{Connection, IdleHttp1, Multiplexed},
         connections::Counted,
         dial::{DialError, dial},
@@ -43,9 +50,6 @@ use crate::{
 /// How long to wait for an HTTP/2 endpoint's limit of streams. After that, requests are sent
 /// without it.
 const SETTLED_AFTER: Duration = Duration::from_millis(500);
-
-/// Addresses of a name to try for one connection, as they share its time-out.
-const MAX_ADDRESSES_TRIED: usize = 4;
 
 /// How often it is logged that an endpoint's TLS fails.
 const LOG_EVERY: Duration = Duration::from_secs(10);
@@ -257,7 +261,7 @@ impl Pool {
         Ok(Multiplexed::new(sender, line, &limits))
     }
 
-    /// Connects to its address or else to others of the same name, which share the time-out.
+    /// Connects within the limits of connections.
     async fn open(
         self: Rc<Self>,
         http2: bool,
@@ -277,28 +281,46 @@ impl Pool {
             _place: place.ok_or(ConnectError::Limit)?,
         };
         self.open.update(|n| n + 1);
-        let addresses = &self.live.addresses;
-        let mut targets = vec![self.target.clone()];
-        targets.extend(addresses.siblings(&self.target));
-        targets.truncate(MAX_ADDRESSES_TRIED);
-        let each = limit / targets.len() as u32;
-        let mut failed = ConnectError::Timeout(limit);
-        for target in &targets {
-            let tls = self.live.tls.load_full();
-            let dialled = dial(&target.endpoint, target.address, tls.as_deref(), http2);
-            match timeout(each, dialled).await {
-                Ok(Ok(stream)) => return Ok((stream, open)),
-                Ok(Err(error)) if error.is_ours() => return Err(ConnectError::Limit),
-                Ok(Err(error)) => {
+        Ok((self.race(http2, limit).await?, open))
+    }
+
+    /// Connects to its address. Others of the same name join in while that does not answer.
+    async fn race(&self, http2: bool, limit: Duration) -> Result<Stream, ConnectError> {
+        let targets = self.live.addresses.candidates(&self.target);
+        let tls = self.live.tls.load_full();
+        let under_way = vec![Cell::new(false); targets.len()];
+        let attempts = (0..targets.len()).map(async |nth| {
+            let target = &targets[nth];
+            under_way[nth].set(true);
+            let dialled = dial(&target.endpoint, target.address, tls.as_deref(), http2).await;
+            under_way[nth].set(false);
+            match dialled {
+                Ok(stream) => Ok((nth, stream)),
+                Err(error) if error.is_ours() => Err(ConnectError::Limit),
+                Err(error) => {
                     self.log_tls_error(&error);
-                    failed = error.into();
+                    self.count_unreachable(target);
+                    Err(error.into())
                 }
-                Err(_) => failed = ConnectError::Timeout(each),
             }
-            addresses.refused(target);
-            self.count_failure(target);
+        });
+        let delay = ATTEMPT_DELAY.min(limit / targets.len() as u32);
+        let raced = timeout(limit, race(attempts.collect(), delay))
+            .await
+            .unwrap_or(Err(None));
+        // Those that lost in spite of their head start.
+        let lost = raced.as_ref().map_or(targets.len(), |(winner, _)| *winner);
+        for nth in (0..lost).filter(|nth| under_way[*nth].get()) {
+            self.count_unreachable(&targets[nth]);
         }
-        Err(failed)
+        raced
+            .map(|(_, stream)| stream)
+            .map_err(|error| error.unwrap_or(ConnectError::Timeout(limit)))
+    }
+
+    fn count_unreachable(&self, target: &Arc<TargetAddress>) {
+        self.live.addresses.refused(target);
+        self.count_failure(target);
     }
 
     /// Counts the connection, if need be after closing an idle one or evicting a stalled

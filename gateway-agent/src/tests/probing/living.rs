@@ -55,7 +55,7 @@ async fn an_http_probe_wants_an_answer_of_200_to_399_in_time() {
         let check = check.clone();
         local.run_until(async move {
             let job = job(address, &check, false);
-            ask(&job, None, &UpstreamLimits::default()).await
+            ask(&job, None, None, &UpstreamLimits::default()).await
         })
     };
     for (status, expected) in [
@@ -93,7 +93,7 @@ async fn a_grpc_probe_wants_serving_of_the_service_or_of_the_whole_server() {
         });
         local.run_until(async move {
             let job = job(address, &check, false);
-            ask(&job, None, &UpstreamLimits::default()).await
+            ask(&job, None, None, &UpstreamLimits::default()).await
         })
     };
     assert_eq!(ask(address, "").await, Ok(()));
@@ -140,7 +140,7 @@ async fn a_server_that_only_speaks_grpc_is_healthy_without_a_health_service() {
         });
         local.run_until(async move {
             let job = job(address, &check, true);
-            ask(&job, None, &UpstreamLimits::default()).await
+            ask(&job, None, None, &UpstreamLimits::default()).await
         })
     };
     assert_eq!(ask("/").await, Ok(()));

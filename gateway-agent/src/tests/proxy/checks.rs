@@ -28,7 +28,9 @@ fn job(address: SocketAddr, settings: &str) -> Job {
 
 async fn asked(job: &Job) -> Result<(), String> {
     let limits = UpstreamLimits::default();
-    LocalSet::new().run_until(ask(job, None, &limits)).await
+    LocalSet::new()
+        .run_until(ask(job, None, None, &limits))
+        .await
 }
 
 #[tokio::test]

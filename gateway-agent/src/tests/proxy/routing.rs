@@ -28,7 +28,7 @@ fn service(host: &str, path: &str, method: Method, canary: Option<&'static str>)
     let config = Arc::new(config);
     let pop = PopId::new("p").expect("a name");
     let snapshot = Snapshot::empty().next(1, config.clone(), &pop, 1, &Arc::default());
-    let router = Router::new(&config, &snapshot.services);
+    let router = Router::new(&config, &snapshot.services, &[]);
     let mut headers = HeaderMap::new();
     if let Some(value) = canary {
         headers.insert("x-canary", HeaderValue::from_static(value));

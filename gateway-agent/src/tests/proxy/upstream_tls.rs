@@ -354,7 +354,7 @@ async fn probes_trust_the_same_servers_as_requests() {
             http2: false,
         };
         let asked = tokio::task::LocalSet::new()
-            .run_until(ask(&job, Some(&tls), &UpstreamLimits::default()))
+            .run_until(ask(&job, None, Some(&tls), &UpstreamLimits::default()))
             .await;
         assert_eq!(asked.is_ok(), good, "{asked:?}");
     }

@@ -1,0 +1,79 @@
+//! The files with the agent's certificate and the fleet's authorities.
+
+use std::time::SystemTime;
+
+use identity::{
+    Certificate, Folder, Own, Roots, Trust,
+    expiry::{Expiry, check_replacement},
+};
+use rustls::pki_types::{CertificateDer, pem::PemObject};
+
+/// Their content.
+#[derive(Clone)]
+pub(super) struct Files {
+    pub(super) roots: Roots,
+    pub(super) own: Own,
+    pub(super) certificate: Certificate,
+    pub(super) expiries: Vec<Expiry>,
+    /// It was signed by the authority that signs now.
+    is_current: bool,
+}
+
+impl Files {
+    pub(super) fn read(folder: &Folder) -> Result<Self, String> {
+        let read = |name: &str| {
+            let text = folder.read(name).map_err(|error| error.to_string())?;
+            text.ok_or_else(|| format!("{} is missing", folder.path(name).display()))
+        };
+        let [authority_file, file, key_file] = folder.names();
+        let certificate = read(file)?;
+        let key = read(key_file).unwrap_or_else(|_| certificate.clone());
+        let roots = Roots::from_pem(&read(authority_file)?).map_err(|error| error.to_string())?;
+        let der = CertificateDer::from_pem_slice(certificate.as_bytes());
+        let der = der.map_err(|error| format!("{file}: {error}"))?;
+        let read = Certificate::from_der(&der).map_err(|error| format!("{file}: {error}"))?;
+        let expiries = [
+            Expiry::of_authorities(&folder.path(authority_file), roots.pem().as_bytes()),
+            Expiry::of_chain(&folder.path(file), certificate.as_bytes()),
+        ];
+        Ok(Self {
+            expiries: expiries.into_iter().flatten().collect(),
+            is_current: roots.first_signed(&der),
+            own: Own { certificate, key },
+            roots: roots.within(&read.domain),
+            certificate: read,
+        })
+    }
+
+    pub(super) fn is_due(&self, now: SystemTime) -> bool {
+        !self.is_current || now >= self.certificate.renew_at()
+    }
+}
+
+/// The last good files of another issuer.
+#[derive(Default)]
+pub(super) struct InUse {
+    files: Option<Files>,
+    /// Why newer ones are refused, as last logged.
+    refused: Option<String>,
+}
+
+impl InUse {
+    /// Takes what was read, unless that is broken or not valid now. Returns what is in use then.
+    pub(super) fn replace(&mut self, read: Result<Files, String>) -> Result<Files, String> {
+        let Some(in_use) = &mut self.files else {
+            return read.inspect(|files| self.files = Some(files.clone()));
+        };
+        let usable = read.and_then(|next| {
+            check_replacement(&in_use.expiries, &next.expiries)?;
+            let pair = identity::client(Trust::Roots(next.roots.clone()), Some(&next.own));
+            pair.map(|_| next).map_err(|error| error.to_string())
+        });
+        let refused = usable.map(|next| *in_use = next).err();
+        if let Some(why) = refused.as_ref().filter(|_| refused != self.refused) {
+            tracing::error!("--pki: {why}; going on with what was there before");
+        }
+        self.refused = refused;
+        Ok(in_use.clone())
+    }
+}

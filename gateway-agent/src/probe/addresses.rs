@@ -1,0 +1,84 @@
+//! The health of each address of a name that has several. The name is healthy while one of them is.
+
+use std::sync::Arc;
+
+use breaker_core::probing::{Health, RiseFall, SOME_ADDRESSES_FAIL};
+
+use crate::{admit::backend::Live, backend::addresses::TargetAddress, clock};
+
+/// One probe of an address.
+pub(super) type Probed = (Arc<TargetAddress>, Result<(), String>);
+
+/// The findings about one name. An address that is no longer probed counts as healthy.
+pub(super) struct AddressHealth {
+    live: Arc<Live>,
+    found: Vec<(Arc<TargetAddress>, Health)>,
+}
+
+impl AddressHealth {
+    pub(super) fn new(live: Arc<Live>) -> Self {
+        Self {
+            live,
+            found: Vec::new(),
+        }
+    }
+
+    /// Applies one round of probes. Returns a prober's error about the unhealthy addresses; empty if
+    /// there are none.
+    pub(super) fn record(&mut self, round: &[Probed], limits: RiseFall) -> String {
+        let addresses = &self.live.addresses;
+        let mut before = std::mem::take(&mut self.found);
+        let mut failing = Vec::new();
+        for (target, answer) in round {
+            let known = before
+                .iter()
+                .position(|(known, _)| Arc::ptr_eq(known, target));
+            let health = known
+                .map_or(Health::new(true), |at| before.swap_remove(at).1)
+                .after(answer.is_ok(), limits);
+            self.found.push((target.clone(), health));
+            match answer {
+                Ok(()) => addresses.address_passed(target, clock::instant()),
+                Err(_) => target.check_failed(),
+            }
+            let endpoint = &target.endpoint;
+            let address = target
+                .address
+                .map(|address| address.ip().to_string())
+                .unwrap_or_default();
+            let why = answer.as_ref().err().map_or("recovers", String::as_str);
+            if addresses.set_failing(target, !health.is_healthy()) {
+                match health.is_healthy() {
+                    true => {
+                        tracing::info!(%endpoint, address, "health checks of an address succeed again")
+                    }
+                    false => {
+                        tracing::warn!(%endpoint, address, why, "health checks of an address fail")
+                    }
+                }
+            }
+            if !health.is_healthy() {
+                failing.push(format!("{address}: {why}"));
+            }
+        }
+        for (target, _) in before {
+            addresses.set_failing(&target, false);
+        }
+        let error = |first: &String| {
+            format!(
+                "{SOME_ADDRESSES_FAIL} ({} of {}), such as {first}",
+                failing.len(),
+                round.len()
+            )
+        };
+        failing.first().map(error).unwrap_or_default()
+    }
+}
+
+impl Drop for AddressHealth {
+    fn drop(&mut self) {
+        for (target, _) in &self.found {
+            self.live.addresses.set_failing(target, false);
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The client's address behind trusted proxies.
+
+use std::net::{IpAddr, SocketAddr};
+
+use http::{HeaderMap, HeaderName};
+
+use crate::config::host::Host;
+
+const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+
+/// Longest entry that is used; an address has at most 45 bytes.
+const MAX_BYTES: usize = 64;
+
+/// The last entry of `X-Forwarded-For` that is no trusted proxy, without its port; the first if all
+/// are. Only for a request from a trusted proxy.
+pub(crate) fn forwarded<'h>(host: &Host, headers: &'h HeaderMap) -> Option<&'h [u8]> {
+    let fields = headers.get_all(FORWARDED_FOR).into_iter().rev();
+    let hops = fields.flat_map(|field| field.as_bytes().rsplit(|byte| *byte == b','));
+    let mut client = None;
+    for hop in hops.map(<[u8]>::trim_ascii).filter(|hop| !hop.is_empty()) {
+        let Some((address, text)) = parse(hop) else {
+            // Whatever stands before it, the client may have written.
+            return Some(&hop[..hop.len().min(MAX_BYTES)]);
+        };
+        client = Some(text.as_bytes());
+        if !host.trusts(address) {
+            break;
+        }
+    }
+    client
+}
+
+fn parse(hop: &[u8]) -> Option<(IpAddr, &str)> {
+    let text = str::from_utf8(hop).ok()?;
+    if let Ok(address) = text.parse() {
+        return Some((address, text));
+    }
+    let address = text.parse::<SocketAddr>().ok()?.ip();
+    Some((address, text.rsplit_once(':')?.0.trim_matches(['[', ']'])))
+}
+
+#[cfg(test)]
+mod tests {
+    use fleet_config::HostConfig;
+
+    use super::*;
+
+    #[test]
+    fn the_client_is_the_last_hop_that_is_not_trusted() {
+        let config = HostConfig::parse("trusted_proxies: [10.0.0.0/8]", "host").unwrap();
+        let host = Host {
+            config,
+            ..Host::default()
+        };
+        for (fields, client) in [
+            (&["192.0.2.9, 192.0.2.1, 10.0.0.1"][..], Some("192.0.2.1")),
+            (
+                &["192.0.2.1:4711", "10.0.0.2,10.0.0.1:80"],
+                Some("192.0.2.1"),
+            ),
+            (&["[2001:db8::1]:4711"], Some("2001:db8::1")),
+            (&["10.0.0.2, 10.0.0.1"], Some("10.0.0.2")),
+            (&["192.0.2.9, unknown, 10.0.0.1"], Some("unknown")),
+            (&[""], None),
+        ] {
+            let headers = fields
+                .iter()
+                .map(|field| (FORWARDED_FOR, field.parse().unwrap()))
+                .collect();
+            assert_eq!(
+                forwarded(&host, &headers),
+                client.map(str::as_bytes),
+                "{fields:?}"
+            );
+        }
+    }
+}
