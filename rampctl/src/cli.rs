@@ -95,10 +95,17 @@ impl Cli {
     /// An argument is wrong.
     pub fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let mut cli = Self::from_arg_matches(matches)?;
+        let is_default = matches.value_source("control_plane") == Some(ValueSource::DefaultValue);
+        if cli.proof.local_pki.is_some() {
+            if is_default {
+                cli.control_plane = cli.control_plane.replace("http:", "https:");
+            }
+            return Ok(cli);
+        }
         let Some(login) = Login::read() else {
             return Ok(cli);
         };
-        if matches.value_source("control_plane") == Some(ValueSource::DefaultValue) {
+        if is_default {
             cli.control_plane.clone_from(&login.control_plane);
         }
         // The token goes nowhere else.

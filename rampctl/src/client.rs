@@ -1,11 +1,15 @@
 //! The connection to a control plane.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use identity::{Claims, Own, PersonToken, Roots, Trust};
 use rampmeter_api::v1::{
     fleet_service_client::FleetServiceClient, identity_service_client::IdentityServiceClient,
     operator_service_client::OperatorServiceClient,
+    revocation_service_client::RevocationServiceClient,
 };
 use rustls::ClientConfig;
 use tonic::{
@@ -26,6 +30,9 @@ use crate::{
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
 /// Between two pings on a stream, so that one to a host that vanished ends.
 const KEEPALIVE: Duration = Duration::from_secs(15);
+
+/// A stream that breaks sooner is not tried again at the same address.
+const HAS_WORKED: Duration = Duration::from_secs(1);
 
 /// Header of an answer: errors travel in it.
 const MAX_HEADER_BYTES: u32 = 1 << 20;
@@ -57,6 +64,7 @@ pub(crate) struct Client {
     timeout: Duration,
     proof: Proof,
     channel: Wire,
+    connected: Instant,
 }
 
 impl Client {
@@ -94,6 +102,7 @@ impl Client {
                         address: address.to_owned(),
                         timeout,
                         channel,
+                        connected: Instant::now(),
                     });
                 }
                 Err(reason) => reasons.push(reason),
@@ -105,10 +114,14 @@ impl Client {
         })
     }
 
-    /// Another connection for a stream that broke, where there are other control planes.
+    /// Another connection for a stream that broke: a load balancer may have cut it.
     pub(crate) async fn instead(&self, failure: Failure) -> Result<Self, Failure> {
         match failure {
-            Failure::Unreachable { .. } if self.all.contains(',') => self.again().await,
+            Failure::Unreachable { .. }
+                if self.all.contains(',') || self.connected.elapsed() >= HAS_WORKED =>
+            {
+                self.again().await
+            }
             failure => Err(failure),
         }
     }
@@ -130,6 +143,10 @@ impl Client {
 
     pub(crate) fn identity(&self) -> IdentityServiceClient<Wire> {
         IdentityServiceClient::new(self.channel.clone())
+    }
+
+    pub(crate) fn revocations(&self) -> RevocationServiceClient<Wire> {
+        RevocationServiceClient::new(self.channel.clone())
     }
 
     /// Who decides: as given, else by the token's name, else the shell's user.
@@ -189,9 +206,8 @@ impl Client {
 
 /// Others could read what is sent there.
 fn is_open(url: &str) -> bool {
-    let host = url.strip_prefix("http://");
-    let local = ["127.", "localhost:", "[::1]:"];
-    host.is_some_and(|host| !local.iter().any(|start| host.starts_with(start)))
+    let uri = url.parse::<tonic::transport::Uri>().unwrap_or_default();
+    url.starts_with("http://") && !network::is_loopback_host(network::host_of(&uri))
 }
 
 async fn open(
@@ -207,7 +223,11 @@ async fn open(
         .keep_alive_timeout(timeout);
     let connecting = async {
         match tls.filter(|_| address.starts_with("https://")) {
-            None => endpoint.connect().await,
+            None => {
+                endpoint
+                    .connect_with_connector(service_fn(network::connect_plain))
+                    .await
+            }
             Some(tls) => {
                 let connector = service_fn(move |uri| identity::connect(uri, tls.clone()));
                 endpoint.connect_with_connector(connector).await

@@ -54,6 +54,15 @@ impl Io<'_> {
         Ok(self.out.flush()?)
     }
 
+    /// Prints a warning on one line.
+    pub(crate) fn warn(&mut self, warning: &str) -> Result<(), Failure> {
+        Ok(writeln!(
+            self.notes,
+            "warning: {}",
+            breaker_core::text::escape(warning)
+        )?)
+    }
+
     /// Prints a message as a JSON document.
     fn json<M: Named>(&mut self, message: &M) -> Result<(), Failure> {
         self.print(&json::text(message, true)?)
@@ -122,6 +131,9 @@ pub async fn run(cli: Cli, io: &mut Io<'_>) -> Result<(), Failure> {
         }
         Command::Login if proof.token.is_none() => proof.token = Some(login::ask()?),
         _ => {}
+    }
+    if proof.token.is_none() && proof.cert.is_none() {
+        identity::use_local_pki(&mut proof)?;
     }
     let client = &Client::connect(&cli.control_plane, cli.timeout, proof.clone()).await?;
     let output = cli.output;

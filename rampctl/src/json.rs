@@ -22,7 +22,7 @@ macro_rules! named {
 named! {
     ApplyConfigResponse ApprovePlanResponse ClearDrainResponse ClearOverrideResponse
     CreateJoinTokenResponse CreateTokenResponse GetCallerResponse ListRevocationsResponse
-    RevokeResponse
+    LiftRevocationResponse RevokeResponse
     DrainRegionResponse DropCandidateResponse Event ExplainBackendResponse GetCandidateResponse
     GetConfigResponse GetDrillResponse GetFleetResponse GetServiceResponse ListAgentsResponse
     ListBackendsResponse ListDrillsResponse ListEventsResponse ListServicesResponse
@@ -38,5 +38,6 @@ pub(crate) fn text<M: Named>(message: &M, pretty: bool) -> io::Result<String> {
         false => json::write(&message, &mut Serializer::new(&mut text))?,
     }
     text.push(b'\n');
-    String::from_utf8(text).map_err(io::Error::other)
+    let text = String::from_utf8(text).map_err(io::Error::other)?;
+    Ok(breaker_core::text::escape_json(&text).into_owned())
 }

@@ -96,8 +96,7 @@ impl Login {
 pub(crate) fn ask() -> Result<String, Failure> {
     let input = io::stdin();
     let hidden = input.is_terminal().then(|| Hidden::new(&input)).flatten();
-    let mut line = String::new();
-    input.lock().read_line(&mut line)?;
+    let line = read_line(input.lock())?;
     drop(hidden);
     match line.trim() {
         "" => Err(Failure::Refused(
@@ -105,6 +104,20 @@ pub(crate) fn ask() -> Result<String, Failure> {
         )),
         token => Ok(token.to_owned()),
     }
+}
+
+/// Reads up to Enter or Ctrl-D, and obeys Backspace and Ctrl-U.
+fn read_line(input: impl BufRead) -> io::Result<String> {
+    let mut line = Vec::new();
+    for byte in input.bytes() {
+        match byte? {
+            b'\n' | 0x04 => break,
+            0x08 | 0x7f => drop(line.pop()),
+            0x15 => line.clear(),
+            byte => line.push(byte),
+        }
+    }
+    Ok(String::from_utf8_lossy(&line).into_owned())
 }
 
 /// A terminal that does not show what is typed, until this is dropped.
@@ -118,7 +131,9 @@ impl Hidden {
         let terminal = File::open("/dev/tty").ok()?;
         let before = termios::tcgetattr(input).ok()?;
         let mut hidden = before.clone();
-        hidden.local_modes -= LocalModes::ECHO;
+        // A terminal that edits lines cuts them at 4,095 characters.
+        hidden.local_modes -= LocalModes::ECHO | LocalModes::ICANON;
+        hidden.special_codes[termios::SpecialCodeIndex::VMIN] = 1;
         termios::tcsetattr(input, OptionalActions::Flush, &hidden).ok()?;
         eprint!("Token: ");
         Some(Self { terminal, before })

@@ -35,7 +35,10 @@ fn main() -> ExitCode {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if !failure.is_closed_pipe() {
-                eprintln!("rampctl: {failure}");
+                eprintln!(
+                    "rampctl: {}",
+                    breaker_core::text::escape_lines(&failure.to_string())
+                );
             }
             ExitCode::from(failure.exit_code())
         }

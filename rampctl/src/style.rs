@@ -45,7 +45,13 @@ impl Word {
         Self {
             text: text
                 .chars()
-                .map(|c| if c.is_control() { '�' } else { c })
+                .map(|c| {
+                    if breaker_core::text::is_unprintable(c) {
+                        '�'
+                    } else {
+                        c
+                    }
+                })
                 .collect(),
             tone,
         }

@@ -31,6 +31,10 @@ pub struct Proof {
     #[arg(long, global = true,
         help_heading = EVERY_COMMAND, env = "RAMPMETER_KEY", value_name = "FILE")]
     pub key: Option<PathBuf>,
+    /// On a control plane's machine: call it as an admin, by its --pki folder
+    #[arg(long, global = true,
+        help_heading = EVERY_COMMAND, env = "RAMPMETER_LOCAL_PKI", value_name = "DIR")]
+    pub(crate) local_pki: Option<PathBuf>,
     /// The token is that of `rampctl login`.
     #[arg(skip)]
     pub(crate) is_kept: bool,
@@ -77,7 +81,7 @@ pub enum Token {
         #[arg(long, env = "RAMPMETER_CTL_TTL", default_value = "90d", value_parser = life)]
         ttl: Duration,
         /// Sign with the authority in this folder, without a control plane: for the first token
-        /// where --require-login is set
+        /// where --require-tls or --require-login is set
         #[arg(long, env = "RAMPMETER_CTL_PKI", value_name = "DIR")]
         pki: Option<PathBuf>,
         /// Who decides, and why.
@@ -97,7 +101,7 @@ pub enum Revoke {
         #[command(flatten)]
         why: Why,
     },
-    /// End every token and certificate that a person has
+    /// End every token and certificate that a person has, and the tokens that the person made
     Person {
         /// Its name
         name: String,
@@ -109,6 +113,15 @@ pub enum Revoke {
     Token {
         /// Its id, as `rampctl events` shows it
         id: String,
+        /// Who decides, and why.
+        #[command(flatten)]
+        why: Why,
+    },
+    /// Let a revoked agent or person back in, with what your own authority or identity provider has
+    /// issued since
+    Lift {
+        /// agent/NAME or person/NAME
+        subject: String,
         /// Who decides, and why.
         #[command(flatten)]
         why: Why,

@@ -1,11 +1,13 @@
 //! Fleet files: the one in force, and the one beside it.
 
 use std::{
-    io::{self, Read},
+    io::{self, IsTerminal, Read},
     path::{Path, PathBuf},
 };
 
+use breaker_core::text::{escape, escape_json, escape_lines};
 use fleet_config::{ConfigErrors, FleetConfig, FleetFile, HostConfig};
+use identity::expiry::Expiry;
 use rampmeter_api::v1::{
     ApplyConfigRequest, ApplyConfigResponse, DropCandidateRequest, GetCandidateRequest,
     GetConfigRequest, GetConfigResponse,
@@ -48,13 +50,13 @@ pub(super) fn read_file(path: &Path) -> Result<String, Failure> {
 pub(super) fn validate(io: &mut Io<'_>, files: &[PathBuf]) -> Result<(), Failure> {
     let mut wrong = Vec::new();
     for path in files {
-        let name = path.display().to_string();
+        let name = escape(&path.to_string_lossy()).into_owned();
         match check(&read_file(path)?, &name) {
             Err(errors) => wrong.push(errors.to_string()),
             Ok((kind, warnings)) => {
                 io.print(&format!("{name}: a valid {kind} file\n"))?;
                 for warning in warnings {
-                    writeln!(io.notes, "warning: {warning}")?;
+                    io.warn(&warning)?;
                 }
             }
         }
@@ -75,13 +77,31 @@ fn check(text: &str, name: &str) -> Result<(&'static str, Vec<String>), ConfigEr
         Err(errors) => errors,
     };
     match HostConfig::parse(text, name) {
-        Ok(config) => Ok(("host", config.warnings)),
+        Ok(config) => Ok((
+            "host",
+            [invalid_certificates(&config), config.warnings].concat(),
+        )),
         // A key that only fleet files have makes it a fleet file.
         Err(of_host) => match of_host.errors().iter().any(|e| is_of_fleet(&e.key)) {
             true => Err(of_fleet),
             false => Err(of_host),
         },
     }
+}
+
+/// Listeners' certificates that are not valid now, as far as their files are on this machine.
+fn invalid_certificates(config: &HostConfig) -> Vec<String> {
+    let listeners = config.listeners.iter().flat_map(|listener| &listener.tls);
+    let files = listeners
+        .flat_map(|tls| &tls.certificates)
+        .map(|pair| &pair.cert_file);
+    files
+        .filter_map(|file| {
+            Expiry::of_chain(file, &std::fs::read(file).ok()?)?
+                .check()
+                .err()
+        })
+        .collect()
 }
 
 fn is_of_fleet(key: &str) -> bool {
@@ -178,7 +198,7 @@ async fn hand_in(
     let read = FleetConfig::parse_lenient(&request.yaml, source);
     let of_file = read.map(|(_, warnings)| warnings).unwrap_or_default();
     for warning in of_file.iter().chain(&answer.warnings) {
-        writeln!(io.notes, "warning: {warning}")?;
+        io.warn(warning)?;
     }
     Ok(())
 }
@@ -206,7 +226,10 @@ fn beside(answer: &ApplyConfigResponse) -> String {
 }
 
 fn changes(answer: &ApplyConfigResponse) -> String {
-    let lines = answer.changes.iter().map(|line| format!("{line}\n"));
+    let lines = answer
+        .changes
+        .iter()
+        .map(|line| format!("{}\n", escape(line)));
     lines.collect()
 }
 
@@ -255,13 +278,16 @@ pub(super) async fn show_settings(
         Output::Table => {
             let lines = settings.map(|(key, value)| match value.as_str() {
                 "" => format!("{key}\n"),
-                value => format!("{key}: {value}\n"),
+                value => format!("{key}: {}\n", escape(value)),
             });
             io.print(&lines.collect::<String>())
         }
         Output::Json => {
             let all: serde_json::Map<_, _> = settings.map(|(k, v)| (k, v.into())).collect();
-            io.print(&format!("{:#}\n", serde_json::Value::from(all)))
+            io.print(&escape_json(&format!(
+                "{:#}\n",
+                serde_json::Value::from(all)
+            )))
         }
     }
 }
@@ -277,10 +303,15 @@ pub(super) async fn show_config(
     if history {
         return io.answer(output, &answer, history::render);
     }
-    io.answer(output, &answer, |answer, _| answer.yaml.clone())?;
+    io.answer(output, &answer, |answer, _| {
+        match io::stdout().is_terminal() {
+            true => escape_lines(&answer.yaml.replace("\r\n", "\n")).into_owned(),
+            false => answer.yaml.clone(),
+        }
+    })?;
     if output == Output::Table {
         let applied = words::clock(answer.apply_time);
-        let (revision, source) = (answer.revision, &answer.source);
+        let (revision, source) = (answer.revision, escape(&answer.source));
         writeln!(
             io.notes,
             "revision {revision}, applied {applied} UTC from {source}"

@@ -1,28 +1,34 @@
 //! Who agents and people are: joining, tokens, revocation, login.
 
-use std::{fmt::Display, path::Path, time::SystemTime};
-
-use identity::{
-    AUTHORITY, AUTHORITY_KEY, Authority, Claims, Folder, Holder, PersonToken, Role, rotation,
+use std::{
+    fmt::Display,
+    path::Path,
+    time::{Duration, SystemTime},
 };
+
+use identity::{AUTHORITY_KEY, Authority, Claims, Folder, Holder, PersonToken, Role, rotation};
 use prost_types::Timestamp;
 use rampmeter_api::v1::{
     CreateJoinTokenRequest, CreateTokenRequest, GetCallerRequest, GetCallerResponse,
-    ListRevocationsRequest, RevokeRequest, revoke_request::What,
+    LiftRevocationRequest, ListRevocationsRequest, RevokeRequest, revoke_request::What,
 };
 
 use super::Io;
 use crate::{
-    cli::{Authority as Step, Join, Output, Revoke, Token},
+    cli::{Authority as Step, Join, Output, Proof, Revoke, Token},
     client::Client,
     failure::Failure,
     login::Login,
+    user::user_name,
     view::access,
     words,
 };
 
 /// Where agents keep what they must not lose.
 const STATE_DIR: &str = "/var/lib/rampmeter";
+
+/// The life of the token of `--local-pki`, which is kept nowhere: a shift with `rampctl top`.
+const LOCAL_FOR: Duration = Duration::from_hours(12);
 
 pub(super) async fn join(
     client: &Client,
@@ -107,16 +113,7 @@ pub(super) fn sign_token(io: &mut Io<'_>, pki: &Path, token: &Token) -> Result<(
     let Token::Create {
         name, role, ttl, ..
     } = token;
-    let read = |name: &str| {
-        let path = pki.join(name);
-        std::fs::read_to_string(&path).map_err(|error| Failure::File {
-            path: path.display().to_string(),
-            reason: error.to_string(),
-        })
-    };
-    let refused = |why: &dyn Display| Failure::Refused(why.to_string());
-    let authority = Authority::open(&read(AUTHORITY)?, &read(AUTHORITY_KEY)?);
-    let authority = authority.map_err(|why| refused(&why))?;
+    let authority = open_authority(pki)?;
     let until = SystemTime::now() + *ttl;
     let token = PersonToken::new(name, (*role).into(), until);
     let holder = token.holder().to_string().parse::<Holder>();
@@ -124,6 +121,50 @@ pub(super) fn sign_token(io: &mut Io<'_>, pki: &Path, token: &Token) -> Result<(
     let signed = token.sign(&authority).map_err(|why| refused(&why))?;
     io.print(&format!("{signed}\n"))?;
     describe_token(io, &signed.token.id, Some(until.into()))
+}
+
+/// Makes an admin's proof from `--local-pki`: a token where the authority's key is there, else the
+/// control plane's own certificate.
+pub(super) fn use_local_pki(proof: &mut Proof) -> Result<(), Failure> {
+    let Some(pki) = &proof.local_pki else {
+        return Ok(());
+    };
+    let [authorities, certificate, key] = Folder::at(pki).names().map(|name| pki.join(name));
+    match open_authority(pki) {
+        Ok(authority) => {
+            let name = user_name().replace(
+                |c: char| !c.is_ascii_alphanumeric() && !"_.@".contains(c),
+                "-",
+            );
+            let token = PersonToken::new(&name, Role::Admin, SystemTime::now() + LOCAL_FOR);
+            proof.token = Some(
+                token
+                    .sign(&authority)
+                    .map_err(|why| refused(&why))?
+                    .to_string(),
+            );
+        }
+        Err(_) if certificate.exists() => (proof.cert, proof.key) = (Some(certificate), Some(key)),
+        Err(failure) => return Err(failure),
+    }
+    proof.ca = Some(authorities);
+    Ok(())
+}
+
+fn open_authority(pki: &Path) -> Result<Authority, Failure> {
+    let read = |name: &str| {
+        let path = pki.join(name);
+        std::fs::read_to_string(&path).map_err(|error| Failure::File {
+            path: path.display().to_string(),
+            reason: error.to_string(),
+        })
+    };
+    let [authorities, ..] = Folder::at(pki).names();
+    Authority::open(&read(authorities)?, &read(AUTHORITY_KEY)?).map_err(|why| refused(&why))
+}
+
+fn refused(why: &dyn Display) -> Failure {
+    Failure::Refused(why.to_string())
 }
 
 pub(super) async fn revoke(
@@ -136,6 +177,18 @@ pub(super) async fn revoke(
         Revoke::Agent { name, why } => (What::Agent(name.clone()), format!("agent {name}"), why),
         Revoke::Person { name, why } => (What::Person(name.clone()), format!("person {name}"), why),
         Revoke::Token { id, why } => (What::TokenId(id.clone()), format!("token {id}"), why),
+        Revoke::Lift { subject, why } => {
+            let mut request = LiftRevocationRequest::default();
+            request.subject.clone_from(&subject);
+            (request.reason, request.actor) = (why.reason, client.actor(why.actor));
+            let answer = client
+                .revocations()
+                .lift_revocation(client.request(request))
+                .await;
+            return io.answer(output, &client.answer(answer)?, |_, _| {
+                format!("{subject} may come back\n")
+            });
+        }
         Revoke::List => {
             let request = client.request(ListRevocationsRequest {});
             let answer = client.answer(client.identity().list_revocations(request).await)?;
@@ -150,7 +203,7 @@ pub(super) async fn revoke(
     let answer = client.answer(client.identity().revoke(request).await)?;
     io.answer(output, &answer, |_, _| format!("{subject} is revoked\n"))?;
     if !answer.warning.is_empty() {
-        writeln!(io.notes, "warning: {}", answer.warning)?;
+        io.warn(&answer.warning)?;
     }
     Ok(())
 }

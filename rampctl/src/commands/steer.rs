@@ -96,7 +96,7 @@ pub(crate) async fn drain(
             drain.region
         );
         for warning in &answer.warnings {
-            text += &format!("warning: {warning}\n");
+            text += &format!("warning: {}\n", breaker_core::text::escape(warning));
         }
         text
     })

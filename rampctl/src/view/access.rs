@@ -10,7 +10,7 @@ use crate::{
 };
 
 pub(crate) fn caller(caller: &GetCallerResponse, _: Eye) -> String {
-    match &caller.name[..] {
+    match &*breaker_core::text::escape(&caller.name) {
         "" => "nobody in particular: no token or certificate was shown\n".to_owned(),
         name => format!(
             "{name}, {}, until {} UTC\n",
