@@ -29,8 +29,8 @@ RUN apt-get update \
     && apt-get install --yes --no-install-recommends ca-certificates \
     && rm -rf /var/lib/apt/lists/*
 RUN useradd --system --uid 10001 --home-dir /var/lib/rampmeter --create-home rampmeter \
-    # Join tokens of docker-compose.yml.
-    && install --directory --owner=rampmeter /join
+    # Tokens of docker-compose.yml.
+    && install --directory --owner=rampmeter /join /scrape
 COPY --from=build /out/ /usr/local/bin/
 USER 10001:10001
 WORKDIR /var/lib/rampmeter

@@ -3,15 +3,15 @@
 #
 #   docker compose up --build
 #   curl -i localhost:8081/                                  # through POP fra1
-#   curl localhost:9901/state                                # what its agent does, and why
 #   open http://localhost:3000                               # dashboards; alerts are at http://localhost:9090/alerts
 #   docker compose exec control-plane-a rampctl status
 #   docker compose stop pay-us-east                          # break a region
 #   docker compose kill redis-a                              # break the store
 #
-# The host is another machine to a control plane, so rampctl needs a token there:
-#   docker compose exec control-plane-a rampctl token create --name me --role admin
-#   rampctl login --control-plane https://127.0.0.1:7700
+# No address is trusted, so the host needs a token, also for the dashboard at https://localhost:7780:
+#   TOKEN=$(docker compose exec -T control-plane-a rampctl token create --name me --role admin)
+#   rampctl login --control-plane https://127.0.0.1:7700 --token "$TOKEN"
+#   curl -k --oauth2-bearer "$TOKEN" https://localhost:9901/state      # what fra1's agent does, and why
 #
 # A saved deploy/fleet.yaml is in force at once. Ports are published on loopback only.
 
@@ -33,6 +33,9 @@ x-control-plane: &control-plane
     - --http=0.0.0.0:7780
     - --pki=/var/lib/rampmeter/pki
     - --advertise=control-plane-a:7700,control-plane-b:7700
+    - --require-tls
+  environment: &local-admin
+    RAMPMETER_LOCAL_PKI: /var/lib/rampmeter/pki
   volumes:
     # The folder: editors save by rename, which a mounted file would not show.
     - ./deploy:/etc/rampmeter:ro
@@ -44,6 +47,7 @@ x-agent: &agent
   environment: &agent-environment
     RAMPMETER_LISTEN: 0.0.0.0:8080
     RAMPMETER_ADMIN: 0.0.0.0:9901
+    RAMPMETER_ADMIN_REQUIRE_TLS: "true"
     RAMPMETER_STATE_DIR: /var/lib/rampmeter
   command: [gateway-agent]
   depends_on:
@@ -60,12 +64,12 @@ x-redis: &redis
 x-sentinel: &sentinel
   <<: *redis
   # Sentinel rewrites its configuration, so it needs a file of its own.
+  # It gets an address: a name goes with its container, and slow look-ups stop every failover.
   command:
     - sh
     - -c
     - |
-      printf '%s\n' 'sentinel resolve-hostnames yes' \
-        'sentinel monitor rampmeter redis-a 6379 2' \
+      printf '%s\n' 'sentinel monitor rampmeter 172.29.77.2 6379 2' \
         'sentinel down-after-milliseconds rampmeter 2000' \
         'sentinel failover-timeout rampmeter 10000' > /data/sentinel.conf
       exec redis-sentinel /data/sentinel.conf
@@ -75,9 +79,11 @@ services:
   redis-a:
     <<: *redis
     command: [redis-server, --save, "", --maxmemory-policy, noeviction, --protected-mode, "no"]
+    networks: {default: {ipv4_address: 172.29.77.2}}
   redis-b:
     <<: *redis
-    command: [redis-server, --save, "", --maxmemory-policy, noeviction, --protected-mode, "no", --replicaof, redis-a, "6379"]
+    command: [redis-server, --save, "", --maxmemory-policy, noeviction, --protected-mode, "no", --replicaof, 172.29.77.2, "6379"]
+    networks: {default: {ipv4_address: 172.29.77.3}}
   sentinel-1: *sentinel
   sentinel-2: *sentinel
   sentinel-3: *sentinel
@@ -89,7 +95,7 @@ services:
     <<: *control-plane
     ports: ["127.0.0.1:7701:7700", "127.0.0.1:7781:7780"]
 
-  # Makes a join token for each POP, on the control plane's own machine.
+  # Makes a join token for each POP, and a token for Prometheus.
   join:
     <<: *rampmeter
     restart: on-failure
@@ -101,7 +107,10 @@ services:
         for pop in fra1 iad1 sin1; do
           until rampctl join create --pop "$$pop" > "/join/$$pop"; do sleep 1; done
         done
-    volumes: [join:/join]
+        cat "$$RAMPMETER_LOCAL_PKI/ca.pem" > /scrape/ca.pem
+        rampctl token create --name prometheus --role viewer --ttl 365d > /scrape/token
+    environment: *local-admin
+    volumes: [authority:/var/lib/rampmeter:ro, join:/join, scrape:/scrape]
     depends_on: [control-plane-a]
 
   agent-fra1:
@@ -132,7 +141,9 @@ services:
       # For the alerts' links to the runbook.
       - --web.console.templates=/etc/prometheus/consoles
       - --web.external-url=http://localhost:9090
-    volumes: ["./deploy/prometheus:/etc/prometheus:ro"]
+    volumes: ["./deploy/prometheus:/etc/prometheus:ro", scrape:/scrape:ro]
+    depends_on:
+      join: {condition: service_completed_successfully}
     ports: ["127.0.0.1:9090:9090"]
   grafana:
     image: grafana/grafana:12.1.0
@@ -144,9 +155,14 @@ services:
     ports: ["127.0.0.1:3000:3000"]
     depends_on: [prometheus]
 
+networks:
+  default:
+    ipam: {config: [{subnet: 172.29.77.0/24, ip_range: 172.29.77.128/25, gateway: 172.29.77.1}]}
+
 volumes:
   authority:
   join:
+  scrape:
   state-fra1:
   state-iad1:
   state-sin1:

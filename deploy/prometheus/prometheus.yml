@@ -5,8 +5,14 @@ global:
 rule_files: [rules.yml]
 scrape_configs:
   - job_name: rampmeter-control-plane
+    scheme: https
+    authorization: {credentials_file: /scrape/token}
+    tls_config: {ca_file: /scrape/ca.pem, server_name: control-plane.rampmeter}
     static_configs:
       - targets: ["control-plane-a:7780", "control-plane-b:7780"]
   - job_name: rampmeter-agent
+    scheme: https
+    authorization: {credentials_file: /scrape/token}
+    tls_config: {ca_file: /scrape/ca.pem, server_name: agent.rampmeter}
     static_configs:
       - targets: ["agent-fra1:9901", "agent-iad1:9901", "agent-sin1:9901"]

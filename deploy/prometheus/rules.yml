@@ -136,3 +136,24 @@ groups:
         annotations:
           summary: "The certificate of the agent or control plane at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#certificate-not-renewed"
+
+      - alert: RampmeterCertificateFileExpires
+        # In the last fifth of its life, and at most 30 days before its end: issuers renew earlier.
+        expr: |
+          (rampmeter_agent_certificate_file_expires_seconds - time() < 30 * 86400
+            < 0.2 * (rampmeter_agent_certificate_file_expires_seconds - rampmeter_agent_certificate_file_issued_seconds))
+          or (rampmeter_control_certificate_file_expires_seconds - time() < 30 * 86400
+            < 0.2 * (rampmeter_control_certificate_file_expires_seconds - rampmeter_control_certificate_file_issued_seconds))
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate in use from {{ $labels.file }} at {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#certificate-file-expires"
+
+      - alert: RampmeterIdentityProviderDown
+        expr: rampmeter_control_oidc_provider_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Control plane {{ $labels.instance }} cannot read the keys of {{ $labels.issuer }}"
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#identity-provider-down"

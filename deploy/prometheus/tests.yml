@@ -245,3 +245,27 @@ tests:
             exp_annotations:
               summary: The certificate of the agent or control plane at a expires in -1m 20s
               runbook_url: /consoles/rampmeter-runbook.html#certificate-not-renewed
+
+  - name: a listener's certificate ends in ten days, an authority in a year, and a provider is down
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_agent_certificate_file_issued_seconds{instance="a",file="a.pem"}', values: "-7000000x30"}
+      - {series: 'rampmeter_agent_certificate_file_expires_seconds{instance="a",file="a.pem"}', values: "864360x30"}
+      - {series: 'rampmeter_control_certificate_file_issued_seconds{instance="c",file="ca.pem"}', values: "-280000000x30"}
+      - {series: 'rampmeter_control_certificate_file_expires_seconds{instance="c",file="ca.pem"}', values: "31000000x30"}
+      - {series: 'rampmeter_control_oidc_provider_up{instance="c",issuer="idp"}', values: "0x30"}
+    alert_rule_test:
+      - alertname: RampmeterCertificateFileExpires
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, file: a.pem}
+            exp_annotations:
+              summary: The certificate in use from a.pem at a expires in 10d 0h 0m 0s
+              runbook_url: /consoles/rampmeter-runbook.html#certificate-file-expires
+      - alertname: RampmeterIdentityProviderDown
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: c, issuer: idp}
+            exp_annotations:
+              summary: Control plane c cannot read the keys of idp
+              runbook_url: /consoles/rampmeter-runbook.html#identity-provider-down

@@ -8,16 +8,26 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
+# Of all pods. Its token is not mounted, but see controlPlane.mountServiceAccountToken.
+serviceAccount:
+  create: true
+  # Empty: the release's name, or "default" without `create`.
+  name: ""
+  annotations: {}
+
 controlPlane:
   # false in clusters whose agents join a fleet that is decided elsewhere.
   enabled: true
   replicas: 2
   # Where the replicas meet. docs/operations.md has the forms for Sentinel and Redis Cluster.
   store: redis://redis:6379
-  # With a password, leave it out above and name a Secret here that has the whole address as `store`.
+  # With a password, leave it out above and name a Secret here that has the whole address as `store`, and
+  # `sentinel-password` if sentinels have their own.
   storeSecret: ""
-  # Secret with the fleet's authority: ca.pem and ca.key.
+  # Secret with the fleet's authority: ca.pem and ca.key; or cert-manager's ca.crt, tls.crt and tls.key.
   authoritySecret: rampmeter-authority
+  # For logins with service accounts' tokens: see docs/identity.md.
+  mountServiceAccountToken: false
   # Where agents and people outside this cluster reach it, such as cp.example.com:7700. Empty: the Service.
   advertise: ""
   service:
@@ -33,14 +43,23 @@ controlPlane:
     limits: {memory: 1Gi}
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  podAnnotations: {}
 
 agent:
   enabled: true
   # DaemonSet: one on each node. Deployment: as many as `replicas`; null leaves them to a HorizontalPodAutoscaler.
+  # StatefulSet: the same with a volume each, so that a replaced pod serves even while the control plane is away.
   kind: Deployment
+  # Of those volumes. Empty: the cluster's default.
+  storageClassName: ""
   replicas: 2
   # Secret with what `rampctl join create` prints, as `join`. It decides the POP.
   joinSecret: rampmeter-join
+  # In place of that, with an authority of your own: a volume that gives each pod its certificate, such as cert-manager's
+  # CSI driver. `controlPlane` is https://HOST:PORT then; empty: the one of this release.
+  pkiVolume: {}
+  controlPlane: ""
   service:
     type: LoadBalancer
     # Of the first listener. The others have the port of their address.
@@ -58,15 +77,22 @@ agent:
   secrets: []
   # In addition to the flags that this chart sets: see `gateway-agent --help`.
   extraArgs: []
+  # No memory limit, as the kernel would kill an agent that keeps its own limits. One that always fits is 128Mi plus 5Mi
+  # for each of host.limits.max_connections.
   resources:
-    requests: {cpu: 500m, memory: 128Mi}
-    limits: {memory: 1Gi}
+    requests: {cpu: 500m, memory: 512Mi}
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  podAnnotations: {}
 
 # Adds the annotations by which many Prometheus servers find pods.
 prometheusAnnotations: true
+# false: Prometheus needs https and a token (docs/identity.md). true: every pod may read /metrics in plain text.
+publicMetrics: false
 
 # The fleet file, such as the one in docs/install.md; docs/keys.md has every key. It is in force a minute after
-# `helm upgrade` at the latest. Empty: `rampctl apply` puts one into force.
+# `helm upgrade` at the latest. Empty: `rampctl apply` puts one into force. Helm sorts the services by name, which then
+# decides between routes that tie. A `helm rollback` that replaces the pods does not bring an earlier file back: use
+# `rampctl apply --revision`.
 fleet: {}

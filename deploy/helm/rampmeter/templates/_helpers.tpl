@@ -23,7 +23,7 @@ securityContext:
 {{- with .Values.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
-automountServiceAccountToken: false
+serviceAccountName: {{ include "rampmeter.serviceAccount" . }}
 # Their variables would look like settings: RAMPMETER_….
 enableServiceLinks: false
 securityContext:
@@ -36,8 +36,35 @@ securityContext:
   sysctls: [{name: net.ipv4.ip_unprivileged_port_start, value: "0"}]
 {{- end }}
 
-{{- /* Arguments: the port. */}}
-{{- define "rampmeter.scrape" -}}
-prometheus.io/scrape: "true"
-prometheus.io/port: {{ . | quote }}
+{{- define "rampmeter.serviceAccount" -}}
+{{ (.Values.serviceAccount).name | default (empty (.Values.serviceAccount).create | ternary "default" .Release.Name) }}
+{{- end }}
+
+{{- /* A Service's name has at most 63 characters. */}}
+{{- define "rampmeter.controlPlane" -}}
+{{ .Release.Name | trunc 49 | trimSuffix "-" }}-control-plane
+{{- end }}
+
+{{- /* Arguments: the root, the component's values, the port of its metrics. */}}
+{{- define "rampmeter.annotations" -}}
+{{- $root := index . 0 }}
+{{- $all := (index . 1).podAnnotations | default dict | deepCopy }}
+{{- if $root.Values.prometheusAnnotations }}
+{{- $scheme := empty $root.Values.publicMetrics | ternary "https" "http" }}
+{{- $all = merge $all (dict "prometheus.io/scrape" "true" "prometheus.io/port" (index . 2) "prometheus.io/scheme" $scheme) }}
+{{- end }}
+{{- toYaml $all }}
+{{- end }}
+
+{{- /* Arguments: the root, the component's values, its name. */}}
+{{- define "rampmeter.placement" -}}
+{{ pick (index . 1) "nodeSelector" "tolerations" "affinity" | toYaml }}
+topologySpreadConstraints:
+  - maxSkew: 1
+    topologyKey: kubernetes.io/hostname
+    whenUnsatisfiable: ScheduleAnyway
+    labelSelector:
+      matchLabels:
+        {{- include "rampmeter.selector" (index . 0) | nindent 8 }}
+        app.kubernetes.io/component: {{ index . 2 }}
 {{- end }}

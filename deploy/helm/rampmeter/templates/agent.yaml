@@ -6,6 +6,9 @@
 {{- range $values.host.listeners }}
 {{- $ports = regexFind "[0-9]+$" .address | append $ports }}
 {{- end }}
+{{- $ports = uniq $ports | default (list "8080") }}
+{{- /* A listener keeps its own port. */}}
+{{- $first := has (toString $values.service.port) $ports | ternary (first $ports) $values.service.port }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -34,9 +37,9 @@ spec:
     app.kubernetes.io/component: agent
   ports:
     {{- range $at, $port := $ports }}
-    - {name: clients-{{ $at }}, port: {{ if $at }}{{ $port }}{{ else }}{{ $values.service.port }}{{ end }}, targetPort: clients-{{ $at }}}
+    - {name: clients-{{ $at }}, port: {{ if $at }}{{ $port }}{{ else }}{{ $first }}{{ end }}, targetPort: clients-{{ $at }}}
     {{- end }}
-{{- if eq $values.kind "Deployment" }}
+{{- if ne $values.kind "DaemonSet" }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -57,8 +60,20 @@ metadata:
   name: {{ $name }}
   labels: {{- include "rampmeter.labels" . | nindent 4 }}
 spec:
-  {{- if and (eq $values.kind "Deployment") (not (kindIs "invalid" $values.replicas)) }}
+  {{- if and (ne $values.kind "DaemonSet") (not (kindIs "invalid" $values.replicas)) }}
   replicas: {{ $values.replicas }}
+  {{- end }}
+  {{- if eq $values.kind "StatefulSet" }}
+  serviceName: {{ $name }}
+  podManagementPolicy: Parallel
+  volumeClaimTemplates:
+    - metadata: {name: state}
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources: {requests: {storage: 1Gi}}
+        {{- with $values.storageClassName }}
+        storageClassName: {{ . }}
+        {{- end }}
   {{- end }}
   selector:
     matchLabels:
@@ -69,34 +84,39 @@ spec:
       labels:
         {{- include "rampmeter.labels" . | nindent 8 }}
         app.kubernetes.io/component: agent
-      {{- if .Values.prometheusAnnotations }}
-      annotations: {{- include "rampmeter.scrape" 9901 | nindent 8 }}
-      {{- end }}
+      annotations: {{- include "rampmeter.annotations" (list . $values "9901") | nindent 8 }}
     spec:
       {{- include "rampmeter.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ $values.terminationGracePeriodSeconds }}
-      {{- with $values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with $values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
+      automountServiceAccountToken: false
+      {{- include "rampmeter.placement" (list . $values "agent") | nindent 6 }}
       containers:
         - name: agent
           {{- include "rampmeter.image" . | nindent 10 }}
           args:
             - gateway-agent
+            {{- if $values.pkiVolume }}
+            - --pki=/var/run/rampmeter/join
+            - --control-plane={{ $values.controlPlane | default (printf "https://%s:7700" (include "rampmeter.controlPlane" .)) }}
+            {{- else }}
             - --join=/var/run/rampmeter/join/join
+            {{- end }}
             - --state-dir=/var/lib/rampmeter
             - --host-config=/etc/rampmeter/host.yaml
             - --admin=0.0.0.0:9901
+            - --admin-require-tls
+            {{- if .Values.publicMetrics }}
+            - --public-metrics
+            {{- end }}
             {{- range $values.extraArgs }}
             - {{ . | quote }}
             {{- end }}
+          {{- if not $values.pkiVolume }}
           env:
             # `rampctl agents` then has the names of the pods.
             - name: RAMPMETER_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+          {{- end }}
           ports:
             - {name: admin, containerPort: 9901}
             # Changed addresses of listeners need new pods, which a change here brings.
@@ -123,9 +143,15 @@ spec:
         - name: host
           configMap: {name: {{ $name }}}
         - name: join
+          {{- with $values.pkiVolume }}
+          {{- toYaml . | nindent 10 }}
+          {{- else }}
           secret: {secretName: {{ $values.joinSecret }}, defaultMode: 0440}
+          {{- end }}
+        {{- if ne $values.kind "StatefulSet" }}
         - name: state
           emptyDir: {}
+        {{- end }}
         {{- range $at, $secret := $values.secrets }}
         - name: secret-{{ $at }}
           secret: {secretName: {{ $secret }}, defaultMode: 0440}

@@ -1,5 +1,5 @@
 {{- if .Values.controlPlane.enabled }}
-{{- $name := printf "%s-control-plane" .Release.Name }}
+{{- $name := include "rampmeter.controlPlane" . }}
 {{- $values := .Values.controlPlane }}
 apiVersion: v1
 kind: ConfigMap
@@ -26,7 +26,8 @@ spec:
     {{- include "rampmeter.selector" . | nindent 4 }}
     app.kubernetes.io/component: control-plane
   ports:
-    - {name: grpc, port: 7700, targetPort: grpc}
+    # A mesh takes a port that is called grpc for plain text.
+    - {name: tls, appProtocol: tls, port: 7700, targetPort: 7700}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -56,25 +57,11 @@ spec:
       labels:
         {{- include "rampmeter.labels" . | nindent 8 }}
         app.kubernetes.io/component: control-plane
-      {{- if .Values.prometheusAnnotations }}
-      annotations: {{- include "rampmeter.scrape" 7780 | nindent 8 }}
-      {{- end }}
+      annotations: {{- include "rampmeter.annotations" (list . $values "7780") | nindent 8 }}
     spec:
       {{- include "rampmeter.pod" . | nindent 6 }}
-      {{- with $values.nodeSelector }}
-      nodeSelector: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      {{- with $values.tolerations }}
-      tolerations: {{- toYaml . | nindent 8 }}
-      {{- end }}
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels:
-              {{- include "rampmeter.selector" . | nindent 14 }}
-              app.kubernetes.io/component: control-plane
+      automountServiceAccountToken: {{ $values.mountServiceAccountToken | default false }}
+      {{- include "rampmeter.placement" (list . $values "control-plane") | nindent 6 }}
       containers:
         - name: control-plane
           {{- include "rampmeter.image" . | nindent 10 }}
@@ -86,19 +73,28 @@ spec:
             - --listen=0.0.0.0:7700
             - --http=0.0.0.0:7780
             - --pki=/var/run/rampmeter/authority
+            - --wait-for-pki
             - --advertise={{ $values.advertise | default (printf "%s.%s.svc:7700" $name .Release.Namespace) }}
+            - --require-tls
+            {{- if .Values.publicMetrics }}
+            - --public-metrics
+            {{- end }}
             {{- range $values.extraArgs }}
             - {{ . | quote }}
             {{- end }}
           env:
+            # For `kubectl exec … -- rampctl`.
+            - {name: RAMPMETER_LOCAL_PKI, value: /var/run/rampmeter/authority}
             - name: RAMPMETER_STORE
               {{- if $values.storeSecret }}
               valueFrom: {secretKeyRef: {name: {{ $values.storeSecret }}, key: store}}
+            - name: RAMPMETER_STORE_SENTINEL_PASSWORD
+              valueFrom: {secretKeyRef: {name: {{ $values.storeSecret }}, key: sentinel-password, optional: true}}
               {{- else }}
               value: {{ $values.store | quote }}
               {{- end }}
           ports:
-            - {name: grpc, containerPort: 7700}
+            - {name: tls, containerPort: 7700}
             - {name: http, containerPort: 7780}
           livenessProbe:
             httpGet: {path: /healthz, port: http}
