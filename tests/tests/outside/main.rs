@@ -1,0 +1,12 @@
+//! The programs beside what companies run: proxies, identity providers, certificate issuers, rented
+//! Redis, DNS and Kubernetes.
+
+mod certificates;
+mod files;
+mod issuer;
+mod kubernetes;
+mod logins;
+mod names;
+mod proxies;
+mod site;
+mod stores;
