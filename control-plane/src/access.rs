@@ -181,6 +181,14 @@ impl Access {
         synced.is_some_and(|at| at.elapsed() < SYNCED_WITHIN)
     }
 
+    /// Whether the store has ever said what was revoked.
+    pub(crate) fn has_synced(&self) -> bool {
+        self.synced
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .is_some()
+    }
+
     /// Waits for a provider's new key, if the caller's token needs one.
     pub(crate) async fn learn_key(&self, headers: &HeaderMap) {
         if let Some(token) = bearer(headers).filter(|token| Oidc::is_token(token))

@@ -6,6 +6,7 @@ mod file;
 mod history;
 mod in_force;
 mod leaving;
+pub(crate) mod requires;
 mod steering;
 mod warnings;
 
@@ -229,6 +230,7 @@ pub async fn apply(
             expected,
         });
     }
+    requires::check(plane, in_force.as_ref(), &file)?;
     let mut text = text.into_owned();
     let digest = history::digest(&text);
     let mut warnings = warnings::all(plane, current, &file);

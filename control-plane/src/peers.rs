@@ -221,7 +221,7 @@ pub async fn run(plane: &Plane) {
 pub async fn refresh(plane: &Plane) {
     let now = plane.clock.now();
     let presence = Presence {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: fleet_config::features::version_with_level(env!("CARGO_PKG_VERSION")),
         agents: plane.agents.presence(now),
         file: plane.config_file.borrow().clone(),
         authority: match &plane.access.pki {

@@ -8,7 +8,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::{read::At, rewrite, tree::Value, values::list};
+use crate::{ConfigErrors, read::At, rewrite, tree::Value, values::list};
 
 /// The level of this version. An agent knows all features up to its level; e8bd73a has level 0.
 pub const LEVEL: usize = 1;
@@ -34,12 +34,12 @@ pub fn known() -> Vec<&'static str> {
     FEATURES.map(|(name, _)| name).to_vec()
 }
 
-/// An agent's version with its level: `0.1.0+features.1`.
+/// A program's version with its level: `0.1.0+features.1`.
 pub fn version_with_level(version: &str) -> String {
     format!("{version}{IN_VERSION}{LEVEL}")
 }
 
-/// The level that an agent's version names.
+/// The level that such a version names.
 pub fn level_of(version: &str) -> usize {
     let level = version.split_once(IN_VERSION);
     level.and_then(|(_, level)| level.parse().ok()).unwrap_or(0)
@@ -49,6 +49,11 @@ pub fn level_of(version: &str) -> usize {
 pub fn lacks(level: usize, feature: &str) -> bool {
     let known = FEATURES.iter().find(|(name, _)| *name == feature);
     level < known.map_or(LEVEL + 1, |(_, since)| *since)
+}
+
+/// The error for a valid file whose `requires` the running fleet cannot keep.
+pub fn refusal(why: String) -> ConfigErrors {
+    ConfigErrors::single("requires", 0, why)
 }
 
 /// Reads `requires`.

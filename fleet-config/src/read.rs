@@ -257,7 +257,12 @@ impl<'a> Fields<'a> {
 }
 
 fn child<'a>(parent: &At<'a>, entry: &'a Entry) -> At<'a> {
-    let key: String = escape(&entry.key).chars().take(80).collect();
+    // Without a space after its colon, a secret is a part of its key.
+    let key = match entry.key.split_once([':', ' ']) {
+        Some((name, _)) if secrets::is_secret_at(&format!("{}.{name}", parent.path)) => name,
+        _ => &entry.key,
+    };
+    let key: String = escape(key).chars().take(80).collect();
     let path = match parent.path.is_empty() {
         true => key,
         false => format!("{}.{key}", parent.path),

@@ -8,7 +8,11 @@ use std::{
     collections::{BTreeSet, HashMap},
 };
 
-use crate::{model::FleetConfig, rewrite, tree::Value};
+use crate::{
+    model::FleetConfig,
+    rewrite,
+    tree::{self, Entry, Value},
+};
 
 /// Stands in place of a secret.
 pub(crate) const HIDDEN: &str = "<hidden>";
@@ -34,6 +38,11 @@ fn is_secret_name(name: &str) -> bool {
     SECRET_NAMES.iter().any(|part| name.contains(part))
 }
 
+/// The value of a route's header field, unless it is a secret.
+pub fn shown<'v>(name: &str, value: &'v str) -> &'v str {
+    if is_secret_name(name) { HIDDEN } else { value }
+}
+
 /// Whether the value of a key such as `defaults.health_check.headers.cookie` is a secret.
 pub(crate) fn is_secret_at(path: &str) -> bool {
     let of_route = path.split_once("].headers.");
@@ -53,12 +62,31 @@ pub fn hide_in_file(text: &str) -> String {
         let mut file = rewrite::read(text)?;
         let mut hidden = HashMap::new();
         hide_below("", &mut file, &mut hidden);
-        match hidden.is_empty() {
+        match hidden.is_empty() && !has_anchored_secret(text) {
             true => Some(text.to_owned()),
             false => rewrite::write(&file),
         }
     };
     hide().unwrap_or_default()
+}
+
+/// Whether an `x-` key has a secret, which may be left from a header that is gone.
+fn has_anchored_secret(text: &str) -> bool {
+    fn has_secret(entry: &Entry) -> bool {
+        let value = &entry.node.value;
+        is_secret_name(&entry.key)
+            || entry.key == "headers"
+            || value.entries().iter().any(has_secret)
+    }
+    let is_anchor = |entry: &&Entry| entry.key.starts_with("x-");
+    text.contains("x-")
+        && tree::read(text, "").is_ok_and(|root| {
+            root.value
+                .entries()
+                .iter()
+                .filter(is_anchor)
+                .any(has_secret)
+        })
 }
 
 /// Numbers the secrets, as routes may differ in nothing else.

@@ -239,7 +239,7 @@ fn a_diff_shows_them() {
         [
             "+ services.s.backends.r.path: /v2".to_owned(),
             "~ services.s.health_check.expected_status: [200-399] → [200, 401-403]".to_owned(),
-            "~ services.s.health_check.headers: [] → [x: y]".to_owned(),
+            "~ services.s.health_check.headers: [] → [x: <hidden>]".to_owned(),
             "+ services.s.health_check.host: a".to_owned(),
             "+ services.s.host_header: endpoint".to_owned(),
             "~ services.s.preserve_header_case: false → true".to_owned(),

@@ -273,6 +273,7 @@ fn endpoints_must_be_plain_http_addresses() {
     for endpoint in refused {
         let text = with("").replace("http://10.0.0.1:80", endpoint);
         let message = errors(&text);
+        let endpoint = endpoint.replace("user@", "<hidden>@");
         let expected = format!("{endpoint:?} is not an endpoint: use http://HOST:PORT");
         assert!(message.contains(&expected), "{message}");
     }

@@ -126,6 +126,9 @@ fn a_file_with_hidden_secrets_can_be_read_and_cannot_be_applied() {
     );
     FleetFile::parse_lenient(&hidden, "f").unwrap();
     assert!(refusal(&hidden).contains("read the file as an admin"));
+    assert!(
+        !secrets::hide_in_file(&(file(&[A]) + "x-old: {authorization: hunter}")).contains("hunter")
+    );
     assert_eq!(secrets::hide_in_file(&file(&[A])), file(&[A]));
 }
 
@@ -133,6 +136,7 @@ fn a_file_with_hidden_secrets_can_be_read_and_cannot_be_applied() {
 fn errors_have_no_secret_and_no_raw_escape() {
     for text in [
         with_secret("4711"),
+        file(&[("a", "headers: {authorization:Bearer 4711}", "")]),
         with_secret("'4711 '"),
         file(&[A]).replace("//a", "//u:4711@a"),
     ] {

@@ -21,11 +21,14 @@ pub struct Expiry {
 }
 
 impl Expiry {
-    /// Of a certificate and its chain, which ends with the first of them to expire. Links that have
-    /// expired already do not count, as some chains have one for old clients. `None`: there is none.
+    /// Of a certificate and its chain, which ends with the first of them to expire. Expired links
+    /// beyond its issuer do not count, as some chains have one for old clients. `None`: there is none.
     pub fn of_chain(file: &Path, pem: &[u8]) -> Option<Self> {
         let mut all = Self::each(file, pem).into_iter();
-        let own = all.next()?;
+        let mut own = all.next()?;
+        if let Some(issuer) = all.next() {
+            (own.from, own.until) = (own.from.max(issuer.from), own.until.min(issuer.until));
+        }
         let ends = all.map(|link| link.until).filter(|until| *until > now());
         Some(Self {
             until: ends.fold(own.until, i64::min),
@@ -154,6 +157,7 @@ mod tests {
             check_replacement(&valid, &expired).unwrap_err(),
             "a.pem expired at 2021-01-01 00:00 UTC"
         );
+        assert!(check_replacement(&valid, &chain(&[(2020, 2100), (2020, 2021)])).is_err());
         assert!(check_replacement(&valid, &early).is_err());
         assert_eq!(check_replacement(&expired, &valid), Ok(()));
         assert_eq!(check_replacement(&expired, &early), Ok(()));

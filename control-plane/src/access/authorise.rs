@@ -9,8 +9,8 @@ use tonic::Status;
 use super::{
     Access, Known, Oidc, Peer, PlainText, Proof, Subject, Who, aliases, bearer,
     oidc::provider_of,
+    revoking::lockout,
     rules::{Need, is_health_check, need},
-    until_lifted,
 };
 
 impl Access {
@@ -25,8 +25,9 @@ impl Access {
         peer: &Peer,
         now: SystemTime,
     ) -> Result<Who, Status> {
-        self.check_tls(path, peer)
-            .map_err(Status::unauthenticated)?;
+        if !is_health_check(path) {
+            self.check_tls(peer).map_err(Status::unauthenticated)?;
+        }
         let need = need(path);
         let who = match bearer(headers) {
             // A wrong token is an error even where none is needed.
@@ -71,10 +72,13 @@ impl Access {
         peer: &Peer,
         now: SystemTime,
     ) -> Result<(), String> {
-        self.check_tls(path, peer)?;
+        if matches!(path, "/healthz" | "/readyz") || self.has_public_metrics && path == "/metrics" {
+            return Ok(());
+        }
+        self.check_tls(peer)?;
         let is_plain = matches!(peer.proof, Proof::Plain);
         let is_local = is_plain && peer.is_local() && !network::is_forwarded(headers);
-        if !(self.requires_login || self.requires_tls) || self.is_public(path) || is_local {
+        if !(self.requires_login || self.requires_tls) || is_local {
             return Ok(());
         }
         let need = Need::Role(Role::Viewer);
@@ -90,13 +94,9 @@ impl Access {
         self.may(need, &who, peer)
     }
 
-    fn is_public(&self, path: &str) -> bool {
-        is_health_check(path) || self.has_public_metrics && path == "/metrics"
-    }
-
     /// Refuses plain text where `--require-tls` does.
-    pub(crate) fn check_tls(&self, path: &str, peer: &Peer) -> Result<(), String> {
-        if self.requires_tls && matches!(peer.proof, Proof::Plain) && !self.is_public(path) {
+    pub(crate) fn check_tls(&self, peer: &Peer) -> Result<(), String> {
+        if self.requires_tls && matches!(peer.proof, Proof::Plain) {
             let why = "this control plane runs with --require-tls: use https:// with a token or a \
                        certificate. On its machine: rampctl --local-pki DIR, with its --pki folder";
             return Err(why.to_owned());
@@ -171,12 +171,9 @@ impl Access {
             .map(|subject| subject.to_string())
             .unwrap_or_default();
         let record = self.record.borrow();
-        match record
-            .revoked(&subject)
-            .filter(|revoked| revoked.until == until_lifted())
-        {
+        match lockout(&record, &subject) {
             None => Ok(()),
-            Some(revoked) => Err(format!(
+            Some((subject, revoked)) => Err(format!(
                 "{subject} was revoked by {}: {}; an admin undoes that with rampctl revoke lift {subject}",
                 revoked.actor, revoked.reason
             )),

@@ -11,7 +11,7 @@ use std::{
 
 use tonic::Status;
 
-use super::{Known, Subject};
+use super::{Known, Subject, revoking::lockout};
 use crate::store::{AccessRecord, JoinTokenUse, Revocation};
 
 /// Begins the keys of these entries.
@@ -48,6 +48,15 @@ pub(crate) fn note(
                 .map(|(person, made)| (person.to_owned(), made)),
         );
     }
+    // The store may know more than this replica did when the call came.
+    if let Some((maker, _)) = makers
+        .iter()
+        .find(|(maker, made)| revocation_of(record, maker, **made).is_some())
+    {
+        return Err(Status::permission_denied(format!(
+            "{maker} was revoked, and makes no tokens"
+        )));
+    }
     let agents = makers.iter().map(|(subject, made)| {
         let seconds = made
             .duration_since(UNIX_EPOCH)
@@ -69,14 +78,8 @@ pub(crate) fn note(
 /// replaces its own token that way.
 pub(super) fn revoke_made(record: &mut AccessRecord) {
     let revoked = valid(record).filter_map(|(id, entry)| {
-        let (person, revoked) = persons(entry).find_map(|(person, made)| {
-            Some((
-                person,
-                record
-                    .revoked(person)
-                    .filter(|revoked| made <= revoked.at)?,
-            ))
-        })?;
+        let (person, revoked) = persons(entry)
+            .find_map(|(person, made)| Some((person, revocation_of(record, person, made)?)))?;
         let revocation = Revocation {
             until: entry.until,
             reason: format!("{person} made it, and was revoked"),
@@ -86,6 +89,16 @@ pub(super) fn revoke_made(record: &mut AccessRecord) {
     });
     let revoked = Vec::from_iter(revoked);
     record.revocations.extend(revoked);
+}
+
+/// The revocation that ends what a person made with a proof from then.
+fn revocation_of<'r>(
+    record: &'r AccessRecord,
+    person: &str,
+    made: SystemTime,
+) -> Option<&'r Revocation> {
+    let revoked = record.revoked(person).filter(|revoked| made <= revoked.at);
+    revoked.or_else(|| Some(lockout(record, person)?.1))
 }
 
 /// The ids of the tokens that a person or a token made, and that are not revoked.

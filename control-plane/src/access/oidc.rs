@@ -136,7 +136,8 @@ impl Oidc {
         Ok(Known {
             holder: Holder::Person { role, name },
             token: Some(claims["jti"].as_str().unwrap_or_default().to_owned()),
-            made: claims::time(&claims["iat"]),
+            // The provider's clock may be ahead.
+            made: claims::time(&claims["iat"]).min(std::time::SystemTime::now()),
             until: claims::time(&claims["exp"]),
         })
     }
@@ -167,13 +168,14 @@ pub(super) fn provider_of<'p>(providers: &'p [Oidc], token: &str) -> Result<&'p 
 }
 
 /// The holder of a checked token under each name that it has. Only a provider's token has several.
+/// An unverified address is among them, as they only serve to refuse.
 pub(crate) fn aliases(known: &Known, token: Option<&str>) -> Vec<Known> {
     let mut all = vec![known.clone()];
     let claims = token
         .filter(|token| Oidc::is_token(token))
-        .and_then(claims::read);
+        .and_then(claims::read_all);
     if let (Some(claims), Holder::Person { role, .. }) = (claims, &known.holder) {
-        let others = claims::names(&claims).into_iter().skip(1);
+        let others = claims::names(&claims.into()).into_iter();
         all.extend(others.map(|name| Known {
             holder: Holder::Person { role: *role, name },
             ..known.clone()

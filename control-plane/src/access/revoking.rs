@@ -32,6 +32,23 @@ pub(crate) fn until_lifted() -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(253_370_764_800)
 }
 
+/// Such a revocation of a subject, with its name in the record. E-mail addresses have no case.
+pub(super) fn lockout<'r>(
+    record: &'r AccessRecord,
+    subject: &str,
+) -> Option<(&'r String, &'r Revocation)> {
+    let lasts = |(_, revoked): &(&String, &Revocation)| revoked.until == until_lifted();
+    if !subject.contains('@') {
+        return record.revocations.get_key_value(subject).filter(lasts);
+    }
+    let persons = record
+        .revocations
+        .range("person/".to_owned().."person0".to_owned());
+    persons
+        .filter(lasts)
+        .find(|(name, _)| name.eq_ignore_ascii_case(subject))
+}
+
 /// Lets what was issued after such a revocation count. Returns whether there was one.
 pub(crate) fn lift(record: &mut AccessRecord, subject: &str) -> bool {
     let revoked = record.revocations.get_mut(subject);
@@ -101,7 +118,11 @@ pub async fn run(plane: &Plane) {
 async fn follow(plane: &Plane) {
     loop {
         sync(plane).await;
-        if !pause(plane, LOOK_EVERY).await {
+        let wait = match plane.access.has_synced() {
+            true => LOOK_EVERY,
+            false => LOOK_EVERY / 20,
+        };
+        if !pause(plane, wait).await {
             return;
         }
     }

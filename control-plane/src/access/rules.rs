@@ -40,7 +40,7 @@ pub(super) fn need(path: &str) -> Need {
     }
 }
 
-/// Whether this is a health check, on either port.
+/// Whether this call is a health check.
 pub(super) fn is_health_check(path: &str) -> bool {
-    matches!(path, "/healthz" | "/readyz") || path.starts_with("/grpc.health.v1.Health/")
+    path.starts_with("/grpc.health.v1.Health/")
 }

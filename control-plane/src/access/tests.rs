@@ -334,5 +334,8 @@ fn with_require_tls_no_call_is_open_to_plain_text_even_with_a_token() {
             .authorise_page(path, &HeaderMap::new(), &plain(HERE), SystemTime::now())
             .is_ok()
     };
-    assert_eq!(["/readyz", "/metrics", "/"].map(page), [true, true, false]);
+    assert_eq!(
+        ["/readyz", "/metrics", "/", "/grpc.health.v1.Health/Check"].map(page),
+        [true, true, false, false]
+    );
 }

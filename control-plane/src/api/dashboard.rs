@@ -67,7 +67,7 @@ impl Dashboard {
         lease: &Arc<Lease>,
     ) -> Response<Body> {
         let path = request.uri().path();
-        let mut answer = if let Err(why) = self.plane.access.check_tls(path, peer) {
+        let mut answer = if let Err(why) = self.plane.access.check_tls(peer) {
             self.plane.access.refusals.note(peer, path, "", &why);
             calls::refused(&Status::unauthenticated(why))
         } else if path.starts_with("/rampmeter.") {

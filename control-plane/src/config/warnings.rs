@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use breaker_core::{PopId, ids::ServiceName};
-use fleet_config::{FleetConfig, FleetFile, features};
+use fleet_config::{FleetConfig, FleetFile};
 
 use super::Fleet;
 use crate::{
@@ -15,44 +15,12 @@ use crate::{
 pub(super) fn all(plane: &Plane, live: Option<&Fleet>, file: &FleetFile) -> Vec<String> {
     let (agents, next) = (plane.peers.agents(), &file.config);
     let mut warnings = stranded(&agents, next);
-    warnings.extend(too_old(&agents, file));
+    warnings.extend(super::requires::unmet(plane, next, &file.options));
     if let Some(live) = live {
         warnings.extend(undrained(plane, live, next));
         warnings.extend(too_small(plane, live, next));
     }
     warnings
-}
-
-/// Agents that lack a feature which a service requires.
-fn too_old(agents: &[(ReplicaId, AgentPresence)], file: &FleetFile) -> Vec<String> {
-    let mut users = BTreeMap::<String, Vec<&str>>::new();
-    for service in file.config.services.keys().map(ServiceName::as_str) {
-        for feature in file.options.of(service).requires {
-            users.entry(feature).or_default().push(service);
-        }
-    }
-    let warnings = users.iter().filter_map(|(feature, services)| {
-        let lacking = agents
-            .iter()
-            .filter(|(_, agent)| features::lacks(features::level_of(&agent.version), feature));
-        let lacking = Vec::from_iter(lacking.map(|(_, agent)| agent.agent.as_str()));
-        (!lacking.is_empty()).then(|| {
-            format!(
-                "these agents lack {feature}, and answer 503 for {} until they are upgraded: {}",
-                some(services),
-                some(&lacking)
-            )
-        })
-    });
-    warnings.collect()
-}
-
-fn some(names: &[&str]) -> String {
-    const NAMED: usize = 20;
-    match names.split_at_checked(NAMED) {
-        Some((named, rest @ [_, ..])) => format!("{} and {} more", named.join(", "), rest.len()),
-        _ => names.join(", "),
-    }
 }
 
 /// Agents that a file would cut off, as it does not have their POP.

@@ -209,7 +209,8 @@ impl Live {
         let settings = https.then(|| service.tls_of(backend));
         let same = before.as_ref().map(|tls| &tls.settings) == settings.as_ref();
         if !same {
-            let tls = settings.map(|settings| Arc::new(Tls::load(&settings)));
+            let tls =
+                settings.map(|settings| Arc::new(Tls::load_after(before.as_deref(), &settings)));
             if let Some(why) = tls.as_ref().and_then(|tls| tls.error()) {
                 tracing::warn!("no TLS connection can be made to {}: {why}", self.name);
             }

@@ -34,6 +34,7 @@ pub(crate) struct Tls {
     loaded: Result<Loaded, String>,
     /// When each file was last changed.
     stamps: Vec<Option<SystemTime>>,
+    /// Of the authorities, then of the client certificate.
     pub(crate) expiries: Vec<Expiry>,
 }
 
@@ -68,6 +69,35 @@ impl Tls {
             expiries: expiries(settings),
             settings: settings.clone(),
         }
+    }
+
+    /// Reads the files of changed settings. If the client certificate is not valid now, the one from
+    /// `before` stays until it is.
+    pub(crate) fn load_after(before: Option<&Self>, settings: &UpstreamTls) -> Self {
+        let mut next = Self::load(settings);
+        let Some(Err(why)) = next.client_expiry().map(Expiry::check) else {
+            return next;
+        };
+        tracing::error!("{why}; a valid certificate from before stays in use, if there is one");
+        if let Some(before) = before
+            && let Some(valid) = before
+                .client_expiry()
+                .filter(|expiry| expiry.check().is_ok())
+            && let (Ok(old), Ok(new)) = (&before.loaded, &mut next.loaded)
+        {
+            for config in [&mut new.http1, &mut new.http2] {
+                Arc::make_mut(config).client_auth_cert_resolver =
+                    old.http1.client_auth_cert_resolver.clone();
+            }
+            next.expiries.pop();
+            next.expiries.push(valid.clone());
+            next.stamps.clear();
+        }
+        next
+    }
+
+    fn client_expiry(&self) -> Option<&Expiry> {
+        self.settings.client.as_ref().and(self.expiries.last())
     }
 
     /// Reads the files again if they changed; `None`: unchanged or invalid.
@@ -245,6 +275,10 @@ mod tests {
         for (years, is_taken) in [(2020..2021, false), (2099..2100, false), (2020..2101, true)] {
             authority.sign_for_years("a", years);
             assert_eq!(tls.reload().is_some(), is_taken);
+            assert_eq!(
+                Tls::load_after(Some(&tls), &tls.settings).expiries != tls.expiries,
+                is_taken
+            );
         }
     }
 }

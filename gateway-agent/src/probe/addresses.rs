@@ -9,7 +9,7 @@ use crate::{admit::backend::Live, backend::addresses::TargetAddress, clock};
 /// One probe of an address.
 pub(super) type Probed = (Arc<TargetAddress>, Result<(), String>);
 
-/// The findings about one name. An address that is no longer probed counts as healthy.
+/// The findings about one name.
 pub(super) struct AddressHealth {
     live: Arc<Live>,
     found: Vec<(Arc<TargetAddress>, Health)>,
@@ -21,6 +21,14 @@ impl AddressHealth {
             live,
             found: Vec::new(),
         }
+    }
+
+    /// Stops judging an address. One that left DNS while it failed must pass a check on its return.
+    fn release(&self, target: &TargetAddress) {
+        if target.is_failing() && target.may_return() {
+            target.await_check();
+        }
+        self.live.addresses.set_failing(target, false);
     }
 
     /// Applies one round of probes. Returns a prober's error about the unhealthy addresses; empty if
@@ -50,10 +58,10 @@ impl AddressHealth {
             if addresses.set_failing(target, !health.is_healthy()) {
                 match health.is_healthy() {
                     true => {
-                        tracing::info!(%endpoint, address, "health checks of an address succeed again")
+                        tracing::info!(%endpoint, address, "health checks of an address succeed again");
                     }
                     false => {
-                        tracing::warn!(%endpoint, address, why, "health checks of an address fail")
+                        tracing::warn!(%endpoint, address, why, "health checks of an address fail");
                     }
                 }
             }
@@ -62,7 +70,7 @@ impl AddressHealth {
             }
         }
         for (target, _) in before {
-            addresses.set_failing(&target, false);
+            self.release(&target);
         }
         let error = |first: &String| {
             format!(
@@ -78,7 +86,7 @@ impl AddressHealth {
 impl Drop for AddressHealth {
     fn drop(&mut self) {
         for (target, _) in &self.found {
-            self.live.addresses.set_failing(target, false);
+            self.release(target);
         }
     }
 }

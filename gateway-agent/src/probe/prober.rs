@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt, stream};
 use tokio::{
     sync::{Notify, Semaphore, watch},
     task::{AbortHandle, JoinSet},
@@ -130,12 +130,10 @@ async fn watch(
                 || one.is_unchecked()
                 || live.addresses.ejected_for(one, clock::instant()).is_some()
         });
-        let round = join_all(
-            addresses
-                .iter()
-                .map(async |one| (one.clone(), probe(one.address).await)),
-        )
-        .await;
+        let round =
+            stream::iter(&addresses).map(async |one| (one.clone(), probe(one.address).await));
+        // A large name that hangs leaves places for others.
+        let round: Vec<_> = round.buffered(AT_A_TIME / 2).collect().await;
         let failing = health.record(if has_several { &round } else { &[] }, limits);
         let best = round
             .into_iter()

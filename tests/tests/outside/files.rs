@@ -1,11 +1,12 @@
 //! What users write: fleet files, reasons and requests.
 
-use e2e::Process;
+use control_plane::store::{self, Presence, ReplicaId};
+use e2e::{Process, RedisServer};
 use rampmeter_api::v1::{
     ConnectRequest, Hello, agent_service_client::AgentServiceClient, connect_request,
     connect_response::Message,
 };
-use test_support::{free_port, soon, until, within};
+use test_support::{free_port, soon, within};
 use tokio_stream::StreamExt;
 
 use crate::{
@@ -89,15 +90,13 @@ async fn an_older_agent_is_named_and_gets_a_file_that_closes_only_the_service_it
         .await
         .unwrap()
         .into_inner();
-    until("it is listed", || {
-        site.rampctl("http", plane.port, "agents")
-            .unwrap()
-            .contains("old")
-    })
-    .await;
     says(
         site.rampctl("http", plane.port, "apply next.yaml"),
         "answer 503 for a until they are upgraded: old\n",
+    );
+    says(
+        site.rampctl("http", plane.port, "status"),
+        "lack route_order",
     );
     let sent = soon("it gets the file", async || {
         match within("a message", down.message())
@@ -120,7 +119,8 @@ async fn an_older_agent_is_named_and_gets_a_file_that_closes_only_the_service_it
 #[tokio::test]
 async fn secrets_and_raw_text_of_users_reach_no_viewer_and_no_log() {
     let site = Site::new();
-    let with = |secret| format!("{FLEET}    health_check: {{headers: {{x-probe: {secret}}}}}");
+    let routed = FLEET.replace("prefix: /", "prefix: /, headers: {x-api-key: hunter0}");
+    let with = |secret| format!("{routed}    health_check: {{headers: {{x-probe: {secret}}}}}");
     site.write("fleet.yaml", with("hunter1"));
     site.write("next.yaml", with("hunter2"));
     let mut plane = site.control_plane("--pki pki").await;
@@ -131,6 +131,11 @@ async fn secrets_and_raw_text_of_users_reach_no_viewer_and_no_log() {
     let viewer = token_in(&site.admin(&plane, "token create --name v --role viewer"));
     for command in [
         "events",
+        "services",
+        "service s",
+        "backends",
+        "explain s/r",
+        "status",
         "config",
         "config --revision 1",
         "config --history",
@@ -142,9 +147,39 @@ async fn secrets_and_raw_text_of_users_reach_no_viewer_and_no_log() {
     }
     plane.process.line("was made for viewer").await.unwrap();
     seen += &plane.process.output();
+    let feed = format!("127.0.0.1:{}/dashboard/feed", plane.http);
+    seen += &site
+        .spawn(&format!("curl -N -H accept:text/event-stream {feed}"))
+        .line("data: ")
+        .await
+        .unwrap();
     for raw in ["hunter", "\nFAKE", "\x1b", "\u{202e}"] {
         assert!(!seen.contains(raw), "{raw:?} in {seen}");
     }
     assert!(seen.contains(r"a\nFAKE"));
     assert_eq!(site.admin(&plane, "config").find(&with("hunter2")), Some(0));
+}
+
+#[tokio::test]
+async fn requires_is_refused_while_an_older_control_plane_runs() {
+    let (site, redis) = (Site::new(), RedisServer::start(&[]));
+    site.write("next.yaml", format!("{FLEET}    requires: [route_order]"));
+    let plane = site
+        .control_plane(&format!("--store {}", redis.url()))
+        .await;
+    let old = store::open(&redis.url(), ReplicaId::new("old"))
+        .await
+        .unwrap();
+    let why = soon("it is refused", async || {
+        old.heartbeat(Presence {
+            version: "0.1.0".to_owned(),
+            ..Presence::default()
+        })
+        .await
+        .ok()?;
+        site.rampctl("http", plane.port, "apply next.yaml --dry-run")
+            .err()
+    })
+    .await;
+    assert!(why.contains("upgrade old"), "{why}");
 }

@@ -142,7 +142,7 @@ async fn a_revoked_person_stays_out_with_all_tokens_that_the_person_made() {
         )
     };
     let first = login(unix_time());
-    let child = make(&first, "child");
+    let child = make(&login(unix_time() + 30), "child");
     let grandchild = make(&child, "grandchild");
     says(
         Ok(site.admin(&plane, &format!("revoke person {sub} --reason left"))),
@@ -156,7 +156,9 @@ async fn a_revoked_person_stays_out_with_all_tokens_that_the_person_made() {
     }
     site.admin(&plane, &format!("revoke lift person/{sub} --reason back"));
     says(call(&site, &plane, &later, "whoami"), "e@x.org");
-    for token in [&first, &grandchild] {
+    site.admin(&plane, "revoke person Bob@x.org --reason left");
+    let bob = json!({"sub": "b", "email": "bob@x.org", "email_verified": false, "a": true});
+    for token in [&first, &grandchild, &provider.token(bob)] {
         refuses(call(&site, &plane, token, "status"), "revoked");
     }
 }
@@ -172,6 +174,15 @@ async fn a_token_that_is_made_while_the_store_is_away_goes_with_its_maker() {
     let ana = token_in(&site.admin(&one, "token create --name ana --role admin"));
     redis.kill();
     let made = token_in(&call(&site, &one, &ana, "token create --name b --role admin").unwrap());
+    let port = free_port();
+    let _new = site
+        .serve(
+            &format!("control-plane {flags} --listen 127.0.0.1:{port} --http 127.0.0.1:0"),
+            port,
+        )
+        .await;
+    let blind = format!("--token {ana} token create --name c --role admin");
+    refuses(site.rampctl("https", port, &blind), "store");
     redis.restart();
     until("the store is back", || {
         site.rampctl("http", other.port, "revoke person ana --reason left")
@@ -182,4 +193,18 @@ async fn a_token_that_is_made_while_the_store_is_away_goes_with_its_maker() {
         call(&site, &other, &made, "whoami").is_err_and(|why| why.contains("person/ana made it"))
     })
     .await;
+}
+
+#[tokio::test]
+async fn a_token_is_revoked_by_its_id_in_capitals() {
+    let site = Site::new();
+    let plane = site.control_plane("--pki pki").await;
+    let made = site.admin(&plane, "-o json token create --name a --role admin");
+    let made: Value = serde_json::from_str(&made).unwrap();
+    let [id, token] = ["id", "token"].map(|field| made[field].as_str().unwrap());
+    site.admin(
+        &plane,
+        &format!("revoke token {} --reason lost", id.to_uppercase()),
+    );
+    refuses(call(&site, &plane, token, "status"), "revoked");
 }

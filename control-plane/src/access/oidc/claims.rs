@@ -12,10 +12,14 @@ pub(crate) const MAX_NAME: usize = 400;
 /// e8bd73a cut names to so many characters, and stored revocations under those.
 const RELEASED_NAME: usize = 100;
 
-/// The claims of a token, without a check of its signature, and without an unverified e-mail address.
+/// The claims of a token, without a check of its signature.
+pub(super) fn read_all(token: &str) -> Option<serde_json::Map<String, Value>> {
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()
+}
+
+/// The same without an unverified e-mail address.
 pub(super) fn read(token: &str) -> Option<Value> {
-    let json = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
-    let mut claims: serde_json::Map<_, _> = serde_json::from_slice(&json).ok()?;
+    let mut claims = read_all(token)?;
     // Cognito sends a text; Entra ID has a claim of its own.
     let denies = |name: &str| {
         claims

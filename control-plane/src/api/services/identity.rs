@@ -79,7 +79,16 @@ impl Identities {
         }
         let note = |record: &mut AccessRecord| makers::note(record, maker, id, until);
         let stored = access::change(&self.plane, note).await;
-        stored.or_else(|_| access::change_here(&self.plane, note))
+        match stored {
+            // A replica that has never read the store does not know whether the maker was revoked.
+            Err(status)
+                if status.code() != tonic::Code::PermissionDenied
+                    && self.plane.access.has_synced() =>
+            {
+                access::change_here(&self.plane, note)
+            }
+            stored => stored,
+        }
     }
 
     /// Writes an event and a line in the audit log.

@@ -77,6 +77,7 @@ impl Trouble {
             ),
             "WRONGPASS" => Self::Wrong(format!("it refuses the user or the password ({said})")),
             "WRONGTYPE" | "MOVED" | "CROSSSLOT" => Self::Wrong(said),
+            _ if contains("unknown command") && contains("hello") => Self::Wrong(too_old(&said)),
             _ if contains("unknown command") => Self::Wrong(format!(
                 "it lacks a command that is needed ({said}): a managed or serverless Redis may have \
                  turned it off; docs/operations.md lists what is needed"

@@ -58,7 +58,7 @@ securityContext:
 
 {{- /* Arguments: the root, the component's values, its name. */}}
 {{- define "rampmeter.placement" -}}
-{{ pick (index . 1) "nodeSelector" "tolerations" "affinity" | toYaml }}
+{{ with pick (index . 1) "nodeSelector" "tolerations" "affinity" }}{{ toYaml . }}{{ end }}
 topologySpreadConstraints:
   - maxSkew: 1
     topologyKey: kubernetes.io/hostname

@@ -48,6 +48,11 @@ impl TargetAddress {
         self.newcomer.unchecked.load(Relaxed)
     }
 
+    /// Makes it wait for a health check, as a new one does.
+    pub(crate) fn await_check(&self) {
+        self.newcomer.unchecked.store(true, Relaxed);
+    }
+
     /// The rest of its slow start; zero if that is over. `now` is [`Addresses::since_start`].
     pub(crate) fn slow_start_left(&self, now: Duration) -> Duration {
         Duration::from_millis(self.newcomer.warm_ms.load(Relaxed)).saturating_sub(now)
@@ -62,6 +67,11 @@ impl Addresses {
         if !has_one {
             let now = clock::instant();
             self.targets().iter().for_each(|t| self.admit(t, now));
+            let absent = self
+                .absent
+                .lock()
+                .unwrap_or_else(std::sync::PoisonError::into_inner);
+            absent.iter().for_each(|(t, _)| self.admit(t, now));
         }
     }
 

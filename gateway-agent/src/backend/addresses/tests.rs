@@ -213,7 +213,7 @@ fn only_an_endpoint_that_joins_others_waits_for_a_check_and_then_starts_slowly()
 }
 
 #[test]
-fn the_first_addresses_of_a_name_are_as_new_as_it_and_later_ones_start_slowly() {
+fn the_first_addresses_of_a_name_are_as_new_as_it_and_each_waits_for_its_own_check() {
     let (known, now) = (known(&["old"]), Instant::now());
     known.set_health_check(true);
     let resolve = |name: &str, numbers: &[u8]| {
@@ -225,9 +225,10 @@ fn the_first_addresses_of_a_name_are_as_new_as_it_and_later_ones_start_slowly() 
     configure(&known, &["old", "new"], Ejection::default());
     resolve("new", &[3, 4]);
     let (old, starting, waiting) = ((false, false), (false, true), (true, true));
-    assert_eq!(newness(&known, now), [old, starting, waiting, waiting]);
+    assert_eq!(newness(&known, now), [old, waiting, waiting, waiting]);
     known.passed("http://new:80", now);
-    assert_eq!(newness(&known, now), [old, starting, starting, starting]);
+    known.address_passed(&known.targets()[2], now);
+    assert_eq!(newness(&known, now), [old, waiting, starting, waiting]);
 }
 
 #[test]

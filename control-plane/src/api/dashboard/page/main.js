@@ -96,7 +96,7 @@ function login() {
     h('p', { role: 'alert' }, link.login),
     isSecureContext ? [
       h('label', {}, h('span', {}, 'Token'), h('input', { name: 'token', type: 'password', required: true, autocomplete: 'off' })),
-      h('p', { class: 'faint' }, 'An admin makes one: ', h('code', {}, 'rampctl token create --name YOU --role viewer'),
+      h('p', { class: 'faint' }, 'An admin makes one: ', h('code', {}, `rampctl token create --name YOU --role ${link.isUp ? 'operator' : 'viewer'}`),
         '. It is kept until this tab is closed.'),
       h('button', { type: 'submit', class: 'main' }, 'Log in'),
     ] : h('p', {}, 'A token must not travel in plain text: ', h('a', { href: location.href.replace('http:', 'https:') }, 'open this page over https')));

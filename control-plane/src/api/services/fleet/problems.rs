@@ -4,7 +4,10 @@ use breaker_core::explain;
 use rampmeter_api::v1;
 
 use super::render;
-use crate::{config::Fleet, plane::Plane};
+use crate::{
+    config::{Fleet, requires},
+    plane::Plane,
+};
 
 /// Problems of one kind that are named.
 const NAMED: usize = 5;
@@ -23,6 +26,12 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
         }
     };
     add(refusing(plane), "services refuse requests");
+    if let Some(live) = plane.in_force() {
+        add(
+            requires::unmet(plane, &live.config, &live.options),
+            "features are lacking",
+        );
+    }
     add(slow(plane), "backends are slow");
     add(foreign(plane), "control planes have another authority");
     add(waiting(plane), "plans wait for approval");

@@ -70,6 +70,7 @@ pub(super) fn service(
             parts.push(format!("methods {}", route.methods.join(", ")));
         }
         for (header, value) in &route.headers {
+            let value = fleet_config::secrets::shown(header, value);
             parts.push(format!("header {header}: {value}"));
         }
         parts.join("; ")

@@ -19,7 +19,10 @@ impl Identities {
         request: Request<v1::RevokeRequest>,
     ) -> Result<Response<v1::RevokeResponse>, Status> {
         let from = fields::origin(&request);
-        let request = request.into_inner();
+        let mut request = request.into_inner();
+        if let Some(What::TokenId(id)) = &mut request.what {
+            id.make_ascii_lowercase();
+        }
         let caller = fields::caller(&request.actor, &request.reason, from)?;
         let Some(pki) = &self.plane.access.pki else {
             let message = "nothing was ever issued: this control plane runs without --pki";
