@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use breaker_core::probing::{Health, RiseFall, SOME_ADDRESSES_FAIL};
 
+use super::ask::CANNOT_CONNECT;
 use crate::{admit::backend::Live, backend::addresses::TargetAddress, clock};
 
 /// One probe of an address.
@@ -65,7 +66,7 @@ impl AddressHealth {
                     }
                 }
             }
-            if !health.is_healthy() {
+            if !health.is_healthy() && reaches_family_of(target, round) {
                 failing.push(format!("{address}: {why}"));
             }
         }
@@ -81,6 +82,20 @@ impl AddressHealth {
         };
         failing.first().map(error).unwrap_or_default()
     }
+}
+
+/// A host without IPv6 connects to no such address. That must not make the whole fleet check them for
+/// ever.
+fn reaches_family_of(target: &TargetAddress, round: &[Probed]) -> bool {
+    let is_ipv6 = |one: &TargetAddress| one.address.map(|address| address.is_ipv6());
+    let mut family = round
+        .iter()
+        .filter(|(other, _)| is_ipv6(other) == is_ipv6(target));
+    family.any(|(_, answer)| {
+        !answer
+            .as_ref()
+            .is_err_and(|why| why.starts_with(CANNOT_CONNECT))
+    })
 }
 
 impl Drop for AddressHealth {

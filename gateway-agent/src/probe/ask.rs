@@ -36,6 +36,9 @@ const NO_HTTP: &str = "if this is a gRPC server, set health_check.protocol: grpc
 /// gRPC's code of an unknown method.
 const UNIMPLEMENTED: &[u8] = b"12";
 
+/// Begins the reason of a probe that got no connection.
+pub(super) const CANNOT_CONNECT: &str = "cannot connect";
+
 /// Longest reason that is stored and shown.
 const MAX_REASON: usize = 120;
 
@@ -70,7 +73,7 @@ async fn exchange(
     let http2 = job.http2 || matches!(job.check.probe, Probe::Grpc { .. });
     let connect = async || {
         let connected = dial(&job.endpoint, address, tls, http2).await;
-        let stream = connected.map_err(|error| format!("cannot connect: {error}"))?;
+        let stream = connected.map_err(|error| format!("{CANNOT_CONNECT}: {error}"))?;
         Ok::<_, String>(TokioIo::new(stream))
     };
     let io = connect().await?;

@@ -1,4 +1,4 @@
-//! `rampctl top` as a process, in a terminal of its own.
+//! `rampctl top` and `login` as processes, in a terminal of their own.
 
 use std::{
     fs::File,
@@ -113,4 +113,26 @@ async fn without_a_terminal_it_names_what_to_use_instead() {
     insta::assert_snapshot!(String::from_utf8_lossy(&stderr), @r"
     rampctl: cannot print: standard output is no terminal; `rampctl backends` prints the fleet once, `rampctl watch` what changes
     ");
+}
+
+#[tokio::test]
+async fn a_pasted_token_is_read_beyond_the_length_of_a_terminals_line() {
+    let (mut own, other) = terminal();
+    let end = || Stdio::from(other.try_clone().expect("a copy"));
+    let mut command = Command::new("setsid");
+    command.args(["--ctty", env!("CARGO_BIN_EXE_rampctl"), "login"]);
+    command
+        .args(["--control-plane", "https://127.0.0.1:1"])
+        .env_remove("RAMPMETER_TOKEN");
+    let mut child = command
+        .stdin(end())
+        .stderr(end())
+        .spawn()
+        .expect("it starts");
+    let mut shown = Shown::on(own.try_clone().expect("a copy"));
+    shown.until("Token: ").await;
+    // Its body, "a viewer b 1 2", comes after 6,000 characters.
+    writeln!(own, "rmt1.{}.YSB2aWV3ZXIgYiAxIDI.x", "a".repeat(6000)).expect("it is pasted");
+    shown.until("cannot reach a control plane").await;
+    child.wait().expect("it ended");
 }

@@ -30,7 +30,11 @@ fn site_with(addresses: &[String]) -> Site {
 #[tokio::test]
 async fn every_agent_skips_only_the_address_that_fails_its_health_checks() {
     let pods = [1, 2, 3].map(|nth| format!("127.0.0.{nth}"));
-    let (site, port) = (site_with(&pods), free_port());
+    // Nobody listens on IPv6, which is no news for the fleet.
+    let (site, port) = (
+        site_with(&[&pods[..], &["::1".to_owned()]].concat()),
+        free_port(),
+    );
     let listen = pods
         .each_ref()
         .map(|pod| format!("listen {pod}:{port};"))
@@ -68,7 +72,7 @@ async fn every_agent_skips_only_the_address_that_fails_its_health_checks() {
     .await;
     says(
         site.rampctl("http", plane.port, "-o json explain s/r"),
-        "(1 of 3), such as 127.0.0.1",
+        "(1 of 4), such as 127.0.0.1",
     );
     std::fs::remove_file(site.path(&pods[0])).unwrap();
     until("both use it again", || {

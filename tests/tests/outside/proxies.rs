@@ -144,3 +144,27 @@ async fn the_dashboard_works_behind_default_nginx_and_asks_for_a_token() {
     let mut reading = site.spawn(&format!("curl -m 5 --oauth2-bearer {viewer} {feed}"));
     reading.line("data: ").await.unwrap();
 }
+
+#[tokio::test]
+async fn rampctl_watch_goes_on_when_a_load_balancer_cuts_it() {
+    let (site, port) = (Site::new(), free_port());
+    let plane = site.control_plane("").await;
+    let start = "global\n maxconn 100\nlisten a\n log stdout local0\n option tcplog\n";
+    let route = format!(
+        " bind 127.0.0.1:{port}\n server cut 127.0.0.1:{}\n",
+        plane.port
+    );
+    site.write(
+        "haproxy.cfg",
+        format!("{start} option dontlognull\n timeout client 2s\n{route}"),
+    );
+    let mut balancer = site.serve("haproxy -f haproxy.cfg", port).await;
+    let mut watch = site.spawn(&format!(
+        "rampctl --control-plane http://127.0.0.1:{port} watch"
+    ));
+    // HAProxy's word for a client's time-out.
+    balancer.line(" cD ").await.unwrap();
+    let open = "override s/r --mode FORCED_OPEN --for 1m --reason x --break-glass";
+    site.rampctl("http", plane.port, open).unwrap();
+    watch.line("OPEN").await.unwrap();
+}
