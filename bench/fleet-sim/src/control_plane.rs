@@ -80,6 +80,8 @@ impl ControlPlane {
         let mut command = Command::new(&self.program);
         command
             .args(&self.arguments)
+            // Agents connect from 127.0.1.x, which does not count as this machine. It listens on 127.0.0.1.
+            .env("RAMPMETER_INSECURE", "true")
             .stdin(Stdio::null())
             .stdout(Stdio::null());
         if let Some(path) = &self.log {

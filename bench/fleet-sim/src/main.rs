@@ -114,6 +114,10 @@ async fn measure(options: Options) -> Result<bool, String> {
     };
     let mut sections = vec![connect(&lab).await];
     show(&lab.options, &sections);
+    let mut marks = lab.world.marks.iter();
+    if marks.all(|marks| marks.in_sync.load(Relaxed) == time::NEVER) {
+        return Err("no agent got in sync, so there is nothing to measure".to_owned());
+    }
     for scenario in lab.options.scenarios.clone() {
         let more = lab.run(scenario).await?;
         show(&lab.options, &more);
