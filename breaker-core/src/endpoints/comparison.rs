@@ -24,6 +24,10 @@ const CERTAIN: f64 = 17.0;
 /// which they would still be clearly better.
 const TOLERATED: f64 = 5.0;
 
+/// Siblings have a queue when so many answers in a row take so many times as long as the ejected
+/// endpoint's did.
+const QUEUED: (u32, f64) = (8, 1.5);
+
 /// An answer within this time is better than the risk of an error, however quick others are.
 const QUICK: Duration = Duration::from_millis(250);
 
@@ -173,10 +177,15 @@ impl Comparison {
         // The fewer requests it serves, the longer it is worth waiting for a sibling. The siblings'
         // own latency is no measure: it would grow with their queue, from ejection to ejection.
         let served = self.served as f64;
-        let slow = SLOWER * self.waited.as_secs_f64() / served * self.own.requests as f64 / served;
+        let wait = self.waited.as_secs_f64() / served;
+        let times = |factor: f64| {
+            Duration::try_from_secs_f64(factor * wait).map_or(Duration::MAX, |wait| wait.max(QUICK))
+        };
         Review {
             allowed: errors / MORE_OFTEN,
-            slow: Duration::try_from_secs_f64(slow).map_or(Duration::MAX, |slow| slow.max(QUICK)),
+            slow: times(SLOWER * self.own.requests as f64 / served),
+            queued: times(QUEUED.1),
+            queued_in_a_row: 0,
             excess: 0.0,
         }
     }
@@ -190,17 +199,28 @@ pub struct Review {
     allowed: f64,
     /// An answer that takes longer is served badly.
     slow: Duration,
+    /// An answer that takes longer may have waited in a queue.
+    queued: Duration,
+    queued_in_a_row: u32,
     /// Requests served badly beyond that share. Good times earn no credit.
     excess: f64,
 }
 
 impl Review {
+    /// Whether the ejected endpoint served requests between its errors.
+    pub fn served_some(&self) -> bool {
+        self.slow < Duration::MAX
+    }
+
     /// Adds a request of a sibling. Returns whether the ejection still helps.
     #[inline]
     pub fn add(&mut self, ending: Ending) -> bool {
         let is_slow = matches!(ending, Ending::Served(waited) if waited > self.slow);
         let bad = f64::from(u8::from(is_slow || ending.is_lost()));
         self.excess = (self.excess + bad - self.allowed).max(0.0);
-        self.excess < TOLERATED
+        if let Ending::Served(waited) = ending {
+            self.queued_in_a_row = (self.queued_in_a_row + 1) * u32::from(waited > self.queued);
+        }
+        self.excess < TOLERATED && self.queued_in_a_row < QUEUED.0
     }
 }

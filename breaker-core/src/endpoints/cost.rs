@@ -23,6 +23,8 @@ pub const SLOW_START: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Misses {
     in_a_row: u8,
+    /// The latest of those, if they were failures or refusals.
+    errors_in_a_row: u8,
     refusals_in_a_row: u8,
     share: f64,
 }
@@ -36,12 +38,17 @@ impl Misses {
         match ending {
             Ending::Served(_) => Self {
                 in_a_row: 0,
+                errors_in_a_row: 0,
                 refusals_in_a_row: 0,
                 // Arithmetic on subnormal numbers is slow.
                 share: if kept < f64::EPSILON { 0.0 } else { kept },
             },
             _ => Self {
                 in_a_row: self.in_a_row.saturating_add(1),
+                errors_in_a_row: match ending.is_error() {
+                    true => self.errors_in_a_row.saturating_add(1),
+                    false => 0,
+                },
                 refusals_in_a_row: match ending {
                     Ending::Refused => self.refusals_in_a_row.saturating_add(1),
                     _ => 0,
@@ -57,6 +64,12 @@ impl Misses {
         self.refusals_in_a_row >= 2
     }
 
+    /// Whether it has missed more requests in a row than a flaky endpoint does by chance.
+    #[inline]
+    pub fn serves_nothing(self) -> bool {
+        f64::from(self.in_a_row) >= 2.0 * LATELY
+    }
+
     /// The part that it keeps: halved for each miss in a row, if it misses clearly more often
     /// than the `other` or serves clearly less often.
     #[inline]
@@ -65,7 +78,9 @@ impl Misses {
             self.share > MORE_OFTEN * other.share
                 || 1.0 - other.share > MORE_OFTEN * (1.0 - self.share)
         };
-        match self.in_a_row > 0 && is_worse() {
+        // Callers leave an endpoint that has a queue, and that is better than one error after another.
+        let is_only_late = || self.errors_in_a_row == 0 && other.errors_in_a_row >= 2;
+        match self.in_a_row > 0 && is_worse() && !is_only_late() {
             true => 0.5_f64.powi(self.in_a_row.into()).max(LEAST_PART),
             false => 1.0,
         }

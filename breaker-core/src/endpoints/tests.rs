@@ -226,6 +226,16 @@ fn endpoints_that_are_all_new_get_the_same() {
 }
 
 #[test]
+fn an_endpoint_whose_callers_left_is_not_avoided_for_one_that_keeps_refusing() {
+    let after = |ending, times| {
+        let misses = (0..times).fold(Misses::default(), |misses, _| misses.with(ending));
+        Cost::new(PeakEwma::default(), misses, 0)
+    };
+    assert!(after(Abandoned, 40).wins(after(Refused, 2), 0.9));
+    assert!(!after(Abandoned, 40).wins(after(GOOD, 2), 0.9));
+}
+
+#[test]
 fn an_ejection_ends_when_the_siblings_do_no_better() {
     let lasts = |comparison: Comparison, siblings: &[Ending]| {
         let mut review = comparison.review();
@@ -239,6 +249,9 @@ fn an_ejection_ends_when_the_siblings_do_no_better() {
     assert_eq!(lasts(dead, &[GOOD, GOOD, Failed]), 1000);
     assert_eq!(lasts(dead, &[queued]), 1000, "late is better than never");
     assert_eq!(lasts(flaky, &[GOOD, ClientError]), 1000);
+    let slow = compared(&[Failed, Served(500 * MS)]);
+    assert_eq!(lasts(slow, &[queued]), 7, "no answer is quick");
+    assert_eq!(lasts(slow, &[queued, queued, GOOD]), 1000);
     for bad in [queued, Refused, Abandoned] {
         assert!(lasts(flaky, &[GOOD, bad]) < 20, "{bad:?}");
     }

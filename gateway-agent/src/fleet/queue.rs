@@ -18,7 +18,8 @@ const SAMPLED_EVERY: Duration = Duration::from_millis(100);
 /// Least time between two log lines about a limit.
 const LOGGED_EVERY: Duration = Duration::from_mins(1);
 
-/// Seconds beyond twice the usual latency that requests may wait for the siblings of ejected endpoints.
+/// Seconds beyond twice the usual latency that requests may wait for the siblings of ejected endpoints,
+/// until callers' patience is known.
 const BESIDE_EJECTED: f64 = 3.0;
 
 /// Why the agent limits a queue itself.
@@ -26,9 +27,8 @@ const BESIDE_EJECTED: f64 = 3.0;
 pub(super) enum Cause {
     /// No control plane answers.
     CutOff,
-    /// It has ejected this share of the endpoints, and callers' patience is not known yet. Behind a
-    /// plain proxy their errors would shed that share and keep the siblings' queue short, so no
-    /// more than that is refused.
+    /// It has ejected this share of the endpoints. Behind a plain proxy their errors would shed that
+    /// share and keep the siblings' queue short, so no more than that is refused.
     Ejected(f64),
 }
 
@@ -98,8 +98,9 @@ impl LocalQueue {
     ) -> Option<Cause> {
         let addresses = &backend.live.addresses;
         let ejected = addresses.share_answering_errors(clock::instant());
-        let knows_limit = self.state().patience.is_some() || terms.latency_target.is_some();
-        match ejected > 0.0 && !knows_limit {
+        let is_limited =
+            (is_cut_off && self.state().patience.is_some()) || terms.latency_target.is_some();
+        match ejected > 0.0 && !is_limited {
             true => Some(Cause::Ejected(ejected)),
             false => is_cut_off.then_some(Cause::CutOff),
         }
@@ -115,7 +116,8 @@ impl LocalQueue {
         let least = match cause {
             Cause::CutOff => 0.0,
             Cause::Ejected(share) => {
-                let longest = 2.0 * self.state().usual + BESIDE_EJECTED;
+                let queue = self.state();
+                let longest = queue.patience.unwrap_or(2.0 * queue.usual + BESIDE_EJECTED);
                 terms.latency_target = Duration::try_from_secs_f64(longest).ok();
                 1.0 - share
             }

@@ -28,6 +28,8 @@ pub(super) struct Ejections {
     since_ms: AtomicU64,
     until_ms: AtomicU64,
     times: AtomicU32,
+    /// Its siblings could not replace it, and are not asked to before this time.
+    needed_until_ms: AtomicU64,
     /// Of the last ejection.
     reason: AtomicU8,
     /// It served some requests when it was last ejected, and no health check has failed since.
@@ -66,6 +68,16 @@ impl TargetAddress {
     /// Its health check failed. So checks see its trouble, and one that passes may end its ejection.
     pub(crate) fn check_failed(&self) {
         self.ejections.served_some.store(false, Relaxed);
+    }
+
+    /// Its siblings could not replace it. That is assumed `until` this time since the backend's start.
+    pub(crate) fn set_needed(&self, until: Duration) {
+        self.ejections.needed_until_ms.store(millis(until), Relaxed);
+    }
+
+    /// See [`set_needed`](Self::set_needed).
+    pub(crate) fn is_needed(&self, now: Duration) -> bool {
+        millis(now) < self.ejections.needed_until_ms.load(Relaxed)
     }
 
     /// Its ejections so far.

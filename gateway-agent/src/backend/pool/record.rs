@@ -176,6 +176,11 @@ impl Pool {
 
     fn eject(&self, target: &Arc<TargetAddress>, reason: EjectionReason, now: Instant) {
         let addresses = &self.live.addresses;
+        let heeds_siblings = addresses.ejection().heeds_siblings(reason);
+        let serves = self.is_of(target) && !self.record.misses.get().serves_nothing();
+        if heeds_siblings && serves && target.is_needed(addresses.since_start(now)) {
+            return;
+        }
         let comparison = match self.is_of(target) {
             true => *self.record.comparison.borrow(),
             false => Comparison::default(),
@@ -186,7 +191,7 @@ impl Pool {
         if self.is_of(target) {
             self.record.forget_errors();
         }
-        if addresses.ejection().heeds_siblings(reason) {
+        if heeds_siblings {
             self.siblings.reviews.borrow_mut().push(Ejected {
                 target: target.clone(),
                 since: target.ejection_record().since,
@@ -217,6 +222,9 @@ impl Pool {
             }
             let helps = self.is_of(target) || number < *first || review.add(ending);
             if !helps && addresses.end_ejection(target, now) {
+                if review.served_some() {
+                    target.set_needed(record.until);
+                }
                 let (backend, endpoint) = (&self.live.name, &target.endpoint);
                 tracing::info!(%backend, %endpoint, address = ?target.address, "its siblings do no better: an endpoint is used again");
             }
