@@ -82,11 +82,12 @@ pub fn choose_trial<'a>(
     candidates: &'a [TrialCandidate],
 ) -> Option<&'a TrialCandidate> {
     let leases = breaker.circuit(pop)?.leases();
-    let is_free = |c: &TrialCandidate| leases.iter().all(|lease| lease.agent != c.agent);
+    let is_free =
+        |c: &TrialCandidate| c.demand > 0.0 && leases.iter().all(|lease| lease.agent != c.agent);
     choose_among(breaker, pop, candidates, is_free)
 }
 
-/// As [`choose_trial`], among the agents that `may_try`.
+/// As [`choose_trial`], among the agents that `may_try`. Those without demand come last.
 pub(crate) fn choose_among<'a>(
     breaker: &Breaker,
     pop: Option<&PopId>,
@@ -107,10 +108,11 @@ pub(crate) fn choose_among<'a>(
     let rate = |per_second: f64| (per_second * 1000.0) as u64;
     candidates
         .iter()
-        .filter(|c| c.demand > 0.0 && pop.is_none_or(|pop| c.pop == *pop))
+        .filter(|c| pop.is_none_or(|pop| c.pop == *pop))
         .filter(|c| may_try(c))
         .min_by_key(|c| {
             (
+                c.demand <= 0.0,
                 last_failure(&c.agent),
                 pop_tries(&c.pop),
                 last_try(&c.agent),

@@ -105,6 +105,19 @@ impl Figures {
             .map_or_else(Vec::new, |b| b.candidates(now, usize::MAX))
     }
 
+    /// Agents of this replica that wanted the backend some seconds ago. With little traffic, the next
+    /// request is as likely to come to one of them.
+    pub(crate) fn quiet_candidates(
+        &self,
+        name: &BackendName,
+        now: Timestamp,
+    ) -> Vec<TrialCandidate> {
+        let backends = self.lock();
+        backends
+            .get(name)
+            .map_or_else(Vec::new, |b| b.quiet_candidates(now))
+    }
+
     /// Whether an agent has reported since `since`, again and again, that none of its requests
     /// is in flight at the backend.
     pub fn is_idle(&self, name: &BackendName, agent: &AgentId, since: Timestamp) -> bool {

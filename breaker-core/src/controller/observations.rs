@@ -107,7 +107,8 @@ impl<'a> Observations<'a> {
 /// Facts that a look seldom needs and that may cost a pass over all agents or backends, so the
 /// controller asks for them. `()` is a driver without agents and without other backends.
 pub trait Surroundings {
-    /// The driver's own agents that want the backend and can be sent a lease.
+    /// The driver's own agents that want the backend and can be sent a lease. Those that wanted it
+    /// some seconds ago have a demand of 0.
     fn trial_candidates(&self, now: Timestamp) -> Vec<TrialCandidate>;
 
     /// An id that no other lease has.

@@ -49,11 +49,12 @@ impl Opening<'_> {
 
     /// The same for a failing backend whose callers have nowhere else to go: it must be down now.
     fn if_alone(&self, verdict: &Verdict) -> (bool, bool) {
-        let still_fails = verdict.recent.failures > 0 || verdict.recent.overloads > 0;
-        let is_down =
-            still_fails && !self.takes_requests(&verdict.evidence) && !self.is_undecided(verdict);
-        if verdict.evidence.rule != TripReason::OverloadRate || !self.policy.overload_throttle {
-            return (is_down, is_down);
+        let evidence = &verdict.evidence;
+        let is_down = !self.takes_requests(evidence) && !self.is_undecided(verdict);
+        if evidence.rule != TripReason::OverloadRate || !self.policy.overload_throttle {
+            // Of several POPs that get errors, one has a long run of them by chance.
+            let is_path = evidence.is_calm_without_worst_witness() || is_unreachable(evidence);
+            return (is_down, is_down && is_path);
         }
         // Opening for a part of the fleet, such as the gateway of one heavy caller, would refuse its
         // other callers and move nobody.
@@ -100,4 +101,10 @@ impl Opening<'_> {
             && self.queue.waiting > bad
             && 2.0 * verdict.recent.failures as f64 > bad
     }
+}
+
+/// Whether time-outs and failed connections outnumber error responses.
+const fn is_unreachable(evidence: &Evidence) -> bool {
+    let kinds = &evidence.failures;
+    kinds.timeout + kinds.connect > kinds.http_5xx + kinds.grpc
 }

@@ -38,6 +38,9 @@ const HELD: f64 = 0.85;
 /// A throttle under which it serves less than this share of what it did ends, whatever its test said.
 const LOST: f64 = 0.6;
 
+/// A lower admission would take seconds to rise by the margin.
+const DEEP: f64 = 0.2;
+
 /// After a first failed test, and after later ones, the same demand is not metered for this long. The
 /// first compares with the onset of the trouble, when the backend still served more than it can now.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
@@ -173,9 +176,10 @@ impl Refusals {
     pub(super) fn load(&mut self, admission: f64, figures: &Figures<'_>) -> Option<Load> {
         let queue = &figures.queue;
         self.has_surged = queue.is_surging() || (self.has_surged && admission < 1.0);
-        // The share was cut for a crowd, and would leave the backend idle now. It rests, as retries of
-        // refused callers look like the next crowd.
-        if self.has_surged && !queue.is_in_demand {
+        let was_burst = admission < DEEP && !queue.is_surging() && figures.calm().is_some();
+        // The share was cut for a crowd or a burst of refusals, and would leave the backend idle now. It
+        // rests, as retries of refused callers look like the next crowd.
+        if was_burst || (self.has_surged && !queue.is_in_demand) {
             self.state = State::paused(figures.now + PAUSES.0, &figures.load);
             return Some(figures.not_by_load());
         }

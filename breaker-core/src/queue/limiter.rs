@@ -39,6 +39,9 @@ const FEW: f64 = 2.0;
 /// the second in any case, so that a fifth of its answers shows how long new requests take.
 const KEPT_BUSY: (f64, f64) = (0.9, 0.3);
 
+/// A silent backend gets so many requests a second, or this share of its usual rate if that is less.
+const TRICKLE: (f64, f64) = (1.0, 0.4);
+
 /// The least share: its answers show when the backend has room again.
 const FLOOR: f64 = 0.02;
 
@@ -133,7 +136,8 @@ impl Limiter {
             State::Limited { .. } => by_priority(&queue, limit, terms.mix).max(least),
             // More requests would lengthen the drain, fewer would show its end later.
             State::Draining { abandoned } => {
-                self.capacity / (FEW + abandoned).sqrt() / queue.wanted
+                let least = TRICKLE.0.min(TRICKLE.1 * queue.usual_rate);
+                least.max(self.capacity / (FEW + abandoned).sqrt()) / queue.wanted
             }
         };
         let share = in_time.min(kept_home(&queue, terms.elsewhere).max(least));
@@ -232,7 +236,9 @@ fn longest_wait(queue: &QueueState, patience: Option<f64>, target: Option<Durati
     let patience = patience_of(queue, patience);
     // Some requests take longer than the mean.
     let reserve = (RESERVE.0 * patience).min(RESERVE.1) + 1.5 * queue.usual;
-    let longest = (patience - reserve).max(patience / 2.0);
+    // A limit near the usual latency would leave workers idle.
+    let least = (1.5 * queue.usual).min(patience.midpoint(queue.usual));
+    let longest = (patience - reserve).max(patience / 2.0).max(least);
     target.map_or(longest, |target| longest.min(target.as_secs_f64()))
 }
 

@@ -15,6 +15,9 @@ use crate::{
 /// The share of the latest answers that count as its quick ones.
 const QUICK: f32 = 0.2;
 
+/// A delay is unusual at the latest when it takes this share of the time that callers have to spare.
+const SPARE: f64 = 0.3;
+
 /// Seconds after which a changed rate or latency is the usual one, by two thirds.
 const USUAL_AFTER: f64 = 120.0;
 
@@ -150,15 +153,16 @@ impl QueueMonitor {
         let silent = self.silent_for().min(confirmed);
         let quick = self.quick().map(|quick| quick.min(confirmed));
         let usual = self.usual_latency.get();
+        let patience = self.patience.seconds(&waits.waiting);
         let excess = match (quick, self.usual_quick) {
             (Some(quick), Some(usual_quick)) => {
-                (quick - 2.0 * usual_quick).max(silent - 3.0 * usual)
+                // Callers may leave before answers take twice as long.
+                let spare =
+                    patience.map_or(f64::INFINITY, |all| SPARE * (all - usual_quick) - NOISE);
+                (quick - usual_quick - spare.min(usual_quick).max(0.0)).max(silent - 3.0 * usual)
             }
-            // Only callers that leave show that a first answer is late.
-            _ if self.leaving.get() > 0.5 => silent,
             _ => 0.0,
         };
-        let patience = self.patience.seconds(&waits.waiting);
         // No wait is longer than callers' patience, which may be little more than the usual latency.
         let in_vain = patience.filter(|all| *all < LONG_POLL && self.leaving.get() > NEARLY_ALL);
         let excess = in_vain.map_or(excess, |wait| excess.max(wait.min(confirmed) - usual));

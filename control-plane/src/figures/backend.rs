@@ -354,6 +354,17 @@ impl BackendFigures {
                 });
         candidates.collect()
     }
+
+    pub(super) fn quiet_candidates(&self, now: Timestamp) -> Vec<TrialCandidate> {
+        let quiet = self.agents.iter().filter(|(_, a)| a.lately.is_quiet(now));
+        let candidates = quiet.map(|(id, agent)| TrialCandidate {
+            agent: id.clone(),
+            pop: self.pops[agent.pop].name.clone(),
+            demand: 0.0,
+            idempotent: 0.0,
+        });
+        candidates.collect()
+    }
 }
 
 fn per_second_milli(count: u64) -> u64 {

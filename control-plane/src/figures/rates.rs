@@ -125,6 +125,12 @@ impl Lately {
         }
     }
 
+    /// Whether it had demand within [`SPAN`], but none within [`LATELY`].
+    pub(super) fn is_quiet(&self, now: Timestamp) -> bool {
+        let old = seconds(now).saturating_sub(self.second);
+        self.sums[0].0 > 0 && (LATELY.as_secs()..SPAN.as_secs()).contains(&old)
+    }
+
     /// Requests over the last [`LATELY`], and the idempotent ones among them.
     pub(super) fn sum(&self, now: Timestamp) -> (u64, u64) {
         let old = seconds(now).saturating_sub(self.second);

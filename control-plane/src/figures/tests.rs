@@ -176,6 +176,12 @@ fn demand_makes_candidates_the_busiest_first_and_fades() {
     };
     assert_eq!(names(NOW), ["b", "a"]);
     assert!(names(NOW + Duration::from_secs(3)).is_empty());
+    let quiet = |s| {
+        figures
+            .quiet_candidates(&backend(), NOW + Duration::from_secs(s))
+            .len()
+    };
+    assert_eq!([0, 3, 11].map(quiet), [0, 2, 0]);
 }
 
 #[test]

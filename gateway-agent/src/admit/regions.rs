@@ -148,18 +148,11 @@ impl Asking<'_> {
             within: turned.among.unwrap_or(placed.within),
             ..placed
         };
-        // A throttle admits as many as its region has room for, whoever sends them.
-        let other = |also_throttled: bool| {
-            self.alternate(bands, placed, |at| {
-                let rule = self.regions[at].live.stance.load();
-                match at == placed.region {
-                    true if turned.among.is_none() => 1.0,
-                    false if also_throttled && rule.is_only_throttled(self.now, planned) => 0.0,
-                    _ => 1.0 - rule.share(self.now, planned),
-                }
-            })
+        let refused_by = |at: usize| match at == placed.region && turned.among.is_none() {
+            true => 1.0,
+            false => 1.0 - self.regions[at].live.stance.load().share(self.now, planned),
         };
-        let other = other(false).or_else(|| other(true));
+        let other = self.alternate(bands, placed, refused_by);
         match other.map(|at| self.ask(&self.regions[at], planned)) {
             Some(Ok(permit)) => Ok(self.moved(backend, Some(turned), permit)),
             Some(Err(_)) => Err(self.refuse(backend, turned)),

@@ -168,18 +168,6 @@ impl AdmissionRule {
         }
     }
 
-    /// Whether only the throttle refuses any requests at `now`.
-    pub(crate) fn is_only_throttled(&self, now: Timestamp, planned: bool) -> bool {
-        let Rule::Share(shares) = &self.rule else {
-            return false;
-        };
-        let ramps = Shares {
-            throttle: None,
-            ..*shares
-        };
-        ramps.smallest(now, planned).is_none()
-    }
-
     /// Share of requests that pass at `now` without a plan, 0 to 1.
     pub fn admission(&self, now: Timestamp) -> f64 {
         self.share(now, false)

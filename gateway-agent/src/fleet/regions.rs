@@ -1,10 +1,10 @@
 //! Whether a backend's callers could be served elsewhere, as this agent sees it.
 
-use std::{sync::Arc, time::Duration};
+use std::time::Duration;
 
 use breaker_core::{BackendName, Steering, Timestamp, health, queue::Elsewhere};
 
-use crate::{admit::backend::Backend, fleet::control::Control};
+use crate::fleet::control::Control;
 
 /// A decision that refuses callers is stale once the control plane has been silent for this time:
 /// nobody would end it.
@@ -29,11 +29,6 @@ impl Control {
         let own = queue(name).unwrap_or_default();
         let is_slow = own.is_slow() || self.backends.get(name).is_some_and(|w| w.is_slow(now));
         let others = service.regions.iter().filter(|other| other.name != *name);
-        // Only the fleet moves callers on from a region that is full.
-        let is_full = |other: &Arc<Backend>| queue(&other.name).is_some_and(|queue| queue.is_full);
-        if self.link.is_none() && others.clone().any(is_full) {
-            return true;
-        }
         health::is_alone(others.map(|other| {
             let drained = steering.is_some_and(|s| s.is_drained(other.name.region(), now));
             let has_room = queue(&other.name).is_none_or(|other| other.can_replace(&own, is_slow));

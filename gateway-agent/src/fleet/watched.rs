@@ -430,9 +430,8 @@ impl Watched {
         }
         // A metered backend is slow because of its load, which the fleet's throttle handles.
         let metered = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
-        // Only the fleet knows whether more than the usual demand fits into another region.
-        let queue = self.queue();
-        let is_crowd = queue.is_in_demand || queue.answers_surge();
+        // Only the fleet knows whether a surge fits into another region.
+        let is_crowd = self.queue().answers_surge();
         let avoid = &self.backend.live.avoid;
         if context.alone || is_crowd {
             avoid.end_slow(now);

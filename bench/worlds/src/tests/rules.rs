@@ -163,6 +163,34 @@ fn the_sibling_of_an_ejected_endpoint_is_not_overrun_before_patience_is_known() 
 }
 
 #[test]
+fn a_bad_endpoint_does_not_take_down_a_sibling_that_is_too_small_for_all() {
+    let flaky = "pod endpoints=2 cap=50 rate=38 agents=1 pops=1 end=90 lasts=60 requests=fixed";
+    let dead = "pod status=503 endpoints=2 cap=26 rate=20 agents=2 pops=2 end=65 requests=fixed";
+    for (world, settings, least) in [
+        (flaky, "share=0.06 scale=50 deadline=2", -1.0),
+        (flaky, "share=0.2 scale=50 deadline=2", -10.0),
+        (flaky, "share=0.4 scale=25 deadline=3", -3.0),
+        (dead, "scale=50 deadline=3", 0.0),
+        (dead, "scale=50 deadline=2", -8.0),
+    ] {
+        let lead = lead(&format!("{world} {settings}"));
+        assert!(lead > least, "{world} {settings}: {lead:.1}");
+    }
+}
+
+#[test]
+fn a_backend_with_few_requests_is_not_refused_for_long() {
+    for (world, least, rule) in [
+        ("3400660", -5.0, "quiet agents get trials"),
+        ("3404139", -5.0, "a run of errors opens no POP"),
+        ("3405498", -8.0, "a silent backend gets a trickle"),
+    ] {
+        let lead = lead(world);
+        assert!(lead > least, "{rule}: {lead:.1}");
+    }
+}
+
+#[test]
 fn callers_that_leave_an_older_queue_end_no_ejection() {
     let world = "flash+pod endpoints=2 cap=40 rate=10 agents=1 pops=1 scale=1 far=0.3 end=35 \
                  lasts=20 retries=2 deadline=3 peak=70";
@@ -270,6 +298,11 @@ fn callers_that_wait_long_without_any_answer_are_not_throttled() {
 #[test]
 fn a_throttle_ends_soon_after_its_cause() {
     for (world, least) in [
+        // Packets that were lost arrive at once, and are refused.
+        (
+            "hole lasts=5 scale=3 deadline=10 endpoints=2 cap=26 rate=20 agents=2 pops=2 end=55 queue=8 cancel=1",
+            -3.0,
+        ),
         // A spike is over.
         ("1100712 end=40", -7.0),
         // What is still refused belongs to two callers.

@@ -72,6 +72,7 @@ impl BackendSurroundings<'_> {
 impl Surroundings for BackendSurroundings<'_> {
     fn trial_candidates(&self, now: Timestamp) -> Vec<TrialCandidate> {
         let mut candidates = self.plane.figures.candidates(self.name, now);
+        candidates.extend(self.plane.figures.quiet_candidates(self.name, now));
         candidates.retain(|c| self.plane.agents.get(&c.agent).is_some());
         candidates
     }
