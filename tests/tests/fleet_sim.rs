@@ -10,5 +10,5 @@ fn simulated_agents_get_in_sync_with_a_real_control_plane() {
         .unwrap();
     let report = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{output:?}");
-    assert!(report.contains("| agents in sync | 40 |"), "{report}");
+    assert!(report.contains("| agents in sync | 40.0 |"), "{report}");
 }
