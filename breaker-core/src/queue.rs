@@ -6,8 +6,9 @@
 //! waits for those before it: requests in flight / answers a second (Little, 1961).
 //!
 //! [`QueueMonitor`] measures that, for the fleet and for one agent alike. [`Limiter`] turns it into a
-//! share of the demand.
+//! share of the demand. [`FailoverLimit`] keeps a queue short that other regions' callers would make.
 
+mod failover;
 mod limiter;
 mod mean;
 mod monitor;
@@ -16,6 +17,7 @@ mod released;
 
 use std::time::Duration;
 
+pub use self::failover::FailoverLimit;
 pub use self::limiter::{Limiter, Terms};
 pub use self::monitor::QueueMonitor;
 pub use self::released::{Flow, Queue, SPAN, Slowness};
@@ -48,7 +50,7 @@ pub struct QueueState {
     pub served: f64,
     /// Requests that wait for an answer, as a number.
     pub waiting: f64,
-    /// Requests that its throttle has not admitted, and that wait at agents, as a number.
+    /// Requests that wait for it at agents, as a number.
     pub held: f64,
     /// The share of the latest requests that ended without an answer.
     pub leaving: f64,
@@ -68,7 +70,7 @@ pub struct QueueState {
     pub is_crowded: bool,
     /// It was asked for more than usual at some time since it became slow.
     pub(crate) is_slow_by_demand: bool,
-    /// It has a queue, or more requests in flight than it usually has at this rate.
+    /// It has a queue, also one at agents, or more requests in flight than it usually has at this rate.
     pub is_full: bool,
     /// It was full lately.
     pub was_full: bool,
@@ -93,6 +95,11 @@ impl QueueState {
     /// Whether requests wait much longer than usual.
     pub fn is_slow(&self) -> bool {
         self.excess > NOISE
+    }
+
+    /// Whether callers are known to wait for a few seconds only.
+    pub fn callers_leave_soon(&self) -> bool {
+        self.patience.is_some_and(|patience| patience < LONG_POLL)
     }
 
     /// Whether it is asked for twice as much as usual, which chance does not explain.

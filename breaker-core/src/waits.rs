@@ -102,7 +102,7 @@ pub struct Waits {
     pub waiting: Ages,
     /// All requests that wait now.
     pub in_flight: u64,
-    /// Requests that its throttle has not admitted, and that wait at agents.
+    /// Requests that wait for it at agents.
     pub held: u64,
     /// The longest recent wait that two agents saw, or the only one: one broken path is no queue.
     pub confirmed: Duration,

@@ -20,6 +20,9 @@ const DEFAULT_PATIENCE: f64 = 60.0;
 /// The share of callers' patience that is kept as a reserve, and its most seconds.
 const RESERVE: (f64, f64) = (0.2, 2.0);
 
+/// Behind a long queue even quick answers take this multiple of the usual mean latency.
+const QUEUED: f64 = 1.2;
+
 /// Requests of priority LOW may wait for this share of the time.
 const LOW_WAITS: f64 = 0.75;
 
@@ -104,8 +107,9 @@ impl Limiter {
             (None, 0.0) => limit.max(patience_of(&queue, patience) - queue.usual),
             _ => limit,
         };
-        let is_long =
-            queue.delay > self.tolerated.max(limit / 2.0) && queue.waiting > queue.outflow() * late;
+        let unusual = terms.latency_target.map_or(QUEUED * queue.usual, |_| 0.0);
+        let is_long = queue.delay > self.tolerated.max(limit / 2.0).max(unusual)
+            && queue.waiting > queue.outflow() * late;
         let is_late = is_long && self.is_late(&queue, patience, terms, now);
         self.state = match self.state {
             State::Free if is_late => self.limited(&queue, now),

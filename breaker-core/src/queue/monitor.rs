@@ -96,6 +96,14 @@ impl QueueMonitor {
         self.expected_stay = stay;
     }
 
+    /// What [`expect`](Self::expect) has set, or else its own stay; 0: not known.
+    pub(super) fn expected(&self) -> f64 {
+        match self.expected_stay > 0.0 {
+            true => self.expected_stay,
+            false => self.state.stay,
+        }
+    }
+
     /// Seconds without an answer while requests waited, as of the last sample.
     pub(super) fn silent_for(&self) -> f64 {
         self.at.since(self.served_at).as_secs_f64()
@@ -204,8 +212,9 @@ impl QueueMonitor {
             self.crowded_at = Some(now);
         }
         let backed_up = state.waiting - BY_CHANCE > state.wanted * (2.0 * state.stay + NOISE);
-        state.is_full =
-            state.is_slow() || (backed_up && state.stay > 0.0 && self.wanted.sum >= 1.0);
+        state.is_full = state.is_slow()
+            || waits.held > 0
+            || (backed_up && state.stay > 0.0 && self.wanted.sum >= 1.0);
         if state.is_full {
             self.full_at = Some(now);
         }

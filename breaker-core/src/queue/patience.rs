@@ -9,7 +9,7 @@ use super::mean::add;
 use crate::waits::{Ages, BUCKETS, middle};
 
 /// Seconds after which a request weighs a third.
-const REMEMBERED: f64 = 600.0;
+pub(super) const REMEMBERED: f64 = 600.0;
 
 /// Callers that are assumed to stay at any time, so that one or two who leave prove nothing.
 const DOUBT: f32 = 1.25;

@@ -107,7 +107,9 @@ impl Board {
             lately += pop.total.seen_since(now - SLOW_SPAN);
         }
         let counts = lately.as_slow();
-        self.queue(name).is_slow()
+        let queue = self.queue(name);
+        queue.is_slow()
+            || queue.held >= 1.0
             || (counts.slow >= SLOW_CALLS && 2 * counts.slow > counts.requests)
     }
 

@@ -281,7 +281,7 @@ fn requests(control: &Control, page: &mut Page) {
         (
             "rampmeter_agent_held",
             "gauge",
-            "Requests that a throttle has not admitted, and that wait at the agent.",
+            "Requests that wait at the agent, as the backend is throttled or at its failover limit.",
         ),
         |w| w.backend.live.stall.held(),
     );

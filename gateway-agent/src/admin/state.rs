@@ -206,6 +206,7 @@ fn backend(control: &Control, watched: &Watched, now: Timestamp) -> Value {
         "in_flight": watched.backend.in_flight(),
         "queued": watched.backend.live.queue.len(),
         "held": watched.backend.live.stall.held(),
+        "failover_limit": watched.backend.live.failover.get(),
         "max_concurrency": watched.max_concurrency(),
         "unhealthy_endpoints": watched.backend.live.addresses.unhealthy().0,
         "endpoints": endpoints(watched),

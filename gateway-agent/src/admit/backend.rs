@@ -21,6 +21,7 @@ use crate::{
         accused::{Moved, Notes, RecentRequests},
         avoid::Avoid,
         diversion::{DiversionCounters, DiversionReason},
+        failover::FailoverRoom,
         kind::Kind,
         permit::Permit,
         queue::Queue,
@@ -80,6 +81,7 @@ impl Backend {
             missed: AtomicU32::new(0),
             queue: Queue::default(),
             stall: Stall::default(),
+            failover: FailoverRoom::default(),
             slow_us: AtomicU64::new(u64::MAX),
             slow_factor: AtomicU32::new(0),
             answered_ms: AtomicU64::new(0),
@@ -118,6 +120,11 @@ impl Backend {
     pub(crate) fn availability(&self, now: Timestamp) -> Availability {
         let admission = self.live.stance.load().admission(now);
         Availability::admitting(admission).unhealthy(self.live.avoid.is_on(now))
+    }
+
+    /// Whether it admits trials only.
+    pub(crate) fn is_shut(&self) -> bool {
+        self.live.stance.load().is_shut()
     }
 
     /// Requests in flight now.
@@ -159,8 +166,10 @@ pub(crate) struct Live {
     pub(crate) missed: AtomicU32,
     /// Requests that wait for a slot.
     pub(crate) queue: Queue,
-    /// Requests that its throttle has not admitted, and that are held.
+    /// Requests that are held for it.
     pub(crate) stall: Stall,
+    /// Its limit on requests that fail over to it.
+    pub(crate) failover: FailoverRoom,
     /// Configured latency of a slow call; `u64::MAX`: `slow_factor` decides.
     slow_us: AtomicU64,
     /// A call is slow if it takes this many times its usual latency; 0: off. The bits of an

@@ -131,22 +131,10 @@ impl CoreGate {
             time_left,
             ..self.asking(service, &way, wish, started)
         };
-        let admitted = match &way.course {
-            Course::InOrder(order) => request.in_order(order),
-            Course::Planned(bands) => request.planned(bands, service),
-            Course::Stale { home, bands } => request.stale(*home, bands, service),
-        };
-        admitted.inspect_err(|denied| match denied {
-            // It is not refused yet.
-            Denied::Full(_) => {}
-            Denied::Shed(_) => {
-                served.counts.count(Tally::Refused);
-                served.counts.count(Tally::Shed);
-            }
-            Denied::OverQuota(_) | Denied::Refused(_) | Denied::NoRegion => {
-                served.counts.count(Tally::Refused);
-            }
-        })
+        match request.must_wait() {
+            Some(refusal) => Err(Denied::Full(refusal)),
+            None => request.admit(service),
+        }
     }
 
     pub(super) fn asking<'a>(
@@ -225,6 +213,26 @@ pub(super) struct Turned {
 }
 
 impl Asking<'_> {
+    /// Admits it to a region, or counts its refusal.
+    pub(super) fn admit(&self, service: &Service) -> Result<Permit, Denied> {
+        let admitted = match &self.way.course {
+            Course::InOrder(order) => self.in_order(order),
+            Course::Planned(bands) => self.planned(bands, service),
+            Course::Stale { home, bands } => self.stale(*home, bands, service),
+        };
+        admitted.inspect_err(|denied| match denied {
+            // It is not refused yet.
+            Denied::Full(_) => {}
+            Denied::Shed(_) => {
+                self.served.counts.count(Tally::Refused);
+                self.served.counts.count(Tally::Shed);
+            }
+            Denied::OverQuota(_) | Denied::Refused(_) | Denied::NoRegion => {
+                self.served.counts.count(Tally::Refused);
+            }
+        })
+    }
+
     pub(super) fn count_demand(&self, cell: &Cell) {
         cell.recorder.count(Tally::Demand);
         if self.wish.idempotent {
@@ -235,6 +243,9 @@ impl Asking<'_> {
     /// Tries one backend. `planned`: a fresh plan sends the request there.
     pub(super) fn ask(&self, backend: &Backend, planned: bool) -> Result<Permit, Turned> {
         let cell = &backend.cells[self.gate.core];
+        if self.would_overrun(backend) {
+            return Err(self.turned(&cell.live.stance.load(), RefusalReason::Throttle, None));
+        }
         if !self.waited {
             self.count_demand(cell);
             cell.recorder.count(Tally::wanted(self.wish.priority));

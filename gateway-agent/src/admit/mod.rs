@@ -7,6 +7,7 @@ pub mod backend;
 pub mod blame;
 mod deadline;
 pub(crate) mod diversion;
+pub(crate) mod failover;
 pub mod gate;
 pub mod kind;
 pub mod lease;

@@ -128,8 +128,7 @@ impl CoreGate {
         full: Refusal,
         make_room: MakeRoom<'_>,
     ) -> Result<Permit, Denied> {
-        let mut regions = service.regions.iter();
-        let Some(backend) = regions.find(|backend| backend.name == full.backend) else {
+        let Some(backend) = service.region(&full.backend) else {
             return Err(Denied::Refused(full));
         };
         let live = &backend.live;

@@ -51,7 +51,7 @@ pub enum Denied {
     /// The region that it should go to refuses it, and no other has room.
     Refused(Refusal),
     /// The same, but it may wait: in the queue if all slots are taken, or held by the agent while
-    /// its backend is throttled.
+    /// its backend is throttled or other regions are at their failover limits.
     Full(Refusal),
     /// The plan has no region for it.
     Shed(Shed),

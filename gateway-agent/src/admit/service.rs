@@ -8,7 +8,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use breaker_core::{
-    ids::ServiceName,
+    ids::{BackendName, ServiceName},
     shed::{Priority, ShedKey},
 };
 use fleet_config::{Fallback, Throttle};
@@ -86,6 +86,11 @@ impl Service {
         let before = before.and_then(|before| before.kept.as_deref());
         self.kept = fallback.map(|fallback| ServiceCache::new(*fallback, store, before));
         self
+    }
+
+    /// Its backend of this name.
+    pub(crate) fn region(&self, name: &BackendName) -> Option<&Arc<Backend>> {
+        self.regions.iter().find(|backend| backend.name == *name)
     }
 
     /// Counts since the start.

@@ -14,7 +14,7 @@ use breaker_core::Timestamp;
 use tokio::time::{Instant, sleep};
 
 use crate::admit::{
-    backend::{Cell, Live},
+    backend::{Backend, Cell, Live},
     gate::{CoreGate, MakeRoom},
     overdue::NOTICED,
     permit::Permit,
@@ -51,10 +51,14 @@ impl Stall {
         self.queued_ms.store((seconds * 1e3) as u64, Relaxed);
     }
 
+    /// What [`configure`](Self::configure) has set.
+    pub(super) fn longest(&self) -> Duration {
+        Duration::from_millis(self.longest_ms.load(Relaxed))
+    }
+
     /// How long a retry is held.
     fn retry_waits(&self) -> Duration {
-        let longest = self.longest_ms.load(Relaxed);
-        Duration::from_millis(self.queued_ms.load(Relaxed).min(longest))
+        Duration::from_millis(self.queued_ms.load(Relaxed)).min(self.longest())
     }
 
     /// Requests that are held now.
@@ -75,7 +79,7 @@ impl Live {
         self.is_stalled(now) || !self.stall.retry_waits().is_zero()
     }
 
-    fn is_throttled(&self) -> bool {
+    pub(super) fn is_throttled(&self) -> bool {
         self.stance.load().throttle().is_some()
     }
 
@@ -91,10 +95,31 @@ impl Live {
 }
 
 /// A held request. It counts as refused unless it is admitted.
-struct Held<'a> {
+pub(super) struct Held<'a> {
+    stall: &'a Stall,
+    /// Of the backend that refuses it.
     cell: &'a Cell,
     served: &'a ServiceCell,
-    refused_for: Option<RefusalReason>,
+    pub(super) refused_for: Option<RefusalReason>,
+    /// As many are held already as may be in flight.
+    pub(super) is_one_too_many: bool,
+}
+
+impl<'a> Held<'a> {
+    pub(super) fn new(
+        gate: &CoreGate,
+        (service, awaited): (&'a Service, &'a Backend),
+        (refusing, reason): (&'a Backend, RefusalReason),
+    ) -> Self {
+        let before = awaited.live.stall.held.fetch_add(1, Relaxed);
+        Self {
+            stall: &awaited.live.stall,
+            cell: &refusing.cells[gate.core()],
+            served: &service.cells[gate.core()],
+            refused_for: Some(reason),
+            is_one_too_many: before >= awaited.live.max_concurrency.load(Relaxed),
+        }
+    }
 }
 
 impl Drop for Held<'_> {
@@ -103,7 +128,7 @@ impl Drop for Held<'_> {
             self.cell.count_refused(reason);
             self.served.counts.count(Tally::Refused);
         }
-        self.cell.live.stall.held.fetch_sub(1, Relaxed);
+        self.stall.held.fetch_sub(1, Relaxed);
     }
 }
 
@@ -120,18 +145,12 @@ impl CoreGate {
         until: Option<Instant>,
         make_room: MakeRoom<'_>,
     ) -> Result<Permit, Denied> {
-        let mut regions = service.regions.iter();
-        let Some(backend) = regions.find(|backend| backend.name == refusal.backend) else {
+        let Some(backend) = service.region(&refusal.backend) else {
             return Err(Denied::Refused(refusal));
         };
         let live = &backend.live;
-        let before = live.stall.held.fetch_add(1, Relaxed);
-        let mut held = Held {
-            cell: &backend.cells[self.core()],
-            served: &service.cells[self.core()],
-            refused_for: Some(refusal.reason),
-        };
-        let has_waited = if before >= live.max_concurrency.load(Relaxed) {
+        let mut held = Held::new(self, (service, backend), (backend, refusal.reason));
+        let has_waited = if held.is_one_too_many {
             false
         } else if live.is_stalled(self.now()) {
             self.wait_for_answer(live, until).await
@@ -174,7 +193,7 @@ impl CoreGate {
 }
 
 /// Sleeps and returns true, unless that would last `until` then.
-async fn pause(time: Duration, until: Option<Instant>) -> bool {
+pub(super) async fn pause(time: Duration, until: Option<Instant>) -> bool {
     let has_time = until.is_none_or(|until| Instant::now() + time < until);
     if has_time {
         sleep(time).await;

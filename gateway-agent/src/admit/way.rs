@@ -99,6 +99,17 @@ impl Way {
         }
     }
 
+    /// Whether it may send requests to the region at this place.
+    pub(crate) fn uses(&self, at: usize) -> bool {
+        match &self.course {
+            Course::InOrder(order) => order.contains(&at),
+            Course::Planned(bands) | Course::Stale { bands, .. } => {
+                let band = &bands.regions()[at];
+                band.share + band.headroom > 0.0
+            }
+        }
+    }
+
     /// The origin's plan, and whether it is fresh.
     pub fn plan(&self) -> Option<(&Bands, bool)> {
         match &self.course {

@@ -29,6 +29,7 @@ use crate::{
         apply::Decisions,
         link::{Connected, Due, Link, LinkStatus, Sources},
         local::Identity,
+        regions::has_own_callers,
         report::Pace,
         steered::Steered,
         watched::{Context, Watched},
@@ -284,6 +285,7 @@ impl Control {
                 None => Box::new(Watched::new(backend.clone(), service, now)),
             };
             watched.tuning = next.options.of(backend.name.service()).tuning;
+            watched.has_own_callers = has_own_callers(&next, &backend.name, &self.identity.pop);
             self.backends.insert(backend.name.clone(), watched);
         }
         for gone in before.values_mut() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use breaker_core::{
     Timestamp, explain,
-    queue::{Limiter, QueueMonitor, QueueState, Terms},
+    queue::{FailoverLimit, Limiter, QueueMonitor, QueueState, Terms},
     waits::Waits,
 };
 use rampmeter_api::v1;
@@ -42,6 +42,8 @@ pub(super) struct LocalQueue {
     unreported: Waits,
     reported: Timestamp,
     limit: Option<Box<Limit>>,
+    /// `None`: requests that fail over to it are not limited.
+    failover: Option<Box<FailoverLimit>>,
 }
 
 /// The agent's own limit on a queue.
@@ -82,6 +84,7 @@ impl LocalQueue {
             unreported: Waits::default(),
             reported: now,
             limit: None,
+            failover: None,
         })
     }
 
@@ -135,6 +138,11 @@ impl LocalQueue {
         (limit.share < 1.0).then_some(limit.share.max(least))
     }
 
+    /// Sets whether requests that fail over to the backend are limited.
+    pub(super) fn limit_failover(&mut self, is_on: bool) {
+        self.failover = is_on.then(|| self.failover.take().unwrap_or_default());
+    }
+
     /// Counts requests that are meant for the backend.
     pub(super) fn want(&mut self, requests: u64) {
         self.wanted += requests;
@@ -151,6 +159,7 @@ impl LocalQueue {
         let mut waits = Waits::default();
         waits.wanted = std::mem::take(&mut self.wanted);
         waits.in_flight = waiting.into();
+        waits.held = backend.live.stall.held().into();
         for cell in &backend.cells {
             cell.waits.take(&mut waits, now);
         }
@@ -163,6 +172,16 @@ impl LocalQueue {
                 .share(&mut self.monitor, &waits, &limit.terms, now);
             limit.log(backend, &state, now);
         }
+        let failover = &backend.live.failover;
+        let limit = self.failover.as_mut().and_then(|limit| {
+            let held_for = failover.take_held_for();
+            limit.observe(&self.monitor, &waits, held_for, now.since(self.sampled));
+            limit.get()
+        });
+        // Requests that have their header, such as streams, are in no queue.
+        let answered = backend.in_flight().saturating_sub(waiting);
+        failover.set(limit.map(|limit| limit.saturating_add(answered)));
+        failover.set_callers_leave_soon(state.callers_leave_soon());
         backend.live.avoid.set_was_full(state.was_full);
         backend.live.stall.set_queued(state.queued());
         self.sampled = now;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use breaker_core::{BackendName, Steering, Timestamp, health, queue::Elsewhere};
+use breaker_core::{BackendName, PopId, Steering, Timestamp, health, queue::Elsewhere};
 
-use crate::fleet::control::Control;
+use crate::{admit::snapshot::Snapshot, fleet::control::Control};
 
 /// A decision that refuses callers is stale once the control plane has been silent for this time:
 /// nobody would end it.
@@ -12,6 +12,18 @@ const REFUSED_FOR: Duration = Duration::from_secs(2);
 
 /// The share of the requests that must fit into other regions, rounding aside.
 const ALL_FIT: f64 = 0.99;
+
+/// Whether other POPs than `pop` prefer a backend, and no `capacity_rps` says what room they leave.
+pub(super) fn has_own_callers(table: &Snapshot, name: &BackendName, pop: &PopId) -> bool {
+    let (Some(config), Some(service)) = (&table.config, table.services.get(name.service())) else {
+        return false;
+    };
+    let prefers = |pop: &PopId| {
+        let first = config.region_order(pop, &service.name).next();
+        first.is_some_and(|first| first.name == *name && first.capacity_rps.is_none())
+    };
+    !prefers(pop) && config.pops.keys().any(prefers)
+}
 
 impl Control {
     /// Whether no other region of its service can serve, with the drains of `steering`.

@@ -91,6 +91,8 @@ pub struct Watched {
     pub(crate) tuning: Tuning,
     /// Its service's other regions while there is no control plane; else `None`.
     pub(super) cut_off: Option<Elsewhere>,
+    /// Other POPs prefer it, this one does not, and no `capacity_rps` says what room they leave.
+    pub(super) has_own_callers: bool,
     /// Longest time a request takes.
     total: Duration,
     read: Reading,
@@ -123,6 +125,7 @@ impl Watched {
             changes: VecDeque::new(),
             tuning: Tuning::default(),
             cut_off: None,
+            has_own_callers: false,
             total: service.timeouts.total,
             read: Reading::new(total(&backend)),
             queue: None,
@@ -277,6 +280,7 @@ impl Watched {
         let passes = self.backend.live.stance.load().rule == Rule::Pass;
         passes
             && !self.is_avoided
+            && self.backend.live.failover.get().is_none()
             && !self.overridden
             && self.leases.is_empty()
             && self.local.is_quiet()
@@ -373,14 +377,16 @@ impl Watched {
         matches!(self.mode(context), Mode::Enforce | Mode::Shadow)
     }
 
-    /// Adds the agent's own limit on the backend's queue.
+    /// Adds the agent's own limits on the backend's queue.
     fn throttle(&mut self, stance: AdmissionRule, context: &Context<'_>) -> AdmissionRule {
         let may = self.local.configured.overload_throttle && self.decides(context);
         let mix = Mix::of(self.wanted);
         let mut terms = Terms::default();
         terms.latency_target = self.tuning.latency_target;
         (terms.elsewhere, terms.mix) = (self.cut_off.unwrap_or_default(), mix);
+        let may_hold = may && !stance.shadow && terms.latency_target.is_none();
         let share = self.queue.as_mut().and_then(|queue| {
+            queue.limit_failover(may_hold && self.has_own_callers);
             let cause = queue.cause(&self.backend, &terms, self.cut_off.is_some());
             queue.limit(cause.filter(|_| may), terms)
         });

@@ -66,15 +66,28 @@ pub(crate) async fn run(
         upstream.is_some_and(|upstream| upstream.endpoints.make_room())
     };
     let time = (clock::instant(), deadline.as_ref().map(|d| d.left()));
-    let permit = match core
+    let until = deadline.as_ref().map(|d| d.at);
+    let admitted = match core
         .gate
         .admit_within(&destination.service, &wish, time, &make_room)
     {
+        // Its first region is open, and the others are full.
+        Err(Denied::Full(open))
+            if !matches!(open.reason, RefusalReason::Throttle | RefusalReason::Limit) =>
+        {
+            let request = (&*destination.service, &wish);
+            let hold = core
+                .gate
+                .hold_for_failover(request, open, until, &make_room);
+            Box::pin(hold).await
+        }
+        admitted => admitted,
+    };
+    let permit = match admitted {
         Ok(permit) => permit,
         Err(Denied::Full(refusal)) if refusal.reason == RefusalReason::Throttle => {
             let fingerprint = Fingerprint::of(wish.client, &asked.parts);
             let request = (&*destination.service, &wish, fingerprint);
-            let until = deadline.as_ref().map(|d| d.at);
             Box::pin(core.gate.hold(request, refusal, until, &make_room)).await?
         }
         // Wait for a place: also rare.

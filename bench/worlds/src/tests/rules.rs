@@ -401,6 +401,38 @@ fn agents_without_a_control_plane_throttle_unless_the_file_forbids_it() {
 }
 
 #[test]
+fn callers_that_fail_over_get_the_room_that_a_regions_own_callers_leave() {
+    let world =
+        "dead regions=2 active=1 agents=2 pops=2 endpoints=1 rate=40 cap=27 deadline=4 end=35";
+    for plane in [1, 0] {
+        let lead = lead(&format!("{world} plane={plane}"));
+        assert!(lead > 15.0, "plane={plane}: {lead:.1}");
+    }
+    let yaml = "breaker: {overload_throttle: false}";
+    assert!(score_with(world, yaml).good < score(Plain, world).good);
+}
+
+#[test]
+fn the_failover_limit_costs_little_where_a_region_is_slow_without_a_queue() {
+    let fleet = "status=0 regions=2 active=1 agents=2 pops=2 rate=20 cap=0 deadline=3 end=50";
+    for troubles in [
+        "dead+cold 2.both=1 2.after=5 2.lasts=30 times=40 requests=fixed",
+        "cache+dead 1.both=1 1.after=5 scale=3",
+    ] {
+        let lead = lead(&format!("{troubles} {fleet}"));
+        assert!(lead > -7.0, "{troubles}: {lead:.1}");
+    }
+}
+
+#[test]
+fn a_backend_with_idle_workers_is_not_throttled_when_its_latency_nears_the_deadline() {
+    let lead = lead(
+        "route extra=0.5 requests=even scale=20 cap=0 agents=2 pops=2 rate=20 deadline=3 end=50",
+    );
+    assert!(lead > -2.0, "{lead:.1}");
+}
+
+#[test]
 fn callers_fare_far_better_when_things_break() {
     for (world, least) in [
         ("pod status=503", 95.0),

@@ -36,7 +36,8 @@ Settings (key=value; times in seconds, rates in requests a second, switches 0 or
   time      warm: until troubles begin and calls count; end
   troubles  after: from the warm-up's end; lasts; both=1: in every region; and where a trouble has it:
             share, status (0: a reset), pause, who (one, all, turn), times, hits, peak, each, abusers,
-            abuse (their rate), retry_after, batch (its rate), takes, extra, rates (a file of numbers)";
+            abuse (their rate), retry_after, batch (its rate), takes, extra, rates (a file of numbers).
+            2.lasts=5 sets only the second trouble";
 
     /// Applies one `key=value`. A key of troubles applies to all that have it.
     pub(crate) fn set(&mut self, setting: &str) -> anyhow::Result<()> {
@@ -77,8 +78,11 @@ Settings (key=value; times in seconds, rates in requests a second, switches 0 or
             "end" => self.end = within(value, SECONDS)?,
             _ => {
                 let mut known = false;
-                for trouble in &mut self.troubles {
-                    known |= trouble.set(key, value)?;
+                let (only, key) = key.split_once('.').unwrap_or(("", key));
+                for (nth, trouble) in (1_u32..).zip(&mut self.troubles) {
+                    if only.is_empty() || only.parse() == Ok(nth) {
+                        known |= trouble.set(key, value)?;
+                    }
                 }
                 ensure!(known, "this world has no such setting: --help lists them");
             }

@@ -9,6 +9,7 @@ mod cors;
 mod deadlines;
 mod edge;
 mod endpoints;
+mod failover;
 mod fallback;
 mod fresh;
 mod grpc;

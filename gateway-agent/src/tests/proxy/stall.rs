@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// Sets the throttle; `None` ends it.
-fn meter(rig: &Rig, throttle: Option<f64>) {
+pub(super) fn meter(rig: &Rig, throttle: Option<f64>) {
     let rule = AdmissionRule {
         rule: Rule::Share(Shares {
             throttle,

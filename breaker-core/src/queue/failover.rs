@@ -1,0 +1,214 @@
+//! How many requests one agent may have in flight at a region that other POPs prefer.
+//!
+//! Requests that fail over must not make that region's own callers late. The throttle acts too late for
+//! that: it waits until callers leave. So each quick answer raises this limit and each slow request lowers
+//! it, without the control plane, and the queue stays short.
+
+use std::time::Duration;
+
+use super::{OVERTAKES, QueueMonitor, patience::REMEMBERED};
+use crate::waits::{Ages, Waits};
+
+/// An answer is quick within this multiple of the latency at home, and so many seconds for the distance;
+const OF_HOME: (f64, f64) = (1.3, 0.4);
+
+/// or within this multiple of the region's own quickest answer;
+const OF_QUICKEST: f64 = 1.5;
+
+/// or within this share of the time that callers were seen to wait.
+const OF_PATIENCE: f64 = 0.3;
+
+/// So many slow requests in a row show a queue.
+const IN_A_ROW: f64 = 3.0;
+
+/// A limit of less than no request is a pause.
+const LEAST: f64 = -2.0;
+
+/// Limits the requests that one agent fails over to one backend.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct FailoverLimit {
+    /// Requests in flight; `None`: any number.
+    limit: Option<f64>,
+    /// Seconds within which an answer is quick.
+    quick_within: Option<f64>,
+    /// Requests that still wait and were counted as slow.
+    counted: f64,
+    /// Requests that have waited so long that they may be long polls. They do not use the limit.
+    overtaken: u64,
+    /// Slow requests that no quick answer has made up for.
+    slow: f64,
+    /// Seconds that its quickest answer took.
+    quickest: Option<f64>,
+    /// Slow answers in a row at a limit of one request or none.
+    slow_alone: Ages,
+    /// The longest wait of a held request; older waits count less.
+    held_for: Duration,
+}
+
+/// What became of requests since the last sample.
+#[derive(Clone, Copy)]
+struct Sample {
+    quick: f64,
+    /// Each counts once, as soon as it has waited too long.
+    slow: f64,
+    /// Slow ones whose callers left.
+    left: f64,
+}
+
+impl FailoverLimit {
+    /// Adds the `waits` of the time that has `passed`, which `monitor` has just observed. Meanwhile a
+    /// caller was seen to wait at the agent for `held_for`.
+    pub fn observe(
+        &mut self,
+        monitor: &QueueMonitor,
+        waits: &Waits,
+        held_for: Duration,
+        passed: Duration,
+    ) {
+        let sample @ Sample { quick, slow, left } = self.sample(waits);
+        self.slow = (self.slow + slow - (IN_A_ROW + 1.0) * quick).max(0.0);
+        let kept = (-passed.as_secs_f64() / REMEMBERED).exp();
+        self.held_for = self.held_for.mul_f64(kept).max(held_for);
+        self.learn(&waits.answered, sample, monitor.expected());
+        let quick_within = self.quick_within(monitor);
+        self.quick_within = Some(quick_within);
+        self.counted = waits.waiting.longer_than(quick_within).total() as f64;
+
+        self.overtaken = waits.waiting.longer_than(OVERTAKES * quick_within).total();
+        let queued = waits.in_flight.saturating_sub(self.overtaken);
+        self.limit = match self.limit {
+            // Nothing is slow until a usual latency is known.
+            _ if monitor.expected() <= 0.0 => {
+                self.slow = 0.0;
+                None
+            }
+            None => (self.slow >= IN_A_ROW).then_some(waits.in_flight as f64 - self.counted),
+            Some(limit) if waits.held == 0 && limit > 2.0 * (queued as f64 + IN_A_ROW) => {
+                self.slow = 0.0;
+                None
+            }
+            Some(limit) => {
+                // Without requests only time can raise it.
+                let idle = match queued {
+                    0 => passed.as_secs_f64() / quick_within,
+                    _ => 0.0,
+                };
+                // The backend may still work on a request whose caller has left, so its place is not free.
+                Some((limit + quick + (idle - slow) / 2.0 - left).max(LEAST))
+            }
+        };
+    }
+
+    /// Requests that may be in flight; `None`: any number.
+    pub fn get(&self) -> Option<u32> {
+        self.limit
+            .map(|limit| (limit.round() as u32).saturating_add(self.overtaken as u32))
+    }
+
+    fn sample(&self, waits: &Waits) -> Sample {
+        let within = self.quick_within.unwrap_or(f64::MAX);
+        let slow = |ages: &Ages| ages.longer_than(within).total() as f64;
+        let all = [&waits.waiting, &waits.answered, &waits.left, &waits.failed];
+        Sample {
+            quick: waits.answered.total() as f64 - slow(&waits.answered),
+            slow: all.into_iter().map(slow).sum::<f64>() - self.counted,
+            left: slow(&waits.left),
+        }
+    }
+
+    fn quick_within(&self, monitor: &QueueMonitor) -> f64 {
+        // A few patient callers do not speak for the others, once those were seen to leave.
+        let patience = monitor.state().patience.unwrap_or(f64::INFINITY);
+        (OF_HOME.0 * monitor.expected() + OF_HOME.1)
+            .max(OF_QUICKEST * self.quickest.unwrap_or_default())
+            .max(OF_PATIENCE * patience.min(self.held_for.as_secs_f64()))
+    }
+
+    /// Learns how quick the backend can be. If single requests are slow again and again, the limit shortens
+    /// no wait: the backend has become slower. That is accepted until a caller leaves.
+    fn learn(&mut self, answered: &Ages, sample: Sample, at_home: f64) {
+        let known = [
+            self.quickest,
+            answered.shortest(),
+            (sample.left > 0.0).then_some(at_home),
+        ];
+        self.quickest = known.into_iter().flatten().reduce(f64::min);
+        if sample.quick + sample.left > 0.0 || self.limit.is_none_or(|limit| limit.round() > 1.0) {
+            self.slow_alone = Ages::default();
+            return;
+        }
+        self.slow_alone.merge(answered);
+        if self.slow_alone.total() as f64 >= IN_A_ROW {
+            self.quickest = std::mem::take(&mut self.slow_alone).shortest();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Timestamp;
+
+    /// A second in which requests were answered after, and still wait for, these milliseconds.
+    fn second(limit: &mut FailoverLimit, answered: &[u64], waiting: &[u64]) -> Option<u32> {
+        let mut waits = Waits {
+            in_flight: waiting.len() as u64,
+            ..Waits::default()
+        };
+        for (ages, all) in [
+            (&mut waits.answered, answered),
+            (&mut waits.waiting, waiting),
+        ] {
+            all.iter()
+                .for_each(|ms| ages.add(Duration::from_millis(*ms), 1));
+        }
+        let mut monitor = QueueMonitor::new(Timestamp::default());
+        monitor.expect(0.1);
+        limit.observe(&monitor, &waits, Duration::ZERO, Duration::from_secs(1));
+        limit.get()
+    }
+
+    fn calm() -> FailoverLimit {
+        let mut limit = FailoverLimit::default();
+        assert_eq!(second(&mut limit, &[100], &[]), None);
+        limit
+    }
+
+    #[test]
+    fn three_slow_requests_begin_a_limit_before_they_end_and_each_counts_once() {
+        let mut limit = calm();
+        assert_eq!(second(&mut limit, &[], &[900, 900]), None);
+        assert_eq!(second(&mut limit, &[1500], &[1900]), None);
+        assert_eq!(second(&mut limit, &[], &[1900, 900, 50, 50]), Some(2));
+        assert_eq!(second(&mut limit, &[100, 100], &[1900, 1900]), Some(4));
+    }
+
+    #[test]
+    fn nothing_is_limited_before_a_usual_latency_is_known() {
+        let (mut limit, mut waits) = (FailoverLimit::default(), Waits::default());
+        waits.answered.add(Duration::from_secs(1), 1);
+        waits.answered.add(Duration::from_secs(10), 20);
+        let monitor = QueueMonitor::new(Timestamp::default());
+        for _ in 0..3 {
+            limit.observe(&monitor, &waits, Duration::ZERO, Duration::from_secs(1));
+        }
+        assert_eq!(limit.get(), None);
+    }
+
+    #[test]
+    fn slow_requests_beside_quick_ones_are_no_queue() {
+        let mut limit = calm();
+        for _ in 0..100 {
+            assert_eq!(second(&mut limit, &[100, 900, 900, 900], &[]), None);
+        }
+    }
+
+    #[test]
+    fn a_limit_ends_without_requests_beside_a_long_poll_and_when_it_shortens_no_wait() {
+        for (answered, waiting) in [(&[][..], &[][..]), (&[900], &[100]), (&[], &[20_000])] {
+            let mut limit = calm();
+            assert_eq!(second(&mut limit, &[900; 3], &[]), Some(0));
+            assert!((0..20).any(|_| second(&mut limit, answered, waiting).is_none()));
+        }
+    }
+}
