@@ -221,8 +221,6 @@ impl Limiter {
         if !is_queued && shows(queued_at) {
             return State::Free;
         }
-        // A crowd that fits now would overrun it again before the limit is back.
-        let is_queued = is_queued || (queue.is_crowded && share_for(queue, limit) >= 1.0);
         State::Limited {
             since,
             served,

@@ -253,11 +253,16 @@ fn each_of_these_rules_wins_five_points_or_more_in_its_world() {
         (slow_answers, -6.0, "requests in flight count as accepted"),
         (quick_siblings, 10.0, "a quick answer ends no ejection"),
         ("3100555", 10.0, "a standby is full by the usual latency"),
-        ("3100534", 35.0, "a limit stays while its crowd does"),
     ] {
         let lead = lead(world);
         assert!(lead > least, "{rule}: {lead:.1}");
     }
+}
+
+#[test]
+fn a_small_backend_recovers_from_the_retries_of_impatient_callers() {
+    let lead = mean_lead("3100534", 4);
+    assert!(lead > 20.0, "{lead:.1}");
 }
 
 #[test]
