@@ -104,3 +104,14 @@ fn a_region_that_has_been_idle_for_a_while_is_not_judged_by_its_last_queue() {
     }
     assert!(queue.can_replace(&home, true), "{queue:?}");
 }
+
+#[test]
+fn a_standby_is_loaded_if_it_is_clearly_slower_than_other_regions_or_callers_leave() {
+    for (elsewhere, here, is_loaded) in [(0.02, 0.2, false), (2.0, 2.0, false), (0.5, 1.0, true)] {
+        let mut backend = Backend::usually(here);
+        backend.monitor.expect(elsewhere);
+        assert_eq!(backend.monitor.is_loaded(), is_loaded, "{here}");
+        assert!(!backend.is_left(1.5 * here, 1).was_full, "{here}");
+        assert!(backend.monitor.is_loaded(), "{here}");
+    }
+}

@@ -27,6 +27,9 @@ const WHILE_FULL: f64 = 0.05;
 /// Requests in flight that chance explains.
 const BY_CHANCE: f64 = 5.0;
 
+/// A standby is loaded at this multiple of the latency in other regions, or if this share of its callers leaves.
+const LOADED: (f64, f64) = (1.3, 0.1);
+
 /// A crowd's queue shows within this time.
 const CROWDED_FOR: Duration = Duration::from_secs(2);
 
@@ -102,6 +105,14 @@ impl QueueMonitor {
             true => self.expected_stay,
             false => self.state.stay,
         }
+    }
+
+    /// Whether a standby should share its requests with other standbys. That refuses nobody, so it takes
+    /// less evidence than a queue does. Other regions are the measure: a standby that is overrun from its
+    /// first request on learns its queue as usual.
+    pub fn is_loaded(&self) -> bool {
+        let is_slower = self.state.latency > (LOADED.0 * self.expected()).max(NOISE);
+        self.state.was_full || is_slower || self.state.leaving > LOADED.1
     }
 
     /// Seconds without an answer while requests waited, as of the last sample.

@@ -49,8 +49,8 @@ pub(crate) struct Avoid {
     resets_count: AtomicBool,
     /// Health checks find every endpoint unhealthy.
     unhealthy: AtomicBool,
-    /// It has had a queue lately, which matters only to callers of other regions.
-    was_full: AtomicBool,
+    /// It [is loaded](breaker_core::queue::QueueMonitor::is_loaded), which matters only to callers of other regions.
+    is_loaded: AtomicBool,
 }
 
 impl Avoid {
@@ -116,17 +116,17 @@ impl Avoid {
         self.unhealthy.swap(unhealthy, Relaxed) != unhealthy
     }
 
-    /// Sets whether it has had a queue lately.
-    pub(crate) fn set_was_full(&self, was_full: bool) {
+    /// Sets whether it is loaded.
+    pub(crate) fn set_loaded(&self, is_loaded: bool) {
         // Read first: a write would slow down other cores.
-        if self.was_full() != was_full {
-            self.was_full.store(was_full, Relaxed);
+        if self.is_loaded() != is_loaded {
+            self.is_loaded.store(is_loaded, Relaxed);
         }
     }
 
-    /// Whether it has had a queue lately.
-    pub(crate) fn was_full(&self) -> bool {
-        self.was_full.load(Relaxed)
+    /// Whether it is loaded.
+    pub(crate) fn is_loaded(&self) -> bool {
+        self.is_loaded.load(Relaxed)
     }
 
     /// Whether to try other regions first.

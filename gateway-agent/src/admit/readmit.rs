@@ -70,7 +70,8 @@ impl CoreGate {
 }
 
 impl Asking<'_> {
-    /// Another region than the failed one, with headroom by the plan and no known trouble.
+    /// Another region than the failed one, with headroom by the plan and no known trouble; a busier
+    /// standby last.
     fn elsewhere(
         &self,
         failed: usize,
@@ -82,7 +83,9 @@ impl Asking<'_> {
         };
         let (bands, planned) = match &self.way.course {
             Course::InOrder(order) => {
-                let mut others = order.iter().filter(|at| !is_out(**at));
+                let others = order.iter().filter(|at| !is_out(**at));
+                let best = others.clone().min_by_key(|at| self.is_busier(**at))?;
+                let mut others = std::iter::once(best).chain(others.filter(|at| *at != best));
                 return others.find_map(|at| self.ask(&self.regions[*at], false).ok());
             }
             Course::Planned(bands) => (bands, true),
@@ -106,7 +109,7 @@ impl Asking<'_> {
             true => 1.0,
             false => 1.0 - self.regions[at].live.stance.load().share(self.now, planned),
         };
-        let other = bands.alternate(placed, refused_by)?;
+        let other = self.alternate(bands, placed, refused_by)?;
         self.ask(&self.regions[other], planned).ok()
     }
 }

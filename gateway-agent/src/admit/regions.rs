@@ -80,20 +80,20 @@ impl Asking<'_> {
         self.regions[at].cells[self.gate.core()].is_avoided(self.wish, self.now)
     }
 
-    /// Whether this is a standby at its failover limit, or one that has had a queue lately and has more
+    /// Whether this is a standby at its failover limit, or one that is loaded and has more
     /// requests in flight than another below its limit. Standbys are all regions but the first.
-    fn is_busier(&self, at: usize) -> bool {
+    pub(super) fn is_busier(&self, at: usize) -> bool {
         let (region, mut standbys) = (&self.regions[at], self.regions.iter().skip(1));
         let is_idler = |other: &Arc<Backend>| {
             other.in_flight() < region.in_flight() && !self.is_at_limit(other)
         };
         at > 0
             && (self.is_at_limit(region)
-                || (region.live.avoid.was_full() && standbys.any(is_idler)))
+                || (region.live.avoid.is_loaded() && standbys.any(is_idler)))
     }
 
     /// Another region with headroom, a busier standby last. See [`Bands::alternate`].
-    fn alternate(
+    pub(super) fn alternate(
         &self,
         bands: &Bands,
         placed: Placed,

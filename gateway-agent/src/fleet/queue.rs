@@ -182,7 +182,7 @@ impl LocalQueue {
         let answered = backend.in_flight().saturating_sub(waiting);
         failover.set(limit.map(|limit| limit.saturating_add(answered)));
         failover.set_callers_leave_soon(state.callers_leave_soon());
-        backend.live.avoid.set_was_full(state.was_full);
+        backend.live.avoid.set_loaded(self.monitor.is_loaded());
         backend.live.stall.set_queued(state.queued());
         self.sampled = now;
         // The control plane would take older waits for recent ones.

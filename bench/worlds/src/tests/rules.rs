@@ -418,6 +418,14 @@ fn callers_that_fail_over_get_the_room_that_a_regions_own_callers_leave() {
 }
 
 #[test]
+fn two_standbys_share_the_requests_that_would_overrun_the_first() {
+    let world = "dead status=0 regions=3 west=0.5 south=0.5 endpoints=1 pops=1 agents=2 rate=4 cap=5.5 \
+                 requests=fixed scale=3 deadline=3 retries=2 end=45";
+    let lead = mean_lead(world, 5);
+    assert!(lead > -2.0, "{lead:.1}");
+}
+
+#[test]
 fn the_failover_limit_costs_little_where_a_region_is_slow_without_a_queue() {
     let fleet = "status=0 regions=2 active=1 agents=2 pops=2 rate=20 cap=0 deadline=3 end=50";
     for troubles in [

@@ -115,3 +115,24 @@ async fn a_third_region_with_room_serves_at_once() {
     rig.backend("far").live.failover.set(Some(0));
     serves(&third, sent(&rig, GET).await).await;
 }
+
+#[tokio::test]
+async fn a_retry_goes_to_the_third_region_only_if_the_second_is_loaded_and_busier() {
+    for is_loaded in [false, true] {
+        let (near, far) = (Scripted::start().await, Scripted::start().await);
+        let third = Scripted::start().await;
+        let regions = [
+            ("r", near.address),
+            ("far", far.address),
+            ("third", third.address),
+        ];
+        let rig = Rig::start(&fleet(&regions, ""));
+        rig.backend("far").live.avoid.set_loaded(is_loaded);
+        let _first = sent(&rig, GET).await;
+        near.accept().await.head().await;
+        let _waits = far.accept().await;
+        let second = sent(&rig, GET).await;
+        near.accept().await.head().await;
+        serves(if is_loaded { &third } else { &far }, second).await;
+    }
+}
