@@ -62,6 +62,19 @@ fn a_backend_that_all_callers_leave_is_slow_though_they_wait_little_longer_than_
 }
 
 #[test]
+fn a_limit_ends_when_a_silent_backend_answers_all_with_errors_unless_requests_still_wait() {
+    for still_wait in [0, 1] {
+        let mut backend = Backend::usually(0.1);
+        backend.is_left(2.9, 10);
+        backend.run(0.1, 3, |waits, wait| {
+            waits.failed.add(wait, 1);
+            waits.waiting.add(Duration::from_secs(2), still_wait);
+        });
+        assert_eq!(backend.share < 1.0, still_wait > 0, "{}", backend.share);
+    }
+}
+
+#[test]
 fn long_polls_that_end_without_an_answer_are_not_slow() {
     let mut backend = Backend::usually(12.0);
     assert!(!backend.is_left(30.0, 20).is_slow());

@@ -124,6 +124,10 @@ impl Limiter {
                 served,
                 queued_at,
             } => self.check_effect(&queue, limit, (since, served, queued_at), now),
+            // It answers with errors instead, such as a maintenance page.
+            State::Draining { .. } if waits.answered.is_empty() && queue.leaving <= 0.5 => {
+                State::Free
+            }
             State::Draining { abandoned } if waits.answered.is_empty() => State::Draining {
                 abandoned: abandoned + waits.left.total() as f64,
             },

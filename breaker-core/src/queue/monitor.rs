@@ -135,7 +135,13 @@ impl QueueMonitor {
         }
         self.served.add_rate(answered, passed, span);
         let latest = (SAMPLE.0 / 2.0).max(SAMPLE.1 * self.served.get());
-        let ended = answered + left;
+        let failed = waits.failed.total() as f64;
+        // Errors say nothing about a queue, unless no other request waits: then it has gone.
+        let errors = match waits.waiting.longer_than(NOISE).is_empty() {
+            true => failed,
+            false => 0.0,
+        };
+        let ended = answered + left + errors;
         self.leaving.add(left, ended, (-ended / latest).exp());
         let lost = waits.left.total() as f64;
         let all = answered + lost;
@@ -151,7 +157,7 @@ impl QueueMonitor {
             self.served_at = self.served_at.max(waits.answered_at.unwrap_or(now));
         }
         if !waits.failed.is_empty() {
-            let kept = (-(waits.failed.total() as f64) / SAMPLE.0).exp();
+            let kept = (-failed / SAMPLE.0).exp();
             let earlier = self.fails_within.unwrap_or_default() * kept;
             self.fails_within = Some(waits.failed.longest().as_secs_f64().max(earlier));
         }

@@ -27,9 +27,11 @@ impl Stepping<'_> {
         }
     }
 
-    /// Removes the throttle.
+    /// Removes a throttle for refusals. That for a queue would be set again at once.
     pub(super) fn unmeter(&mut self) {
-        self.set_throttle(None, None);
+        if !self.next.is_metered_for_slowness() {
+            self.set_throttle(None, None);
+        }
     }
 
     /// As [`meter`](Self::meter), for a backend that queues excess requests instead of refusing
