@@ -48,7 +48,9 @@ pub struct Accused {
     failed_at: Timestamp,
     /// Outcomes since the first bad one, or since it was last moved.
     own: Seen,
+    /// Those of others meanwhile, up to its last failure: later ones may be of a backend that has recovered.
     others: Seen,
+    others_later: Seen,
 }
 
 /// All entries of one backend.
@@ -91,7 +93,7 @@ impl Blame {
         let mut known = false;
         for accused in self.accused.iter_mut().filter(|accused| accused.by == by) {
             if accused.hash != hash {
-                accused.others += seen;
+                accused.others_later += seen;
                 continue;
             }
             known = true;
@@ -109,6 +111,7 @@ impl Blame {
                 failed_at: now,
                 own: Seen::default(),
                 others: Seen::default(),
+                others_later: Seen::default(),
             };
             accused.add(seen, now);
             self.accused.push(accused);
@@ -145,7 +148,7 @@ impl Blame {
         let urls = self.accused.iter_mut().filter(|a| a.by == By::Url);
         let alone = urls.filter(|accused| accused.fails_alone(policy));
         let named = alone.map(|accused| {
-            (accused.own, accused.others) = Default::default();
+            (accused.own, accused.others, accused.others_later) = Default::default();
             accused.hash
         });
         named.collect()
@@ -196,6 +199,9 @@ impl Accused {
         self.own += seen;
         if bad(seen) > 0 {
             self.failed_at = now;
+        }
+        if seen.counts.failures > 0 {
+            self.others += std::mem::take(&mut self.others_later);
         }
     }
 
@@ -295,6 +301,16 @@ mod tests {
             other => (7 * (other % 2), GOOD),
         });
         assert!(now_and_then.failing_alone(&policy).is_empty());
+    }
+
+    #[test]
+    fn a_url_does_not_fail_alone_if_the_others_were_served_only_after_its_last_failure() {
+        let mut recovered = blame(16, |nth| if nth < 8 { (7, FAILED) } else { (1, GOOD) });
+        assert!(
+            recovered
+                .failing_alone(&BreakerPolicy::default())
+                .is_empty()
+        );
     }
 
     #[test]
