@@ -229,6 +229,7 @@ fn endpoints(watched: &Watched) -> Vec<Value> {
             "address": target.address.map(|address| address.to_string()),
             "ejected_for_ms": left.map(|left| left.as_millis() as u64),
             "ejection_reason": left.map(|_| target.ejection_reason().as_str()),
+            "needed_by_siblings": target.is_needed(addresses.since_start(now)),
             "fails_health_check": target.is_failing(),
             "awaits_health_check": target.is_unchecked(),
             "slow_start_for_ms": (!starting.is_zero()).then_some(starting.as_millis() as u64),

@@ -39,6 +39,8 @@ pub(crate) enum DiversionReason {
     Decision,
     /// Connections to all of its endpoints keep breaking.
     Resets,
+    /// It is a standby that is loaded or at its failover limit, and another has more room.
+    Loaded,
 }
 
 /// How many reasons there are.
@@ -46,7 +48,7 @@ const REASONS: usize = DiversionReason::ALL.len();
 
 impl DiversionReason {
     /// In the order of their numbers.
-    pub(crate) const ALL: [Self; 11] = [
+    pub(crate) const ALL: [Self; 12] = [
         Self::RetryAfter,
         Self::Slow,
         Self::Unhealthy,
@@ -58,6 +60,7 @@ impl DiversionReason {
         Self::AfterFailure,
         Self::Decision,
         Self::Resets,
+        Self::Loaded,
     ];
 
     /// The reason in `/state`, metrics and the access log.
@@ -74,6 +77,7 @@ impl DiversionReason {
             Self::AfterFailure => "after_failure",
             Self::Decision => "decision",
             Self::Resets => "resets",
+            Self::Loaded => "loaded",
         }
     }
 

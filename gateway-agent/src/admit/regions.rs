@@ -53,14 +53,15 @@ impl Asking<'_> {
     }
 
     /// Counts a request that got `permit` elsewhere because `from` refused it or, without
-    /// `turned`, is avoided.
+    /// `turned`, is avoided or a busier standby.
     fn moved(&self, from: &Backend, turned: Option<Turned>, mut permit: Permit) -> Permit {
         let cell = &from.cells[self.gate.core()];
+        let is_loaded = || from.live.avoid.is_loaded() || self.is_at_limit(from);
         let reason = match turned {
             Some(turned) => Some(DiversionReason::of_refusal(turned.reason, &cell.live)),
             None => cell.avoided_for(self.wish, self.now),
         };
-        if let Some(reason) = reason {
+        if let Some(reason) = reason.or_else(|| is_loaded().then_some(DiversionReason::Loaded)) {
             cell.count_moved(reason, &mut permit);
         }
         permit

@@ -99,6 +99,7 @@ const fn to_wire(reason: DiversionReason) -> v1::DiversionReason {
     match reason {
         DiversionReason::RetryAfter => v1::DiversionReason::RetryAfter,
         DiversionReason::Resets => v1::DiversionReason::Resets,
+        DiversionReason::Loaded => v1::DiversionReason::Loaded,
         DiversionReason::Slow => v1::DiversionReason::Slow,
         DiversionReason::Unhealthy => v1::DiversionReason::Unhealthy,
         DiversionReason::FailingUrl => v1::DiversionReason::FailingUrl,

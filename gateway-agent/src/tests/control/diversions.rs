@@ -113,6 +113,25 @@ fn slowness_is_named_with_its_end() {
 }
 
 #[test]
+fn a_loaded_standby_is_named() {
+    let [_, mut rig] = rigs("");
+    rig.steer(plan([(0.0, 0.0), (1.0, 0.0), (0.0, 1.0)]));
+    let (service, wish) = (rig.service(), Wish::default());
+    let _in_flight = rig.wish_of(&service, &wish).unwrap();
+    service.regions[1].live.avoid.set_loaded(true);
+    assert_eq!(rig.send(1, &wish), [0, 0, 1, 0]);
+    let standby = &state(&rig.control)["backends"][1];
+    assert_eq!(standby["counters"]["moved"]["loaded"], 1);
+    rig.pass(secs(1));
+    let now = rig.now();
+    let report = &rig.control.take_diversions(now).unwrap().diversions[0];
+    assert_eq!(
+        (&*report.backend, report.reason()),
+        ("pay/b", Reason::Loaded)
+    );
+}
+
+#[test]
 fn unhealthy_endpoints_are_named() {
     for mut rig in rigs("") {
         first(&rig).avoid.set_unhealthy(true);

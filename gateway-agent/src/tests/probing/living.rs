@@ -207,6 +207,7 @@ async fn an_endpoint_that_is_added_while_it_starts_gets_no_request_before_it_pas
             endpoints.into_iter().flatten().any(|endpoint| {
                 endpoint["address"] == new.address.to_string()
                     && endpoint["awaits_health_check"] == check
+                    && endpoint["needed_by_siblings"] == false
                     && endpoint["slow_start_for_ms"].is_u64()
             })
         })

@@ -111,6 +111,7 @@ fn why(reason: DiversionReason) -> &'static str {
     match reason {
         DiversionReason::RetryAfter => "it keeps refusing, with a Retry-After",
         DiversionReason::Resets => "connections to all of its endpoints keep breaking",
+        DiversionReason::Loaded => "it is a loaded standby, and another one has more room",
         DiversionReason::Slow => "it is much slower than usual from there",
         DiversionReason::Unhealthy => "health checks find none of its endpoints healthy",
         DiversionReason::FailingUrl => "they are for a URL that fails at this backend",
