@@ -90,10 +90,10 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            max_concurrency: 4096,
+            max_concurrency: 8000,
             max_queue: 0,
             queue_timeout: Duration::from_millis(100),
-            max_connections: 4096,
+            max_connections: 8000,
         }
     }
 }

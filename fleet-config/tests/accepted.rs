@@ -54,7 +54,7 @@ fn with_everything_optional_left_out_defaults_apply() {
     let config = parse(MINIMAL);
     let pay = service(&config, "pay");
     assert_eq!(pay.timeouts, Timeouts::default());
-    assert_eq!(pay.limits.max_concurrency, 4096);
+    assert_eq!(pay.limits.max_concurrency, 8000);
     assert_eq!(pay.breaker.trial_timeout, Duration::from_secs(66));
     assert_eq!(config.warnings, [""; 0]);
     let names: Vec<_> = config.backends().map(|(name, ..)| name.as_str()).collect();
