@@ -75,14 +75,15 @@ impl Opening<'_> {
         policy.overload_throttle && is_overloaded
     }
 
-    /// Whether failures reach their threshold only among the requests that have ended, as errors come
-    /// at once and answers late.
+    /// Whether failures reach their threshold only among the requests that got a response, as errors come
+    /// at once and answers late, or after their callers have left.
     fn takes_requests(&self, evidence: &Evidence) -> bool {
         let score = &evidence.overall;
         let grown = self.in_flight.grown_since(score.onset).max(0);
-        let sent = score.requests as f64 + grown as f64;
+        let unanswered = grown as f64 + evidence.failures.abandoned as f64;
+        let sent = score.requests as f64 + unanswered;
         self.queue.outlasts_failures.is_some()
-            && grown > 0
+            && unanswered > 0.0
             && (score.bad as f64) < evidence.intolerable * sent
     }
 
@@ -95,7 +96,8 @@ impl Opening<'_> {
     fn is_undecided(&self, verdict: &Verdict) -> bool {
         let bad = verdict.evidence.overall.bad as f64;
         let kinds = &verdict.evidence.failures;
-        let goes_on = kinds.http_5xx + kinds.grpc + kinds.reset > kinds.timeout + kinds.connect;
+        // A local breaker knows no kinds.
+        let goes_on = kinds.http_5xx + kinds.grpc + kinds.reset >= kinds.timeout + kinds.connect;
         goes_on
             && self.is_busy()
             && self.queue.waiting > bad

@@ -19,7 +19,7 @@ pub(crate) const NOTICED: Duration = Duration::from_secs(1);
 const LEAVES_BEFORE: Duration = Duration::from_secs(10);
 
 /// Precision of a backend's last answer. More frequent writes would slow down other cores.
-const ANSWERED_MS: u64 = 100;
+pub(super) const ANSWERED_MS: u64 = 100;
 
 /// An overdue request as the breaker counts it.
 const OVERDUE: Seen = Seen {

@@ -15,7 +15,7 @@ use crate::{admit::permit::Permit, clock};
 pub struct Owed {
     attempt: Option<(Permit, OutcomeClass)>,
     /// It still waits for the backend: when dropped, it counts as a caller that has left.
-    pub(crate) is_waiting: bool,
+    is_waiting: bool,
 }
 
 impl Owed {
@@ -34,6 +34,14 @@ impl Owed {
         }
     }
 
+    /// Sets whether the request still waits for the backend, and so is part of its queue.
+    pub(crate) fn set_waiting(&mut self, is_waiting: bool) {
+        self.is_waiting = is_waiting;
+        if let Some((permit, _)) = self.attempt.as_mut().filter(|_| is_waiting) {
+            permit.resume_wait();
+        }
+    }
+
     /// The request's permit.
     pub(crate) fn permit(&self) -> Option<&Permit> {
         self.attempt.as_ref().map(|(permit, _)| permit)
@@ -44,9 +52,7 @@ impl Owed {
         let (mut permit, _) = self.attempt.take()?;
         permit.tentative = false;
         permit.latency = None;
-        if !std::mem::replace(&mut permit.waits, true) {
-            permit.cell.start_wait(permit.admitted);
-        }
+        permit.resume_wait();
         Some(permit)
     }
 }

@@ -13,6 +13,7 @@ use breaker_core::{
     outcome::{FailureKind, OutcomeClass},
     steering::Fault,
 };
+use http::StatusCode;
 
 use crate::admit::{
     backend::{BackendIndex, Cell},
@@ -115,10 +116,25 @@ impl Permit {
         self.cell.answered(self.admitted + latency);
     }
 
+    /// The status of the header that arrived `now`. Any but an error ends the backend's stall.
+    pub(crate) fn note_status(&self, status: StatusCode, now: Instant) {
+        if !status.is_server_error() && status != StatusCode::TOO_MANY_REQUESTS {
+            let at = self.admitted + now.saturating_duration_since(self.started);
+            self.cell.live.stall.served(at);
+        }
+    }
+
     /// How long the gateway waited for the backend, with or without an answer.
     pub(crate) fn waited_for(&mut self, latency: Duration) {
         self.end_wait();
         self.latency = Some(latency + self.delay);
+    }
+
+    /// It waits again after a failed attempt; its age counts from its admission.
+    pub(super) fn resume_wait(&mut self) {
+        if !std::mem::replace(&mut self.waits, true) {
+            self.cell.start_wait(self.admitted);
+        }
     }
 
     fn end_wait(&mut self) {

@@ -1,7 +1,8 @@
 //! Requests that a throttle does not admit, and that wait at the agent where a quick refusal would fail
 //! callers whom a plain proxy serves.
 //!
-//! * While the backend answers nobody, all are held until it answers again.
+//! * While the backend serves nobody, all are held until it serves again. Errors do not count: a rate
+//!   limiter or a proxy in front of it may give them.
 //! * While it has a queue, a caller's retry is held for as long as that queue takes. Refusals would use up
 //!   its retries within a second.
 
@@ -16,7 +17,7 @@ use tokio::time::{Instant, sleep};
 use crate::admit::{
     backend::{Backend, Cell, Live},
     gate::{CoreGate, MakeRoom},
-    overdue::NOTICED,
+    overdue::{ANSWERED_MS, NOTICED},
     permit::Permit,
     recorder::Tally,
     refusal::{Denied, Refusal, RefusalReason},
@@ -30,7 +31,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// What requests know about a backend's stall.
 #[derive(Debug, Default)]
 pub(crate) struct Stall {
-    /// It is stalled unless it has answered since this time, in milliseconds of the agent's clock.
+    /// Approximate time of its last answer that was no error, in milliseconds of the agent's clock.
+    served_ms: AtomicU64,
+    /// It is stalled unless it has served since this time, likewise.
     left_ms: AtomicU64,
     /// Requests are held until so many milliseconds after its last answer.
     longest_ms: AtomicU64,
@@ -66,6 +69,13 @@ impl Stall {
         self.held.load(Relaxed)
     }
 
+    /// The backend gave an answer that is no error.
+    pub(crate) fn served(&self, at: Timestamp) {
+        if at.as_millis() > self.served_ms.load(Relaxed) + ANSWERED_MS {
+            self.served_ms.store(at.as_millis(), Relaxed);
+        }
+    }
+
     /// The caller of a request has left without an answer.
     pub(crate) fn caller_left(&self, admitted: Timestamp, waited: Duration) {
         let lately = admitted + waited.saturating_sub(NOTICED);
@@ -83,14 +93,15 @@ impl Live {
         self.stance.load().throttle().is_some()
     }
 
-    /// Whether it has answered nobody since shortly before a caller left, and may still recover.
+    /// Whether it has served nobody since shortly before a caller left, and may still recover.
     fn is_stalled(&self, now: Timestamp) -> bool {
-        self.answered_ms.load(Relaxed) < self.stall.left_ms.load(Relaxed) && self.may_recover(now)
+        self.stall.served_ms.load(Relaxed) < self.stall.left_ms.load(Relaxed)
+            && self.may_recover(now)
     }
 
     /// Whether its last answer is so recent that callers should wait for the next.
     pub(crate) fn may_recover(&self, now: Timestamp) -> bool {
-        now.as_millis() < self.answered_ms.load(Relaxed) + self.stall.longest_ms.load(Relaxed)
+        now.as_millis() < self.stall.served_ms.load(Relaxed) + self.stall.longest_ms.load(Relaxed)
     }
 }
 

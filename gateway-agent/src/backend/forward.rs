@@ -123,6 +123,7 @@ pub(crate) fn forward(
         match attempted {
             Ok(answered) => {
                 permit.answered(waited);
+                permit.note_status(answered.response.status(), now.into_std());
                 if answered.connection.alarm.overslept(now) {
                     permit.untimed();
                 }

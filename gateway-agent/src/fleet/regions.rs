@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use breaker_core::{BackendName, PopId, Steering, Timestamp, health, queue::Elsewhere};
+use breaker_core::{
+    BackendName, PopId, Steering, Timestamp, health,
+    queue::{Elsewhere, QueueState},
+};
 
 use crate::{admit::snapshot::Snapshot, fleet::control::Control};
 
@@ -40,10 +43,18 @@ impl Control {
         let queue = |name: &BackendName| self.backends.get(name).map(|watched| watched.queue());
         let own = queue(name).unwrap_or_default();
         let is_slow = own.is_slow() || self.backends.get(name).is_some_and(|w| w.is_slow(now));
+        // Callers that another region loses are a reason to return soon, but none to stay in one that fails.
+        let is_left = is_slow
+            || service.region(name).is_some_and(|own| {
+                own.live.avoid.is_on(now) || own.live.stance.load().admission(now) < 1.0
+            });
+        let is_better = |other: QueueState| {
+            other.can_replace(&own, is_slow) && !(is_left && other.loses_callers_of(&own))
+        };
         let others = service.regions.iter().filter(|other| other.name != *name);
         health::is_alone(others.map(|other| {
             let drained = steering.is_some_and(|s| s.is_drained(other.name.region(), now));
-            let has_room = queue(&other.name).is_none_or(|other| other.can_replace(&own, is_slow));
+            let has_room = queue(&other.name).is_none_or(is_better);
             let is_metered = other.live.stance.load().throttle().is_some();
             let watched = self.backends.get(&other.name);
             other

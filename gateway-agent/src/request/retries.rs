@@ -82,6 +82,8 @@ pub(crate) struct Attempts<'a> {
     /// Of `timeouts.total`.
     spent: Duration,
     retries: u32,
+    /// Every attempt so far [waited for packets](Self::waits_for_packets), and the file sets no `retry:`.
+    has_only_waited: bool,
 }
 
 impl<'a> Attempts<'a> {
@@ -97,6 +99,7 @@ impl<'a> Attempts<'a> {
             refused: Vec::new(),
             spent: Duration::ZERO,
             retries: 0,
+            has_only_waited: true,
         }
     }
 
@@ -138,7 +141,11 @@ impl<'a> Attempts<'a> {
                 deadline.pass_on(request.headers_mut());
             }
             let retries = upstream.retries.as_deref();
-            let call = trip.call((upstream, &pool), retries, self.retries, &self.refused);
+            let used = match self.has_only_waited {
+                true => 0,
+                false => self.retries,
+            };
+            let call = trip.call((upstream, &pool), retries, used, &self.refused);
             let at = (upstream, pool.clone());
             last = send(permit, at, timeouts, (request, None), call, record).await;
             // A drill may have ended the attempt before it took the connection.
@@ -194,7 +201,12 @@ impl<'a> Attempts<'a> {
         if cause == Cause::Busy {
             self.busy.extend(self.tried.last().cloned());
         }
-        again.owed.is_waiting = self.waits_for_packets(cause, &again.owed);
+        let is_waiting = self.waits_for_packets(cause, &again.owed);
+        again.owed.set_waiting(is_waiting);
+        if self.has_only_waited && !matches!(cause, Cause::Unsent(_)) {
+            self.count_from_last_attempt();
+        }
+        self.has_only_waited &= is_waiting && !self.is_configured();
         let retry = match self.trip.moved.take() {
             Some(permit) => Some(NextTry::Elsewhere(permit)),
             None => self.retry(cause, &mut again.owed).await,
@@ -217,7 +229,7 @@ impl<'a> Attempts<'a> {
             self.upstream.retries.as_ref().map(|_| &self.refused[..]),
         );
         let waited = waited.await;
-        again.owed.is_waiting = false;
+        again.owed.set_waiting(false);
         self.spent += started.elapsed();
         match waited {
             Waited::Connected(pool, connection) => {
@@ -230,6 +242,12 @@ impl<'a> Attempts<'a> {
                 None
             }
         }
+    }
+
+    /// Packets arrive again. The attempts before sent nothing, and say nothing about their endpoints.
+    fn count_from_last_attempt(&mut self) {
+        self.tried.drain(..self.tried.len() - 1);
+        (self.here, self.retries) = (1, 0);
     }
 
     /// Whether packets to its only region are lost and may soon arrive again. A caller that leaves then

@@ -197,6 +197,7 @@ impl Upgrade {
             }
         };
         permit.answered(waited);
+        permit.note_status(response.status(), Instant::now().into_std());
         if response.status().as_u16() < 400 {
             load.observe(waited.saturating_sub(connecting), Instant::now());
         }

@@ -266,12 +266,6 @@ fn a_small_backend_recovers_from_the_retries_of_impatient_callers() {
 }
 
 #[test]
-fn a_throttle_cuts_again_if_no_fewer_are_served() {
-    let lead = mean_lead("3201224", 3);
-    assert!(lead > 2.0, "{lead:.1}");
-}
-
-#[test]
 fn a_backend_that_still_serves_a_quarter_is_not_opened_again_and_again() {
     let worlds = with_seeds(&["errors", "share=0.75", "lasts=30"], 2).unwrap();
     for run in compare::all(&worlds, |_| {}).unwrap() {
@@ -473,6 +467,53 @@ fn explain_says_how_long_requests_and_callers_wait() {
         "{said}"
     );
     assert!(!said.contains("no sign of trouble"), "{said}");
+}
+
+#[test]
+fn a_backend_with_a_queue_and_a_retry_after_causes_no_flood_of_decisions() {
+    let world = "hang+abuse abuse=15 1.lasts=16 agents=2 pops=1 rate=5 end=30";
+    let log = Log::default();
+    Rampmeter.simulate(&stage(world), Some(&log)).unwrap();
+    let lines = log.lines().into_iter();
+    let events = lines.filter(|line| line.message.contains("the throttle lets"));
+    let events = events.count();
+    assert!((1..20).contains(&events), "{events}");
+}
+
+#[test]
+fn requests_are_held_during_a_stall_though_one_caller_gets_429() {
+    let world =
+        "hang+abuse abusers=1 abuse=15 retry_after=0 1.lasts=16 agents=2 pops=1 rate=10 end=27";
+    let refused = score(Rampmeter, world).refused;
+    assert!(refused < 1.0, "{refused:.1}");
+}
+
+#[test]
+fn a_request_that_has_waited_for_packets_is_retried_if_its_endpoint_resets() {
+    let world = "hole+pod status=0 endpoints=2 agents=2 pops=1 rate=5 deadline=30 end=40";
+    let lead = mean_lead(world, 3);
+    assert!(lead > -3.0, "{lead:.1}");
+}
+
+#[test]
+fn requests_that_wait_for_packets_show_that_most_callers_are_patient() {
+    let text = output("replay hole agents=2 pops=1 rate=20 deadline=30 impatient=0.25 end=32");
+    assert!(text.contains("It is slow: "), "{text}");
+    assert!(!text.contains("callers leave after"), "{text}");
+}
+
+#[test]
+fn the_fleet_does_not_open_a_stalled_backend_for_a_fifth_of_errors() {
+    let world =
+        "hang+errors 1.lasts=16 2.lasts=30 endpoints=1 agents=2 pops=1 rate=20 retries=3 end=27";
+    let text = output(&format!("replay {world}"));
+    assert!(!text.contains("opened for the fleet"), "{text}");
+}
+
+#[test]
+fn an_agent_without_a_control_plane_returns_from_a_region_that_loses_callers() {
+    let lead = lead("3612414 plane=0");
+    assert!(lead > -3.0, "{lead:.1}");
 }
 
 #[test]

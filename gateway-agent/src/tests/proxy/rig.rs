@@ -212,8 +212,9 @@ impl Rig {
 
     /// As if region `r` had answered a request just before the agent started.
     pub(super) fn has_answered(&self) {
-        let start = Clock::new().now();
-        self.backend("r").cells[0].answered(start - Duration::from_millis(10));
+        let at = Clock::new().now() - Duration::from_millis(10);
+        self.backend("r").cells[0].answered(at);
+        self.backend("r").live.stall.served(at);
     }
 
     /// Lets a region have one trial.

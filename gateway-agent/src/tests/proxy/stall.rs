@@ -82,7 +82,10 @@ async fn a_held_request_is_served_when_the_throttle_ends() {
 async fn a_held_request_is_refused_when_the_backend_answers_and_has_no_room() {
     let (rig, _script) = stalled("").await;
     let mut client = held(&rig).await;
-    rig.backend("r").cells[0].answered(Clock::new().now() + Duration::from_secs(60));
+    rig.backend("r")
+        .live
+        .stall
+        .served(Clock::new().now() + Duration::from_secs(60));
     assert!(client.head().await.contains("reason=throttle"));
     assert_eq!(rig.served(Tally::Refused), 1);
 }
