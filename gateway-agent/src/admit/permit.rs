@@ -116,9 +116,9 @@ impl Permit {
         self.cell.answered(self.admitted + latency);
     }
 
-    /// The status of the header that arrived `now`. Any but an error ends the backend's stall.
+    /// The status of the header that arrived `now`. Any but 429 ends the backend's stall.
     pub(crate) fn note_status(&self, status: StatusCode, now: Instant) {
-        if !status.is_server_error() && status != StatusCode::TOO_MANY_REQUESTS {
+        if status != StatusCode::TOO_MANY_REQUESTS {
             let at = self.admitted + now.saturating_duration_since(self.started);
             self.cell.live.stall.served(at);
         }

@@ -1,8 +1,8 @@
 //! Requests that a throttle does not admit, and that wait at the agent where a quick refusal would fail
 //! callers whom a plain proxy serves.
 //!
-//! * While the backend serves nobody, all are held until it serves again. Errors do not count: a rate
-//!   limiter or a proxy in front of it may give them.
+//! * While the backend answers nobody, all are held until it answers again. A 429 does not count: a rate
+//!   limiter in front of it may give that.
 //! * While it has a queue, a caller's retry is held for as long as that queue takes. Refusals would use up
 //!   its retries within a second.
 
@@ -31,7 +31,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// What requests know about a backend's stall.
 #[derive(Debug, Default)]
 pub(crate) struct Stall {
-    /// Approximate time of its last answer that was no error, in milliseconds of the agent's clock.
+    /// Approximate time of its last answer other than 429, in milliseconds of the agent's clock.
     served_ms: AtomicU64,
     /// It is stalled unless it has served since this time, likewise.
     left_ms: AtomicU64,
@@ -69,7 +69,7 @@ impl Stall {
         self.held.load(Relaxed)
     }
 
-    /// The backend gave an answer that is no error.
+    /// The backend gave an answer other than 429.
     pub(crate) fn served(&self, at: Timestamp) {
         if at.as_millis() > self.served_ms.load(Relaxed) + ANSWERED_MS {
             self.served_ms.store(at.as_millis(), Relaxed);

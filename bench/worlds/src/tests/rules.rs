@@ -91,6 +91,7 @@ fn no_rule_misfires_in_the_worlds_that_need_it() {
         (2_400_419, "one of two standbys is small"),
         (2_601_610, "impatient callers retry beside patient ones"),
         (2_603_601, "a few get 429 while the others wait"),
+        (9_000_175, "held requests would prolong a batch"),
     ];
     let by_default = |seed| World {
         tell: false,
