@@ -28,7 +28,7 @@ use crate::{
         failure::Failure,
         header_timeout::{HeaderWithin, Limit, Wait, header_limit},
         lookout::{Cancelled, Lookout},
-        pool::{ConnectError, Load, Pool, Protocol},
+        pool::{ConnectError, Load, Pool, Protocol, wait_for_turn},
         retry_copy::RetryCopy,
         upload::{Progress, Upload},
     },
@@ -319,11 +319,15 @@ async fn connect(
 ) -> Result<Connection, Failure> {
     let left = header_limit(timeouts, Duration::ZERO).time;
     let by_deadline = call.trip.deadline.is_some_and(|d| d.left() <= left);
+    let others_wait = pool.recovery.is_awaited();
     let connected = match by_deadline {
         true => timeout(left, pool.connect(protocol, timeouts.connect)).await,
         false => Ok(pool.connect(protocol, timeouts.connect.min(left)).await),
     };
     let connected = connected.map_err(|_| Failure::Timeout { per_try: false })?;
+    if others_wait && connected.is_ok() {
+        wait_for_turn(left).await;
+    }
     connected.map_err(Failure::Connect)
 }
 

@@ -28,12 +28,15 @@ use crate::{
 mod connecting;
 mod load;
 mod record;
+mod recovery;
 
 use connecting::Connecting;
 pub(crate) use connecting::{ConnectError, Open, Switched, http1_builder};
 pub(crate) use load::Load;
 use record::Record;
 pub(crate) use record::Siblings;
+use recovery::Recovery;
+pub(crate) use recovery::wait_for_turn;
 
 /// Time for a request to finish after its response, before its connection is dropped.
 const READY_AGAIN: Duration = Duration::from_secs(1);
@@ -72,6 +75,7 @@ pub(crate) struct Pool {
     shared: RefCell<Vec<Multiplexed>>,
     /// The HTTP/2 connection being made, shared by all requests that wait for it.
     connecting: RefCell<Option<Connecting>>,
+    pub(crate) recovery: Recovery,
 }
 
 #[derive(Debug)]
@@ -108,6 +112,7 @@ impl Pool {
             search: Search::default(),
             shared: RefCell::default(),
             connecting: RefCell::default(),
+            recovery: Recovery::default(),
         });
         pool.connections.add(&pool);
         pool

@@ -14,15 +14,15 @@ use crate::{
     backend::{
         connection::Connection,
         failure::Failure,
-        pool::{ConnectError, Pool, Protocol},
+        pool::{ConnectError, Pool, Protocol, wait_for_turn},
     },
     core::Upstream,
     dice::unit,
     request::{agent_error::AgentError, hanging::ShutWatch, trip::Trip},
 };
 
-/// Time between two tries: from this to twice as much, so that waiting requests do not all
-/// arrive at once.
+/// Time after a try that was refused: from this to twice as much, so that waiting requests
+/// do not all arrive at once.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The time for a connection doubles with each time-out, up to this. A longer try would be slow
@@ -59,7 +59,8 @@ impl Trip<'_> {
     ) -> Waited {
         let (started, endpoints) = (Instant::now(), &upstream.endpoints);
         let (mut tried, mut shut) = (Vec::new(), ShutWatch::default());
-        let (mut limit, mut timed_out) = (upstream.timeouts.connect, true);
+        let first_try = upstream.timeouts.connect;
+        let (mut limit, mut timed_out) = (first_try, error == AgentError::ConnectTimeout);
         while let Some(longest) = may_wait(upstream, error) {
             let end = started + longest.saturating_sub(spent);
             let end = self.deadline.map_or(end, |deadline| deadline.at.min(end));
@@ -67,7 +68,10 @@ impl Trip<'_> {
             if Instant::now() + pause >= end {
                 break;
             }
-            sleep(pause).await;
+            match timed_out && !upstream.fixed_connect {
+                true => limit = LONGEST_TRY.min(limit * 2),
+                false => sleep(pause).await,
+            }
             if let Some(refused) = refused
                 && shut.has_lasted(permit, self.core.gate.now())
                 && let Some(other) = self.leave(permit, refused, &mut shut)
@@ -80,16 +84,17 @@ impl Trip<'_> {
             let Some(pool) = endpoints.pick_other(self.core.dice.roll(), &tried) else {
                 break;
             };
-            if timed_out && !upstream.fixed_connect {
-                limit = LONGEST_TRY.min(limit * 2);
-            }
+            let connect = async || pool.connect(protocol, limit).await;
             let connected = match pool.take(protocol, Instant::now(), self.tie) {
                 Some(connection) => Ok(Ok(connection)),
-                None => timeout_at(end, pool.connect(protocol, limit)).await,
+                None => timeout_at(end, pool.recovery.attempt(first_try, connect)).await,
             };
             timed_out = matches!(connected, Ok(Err(ConnectError::Timeout(_))));
             match connected {
-                Ok(Ok(connection)) => return Waited::Connected(pool, Box::new(connection)),
+                Ok(Ok(connection)) => {
+                    wait_for_turn(end - Instant::now()).await;
+                    return Waited::Connected(pool, Box::new(connection));
+                }
                 // Others that have waited may soon be done with theirs.
                 Ok(Err(ConnectError::Limit)) => {}
                 Ok(Err(why)) => error = Failure::Connect(why).fault(),

@@ -281,7 +281,10 @@ impl Pool {
             _place: place.ok_or(ConnectError::Limit)?,
         };
         self.open.update(|n| n + 1);
-        Ok((self.race(http2, limit).await?, open))
+        let began = Instant::now();
+        let stream = self.race(http2, limit).await?;
+        self.recovery.connected(began);
+        Ok((stream, open))
     }
 
     /// Connects to its address. Others of the same name join in while that does not answer.
