@@ -59,7 +59,7 @@ const LAG: Duration = Duration::from_millis(200);
 
 /// Counts reach back at least this far, and further while they hold fewer
 /// requests than [`VOLUME`].
-const SHORTEST: Duration = Duration::from_secs(1);
+pub(crate) const SHORTEST: Duration = Duration::from_secs(1);
 
 /// Requests that give a share a precision of about 3 %.
 const VOLUME: u64 = 100;

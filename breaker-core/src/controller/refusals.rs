@@ -10,7 +10,7 @@ use crate::{
     accused::{self, Accused, AccusedKind},
     evidence::Suspect,
     queue::QueueState,
-    throttle::{FLOOR, Load, MARGIN, SPACING},
+    throttle::{FLOOR, Load, MARGIN, SHORTEST, SPACING},
     time::Timestamp,
     vantage::FleetView,
     window::{Counts, Window, slot_start},
@@ -132,7 +132,9 @@ impl Figures<'_> {
             return None;
         }
         let load = self.latest(|load| load.overloads() >= START.1)?;
-        (load.refused() >= START.0 && load.span <= START.2 && self.is_of_all()).then_some(load)
+        let still_refuses = self.since(self.now - SHORTEST).overloads() > 0;
+        (still_refuses && load.refused() >= START.0 && load.span <= START.2 && self.is_of_all())
+            .then_some(load)
     }
 
     fn is_of_all(&self) -> bool {
@@ -176,10 +178,10 @@ impl Refusals {
     pub(super) fn load(&mut self, admission: f64, figures: &Figures<'_>) -> Option<Load> {
         let queue = &figures.queue;
         self.has_surged = queue.is_surging() || (self.has_surged && admission < 1.0);
-        let was_burst = admission < DEEP && !queue.is_surging() && figures.calm().is_some();
+        let is_too_deep = admission < DEEP && figures.calm().is_some();
         // The share was cut for a crowd or a burst of refusals, and would leave the backend idle now. It
         // rests, as retries of refused callers look like the next crowd.
-        if was_burst || (self.has_surged && !queue.is_in_demand) {
+        if is_too_deep || (self.has_surged && !queue.is_in_demand) {
             self.state = State::paused(figures.now + PAUSES.0, &figures.load);
             return Some(figures.not_by_load());
         }

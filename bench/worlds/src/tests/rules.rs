@@ -91,6 +91,8 @@ fn no_rule_misfires_in_the_worlds_that_need_it() {
         (2_400_419, "one of two standbys is small"),
         (2_601_610, "impatient callers retry beside patient ones"),
         (2_603_601, "a few get 429 while the others wait"),
+        (3_617_832, "retries after a stall look like a surge"),
+        (9_000_144, "the oldest must go first after lost packets"),
         (9_000_175, "held requests would prolong a batch"),
     ];
     let by_default = |seed| World {
@@ -494,6 +496,12 @@ fn a_request_that_has_waited_for_packets_is_retried_if_its_endpoint_resets() {
     let world = "hole+pod status=0 endpoints=2 agents=2 pops=1 rate=5 deadline=30 end=40";
     let lead = mean_lead(world, 3);
     assert!(lead > -3.0, "{lead:.1}");
+}
+
+#[test]
+fn refusals_that_have_stopped_start_no_second_throttle() {
+    let text = output("replay 3601776");
+    assert_eq!(text.matches("takes everything again").count(), 1, "{text}");
 }
 
 #[test]
