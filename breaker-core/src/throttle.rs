@@ -37,7 +37,7 @@ pub const MARGIN: f64 = 1.1;
 
 /// While nothing is refused, each change adds the margin, which soon fills a queue. After this time
 /// the throttle ends.
-const ALL_TAKEN: Duration = Duration::from_millis(1400);
+const ALL_TAKEN: Duration = Duration::from_millis(1600);
 
 /// Least admission, which shows when the backend accepts more. One that accepts less than a
 /// tenth is opened instead.

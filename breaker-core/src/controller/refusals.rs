@@ -1,7 +1,8 @@
 //! Whether a backend's 503s and 429s are caused by load, so that the throttle helps.
 //!
 //! They are not if they belong to a few URLs or callers. Otherwise only a test can tell: after each
-//! cut of the admission, a smaller share must be refused, or as many must be served as before.
+//! cut of the admission, a smaller share must be refused, or as many must be served as before. The
+//! end of a throttle is a test, too: if the refusals multiply then, it resumes.
 
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use crate::{
     accused::{self, Accused, AccusedKind},
     evidence::Suspect,
     queue::QueueState,
-    throttle::{FLOOR, Load, MARGIN, SHORTEST, SPACING},
+    throttle::{FLOOR, LONGEST, Load, MARGIN, SHORTEST, SPACING},
     time::Timestamp,
     vantage::FleetView,
     window::{Counts, Window, slot_start},
@@ -38,6 +39,9 @@ const HELD: f64 = 0.85;
 /// A throttle under which it serves less than this share of what it did ends, whatever its test said.
 const LOST: f64 = 0.6;
 
+/// A throttle resumes if its end multiplies the refusals for each accepted request by this.
+const RELAPSE: f64 = 3.0;
+
 /// A lower admission would take seconds to rise by the margin.
 const DEEP: f64 = 0.2;
 
@@ -51,6 +55,8 @@ pub(super) struct Refusals {
     state: State,
     /// There was a surge since the cut.
     has_surged: bool,
+    /// When the backend was last throttled, and how it fared.
+    throttled: Option<(Timestamp, Before)>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -64,12 +70,16 @@ enum State {
         before: Before,
     },
     /// Load was the cause, and it has served so many requests a second since.
-    Metered { accepted: f64 },
+    Metered {
+        accepted: f64,
+        /// The cut that showed it.
+        test: Option<(Timestamp, Before)>,
+    },
     /// Load was not the cause at this demand, in requests a second.
     Paused { until: Timestamp, wanted: f64 },
 }
 
-/// A backend before a cut.
+/// A backend before a cut, or before the end of a throttle.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Before {
     /// The share that it refused.
@@ -122,7 +132,7 @@ impl Figures<'_> {
 
     /// The load since the last refusal, if that was a while ago.
     fn calm(&self) -> Option<Load> {
-        let spans = (3..=7).map(|steps| self.since(self.now - SPACING * steps));
+        let spans = (3..=8).map(|steps| self.since(self.now - SPACING * steps));
         spans.take_while(|load| load.overloads() == 0).last()
     }
 
@@ -183,9 +193,29 @@ impl Refusals {
         // rests, as retries of refused callers look like the next crowd.
         if is_too_deep || (self.has_surged && !queue.is_in_demand) {
             self.state = State::paused(figures.now + PAUSES.0, &figures.load);
+            self.throttled.take_if(|_| self.has_surged);
             return Some(figures.not_by_load());
         }
+        if admission >= 1.0 {
+            return (self.resume(figures)).or_else(|| self.state.load(admission, figures));
+        }
+        if !matches!(self.state, State::Paused { .. }) {
+            self.throttled = Some((figures.now, Before::of(&figures.load)));
+        }
         self.state.load(admission, figures)
+    }
+
+    /// The load for a throttle that has just ended, if the backend fares much worse without it.
+    fn resume(&mut self, figures: &Figures<'_>) -> Option<Load> {
+        let is_recent = |(at, _): &(Timestamp, Before)| figures.now.since(*at) < PAUSES.0;
+        let (ended, before) = self.throttled.filter(is_recent)?;
+        let (load, after) = (figures.overload()?, figures.since(ended));
+        let odds = |refused: f64| refused / (1.0 - refused);
+        if !before.has_worsened(&after) || odds(after.refused()) <= RELAPSE * odds(before.refused) {
+            return None;
+        }
+        self.state = State::untested(before.accepted);
+        Some(load)
     }
 }
 
@@ -206,7 +236,10 @@ impl State {
                         *self = Self::Testing { cut_at, before };
                         return None;
                     }
-                    Some(true) => Self::Metered { accepted },
+                    Some(true) => Self::Metered {
+                        accepted,
+                        test: Some((cut_at, before)),
+                    },
                     // No further cut is possible.
                     _ if admission <= MARGIN * FLOOR => paused,
                     // Refusing has eaten more of its capacity meanwhile, so the cut was too small to tell.
@@ -220,14 +253,21 @@ impl State {
                 };
                 self.load(admission, figures)
             }
-            Self::Metered { accepted } if is_cut => {
+            Self::Metered { accepted, test } if is_cut => {
+                if let Some((cut_at, before)) = test.filter(|(at, _)| now.since(*at) < LONGEST) {
+                    let after = figures.since(cut_at + before.settles_in());
+                    if before.passed_by_chance(&after) {
+                        *self = Self::paused(now + before.pause, &after);
+                        return Some(not_by_load);
+                    }
+                }
                 let is_of_few = figures.load.refused() >= START.0 && !figures.is_of_all();
                 if accepted_now < LOST * accepted || is_of_few {
                     return Some(not_by_load);
                 }
                 // It follows a rise slowly, as rates of a second scatter.
                 let accepted = accepted + (accepted_now - accepted).max(0.0) / 50.0;
-                *self = Self::Metered { accepted };
+                *self = Self::Metered { accepted, test };
                 Some(figures.calm().unwrap_or(figures.load))
             }
             Self::Paused { until, wanted }
@@ -236,14 +276,19 @@ impl State {
                 Some(not_by_load)
             }
             // Another replica has metered it so far.
-            Self::Free if is_cut => {
-                *self = Self::Metered { accepted: 0.0 };
+            Self::Free | Self::Paused { .. } if is_cut => {
+                *self = Self::untested(0.0);
                 Some(figures.load)
             }
             _ => match figures.overload() {
                 Some(load) => self.start(load, figures),
                 None => {
-                    *self = Self::Free;
+                    // A failed test counts while the refusals go on, also through a lull.
+                    let has_failed =
+                        matches!(*self, Self::Paused { until, .. } if now < until + PAUSES.1);
+                    if !has_failed || figures.load.overloads() == 0 {
+                        *self = Self::Free;
+                    }
                     Some(not_by_load)
                 }
             },
@@ -262,8 +307,16 @@ impl State {
         Some(Load { accepted, ..load })
     }
 
+    const fn untested(accepted: f64) -> Self {
+        Self::Metered {
+            accepted,
+            test: None,
+        }
+    }
+
     fn paused(until: Timestamp, load: &Load) -> Self {
-        let wanted = load.per_second(load.wanted);
+        // A short span may have few requests by chance, and the usual demand would end the pause.
+        let wanted = load.per_second(load.wanted).max(load.directed.total());
         Self::Paused { until, wanted }
     }
 
@@ -286,6 +339,14 @@ impl State {
 }
 
 impl Before {
+    fn of(load: &Load) -> Self {
+        Self {
+            refused: load.refused(),
+            accepted: load.per_second(load.accepted),
+            pause: PAUSES.0,
+        }
+    }
+
     /// Time until a cut shows. A backend that refuses most requests may have a backlog of refusals to
     /// write, and waiting for it costs few callers.
     fn settles_in(&self) -> Duration {
@@ -300,9 +361,19 @@ impl Before {
         (is_known || age > self.settles_in() + LONGEST_TEST).then_some(nats >= 0.0)
     }
 
+    /// Whether all requests since a cut refute its test: fewer are served, and the refusals go on.
+    fn passed_by_chance(&self, after: &Load) -> bool {
+        after.span >= SHORTEST
+            && after.per_second(after.accepted) < HELD * self.accepted
+            && after.refused() >= HELD * START.0
+            && !self.has_worsened(after)
+    }
+
     /// Whether the share of refusals has risen by more than chance explains.
     fn has_worsened(&self, after: &Load) -> bool {
-        HELD * after.refused() > self.refused && self.nats_for(after.refused(), after) >= DECIDES
+        after.overloads() >= START.1
+            && HELD * after.refused() > self.refused
+            && self.nats_for(after.refused(), after) >= DECIDES
     }
 
     /// How much better this share of refusals explains a load than the share before does.

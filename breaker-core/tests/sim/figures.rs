@@ -188,11 +188,17 @@ pub struct ReplicaSurroundings<'a> {
     pub figures: &'a Figures,
     /// Leases of all replicas so far.
     pub leases: &'a Cell<u64>,
+    /// As in the control plane, only the first live replica sets the throttle.
+    pub meters: bool,
 }
 
 impl Surroundings for ReplicaSurroundings<'_> {
     fn trial_candidates(&self, now: Timestamp) -> Vec<TrialCandidate> {
         self.figures.candidates(now).collect()
+    }
+
+    fn meters(&self) -> bool {
+        self.meters
     }
 
     fn lease_id(&self) -> String {

@@ -194,6 +194,7 @@ impl World {
         observed.demand = Some(all.demand);
         observed.wanting = &all.wanting;
 
+        let meters = !self.replicas[..replica].iter().any(|other| other.up);
         let it = &mut self.replicas[replica];
         let results = std::mem::take(&mut it.results);
         for result in &results {
@@ -202,6 +203,7 @@ impl World {
         let around = ReplicaSurroundings {
             figures: &it.figures,
             leases: &self.leases,
+            meters,
         };
         let look = it.controller.look(&observed, policy);
         let (conclusion, happenings) = look.run(&mut breaker, &around, now);

@@ -526,6 +526,12 @@ fn an_agent_without_a_control_plane_returns_from_a_region_that_loses_callers() {
 }
 
 #[test]
+fn a_throttle_does_not_keep_cutting_for_503s_that_load_does_not_cause() {
+    let lead = lead("10000740");
+    assert!(lead > -3.0, "{lead:.1}");
+}
+
+#[test]
 fn explain_says_how_many_requests_are_held_during_a_stall() {
     let text = output("replay storm lasts=10 end=25");
     assert!(text.contains(" a second, and agents hold "), "{text}");
