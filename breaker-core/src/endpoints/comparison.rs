@@ -108,6 +108,15 @@ impl Comparison {
         }
     }
 
+    /// Adds a good answer to a request that was sent before the latest errors. It is no error, but
+    /// cannot be the first sign that the endpoint [serves some](Self::serves_some).
+    pub fn add_earlier_answer(&mut self, waited: Duration, all: Totals) {
+        match self.serves_some() {
+            true => self.add(Ending::Served(waited), all),
+            false => self.add(Ending::ClientError, all),
+        }
+    }
+
     fn count(&mut self, ending: Ending) {
         self.own = self.own.with(ending);
         match ending {
@@ -213,14 +222,18 @@ impl Review {
     }
 
     /// Adds a request of a sibling. Returns whether the ejection still helps.
+    ///
+    /// Errors come at once and answers late. So the requests that were sent since and are `in_flight`
+    /// count as served, unless the ejected endpoint could have served them sooner.
     #[inline]
-    pub fn add(&mut self, ending: Ending) -> bool {
+    pub fn add(&mut self, ending: Ending, in_flight: u64) -> bool {
         let is_slow = matches!(ending, Ending::Served(waited) if waited > self.slow);
         let bad = f64::from(u8::from(is_slow || ending.is_lost()));
         self.excess = (self.excess + bad - self.allowed).max(0.0);
         if let Ending::Served(waited) = ending {
             self.queued_in_a_row = (self.queued_in_a_row + 1) * u32::from(waited > self.queued);
         }
-        self.excess < TOLERATED && self.queued_in_a_row < QUEUED.0
+        let expected = if self.served_some() { 0 } else { in_flight };
+        self.excess < TOLERATED + self.allowed * expected as f64 && self.queued_in_a_row < QUEUED.0
     }
 }

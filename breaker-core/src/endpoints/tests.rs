@@ -236,11 +236,18 @@ fn an_endpoint_whose_callers_left_is_not_avoided_for_one_that_keeps_refusing() {
 }
 
 #[test]
+fn quick_refusals_of_siblings_whose_answers_are_due_do_not_bring_back_a_dead_endpoint() {
+    let mut review = compared(&[Failed; 5]).review();
+    assert!((0..100).all(|sent| review.add(Refused, 2 * sent)));
+    assert!(!review.add(Refused, 0));
+}
+
+#[test]
 fn an_ejection_ends_when_the_siblings_do_no_better() {
     let lasts = |comparison: Comparison, siblings: &[Ending]| {
         let mut review = comparison.review();
         let endings = siblings.iter().cycle().take(1000);
-        endings.take_while(|ending| review.add(**ending)).count()
+        endings.take_while(|ending| review.add(**ending, 0)).count()
     };
     let (dead, flaky) = (compared(&[Failed; 5]), compared(&[Failed, GOOD, GOOD]));
     let queued = Served(900 * MS);

@@ -532,6 +532,12 @@ fn a_throttle_does_not_keep_cutting_for_503s_that_load_does_not_cause() {
 }
 
 #[test]
+fn an_endpoint_that_only_finishes_old_requests_stays_ejected_beside_one_callers_429s() {
+    let lead = lead("10000551");
+    assert!(lead > -3.0, "{lead:.1}");
+}
+
+#[test]
 fn explain_says_how_many_requests_are_held_during_a_stall() {
     let text = output("replay storm lasts=10 end=25");
     assert!(text.contains(" a second, and agents hold "), "{text}");

@@ -32,6 +32,8 @@ const REFUSALS_COUNT_FOR: Duration = Duration::from_secs(3);
 pub(super) struct Record {
     latency: Cell<PeakEwma>,
     misses: Cell<Misses>,
+    /// The number of the first request with an error, until a later one is answered.
+    first_error: Cell<Option<u64>>,
     resets: Cell<Resets>,
     /// When it last refused a request.
     refused_at: Cell<Option<Instant>>,
@@ -43,6 +45,23 @@ pub(super) struct Record {
 }
 
 impl Record {
+    /// Counts the request of this number. An endpoint that takes no new requests may still finish old
+    /// ones, so their answers do not show that it serves.
+    fn add(&self, number: u64, ending: Ending, all: Totals) {
+        let mut comparison = self.comparison.borrow_mut();
+        let first_error = self.first_error.get();
+        match ending {
+            Ending::Served(waited) if first_error.is_some_and(|first| number < first) => {
+                return comparison.add_earlier_answer(waited, all);
+            }
+            Ending::Abandoned => {}
+            _ if ending.is_error() => self.first_error.set(first_error.or(Some(number))),
+            _ => self.first_error.set(None),
+        }
+        self.misses.update(|misses| misses.with(ending));
+        comparison.add(ending, all);
+    }
+
     /// An ejected endpoint comes back with a clean slate, or its old errors would excuse those of
     /// the sibling that restarts next.
     fn forget_errors(&self) {
@@ -73,6 +92,8 @@ struct Ejected {
     since: Duration,
     /// Requests with a lower number began before it, and say nothing about its effect.
     first: u64,
+    /// Requests from that one on that have ended.
+    ended: u64,
     review: Review,
 }
 
@@ -140,8 +161,7 @@ impl Pool {
     /// worse than its siblings.
     pub(super) fn ended(&self, number: u64, ending: Ending) {
         let (record, all) = (&self.record, self.siblings.totals.get());
-        record.misses.update(|misses| misses.with(ending));
-        record.comparison.borrow_mut().add(ending, all);
+        record.add(number, ending, all);
         let all = all.with(ending);
         self.siblings.totals.set(all);
         if !self.siblings.reviews.borrow().is_empty() {
@@ -196,6 +216,7 @@ impl Pool {
                 target: target.clone(),
                 since: target.ejection_record().since,
                 first: self.siblings.begun.get(),
+                ended: 0,
                 review: comparison.review(),
             });
         }
@@ -215,12 +236,14 @@ impl Pool {
         let (addresses, now) = (&self.live.addresses, clock::instant());
         let time = addresses.since_start(now);
         self.siblings.reviews.borrow_mut().retain_mut(|ejected| {
-            let Ejected { target, since, first, review } = ejected;
+            let Ejected { target, since, first, ended, review } = ejected;
             let record = target.ejection_record();
             if record.since != *since || !record.is_ejected(time) {
                 return false;
             }
-            let helps = self.is_of(target) || number < *first || review.add(ending);
+            *ended += u64::from(number >= *first);
+            let in_flight = self.siblings.begun.get().saturating_sub(*first + *ended);
+            let helps = self.is_of(target) || number < *first || review.add(ending, in_flight);
             if !helps && addresses.end_ejection(target, now) {
                 if review.served_some() {
                     target.set_needed(record.until);
