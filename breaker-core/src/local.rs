@@ -225,6 +225,7 @@ impl LocalBreaker {
             // itself may be slow.
             slow_call_factor: 0.0,
             min_request_volume: self.volume(situation),
+            failure_rate_threshold: self.threshold(situation),
             ..(*self.policy).clone()
         };
         let mut happenings = Vec::new();
@@ -270,6 +271,16 @@ impl LocalBreaker {
         match situation.alone && situation.metered && !situation.tuning.fixed_volume {
             true => volume.max(VOLUME_BESIDE_FLEET),
             false => volume,
+        }
+    }
+
+    /// The share of failures that opens it: in that case all requests, unless the file sets a share.
+    fn threshold(&self, situation: &Situation<'_>) -> f64 {
+        let threshold = self.policy.failure_rate_threshold;
+        let is_default = threshold > self.configured.failure_rate_threshold;
+        match situation.alone && situation.metered && is_default {
+            true => 1.0,
+            false => threshold,
         }
     }
 

@@ -54,7 +54,7 @@ impl Opening<'_> {
         if evidence.rule != TripReason::OverloadRate || !self.policy.overload_throttle {
             // Of several POPs that get errors, one has a long run of them by chance.
             let is_path = evidence.is_calm_without_worst_witness() || is_unreachable(evidence);
-            return (is_down, is_down && is_path);
+            return (is_down && !fails_in_part(verdict), is_down && is_path);
         }
         // Opening for a part of the fleet, such as the gateway of one heavy caller, would refuse its
         // other callers and move nobody.
@@ -103,6 +103,12 @@ impl Opening<'_> {
             && self.queue.waiting > bad
             && 2.0 * verdict.recent.failures as f64 > bad
     }
+}
+
+/// Whether most failures of the last second came before the onset, so that the evidence is only one of
+/// several runs of failures.
+const fn fails_in_part(verdict: &Verdict) -> bool {
+    verdict.recent.failures > verdict.evidence.overall.bad.saturating_mul(2)
 }
 
 /// Whether time-outs and failed connections outnumber error responses.

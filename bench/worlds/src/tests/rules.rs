@@ -538,6 +538,23 @@ fn an_endpoint_that_only_finishes_old_requests_stays_ejected_beside_one_callers_
 }
 
 #[test]
+fn a_run_of_failures_does_not_open_the_only_region_while_it_serves_a_third() {
+    for (world, seeds) in [
+        (
+            "errors share=0.67 rate=400 cap=0 agents=20 pops=1 warm=3 lasts=2 end=5",
+            3,
+        ),
+        (
+            "errors share=0.7 rate=80 cap=0 agents=8 pops=4 warm=3 lasts=10 end=13",
+            5,
+        ),
+    ] {
+        let lead = mean_lead(world, seeds);
+        assert!(lead > -0.3, "{world}: {lead:.1}");
+    }
+}
+
+#[test]
 fn explain_says_how_many_requests_are_held_during_a_stall() {
     let text = output("replay storm lasts=10 end=25");
     assert!(text.contains(" a second, and agents hold "), "{text}");
