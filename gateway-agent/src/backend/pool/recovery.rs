@@ -8,8 +8,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// A connected request lets others go first for one in so many parts of the time that it has left,
-/// and at most for this long.
+/// A connected request waits for its remaining time divided by this, and at most for this long.
 const TURN: (u32, Duration) = (1000, Duration::from_millis(100));
 
 /// Least time between two wake-ups of the waiting requests, which may be thousands.
