@@ -274,7 +274,8 @@ impl LocalBreaker {
         }
     }
 
-    /// The share of failures that opens it: in that case all requests, unless the file sets a share.
+    /// The share of failures that opens it. While the fleet decides about the only region that can serve,
+    /// all requests must fail, unless the file sets a share.
     fn threshold(&self, situation: &Situation<'_>) -> f64 {
         let threshold = self.policy.failure_rate_threshold;
         let is_default = threshold > self.configured.failure_rate_threshold;
