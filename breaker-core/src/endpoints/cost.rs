@@ -12,6 +12,9 @@ use super::{Ending, MORE_OFTEN, peak_ewma::PeakEwma};
 /// recover, or to warm it.
 const LEAST_PART: f64 = 1.0 / 16.0;
 
+/// An endpoint has a queue if it has so many times as many requests in flight as another.
+const BUSIER: f64 = 6.0;
+
 /// The share of misses is an average over about so many requests.
 const LATELY: f64 = 8.0;
 
@@ -95,6 +98,7 @@ pub struct Cost {
     in_flight: u32,
     /// How far its slow start has come, up to 1.
     warmth: f64,
+    is_needed: bool,
 }
 
 impl Cost {
@@ -106,6 +110,7 @@ impl Cost {
             misses,
             in_flight,
             warmth: 1.0,
+            is_needed: false,
         }
     }
 
@@ -116,6 +121,14 @@ impl Cost {
         if !left.is_zero() {
             self.warmth = (1.0 - left.div_duration_f64(SLOW_START)).max(LEAST_PART);
         }
+        self
+    }
+
+    /// Of an endpoint that serves a part of its requests, and that its siblings could not replace.
+    #[inline]
+    #[must_use]
+    pub const fn needed(mut self, is_needed: bool) -> Self {
+        self.is_needed = is_needed;
         self
     }
 
@@ -157,6 +170,10 @@ impl Cost {
             true => (self.warmth / other.warmth).min(1.0),
             false => 1.0,
         };
-        started * self.misses.part_beside(other.misses)
+        let part = self.misses.part_beside(other.misses);
+        // Avoiding it would overload the other just as its ejection did, so it keeps an equal share.
+        let relieves =
+            self.is_needed && other.load() > BUSIER * self.load() && !self.misses.serves_nothing();
+        started * if relieves { part.max(0.5) } else { part }
     }
 }

@@ -236,6 +236,20 @@ fn an_endpoint_whose_callers_left_is_not_avoided_for_one_that_keeps_refusing() {
 }
 
 #[test]
+fn a_needed_endpoint_keeps_an_equal_share_beside_a_sibling_with_a_queue() {
+    let failed = |times| {
+        let misses = (0..times).fold(Misses::default(), |misses, _| misses.with(Failed));
+        Cost::new(PeakEwma::default(), misses, 0)
+    };
+    let sibling = |in_flight| Cost::new(PeakEwma::default(), Misses::default(), in_flight);
+    let needed = failed(4).needed(true);
+    assert!(needed.wins(sibling(9), 0.49) && !needed.wins(sibling(9), 0.51));
+    assert!(!needed.wins(sibling(2), 0.1));
+    assert!(!failed(4).wins(sibling(9), 0.1));
+    assert!(!failed(16).needed(true).wins(sibling(9), 0.1));
+}
+
+#[test]
 fn quick_refusals_of_siblings_whose_answers_are_due_do_not_bring_back_a_dead_endpoint() {
     let mut review = compared(&[Failed; 5]).review();
     assert!((0..100).all(|sent| review.add(Refused, 2 * sent)));

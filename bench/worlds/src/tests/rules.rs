@@ -190,6 +190,14 @@ fn a_bad_endpoint_does_not_take_down_a_sibling_that_is_too_small_for_all() {
 }
 
 #[test]
+fn a_flaky_endpoint_takes_its_share_of_a_crowd_that_overloads_its_sibling() {
+    let world = "pod+flash peak=35 endpoints=2 cap=30 rate=12 agents=1 pops=1 end=60 1.lasts=45 \
+                 2.after=15 1.share=0.6 scale=3 deadline=10";
+    let lead = mean_lead(world, 3);
+    assert!(lead > -3.0, "{lead:.1}");
+}
+
+#[test]
 fn a_backend_with_few_requests_is_not_refused_for_long() {
     for (world, least, rule) in [
         ("3400660", -5.0, "quiet agents get trials"),

@@ -108,7 +108,9 @@ impl Pool {
     /// Its cost for this core. `now` is the time since the backend's start.
     pub(crate) fn cost(&self, now: Duration) -> Cost {
         let (latency, misses) = (self.record.latency.get(), self.record.misses.get());
-        Cost::new(latency, misses, self.in_flight.get()).starting(self.target.slow_start_left(now))
+        Cost::new(latency, misses, self.in_flight.get())
+            .starting(self.target.slow_start_left(now))
+            .needed(self.target.is_needed(now))
     }
 
     /// Whether it has refused its last two requests of this core, the second a moment ago.
