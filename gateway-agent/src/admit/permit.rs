@@ -13,7 +13,6 @@ use breaker_core::{
     outcome::{FailureKind, OutcomeClass},
     steering::Fault,
 };
-use http::StatusCode;
 
 use crate::admit::{
     backend::{BackendIndex, Cell},
@@ -116,12 +115,10 @@ impl Permit {
         self.cell.answered(self.admitted + latency);
     }
 
-    /// The status of the header that arrived `now`. Any but 429 ends the backend's stall.
-    pub(crate) fn note_status(&self, status: StatusCode, now: Instant) {
-        if status != StatusCode::TOO_MANY_REQUESTS {
-            let at = self.admitted + now.saturating_duration_since(self.started);
-            self.cell.live.stall.served(at);
-        }
+    /// Ends the backend's stall with the header that arrived `now`.
+    pub(crate) fn end_stall(&self, now: Instant) {
+        let at = self.admitted + now.saturating_duration_since(self.started);
+        self.cell.live.stall.served(at);
     }
 
     /// How long the gateway waited for the backend, with or without an answer.

@@ -1,8 +1,8 @@
 //! Requests that a throttle does not admit, and that wait at the agent where a quick refusal would fail
 //! callers whom a plain proxy serves.
 //!
-//! * While the backend answers nobody, all are held until it answers again. A 429 does not count: a rate
-//!   limiter in front of it may give that.
+//! * While the backend answers nobody, all are held until it answers again. A 429 or `RESOURCE_EXHAUSTED`
+//!   does not count: a rate limiter in front of it may give that.
 //! * While it has a queue, a caller's retry is held for as long as that queue takes. Refusals would use up
 //!   its retries within a second.
 

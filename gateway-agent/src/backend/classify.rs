@@ -129,8 +129,8 @@ pub(crate) fn refusal(
 
 /// Whether a refusal is about a quota, which another endpoint would apply as well: 429 or
 /// `RESOURCE_EXHAUSTED`.
-pub(crate) fn is_over_quota(status: StatusCode, headers: &HeaderMap) -> bool {
-    let exhausted = headers.get("grpc-status").is_some_and(|code| code == "8");
+pub(crate) fn is_over_quota(grpc: bool, status: StatusCode, headers: &HeaderMap) -> bool {
+    let exhausted = grpc && headers.get("grpc-status").is_some_and(|code| code == "8");
     status == StatusCode::TOO_MANY_REQUESTS || exhausted
 }
 

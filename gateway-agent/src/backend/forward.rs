@@ -22,6 +22,7 @@ use crate::{
         refusal::RefusalReason,
     },
     backend::{
+        classify,
         connection::{Connection, Unsent},
         deliver::deliver,
         exchange::{Exchange, SendingPermit},
@@ -123,7 +124,10 @@ pub(crate) fn forward(
         match attempted {
             Ok(answered) => {
                 permit.answered(waited);
-                permit.note_status(answered.response.status(), now.into_std());
+                let (status, fields) = (answered.response.status(), answered.response.headers());
+                if !classify::is_over_quota(call.grpc, status, fields) {
+                    permit.end_stall(now.into_std());
+                }
                 if answered.connection.alarm.overslept(now) {
                     permit.untimed();
                 }

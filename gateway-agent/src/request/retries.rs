@@ -170,7 +170,7 @@ impl<'a> Attempts<'a> {
             Err(_) => return Cause::Failed,
         };
         match classify::refusal(self.trip.grpc, status, fields) {
-            Some(_) if classify::is_over_quota(status, fields) => Cause::OverQuota,
+            Some(_) if classify::is_over_quota(self.trip.grpc, status, fields) => Cause::OverQuota,
             Some(_) => Cause::Busy,
             None if status == StatusCode::SERVICE_UNAVAILABLE && !self.is_configured() => {
                 Cause::Busy

@@ -197,7 +197,9 @@ impl Upgrade {
             }
         };
         permit.answered(waited);
-        permit.note_status(response.status(), Instant::now().into_std());
+        if response.status() != StatusCode::TOO_MANY_REQUESTS {
+            permit.end_stall(Instant::now().into_std());
+        }
         if response.status().as_u16() < 400 {
             load.observe(waited.saturating_sub(connecting), Instant::now());
         }

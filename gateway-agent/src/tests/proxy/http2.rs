@@ -152,6 +152,27 @@ async fn grpc_passes_with_its_trailers() {
 }
 
 #[tokio::test]
+async fn resource_exhausted_does_not_end_a_stall() {
+    for (status, ends) in [("8", false), ("5", true)] {
+        let address = backend(move |_| async move {
+            let response = Response::builder().header("content-type", "application/grpc");
+            let response = response.header("grpc-status", status);
+            response.body(full("")).expect("a response")
+        })
+        .await;
+        let rig = Rig::in_front_of(address, "");
+        let mut client = client(rig.address).await;
+        let response = within(client.send_request(grpc(full("?")))).await;
+        assert_eq!(
+            response.expect("an answer").headers()["grpc-status"],
+            status
+        );
+        let now = crate::clock::Clock::new().now();
+        assert_eq!(rig.backend("r").live.may_recover(now), ends, "{status}");
+    }
+}
+
+#[tokio::test]
 async fn grpc_is_counted_by_its_status_in_header_or_trailers() {
     for (status, pushback, tally) in [
         ("0", None, Tally::Success),
