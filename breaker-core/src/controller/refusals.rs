@@ -366,7 +366,6 @@ impl Before {
         after.span >= SHORTEST
             && after.per_second(after.accepted) < HELD * self.accepted
             && after.refused() >= HELD * START.0
-            && !self.has_worsened(after)
     }
 
     /// Whether the share of refusals has risen by more than chance explains.

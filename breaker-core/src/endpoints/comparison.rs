@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use super::{
-    Ending, MORE_OFTEN, SLOWER,
+    Ending, MORE_OFTEN,
     ejection::{Ejection, EjectionReason},
 };
 
@@ -20,7 +20,7 @@ const LEAST_SHARE: f64 = 0.1;
 /// once in ten million requests.
 const CERTAIN: f64 = 17.0;
 
-/// An ejection ends when the siblings have served so many requests badly, beyond the share at
+/// An ejection ends when the siblings have lost so many requests, beyond the share at
 /// which they would still be clearly better.
 const TOLERATED: f64 = 5.0;
 
@@ -183,17 +183,13 @@ impl Comparison {
             true => self.errors().share(),
             false => 1.0,
         };
-        // The fewer requests it serves, the longer it is worth waiting for a sibling. The siblings'
-        // own latency is no measure: it would grow with their queue, from ejection to ejection.
-        let served = self.served as f64;
-        let wait = self.waited.as_secs_f64() / served;
-        let times = |factor: f64| {
-            Duration::try_from_secs_f64(factor * wait).map_or(Duration::MAX, |wait| wait.max(QUICK))
-        };
+        // The siblings' own latency is no measure: it would grow with their queue, from ejection to
+        // ejection.
+        let wait = self.waited.as_secs_f64() / self.served as f64;
+        let queued = Duration::try_from_secs_f64(QUEUED.1 * wait);
         Review {
             allowed: errors / MORE_OFTEN,
-            slow: times(SLOWER * self.own.requests as f64 / served),
-            queued: times(QUEUED.1),
+            queued: queued.map_or(Duration::MAX, |wait| wait.max(QUICK)),
             queued_in_a_row: 0,
             excess: 0.0,
         }
@@ -204,21 +200,19 @@ impl Comparison {
 /// still serve clearly better than it did?
 #[derive(Debug, Clone, Copy)]
 pub struct Review {
-    /// The share of requests that they may serve badly.
+    /// The share of requests that they may lose.
     allowed: f64,
-    /// An answer that takes longer is served badly.
-    slow: Duration,
     /// An answer that takes longer may have waited in a queue.
     queued: Duration,
     queued_in_a_row: u32,
-    /// Requests served badly beyond that share. Good times earn no credit.
+    /// Requests lost beyond that share. Good times earn no credit.
     excess: f64,
 }
 
 impl Review {
     /// Whether the ejected endpoint served requests between its errors.
     pub fn served_some(&self) -> bool {
-        self.slow < Duration::MAX
+        self.queued < Duration::MAX
     }
 
     /// Adds a request of a sibling. Returns whether the ejection still helps.
@@ -227,9 +221,8 @@ impl Review {
     /// count as served, unless the ejected endpoint could have served them sooner.
     #[inline]
     pub fn add(&mut self, ending: Ending, in_flight: u64) -> bool {
-        let is_slow = matches!(ending, Ending::Served(waited) if waited > self.slow);
-        let bad = f64::from(u8::from(is_slow || ending.is_lost()));
-        self.excess = (self.excess + bad - self.allowed).max(0.0);
+        let lost = f64::from(u8::from(ending.is_lost()));
+        self.excess = (self.excess + lost - self.allowed).max(0.0);
         if let Ending::Served(waited) = ending {
             self.queued_in_a_row = (self.queued_in_a_row + 1) * u32::from(waited > self.queued);
         }

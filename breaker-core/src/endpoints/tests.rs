@@ -273,7 +273,7 @@ fn an_ejection_ends_when_the_siblings_do_no_better() {
     let slow = compared(&[Failed, Served(500 * MS)]);
     assert_eq!(lasts(slow, &[queued]), 7, "no answer is quick");
     assert_eq!(lasts(slow, &[queued, queued, GOOD]), 1000);
-    for bad in [queued, Refused, Abandoned] {
+    for bad in [Refused, Abandoned] {
         assert!(lasts(flaky, &[GOOD, bad]) < 20, "{bad:?}");
     }
 }

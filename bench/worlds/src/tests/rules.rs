@@ -323,15 +323,30 @@ fn a_throttle_ends_soon_after_its_cause() {
         ),
         // A spike is over.
         ("1100712 end=40", -7.0),
-        // What is still refused belongs to two callers.
+        // Two callers still get 429.
         ("2100050", -8.0),
         // A hang ends, after an opening made the limiter forget the backend's capacity.
         ("2200148", -6.0),
-        // It has reached its least share, and as many are refused as before.
+        // As many are refused as before.
         ("2100893 tell=0", -6.0),
     ] {
         let lead = lead(world);
         assert!(lead > least, "{world}: {lead:.1}");
+    }
+}
+
+#[test]
+fn a_throttle_ends_at_its_least_share_and_when_only_a_few_callers_are_refused() {
+    let at_floor =
+        "errors status=429 share=0.9 lasts=10 rate=20 queue=10 retries=3 refusal_cost=0.3 end=40";
+    let of_few = "cold+abuse 1.lasts=10 2.lasts=35 abuse=15 rate=18 queue=2 retries=2 end=50";
+    // Without these rules they score 61.
+    for (settings, seed) in [(at_floor, 51), (of_few, 3)] {
+        let mut world = parse(&format!("{settings} cap=30 agents=2 pops=2")).unwrap();
+        world.seed = seed;
+        let stage = Arc::new(Stage::new(world));
+        let score = Score::of(&stage, &Rampmeter.simulate(&stage, None).unwrap());
+        assert!(score.good >= 63.0, "{settings}: {score:?}");
     }
 }
 
