@@ -85,6 +85,10 @@ pub struct QueueState {
     worst: f64,
     /// As `leaving`, of more requests and however soon their callers left.
     lost: f64,
+    /// Of the latest callers that left, the share whose requests a later one had overtaken.
+    overtaken: f64,
+    /// A crowd made it slow before callers left, so its demand is not only their retries.
+    began_with_crowd: bool,
     /// Time since it was last asked for twice as much as usual.
     since_surge: Option<Duration>,
     /// Its `delay` is that of answers, not of silence.
@@ -151,6 +155,12 @@ impl QueueState {
             usual_rate: self.usual_rate * factor,
             ..self
         }
+    }
+
+    /// Whether callers leave because their own requests take long: a queue would not have let later ones pass.
+    /// In a crowd that proves nothing, as the queues of its endpoints differ.
+    fn is_slow_without_queue(&self) -> bool {
+        self.overtaken > 0.5 && !self.began_with_crowd
     }
 
     /// Requests a second that leave its queue, answered or not. Callers that leave at the end of a

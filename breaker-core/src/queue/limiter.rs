@@ -112,6 +112,7 @@ impl Limiter {
             && queue.waiting > queue.outflow() * late;
         let is_late = is_long && self.is_late(&queue, patience, terms, now);
         self.state = match self.state {
+            _ if queue.is_slow_without_queue() && terms.latency_target.is_none() => State::Free,
             State::Free if is_late => self.limited(&queue, now),
             State::Free => State::Free,
             State::Limited { .. } if queue.leaving > 0.5 && self.is_silent(monitor) => {

@@ -33,6 +33,12 @@ const LOADED: (f64, f64) = (1.3, 0.1);
 /// A crowd's queue shows within this time.
 const CROWDED_FOR: Duration = Duration::from_secs(2);
 
+/// A request is overtaken if an answered one is younger than this share of its age. Ages are not exact.
+const YOUNGER: f64 = 0.9;
+
+/// While a smaller share of callers leaves, their retries make no crowd.
+const FEW_LEAVE: f64 = 0.2;
+
 /// Measures one backend's queue.
 #[derive(Debug, Clone, PartialEq)]
 pub struct QueueMonitor {
@@ -42,6 +48,9 @@ pub struct QueueMonitor {
     served: Mean,
     leaving: Mean,
     lost: Mean,
+    overtaken: Mean,
+    /// When the newest answered request was sent.
+    newest_answered: Timestamp,
     /// Waits of the latest answers.
     latest: [f32; BUCKETS],
     patience: Patience,
@@ -72,6 +81,8 @@ impl QueueMonitor {
             served: Mean::default(),
             leaving: Mean::default(),
             lost: Mean::default(),
+            overtaken: Mean::default(),
+            newest_answered: Timestamp::default(),
             latest: [0.0; BUCKETS],
             patience: Patience::default(),
             fails_within: None,
@@ -143,6 +154,8 @@ impl QueueMonitor {
         };
         let ended = answered + left + errors;
         self.leaving.add(left, ended, (-ended / latest).exp());
+        let overtaken = self.count_overtaken(&gave_up, waits);
+        self.overtaken.add(overtaken, left, (-ended / latest).exp());
         let lost = waits.left.total() as f64;
         let all = answered + lost;
         self.lost.add(lost, all, (-all / LOSES.1).exp());
@@ -164,6 +177,16 @@ impl QueueMonitor {
         self.measure(waits, now);
         self.learn(&waits.answered, passed);
         self.state
+    }
+
+    /// Counts the requests that were given up although a later one was answered.
+    fn count_overtaken(&mut self, gave_up: &Ages, waits: &Waits) -> f64 {
+        if let Some(wait) = waits.answered.shortest() {
+            let sent = waits.answered_at.unwrap_or(self.at) - Duration::from_secs_f64(wait);
+            self.newest_answered = self.newest_answered.max(sent);
+        }
+        let age = self.at.since(self.newest_answered).as_secs_f64();
+        gave_up.longer_than(age / YOUNGER).total() as f64
     }
 
     /// Whether it has answered nobody for so long that its rate of answers says nothing about how
@@ -200,6 +223,7 @@ impl QueueMonitor {
             leaving: self.leaving.get(),
             // One or two that leave prove nothing.
             lost: (self.lost.sum - 2.0).max(0.0) / self.lost.weight.max(1.0),
+            overtaken: self.overtaken.sum / (self.overtaken.weight + 1.0),
             latency: mean(self.latest.iter().copied()).max(silent),
             usual,
             delay: quick.unwrap_or_default().max(silent),
@@ -245,6 +269,9 @@ impl QueueMonitor {
             state.latency = 0.0;
         }
         state.is_crowded = within(self.crowded_at, CROWDED_FOR);
+        let is_first =
+            state.is_crowded && state.is_slow() && state.leaving < FEW_LEAVE && waits.held == 0;
+        state.began_with_crowd = state.is_in_demand && (is_first || self.state.began_with_crowd);
         state.was_full = within(self.full_at, FULL_FOR);
         self.state = state;
     }

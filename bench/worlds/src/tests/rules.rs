@@ -146,6 +146,14 @@ fn refused_requests_are_not_retried_in_regions_that_keep_refusing() {
 }
 
 #[test]
+fn a_slow_backend_whose_answers_overtake_each_other_is_not_throttled() {
+    let world = "cold times=7 lasts=16 requests=completions scale=1 deadline=5.6 rate=29 cap=0 \
+                 agents=1 pops=1 retries=3 warm=15 end=45";
+    let lead = mean_lead(world, 3);
+    assert!(lead > -3.0, "{lead:.1}");
+}
+
+#[test]
 fn no_rule_about_endpoints_misfires_in_the_worlds_that_need_it() {
     let worlds = [
         // Siblings that are full get no refused requests.
