@@ -111,8 +111,10 @@ impl Limiter {
         let is_long = queue.delay > self.tolerated.max(limit / 2.0).max(unusual)
             && queue.waiting > queue.outflow() * late;
         let is_late = is_long && self.is_late(&queue, patience, terms, now);
+        // Another region's callers are a crowd, too.
+        let has_no_queue = queue.is_slow_without_queue() && !terms.elsewhere.sends_callers;
         self.state = match self.state {
-            _ if queue.is_slow_without_queue() && terms.latency_target.is_none() => State::Free,
+            _ if has_no_queue && terms.latency_target.is_none() => State::Free,
             State::Free if is_late => self.limited(&queue, now),
             State::Free => State::Free,
             State::Limited { .. } if queue.leaving > 0.5 && self.is_silent(monitor) => {
