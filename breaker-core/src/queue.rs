@@ -37,6 +37,9 @@ const LOSES: (f64, f64) = (0.03, 128.0);
 /// Callers that wait for this many seconds without any answer may be long polls.
 const LONG_POLL: f64 = 8.0;
 
+/// After a stall, answers show within this multiple of the usual latency how much a backend takes.
+const RECOVERY: f64 = 4.0;
+
 /// A region that had a queue takes no other region's place for this long.
 const FULL_FOR: Duration = Duration::from_secs(30);
 
@@ -128,6 +131,15 @@ impl QueueState {
         match self.is_slow() {
             true => (self.latency - self.usual).max(0.0),
             false => 0.0,
+        }
+    }
+
+    /// Seconds after a stall in which it is not known whether it can serve everybody. A crowd has shown
+    /// that it cannot.
+    pub fn recovery(&self) -> f64 {
+        match self.began_with_crowd {
+            true => 0.0,
+            false => RECOVERY * self.usual,
         }
     }
 

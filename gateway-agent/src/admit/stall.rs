@@ -3,6 +3,7 @@
 //!
 //! * While the backend answers nobody, all are held until it answers again. A 429 or `RESOURCE_EXHAUSTED`
 //!   does not count: a rate limiter in front of it may give that.
+//! * While it recovers from that, they stay held: the throttle does not know yet how much it takes.
 //! * While it has a queue, a caller's retry is held for as long as that queue takes. Refusals would use up
 //!   its retries within a second.
 
@@ -11,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::Timestamp;
+use breaker_core::{Timestamp, queue::QueueState};
 use tokio::time::{Instant, sleep};
 
 use crate::admit::{
@@ -39,6 +40,12 @@ pub(crate) struct Stall {
     longest_ms: AtomicU64,
     /// How long requests spend in its queue, in milliseconds.
     queued_ms: AtomicU64,
+    /// How long requests stay held after a stall, in milliseconds.
+    recovery_ms: AtomicU64,
+    /// When that time ends, in milliseconds of the agent's clock.
+    recovered_ms: AtomicU64,
+    /// How long its callers wait, in milliseconds; 0: not known.
+    patience_ms: AtomicU64,
     repeats: Repeats,
     held: AtomicU32,
 }
@@ -52,6 +59,24 @@ impl Stall {
     /// Sets how many seconds requests spend in the backend's queue.
     pub(crate) fn set_queued(&self, seconds: f64) {
         self.queued_ms.store((seconds * 1e3) as u64, Relaxed);
+    }
+
+    /// Sets how long requests stay held after a stall.
+    pub(crate) fn set_recovery(&self, queue: &QueueState) {
+        let (recovery, patience) = (queue.recovery(), queue.patience.unwrap_or_default());
+        self.recovery_ms.store((recovery * 1e3) as u64, Relaxed);
+        self.patience_ms.store((patience * 1e3) as u64, Relaxed);
+    }
+
+    /// Whether most callers would have left by now. The others, such as batch clients, must not pile up.
+    fn exceeds_patience(&self, held_for: Duration) -> bool {
+        held_for >= Duration::from_millis(self.patience_ms.load(Relaxed))
+    }
+
+    /// The backend is still stalled.
+    fn postpone_recovery(&self, now: Timestamp) {
+        let end = now.as_millis() + self.recovery_ms.load(Relaxed);
+        self.recovered_ms.store(end, Relaxed);
     }
 
     /// What [`configure`](Self::configure) has set.
@@ -86,7 +111,7 @@ impl Stall {
 impl Live {
     /// Whether a request that its throttle does not admit may be held.
     pub(crate) fn may_hold(&self, now: Timestamp) -> bool {
-        self.is_stalled(now) || !self.stall.retry_waits().is_zero()
+        self.is_stalled(now) || self.is_recovering(now) || !self.stall.retry_waits().is_zero()
     }
 
     pub(super) fn is_throttled(&self) -> bool {
@@ -97,6 +122,11 @@ impl Live {
     fn is_stalled(&self, now: Timestamp) -> bool {
         self.stall.served_ms.load(Relaxed) < self.stall.left_ms.load(Relaxed)
             && self.may_recover(now)
+    }
+
+    /// Whether a held request found it stalled a moment ago.
+    fn is_recovering(&self, now: Timestamp) -> bool {
+        now.as_millis() < self.stall.recovered_ms.load(Relaxed) && self.may_recover(now)
     }
 
     /// Whether its last answer is so recent that callers should wait for the next.
@@ -163,8 +193,8 @@ impl CoreGate {
         let mut held = Held::new(self, (service, backend), (backend, refusal.reason));
         let has_waited = if held.is_one_too_many {
             false
-        } else if live.is_stalled(self.now()) {
-            self.wait_for_answer(live, until).await
+        } else if live.is_stalled(self.now()) || live.is_recovering(self.now()) {
+            self.wait_for_recovery(live, until).await
         } else {
             live.stall.repeats.refuse(request, self.now())
                 && self.wait_for_room(live, request, until).await
@@ -177,10 +207,16 @@ impl CoreGate {
         admitted.map_err(Denied::Refused)
     }
 
-    /// Returns whether the stall has ended in time.
-    async fn wait_for_answer(&self, live: &Live, until: Option<Instant>) -> bool {
+    /// Returns whether the stall and the recovery from it have ended in time.
+    async fn wait_for_recovery(&self, live: &Live, until: Option<Instant>) -> bool {
         let arrived = Instant::now();
-        while live.is_stalled(self.now()) && live.is_throttled() {
+        while live.is_throttled() {
+            let now = self.now();
+            if live.is_stalled(now) {
+                live.stall.postpone_recovery(now);
+            } else if !live.is_recovering(now) || live.stall.exceeds_patience(arrived.elapsed()) {
+                break;
+            }
             if !pause(LOOK_EVERY, until).await {
                 return false;
             }

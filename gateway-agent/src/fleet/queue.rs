@@ -184,6 +184,7 @@ impl LocalQueue {
         failover.set_callers_leave_soon(state.callers_leave_soon());
         backend.live.avoid.set_loaded(self.monitor.is_loaded());
         backend.live.stall.set_queued(state.queued());
+        backend.live.stall.set_recovery(&state);
         self.sampled = now;
         // The control plane would take older waits for recent ones.
         if now.since(self.reported) > MAX_AGE {
