@@ -75,6 +75,31 @@ fn a_limit_ends_when_a_silent_backend_answers_all_with_errors_unless_requests_st
 }
 
 #[test]
+fn a_backend_that_is_as_quick_as_before_its_stall_is_not_slow() {
+    let mut backend = Backend::usually(1.0);
+    backend.is_left(2.9, 10);
+    let queue = backend.answers(1.0, 5);
+    assert!(!queue.is_slow(), "{queue:?}");
+}
+
+#[test]
+fn a_backend_keeps_its_share_after_a_stall_until_its_answers_are_overdue() {
+    let mut backend = Backend::usually(1.0);
+    backend.is_left(2.9, 10);
+    let first = backend.now + Duration::from_millis(100);
+    let mut waits = Waits::default();
+    waits.answered.add(Duration::from_secs(1), 1);
+    let (monitor, terms) = (&mut backend.monitor, Terms::default());
+    monitor.observe(&waits, first);
+    backend.limiter.share(monitor, &waits, &terms, first);
+    backend.now = first;
+    backend.run(1.0, 1, |_, _| {});
+    assert_eq!(backend.share, 1.0);
+    backend.is_left(2.9, 5);
+    assert!(backend.share < 0.5, "{}", backend.share);
+}
+
+#[test]
 fn long_polls_that_end_without_an_answer_are_not_slow() {
     let mut backend = Backend::usually(12.0);
     assert!(!backend.is_left(30.0, 20).is_slow());

@@ -161,7 +161,9 @@ impl<'a> Look<'a> {
         if let (Some(second), Some(own)) = (second, self.observed.own_view) {
             self.controller.learn(own, breaker, evidence, second);
         }
-        let is_full = self.controller.queue().is_full;
+        // A queue often returns when its limit ends.
+        let is_full =
+            self.controller.queue().is_full || self.controller.limiter.was_overloaded(now);
         let interval = schedule::interval(breaker, evidence, is_full, self.observed);
         Conclusion {
             wake_at: self.wake_at,

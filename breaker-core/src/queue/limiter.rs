@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::{Elsewhere, LONG_POLL, NEARLY_ALL, QueueMonitor, QueueState};
+use super::{Elsewhere, FULL_FOR, LONG_POLL, NEARLY_ALL, QueueMonitor, QueueState};
 use crate::{
     shed::{Mix, Priority},
     time::Timestamp,
@@ -58,6 +58,8 @@ pub struct Limiter {
     tolerated: f64,
     /// Since when most callers leave.
     leaving_since: Option<Timestamp>,
+    /// When its answers last showed a long queue, or one drained.
+    overloaded_at: Option<Timestamp>,
     at: Timestamp,
 }
 
@@ -111,6 +113,10 @@ impl Limiter {
         let is_long = queue.delay > self.tolerated.max(limit / 2.0).max(unusual)
             && queue.waiting > queue.outflow() * late;
         let is_late = is_long && self.is_late(&queue, patience, terms, now);
+        let answers_queued = monitor.quick().unwrap_or_default() > QUEUED * queue.usual;
+        if is_late && answers_queued && !matches!(self.state, State::Draining { .. }) {
+            self.overloaded_at = Some(now);
+        }
         // Another region's callers are a crowd, too.
         let has_no_queue = queue.is_slow_without_queue() && !terms.elsewhere.sends_callers;
         self.state = match self.state {
@@ -136,12 +142,22 @@ impl Limiter {
             },
             // All that was sent before an answered request is done.
             State::Draining { .. } => {
-                monitor.restart(self.capacity);
+                let recovery = match self.was_overloaded(now) {
+                    true => 0.0,
+                    false => queue.recovery(),
+                };
+                monitor.restart(self.capacity, recovery);
+                self.overloaded_at = Some(now);
                 self.limited(&monitor.state(), now)
             }
         };
         let queue = monitor.state();
         let least = kept_busy(&queue, terms.latency_target);
+        // Without a queue it serves what it gets, so only more requests show its capacity.
+        let limit = match terms.latency_target {
+            None if monitor.is_recovering() && !queue.is_slow() => limit.max(queue.recovery()),
+            _ => limit,
+        };
         let in_time = match self.state {
             State::Free => 1.0,
             State::Limited { .. } => by_priority(&queue, limit, terms.mix).max(least),
@@ -161,7 +177,7 @@ impl Limiter {
 
     fn follow(&mut self, queue: &QueueState, now: Timestamp) {
         let passed = now.since(std::mem::replace(&mut self.at, now));
-        if !queue.is_slow() && self.state == State::Free {
+        if !queue.is_slow() && self.state == State::Free && !self.was_overloaded(now) {
             self.capacity = queue.served.max(queue.usual_rate);
         } else if (queue.is_answering || !queue.is_slow()) && queue.leaving < 0.4 {
             let kept = (-passed.as_secs_f64() / CAPACITY_SPAN).exp();
@@ -183,9 +199,15 @@ impl Limiter {
         }
     }
 
-    /// Whether a few answers are missing.
+    /// Whether its capacity may be less than its usual rate.
+    pub(crate) fn was_overloaded(&self, now: Timestamp) -> bool {
+        self.overloaded_at
+            .is_some_and(|at| now.since(at) < FULL_FOR)
+    }
+
+    /// Whether a few answers that are due are missing.
     fn is_silent(&self, monitor: &QueueMonitor) -> bool {
-        monitor.silent_for() * self.capacity > 2.0 * FEW
+        monitor.silent_for() * self.capacity > 2.0 * FEW && !monitor.is_recovering()
     }
 
     /// Whether a long wait means that new requests will be late. A backend that serves little or

@@ -53,6 +53,8 @@ pub struct QueueMonitor {
     newest_answered: Timestamp,
     /// Waits of the latest answers.
     latest: [f32; BUCKETS],
+    /// The weight in `latest` of the instant answer that [`restart`](Self::restart) assumes.
+    assumed_answer: f32,
     patience: Patience,
     /// The longest wait of the latest failures.
     fails_within: Option<f64>,
@@ -65,6 +67,9 @@ pub struct QueueMonitor {
     usual_stay: Mean,
     /// The stay in another region.
     expected_stay: f64,
+    /// Requests a second that it counts as serving at least, until `recovered_at`.
+    assumed_capacity: f64,
+    recovered_at: Timestamp,
     used_at: Timestamp,
     full_at: Option<Timestamp>,
     crowded_at: Option<Timestamp>,
@@ -84,6 +89,7 @@ impl QueueMonitor {
             overtaken: Mean::default(),
             newest_answered: Timestamp::default(),
             latest: [0.0; BUCKETS],
+            assumed_answer: 0.0,
             patience: Patience::default(),
             fails_within: None,
             served_at: now,
@@ -92,6 +98,8 @@ impl QueueMonitor {
             usual_rate: Mean::default(),
             usual_stay: Mean::default(),
             expected_stay: 0.0,
+            assumed_capacity: 0.0,
+            recovered_at: now,
             used_at: now,
             full_at: None,
             crowded_at: None,
@@ -161,6 +169,7 @@ impl QueueMonitor {
         self.lost.add(lost, all, (-all / LOSES.1).exp());
         let kept = (-answered / latest).exp() as f32;
         self.latest.iter_mut().for_each(|count| *count *= kept);
+        self.assumed_answer *= kept;
         add(&mut self.latest, &waits.answered);
         gave_up.merge(&waits.deadlines.longer_than(self.usual_latency.get()));
         self.patience.add(&waits.answered, &gave_up, passed);
@@ -217,7 +226,10 @@ impl QueueMonitor {
         let is_used = waits.in_flight > 0 || self.wanted.sum >= 1.0;
         let mut state = QueueState {
             wanted: self.wanted.get(),
-            served: self.served.get(),
+            served: match self.is_recovering() && !self.state.is_slow() {
+                true => self.served.get().max(self.assumed_capacity),
+                false => self.served.get(),
+            },
             waiting: waits.in_flight as f64,
             held: waits.held as f64,
             leaving: self.leaving.get(),
@@ -298,7 +310,8 @@ impl QueueMonitor {
             let (waiting, wanted) = (self.state.waiting, self.state.wanted);
             self.usual_stay.add(waiting * passed, wanted * passed, kept);
         }
-        if let Some(quick) = self.quick() {
+        let is_measured = self.assumed_answer <= QUICK * self.latest.iter().sum::<f32>();
+        if let Some(quick) = self.quick().filter(|_| is_measured) {
             let risen = |usual: f64| usual * kept + quick * (1.0 - kept);
             self.usual_quick = Some(self.usual_quick.map_or(quick, risen).min(quick));
         }
@@ -312,7 +325,7 @@ impl QueueMonitor {
     }
 
     /// The wait of the quick ones among the latest answers.
-    fn quick(&self) -> Option<f64> {
+    pub(super) fn quick(&self) -> Option<f64> {
         let mut left = QUICK * self.latest.iter().sum::<f32>();
         let found = self.latest.iter().position(|count| {
             left -= count;
@@ -321,13 +334,20 @@ impl QueueMonitor {
         found.map(middle)
     }
 
+    /// Whether its queue has drained so lately that most answers are still to come.
+    pub(super) fn is_recovering(&self) -> bool {
+        self.at < self.recovered_at
+    }
+
     /// The queue has drained: forgets the answers that waited in it, and assumes this capacity until
-    /// answers show it.
-    pub(super) fn restart(&mut self, capacity: f64) {
+    /// answers show it. For `recovery` seconds, missing answers do not lower it.
+    pub(super) fn restart(&mut self, capacity: f64, recovery: f64) {
+        self.assumed_capacity = capacity;
+        self.recovered_at = self.at + Duration::from_secs_f64(recovery);
         self.served = Mean::of_rate(capacity);
         self.leaving = Mean::default();
         self.latest = [0.0; BUCKETS];
-        self.latest[0] = 1.0;
+        (self.latest[0], self.assumed_answer) = (1.0, 1.0);
         self.state.served = capacity;
         self.state.leaving = 0.0;
         self.state.delay = 0.0;

@@ -375,6 +375,18 @@ fn few_callers_are_refused_while_a_backend_recovers_from_a_stall() {
 }
 
 #[test]
+fn a_backend_with_idle_workers_soon_gets_all_requests_after_a_stall() {
+    let stall = "cold lasts=10 rate=30 cap=0 pops=1 queue=1000 warm=15 end=55";
+    for callers in [
+        "times=15 requests=even scale=10 deadline=3 agents=2 endpoints=3 retries=3 cancel=1",
+        "times=10 requests=chat scale=1 deadline=5 agents=4 endpoints=1 retries=0 cancel=0",
+    ] {
+        let lead = mean_lead(&format!("{stall} {callers}"), 5);
+        assert!(lead > -4.0, "{callers}: {lead:.1}");
+    }
+}
+
+#[test]
 fn users_beside_a_patient_batch_client_fare_no_worse_on_average() {
     // Single seeds give 0 to 40 % behind either proxy.
     let lead = mean_lead("800329 tell=0", 15);
