@@ -20,6 +20,7 @@ mod scenarios;
 mod schedule;
 mod service;
 mod session;
+mod socket;
 mod statistics;
 mod time;
 mod traffic;

@@ -293,7 +293,12 @@ impl Session {
                 Some(Down::Heartbeat(beat)) if (first_nonce..nonce).contains(&beat.nonce) => {}
                 Some(Down::Heartbeat(beat)) => up.push(Up::Heartbeat(*beat)),
                 Some(Down::GoAway(go)) => return go_away(go),
-                Some(message) => self.take(message, heard, sync, &mut up),
+                Some(message) => {
+                    // What the agent did up to `now` stays done.
+                    let arrived = stream.arrival.get().map(|at| world.at_unix(at));
+                    let arrived = arrived.map_or(heard, |at| at.clamp(now, heard));
+                    self.take(message, arrived, sync, &mut up);
+                }
                 // Of a newer control plane.
                 None => {}
             }

@@ -17,8 +17,10 @@ use h2::{
 };
 use prost::Message as _;
 use rampmeter_api::v1;
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpSocket;
 use tonic::{Code, Status};
+
+use crate::socket::{Arrival, Socket};
 
 /// As a real agent's client offers: for one stream, and for the connection.
 const WINDOWS: (u32, u32) = (2 << 20, 5 << 20);
@@ -31,7 +33,9 @@ const HELLO_TAG: u8 = 1 << 3 | 2;
 
 /// A call of `AgentService.Connect`.
 pub(crate) struct Stream {
-    connection: Connection<TcpStream, Bytes>,
+    connection: Connection<Socket, Bytes>,
+    /// Of the last message, or of a later one.
+    pub(crate) arrival: Arrival,
     /// The connection has ended, and must not be asked again.
     is_over: bool,
     up: SendStream<Bytes>,
@@ -64,7 +68,8 @@ impl Stream {
         bound.map_err(|error| format!("no port on {from}: {error}"))?;
         let connected = socket.connect(to).await;
         let connected = connected.and_then(|stream| stream.set_nodelay(true).map(|()| stream));
-        let stream = connected.map_err(|error| error.to_string())?;
+        let connected = connected.and_then(Socket::new);
+        let (stream, arrival) = connected.map_err(|error| error.to_string())?;
         let mut client = h2::client::Builder::new();
         client.initial_window_size(WINDOWS.0);
         client.initial_connection_window_size(WINDOWS.1);
@@ -82,6 +87,7 @@ impl Stream {
             .map_err(|error| error.to_string())?;
         Ok(Self {
             connection,
+            arrival,
             is_over: false,
             up,
             answer: Answer::Awaited(answer),

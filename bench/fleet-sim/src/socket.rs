@@ -1,0 +1,160 @@
+//! A socket that knows when its bytes arrived.
+//!
+//! Real agents read a decision side by side, each on its machine. Simulated ones share a thread, so the
+//! last of a thousand reads it some tens of milliseconds after it arrived. The kernel's timestamp keeps
+//! that wait out of the figures.
+
+use std::{
+    io::{self, IoSliceMut},
+    os::fd::AsRawFd as _,
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use nix::{
+    cmsg_space,
+    sys::{
+        socket::{ControlMessageOwned, MsgFlags, recvmsg, setsockopt, sockopt::ReceiveTimestamp},
+        time::{TimeVal, TimeValLike as _},
+    },
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, Interest, ReadBuf},
+    net::TcpStream,
+};
+
+/// Most bytes of one read. They are zeroed before it, and most messages are shorter.
+const CHUNK: usize = 2048;
+
+/// A TCP stream that records its [`Arrival`].
+pub(crate) struct Socket {
+    stream: TcpStream,
+    arrival: Arrival,
+    /// Room for the timestamp.
+    control: Vec<u8>,
+}
+
+/// When the newest bytes arrived that a socket has read.
+#[derive(Clone, Default)]
+pub(crate) struct Arrival(Arc<AtomicU64>);
+
+impl Arrival {
+    /// As time since 1970; `None` if the kernel did not say.
+    pub(crate) fn get(&self) -> Option<Duration> {
+        let micros = self.0.load(Relaxed);
+        (micros > 0).then(|| Duration::from_micros(micros))
+    }
+}
+
+impl Socket {
+    /// # Errors
+    /// The kernel gives no timestamps.
+    pub(crate) fn new(stream: TcpStream) -> io::Result<(Self, Arrival)> {
+        setsockopt(&stream, ReceiveTimestamp, &true)?;
+        let arrival = Arrival::default();
+        let socket = Self {
+            stream,
+            arrival: arrival.clone(),
+            control: cmsg_space!(TimeVal),
+        };
+        Ok((socket, arrival))
+    }
+}
+
+/// Reads into `buffer`. Returns the size, and the microseconds since 1970 at its arrival or 0.
+fn read(stream: &TcpStream, buffer: &mut [u8], control: &mut [u8]) -> io::Result<(usize, u64)> {
+    let (fd, buffers) = (stream.as_raw_fd(), &mut [IoSliceMut::new(buffer)]);
+    let read = recvmsg::<()>(fd, buffers, Some(control), MsgFlags::empty())?;
+    let micros = read.cmsgs()?.find_map(|message| match message {
+        ControlMessageOwned::ScmTimestamp(at) => at.num_microseconds().try_into().ok(),
+        _ => None,
+    });
+    Ok((read.bytes, micros.unwrap_or_default()))
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self {
+            stream,
+            arrival,
+            control,
+        } = self.get_mut();
+        loop {
+            ready!(stream.poll_read_ready(context))?;
+            let room = buffer.initialize_unfilled_to(buffer.remaining().min(CHUNK));
+            match stream.try_io(Interest::READABLE, || read(stream, room, control)) {
+                Ok((size, micros)) => {
+                    buffer.advance(size);
+                    arrival.0.store(micros, Relaxed);
+                    return Poll::Ready(Ok(()));
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                Err(error) => return Poll::Ready(Err(error)),
+            }
+        }
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(context, bytes)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Instant, SystemTime};
+
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+    };
+
+    use super::*;
+
+    fn now() -> Duration {
+        SystemTime::UNIX_EPOCH.elapsed().expect("after 1970")
+    }
+
+    #[tokio::test]
+    async fn bytes_are_dated_by_their_arrival_and_not_by_their_reading() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let stream = TcpStream::connect(listener.local_addr().expect("bound")).await;
+        let (mut socket, arrival) = Socket::new(stream.expect("it listens")).expect("Linux");
+        let (mut peer, _) = listener.accept().await.expect("connected");
+        // The kernel turns timestamps on in the background.
+        let begin = Instant::now();
+        while begin.elapsed() < Duration::from_secs(10) {
+            let sent = now() - Duration::from_micros(1);
+            peer.write_u8(7).await.expect("sent");
+            socket.stream.peek(&mut [0]).await.expect("it arrives");
+            let unread = now();
+            assert_eq!(socket.read_u8().await.expect("read"), 7);
+            if let Some(arrived) = arrival.get() {
+                return assert!((sent..=unread).contains(&arrived));
+            }
+        }
+        panic!("no timestamp");
+    }
+}
