@@ -1,5 +1,6 @@
 //! The models do what they say, and the product runs in them.
 
+mod detection;
 mod rules;
 
 use std::sync::Arc;

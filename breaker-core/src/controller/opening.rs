@@ -53,7 +53,7 @@ impl Opening<'_> {
         let is_down = !self.takes_requests(evidence) && !self.is_undecided(verdict);
         if evidence.rule != TripReason::OverloadRate || !self.policy.overload_throttle {
             // Of several POPs that get errors, one has a long run of them by chance.
-            let is_path = evidence.is_calm_without_worst_witness() || is_unreachable(evidence);
+            let is_path = evidence.is_calm_without_worst_witness();
             return (is_down && !fails_in_part(verdict), is_down && is_path);
         }
         // Opening for a part of the fleet, such as the gateway of one heavy caller, would refuse its
@@ -109,10 +109,4 @@ impl Opening<'_> {
 /// several runs of failures.
 const fn fails_in_part(verdict: &Verdict) -> bool {
     verdict.recent.failures > verdict.evidence.overall.bad.saturating_mul(2)
-}
-
-/// Whether time-outs and failed connections outnumber error responses.
-const fn is_unreachable(evidence: &Evidence) -> bool {
-    let kinds = &evidence.failures;
-    kinds.timeout + kinds.connect > kinds.http_5xx + kinds.grpc
 }

@@ -142,9 +142,7 @@ impl Figures<'_> {
             return None;
         }
         let load = self.latest(|load| load.overloads() >= START.1)?;
-        let still_refuses = self.since(self.now - SHORTEST).overloads() > 0;
-        (still_refuses && load.refused() >= START.0 && load.span <= START.2 && self.is_of_all())
-            .then_some(load)
+        (load.refused() >= START.0 && load.span <= START.2 && self.is_of_all()).then_some(load)
     }
 
     fn is_of_all(&self) -> bool {
@@ -300,9 +298,6 @@ impl State {
     fn start(&mut self, load: Load, figures: &Figures<'_>) -> Option<Load> {
         let usual = figures.queue.usual_share(START.2).unwrap_or_default();
         let accepted = load.accepted.max((usual * load.wanted as f64) as u64);
-        if MARGIN * accepted as f64 >= load.tried as f64 {
-            return Some(figures.not_by_load());
-        }
         self.cut(load, load.per_second(load.accepted));
         Some(Load { accepted, ..load })
     }

@@ -108,15 +108,6 @@ impl Comparison {
         }
     }
 
-    /// Adds a good answer to a request that was sent before the latest errors. It is no error, but
-    /// cannot be the first sign that the endpoint [serves some](Self::serves_some).
-    pub fn add_earlier_answer(&mut self, waited: Duration, all: Totals) {
-        match self.serves_some() {
-            true => self.add(Ending::Served(waited), all),
-            false => self.add(Ending::ClientError, all),
-        }
-    }
-
     fn count(&mut self, ending: Ending) {
         self.own = self.own.with(ending);
         match ending {

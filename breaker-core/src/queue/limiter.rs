@@ -114,7 +114,7 @@ impl Limiter {
             && queue.waiting > queue.outflow() * late;
         let is_late = is_long && self.is_late(&queue, patience, terms, now);
         let answers_queued = monitor.quick().unwrap_or_default() > QUEUED * queue.usual;
-        if is_late && answers_queued && !matches!(self.state, State::Draining { .. }) {
+        if is_late && answers_queued {
             self.overloaded_at = Some(now);
         }
         // Another region's callers are a crowd, too.
@@ -224,7 +224,7 @@ impl Limiter {
         let starved = patience.zip(starved_for).is_some_and(|(patience, since)| {
             patience < LONG_POLL && since.as_secs_f64() >= patience && queue.leaving > NEARLY_ALL
         });
-        let is_working = queue.usual_rate > 0.0 && queue.served >= WORKING * queue.usual_rate;
+        let is_working = queue.served >= WORKING * queue.usual_rate;
         let is_by_load = (is_working && queue.is_answering)
             || (queue.is_in_demand && terms.elsewhere.sends_callers);
         (queue.is_slow() && (starved || is_by_load)) || terms.latency_target.is_some()

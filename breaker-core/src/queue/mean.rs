@@ -41,7 +41,7 @@ impl Mean {
 
     /// Adds the requests of the last `passed` seconds to a rate over `least` seconds or more.
     pub(super) fn add_rate(&mut self, requests: f64, passed: f64, least: f64) {
-        let span = (SAMPLE.0 / self.get()).max(least).min(LONGEST_SAMPLE);
+        let span = (SAMPLE.0 / self.get()).min(LONGEST_SAMPLE);
         // A burst is a sample by itself.
         let faded = (passed / span).max(requests / SAMPLE.0).min(passed / least);
         self.add(requests, passed, (-faded).exp());

@@ -44,10 +44,8 @@ impl Control {
         let own = queue(name).unwrap_or_default();
         let is_slow = own.is_slow() || self.backends.get(name).is_some_and(|w| w.is_slow(now));
         // Callers that another region loses are a reason to return soon, but none to stay in one that fails.
-        let is_left = is_slow
-            || service.region(name).is_some_and(|own| {
-                own.live.avoid.is_on(now) || own.live.stance.load().admission(now) < 1.0
-            });
+        let stance = service.region(name).map(|own| own.live.stance.load());
+        let is_left = is_slow || stance.is_some_and(|stance| stance.admission(now) < 1.0);
         let is_better = |other: QueueState| {
             other.can_replace(&own, is_slow) && !(is_left && other.loses_callers_of(&own))
         };

@@ -14,33 +14,6 @@ use crate::{
 };
 
 #[test]
-fn the_fleet_leaves_a_dead_region_sooner_than_agents_alone_and_a_plain_proxy_never() {
-    let world = "dead regions=2 agents=20 pops=4 rate=200 warm=5 end=8";
-    let fleet = score(Rampmeter, world);
-    let alone = score(Rampmeter, &format!("{world} plane=0"));
-    assert!(fleet.reached_dead <= 25.0, "{fleet:?}");
-    assert!(alone.reached_dead > 3.0 * fleet.reached_dead, "{alone:?}");
-    assert!(fleet.moved > 95.0 && alone.moved > 60.0);
-    assert_eq!(score(Plain, world).good, 0.0);
-}
-
-#[test]
-fn a_backend_that_hangs_opens_within_an_eighth_of_a_second_of_its_first_time_out() {
-    let world = "hang agents=20 pops=4 rate=200 endpoints=1 control=0.004 requests=fixed scale=0.05 \
-                 warm=2.5 end=3.5 deadline=1";
-    for seed in 1..=5 {
-        let mut world = parse(world).unwrap();
-        (world.seed, world.yaml) = (seed, "timeouts: {response_headers: 500ms}".into());
-        let (stage, log) = (Arc::new(Stage::new(world)), Log::default());
-        Rampmeter.simulate(&stage, Some(&log)).unwrap();
-        let mut lines = log.lines().into_iter();
-        let opened = lines.find(|line| line.message.contains("opened for the fleet"));
-        let after = opened.map(|line| line.at - 3.0);
-        assert!(after.is_some_and(|after| after < 0.125), "{after:?}");
-    }
-}
-
-#[test]
 fn callers_of_drawn_worlds_seldom_fare_worse_than_behind_a_plain_proxy_and_never_much() {
     // Small ones, as tests are built without optimisation.
     let is_small = |world: &World| world.agents <= 4 && world.rate <= 25.0 && !world.tell;
@@ -178,6 +151,22 @@ fn the_sibling_of_an_ejected_endpoint_is_not_overrun_before_patience_is_known() 
         "flash+pod endpoints=2 cap=40 rate=10 agents=2 pops=1 scale=1 end=60 deadline=10 lasts=30 peak=35",
     );
     assert!(lead > 15.0, "{lead:.1}");
+}
+
+#[test]
+fn an_agent_without_a_control_plane_throttles_more_than_an_ejected_endpoints_share() {
+    let world = "pod+flash plane=0 endpoints=2 cap=40 rate=10 agents=2 pops=1 scale=1 end=50 \
+                 deadline=3 2.lasts=20 peak=60";
+    let lead = mean_lead(world, 4);
+    assert!(lead > 5.0, "{lead:.1}");
+}
+
+#[test]
+fn the_sibling_of_an_ejected_endpoint_that_serves_a_few_is_not_overrun() {
+    let world = "pod share=0.85 endpoints=2 cap=26 rate=20 agents=2 pops=1 requests=fixed scale=25 \
+                 deadline=5 warm=5 end=50";
+    let lead = mean_lead(world, 4);
+    assert!(lead > 1.0, "{lead:.1}");
 }
 
 #[test]
@@ -558,9 +547,12 @@ fn requests_are_held_during_a_stall_though_one_caller_gets_429() {
 
 #[test]
 fn a_request_that_has_waited_for_packets_is_retried_if_its_endpoint_resets() {
-    let world = "hole+pod status=0 endpoints=2 agents=2 pops=1 rate=5 deadline=30 end=40";
-    let lead = mean_lead(world, 3);
-    assert!(lead > -3.0, "{lead:.1}");
+    let world = "hole+pod status=0 agents=2 pops=1 rate=5 deadline=30 end=40";
+    // With four endpoints, its attempts to connect would have used up its retries.
+    for endpoints in [2, 4] {
+        let lead = mean_lead(&format!("{world} endpoints={endpoints}"), 3);
+        assert!(lead > -3.0, "{endpoints} endpoints: {lead:.1}");
+    }
 }
 
 #[test]

@@ -190,8 +190,8 @@ impl Addresses {
         self.those(|target| self.ejected_for(target, now).is_some())
     }
 
-    /// The share of the addresses that are ejected for answering every request with an error; 0 if
-    /// all are ejected, as all are used then.
+    /// The share of the addresses that are ejected for their error responses; 0 if all are ejected,
+    /// as all are used then.
     pub(crate) fn share_answering_errors(&self, now: Instant) -> f64 {
         let targets = self.targets.load();
         let ejected = targets
@@ -200,9 +200,7 @@ impl Addresses {
         if ejected.clone().count() == targets.len() {
             return 0.0;
         }
-        let ejected = ejected.map(|target| &target.ejections);
-        let answering =
-            ejected.filter(|own| own.responds.load(Relaxed) && !own.served_some.load(Relaxed));
+        let answering = ejected.filter(|target| target.ejections.responds.load(Relaxed));
         answering.count() as f64 / targets.len() as f64
     }
 

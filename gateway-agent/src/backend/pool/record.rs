@@ -51,8 +51,9 @@ impl Record {
         let mut comparison = self.comparison.borrow_mut();
         let first_error = self.first_error.get();
         match ending {
-            Ending::Served(waited) if first_error.is_some_and(|first| number < first) => {
-                return comparison.add_earlier_answer(waited, all);
+            Ending::Served(_) if first_error.is_some_and(|first| number < first) => {
+                // Like a 4xx, it is neither an error nor a good answer.
+                return comparison.add(Ending::ClientError, all);
             }
             Ending::Abandoned => {}
             _ if ending.is_error() => self.first_error.set(first_error.or(Some(number))),
