@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::{parse, score, stage};
+use super::{parse, score};
 use crate::{
     gateways::Side::{Plain, Rampmeter},
     log::Log,
