@@ -76,6 +76,14 @@ impl Plan {
             && !self.regions_changed(next)
     }
 
+    /// Whether an origin has clearly more or less headroom in `next`.
+    pub fn headroom_differs(&self, next: &Self) -> bool {
+        next.origins.iter().any(|(order, new)| {
+            let old = self.origins.get(order);
+            old.is_none_or(|old| old.headroom_differs(new))
+        })
+    }
+
     /// Whether `next` only sends more requests to the regions that come first.
     pub fn only_returns(&self, next: &Self) -> bool {
         let origins = || self.origins.iter().zip(&next.origins);
@@ -154,7 +162,6 @@ impl OriginPlan {
         if moves || arrives || self.mix != next.mix {
             return Change::Gradual;
         }
-        let pairs = || self.headrooms.iter().zip(&next.headrooms);
         let (less, more) = match self.demand < next.demand {
             true => (self.demand, next.demand),
             false => (next.demand, self.demand),
@@ -162,12 +169,15 @@ impl OriginPlan {
         let by_chance = |demand: f64| BY_CHANCE * (demand / MEASURED_OVER).sqrt();
         let other_demand =
             more > less * OTHER_DEMAND && more - less > by_chance(less) + by_chance(more);
-        let less = pairs().any(|(old, new)| old - new >= LESS_ROOM);
-        let more = pairs().any(|(old, new)| new - old >= MORE_ROOM);
-        match less || more || other_demand {
+        match self.headroom_differs(next) || other_demand {
             true => Change::Headroom,
             false => Change::None,
         }
+    }
+
+    fn headroom_differs(&self, next: &Self) -> bool {
+        let mut pairs = self.headrooms.iter().zip(&next.headrooms);
+        pairs.any(|(old, new)| old - new >= LESS_ROOM || new - old >= MORE_ROOM)
     }
 
     /// Share of the demand that moves outward, or begins to be shed.

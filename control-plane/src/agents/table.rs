@@ -412,7 +412,14 @@ fn urgency_of(held: &Steering, new: &Steering, are_many: bool) -> Urgency {
     let same = (&held.drains, &held.drill, &held.mix) == (&new.drains, &new.drill, &new.mix);
     match held.plan.as_ref().zip(new.plan.as_ref()) {
         // Versions are left out to outdo what an agent holds: see `is_next`.
-        Some((held, new)) if same && is_next && held.only_figures_differ(new) => Urgency::None,
+        Some((held, new)) if same && is_next && held.only_figures_differ(new) => {
+            // Agents fail over by the headroom when their own or their POP's breaker opens.
+            match (held.headroom_differs(new), are_many) {
+                (false, _) => Urgency::None,
+                (true, true) => Urgency::Soon,
+                (true, false) => Urgency::Now,
+            }
+        }
         Some((held, new)) if same && are_many && held.only_returns(new) => Urgency::Soon,
         _ => Urgency::Now,
     }

@@ -269,6 +269,31 @@ fn streams_are_not_woken_for_mere_figures() {
 }
 
 #[test]
+fn a_new_headroom_is_sent_at_once_and_to_many_streams_without_waking_them() {
+    let table = Table::new();
+    let pay = ServiceName::new("pay").expect("a name");
+    let mut watch = table.watch();
+    table.publish_service(&pay, &planned(1, 100.0, 1.0));
+    let mut is_woken_and_due = |revision, headroom| {
+        let mut steering = planned(revision, 100.0, 1.0);
+        let plan = steering.plan.as_mut().expect("planned");
+        for origin in plan.origins.values_mut() {
+            origin.headrooms[1] = headroom;
+        }
+        let (_, told) = table.news(None, Changes::All, NOW).expect("a snapshot");
+        watch.mark_unchanged();
+        table.publish_service(&pay, &steering);
+        let is_due = table.news(Some(told), Changes::Urgent, NOW).is_some();
+        (watch.has_changed().expect("the table lives"), is_due)
+    };
+    assert_eq!(is_woken_and_due(2, 0.8), (true, true), "more");
+    assert_eq!(is_woken_and_due(3, 0.3), (true, true), "less");
+    assert_eq!(is_woken_and_due(4, 0.31), (false, false), "noise");
+    let _thousand: Vec<_> = (0..1000).map(|_| table.watch()).collect();
+    assert_eq!(is_woken_and_due(5, 0.1), (false, true));
+}
+
+#[test]
 fn streams_that_know_other_figures_share_one_message_about_an_outage() {
     let table = Table::new();
     let names = ["pay", "shop"].map(|name| ServiceName::new(name).expect("a name"));
