@@ -193,7 +193,8 @@ fn judge_by(
     let mut failures = FailureCounts::default();
     active.iter().for_each(|pop| failures += pop.failures);
     let mut suspects: Vec<Suspect> = judged.iter().filter_map(|p| p.suspect.clone()).collect();
-    suspects.retain(|_| !all_open);
+    // The first to report an outage has been confirmed.
+    suspects.retain(|_| !convicted);
     let lone_witnesses = active.iter().filter(|pop| pop.has_lone_witness());
     if !convicted && blamed.is_none() {
         suspects.extend(lone_witnesses.filter_map(|pop| lone_suspect(rule, pop, since)));

@@ -66,6 +66,8 @@ pub struct Session {
     reported: Mutex<Told>,
     /// The heartbeat that it has not answered yet, and when it was sent.
     pinged: Mutex<Option<(u64, Instant)>>,
+    /// The shorter of its last two round trips, in microseconds.
+    round_trip_us: AtomicU64,
     /// Trials on their way to it.
     pub grants: mpsc::Sender<Grant>,
     /// Its health checks; `None` before the first assignment.
@@ -155,7 +157,8 @@ impl Told {
 
     /// Whether it has acknowledged all decisions, or still has time for the last ones.
     fn is_in_sync(&self) -> bool {
-        let has_time = |since: Instant| since.elapsed() < 2 * self.acknowledges_within;
+        let has_time =
+            |since: Instant| since.elapsed() < 2 * (self.acknowledges_within + self.round_trip);
         let first = self.acknowledged > 0;
         first && (self.acknowledged >= self.sent || self.behind.is_some_and(has_time))
     }
@@ -196,6 +199,7 @@ impl Agents {
             missed: AtomicBool::new(false),
             reported: Mutex::new(reported),
             pinged: Mutex::default(),
+            round_trip_us: AtomicU64::new(0),
             grants,
             probes: watch::Sender::new(None),
             quotas: quota::Slot::default(),
@@ -326,8 +330,21 @@ impl Session {
         let Some((_, at)) = pinged.take_if(|(sent, _)| *sent == nonce) else {
             return false;
         };
-        self.told().round_trip = at.elapsed();
+        let took = at.elapsed();
+        let before = std::mem::replace(&mut self.told().round_trip, took);
+        let shorter = if before.is_zero() {
+            took
+        } else {
+            took.min(before)
+        };
+        self.round_trip_us
+            .store(shorter.as_micros() as u64, Ordering::Relaxed);
         true
+    }
+
+    /// The round trip by which its reports are dated.
+    pub(crate) fn round_trip(&self) -> Duration {
+        Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed))
     }
 
     fn is_alive(&self, now: Timestamp) -> bool {

@@ -55,6 +55,19 @@ impl Peers {
         connected.map(|(r, a)| (r.clone(), a.clone())).collect()
     }
 
+    /// Whether no live replica comes before `me` by name.
+    pub(crate) fn is_first(&self, me: &ReplicaId) -> bool {
+        self.lock()
+            .replicas
+            .iter()
+            .all(|(replica, _)| replica >= me)
+    }
+
+    /// Agents of the last minute whose replica is gone, and that no other one lists.
+    pub(crate) fn missing(&self) -> Vec<AgentId> {
+        self.lock().orphans.keys().cloned().collect()
+    }
+
     /// Connected agents by POP.
     pub(crate) fn population(&self) -> BTreeMap<PopId, u32> {
         self.lock().population.clone()

@@ -42,6 +42,9 @@ const TRIALS_WAITING: usize = 1024;
 /// How often the log names a stored record that cannot be read.
 const LOG_AGAIN: Duration = Duration::from_mins(1);
 
+/// Time for all replicas to write their figures to a store that is back, and for one look at them.
+const JUST_RETURNED: Duration = Duration::from_secs(3);
+
 /// One replica of the control plane.
 pub struct Plane {
     /// Its name.
@@ -98,6 +101,8 @@ pub struct Plane {
     pub links: Vec<Link>,
     /// `fleet` with its options.
     in_force: watch::Sender<Option<InForce>>,
+    /// When the store last came back.
+    store_returned: Mutex<Option<Instant>>,
     /// Keys of the store that cannot be read, and when that was logged.
     unreadable: Mutex<BTreeMap<String, Instant>>,
 }
@@ -133,6 +138,7 @@ impl Plane {
             ending: watch::Sender::new(false),
             links: Vec::new(),
             in_force: watch::Sender::new(None),
+            store_returned: Mutex::default(),
             unreadable: Mutex::default(),
         }
     }
@@ -277,6 +283,15 @@ impl Plane {
         result
     }
 
+    /// Whether the store has just come back, so that agents may know better than its records.
+    pub(crate) fn store_has_just_returned(&self) -> bool {
+        let returned = self
+            .store_returned
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        returned.is_some_and(|at| at.elapsed() < JUST_RETURNED)
+    }
+
     fn set_store_up(&self, error: Option<&StoreError>) {
         let up = error.is_none();
         let changed = self
@@ -285,6 +300,10 @@ impl Plane {
         if !changed {
             return;
         }
+        *self
+            .store_returned
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = up.then(Instant::now);
         self.table.set_store_unavailable(!up);
         match error {
             None => tracing::info!(store = %self.store_name, "the store is back"),

@@ -5,6 +5,7 @@ use std::{collections::VecDeque, time::Duration};
 use super::{
     Controller, Observations, Surroundings,
     opening::Opening,
+    outage,
     refusals::{Figures, Refusals},
     schedule, trials,
 };
@@ -72,7 +73,7 @@ pub struct Conclusion {
 /// The stages of a look, in their order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
-    UndoDrill,
+    Reset,
     EndTrials,
     LimitQueue,
     Judge,
@@ -100,7 +101,7 @@ impl<'a> Look<'a> {
             controller,
             observed,
             policy,
-            stage: Stage::UndoDrill,
+            stage: Stage::Reset,
             attempts_left: ATTEMPTS,
             circuits: VecDeque::new(),
             share: 1.0,
@@ -144,7 +145,7 @@ impl<'a> Look<'a> {
                 self.attempts_left = 0;
             }
             Stage::GrantTrials if step.next.is_none() => self.attempts_left = 0,
-            Stage::UndoDrill
+            Stage::Reset
             | Stage::ProbesAsTrials
             | Stage::GrantTrials
             | Stage::CloseUnwanted
@@ -198,7 +199,7 @@ impl<'a> Look<'a> {
         let (observed, policy) = (self.observed, self.policy);
         self.attempts_left = ATTEMPTS;
         self.stage = match self.stage {
-            Stage::UndoDrill => {
+            Stage::Reset => {
                 self.share = self.measure_queue(breaker, now);
                 let accepted = trials::accepted(breaker, &self.queue(), policy, now);
                 let unused = trials::unused_leases(breaker, around, policy);
@@ -238,9 +239,12 @@ impl<'a> Look<'a> {
         now: Timestamp,
     ) -> Option<Proposal> {
         match self.stage {
-            Stage::UndoDrill => around
-                .is_left_by_drill(breaker, now)
-                .then_some(Proposal::Input(Input::Reset)),
+            Stage::Reset => {
+                let is_outdated = around.has_been_away()
+                    && outage::is_over_for_agents(breaker, self.observed.view, self.policy, now);
+                let resets = is_outdated || around.is_left_by_drill(breaker, now);
+                resets.then_some(Proposal::Input(Input::Reset))
+            }
             Stage::EndTrials => self.controller.trials.last().map(|_| Proposal::EndTrial),
             Stage::LimitQueue => {
                 let share = share_to_commit(self.share, breaker);

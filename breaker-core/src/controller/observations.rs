@@ -139,6 +139,11 @@ pub trait Surroundings {
         false
     }
 
+    /// Whether nothing could be decided until a moment ago, so that agents went on by themselves.
+    fn has_been_away(&self) -> bool {
+        false
+    }
+
     /// Whether agents can be asked for reports.
     fn can_ask(&self) -> bool {
         false

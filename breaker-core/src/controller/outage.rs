@@ -6,8 +6,10 @@ use std::{borrow::Cow, time::Duration};
 use super::Controller;
 use crate::{
     breaker::{Breaker, Circuit},
-    policy::{BreakerPolicy, Tuning},
+    policy::{BreakerPolicy, Mode, Tuning},
     time::Timestamp,
+    vantage::FleetView,
+    window::Counts,
 };
 
 /// The pause before the first trial.
@@ -19,6 +21,9 @@ const AGE_PARTS: u32 = 50;
 /// Requests that open a backend again which has just served a trial. One that fails 60 % of its
 /// requests fails eight in a row every few seconds, and its callers gain nothing by an opening.
 const RELAPSE_VOLUME: u32 = 32;
+
+/// So many requests within this time, with one bad one in so many at most, show that an outage is over.
+const SERVED: (u64, Duration) = (10, Duration::from_secs(5));
 
 impl Controller {
     /// The policy for the next look. `is_alone`: see [`is_alone`](crate::health::is_alone).
@@ -42,6 +47,31 @@ impl Controller {
         }
         policy
     }
+}
+
+/// Whether agents that went on by themselves have returned to a backend that is still shut for the fleet,
+/// and are served there. One of several agents does not show that.
+pub(super) fn is_over_for_agents(
+    breaker: &Breaker,
+    view: &FleetView,
+    policy: &BreakerPolicy,
+    now: Timestamp,
+) -> bool {
+    let (Circuit::Open { since, .. } | Circuit::HalfOpen { since, .. }) = breaker.fleet else {
+        return false;
+    };
+    let from = now - SERVED.1;
+    let (mut seen, mut agents) = (Counts::default(), 0_u32);
+    for pop in &view.pops {
+        seen += pop.total.total_since(from);
+        agents = agents.saturating_add(pop.agents);
+    }
+    let bad = seen.failures.saturating_add(seen.overloads).max(seen.slow);
+    breaker.mode(policy) == Mode::Enforce
+        && since < from
+        && agents >= view.agents_known.min(2)
+        && seen.requests >= SERVED.0
+        && bad <= seen.requests / SERVED.0
 }
 
 /// Whether it has closed, and requests have been failing ever since.

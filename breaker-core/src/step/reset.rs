@@ -1,4 +1,5 @@
-//! Resets a breaker after a drill, during which the backend was healthy.
+//! Resets the breaker of a backend that is known to be healthy: after a drill, or after agents have returned
+//! to it by themselves.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::{
 impl Stepping<'_> {
     /// Closes every circuit at once, without a ramp, and ignores all evidence so far. Trips are
     /// forgotten, also earlier ones, which are not recorded apart; an override stays.
-    /// Outstanding trials were the drill's and are dropped.
+    /// Outstanding trials are dropped.
     pub(super) fn reset(&mut self) {
         let before: Vec<(Option<PopId>, StateName, bool)> = self
             .next

@@ -93,6 +93,8 @@ pub(super) struct AgentFigures {
     /// Its own breaker is open.
     pub(super) is_open: bool,
     pub(super) last_report: Timestamp,
+    /// Its outcomes left the backend this much earlier than their ages say.
+    pub(super) flight: Duration,
     pub(super) retry_after: Option<(Timestamp, Duration)>,
     pub(super) accused: Vec<Accused>,
     /// Time of the last compaction that the window had.
@@ -318,10 +320,11 @@ impl BackendFigures {
                 continue;
             }
             pop.any = Some((id, &agent.window));
-            pop.heard.push(agent.last_report);
+            let heard = agent.last_report - agent.flight;
+            pop.heard.push(heard);
             match agent.has_trouble {
                 true => pop.witnesses.push((id, &agent.window)),
-                false => pop.heard_well.push(agent.last_report),
+                false => pop.heard_well.push(heard),
             }
         }
         pops

@@ -33,6 +33,9 @@ pub(super) const AGE_LIMIT_MS: u32 = 10_000;
 /// Slots of a backend in one report: every one that is young enough.
 const SLOTS_LIMIT: usize = AGE_LIMIT_MS as usize / SLOT.as_millis() as usize + 1;
 
+/// Longer round trips are stalls, not distance.
+const LONGEST_ROUND_TRIP: Duration = Duration::from_millis(400);
+
 /// The result of accepting a report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Intake {
@@ -77,13 +80,14 @@ impl Figures {
         known: impl Fn(&BackendName) -> bool,
         now: Timestamp,
     ) -> Intake {
-        self.record_with_waits((agent, pop), (report, &[]), known, now)
+        self.record_with_waits((agent, pop, Duration::ZERO), (report, &[]), known, now)
     }
 
-    /// The same with the waits of the report's backends, which older agents do not send.
+    /// The same with the agent's round trip, and the waits of the report's backends, which older agents do
+    /// not send.
     pub(crate) fn record_with_waits(
         &self,
-        (agent, pop): (&AgentId, &PopId),
+        (agent, pop, round_trip): (&AgentId, &PopId, Duration),
         (report, waits): (&v1::Report, &[v1::WaitsReport]),
         known: impl Fn(&BackendName) -> bool,
         now: Timestamp,
@@ -107,7 +111,9 @@ impl Figures {
             if of_backend.agents.is_empty() {
                 intake.woken.push(name.clone());
             }
-            if of_backend.record(agent, pop, (wire, waits.get(nth)), now, &mut intake.cut) {
+            let waits = waits.get(nth);
+            let times = (now, flight(round_trip, waits));
+            if of_backend.record(agent, pop, (wire, waits), times, &mut intake.cut) {
                 if of_backend.refuses(wire, now) {
                     intake.overloaded.push(name.clone());
                 }
@@ -116,6 +122,12 @@ impl Figures {
         }
         intake
     }
+}
+
+/// The time of flight from a backend over its agent to this replica.
+fn flight(to_agent: Duration, waits: Option<&v1::WaitsReport>) -> Duration {
+    let to_backend = Duration::from_millis(waits.map_or(0, |w| w.round_trip_ms).into());
+    (to_agent.min(LONGEST_ROUND_TRIP) + to_backend.min(LONGEST_ROUND_TRIP)) / 2
 }
 
 impl BackendFigures {
@@ -132,7 +144,7 @@ impl BackendFigures {
         agent: &AgentId,
         pop: &PopId,
         (wire, waits): (&v1::BackendReport, Option<&v1::WaitsReport>),
-        now: Timestamp,
+        (now, flight): (Timestamp, Duration),
         cut: &mut Noted,
     ) -> bool {
         let pop = self.pop(pop);
@@ -149,7 +161,7 @@ impl BackendFigures {
             of_agent.pop = pop;
         }
         of_agent.compact(self.compacted);
-        of_agent.last_report = now;
+        (of_agent.last_report, of_agent.flight) = (now, flight);
         of_agent.in_flight = u64::from(wire.in_flight);
         if wire.in_flight > 0 {
             of_agent.busy = now;
@@ -241,7 +253,7 @@ impl AgentFigures {
             self.budget.0 -= seen.counts.requests + seen.overdue;
             let counts = seen.as_slow();
             trouble |= counts.failures + counts.overloads + counts.slow > 0;
-            let at = now - Duration::from_millis(u64::from(slot.age_ms));
+            let at = now - self.flight - Duration::from_millis(u64::from(slot.age_ms));
             if seen != Seen::default() {
                 self.newest = self.newest.max(at);
             }

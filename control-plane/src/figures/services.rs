@@ -150,7 +150,11 @@ impl Services {
                 taken.woken.push(woken);
             }
             let demand = match all {
-                Some(all) => of_service.believe(agent, (from, now), demand, &all, &mut taken.cut),
+                // Cutting single reports would lose their random peaks and keep their troughs.
+                Some(all) => {
+                    let judged = (from.min(reporting.span(now).0), now);
+                    of_service.believe(agent, judged, demand, &all, &mut taken.cut)
+                }
                 None => demand,
             };
             let wanting = of_service.wanting(agent, pop);
@@ -253,7 +257,7 @@ impl ServiceFigures {
     fn believe(
         &mut self,
         agent: &AgentId,
-        (from, now): (Timestamp, Timestamp),
+        (since, now): (Timestamp, Timestamp),
         said: ByPriority,
         all: &claims::Known,
         cut: &mut Noted,
@@ -261,15 +265,15 @@ impl ServiceFigures {
         let lately = self.lately.follow(all, now);
         let wanting = self.agents.get(agent);
         let own = wanting.map_or(0.0, Wanting::shown);
-        // Reports that were delayed together cover the same time.
-        let before = wanting.map_or(0.0, |wanting| wanting.rate(from, now).total());
-        let most = (claims::believed(all, lately, own) - before).max(0.0);
-        let rate = said.total() / from.until(now).as_secs_f64();
-        if rate <= most {
+        let seconds = since.until(now).as_secs_f64();
+        let before = seconds * wanting.map_or(0.0, |wanting| wanting.rate(since, now).total());
+        let most = claims::with_chance(seconds * claims::believed(all, lately, own));
+        if before + said.total() <= most {
             return said;
         }
-        cut.note(|| format!("wants {rate:.0} requests a second: {most:.0} are believed"));
-        scaled(said, most / rate)
+        let (rate, believed) = ((before + said.total()) / seconds, most / seconds);
+        cut.note(|| format!("wants {rate:.0} requests a second: {believed:.0} are believed"));
+        scaled(said, (most - before).max(0.0) / said.total().max(1.0))
     }
 
     fn wanting(&mut self, agent: &AgentId, pop: &PopId) -> &mut Wanting {

@@ -26,9 +26,11 @@ use crate::{
         permit::Permit,
         queue::Queue,
         recorder::{Recorder, Tally},
+        round_trip::RoundTrip,
         rule::AdmissionRule,
         service::Wish,
         shed_order::ByPriority,
+        spill::Spill,
         stall::Stall,
         touched::Mark,
         usual::{Judged, Usual, Usuals},
@@ -81,6 +83,8 @@ impl Backend {
             missed: AtomicU32::new(0),
             queue: Queue::default(),
             stall: Stall::default(),
+            spill: Spill::default(),
+            round_trip: RoundTrip::default(),
             failover: FailoverRoom::default(),
             slow_us: AtomicU64::new(u64::MAX),
             slow_factor: AtomicU32::new(0),
@@ -168,6 +172,9 @@ pub(crate) struct Live {
     pub(crate) queue: Queue,
     /// Requests that are held for it.
     pub(crate) stall: Stall,
+    /// Requests that go on to the next standby.
+    pub(crate) spill: Spill,
+    pub(crate) round_trip: RoundTrip,
     /// Its limit on requests that fail over to it.
     pub(crate) failover: FailoverRoom,
     /// Configured latency of a slow call; `u64::MAX`: `slow_factor` decides.

@@ -360,6 +360,12 @@ impl Asking<'_> {
         stance.mix.position(self.wish.priority, place)
     }
 
+    /// Uniform in [0, 1) over requests, and the same each time for this one.
+    pub(super) fn luck(&self) -> f64 {
+        let nanos = self.gate.clock.nanos_at(self.started);
+        ShedKey::of(&nanos.to_le_bytes()).place(self.regions[0].live.salt, self.wish.client)
+    }
+
     fn place(&self, key: ShedKey, salt: ShedKey) -> f64 {
         key.place(salt, self.gate.hour.load(Relaxed))
     }
@@ -397,6 +403,7 @@ impl Asking<'_> {
             untimed: false,
             has_header: false,
             latency: None,
+            connecting: Duration::ZERO,
             delay: Duration::ZERO,
             trial,
             version: stance.version,

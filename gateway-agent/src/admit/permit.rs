@@ -46,6 +46,8 @@ pub struct Admitted {
     pub(crate) admitted: Timestamp,
     /// Time until the response's header came.
     pub(crate) latency: Option<Duration>,
+    /// The part of it that making a connection took, which says nothing about the backend's speed.
+    pub(crate) connecting: Duration,
     /// A header came, and no time-out or error instead.
     pub(crate) has_header: bool,
     /// How long it waited for that.
@@ -288,6 +290,9 @@ impl Permit {
         let recorder = &self.cell.recorder;
         let overdue = self.waited.get() == Waited::TooLong;
         recorder.count(Tally::of_outcome(class));
+        if class == OutcomeClass::Overload {
+            self.cell.live.spill.refused(self.admitted);
+        }
         let served = class == OutcomeClass::Success;
         let slow = (!self.untimed && self.time(served)) || overdue;
         match overdue {
@@ -315,12 +320,13 @@ impl Permit {
     /// requests.
     fn time(&self, served: bool) -> bool {
         let latency = self.latency.unwrap_or_else(|| clock::elapsed(self.started));
+        let at = self.admitted + latency;
+        let latency = latency.saturating_sub(self.connecting);
         self.cell.recorder.latency(latency);
         let (typed, factor) = self.cell.live.slow_calls();
         // Latencies during a drill are not learned.
         let learned = match served && self.fault.is_none() {
             true => {
-                let at = self.admitted + latency;
                 let judged = self.cell.judge(&self.wish.kind, latency, at);
                 if let Some(usual) = judged.and_then(|judged| judged.usual) {
                     self.cell.recorder.took(latency, usual.mean_us);

@@ -56,7 +56,10 @@ impl Asking<'_> {
     /// `turned`, is avoided or a busier standby.
     fn moved(&self, from: &Backend, turned: Option<Turned>, mut permit: Permit) -> Permit {
         let cell = &from.cells[self.gate.core()];
-        let is_loaded = || from.live.avoid.is_loaded() || self.is_at_limit(from);
+        let is_loaded = || {
+            let has_refused = from.live.spill.share(self.now) > 0.0;
+            from.live.avoid.is_loaded() || has_refused || self.is_at_limit(from)
+        };
         let reason = match turned {
             Some(turned) => Some(DiversionReason::of_refusal(turned.reason, &cell.live)),
             None => cell.avoided_for(self.wish, self.now),
@@ -81,8 +84,9 @@ impl Asking<'_> {
         self.regions[at].cells[self.gate.core()].is_avoided(self.wish, self.now)
     }
 
-    /// Whether this is a standby at its failover limit, or one that is loaded and has more
-    /// requests in flight than another below its limit. Standbys are all regions but the first.
+    /// Whether this is a standby at its failover limit, one that [spills](Self::spills) this request, or
+    /// one that is loaded and has more requests in flight than another below its limit. Standbys are all
+    /// regions but the first.
     pub(super) fn is_busier(&self, at: usize) -> bool {
         let (region, mut standbys) = (&self.regions[at], self.regions.iter().skip(1));
         let is_idler = |other: &Arc<Backend>| {
@@ -90,7 +94,20 @@ impl Asking<'_> {
         };
         at > 0
             && (self.is_at_limit(region)
+                || self.spills(at)
                 || (region.live.avoid.is_loaded() && standbys.any(is_idler)))
+    }
+
+    /// Whether this request is among those that a standby passes on to one that has refused fewer.
+    fn spills(&self, at: usize) -> bool {
+        let share = |at: usize| self.regions[at].live.spill.share(self.now);
+        let own = share(at);
+        if own <= 0.0 {
+            return false;
+        }
+        let others = (1..self.regions.len()).filter(|other| !self.regions[*other].is_shut());
+        let least = others.map(share).fold(own, f64::min);
+        least < own && self.luck() < own - least
     }
 
     /// Another region with headroom, a busier standby last. See [`Bands::alternate`].

@@ -5,9 +5,13 @@ use std::{io, net::SocketAddr, rc::Rc, time::Duration};
 use fleet_config::{Endpoint, Scheme};
 use rustix::io::Errno;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::{
+    net::{TcpSocket, TcpStream},
+    time::Instant,
+};
 
 use crate::{
+    admit::round_trip::RoundTrip,
     backend::tls::{Tls, TlsError},
     stream::Stream,
 };
@@ -49,18 +53,22 @@ pub(crate) async fn dial(
     address: Option<SocketAddr>,
     tls: Option<&Tls>,
     http2: bool,
+    round_trip: &RoundTrip,
 ) -> Result<Stream, DialError> {
+    let started = Instant::now();
     let refused = |error| DialError::Refused(Rc::new(error));
     #[cfg(feature = "simulation")]
     if let Some(network) = crate::simulation::network() {
-        let connected = network.connect(endpoint).await;
-        return connected.map(Stream::Simulated).map_err(refused);
+        let stream = network.connect(endpoint).await.map_err(refused)?;
+        round_trip.record(started.elapsed());
+        return Ok(Stream::Simulated(stream));
     }
     let connected = match address {
         Some(address) => connect(address).await,
         None => network::connect(&endpoint.host, endpoint.port).await,
     };
     let stream = connected.map_err(refused)?;
+    round_trip.record(started.elapsed());
     stream.set_nodelay(true).map_err(refused)?;
     let asking = TcpKeepalive::new().with_time(SILENT);
     let asking = asking.with_interval(ASK_EVERY).with_retries(ASK);
@@ -105,7 +113,9 @@ mod tests {
             port: address.port(),
         };
         for known in [Some(address), None] {
-            let stream = dial(&endpoint, known, None, true).await.expect("a stream");
+            let stream = dial(&endpoint, known, None, true, &RoundTrip::default())
+                .await
+                .expect("a stream");
             let socket = SockRef::from(stream.socket());
             assert!(socket.keepalive().expect("it says so"));
             assert_eq!(socket.tcp_keepalive_time().expect("it says so"), SILENT);

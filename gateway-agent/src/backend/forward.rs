@@ -124,6 +124,7 @@ pub(crate) fn forward(
         match attempted {
             Ok(answered) => {
                 permit.answered(waited);
+                permit.connecting = answered.connecting;
                 let (status, fields) = (answered.response.status(), answered.response.headers());
                 if !classify::is_over_quota(call.grpc, status, fields) {
                     permit.end_stall(now.into_std());

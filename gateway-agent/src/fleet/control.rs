@@ -79,6 +79,8 @@ pub struct Control {
     pub(super) refusing: BTreeSet<ServiceName>,
     /// When a decision last refused callers.
     pub(super) refused_at: Option<Timestamp>,
+    /// Until then, decisions from before the store's absence are not confirmed.
+    pub(super) unconfirmed_until: Timestamp,
     /// A heartbeat has had no answer.
     pub(super) is_unanswered: bool,
     /// Name of the decisions' fleet; empty until a control plane sends it.
@@ -152,6 +154,7 @@ impl Control {
             valid_for: VALID_FOR,
             refusing: BTreeSet::new(),
             refused_at: None,
+            unconfirmed_until: Timestamp::default(),
             is_unanswered: false,
             fleet: String::new(),
             link: None,

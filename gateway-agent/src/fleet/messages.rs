@@ -25,6 +25,9 @@ const MAX_LEASE: Duration = Duration::from_secs(3601);
 /// Longest accepted quota grant.
 const MAX_GRANT: Duration = Duration::from_secs(60);
 
+/// Time for a control plane whose store is back to replace the decisions that are outdated.
+const DECIDES_AGAIN: Duration = Duration::from_secs(3);
+
 impl Control {
     /// Sets the fleet's name. Decisions of another fleet are dropped, whatever their version.
     /// Older control planes send no name and count as the same fleet.
@@ -56,6 +59,9 @@ impl Control {
 
     /// Applies decisions from the control plane. Returns how many were new.
     pub fn apply(&mut self, message: &v1::Decisions, now: Timestamp) -> usize {
+        if self.status.store_unavailable && !message.store_unavailable {
+            self.unconfirmed_until = now + DECIDES_AGAIN;
+        }
         self.status.store_unavailable = message.store_unavailable;
         let mut applied = 0;
         for wire in &message.decisions {
@@ -150,9 +156,9 @@ impl Control {
         }
     }
 
-    /// Refreshes decisions, unless the control plane's store is unavailable.
+    /// Refreshes decisions, unless the control plane's store is unavailable or has just returned.
     pub fn heard(&mut self, now: Timestamp) {
-        if !self.status.store_unavailable {
+        if !self.status.store_unavailable && now >= self.unconfirmed_until {
             self.decisions.heard(now);
             self.steerings.heard(now);
         }

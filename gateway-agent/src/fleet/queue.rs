@@ -214,6 +214,7 @@ impl LocalQueue {
         report.deadlines = waits.deadlines.counts().to_vec();
         report.waiting = waits.waiting.counts().to_vec();
         report.held = backend.live.stall.held();
+        report.round_trip_ms = backend.live.round_trip.millis();
         report
     }
 }

@@ -13,6 +13,10 @@ use crate::{admit::snapshot::Snapshot, fleet::control::Control};
 /// nobody would end it.
 const REFUSED_FOR: Duration = Duration::from_secs(2);
 
+/// Seconds that a region is assumed to take until it has answered this agent: it may be on another
+/// continent.
+const UNKNOWN_LATENCY: f64 = 0.2;
+
 /// The share of the requests that must fit into other regions, rounding aside.
 const ALL_FIT: f64 = 0.99;
 
@@ -46,13 +50,16 @@ impl Control {
         // Callers that another region loses are a reason to return soon, but none to stay in one that fails.
         let stance = service.region(name).map(|own| own.live.stance.load());
         let is_left = is_slow || stance.is_some_and(|stance| stance.admission(now) < 1.0);
-        let is_better = |other: QueueState| {
+        let is_better = |mut other: QueueState| {
+            if other.latency <= 0.0 {
+                other.latency = UNKNOWN_LATENCY;
+            }
             other.can_replace(&own, is_slow) && !(is_left && other.loses_callers_of(&own))
         };
         let others = service.regions.iter().filter(|other| other.name != *name);
         health::is_alone(others.map(|other| {
             let drained = steering.is_some_and(|s| s.is_drained(other.name.region(), now));
-            let has_room = queue(&other.name).is_none_or(is_better);
+            let has_room = is_better(queue(&other.name).unwrap_or_default());
             let is_metered = other.live.stance.load().throttle().is_some();
             let watched = self.backends.get(&other.name);
             other

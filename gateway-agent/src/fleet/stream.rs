@@ -1,6 +1,6 @@
 //! Connects to the control plane and reconnects. `session.rs` has the conversation.
 
-mod with_store;
+mod replicas;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -194,6 +194,8 @@ pub(crate) enum End {
     GoAway(Duration),
     /// It has no store, and the control plane at this place of the list has one.
     Move(usize),
+    /// This agent belongs at the control plane at this place of the list.
+    Spread(usize),
     /// We stop.
     Stopped,
 }
@@ -209,6 +211,8 @@ pub struct Dialer {
     address: SocketAddr,
     /// Attempts since the last Welcome.
     attempts: u32,
+    /// It has compared all control planes since it last lost one.
+    is_settled: bool,
     /// Time of the last Welcome, or of the start, and of the last log line about it.
     alone: (Instant, Option<Instant>),
 }
@@ -222,6 +226,7 @@ impl Dialer {
             instance: uuid::Uuid::new_v4().to_string(),
             address,
             attempts: 0,
+            is_settled: false,
             alone: (Instant::now(), None),
         }
     }
@@ -230,8 +235,10 @@ impl Dialer {
     pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
         let mut next = 0;
         loop {
-            let to = self.addresses[next % self.addresses.len()].clone();
-            let end = self.call(&to, &mut stop).await;
+            let place = next % self.addresses.len();
+            let to = self.addresses[place].clone();
+            let end = self.call((&to, place), &mut stop).await;
+            self.is_settled &= matches!(end, End::Spread(_));
             self.control.lock().disconnected(describe(&end));
             if matches!(end, End::Stopped) {
                 return;
@@ -239,7 +246,7 @@ impl Dialer {
             let wait = self.wait(&end);
             self.log(&to, &end, wait);
             next = match end {
-                End::Move(place) => place,
+                End::Move(place) | End::Spread(place) => place,
                 _ => next + 1,
             };
             tokio::select! {
@@ -250,7 +257,11 @@ impl Dialer {
     }
 
     /// One stream, from connecting to its end.
-    async fn call(&mut self, to: &ControlPlane, stop: &mut watch::Receiver<bool>) -> End {
+    async fn call(
+        &mut self,
+        (to, place): (&ControlPlane, usize),
+        stop: &mut watch::Receiver<bool>,
+    ) -> End {
         let (up, queue) = mpsc::channel(QUEUE);
         let (diversions, diverted) = mpsc::channel(1);
         let queue = ReceiverStream::new(queue);
@@ -265,10 +276,13 @@ impl Dialer {
             Ok((down, welcome, connection)) => {
                 self.attempts = 0;
                 let session = Session::begin(&self.control, to, &welcome, up, diversions);
+                let own =
+                    replicas::own(&self.control, &self.addresses, place, &mut self.is_settled);
                 let ended = tokio::select! {
                     ended = session.run(down, stop) => ended,
                     never = to.keep_valid(connection) => match never {},
-                    place = with_store::find(&self.control, &self.addresses) => End::Move(place),
+                    place = replicas::with_store(&self.control, &self.addresses) => End::Move(place),
+                    place = own => End::Spread(place),
                 };
                 self.alone = (Instant::now(), None);
                 ended
@@ -327,7 +341,7 @@ impl Dialer {
     /// Wait before the next attempt.
     fn wait(&mut self, end: &End) -> Duration {
         match end {
-            End::Stopped | End::Move(_) => Duration::ZERO,
+            End::Stopped | End::Move(_) | End::Spread(_) => Duration::ZERO,
             End::GoAway(asked) => wait_after_go_away(*asked, uniform()),
             End::Refused(status) => {
                 let asked = status.get_details_retry_info();
@@ -370,6 +384,10 @@ impl Dialer {
                 tracing::info!(address, again_in, "asked to come back later or elsewhere");
             }
             End::Move(_) => tracing::warn!(address, "it has no store: moving to one that has"),
+            End::Spread(_) => tracing::info!(
+                address,
+                "moving to another replica, so that agents spread over the nearest ones"
+            ),
             End::Stopped => {}
         }
     }
@@ -400,7 +418,7 @@ fn describe(end: &End) -> Option<String> {
         End::Refused(status) => Some(format!("refused: {}", status.message())),
         End::GoAway(_) => Some("asked to come back later or elsewhere".to_owned()),
         End::Move(_) => Some("the control plane had no store".to_owned()),
-        End::Stopped => None,
+        End::Spread(_) | End::Stopped => None,
     }
 }
 

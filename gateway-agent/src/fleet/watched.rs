@@ -417,7 +417,10 @@ impl Watched {
             }
             _ if self.taken_over && !fleet_holds => {
                 self.taken_over = false;
-                self.local.reset(now);
+                // A ramp that it has begun goes on.
+                if self.local.state() != StateName::Closed {
+                    self.local.reset(now);
+                }
             }
             _ => {}
         }
@@ -439,7 +442,9 @@ impl Watched {
         // Only the fleet knows whether a surge fits into another region.
         let is_crowd = self.queue().answers_surge();
         let avoid = &self.backend.live.avoid;
-        if context.alone || is_crowd {
+        // An avoided region would get no trials.
+        let is_shut = self.local.state() != StateName::Closed;
+        if context.alone || is_crowd || is_shut {
             avoid.end_slow(now);
         } else if !metered
             && self.local.is_slow(now)

@@ -17,6 +17,7 @@ use prost::Message;
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
+    admit::round_trip::RoundTrip,
     backend::{classify::is_grpc, dial::dial, pool::http1_builder, tls::Tls},
     limits::response_list_bytes,
     probe::findings::Job,
@@ -72,7 +73,7 @@ async fn exchange(
 ) -> Result<(), String> {
     let http2 = job.http2 || matches!(job.check.probe, Probe::Grpc { .. });
     let connect = async || {
-        let connected = dial(&job.endpoint, address, tls, http2).await;
+        let connected = dial(&job.endpoint, address, tls, http2, &RoundTrip::default()).await;
         let stream = connected.map_err(|error| format!("{CANNOT_CONNECT}: {error}"))?;
         Ok::<_, String>(TokioIo::new(stream))
     };

@@ -197,6 +197,7 @@ impl Upgrade {
             }
         };
         permit.answered(waited);
+        permit.connecting = connecting;
         if response.status() != StatusCode::TOO_MANY_REQUESTS {
             permit.end_stall(Instant::now().into_std());
         }

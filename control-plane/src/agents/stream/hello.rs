@@ -38,6 +38,10 @@ const HELLO_WITHIN: Duration = SILENCE;
 /// When to try again with an id in use: by then other replicas have reported agents that left.
 const RETRY_DUPLICATE: Duration = Duration::from_secs(1);
 
+/// How long another replica's list may still have an agent that has left: a second to write it, and one
+/// to read it. Agents wait 3 s for Welcome.
+const LISTED_FOR: Duration = Duration::from_millis(2200);
+
 /// A stream that was let in.
 pub(super) struct Accepted {
     pub(super) session: Arc<Session>,
@@ -90,10 +94,7 @@ pub(super) async fn accept(
     if !wait.is_zero() {
         tokio::time::sleep(wait).await;
     }
-    let now = plane.clock.now();
-    if let Some(other) = plane.peers.duplicate(&plane.name, &identity, now) {
-        return Err(duplicate(&identity, &other));
-    }
+    wait_for_id(plane, &identity, LISTED_FOR.saturating_sub(wait)).await?;
     let held = first.held()?;
     drop(first);
     let count = held.backends.len();
@@ -128,6 +129,21 @@ pub(super) async fn accept(
         returns: holds || !hello.fleet.is_empty(),
         config_hash: hello.config_hash,
     })
+}
+
+/// Waits while another replica lists the id: that may be this agent's process before a restart.
+async fn wait_for_id(plane: &Plane, identity: &Identity, longest: Duration) -> Result<(), Status> {
+    let started = tokio::time::Instant::now();
+    while let Some(other) = plane
+        .peers
+        .duplicate(&plane.name, identity, plane.clock.now())
+    {
+        if started.elapsed() >= longest {
+            return Err(duplicate(identity, &other));
+        }
+        tokio::time::sleep(LISTED_FOR / 20).await;
+    }
+    Ok(())
 }
 
 /// An agent's certificate decides its name and its POP: it cannot pass for another vantage.

@@ -165,7 +165,7 @@ impl Reader<'_> {
         let now = self.plane.clock.now();
         let figures = &self.plane.figures;
         let mut intake = figures.record_with_waits(
-            (&identity.agent, &identity.pop),
+            (&identity.agent, &identity.pop, self.session.round_trip()),
             (report, waits),
             known,
             now,

@@ -194,7 +194,9 @@ async fn report_suspects(
     if record.breaker.fleet.state() != StateName::Closed {
         return;
     }
-    let new = recent.new_suspects(evidence, now);
+    let mut new = recent.new_suspects(evidence, now);
+    // Each replica writes of its own agents.
+    new.retain(|suspect| plane.agents.get(&suspect.agent).is_some());
     if new.is_empty() {
         return;
     }

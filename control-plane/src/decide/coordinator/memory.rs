@@ -12,6 +12,9 @@ use crate::store::ReplicaView;
 /// Time without suspicion after which a new event is written.
 const SUSPECT_AGAIN: Duration = Duration::from_secs(60);
 
+/// Time for the reports of far POPs to confirm what an agent sees.
+const CONFIRMED_WITHIN: Duration = Duration::from_secs(2);
+
 /// Interval of events about a suppressed trip.
 const SHADOW_AGAIN: Duration = Duration::from_secs(30);
 
@@ -34,23 +37,29 @@ pub(super) struct BackendMemory {
 /// When events without a commit were written, so that not every look repeats them.
 #[derive(Debug, Default)]
 pub(super) struct RecentEvents {
-    suspects: BTreeMap<AgentId, Timestamp>,
+    /// When each was first suspected, unless it has had its event, and when last.
+    suspects: BTreeMap<AgentId, (Option<Timestamp>, Timestamp)>,
     shadowed: Option<Timestamp>,
 }
 
 impl RecentEvents {
-    /// Suspects without an event yet.
+    /// Suspects without an event yet, whom others have had time to confirm.
     pub(super) fn new_suspects<'a>(
         &mut self,
         evidence: &'a Evidence,
         now: Timestamp,
     ) -> Vec<&'a Suspect> {
-        self.suspects
-            .retain(|_, seen| now.since(*seen) < SUSPECT_AGAIN);
-        let suspects = evidence.suspects.iter();
-        suspects
-            .filter(|s| self.suspects.insert(s.agent.clone(), now).is_none())
-            .collect()
+        self.suspects.retain(|_, (first, last)| {
+            now.since(*last) < first.map_or(SUSPECT_AGAIN, |_| CONFIRMED_WITHIN)
+        });
+        let is_due = |suspect: &&Suspect| {
+            let known = self.suspects.entry(suspect.agent.clone());
+            let (first, last) = known.or_insert((Some(now), now));
+            *last = now;
+            let due = first.take_if(|first| now.since(*first) >= CONFIRMED_WITHIN);
+            due.is_some()
+        };
+        evidence.suspects.iter().filter(is_due).collect()
     }
 
     /// A trip is suppressed; `true` if an event is due.

@@ -143,7 +143,8 @@ impl Coordinator {
         let figures: ServiceView = own.into_iter().chain([held.others.clone()]).sum();
         plane.board.services.show_figures(name, figures.clone());
         let mut settings = config::settings(service);
-        if is_full
+        // Agents may have returned by themselves while the store was away.
+        if (is_full || plane.store_has_just_returned())
             && settings.failback_per_second == SteeringSettings::default().failback_per_second
         {
             settings.failback_per_second = f64::INFINITY;
@@ -156,7 +157,11 @@ impl Coordinator {
         let observed = Observed {
             regions: regions.inputs(),
             demand: of_orders(fleet, name, &figures),
-            learned: held.learned(),
+            // Replicas have learned from different times, and would overwrite each other.
+            learned: match plane.peers.is_first(&plane.name) {
+                true => held.learned(),
+                false => BTreeMap::new(),
+            },
             cut_off,
             drill: held
                 .known

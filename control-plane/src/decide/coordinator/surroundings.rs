@@ -104,6 +104,10 @@ impl Surroundings for BackendSurroundings<'_> {
         drill.is_some_and(|drill| drills::left_behind(drill, breaker, now))
     }
 
+    fn has_been_away(&self) -> bool {
+        self.plane.store_has_just_returned()
+    }
+
     fn can_ask(&self) -> bool {
         true
     }

@@ -26,6 +26,9 @@ const GROWS: f64 = 1.1;
 /// An agent may want this many times the others' average demand.
 const BUSY: f64 = 2.0;
 
+/// A few requests vary much by chance: it may want three standard deviations more, up to so many requests.
+const BY_CHANCE: f64 = 12.0;
+
 /// What is known of a service's demand over all replicas, in requests a second.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Known {
@@ -64,6 +67,11 @@ pub(super) fn believed(known: &Known, lately: f64, own: f64) -> f64 {
     let average = others / f64::from(known.agents.saturating_sub(1).max(1));
     let free = known.fits.max(GROWS * lately) - others;
     free.max(BUSY * average)
+}
+
+/// The most requests that are believed where so many are expected.
+pub(super) fn with_chance(expected: f64) -> f64 {
+    expected + (3.0 * expected.sqrt()).min(BY_CHANCE)
 }
 
 #[cfg(test)]

@@ -309,3 +309,54 @@ fn one_agents_demand_is_accepted_as_far_as_it_takes_nothing_from_others() {
         }
     }
 }
+
+/// The believed demand over the real one, of agents with Poisson arrivals and room for half of it.
+fn believed_share(agents: u32, rate: f64) -> f64 {
+    let (services, mut rng) = (Services::default(), fastrand::Rng::with_seed(31));
+    let pop = PopId::new("a").unwrap();
+    // Requests that are not reported, the first one's time, and the next calm round.
+    let mut states = vec![(0.0, NOW, NOW); agents as usize];
+    let all = rate * f64::from(agents);
+    let (mut real, mut believed, mut shown) = (0.0, 0.0, all);
+    for slot in 0..30_000 {
+        let now = NOW + ms(20 * slot);
+        for (n, (count, first, round)) in states.iter_mut().enumerate() {
+            if rng.f64() < rate / 50.0 {
+                *first = if *count == 0.0 { now } else { *first };
+                *count += 1.0;
+                real += 1.0;
+            }
+            if *count > 0.0 && now >= *round {
+                *round = now + ms(1000);
+                let report = v1::Report {
+                    services: vec![report(std::mem::take(count), 0.0)],
+                    covers_ms: now.since(*first).as_millis() as u32,
+                    ..v1::Report::default()
+                };
+                let known = super::claims::Known {
+                    fits: all / 2.0,
+                    wanted: shown,
+                    planned: all,
+                    agents,
+                };
+                let agent = AgentId::new(&format!("a{n}")).unwrap();
+                services.record_within(&agent, &pop, &report, |_| true, |_| Some(known), now);
+            }
+        }
+        if slot % 10 == 0 {
+            shown = demand(&services, now);
+            believed += shown / 5.0;
+        }
+    }
+    believed / real
+}
+
+#[test]
+fn demand_is_counted_within_five_percent_also_at_one_request_a_second_for_each_agent() {
+    let cases = [(5, 1.0), (20, 1.0), (5, 2.0), (5, 6.0), (5, 18.0)];
+    let shares = cases.map(|(agents, rate)| believed_share(agents, rate));
+    assert!(
+        shares.iter().all(|share| (0.95..1.05).contains(share)),
+        "{shares:?}"
+    );
+}

@@ -295,7 +295,8 @@ impl Pool {
         let attempts = (0..targets.len()).map(async |nth| {
             let target = &targets[nth];
             under_way[nth].set(true);
-            let dialled = dial(&target.endpoint, target.address, tls.as_deref(), http2).await;
+            let (endpoint, round_trip) = (&target.endpoint, &self.live.round_trip);
+            let dialled = dial(endpoint, target.address, tls.as_deref(), http2, round_trip).await;
             under_way[nth].set(false);
             match dialled {
                 Ok(stream) => Ok((nth, stream)),

@@ -32,6 +32,7 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
             "features are lacking",
         );
     }
+    add(missing(plane), "");
     add(slow(plane), "backends are slow");
     add(foreign(plane), "control planes have another authority");
     add(waiting(plane), "plans wait for approval");
@@ -52,6 +53,18 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
 fn is_recent(agent: &v1::Agent) -> bool {
     let silence = agent.last_heard.as_ref();
     silence.is_some_and(|ago| ago.seconds < LOST_FOR)
+}
+
+fn missing(plane: &Plane) -> Vec<String> {
+    let agents = plane.peers.missing();
+    let names: Vec<_> = agents.iter().take(NAMED).map(|a| a.as_str()).collect();
+    let more = if agents.len() > NAMED { ", …" } else { "" };
+    let text = format!(
+        "agents missing from this view: {} ({}{more}); their replica is gone or has no store",
+        agents.len(),
+        names.join(", ")
+    );
+    Vec::from_iter((!agents.is_empty()).then_some(text))
 }
 
 fn slow(plane: &Plane) -> Vec<String> {

@@ -1,0 +1,126 @@
+//! Finds a better control plane than the connected one. The stream stays until there is one.
+
+use std::time::Duration;
+
+use breaker_core::shed::ShedKey;
+use tokio::time::{Instant, sleep, timeout};
+use tonic_health::pb::{
+    HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient,
+};
+
+use super::{ControlPlane, PATIENCE};
+use crate::{
+    dice::uniform,
+    fleet::{drive::Shared, local::Identity},
+};
+
+/// The first and the longest pause between two searches for a store, each plus up to the same at random.
+const STORE_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
+
+/// The same for the search for the agent's own replica.
+const SPREAD_PAUSES: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(300));
+
+/// Replicas are equally near within this factor of the nearest one's time, plus so much.
+const AS_NEAR: (f64, Duration) = (1.5, Duration::from_millis(20));
+
+/// It is SERVING only with a store.
+const NEEDS_STORE: &str = "rampmeter.v1.OperatorService";
+
+/// Waits until the connected control plane has no store and another one has; mostly the store is away for
+/// all. Returns its place in `planes`. The connected address is asked, too: it may be a load balancer's.
+pub(super) async fn with_store(control: &Shared, planes: &[ControlPlane]) -> usize {
+    let lacks_store = || control.lock().status.store_unavailable;
+    let mut pause = STORE_PAUSES.0;
+    loop {
+        while !lacks_store() {
+            pause = STORE_PAUSES.0;
+            sleep(pause).await;
+        }
+        sleep(pause.mul_f64(1.0 + uniform())).await;
+        pause = (2 * pause).min(STORE_PAUSES.1);
+        let who = control.lock().identity.clone();
+        for (place, plane) in planes.iter().enumerate() {
+            if lacks_store() && check(plane, &who).await.is_some() {
+                // A store that has just come back reaches all replicas within this time.
+                sleep(STORE_PAUSES.0).await;
+                if lacks_store() {
+                    return place;
+                }
+            }
+        }
+    }
+}
+
+/// Waits until this agent belongs at another replica than the `connected` one, and returns its place. The
+/// search ends once all replicas have answered; `is_settled` keeps that for the next stream.
+pub(super) async fn own(
+    control: &Shared,
+    planes: &[ControlPlane],
+    connected: usize,
+    is_settled: &mut bool,
+) -> usize {
+    let mut pause = SPREAD_PAUSES.0;
+    while planes.len() > 1 && !*is_settled {
+        sleep(pause.mul_f64(1.0 + uniform())).await;
+        pause = (2 * pause).min(SPREAD_PAUSES.1);
+        let who = control.lock().identity.clone();
+        let mut times = Vec::new();
+        for plane in planes {
+            times.push((plane.address(), check(plane, &who).await));
+        }
+        *is_settled = times.iter().all(|(_, time)| time.is_some());
+        if let Some(place) = choose(who.agent.as_str(), &times).filter(|at| *at != connected) {
+            return place;
+        }
+    }
+    std::future::pending().await
+}
+
+/// One of the nearest replicas, by rendezvous hashing: agents spread evenly, and a replica that comes or
+/// goes moves only its own.
+fn choose(agent: &str, times: &[(&str, Option<Duration>)]) -> Option<usize> {
+    let nearest = times.iter().filter_map(|(_, time)| *time).min()?;
+    let near = nearest.mul_f64(AS_NEAR.0) + AS_NEAR.1;
+    let rank = |at: &usize| {
+        let address = ShedKey::of(times[*at].0.as_bytes());
+        ShedKey::of(agent.as_bytes()).place(address, 0).to_bits()
+    };
+    let is_near = |at: &usize| times[*at].1.is_some_and(|time| time <= near);
+    (0..times.len()).filter(is_near).max_by_key(rank)
+}
+
+/// How long a replica takes to say that it has its store; `None`: it does not say so.
+async fn check(plane: &ControlPlane, who: &Identity) -> Option<Duration> {
+    let mut client = HealthClient::new(plane.channel(who).await.ok()?);
+    let (service, asked) = (NEEDS_STORE.to_owned(), Instant::now());
+    let answer = timeout(PATIENCE, client.check(HealthCheckRequest { service })).await;
+    let status = answer.ok()?.ok()?.get_ref().status();
+    (status == ServingStatus::Serving).then(|| asked.elapsed())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn agents_by_replica(millis: [Option<u64>; 3]) -> [usize; 3] {
+        let times = millis.map(|millis| millis.map(Duration::from_millis));
+        let times: Vec<_> = ["a:1", "b:1", "c:1"].into_iter().zip(times).collect();
+        let mut counts = [0; 3];
+        for n in 0..600 {
+            counts[choose(&format!("agent-{n}"), &times).unwrap()] += 1;
+        }
+        counts
+    }
+
+    #[test]
+    fn agents_spread_over_replicas_that_are_equally_near() {
+        let counts = agents_by_replica([Some(80), Some(85), Some(100)]);
+        assert!(counts.iter().all(|n| (160..240).contains(n)), "{counts:?}");
+    }
+
+    #[test]
+    fn a_far_replica_and_one_without_a_store_get_no_agents() {
+        assert_eq!(agents_by_replica([Some(90), Some(2), None]), [0, 600, 0]);
+        assert_eq!(choose("a", &[("a:1", None)]), None);
+    }
+}
