@@ -16,7 +16,7 @@ const FILES: [&str; 7] = [
 ];
 
 /// Types that may gain fields or variants without breaking the code that uses them.
-const NON_EXHAUSTIVE: [&str; 8] = [
+const NON_EXHAUSTIVE: [&str; 24] = [
     ".rampmeter.v1.LiftRevocationRequest",
     ".rampmeter.v1.LiftRevocationResponse",
     ".rampmeter.v1.WaitsReport",
@@ -25,13 +25,31 @@ const NON_EXHAUSTIVE: [&str; 8] = [
     ".rampmeter.store.v1.DiversionsRegister",
     ".rampmeter.v1.DiversionReport",
     ".rampmeter.store.v1.DiversionRegister",
+    ".rampmeter.v1.UsageReport",
+    ".rampmeter.v1.SlotsReport",
+    ".rampmeter.v1.CallersReport",
+    ".rampmeter.v1.Caller",
+    ".rampmeter.v1.LoadReport",
+    ".rampmeter.v1.DrainReport",
+    ".rampmeter.v1.Allowances",
+    ".rampmeter.v1.SlotGrant",
+    ".rampmeter.v1.HeavyCallers",
+    ".rampmeter.store.v1.UsageRegister",
+    ".rampmeter.store.v1.SlotsRegister",
+    ".rampmeter.store.v1.CallersRegister",
+    ".rampmeter.store.v1.CallerRegister",
+    ".rampmeter.store.v1.LoadRegister",
+    ".rampmeter.store.v1.DrainRegister",
+    ".rampmeter.store.v1.QuotaCountsRegister",
 ];
 
 /// Fields that released messages gained, as (message, field). They are on the wire and in reflection,
 /// but not in the message's Rust struct, whose literals they would break: a new type has them.
-const NOT_IN_RUST: [(&str, &str); 2] = [
+const NOT_IN_RUST: [(&str, &str); 4] = [
     ("ConnectRequest", "diversions"),
     ("ConnectRequest", "waits"),
+    ("ConnectRequest", "usage"),
+    ("ConnectResponse", "allowances"),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

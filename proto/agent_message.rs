@@ -1,4 +1,4 @@
-//! `ConnectRequest` with all its fields.
+//! `ConnectRequest` and `ConnectResponse` with all their fields.
 
 use tonic::{
     Request, Status, Streaming,
@@ -24,6 +24,24 @@ pub struct AgentMessage {
     /// Beside a report: one for each of its backends, in their order.
     #[prost(message, repeated, tag = "8")]
     pub waits: Vec<v1::WaitsReport>,
+    /// What the agent uses of things that the fleet shares.
+    #[prost(message, optional, tag = "9")]
+    pub usage: Option<v1::UsageReport>,
+}
+
+/// A control plane's message: on the wire a `ConnectResponse`, likewise.
+#[derive(Clone, PartialEq, prost::Message)]
+#[non_exhaustive]
+pub struct PlaneMessage {
+    /// As in [`v1::ConnectResponse`].
+    #[prost(
+        oneof = "v1::connect_response::Message",
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9"
+    )]
+    pub message: Option<v1::connect_response::Message>,
+    /// The agent's part of things that the fleet shares.
+    #[prost(message, optional, tag = "10")]
+    pub allowances: Option<v1::Allowances>,
 }
 
 impl AgentMessage {
@@ -35,7 +53,7 @@ impl AgentMessage {
         channel: Channel,
         messages: impl Stream<Item = Self> + Send + 'static,
         most_bytes: usize,
-    ) -> Result<Streaming<v1::ConnectResponse>, Status> {
+    ) -> Result<Streaming<PlaneMessage>, Status> {
         let mut client = Grpc::new(channel).max_decoding_message_size(most_bytes);
         let ready = client.ready().await;
         ready.map_err(|error| Status::from_error(error.into()))?;
@@ -75,13 +93,30 @@ mod tests {
         let set = FileDescriptorSet::decode(crate::DESCRIPTOR_SET).unwrap();
         let mut messages = set.file.iter().flat_map(|file| &file.message_type);
         let request = messages.find(|m| m.name() == "ConnectRequest").unwrap();
-        assert_eq!(request.field.len(), 8);
+        assert_eq!(request.field.len(), 9);
         for field in &request.field {
             // An empty message in this field.
             let bytes = [(field.number() as u8) << 3 | 2, 0];
             let read = AgentMessage::decode(&bytes[..]).unwrap();
             assert_eq!(read.encode_to_vec(), bytes, "{}", field.name());
             assert_eq!(read.diversions.is_some(), field.name() == "diversions");
+        }
+    }
+
+    #[test]
+    fn a_control_planes_message_has_every_field_too() {
+        let set = FileDescriptorSet::decode(crate::DESCRIPTOR_SET).unwrap();
+        let mut messages = set.file.iter().flat_map(|file| &file.message_type);
+        for field in &messages
+            .find(|m| m.name() == "ConnectResponse")
+            .unwrap()
+            .field
+        {
+            let bytes = [(field.number() as u8) << 3 | 2, 0];
+            assert_eq!(
+                PlaneMessage::decode(&bytes[..]).unwrap().encode_to_vec(),
+                bytes
+            );
         }
     }
 

@@ -18,7 +18,7 @@ pub mod convert;
 #[cfg(feature = "json")]
 pub mod json;
 
-pub use agent_message::AgentMessage;
+pub use agent_message::{AgentMessage, PlaneMessage};
 
 /// Encoded `FileDescriptorSet` of everything here.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/rampmeter.bin"));

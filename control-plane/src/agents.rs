@@ -22,7 +22,9 @@ use tokio::{
     time::Instant,
 };
 
-use crate::{agents::stream::asking, decide::probes::Assignment, quota, store::AgentPresence};
+use crate::{
+    agents::stream::asking, decide::probes::Assignment, quota, store::AgentPresence, usage,
+};
 
 /// An agent without a message for this long is lost: five heartbeats.
 pub const SILENCE: Duration = Duration::from_secs(5);
@@ -74,6 +76,8 @@ pub struct Session {
     pub probes: watch::Sender<Option<Arc<Assignment>>>,
     /// Quotas on their way to it.
     pub quotas: quota::Slot,
+    /// Allowances on their way to it.
+    pub(crate) allowances: usage::Outbox,
     /// Backends to ask it about.
     pub asking: asking::Slot,
     /// Why its stream must end; empty while it need not.
@@ -203,6 +207,7 @@ impl Agents {
             grants,
             probes: watch::Sender::new(None),
             quotas: quota::Slot::default(),
+            allowances: usage::Outbox::default(),
             asking: asking::Slot::default(),
             dismissed: watch::Sender::new(String::new()),
             who,

@@ -34,6 +34,7 @@ pub mod serve;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 pub mod store;
+mod usage;
 
 #[doc(hidden)]
 pub use released::*;

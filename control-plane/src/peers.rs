@@ -55,6 +55,14 @@ impl Peers {
         connected.map(|(r, a)| (r.clone(), a.clone())).collect()
     }
 
+    /// Whether another replica than `me` lives.
+    pub(crate) fn has_others(&self, me: &ReplicaId) -> bool {
+        self.lock()
+            .replicas
+            .iter()
+            .any(|(replica, _)| replica != me)
+    }
+
     /// Whether no live replica comes before `me` by name.
     pub(crate) fn is_first(&self, me: &ReplicaId) -> bool {
         self.lock()

@@ -34,6 +34,7 @@ use crate::{
         About, Answer, BackendState, Corrupt, EventPage, EventQuery, FileStanding, Identity,
         Record, ReplicaId, Store, StoreError, SyncReply, SyncRequest,
     },
+    usage::Usage,
 };
 
 /// Most trial results that wait for the coordinator. A dropped one only lets its lease expire.
@@ -67,6 +68,8 @@ pub struct Plane {
     pub figures: Figures,
     /// What they want of quotas, and what other replicas' agents do.
     pub quotas: Quotas,
+    /// What they use of things that the fleet shares.
+    pub(crate) usage: Usage,
     /// Which backends agents were asked about.
     pub asked: Asked,
     /// The state for readers.
@@ -121,6 +124,7 @@ impl Plane {
             agents: Agents::default(),
             figures: Figures::default(),
             quotas: Quotas::default(),
+            usage: Usage::default(),
             asked: Asked::default(),
             board: Board::default(),
             candidates: Candidates::default(),

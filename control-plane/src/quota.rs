@@ -1,12 +1,14 @@
-//! Fleet quotas: each agent gets a fair part of a service's rate (`fair.rs`) as a lease that
-//! must be renewed. Replicas split the rate by the demand they report to each other.
+//! Fleet quotas. While a caller is within its quota (`bucket.rs`), each agent's lease is the whole rate. Once
+//! it is not, each agent gets a fair part (`fair.rs`), and replicas split the rate by the demand they report
+//! to each other.
 //!
-//! Leases add up to the rate at most, also while agents come, go and are cut off. A lease
+//! Those parts add up to the rate, also while agents come, go and are cut off. A lease
 //! expires when its agent was silent for `granting::VALID`, which both ends know. From then on the
 //! agent uses its fallback rate, which is reserved before the rest is split. An agent that
 //! leaves normally frees its part at once. A replica takes a larger part only after the others
 //! had time to see why.
 
+mod bucket;
 mod fair;
 mod granting;
 mod refusing;

@@ -170,6 +170,7 @@ pub(crate) fn spawn(tasks: &mut JoinSet<()>, plane: &Arc<Plane>, file: Option<co
     let shared = of(plane);
     tasks.spawn(async move { access::run(&shared).await });
     tasks.spawn(quota::run(of(plane)));
+    tasks.spawn(crate::usage::run(of(plane)));
 }
 
 fn grpc(

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use breaker_core::Timestamp;
 use futures_util::{Stream, StreamExt};
 use prost::Message;
-use rampmeter_api::{AgentMessage, v1};
+use rampmeter_api::{AgentMessage, PlaneMessage};
 use tokio::task::JoinSet;
 use tonic::{Extensions, Status};
 
@@ -62,7 +62,7 @@ impl Replica {
     pub async fn connect<Up>(
         &self,
         up: Up,
-    ) -> Result<impl Stream<Item = Result<v1::ConnectResponse, Status>> + use<Up>, Status>
+    ) -> Result<impl Stream<Item = Result<PlaneMessage, Status>> + use<Up>, Status>
     where
         Up: Stream<Item = AgentMessage> + Unpin + Send + 'static,
     {
@@ -72,7 +72,7 @@ impl Replica {
         });
         let down = stream::connect_from(self.plane.clone(), &Extensions::new(), inbound).await?;
         Ok(down.map(|sent| {
-            v1::ConnectResponse::decode(sent?).map_err(|error| Status::internal(error.to_string()))
+            PlaneMessage::decode(sent?).map_err(|error| Status::internal(error.to_string()))
         }))
     }
 }

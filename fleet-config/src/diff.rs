@@ -394,6 +394,7 @@ fn word(priority: Priority) -> &'static str {
 
 fn request_key(key: &RequestKey) -> Shown {
     match key {
+        _ if key.is_client_address() => leaf("client_address"),
         RequestKey::Header(name) => leaf(format_args!("header:{name}")),
     }
 }

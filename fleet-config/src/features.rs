@@ -11,14 +11,20 @@ use std::collections::BTreeSet;
 use crate::{ConfigErrors, read::At, rewrite, tree::Value, values::list};
 
 /// The level of this version. An agent knows all features up to its level; e8bd73a has level 0.
-pub const LEVEL: usize = 1;
+pub const LEVEL: usize = 2;
 
 /// Each feature with its level.
-const FEATURES: [(&str, usize); 3] = [
+const FEATURES: [(&str, usize); 6] = [
+    ("fleet_concurrency", 2),
     ("latency_target", 1),
+    ("load_report", 2),
+    (BY_ADDRESS, 2),
     ("route_order", 1),
     ("wait_for_endpoint", 1),
 ];
+
+/// A quota with `key: client_address` requires this without saying so: older agents cannot read that key.
+pub(crate) const BY_ADDRESS: &str = "quota_by_address";
 
 /// Stands between an agent's version and its level. Control planes of all versions pass a version on.
 const IN_VERSION: &str = "+features.";
@@ -34,7 +40,7 @@ pub fn known() -> Vec<&'static str> {
     FEATURES.map(|(name, _)| name).to_vec()
 }
 
-/// A program's version with its level: `0.1.0+features.1`.
+/// A program's version with its level: `0.1.0+features.2`.
 pub fn version_with_level(version: &str) -> String {
     format!("{version}{IN_VERSION}{LEVEL}")
 }
@@ -71,7 +77,10 @@ pub(crate) fn read(at: &At<'_>) -> Option<Vec<String>> {
 /// fleet file.
 pub fn file_for(level: usize, text: &str) -> Option<String> {
     // Saves reading most files twice. A key may be spelled with escapes.
-    if !text.contains("requires") && !text.contains('\\') {
+    if !["requires", "client_address", "\\"]
+        .iter()
+        .any(|word| text.contains(word))
+    {
         return None;
     }
     let mut file = rewrite::read(text)?;
@@ -81,6 +90,7 @@ pub fn file_for(level: usize, text: &str) -> Option<String> {
         let required = service.get("requires").into_iter();
         if required
             .flat_map(Value::texts)
+            .chain(has_quota_by_address(service).then_some(BY_ADDRESS))
             .any(|feature| lacks(level, feature))
         {
             closed += 1;
@@ -95,6 +105,13 @@ pub fn file_for(level: usize, text: &str) -> Option<String> {
     }
     add_references(&mut file)?;
     rewrite::write(&file)
+}
+
+fn has_quota_by_address(service: &Value) -> bool {
+    let mut keys = ["quota", "throttle"]
+        .into_iter()
+        .filter_map(|name| service.get(name)?.get("key"));
+    keys.any(|key| matches!(key, Value::Text(text) if text == "client_address"))
 }
 
 fn unserved(routes: Value, regions: BTreeSet<&str>) -> Option<Value> {

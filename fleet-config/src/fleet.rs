@@ -163,6 +163,9 @@ fn read_defaults(at: &At<'_>) -> Settings {
         return Settings::default();
     };
     let settings = Settings::default().read(&mut fields);
+    if settings.has_quota_by_address() {
+        at.error("a quota with key: client_address belongs to a service: older agents would refuse the whole file");
+    }
     for key in ["routes", "backends"] {
         fields.forbid(
             key,
@@ -316,6 +319,13 @@ fn service<'a>(
         .unwrap_or_default();
     let mut settings = defaults.clone().read(&mut fields);
     fields.read("requires", &mut settings.options.requires, features::read);
+    let requires = settings.options.requires.iter();
+    if settings.has_quota_by_address() && !requires.into_iter().any(|f| f == features::BY_ADDRESS) {
+        settings
+            .options
+            .requires
+            .push(features::BY_ADDRESS.to_owned());
+    }
     fields.finish();
     if backends.len() == 1 && settings.failover != defaults.failover {
         at.report.warn(format!(

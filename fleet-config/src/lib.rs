@@ -47,7 +47,7 @@ pub use model::{
     Backend, Endpoint, FleetConfig, HostPattern, PathMatch, Pop, Route, Scheme, Service,
 };
 pub use naming::HostHeader;
-pub use options::{FleetFile, FleetOptions, ServiceOptions};
+pub use options::{FleetFile, FleetOptions, LoadReport, ServiceOptions};
 pub use rewrite::with_services_of;
 pub use settings::{
     Affinity, Ejection, Failover, FailoverMode, Fallback, HealthCheck, KeyPair, Limits, Priority,

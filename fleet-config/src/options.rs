@@ -72,4 +72,27 @@ pub struct ServiceOptions {
     pub wait_for_endpoint: Option<Duration>,
     /// The [features](crate::features) without which an agent must not serve it.
     pub requires: Vec<String>,
+    /// Requests in flight to each backend, from all agents together.
+    pub fleet_concurrency: Option<u32>,
+    /// The load that its backends report.
+    pub load_report: Option<LoadReport>,
+    /// `None`: the default of [`drain_time`](Self::drain_time).
+    pub(crate) drain: Option<Duration>,
+}
+
+impl ServiceOptions {
+    /// Long connections leave a drained region within this time; zero: they stay.
+    pub fn drain_time(&self) -> Duration {
+        self.drain.unwrap_or(Duration::from_secs(30))
+    }
+}
+
+/// Which figure of ORCA's `endpoint-load-metrics` is a backend's load.
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct LoadReport {
+    /// For example `cpu_utilization` or `named_metrics.num_requests_waiting`.
+    pub metric: String,
+    /// The value at which it should get no more requests.
+    pub full_at: f64,
 }

@@ -201,6 +201,24 @@ impl<'a> Fields<'a> {
         true
     }
 
+    /// Sets the spelling of a key for older readers.
+    pub(crate) fn respell_key(&self, key: &str, older: &str) {
+        let entry = self.entries.iter().find(|entry| entry.key == key);
+        let has_older = self.entries.iter().any(|entry| entry.key == older);
+        match entry {
+            Some(entry) if has_older => {
+                child(&self.at, entry)
+                    .error(format_args!("{older} is its older name: give only {key}"));
+            }
+            // In quotes, as the file may be JSON.
+            Some(entry) if entry.span.of(self.at.report.text).starts_with('"') => {
+                self.at.report.respell(entry.span, format!("{older:?}"));
+            }
+            Some(entry) => self.at.report.respell(entry.span, older.to_owned()),
+            None => {}
+        }
+    }
+
     /// Refuses a key that is known elsewhere.
     pub(crate) fn forbid(&mut self, key: &str, why: &str) {
         let Some(index) = self.entries.iter().position(|entry| entry.key == key) else {

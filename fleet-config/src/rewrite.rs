@@ -76,7 +76,12 @@ impl Value {
         if let Self::Map(entries) = self {
             let (key, line, span) = (key.to_owned(), 0, Span::default());
             let node = Node { line, span, value };
-            entries.push(Entry { key, line, node });
+            entries.push(Entry {
+                key,
+                line,
+                span,
+                node,
+            });
         }
     }
 }

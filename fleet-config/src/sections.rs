@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::{
     cors::{self, Cors},
     naming::{HostHeader, host_header, host_with_port, statuses},
-    options::ServiceOptions,
+    options::{LoadReport, ServiceOptions},
     read::{At, Fields},
     routes::headers,
     settings::{
@@ -18,7 +18,8 @@ use crate::{
     units::show_duration,
     values::{
         affinity, boolean, bytes, count, duration, file, grpc_code, grpc_service, header_name,
-        list, one_of, path, positive_number, positive_share, request_key, server_name, token,
+        list, load_metric, one_of, path, positive_number, positive_share, quota_key, request_key,
+        server_name, token,
     },
 };
 
@@ -42,12 +43,20 @@ pub(crate) const PROTOCOLS: [(&str, UpstreamProtocol); 2] = [
     ("http2", UpstreamProtocol::Http2),
 ];
 
+/// The default queue with `limits.fleet_concurrency`: its length and its longest wait.
+const FLEET_QUEUE: (u32, Duration) = (100, secs(2));
+
+/// The default of `load_report.full_at` for a utilisation.
+const FULL_AT: f64 = 0.9;
+
 /// Everything about a service but its routes and backends.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Settings {
     pub(crate) timeouts: Timeouts,
     pub(crate) thresholds: Thresholds,
     pub(crate) limits: Limits,
+    /// The file sets `limits.max_queue`, and `limits.queue_timeout`.
+    fixed_queue: (bool, bool),
     pub(crate) protocol: UpstreamProtocol,
     pub(crate) host_header: Option<HostHeader>,
     pub(crate) preserve_header_case: bool,
@@ -66,6 +75,11 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
+    pub(crate) fn has_quota_by_address(&self) -> bool {
+        let key = self.throttle.as_ref().and_then(|quota| quota.key.as_ref());
+        key.is_some_and(RequestKey::is_client_address)
+    }
+
     /// Reads the settings among `fields` on top of `self`.
     pub(crate) fn read(mut self, fields: &mut Fields<'_>) -> Self {
         section(fields, "timeouts", |f| {
@@ -75,7 +89,10 @@ impl Settings {
             thresholds::read(f, &mut self.thresholds, &mut self.options.tuning);
         });
         thresholds::check_slow_call(fields, &self);
-        section(fields, "limits", |f| limits(f, &mut self.limits));
+        section(fields, "limits", |f| limits(f, &mut self));
+        section(fields, "load_report", |f| {
+            load_report(f, &mut self.options.load_report)
+        });
         fields.read("protocol", &mut self.protocol, one_of(&PROTOCOLS));
         fields.read("host_header", &mut self.host_header, |at| {
             host_header(at).map(Some)
@@ -89,7 +106,10 @@ impl Settings {
         section(fields, "retry", |f| {
             retry(f, self.retry.get_or_insert_default());
         });
-        section(fields, "throttle", |f| throttle(f, &mut self.throttle));
+        fields.respell_key("quota", "throttle");
+        for name in ["quota", "throttle"] {
+            section(fields, name, |f| quota(f, &mut self.throttle));
+        }
         section(fields, "priority", |f| priority(f, &mut self.priority));
         section(fields, "fallback", |f| {
             fallback(f, self.fallback.get_or_insert_default());
@@ -139,6 +159,9 @@ fn timeouts(fields: &mut Fields<'_>, out: &mut Timeouts, options: &mut ServiceOp
         within_total(at, duration(ms(0)..=secs(3600))(at)?, total)
     });
     options.wait_for_endpoint = Some(wait.min(total)).filter(|wait| !wait.is_zero());
+    fields.read("drain", &mut options.drain, |at| {
+        duration(ms(0)..=secs(24 * 3600))(at).map(Some)
+    });
 }
 
 /// A time-out that was written must not exceed the total; one that was not is
@@ -171,14 +194,19 @@ fn within_total(at: &At<'_>, part: Duration, total: Duration) -> Option<Duration
     None
 }
 
-fn limits(fields: &mut Fields<'_>, out: &mut Limits) {
+fn limits(fields: &mut Fields<'_>, settings: &mut Settings) {
+    let (out, fixed) = (&mut settings.limits, &mut settings.fixed_queue);
+    let for_fleet = &mut settings.options.fleet_concurrency;
+    fields.read("fleet_concurrency", for_fleet, |at| {
+        count(1..=1_000_000)(at).map(Some)
+    });
     fields.read(
         "max_concurrency",
         &mut out.max_concurrency,
         count(1..=1_000_000),
     );
-    fields.read("max_queue", &mut out.max_queue, count(0..=100_000));
-    fields.read(
+    fixed.0 |= fields.read("max_queue", &mut out.max_queue, count(0..=100_000));
+    fixed.1 |= fields.read(
         "queue_timeout",
         &mut out.queue_timeout,
         duration(ms(1)..=secs(60)),
@@ -188,6 +216,34 @@ fn limits(fields: &mut Fields<'_>, out: &mut Limits) {
         &mut out.max_connections,
         count(1..=60_000),
     );
+    // The free slot may be at another agent.
+    if for_fleet.is_some() && !fixed.0 {
+        out.max_queue = FLEET_QUEUE.0;
+    }
+    if for_fleet.is_some() && !fixed.1 {
+        out.queue_timeout = FLEET_QUEUE.1;
+    }
+}
+
+fn load_report(fields: &mut Fields<'_>, out: &mut Option<LoadReport>) {
+    let (mut metric, mut full_at) = match out.take() {
+        Some(report) => (report.metric, Some(report.full_at)),
+        None => ("application_utilization".to_owned(), None),
+    };
+    let before = metric.clone();
+    fields.read("metric", &mut metric, load_metric);
+    full_at = full_at.filter(|_| metric == before);
+    let written = fields.read("full_at", &mut full_at, |at| {
+        positive_number(1e6)(at).map(Some)
+    });
+    if full_at.is_none() && !written && metric.starts_with("named_metrics.") {
+        let example = "for example full_at: 8";
+        fields.at.error(format_args!(
+            "full_at is missing: give the value of {metric} at which a backend is full, {example}"
+        ));
+    }
+    let full_at = full_at.unwrap_or(FULL_AT);
+    *out = Some(LoadReport { metric, full_at });
 }
 
 fn tls(fields: &mut Fields<'_>, out: &mut UpstreamTls) {
@@ -237,7 +293,7 @@ fn retry(fields: &mut Fields<'_>, out: &mut Retry) {
     fields.read("grpc_codes", &mut out.grpc_codes, |at| list(at, grpc_code));
 }
 
-fn throttle(fields: &mut Fields<'_>, out: &mut Option<Throttle>) {
+fn quota(fields: &mut Fields<'_>, out: &mut Option<Throttle>) {
     let mut rate = out.as_ref().map(|throttle| throttle.rate);
     let mut burst = out.as_ref().map(|throttle| throttle.burst);
     let mut key = out.take().and_then(|throttle| throttle.key);
@@ -245,7 +301,7 @@ fn throttle(fields: &mut Fields<'_>, out: &mut Option<Throttle>) {
     fields.read("burst", &mut burst, |at| {
         count(1..=1_000_000_000)(at).map(Some)
     });
-    fields.read("key", &mut key, |at| request_key(at).map(Some));
+    fields.read("key", &mut key, |at| quota_key(at).map(Some));
     match rate {
         Some(rate) => {
             // Without a burst: the requests of one second.

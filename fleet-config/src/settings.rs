@@ -105,6 +105,21 @@ pub enum RequestKey {
     Header(String),
 }
 
+impl RequestKey {
+    /// No header field has this name.
+    const CLIENT_ADDRESS: &str = ":client_address";
+
+    /// The client's address, also behind trusted proxies.
+    pub fn client_address() -> Self {
+        Self::Header(Self::CLIENT_ADDRESS.to_owned())
+    }
+
+    /// Whether it is [`client_address`](Self::client_address), and so no header field.
+    pub fn is_client_address(&self) -> bool {
+        matches!(self, Self::Header(name) if name == Self::CLIENT_ADDRESS)
+    }
+}
+
 /// Which requests go to the same endpoint of a backend.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Affinity {
@@ -190,7 +205,7 @@ impl Default for Retry {
     }
 }
 
-/// Rate limit.
+/// A quota: `quota:` in a file, or `throttle:` by its older name.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Throttle {
     /// Requests a second over the fleet, above 0.

@@ -49,6 +49,7 @@ pub(crate) struct Entry {
     pub(crate) key: String,
     /// Of the key.
     pub(crate) line: u64,
+    pub(crate) span: Span,
     pub(crate) node: Node,
 }
 
@@ -226,6 +227,7 @@ impl<'de> Visitor<'de> for ValueVisitor {
         while let Some((key, node)) = entries.next_entry::<Spanned<String>, Node>()? {
             map.push(Entry {
                 line: key.defined.line(),
+                span: span(key.defined),
                 key: key.value,
                 node,
             });

@@ -242,6 +242,39 @@ pub(crate) fn request_key(at: &At<'_>) -> Option<RequestKey> {
     }
 }
 
+/// A quota's key: `client_address` or `header:NAME`.
+pub(crate) fn quota_key(at: &At<'_>) -> Option<RequestKey> {
+    match at.text()? {
+        "client_address" => Some(RequestKey::client_address()),
+        text if text.starts_with("header:") => request_key(at),
+        _ => at.refuse(
+            "a key",
+            "use client_address or header:NAME, for example header:x-api-key",
+        ),
+    }
+}
+
+/// A metric of ORCA's load reports.
+pub(crate) fn load_metric(at: &At<'_>) -> Option<String> {
+    let text = at.text()?;
+    let is_known = match text.split_once('.') {
+        None => [
+            "application_utilization",
+            "cpu_utilization",
+            "mem_utilization",
+        ]
+        .contains(&text),
+        Some((map, name)) => ["named_metrics", "utilization"].contains(&map) && is_token(name),
+    };
+    match is_known {
+        true => Some(text.to_owned()),
+        false => at.refuse(
+            "a metric",
+            "use application_utilization, cpu_utilization, mem_utilization, utilization.NAME or named_metrics.NAME",
+        ),
+    }
+}
+
 /// `client_address` or `header:NAME`.
 pub(crate) fn affinity(at: &At<'_>) -> Option<Affinity> {
     match at.text()? {

@@ -85,7 +85,7 @@ services:
     fleet.yaml:26: services.payments.breaker.open_duraton: unknown key: did you mean "open_duration"?
     fleet.yaml:28: services.payments.breaker.max_open_duration: the key is given twice
     fleet.yaml:29: services.payments.limits.max_concurrency: 0 is out of range: use 1 to 1000000
-    fleet.yaml:30: services.payments.throttle.key: "cookie" is not a key: use header:NAME, for example header:x-api-key
+    fleet.yaml:30: services.payments.throttle.key: "cookie" is not a key: use client_address or header:NAME, for example header:x-api-key
     fleet.yaml:30: services.payments.throttle: rate is missing: give the requests a second, for example rate: 500
     fleet.yaml:31: services.payments.health_check.path: "healthz" is not a path: start with a slash; no query, wildcard, space, empty or dot segment; at most 1024 characters
     fleet.yaml:31: services.payments.health_check.timeout: 9s is longer than health_check.interval (5s): probes would overlap

@@ -104,6 +104,8 @@ pub(crate) struct Upstream {
     /// `None`: `max_retries` is 0.
     pub(crate) retries: Option<Rc<Retries>>,
     pub(crate) endpoints: Rc<Endpoints>,
+    /// It is asked for load reports.
+    pub(crate) reports_load: bool,
     /// HTTP/2 for all requests, not only gRPC.
     pub(crate) http2: bool,
     /// Its host and path names.
@@ -279,6 +281,7 @@ fn upstreams(
             timeouts: service.timeouts,
             fixed_connect: options.fixed_connect || service.timeouts.per_try.is_some(),
             wait_for_endpoint: options.wait_for_endpoint,
+            reports_load: options.load_report.is_some(),
             retries: retries.get(live.name.service()).cloned().flatten(),
             endpoints: match known {
                 Some(known) => known.endpoints.clone(),

@@ -7,7 +7,7 @@ use fleet_config::Endpoint;
 use futures_util::{future::LocalBoxFuture, stream::BoxStream};
 use http::{Request, Response};
 use http_body_util::BodyExt;
-use rampmeter_api::{AgentMessage, v1};
+use rampmeter_api::{AgentMessage, PlaneMessage};
 use tokio::{
     io::DuplexStream,
     sync::watch,
@@ -38,7 +38,7 @@ pub trait Network {
     fn call(
         &self,
         up: BoxStream<'static, AgentMessage>,
-    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>>;
+    ) -> BoxStream<'static, Result<PlaneMessage, Status>>;
 
     /// The time of day, in Unix milliseconds.
     fn unix_ms(&self) -> u64;

@@ -46,6 +46,8 @@ pub struct Inbound {
     pub(crate) diversions: Option<v1::DiversionsReport>,
     /// Beside a report: how long the requests of its backends waited.
     pub(crate) waits: Vec<v1::WaitsReport>,
+    /// What it uses of things that the fleet shares.
+    pub(crate) usage: Option<v1::UsageReport>,
     /// A stream's first message, for [`held`](Self::held).
     whole: Bytes,
 }
@@ -60,6 +62,7 @@ impl Inbound {
             message: hello.map(v1::connect_request::Message::Hello),
             diversions: None,
             waits: Vec::new(),
+            usage: None,
             whole,
         })
     }
@@ -72,6 +75,7 @@ impl Inbound {
             message: request.message,
             diversions: request.diversions,
             waits: request.waits,
+            usage: request.usage,
             whole: Bytes::new(),
         })
     }
@@ -305,6 +309,7 @@ mod tests {
             message: None,
             diversions: None,
             waits: Vec::new(),
+            usage: None,
             whole,
         };
         let held = inbound.held().expect("valid");

@@ -14,6 +14,7 @@ use super::{
     intake::{BUDGET, Noted},
     services::{REPORTED_WITHIN, covers},
 };
+use crate::usage::QuotaCounts;
 
 /// Rates forget with this time constant: nine tenths within two seconds. Short
 /// enough that a shift of demand is followed within a few grants, long enough that
@@ -69,6 +70,8 @@ pub struct Rates {
     pub admitted: f64,
     /// As of when.
     at: Timestamp,
+    /// Requests since the demand was last read.
+    pub(crate) unread: QuotaCounts,
 }
 
 /// Demand on one key, by agent.
@@ -115,6 +118,7 @@ impl Quotas {
             };
             of_agent.keys.retain(|key, rates| {
                 let now = rates.as_of(last_message);
+                rates.unread = QuotaCounts::default();
                 let some = now.wanted >= NOTHING;
                 if some {
                     keys.entry(*key).or_default().insert(agent.clone(), now);
@@ -198,6 +202,12 @@ impl Rates {
         blend(&mut self.wanted, wanted);
         blend(&mut self.admitted, admitted);
         self.at = now;
+        // What was delayed on its way is no burst.
+        let recent = REPORTED_WITHIN.div_duration_f64(covers).min(1.0);
+        self.unread += QuotaCounts {
+            wanted: recent * wanted as f64,
+            admitted: recent * admitted as f64,
+        };
     }
 
     /// As of the agent's last message. A silent agent keeps its demand; one that sends

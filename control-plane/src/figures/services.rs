@@ -201,6 +201,13 @@ impl Services {
         })
     }
 
+    /// Requests a second that an agent is believed to want of a service.
+    pub(crate) fn believed(&self, name: &ServiceName, agent: &AgentId) -> f64 {
+        let inner = self.lock();
+        let wanting = inner.services.get(name).and_then(|s| s.agents.get(agent));
+        wanting.map_or(0.0, Wanting::shown)
+    }
+
     /// Drops services that are no longer configured.
     pub fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
         self.lock().services.retain(|name, _| keep(name));

@@ -12,9 +12,11 @@ use breaker_core::{
     quota::{Claim, alone},
 };
 use bytes::Bytes;
+use fleet_config::Throttle;
 use prost::Message;
 
 use super::{
+    bucket::{self, Bucket},
     fair::{of_replica, split},
     refusing::{News, QuotaRefusals},
     shown::{claim, sum},
@@ -26,10 +28,16 @@ use crate::{
     figures::quotas::OfKey,
     plane::{Plane, until_set},
     store::{QuotaView, ReplicaId},
+    usage::QuotaCounts,
 };
 
-/// Parts are worked out this often.
+/// Parts are worked out this often, and twice as often for up to so many agents.
 const EVERY: Duration = Duration::from_millis(500);
+const FEW: usize = 500;
+
+/// Most leases of one service for agents without demand. A caller above its quota would get the whole rate
+/// at each of them.
+const IDLE_LEASES: usize = 20_000;
 
 /// And at once when an agent comes or goes, but not more often than this.
 const SPACING: Duration = Duration::from_millis(100);
@@ -63,10 +71,12 @@ pub async fn run(plane: Arc<Plane>) {
     };
     loop {
         granting.pass().await;
+        let are_few = !granting.services.is_empty() && plane.agents.count() <= FEW;
+        let every = if are_few { EVERY / 2 } else { EVERY };
         tokio::select! {
             biased;
             () = until_set(&plane.ending) => return,
-            () = tokio::time::sleep(EVERY) => {}
+            () = tokio::time::sleep(every) => {}
             () = plane.agents.moved.notified() => tokio::time::sleep(SPACING).await,
         }
     }
@@ -91,6 +101,11 @@ struct OfQuota {
     parts: VecDeque<(Timestamp, f64)>,
     given: BTreeMap<AgentId, Given>,
     refusals: QuotaRefusals,
+    bucket: Bucket,
+    /// Requests a second for silent agents, as of the last pass.
+    reserved: f64,
+    /// Requests that each agent can have admitted by its leases: no report takes more from the others.
+    credits: BTreeMap<AgentId, f64>,
 }
 
 /// A lease that is out, and to which stream it went when.
@@ -136,7 +151,7 @@ impl Granting {
         let mut news = Vec::new();
         for (name, service) in &fleet.config.services {
             if let Some(throttle) = &service.throttle {
-                self.serve(name, throttle.rate, &crew, &mut outbox, &mut news);
+                self.serve(name, throttle, &crew, &mut outbox, &mut news);
             }
         }
         let has_quota = |name: &ServiceName| {
@@ -160,7 +175,7 @@ impl Granting {
     fn serve(
         &mut self,
         name: &ServiceName,
-        rate: f64,
+        quota: &Throttle,
         crew: &Crew,
         outbox: &mut Outbox,
         news: &mut Vec<(ServiceName, Bytes)>,
@@ -169,30 +184,56 @@ impl Granting {
         let of_service = self.services.entry(name.clone()).or_default();
         let last_message = |agent: &AgentId| crew.own.get(agent).map(|s| s.heard().min(crew.now));
         let mut demand = plane.figures.quotas.demand(name, last_message);
-        // Everyone has a part of key 0, so that everyone knows what to send alone.
-        let everyone = demand.entry(0).or_default();
-        for agent in crew.own.keys() {
-            everyone.entry(agent.clone()).or_default();
+        let mut counts = of_service.count_own(&demand, quota, crew);
+        let own = counts.iter().map(|(key, own)| (*key, *own, quota.rate));
+        for (key, more) in plane.usage.exchange_quotas(name, own) {
+            *counts.entry(key).or_default() += more;
+        }
+        // Everyone has a lease of key 0, which holds for callers without one of their own.
+        let keys = of_service.keys.iter();
+        let split =
+            keys.filter(|(key, of_quota)| **key != 0 && of_quota.bucket.factor(quota).is_some());
+        let split = split
+            .map(|(key, _)| *key)
+            .take(IDLE_LEASES / crew.own.len().max(1));
+        for key in split.chain([0]) {
+            let everyone = demand.entry(key).or_default();
+            for agent in crew.own.keys() {
+                everyone.entry(agent.clone()).or_default();
+            }
         }
         let others = plane.quotas.others(name);
         let asked = others.is_some() || !crew.accompanied;
         let others = others.unwrap_or_default();
         let mut views = BTreeMap::new();
         let (mut granted, mut reserved) = (0.0, 0.0);
-        for key in of_service.keys.keys() {
+        for key in of_service.keys.keys().chain(counts.keys()) {
             demand.entry(*key).or_default();
         }
         for (key, of_key) in &demand {
             let of_quota = of_service.keys.entry(*key).or_default();
             let others = others.get(key).map_or(&[][..], Vec::as_slice);
+            let mut counted = counts.get(key).copied().unwrap_or_default();
+            let seconds = of_quota.bucket.elapsed(crew.now);
+            // Older replicas share rates only, and agents that are cut off report nothing.
+            let older = others
+                .iter()
+                .filter(|(id, _)| !plane.usage.is_shared_by(id));
+            let older = sum(older.map(|(_, view)| view));
+            counted += QuotaCounts {
+                wanted: (older.wanted + of_quota.reserved) * seconds,
+                admitted: (older.admitted + of_quota.reserved) * seconds,
+            };
+            of_quota.bucket.count(counted, quota, crew.now);
             let pass = Pass {
                 quota: (name, *key),
-                rate,
+                rate: quota.rate,
                 crew,
                 others,
                 asked,
             };
-            let found = of_quota.grant(&pass, of_key, outbox);
+            let factor = of_quota.bucket.factor(quota);
+            let found = of_quota.grant(&pass, factor, of_key, outbox);
             granted += found.granted;
             reserved += found.reserved;
             // All replicas look, so that each knows which events there were.
@@ -207,13 +248,29 @@ impl Granting {
             }
         }
         of_service.keys.retain(|key, of_quota| {
-            views.contains_key(key) || !of_quota.refusals.is_over(crew.now)
+            views.contains_key(key)
+                || !of_quota.bucket.is_full()
+                || !of_quota.refusals.is_over(crew.now)
         });
         plane.quotas.show(name, views, granted, reserved);
     }
 }
 
 impl ServiceGrants {
+    /// The requests of this replica's agents since the last pass, by key.
+    fn count_own(
+        &mut self,
+        demand: &BTreeMap<u64, OfKey>,
+        quota: &Throttle,
+        crew: &Crew,
+    ) -> BTreeMap<u64, QuotaCounts> {
+        let count = |(key, agents): (&u64, &OfKey)| {
+            let of_quota = self.keys.entry(*key).or_default();
+            (*key, of_quota.count_own(agents, quota, crew.now))
+        };
+        demand.iter().map(count).collect()
+    }
+
     fn has_room_for_event(&mut self, now: Timestamp) -> bool {
         self.events
             .retain(|event| now.since(*event) < super::refusing::APART);
@@ -243,9 +300,36 @@ impl Pass<'_> {
 }
 
 impl OfQuota {
-    /// Works out the leases of this replica's agents, and leaves those that are
-    /// new or must be renewed in the outbox.
-    fn grant(&mut self, pass: &Pass<'_>, demand: &OfKey, outbox: &mut Outbox) -> QuotaPass {
+    fn count_own(&mut self, demand: &OfKey, quota: &Throttle, now: Timestamp) -> QuotaCounts {
+        let (most, seconds) = (bucket::size(quota) + quota.rate, self.bucket.elapsed(now));
+        self.credits.retain(|agent, _| demand.contains_key(agent));
+        let mut sum = QuotaCounts::default();
+        for (agent, rates) in demand {
+            let lease = self
+                .given
+                .get(agent)
+                .map_or(quota.rate, |given| given.lease.rate);
+            let credit = self.credits.entry(agent.clone()).or_insert(most);
+            *credit = most.min(*credit + lease * seconds);
+            let admitted = rates.unread.admitted.min(*credit);
+            *credit -= admitted;
+            sum += QuotaCounts {
+                admitted,
+                ..rates.unread
+            };
+        }
+        sum
+    }
+
+    /// Works out the leases of this replica's agents, and leaves those that are new or must be renewed in the
+    /// outbox. For `factor` see [`Bucket::factor`].
+    fn grant(
+        &mut self,
+        pass: &Pass<'_>,
+        factor: Option<f64>,
+        demand: &OfKey,
+        outbox: &mut Outbox,
+    ) -> QuotaPass {
         let now = pass.crew.now;
         self.given.retain(|_, given| given.lease.expires > now);
         let mut found = QuotaPass::default();
@@ -266,8 +350,11 @@ impl OfQuota {
             }
         }
         let part = self.part(pass, claim(&found.view));
-        for (live, rate) in live.iter().zip(split_live(part, found.reserved, &live)) {
-            found.granted += rate;
+        self.reserved = found.reserved;
+        let parts = split_live(factor.unwrap_or(1.0) * part, found.reserved, &live);
+        for (live, part) in live.iter().zip(parts) {
+            found.granted += part;
+            let rate = factor.map_or(pass.rate, |_| part.min(pass.rate));
             self.offer(pass, live.session, rate, outbox);
         }
         found

@@ -12,6 +12,7 @@ mod diversions;
 mod service_view;
 mod steering;
 mod unknown;
+mod usage;
 mod view;
 
 use std::time::Duration;
@@ -31,6 +32,7 @@ pub(super) use diversions::{decode_diversions, encode_diversions};
 pub(super) use service_view::{decode_service_view, encode_service_view};
 pub(super) use steering::{decode_steering, encode_steering};
 pub(super) use unknown::unknown_fields;
+pub(super) use usage::{decode_usage, encode_usage};
 pub(super) use view::{decode_view, encode_view};
 
 /// Why stored bytes make no sense.

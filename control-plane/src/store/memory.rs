@@ -12,6 +12,7 @@ use std::{
 
 use breaker_core::{BackendName, Steering, Timestamp, Version, ids::ServiceName};
 use bytes::Bytes;
+use rampmeter_api::store::UsageRegister;
 use tokio::{sync::broadcast, time::Instant};
 
 use super::{
@@ -45,6 +46,7 @@ struct State {
     services: Table<ServiceName>,
     replicas: BTreeMap<ReplicaId, (Timestamp, Presence)>,
     diversions: BTreeMap<ReplicaId, (Timestamp, Vec<DiversionView>)>,
+    usage: BTreeMap<ReplicaId, (Timestamp, UsageRegister)>,
     config: Option<ConfigRecord>,
     access: Option<AccessRecord>,
     /// Newest first.
@@ -505,6 +507,19 @@ impl Store for MemoryStore {
             let (all, now) = (&mut self.state().diversions, self.now());
             all.retain(|id, (at, _)| *id != self.replica && *at >= now - REPLICA_TTL);
             let others = all.values().flat_map(|(_, views)| views).cloned().collect();
+            all.insert(self.replica.clone(), (now, own));
+            Ok(others)
+        })
+    }
+
+    fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
+        Box::pin(async move {
+            let (all, now) = (&mut self.state().usage, self.now());
+            all.retain(|id, (at, _)| *id != self.replica && *at >= now - REPLICA_TTL);
+            let others = all
+                .iter()
+                .map(|(id, (_, usage))| (id.clone(), usage.clone()))
+                .collect();
             all.insert(self.replica.clone(), (now, own));
             Ok(others)
         })

@@ -38,6 +38,7 @@ use breaker_core::{
 };
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use rampmeter_api::store::UsageRegister;
 
 pub(crate) use self::files::StoreFiles;
 pub use self::{
@@ -243,6 +244,13 @@ pub trait Store: Send + Sync {
     /// Writes what this replica's agents divert, for [`REPLICA_TTL`], and reads the same of all other
     /// replicas. A store without a memory for them has none.
     fn share_diversions(&self, own: Vec<DiversionView>) -> Answer<'_, Vec<DiversionView>> {
+        let _ = own;
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    /// Writes this replica's usage, for [`REPLICA_TTL`], and reads that of all other replicas in the same step.
+    /// A store without a memory for it has none.
+    fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
         let _ = own;
         Box::pin(async { Ok(Vec::new()) })
     }

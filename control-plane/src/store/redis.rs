@@ -42,6 +42,7 @@ use std::{
 
 use breaker_core::{BackendName, Steering, Version, ids::ServiceName};
 use bytes::Bytes;
+use rampmeter_api::store::UsageRegister;
 use redis::ScriptInvocation;
 use tokio::sync::broadcast;
 
@@ -477,6 +478,18 @@ impl Store for RedisStore {
             // Figures for people: those that cannot be read are left out.
             let views = others.filter_map(|(_, bytes)| codec::decode_diversions(&bytes).ok());
             Ok(views.flatten().collect())
+        })
+    }
+
+    fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
+        Box::pin(async move {
+            let live = self.share("usage", codec::encode_usage(&own)).await?;
+            // One that cannot be read counts as a replica that shares none.
+            let all = live.iter().filter_map(|(name, bytes)| {
+                let name = ReplicaId::new(str::from_utf8(name).ok()?);
+                Some((name, codec::decode_usage(bytes).ok()?))
+            });
+            Ok(all.filter(|(name, _)| *name != self.replica).collect())
         })
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Shown, leaf, list};
+use super::{Shown, branch, leaf, list};
 use crate::{
     options::{FleetOptions, ServiceOptions},
     units::show_duration,
@@ -15,13 +15,27 @@ pub(super) fn add(options: &ServiceOptions, service: &mut Shown) {
         fixed_connect,
         wait_for_endpoint,
         requires,
+        fleet_concurrency,
+        load_report,
+        drain,
     } = options;
+    if let Some((limits, limit)) = section(service, "limits").zip(*fleet_concurrency) {
+        limits.insert("fleet_concurrency".to_owned(), leaf(limit));
+    }
+    if let Some((parts, report)) = parts(service).zip(load_report.as_ref()) {
+        let keys = [
+            ("metric", leaf(&report.metric)),
+            ("full_at", leaf(report.full_at)),
+        ];
+        parts.insert("load_report".to_owned(), branch(keys));
+    }
     if let Some(parts) = parts(service).filter(|_| !requires.is_empty()) {
         parts.insert("requires".to_owned(), leaf(list(requires)));
     }
     let durations = [
         ("breaker", "latency_target", tuning.latency_target),
         ("timeouts", "wait_for_endpoint", *wait_for_endpoint),
+        ("timeouts", "drain", *drain),
     ];
     for (name, key, value) in durations {
         if let Some((section, value)) = section(service, name).zip(value) {

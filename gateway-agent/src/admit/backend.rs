@@ -20,6 +20,7 @@ use crate::{
     admit::{
         accused::{Moved, Notes, RecentRequests},
         avoid::Avoid,
+        departure::Departure,
         diversion::{DiversionCounters, DiversionReason},
         failover::FailoverRoom,
         kind::Kind,
@@ -30,13 +31,14 @@ use crate::{
         rule::AdmissionRule,
         service::Wish,
         shed_order::ByPriority,
+        slots::FleetSlots,
         spill::Spill,
         stall::Stall,
         touched::Mark,
         usual::{Judged, Usual, Usuals},
         waits::WaitCounts,
     },
-    backend::{addresses::Addresses, tls::Tls},
+    backend::{addresses::Addresses, load_report::ReportedLoad, tls::Tls},
 };
 
 /// A backend's number. Given once for each name and never reused while the
@@ -79,6 +81,9 @@ impl Backend {
             max_connections: AtomicU32::new(1),
             in_flight: Apart(AtomicU32::new(0)),
             max_concurrency: AtomicU32::new(u32::MAX),
+            slots: FleetSlots::default(),
+            load: ReportedLoad::default(),
+            departure: Departure::default(),
             tunnels: AtomicU32::new(0),
             missed: AtomicU32::new(0),
             queue: Queue::default(),
@@ -164,6 +169,9 @@ pub(crate) struct Live {
     /// Shared by all cores, because the limit is the agent's.
     in_flight: Apart<AtomicU32>,
     pub(crate) max_concurrency: AtomicU32,
+    pub(crate) slots: FleetSlots,
+    pub(crate) load: ReportedLoad,
+    pub(crate) departure: Departure,
     /// Requests in flight that have switched protocols.
     pub(crate) tunnels: AtomicU32,
     /// Requests that found no free slot and no stalled client to evict on their core.
@@ -198,7 +206,19 @@ pub(crate) struct Live {
 impl Live {
     /// Whether another request may be in flight.
     pub(crate) fn has_room(&self) -> bool {
-        self.in_flight.0.load(SeqCst) < self.max_concurrency.load(Relaxed)
+        self.in_flight.0.load(SeqCst) < self.limit()
+    }
+
+    /// Most requests in flight.
+    fn limit(&self) -> u32 {
+        self.max_concurrency.load(Relaxed).min(self.slots.get())
+    }
+
+    /// Sets this agent's part of the fleet's limit on requests in flight.
+    pub(crate) fn set_slots(&self, slots: u32) {
+        if self.slots.set(slots) {
+            self.queue.freed();
+        }
     }
 
     /// The configured latency of a slow call, and the factor used without one; 0: off.
@@ -330,8 +350,9 @@ impl Cell {
             return false;
         }
         let before = self.live.in_flight.0.fetch_add(1, SeqCst);
-        let room = before < self.live.max_concurrency.load(Relaxed);
+        let room = before < self.live.limit();
         if !room {
+            self.live.slots.note_short();
             self.live.in_flight.0.fetch_sub(1, SeqCst);
         }
         room

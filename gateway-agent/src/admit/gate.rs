@@ -27,6 +27,7 @@ use crate::{
         refusal::{Denied, OverQuota, Refusal, RefusalReason},
         rule::{AdmissionRule, Answer},
         service::{Service, ServiceCell, Wish},
+        shed_order::ByPriority,
         snapshot::Snapshot,
         way::{Course, Way},
     },
@@ -125,6 +126,7 @@ impl CoreGate {
             .inspect_err(|_| served.counts.count(Tally::OverQuota))
             .map_err(Denied::OverQuota)?;
         served.counts.count(Tally::wanted(wish.priority));
+        served.callers.count(wish.priority, wish.key);
         let way = service.way.load();
         let request = Asking {
             make_room,
@@ -344,19 +346,13 @@ impl Asking<'_> {
 
     /// Its position in the service's demand.
     pub(super) fn position(&self, service: &Service) -> f64 {
-        let place = match self.wish.key {
-            Some(key) => self.place(key, service.salt),
-            None => self.served.places.next(self.wish.priority),
-        };
+        let place = self.place(service.salt, &self.served.places);
         self.way.mix.position(self.wish.priority, place)
     }
 
     /// Its position in the backend's demand.
     pub(super) fn rank(&self, cell: &Cell, stance: &AdmissionRule) -> f64 {
-        let place = match self.wish.key {
-            Some(key) => self.place(key, cell.live.salt),
-            None => cell.places.next(self.wish.priority),
-        };
+        let place = self.place(cell.live.salt, &cell.places);
         stance.mix.position(self.wish.priority, place)
     }
 
@@ -366,8 +362,13 @@ impl Asking<'_> {
         ShedKey::of(&nanos.to_le_bytes()).place(self.regions[0].live.salt, self.wish.client)
     }
 
-    fn place(&self, key: ShedKey, salt: ShedKey) -> f64 {
-        key.place(salt, self.gate.hour.load(Relaxed))
+    /// Its place within its priority.
+    fn place(&self, salt: ShedKey, places: &ByPriority) -> f64 {
+        let (priority, next) = (self.wish.priority, || places.next(self.wish.priority));
+        let (key, hour) = (self.wish.key, self.gate.hour.load(Relaxed));
+        let place = key.map_or_else(next, |key| key.place(salt, hour));
+        let heavy = self.served.callers.heavy();
+        heavy.map_or(place, |heavy| heavy.place((priority, key), place, next))
     }
 
     pub(super) fn turned(

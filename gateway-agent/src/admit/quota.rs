@@ -1,11 +1,11 @@
 //! This agent's part of a service's fleet quota: one bucket for all callers, or one for each.
 //!
-//! The control plane grants this agent a rate and renews the grant in time. An agent that is
-//! cut off falls back to a rate that all agents can use at once.
+//! The control plane grants this agent a rate and renews the grant in time: the whole rate while a caller
+//! is within its quota, else a part. An agent that is cut off falls back to a rate that all agents can use
+//! at once.
 //!
-//! A bucket is a GCRA (ITU-T I.371): one number, the time at which it would be full again. It
-//! may lie ahead by burst / rate of the whole quota, so each agent has its share of the burst,
-//! and a change of the rate keeps all counts. The crate `governor` has the same algorithm but
+//! A bucket is a GCRA (ITU-T I.371): one number, the time at which it would be full again. With a part of
+//! the rate it holds that part of the burst. The crate `governor` has the same algorithm but
 //! one rate for all keys, fixed when it is built (its issues 193 and 273), and no bound on the
 //! number of keys.
 
@@ -13,7 +13,7 @@ use std::{
     collections::{HashMap, hash_map::Entry},
     sync::{
         Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -21,6 +21,8 @@ use std::{
 use breaker_core::shed::ShedKey;
 use fleet_config::Throttle;
 use rampmeter_api::v1;
+
+use crate::dice::uniform;
 
 /// Callers with a bucket of their own, per service: about 1 MiB. The others
 /// share one.
@@ -42,6 +44,12 @@ const COMMON: u64 = 0;
 /// Retry-After when the quota is zero.
 const NEVER: Duration = Duration::from_secs(60);
 
+/// Requests that a part of the rate holds beyond its part of the burst, as few requests arrive unevenly.
+const SPARE: f64 = 2.0;
+
+/// A caller is busy from this share of the burst in one report, and from so many requests.
+const BUSY: (f64, f64) = (0.05, 2.0);
+
 /// Nanoseconds on the agent's clock.
 type Nanos = u64;
 
@@ -49,8 +57,8 @@ type Nanos = u64;
 #[derive(Debug)]
 pub struct Quota {
     settings: Throttle,
-    /// The burst, as time ahead of the rate in nanoseconds.
-    ahead: u64,
+    /// A caller has taken more than this agent's equal part of a second since the last report.
+    is_busy: AtomicBool,
     /// The bucket of all callers; where each has its own, of those without.
     common: Bucket,
     shards: Box<[Mutex<HashMap<u64, Bucket>>]>,
@@ -64,6 +72,8 @@ pub struct Quota {
 struct Bucket {
     /// Time at which it would be full again.
     full_at: AtomicU64,
+    /// The rate that `full_at` is for; 0: none yet.
+    fills_at: Number,
     /// Its granted rate in requests a second, and the end of the grant.
     lent: Number,
     lent_until: AtomicU64,
@@ -119,9 +129,8 @@ impl Quota {
     /// A quota as configured; `before` is the same service's until now.
     pub(crate) fn new(settings: &Throttle, before: Option<&Self>) -> Self {
         let share = before.map_or(1.0, |before| before.alone.get() / before.settings.rate);
-        let ahead = f64::from(settings.burst) / settings.rate;
         Self {
-            ahead: nanos(ahead),
+            is_busy: AtomicBool::new(false),
             common: Bucket::default(),
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
             alone: Number::of(share * settings.rate),
@@ -157,13 +166,21 @@ impl Quota {
 
     fn take_from(&self, bucket: &Bucket, now: Nanos) -> Result<(), Duration> {
         bucket.wanted.fetch_add(1, Relaxed);
-        bucket.take(
-            bucket.rate(now).unwrap_or(self.alone.get()),
-            self.ahead,
-            now,
-        )?;
-        bucket.admitted.fetch_add(1, Relaxed);
+        let (rate, alone) = (bucket.rate(now).or(self.common.rate(now)), self.alone.get());
+        bucket.take(rate.unwrap_or(alone), &self.settings, now)?;
+        let admitted = bucket.admitted.fetch_add(1, Relaxed) as f64;
+        let busy = alone
+            .max(BUSY.0 * f64::from(self.settings.burst))
+            .max(BUSY.1);
+        if admitted >= busy && !self.is_busy() {
+            self.is_busy.store(true, Relaxed);
+        }
         Ok(())
+    }
+
+    /// Whether the control plane should soon hear of its requests.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.is_busy.load(Relaxed)
     }
 
     fn shard(&self, key: u64) -> MutexGuard<'_, HashMap<u64, Bucket>> {
@@ -176,7 +193,12 @@ impl Quota {
         match grant.key_hash {
             COMMON => self.common.lend(grant),
             key => {
-                if let Some(bucket) = self.shard(key).get(&key) {
+                let mut shard = self.shard(key);
+                // A caller above its quota may come here next.
+                if grant.rate < self.settings.rate && shard.len() < MAX_KEYS / SHARDS {
+                    shard.entry(key).or_default();
+                }
+                if let Some(bucket) = shard.get(&key) {
                     bucket.lend(grant);
                 }
             }
@@ -185,6 +207,7 @@ impl Quota {
 
     /// Demand and admitted requests since the last call, for the callers with the most demand.
     pub(crate) fn report(&self) -> Vec<v1::QuotaReport> {
+        self.is_busy.store(false, Relaxed);
         let mut reports = Vec::new();
         reports.extend(self.common.report(COMMON));
         for shard in &self.shards {
@@ -204,7 +227,9 @@ impl Quota {
     pub(crate) fn tidy(&self, now: Nanos) {
         let idle = nanos(IDLE.as_secs_f64());
         for shard in &self.shards {
-            lock(shard).retain(|_, bucket| bucket.full_at.load(Relaxed) + idle > now);
+            lock(shard).retain(|_, bucket| {
+                bucket.rate(now).is_some() || bucket.full_at.load(Relaxed) + idle > now
+            });
         }
     }
 
@@ -229,14 +254,30 @@ impl Bucket {
         self.lent_until.store(grant.until, Relaxed);
     }
 
-    /// Takes one request at `rate` a second, up to `ahead` of it.
-    fn take(&self, rate: f64, ahead: u64, now: Nanos) -> Result<(), Duration> {
+    /// Changes its rate, and keeps the requests that it holds. A part of the whole rate keeps that part of
+    /// them, rounded at random: with many agents, each part is less than one request.
+    fn change_rate(&self, rate: f64, quota: &Throttle, now: Nanos) {
+        let before = f64::from_bits(self.fills_at.0.swap(rate.to_bits(), Relaxed));
+        let before = if before > 0.0 { before } else { quota.rate };
+        let lacks = self.full_at.load(Relaxed).saturating_sub(now) as f64 / 1e9 * before;
+        let mut holds = (size(before, quota) - lacks).max(0.0);
+        if before >= quota.rate && rate < quota.rate {
+            holds = holds.min(holds * rate / quota.rate + uniform());
+        }
+        let lacks = (size(rate, quota) - holds).max(0.0);
+        self.full_at.store(now + nanos(lacks / rate), Relaxed);
+    }
+
+    /// Takes one request at `rate` a second.
+    fn take(&self, rate: f64, quota: &Throttle, now: Nanos) -> Result<(), Duration> {
         if rate <= 0.0 {
             return Err(NEVER);
         }
+        if rate != self.fills_at.get() {
+            self.change_rate(rate, quota, now);
+        }
         let one = nanos(1.0 / rate);
-        // However low the rate, a bucket holds one request.
-        let latest = now + ahead.max(one);
+        let latest = now + nanos(size(rate, quota) / rate).max(one);
         let taken = self.full_at.fetch_update(Relaxed, Relaxed, |full_at| {
             let next = full_at.max(now).saturating_add(one);
             (next <= latest).then_some(next)
@@ -256,6 +297,12 @@ impl Bucket {
             admitted,
         })
     }
+}
+
+/// Requests that a full bucket holds at this rate.
+fn size(rate: f64, quota: &Throttle) -> f64 {
+    let burst = f64::from(quota.burst);
+    burst.min(burst * rate / quota.rate + SPARE)
 }
 
 /// A panic while it was held cannot have broken a table of atomic numbers.
@@ -368,6 +415,37 @@ mod tests {
         });
         assert!(reports.iter().all(|other| other.key_hash != named));
         assert_eq!(quota.standing(SECOND).keys, 3);
+    }
+
+    #[test]
+    fn a_new_caller_has_the_whole_burst_while_the_control_plane_grants_the_whole_rate() {
+        let quota = quota(20.0, 20, true);
+        quota.lend(&grant(20.0, 9 * SECOND, 0.15));
+        let taken = |n, now| {
+            (0..30)
+                .filter(|_| quota.take(caller(n), now).is_ok())
+                .count()
+        };
+        assert_eq!(taken(1, SECOND), 20);
+        assert!(quota.is_busy());
+        assert!(taken(2, 10 * SECOND) <= 1, "without the control plane");
+    }
+
+    #[test]
+    fn a_caller_above_its_quota_gains_nothing_by_going_from_agent_to_agent() {
+        fastrand::seed(6);
+        let at_a_new_agent = |_: &usize| {
+            let quota = quota(20.0, 20, true);
+            quota.lend(&grant(20.0, 9 * SECOND, 0.15));
+            let key_hash = caller(1).unwrap().bits();
+            quota.lend(&Grant {
+                key_hash,
+                ..grant(0.2, 9 * SECOND, 0.15)
+            });
+            quota.take(caller(1), SECOND).is_ok()
+        };
+        let taken = (0..100).filter(at_a_new_agent).count();
+        assert!((8..=32).contains(&taken), "{taken} for a burst of 20");
     }
 
     #[test]

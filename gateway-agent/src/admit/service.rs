@@ -16,6 +16,7 @@ use fleet_config::{Fallback, Throttle};
 use crate::{
     admit::{
         backend::Backend,
+        callers::Callers,
         kind::Kind,
         quota::Quota,
         recorder::{Counters, Counts},
@@ -125,6 +126,7 @@ pub(crate) struct ServiceCell {
     pub(crate) counts: Counts,
     /// Positions of requests without a shed key.
     pub(crate) places: ByPriority,
+    pub(crate) callers: Callers,
     /// Which requests a drill takes.
     pub(crate) drilled: Places,
     /// Created with the first error.

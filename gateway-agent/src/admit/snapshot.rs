@@ -103,7 +103,14 @@ impl Snapshot {
     /// The same with the options of its file.
     pub(crate) fn with_options(self, options: FleetOptions) -> Self {
         for backend in self.backends() {
-            let tuning = options.of(backend.name.service()).tuning;
+            let of_service = options.of(backend.name.service());
+            let metric = of_service
+                .load_report
+                .as_ref()
+                .map(|report| report.metric.as_str());
+            backend.live.load.configure(metric);
+            backend.live.departure.configure(of_service.drain_time());
+            let tuning = of_service.tuning;
             // An owner who sets a target prefers a quick refusal.
             let found = self.config.as_ref().and_then(|c| c.backend(&backend.name));
             let holding = found.filter(|_| tuning.latency_target.is_none());

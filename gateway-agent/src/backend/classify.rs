@@ -12,6 +12,9 @@ use http::{HeaderMap, StatusCode, header};
 
 use crate::{cache::freshness::date, limits::MAX_RETRY_AFTER};
 
+/// The wait in milliseconds, as APIs of language models send it.
+const RETRY_AFTER_MS: &str = "retry-after-ms";
+
 /// An outcome, and when the backend wants to be asked again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Verdict {
@@ -83,9 +86,15 @@ fn of_grpc(headers: &HeaderMap) -> Verdict {
     }
 }
 
-/// `Retry-After` in either of its forms; invalid values are ignored. A date is compared with
+/// `retry-after-ms`, which is more exact, or else `Retry-After` in either of its forms; invalid values are ignored. A date is compared with
 /// the answer's own `Date` if it has one, not with this host's clock.
 fn retry_after(headers: &HeaderMap, now: impl Fn() -> SystemTime) -> Option<Duration> {
+    let millis = headers
+        .get(RETRY_AFTER_MS)
+        .and_then(|v| v.to_str().ok()?.trim().parse::<f64>().ok());
+    if let Some(wait) = millis.and_then(|millis| Duration::try_from_secs_f64(millis / 1e3).ok()) {
+        return Some(wait.min(MAX_RETRY_AFTER));
+    }
     let value = headers.get(header::RETRY_AFTER)?.to_str().ok()?.trim();
     let wait = match value.parse() {
         Ok(seconds) => Duration::from_secs(seconds),
@@ -119,7 +128,10 @@ pub(crate) fn refusal(
             (verdict.class == OutcomeClass::Overload).then_some(Some(wait))?
         }
         StatusCode::TOO_MANY_REQUESTS => retry_after(headers, SystemTime::now),
-        StatusCode::SERVICE_UNAVAILABLE if headers.contains_key(header::RETRY_AFTER) => {
+        StatusCode::SERVICE_UNAVAILABLE
+            if headers.contains_key(header::RETRY_AFTER)
+                || headers.contains_key(RETRY_AFTER_MS) =>
+        {
             retry_after(headers, SystemTime::now)
         }
         _ => return None,
@@ -161,6 +173,19 @@ mod tests {
             let verdict = at_header(false, status, &HeaderMap::new());
             assert_eq!(verdict.map(|v| v.class), expected, "{status}");
         }
+    }
+
+    #[test]
+    fn a_wait_in_milliseconds_comes_before_one_in_seconds() {
+        let wait =
+            |pairs: &[_]| refusal(false, StatusCode::SERVICE_UNAVAILABLE, &headers(pairs))?.wait;
+        let (exact, seconds) = (("retry-after-ms", "1500"), ("retry-after", "2"));
+        assert_eq!(wait(&[exact]), Some(Duration::from_millis(1500)));
+        assert_eq!(wait(&[exact, seconds]), Some(Duration::from_millis(1500)));
+        assert_eq!(
+            wait(&[("retry-after-ms", "-1"), seconds]),
+            Some(Duration::from_secs(2))
+        );
     }
 
     #[test]

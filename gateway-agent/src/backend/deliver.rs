@@ -38,6 +38,7 @@ pub(crate) fn deliver(
 ) -> Attempt {
     let grpc = call.grpc;
     let (mut parts, body) = response.into_parts();
+    exchange.live().load.read(&mut parts.headers);
     let mut again = None;
     if let Some(verdict) = classify::at_header(grpc, parts.status, &parts.headers) {
         let (status, fields) = (parts.status, &parts.headers);
@@ -97,6 +98,10 @@ pub(crate) fn deliver(
             parts.extensions.insert(UntilClose);
         }
         let mut relay = Relay::new(body, exchange, patience, grpc, parts.status);
+        // Their clients reconnect by themselves; an answer to a POST could not be resumed.
+        if grpc || (call.trip.wish.idempotent && !sized && is_event_stream(&parts.headers)) {
+            relay.leave_when_drained();
+        }
         if let Some(deadline) = call.trip.deadline {
             // A body with a length has no trailers.
             let sized = parts.headers.contains_key(header::CONTENT_LENGTH);

@@ -4,6 +4,7 @@
 use std::{
     cell::RefCell,
     rc::{Rc, Weak},
+    sync::Arc,
     time::Duration,
 };
 
@@ -11,7 +12,10 @@ use breaker_core::FailureKind;
 use tokio::time::Instant;
 
 use crate::{
-    admit::permit::{Owed, Permit},
+    admit::{
+        backend::Live,
+        permit::{Owed, Permit},
+    },
     backend::{
         classify::Verdict,
         connection::Connection,
@@ -45,6 +49,11 @@ impl Exchange {
             upload,
             load,
         }
+    }
+
+    /// Its backend.
+    pub(crate) fn live(&self) -> &Arc<Live> {
+        self.load.live()
     }
 
     /// Registers the client, which may stall and then be evicted.

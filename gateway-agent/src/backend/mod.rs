@@ -15,6 +15,7 @@ pub(crate) mod frame_limited;
 pub(crate) mod header_timeout;
 pub(crate) mod http2_state;
 pub(crate) mod kept_body;
+pub(crate) mod load_report;
 pub(crate) mod lookout;
 pub(crate) mod pool;
 pub(crate) mod relay;

@@ -11,12 +11,14 @@ use std::{
 
 use breaker_core::outcome::FailureKind;
 use bytes::Bytes;
-use http::{HeaderMap, StatusCode};
+use futures_util::{FutureExt, future::LocalBoxFuture};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use http_body::{Body as _, Frame, SizeHint};
 use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::{
+    admit::departure,
     backend::{
         classify,
         exchange::Exchange,
@@ -74,7 +76,7 @@ enum Source {
     Backend(Incoming),
     /// The stalled client was evicted.
     Evicted,
-    /// The deadline has passed, and trailers were sent.
+    /// The deadline has passed or the region is drained, and the end was sent.
     Expired,
 }
 
@@ -95,6 +97,20 @@ struct Expiry {
     sleep: Pin<Box<Sleep>>,
     /// The caller reads trailers.
     trailers: bool,
+}
+
+/// Whether a stream ends when its region is drained.
+enum Leaving {
+    Never,
+    /// It has not waited for its backend yet, as most calls never do.
+    Later,
+    When(LocalBoxFuture<'static, ()>),
+}
+
+impl std::fmt::Debug for Leaving {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Leaving").finish_non_exhaustive()
+    }
 }
 
 /// A relay that its pool may evict.
@@ -132,6 +148,7 @@ pub(crate) struct Relay {
     known: bool,
     patience: Patience,
     expiry: Option<Expiry>,
+    leaving: Leaving,
     grpc: bool,
     status: StatusCode,
 }
@@ -151,6 +168,7 @@ impl Relay {
             known: false,
             patience,
             expiry: None,
+            leaving: Leaving::Never,
             grpc,
             status,
         }
@@ -162,7 +180,7 @@ impl Relay {
             Source::Evicted => return Poll::Ready(Some(Err(Broken::Evicted))),
             Source::Expired => return Poll::Ready(None),
         };
-        let next = match Pin::new(body).poll_frame(cx) {
+        let mut next = match Pin::new(body).poll_frame(cx) {
             Poll::Ready(next) => next,
             Poll::Pending if self.exchange.is_none() => return Poll::Pending,
             Poll::Pending => {
@@ -171,6 +189,9 @@ impl Relay {
                     && expiry.sleep.as_mut().poll(cx).is_ready()
                 {
                     return self.expire();
+                }
+                if self.must_leave(cx) {
+                    return self.leave();
                 }
                 while self.patience.watchdog.poll_bite(cx).is_ready() {
                     if !self.client_owes() {
@@ -194,7 +215,11 @@ impl Relay {
                 return Poll::Ready(Some(Err(error.into())));
             }
             Some(Ok(ref frame)) if frame.is_data() && self.is_late() => return self.expire(),
-            Some(Ok(ref frame)) => {
+            Some(Ok(ref mut frame)) => {
+                if let Some((exchange, trailers)) = self.exchange.as_ref().zip(frame.trailers_mut())
+                {
+                    exchange.live().load.read(trailers);
+                }
                 let trailers = frame.trailers_ref();
                 if trailers.is_some() || self.ends_here() {
                     self.end(trailers);
@@ -222,6 +247,43 @@ impl Relay {
     pub(crate) fn expire_at(&mut self, at: Instant, trailers: bool) {
         let sleep = Box::pin(sleep_until(at));
         self.expiry = Some(Expiry { sleep, trailers });
+    }
+
+    /// Ends it during a drain of its region, at a moment when the backend sends nothing.
+    pub(crate) fn leave_when_drained(&mut self) {
+        self.leaving = Leaving::Later;
+    }
+
+    fn must_leave(&mut self, cx: &mut Context<'_>) -> bool {
+        if let (Leaving::Later, Some(exchange)) = (&self.leaving, &self.exchange) {
+            self.leaving = Leaving::When(departure::due(exchange.live().clone()).boxed_local());
+        }
+        let Leaving::When(due) = &mut self.leaving else {
+            return false;
+        };
+        due.poll_unpin(cx).is_ready()
+    }
+
+    /// Ends it so that its client asks again: gRPC with `UNAVAILABLE`.
+    fn leave(&mut self) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
+        self.body = Source::Expired;
+        if let Some(exchange) = self.exchange.take() {
+            exchange.give_up();
+        }
+        let fields = [
+            ("grpc-status", "14"),
+            ("grpc-message", "its region is drained"),
+        ];
+        let fields = fields.map(|(name, value)| {
+            (
+                HeaderName::from_static(name),
+                HeaderValue::from_static(value),
+            )
+        });
+        Poll::Ready(
+            self.grpc
+                .then(|| Ok(Frame::trailers(HeaderMap::from_iter(fields)))),
+        )
     }
 
     fn is_late(&self) -> bool {

@@ -32,6 +32,7 @@ use crate::{
         regions::has_own_callers,
         report::Pace,
         steered::Steered,
+        usage::Usage,
         watched::{Context, Watched},
     },
     probe::findings::Findings,
@@ -92,6 +93,7 @@ pub struct Control {
     pub(crate) places: ConnectionLimit,
     /// The access log and tracing.
     pub(crate) telemetry: Telemetry,
+    pub(super) usage: Usage,
     pace: Pace,
     /// Backends, and services, to look at in each turn: with requests, failures, a decision that
     /// time changes, or something to report.
@@ -160,6 +162,7 @@ impl Control {
             link: None,
             status: LinkStatus::default(),
             probing: Findings::new(clock.now()),
+            usage: Usage::default(),
             pace: Pace::default(),
             awake: BTreeSet::new(),
             awake_services: BTreeSet::new(),
@@ -295,6 +298,7 @@ impl Control {
             gone.retire();
         }
         self.install_services(&next, now);
+        self.usage.configure(&next);
         self.refresh_all(now);
         self.table.store(Arc::new(next));
         self.source = source;
@@ -361,6 +365,7 @@ impl Control {
     /// The stream is down, or could not be made.
     pub fn disconnected(&mut self, why: Option<String>) {
         self.link = None;
+        self.usage.disconnected();
         self.status.connected = None;
         self.status.last_error = why.or(self.status.last_error.take());
         self.connect_probes(false, self.clock.now());
@@ -415,6 +420,7 @@ impl Control {
             }
         }
         self.flush(now);
+        self.report_usage(now);
     }
 
     /// Adds backends with requests since the last turn, and some others.

@@ -131,6 +131,17 @@ impl Link {
         self.up.send(wrap(Up::TrialResult(result.clone())))
     }
 
+    pub(super) fn has_room(&self) -> bool {
+        self.up.has_room()
+    }
+
+    /// Queues a report of usage, if there is room.
+    pub(super) fn usage(&self, report: v1::UsageReport) {
+        let mut message = AgentMessage::default();
+        message.usage = Some(report);
+        self.up.send(message);
+    }
+
     /// Reports on all of `due` in one or more messages, while there is room.
     pub(crate) fn report(
         &mut self,

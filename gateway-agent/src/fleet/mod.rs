@@ -15,4 +15,5 @@ pub mod report;
 mod session;
 pub mod steered;
 pub mod stream;
+mod usage;
 pub mod watched;

@@ -8,7 +8,7 @@ use breaker_core::session::{
 };
 use futures_util::TryStreamExt;
 use rampmeter_api::{
-    AgentMessage,
+    AgentMessage, PlaneMessage,
     convert::{duration, duration_up_to},
     v1::{self, connect_request::Message as Up, connect_response::Message as Down},
 };
@@ -194,9 +194,12 @@ impl<'a> Session<'a> {
     }
 
     /// Applies a message. Returns the reason if the stream must end.
-    async fn take(&mut self, message: v1::ConnectResponse) -> Option<End> {
+    async fn take(&mut self, message: PlaneMessage) -> Option<End> {
         self.activity.received = Instant::now();
         self.activity.unanswered = 0;
+        if let Some(allowances) = message.allowances {
+            self.control.lock().allow(allowances);
+        }
         // Unknown messages of a newer control plane are ignored.
         let said = match message.message? {
             // Sent again once the control plane knows its fleet.

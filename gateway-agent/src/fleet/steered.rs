@@ -23,6 +23,9 @@ use crate::{
 /// Time to serve those requests.
 const CATCHES_UP: Duration = Duration::from_secs(1);
 
+/// Interval of reports while a caller takes more than this agent's equal part of its quota.
+const BUSY_QUOTA_EVERY: Duration = Duration::from_millis(250);
+
 /// One service of the configuration in force.
 #[derive(Debug)]
 pub struct Steered {
@@ -96,6 +99,12 @@ impl Steered {
         } else if refused {
             self.rhythm.refused(now);
         }
+        let quota = self.service.quota.as_ref();
+        if now.since(self.rhythm.told_at()) >= BUSY_QUOTA_EVERY
+            && quota.is_some_and(|q| q.is_busy())
+        {
+            self.rhythm.hurry();
+        }
     }
 
     /// Removes idle callers from the quota.
@@ -149,6 +158,13 @@ impl Steered {
             regions: &self.service.regions,
             now,
         });
+        for (at, backend) in self.service.regions.iter().enumerate() {
+            let is_drained = steering.is_some_and(|s| s.is_drained(backend.name.region(), now));
+            backend
+                .live
+                .departure
+                .set_drained(is_drained && !way.uses(at));
+        }
         let before = self.service.way.load();
         if **before == way {
             return;
@@ -169,6 +185,10 @@ impl Steered {
         if was != is {
             tracing::warn!(%service, from = ?was, to = ?is, "drill");
         }
+    }
+
+    pub(super) fn has_drain_or_drill(&self) -> bool {
+        self.until.is_some()
     }
 
     /// Whether there is something to report.

@@ -11,7 +11,7 @@ use breaker_core::{
 };
 use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
 use rampmeter_api::{
-    AgentMessage,
+    AgentMessage, PlaneMessage,
     v1::{self, connect_request::Message as Up, connect_response::Message as Down},
 };
 use tokio::{
@@ -158,7 +158,7 @@ impl ControlPlane {
 type Upstream = BoxStream<'static, AgentMessage>;
 
 /// The control plane's messages on one stream.
-pub(crate) type Downstream = BoxStream<'static, Result<v1::ConnectResponse, Status>>;
+pub(crate) type Downstream = BoxStream<'static, Result<PlaneMessage, Status>>;
 
 /// A connection to a control plane.
 enum Connection {

@@ -17,6 +17,7 @@ use crate::{
     },
     backend::{
         forward::{Attempt, Call, forward, may_be_sent_twice},
+        load_report,
         pool::Pool,
         upload::{BodyPace, Upload},
     },
@@ -225,6 +226,9 @@ fn begin<'a>(
         (http2, upstream.keeps_case),
         body,
     )?;
+    if upstream.reports_load {
+        load_report::ask(request.headers_mut());
+    }
     if let Some(client) = hints.filter(|_| http2.is_none()) {
         hints::pass_on(&mut request, client);
     }

@@ -19,6 +19,8 @@ pub(crate) struct Ranking {
     shed_key: Option<HeaderName>,
     /// The field that identifies callers with separate quotas.
     caller: Option<HeaderName>,
+    /// Or their address does.
+    by_address: bool,
 }
 
 impl Ranking {
@@ -32,6 +34,7 @@ impl Ranking {
             default: rule.default,
             shed_key: rule.shed_key.as_ref().and_then(key_field),
             caller: caller.and_then(key_field),
+            by_address: caller.is_some_and(RequestKey::is_client_address),
         }
     }
 
@@ -48,6 +51,7 @@ impl Ranking {
         Wish {
             kind: Kind::of(asked.parts.method.as_str(), asked.path(), body),
             client: caller.bits(),
+            caller: wish.caller.or(self.by_address.then_some(caller)),
             ..wish
         }
     }
@@ -116,6 +120,7 @@ mod tests {
             default,
             shed_key: field("x-user-id"),
             caller: None,
+            by_address: false,
         }
     }
 

@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use crate::{
-    admit::permit::Stay,
+    admit::{departure, permit::Stay},
     backend::pool::{Load, Open},
     dice::{random, uniform},
     serve::{
@@ -86,7 +86,9 @@ impl Tunnel {
             down: Flow::new(self.early, self.websocket),
             leaving: false,
         };
-        joined.run(drain).await;
+        joined
+            .run(drain, departure::due(self.held.1.live().clone()))
+            .await;
         drop(self.held);
     }
 }
@@ -105,7 +107,9 @@ struct Joined<C, B> {
 }
 
 impl<C: Io, B: Io> Joined<C, B> {
-    async fn run(&mut self, drain: &Drain) {
+    /// `departure` is ready when it must leave its region, whatever both sides do.
+    async fn run(&mut self, drain: &Drain, departure: impl Future<Output = ()>) {
+        let (mut departure, mut close) = (pin!(departure), pin!(None));
         let limits = self.limits();
         let mut look = pin!(sleep_until(Instant::now() + limits.body_idle_timeout));
         let mut leave = pin!(goodbye_is_due(drain, limits.drain_timeout));
@@ -126,6 +130,13 @@ impl<C: Io, B: Io> Joined<C, B> {
                     self.leave();
                     insist.set(Some(sleep(MANNERS)));
                 }
+                () = departure.as_mut(), if close.is_none() => {
+                    let has_frames = self.down.frames.is_some();
+                    close.set(Some(sleep(if has_frames { 2 * MANNERS } else { Duration::ZERO })));
+                    self.leave();
+                    insist.set(Some(sleep(MANNERS)));
+                }
+                Some(()) = late(close.as_mut()) => return,
                 Some(()) = late(insist.as_mut()) => {
                     self.insist();
                     insist.set(None);

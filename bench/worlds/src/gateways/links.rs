@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use control_plane::simulation::Replica;
 use futures_util::{Stream, StreamExt, stream::BoxStream};
-use rampmeter_api::{AgentMessage, v1};
+use rampmeter_api::{AgentMessage, PlaneMessage};
 use tokio::{
     sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
     time::{Instant, sleep_until},
@@ -56,7 +56,7 @@ impl Links {
         &self,
         agent: usize,
         up: BoxStream<'static, AgentMessage>,
-    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>> {
+    ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
         let now = self.clock.now();
         if plane_is_back(&self.stage.world, now) > now {
             return futures_util::stream::pending().boxed();

@@ -13,7 +13,7 @@ use gateway_agent::{
     simulation::{Agent, Network},
 };
 use rampmeter_api::{
-    AgentMessage,
+    AgentMessage, PlaneMessage,
     v1::{self, fleet_service_server::FleetService},
 };
 use tokio::{
@@ -158,7 +158,7 @@ impl Network for Uplink {
     fn call(
         &self,
         up: BoxStream<'static, AgentMessage>,
-    ) -> BoxStream<'static, Result<v1::ConnectResponse, Status>> {
+    ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
         self.links.call(self.agent, up)
     }
 

@@ -8,7 +8,7 @@ use crate::{
     plane::Plane,
 };
 
-/// `None` where a region's capacity is not configured: then no demand is shed for it.
+/// `None` where a region has no limit: then no demand is shed for it.
 pub(super) fn known(
     plane: &Plane,
     fleet: &Fleet,
@@ -19,7 +19,8 @@ pub(super) fn known(
     let seen = plane.board.services.get(name.as_str())?;
     let mut capacity = 0.0;
     for (region, backend) in &service.backends {
-        let of_region = backend.capacity_rps?;
+        let by_load = || Some(plane.usage.load_limit(&backend.name)?.rate);
+        let of_region = backend.capacity_rps.or_else(by_load)?;
         let breaker = plane.board.get(&backend.name);
         let availability = breaker.map_or(Availability::admitting(1.0), |seen| {
             Availability::for_plan(&seen.breaker, None, &service.breaker, now)

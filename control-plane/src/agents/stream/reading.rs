@@ -125,13 +125,17 @@ pub(super) async fn run(
 impl Reader<'_> {
     fn take_in(&mut self, inbound: Inbound) -> Option<End> {
         let is_report = matches!(inbound.message, Some(Message::Report(_)));
-        if (is_report || inbound.diversions.is_some()) && inbound.size > REPORT_LIMIT {
+        let has_figures = inbound.diversions.is_some() || inbound.usage.is_some();
+        if (is_report || has_figures) && inbound.size > REPORT_LIMIT {
             let size = inbound.size;
             let allowed = format!("a report has {size} bytes: allowed are {REPORT_LIMIT}");
             return Some(End::Refused(status::invalid("report", allowed)));
         }
         if let Some(report) = &inbound.diversions {
             self.diversions(report);
+        }
+        if let Some(report) = &inbound.usage {
+            self.plane.usage.record(self.plane, self.session, report);
         }
         match inbound.message {
             Some(Message::Report(report)) => self.report(&report, &inbound.waits),

@@ -38,6 +38,7 @@ pub(super) enum Trigger {
     Probes(Option<Arc<Assignment>>),
     Trial(Grant),
     Quotas,
+    Allowances,
     /// Reports are wanted.
     Ask,
     /// A heartbeat is due.
@@ -66,6 +67,10 @@ pub(super) fn all(
         session.quotas.filled().await;
         Some((Trigger::Quotas, session))
     });
+    let allowances = unfold(session.clone(), |session| async {
+        session.allowances.filled().await;
+        Some((Trigger::Allowances, session))
+    });
     let asks = unfold(session.clone(), |session| async {
         session.asking.filled().await;
         Some((Trigger::Ask, session))
@@ -82,6 +87,7 @@ pub(super) fn all(
         ReceiverStream::new(granted).map(Trigger::Trial).boxed(),
         ReceiverStream::new(heartbeats).map(Trigger::Pong).boxed(),
         quotas.boxed(),
+        allowances.boxed(),
         asks.boxed(),
         timer(plane.clone(), session.clone()),
         end.into_stream().boxed(),

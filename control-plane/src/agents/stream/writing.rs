@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt};
 use prost::Message as _;
 use rampmeter_api::{
+    PlaneMessage,
     convert::duration,
     v1::{self, connect_response::Message},
 };
@@ -141,6 +142,7 @@ impl Writer {
             Trigger::Probes(assigned) => assigned.map(|a| Message::ProbeAssignment(a.wire())),
             Trigger::Trial(grant) => grant.wire(now).map(Message::TrialGrant),
             Trigger::Quotas => self.session.quotas.take(now).map(Message::QuotaGrant),
+            Trigger::Allowances => return self.send_allowances(),
             Trigger::Ask => self.session.asking.take().map(Message::ReportNow),
             Trigger::Pong(nonce) => Some(Message::Heartbeat(v1::Heartbeat { nonce })),
             Trigger::Ping => {
@@ -241,6 +243,14 @@ impl Writer {
         self.sent = Some(sent);
         self.session.told().send(sent.sequence());
         Some(message)
+    }
+
+    fn send_allowances(&mut self) {
+        let mut message = PlaneMessage::default();
+        message.allowances = self.session.allowances.take();
+        if message.allowances.is_some() {
+            self.waiting.push_back(message.encode_to_vec().into());
+        }
     }
 
     fn go_away(&mut self, reason: &str) {

@@ -1,4 +1,4 @@
--- A replica's presence, or its diversions. After clock.lua; KEYS[2] has those of all.
+-- A replica's presence, diversions or usage. After clock.lua; KEYS[2] has those of all.
 -- ARGV: seen clock, replica, TTL, bytes.
 -- Returns now and all live ones as replica, bytes, replica, bytes...
 local replicas = KEYS[2]

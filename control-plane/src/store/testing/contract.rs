@@ -34,6 +34,7 @@ macro_rules! contract {
         $crate::store::testing::contract::contract! { $how $start;
             replicas_see_each_other_until_they_fall_silent,
             replicas_read_the_latest_diversions_of_the_others,
+            replicas_read_the_latest_usage_of_the_others,
             backends_and_services_share_a_sync,
             events_are_listed_newest_first_in_pages,
             a_backends_events_push_out_only_its_own_and_no_start_of_an_outage,
@@ -162,6 +163,22 @@ pub(in crate::store) async fn replicas_read_the_latest_diversions_of_the_others(
     assert_eq!(b.share_diversions(of(2)).await, Ok(of(1)));
     assert_eq!(a.share_diversions(Vec::new()).await, Ok(of(2)));
     assert_eq!(b.share_diversions(of(3)).await, Ok(Vec::new()));
+}
+
+pub(in crate::store) async fn replicas_read_the_latest_usage_of_the_others(place: &impl Place) {
+    use rampmeter_api::store::{SlotsRegister, UsageRegister};
+    let (a, b) = (place.join("a").await, place.join("b").await);
+    let of = |claimed| {
+        let (mut usage, mut slots) = (UsageRegister::default(), SlotsRegister::default());
+        slots.claimed = claimed;
+        usage.slots.push(slots);
+        usage
+    };
+    let by = |name, claimed| Ok(vec![(crate::store::ReplicaId::new(name), of(claimed))]);
+    assert_eq!(a.share_usage(of(1)).await, Ok(Vec::new()));
+    assert_eq!(b.share_usage(of(2)).await, by("a", 1));
+    assert_eq!(a.share_usage(of(3)).await, by("b", 2));
+    assert_eq!(b.share_usage(of(4)).await, by("a", 3));
 }
 
 pub(in crate::store) async fn replicas_see_each_other_until_they_fall_silent(place: &impl Place) {

@@ -3,6 +3,7 @@
 use std::{
     cell::Cell,
     rc::{Rc, Weak},
+    sync::Arc,
     time::Duration,
 };
 
@@ -11,6 +12,7 @@ use fleet_config::Endpoint;
 use tokio::time::Instant;
 
 use super::{Pool, record::Caller};
+use crate::admit::backend::Live;
 use crate::backend::stalled::Stands;
 
 /// One request in an endpoint's load. Dropped before a header came, it counts as abandoned.
@@ -43,6 +45,11 @@ impl Load {
     /// Its endpoint.
     pub(crate) fn endpoint(&self) -> &Endpoint {
         self.pool.endpoint()
+    }
+
+    /// Its backend.
+    pub(crate) fn live(&self) -> &Arc<Live> {
+        &self.pool.live
     }
 
     /// Registers a client that may stall.

@@ -42,7 +42,10 @@ impl Ends {
             leaving: false,
         };
         let draining = drain.clone();
-        let tunnel = tokio::task::spawn_local(async move { joined.run(&draining).await });
+        let tunnel =
+            tokio::task::spawn_local(
+                async move { joined.run(&draining, std::future::pending()).await },
+            );
         Self {
             client,
             backend,

@@ -12,7 +12,7 @@ use rampmeter_api::{
 };
 
 use super::{diversions, render};
-use crate::{api::board, config::Fleet, decide::drills, plane::Plane, quota};
+use crate::{api::board, config::Fleet, decide::drills, plane::Plane, quota, usage::LoadLimit};
 
 /// One configured service, with its backends.
 pub(super) fn service(
@@ -39,6 +39,11 @@ pub(super) fn service(
         &diverted,
         plane.clock.now(),
     );
+    let of_backends = configured
+        .backends
+        .values()
+        .map(|b| usage(plane, &b.name, steering));
+    let summary = summary + &of_backends.collect::<String>();
     let drains = steering.drains.iter();
     v1::GetServiceResponse {
         service: Some(render::service(name, configured, &seen.figures)),
@@ -53,8 +58,8 @@ pub(super) fn service(
     }
 }
 
-/// The drill and the drain of a backend, in sentences that others follow: its breaker does not
-/// explain them. Empty without either.
+/// The drill, the drain and the reported load of a backend, in sentences that others follow: its breaker
+/// does not explain them. Empty without any.
 pub(super) fn done_to(plane: &Plane, name: &BackendName, now: Timestamp) -> String {
     let Some(seen) = plane.board.services.get(name.service()) else {
         return String::new();
@@ -64,7 +69,8 @@ pub(super) fn done_to(plane: &Plane, name: &BackendName, now: Timestamp) -> Stri
     let drill = drill.map(|drill| injected(drill, now));
     let drain = seen.steering.drains.get_key_value(name.region());
     let drain = drain.map(|(region, drain)| drained(region, drain, now));
-    let sentences = drill.into_iter().chain(drain);
+    let usage = Some(usage(plane, name, &seen.steering)).filter(|text| !text.is_empty());
+    let sentences = drill.into_iter().chain(drain).chain(usage);
     sentences.map(|text| format!("{} ", text.trim())).collect()
 }
 
@@ -95,6 +101,20 @@ pub(super) fn capacity(plane: &Plane, name: &BackendName, configured: Option<f64
         let seen = plane.board.services.get(name.service())?;
         seen.steering.learned.get(name.region()).copied()
     })
+}
+
+/// What remains at a drained backend, and the limit by its load reports, each with a space in front.
+fn usage(plane: &Plane, name: &BackendName, steering: &Steering) -> String {
+    let is_drained = steering.drains.contains_key(name.region());
+    let remaining = is_drained.then(|| match plane.usage.remaining(name) {
+        0 => format!(" No request or connection remains at {name}."),
+        1 => format!(" 1 request or connection remains at {name}."),
+        count => format!(" {count} requests or connections remain at {name}."),
+    });
+    let load = plane.usage.load_limit(name).map(|LoadLimit { load, full_at, rate }| {
+        format!(" {name} reports a load of {load:.2} and is full at {full_at}: it gets at most {rate:.0} requests/s.")
+    });
+    remaining.into_iter().chain(load).collect()
 }
 
 fn drained(region: &RegionName, drain: &Drain, now: Timestamp) -> String {

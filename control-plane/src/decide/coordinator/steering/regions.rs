@@ -34,7 +34,16 @@ impl Regions {
         let now = plane.clock.now();
         let regions = service.backends.iter().map(|(region, backend)| {
             let seen = plane.board.get(&backend.name);
-            let read = Region::read(seen, backend.capacity_rps, &service.breaker, now);
+            let by_load = plane
+                .usage
+                .load_limit(&backend.name)
+                .map(|limit| limit.rate);
+            let capacity = backend
+                .capacity_rps
+                .into_iter()
+                .chain(by_load)
+                .reduce(f64::min);
+            let read = Region::read(seen, capacity, &service.breaker, now);
             (region.clone(), read)
         });
         Self {

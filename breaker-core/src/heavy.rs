@@ -1,0 +1,92 @@
+//! Sheds heavy callers first.
+//!
+//! [The shedding order](crate::shed) admits or refuses each caller as a whole. That misses its share by far if
+//! one caller sends much of the demand. So all other callers come first, and the requests of heavy ones follow
+//! one by one, such that a cut leaves each of them the same rate.
+
+use crate::shed::{Priority, ShedKey};
+
+/// A caller with this share of its priority's demand is heavy.
+const HEAVY: f64 = 0.05;
+
+/// Its count must exceed that share by so many standard deviations.
+const BY_CHANCE: f64 = 3.0;
+
+/// Whether a caller with so many of `all` recent requests is heavy.
+pub fn is_heavy(requests: f64, all: f64) -> bool {
+    let least = HEAVY * all;
+    requests >= least + BY_CHANCE * least.max(1.0).sqrt()
+}
+
+/// The heavy callers of one origin: the hash of each one's key, and its share of its priority's demand.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct HeavyCallers([Vec<(u64, f64)>; 4]);
+
+impl HeavyCallers {
+    /// Shares are cut so that those of one priority add up to 1 at most.
+    pub fn new(callers: impl IntoIterator<Item = (Priority, u64, f64)>) -> Self {
+        let mut all = Self::default();
+        for (priority, hash, share) in callers {
+            let callers = &mut all.0[priority as usize];
+            let left = 1.0 - callers.iter().map(|(_, share)| share).sum::<f64>();
+            if share >= HEAVY && left >= HEAVY {
+                callers.push((hash, share.min(left)));
+            }
+        }
+        all
+    }
+
+    /// A request's place within its priority, [0, 1). `usual` is its place without heavy callers; `next`
+    /// spreads the requests of a heavy one evenly over [0, 1).
+    pub fn place(
+        &self,
+        (priority, key): (Priority, Option<ShedKey>),
+        usual: f64,
+        next: impl FnOnce() -> f64,
+    ) -> f64 {
+        let callers = &self.0[priority as usize];
+        let shares = callers.iter().map(|(_, share)| *share);
+        let light = (1.0 - shares.clone().sum::<f64>()).max(0.0);
+        match callers
+            .iter()
+            .find(|(hash, _)| Some(*hash) == key.map(ShedKey::bits))
+        {
+            None => light * usual,
+            Some((_, own)) => {
+                let level = own * next();
+                light + shares.map(|share| share.min(level)).sum::<f64>()
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Of 1,000 requests of each of two heavy callers and of the light ones, those below a cut.
+    fn admitted(cut: f64) -> [usize; 3] {
+        let keys = [b"a", b"b", b"c"].map(|name| ShedKey::of(name));
+        let shares = [(keys[0].bits(), 0.6), (keys[1].bits(), 0.2)];
+        let heavy = HeavyCallers::new(shares.map(|(hash, share)| (Priority::Normal, hash, share)));
+        keys.map(|key| {
+            let evenly = (0..1000).map(|n| (f64::from(n) + 0.5) / 1000.0);
+            evenly
+                .filter(|x| heavy.place((Priority::Normal, Some(key)), *x, || *x) < cut)
+                .count()
+        })
+    }
+
+    #[test]
+    fn light_callers_come_first_and_heavy_ones_get_equal_rates() {
+        assert_eq!(admitted(0.1), [0, 0, 500]);
+        assert_eq!(admitted(0.5), [250, 750, 1000]);
+        assert_eq!(admitted(0.9), [833, 1000, 1000]);
+    }
+
+    #[test]
+    fn a_few_requests_make_nobody_heavy() {
+        assert!(!is_heavy(3.0, 4.0) && !is_heavy(20.0, 300.0));
+        assert!(is_heavy(30.0, 300.0));
+    }
+}

@@ -1,0 +1,113 @@
+//! A limit on a backend's rate, from the load that it reports of itself.
+//!
+//! The limit is the rate that it serves, times the square root of how far it is from full. That settles at
+//! full for a utilisation, which follows the rate, and for a queue, which grows while the rate is too high.
+//! A backend that is far from full has no limit: its load at rest says little about what it can serve.
+
+use std::time::Duration;
+
+use crate::time::Timestamp;
+
+/// It gets a limit from this share of full.
+const NEARLY_FULL: f64 = 0.5;
+
+/// The limit ends after this time below that share.
+const ENDS_AFTER: Duration = Duration::from_secs(10);
+
+/// The limit is within these multiples of the rate that it serves.
+const FACTORS: (f64, f64) = (0.5, 1.5);
+
+/// The limit stays above this share of the highest rate served under it, and above so many requests a second:
+/// the load may have another cause than our requests.
+const FLOOR: (f64, f64) = (0.1, 1.0);
+
+/// The limit of one backend.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct LoadLimiter {
+    limit: Option<f64>,
+    most_served: f64,
+    nearly_full_at: Timestamp,
+}
+
+impl LoadLimiter {
+    /// Requests a second; `None`: there is no limit.
+    pub const fn limit(&self) -> Option<f64> {
+        self.limit
+    }
+
+    /// Follows a backend that serves so many requests a second at this `load`, where 1 is full.
+    pub fn follow(&mut self, load: f64, served: f64, now: Timestamp) {
+        if load >= NEARLY_FULL {
+            self.nearly_full_at = now;
+        } else if self.limit.is_none() || now.since(self.nearly_full_at) >= ENDS_AFTER {
+            *self = Self::default();
+            return;
+        }
+        self.most_served = self.most_served.max(served);
+        let mut limit = served * load.recip().sqrt().clamp(FACTORS.0, FACTORS.1);
+        if load < NEARLY_FULL {
+            // Less demand is no sign of less capacity.
+            limit = limit.max(self.limit.unwrap_or_default());
+        }
+        self.limit = Some(limit.max(FLOOR.0 * self.most_served).max(FLOOR.1));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STEP: f64 = 0.25;
+
+    /// Offers a backend 200 requests a second for a minute. `backend` takes a rate, and returns what it
+    /// serves and its load. Returns the last of both.
+    fn settle(mut backend: impl FnMut(f64) -> (f64, f64)) -> (f64, f64) {
+        let (mut limiter, mut last, mut mean) = (LoadLimiter::default(), (0.0, 0.0), 100.0);
+        for step in 0..240 {
+            last = backend(limiter.limit().unwrap_or(f64::MAX).min(200.0));
+            mean += (last.0 - mean) / 6.0;
+            limiter.follow(last.1, mean, Timestamp::from_millis(250 * step));
+        }
+        last
+    }
+
+    #[test]
+    fn a_utilisation_settles_at_full() {
+        let (served, load) = settle(|rate| (rate, 0.2 + rate / 100.0));
+        assert!((served - 80.0).abs() < 1.0, "{served} at {load}");
+    }
+
+    #[test]
+    fn a_queue_settles_at_full_and_the_backend_stays_busy() {
+        let mut queue = 0.0_f64;
+        let (served, load) = settle(|rate| {
+            let served = (queue / STEP + rate).min(100.0);
+            queue += (rate - served) * STEP;
+            (served, queue / 20.0)
+        });
+        assert!(
+            served > 99.0 && (0.8..1.2).contains(&load),
+            "{served} at {load}"
+        );
+    }
+
+    #[test]
+    fn a_load_of_another_cause_leaves_a_tenth_of_the_rate() {
+        let (served, _) = settle(|rate| (rate, 3.0));
+        assert!((10.0..13.0).contains(&served), "{served}");
+    }
+
+    #[test]
+    fn the_limit_ends_once_it_is_far_from_full() {
+        let (mut limiter, at) = (LoadLimiter::default(), |s: u64| {
+            Timestamp::from_millis(1000 * s)
+        });
+        limiter.follow(0.4, 50.0, at(100));
+        assert_eq!(limiter.limit(), None);
+        limiter.follow(1.0, 50.0, at(101));
+        limiter.follow(0.0, 5.0, at(110));
+        assert_eq!(limiter.limit(), Some(50.0));
+        limiter.follow(0.0, 5.0, at(111));
+        assert_eq!(limiter.limit(), None);
+    }
+}

@@ -1,0 +1,212 @@
+//! What agents use of things that the whole fleet shares, beside the outcomes of their requests: slots,
+//! quotas, a shedding service's room, a backend's own load, a drained region's connections.
+//!
+//! None of it is committed. Each replica adds up what its agents report, and exchanges that with the others
+//! several times a second in one register.
+
+mod allowances;
+mod callers;
+mod drains;
+mod loads;
+mod quotas;
+mod slots;
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use breaker_core::{BackendName, Timestamp, ids::ServiceName};
+use rampmeter_api::{store::UsageRegister, v1};
+
+pub(crate) use self::{allowances::Outbox, loads::LoadLimit, quotas::QuotaCounts};
+use crate::{
+    agents::Session,
+    config::InForce,
+    plane::{Plane, pause},
+    store::{REPLICA_TTL, ReplicaId},
+};
+
+/// Time between two passes: with a limit on requests in flight, with anything else to share, and without.
+const QUICK: Duration = Duration::from_millis(100);
+const BUSY: Duration = Duration::from_millis(250);
+const IDLE: Duration = Duration::from_secs(1);
+
+/// Each agent adds this much to the quickest of them, as a pass looks at all.
+const FOR_EACH_AGENT: Duration = Duration::from_micros(50);
+
+/// The registers of the other replicas.
+type Others = [(ReplicaId, UsageRegister)];
+
+/// All usage that this replica knows of.
+#[derive(Debug, Default)]
+pub(crate) struct Usage(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    slots: slots::Slots,
+    callers: callers::Callers,
+    loads: loads::Loads,
+    drains: drains::Drains,
+    quotas: quotas::Quotas,
+    others: Vec<(ReplicaId, UsageRegister)>,
+    /// When `others` was read.
+    read: Timestamp,
+}
+
+impl Usage {
+    /// Takes in one agent's report. Names that the fleet file does not have are ignored.
+    pub(crate) fn record(&self, plane: &Plane, session: &Session, report: &v1::UsageReport) {
+        let Some(fleet) = plane.in_force() else {
+            return;
+        };
+        let (agent, now) = (&session.who.agent, plane.clock.now());
+        let backend = |name: &str| {
+            let name = BackendName::parse(name).ok()?;
+            fleet.config.backend(&name).is_some().then_some(name)
+        };
+        let mut state = self.lock();
+        for wire in &report.slots {
+            state.slots.record(session, wire);
+        }
+        for wire in &report.loads {
+            if let Some(name) = backend(&wire.backend)
+                && let Some(settings) = fleet.options.of(name.service()).load_report
+            {
+                state
+                    .loads
+                    .record((name, settings.full_at), agent, wire, now);
+            }
+        }
+        for wire in &report.drains {
+            if let Some(name) = backend(&wire.backend) {
+                state.drains.record(name, agent, wire.remaining, now);
+            }
+        }
+        for wire in &report.callers {
+            if let Some((name, _)) = fleet.config.services.get_key_value(wire.service.as_str()) {
+                let origin = (name.clone(), fleet.order(&session.who.pop, name));
+                let believed = plane.figures.services.believed(name, agent);
+                let heavy = state.callers.record(origin, wire, believed, now);
+                session.allowances.put_heavy(heavy);
+            }
+        }
+    }
+
+    /// The limit that follows from a backend's load reports, if there is one.
+    pub(crate) fn load_limit(&self, name: &BackendName) -> Option<LoadLimit> {
+        self.lock().loads.limit(name)
+    }
+
+    /// Requests and connections that are still at a drained backend.
+    pub(crate) fn remaining(&self, name: &BackendName) -> u64 {
+        let state = self.lock();
+        state.drains.remaining(name, &state.others)
+    }
+
+    /// Hands over what this replica's agents used of a service's quotas, and takes what those of others did.
+    pub(crate) fn exchange_quotas(
+        &self,
+        service: &ServiceName,
+        own: impl Iterator<Item = (u64, QuotaCounts, f64)>,
+    ) -> Vec<(u64, QuotaCounts)> {
+        self.lock().quotas.exchange(service, own)
+    }
+
+    /// Whether a replica shares its usage; older versions do not.
+    pub(crate) fn is_shared_by(&self, replica: &ReplicaId) -> bool {
+        self.lock().others.iter().any(|(id, _)| id == replica)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Exchanges and grants until the process ends.
+pub(crate) async fn run(plane: Arc<Plane>) {
+    let mut configured = Configured::default();
+    loop {
+        let wait = match plane.in_force() {
+            Some(fleet) => {
+                configured.follow(&fleet);
+                pass(&plane, &configured).await
+            }
+            None => BUSY,
+        };
+        if !pause(&plane, wait).await {
+            return;
+        }
+    }
+}
+
+/// What the fleet file asks for.
+#[derive(Default)]
+struct Configured {
+    revision: u64,
+    /// Backends with a limit on requests in flight.
+    limits: Vec<(BackendName, u32)>,
+    has_quotas_or_loads: bool,
+}
+
+impl Configured {
+    fn follow(&mut self, fleet: &InForce) {
+        if self.revision == fleet.revision {
+            return;
+        }
+        *self = Self::default();
+        self.revision = fleet.revision;
+        for (name, service, _) in fleet.config.backends() {
+            let options = fleet.options.of(name.service());
+            let limit = options.fleet_concurrency;
+            self.limits.extend(limit.map(|limit| (name.clone(), limit)));
+            self.has_quotas_or_loads |= service.throttle.is_some() || options.load_report.is_some();
+        }
+    }
+}
+
+/// Returns the time until the next one.
+async fn pass(plane: &Plane, configured: &Configured) -> Duration {
+    let now = plane.clock.now();
+    let sessions = match configured.limits.is_empty() {
+        true => Vec::new(),
+        false => plane.agents.may_send(now),
+    };
+    let round = slots::Round {
+        me: &plane.name,
+        sessions: &sessions,
+        agents_known: plane.peers.coverage(now).0,
+        now,
+    };
+    let mut own = UsageRegister::default();
+    {
+        let state = &mut *plane.usage.lock();
+        own.slots = state.slots.claim(&configured.limits, &round, &state.others);
+        own.callers = state.callers.register(now);
+        own.loads = state.loads.register(now);
+        own.drains = state.drains.register(now);
+        own.quotas = state.quotas.register();
+    }
+    let is_busy = configured.has_quotas_or_loads || own != UsageRegister::default();
+    let others = match plane.peers.has_others(&plane.name) {
+        true => plane.look("usage", plane.store.share_usage(own)).await.ok(),
+        false => Some(Vec::new()),
+    };
+    let state = &mut *plane.usage.lock();
+    let is_read = others.is_some();
+    if let Some(others) = others {
+        state.quotas.learn(&others);
+        (state.others, state.read) = (others, now);
+    } else if now.since(state.read) > REPLICA_TTL {
+        state.others.clear();
+    }
+    state.slots.grant(&round, is_read.then_some(&state.others));
+    state.callers.learn(&state.others);
+    let changed = state.loads.learn(&plane.name, &state.others, now);
+    plane.mailbox.urge_services(changed);
+    match (configured.limits.is_empty(), is_busy) {
+        (false, _) => QUICK + FOR_EACH_AGENT * u32::try_from(sessions.len()).unwrap_or(u32::MAX),
+        (true, true) => BUSY,
+        (true, false) => IDLE,
+    }
+}

@@ -1,0 +1,203 @@
+//! Finds the heavy callers of a service that sheds. Each origin has its own, as each has its own shares in
+//! the plan.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use breaker_core::{Priority, Timestamp, heavy, ids::ServiceName, plan::RegionOrder};
+use rampmeter_api::{
+    store::{CallerRegister, CallersRegister},
+    v1,
+};
+
+use super::Others;
+
+/// Counts fade with this time constant.
+const FADES: Duration = Duration::from_secs(3);
+
+/// Callers of one origin that are counted between two passes, and kept after one.
+const COUNTED: usize = 4096;
+const KEPT: usize = 64;
+
+/// A report may count so many seconds of its agent's believed demand, and so many requests more.
+const BELIEVED: (f64, f64) = (3.0, 50.0);
+
+type Origin = (ServiceName, RegionOrder);
+
+#[derive(Debug, Default)]
+pub(super) struct Callers(BTreeMap<Origin, OfOrigin>);
+
+#[derive(Debug, Default)]
+struct OfOrigin {
+    own: Counts,
+    faded: Timestamp,
+    /// Over all replicas, as of the last pass.
+    heavy: Vec<v1::Caller>,
+}
+
+/// Requests by priority, and those of callers by priority and hash.
+#[derive(Debug, Clone, Default)]
+struct Counts {
+    all: [f64; Priority::ALL.len()],
+    callers: BTreeMap<(usize, u64), f64>,
+}
+
+impl Callers {
+    /// Takes in the report of an agent whose demand is `believed` requests a second. Returns its answer.
+    pub(super) fn record(
+        &mut self,
+        origin: Origin,
+        wire: &v1::CallersReport,
+        believed: f64,
+        now: Timestamp,
+    ) -> v1::HeavyCallers {
+        let of_origin = self.0.entry(origin).or_default();
+        of_origin.fade(now);
+        let said: f64 = wire.requests.iter().map(|count| f64::from(*count)).sum();
+        let weight = ((BELIEVED.0 * believed + BELIEVED.1) / said).min(1.0);
+        let own = &mut of_origin.own;
+        for (priority, count) in wire.requests.iter().enumerate().take(own.all.len()) {
+            let mut left = weight * f64::from(*count);
+            own.all[priority] += left;
+            let callers = wire.callers.iter().take(KEPT);
+            for caller in callers.filter(|caller| caller.priority as usize == priority) {
+                let requests = (weight * caller.share * f64::from(*count))
+                    .max(0.0)
+                    .min(left);
+                left -= requests;
+                let key = (priority, caller.key_hash);
+                if own.callers.len() < COUNTED || own.callers.contains_key(&key) {
+                    *own.callers.entry(key).or_default() += requests;
+                }
+            }
+        }
+        let mut answer = v1::HeavyCallers::default();
+        answer.service.clone_from(&wire.service);
+        answer.callers.clone_from(&of_origin.heavy);
+        answer
+    }
+
+    /// Forgets light callers and origins that shed no more, and returns the rest.
+    pub(super) fn register(&mut self, now: Timestamp) -> Vec<CallersRegister> {
+        self.0.retain(|_, of_origin| {
+            of_origin.fade(now);
+            let own = &mut of_origin.own;
+            let mut callers = Vec::from_iter(std::mem::take(&mut own.callers));
+            callers.sort_by(|(_, a), (_, b)| b.total_cmp(a));
+            own.callers.extend(callers.into_iter().take(KEPT));
+            own.all.iter().sum::<f64>() >= 0.5
+        });
+        let register = |((service, order), of_origin): (&Origin, &OfOrigin)| {
+            let mut register = CallersRegister::default();
+            register.service = service.to_string();
+            register.order = order.iter().map(ToString::to_string).collect();
+            register.requests = of_origin.own.all.to_vec();
+            for ((priority, key_hash), requests) in &of_origin.own.callers {
+                let mut caller = CallerRegister::default();
+                (caller.priority, caller.key_hash) = (*priority as u32, *key_hash);
+                caller.requests = *requests;
+                register.callers.push(caller);
+            }
+            register
+        };
+        self.0.iter().map(register).collect()
+    }
+
+    /// Finds the heavy callers over all replicas.
+    pub(super) fn learn(&mut self, others: &Others) {
+        for ((service, order), of_origin) in &mut self.0 {
+            let mut counts = of_origin.own.clone();
+            let registers = others.iter().flat_map(|(_, register)| &register.callers);
+            for register in registers.filter(|register| register.service == service.as_str()) {
+                if order
+                    .iter()
+                    .map(|region| region.as_str())
+                    .eq(&register.order)
+                {
+                    counts.add(register);
+                }
+            }
+            of_origin.heavy = counts.heavy();
+        }
+    }
+}
+
+impl OfOrigin {
+    fn fade(&mut self, now: Timestamp) {
+        let over = now.since(std::mem::replace(&mut self.faded, now));
+        if over.is_zero() {
+            return;
+        }
+        let left = (-over.div_duration_f64(FADES)).exp();
+        for count in self.own.all.iter_mut().chain(self.own.callers.values_mut()) {
+            *count *= left;
+        }
+    }
+}
+
+impl Counts {
+    fn add(&mut self, register: &CallersRegister) {
+        for (all, more) in self.all.iter_mut().zip(&register.requests) {
+            *all += more;
+        }
+        for caller in &register.callers {
+            let key = (caller.priority as usize, caller.key_hash);
+            *self.callers.entry(key).or_default() += caller.requests;
+        }
+    }
+
+    fn heavy(&self) -> Vec<v1::Caller> {
+        let heavy = |((priority, key_hash), requests): (&(usize, u64), &f64)| {
+            let all = *self.all.get(*priority)?;
+            let mut caller = v1::Caller::default();
+            (caller.priority, caller.key_hash) = (*priority as u32, *key_hash);
+            caller.share = requests / all;
+            heavy::is_heavy(*requests, all).then_some(caller)
+        };
+        self.callers.iter().filter_map(heavy).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rampmeter_api::store::UsageRegister;
+
+    use super::*;
+    use crate::store::ReplicaId;
+
+    const NOW: Timestamp = Timestamp::from_millis(1_000_000);
+
+    /// Reports so many NORMAL requests, with this share from one caller. Returns the heavy callers' shares.
+    fn report(callers: &mut Callers, requests: u32, (key, share): (u64, f64)) -> Vec<(u64, f64)> {
+        let mut caller = v1::Caller::default();
+        (caller.priority, caller.key_hash, caller.share) = (2, key, share);
+        let mut wire = v1::CallersReport::default();
+        (wire.requests, wire.callers) = (vec![0, 0, requests, 0], vec![caller]);
+        let origin = (ServiceName::new("pay").unwrap(), Vec::new());
+        let heavy = callers.record(origin, &wire, 50.0, NOW).callers;
+        heavy.iter().map(|c| (c.key_hash, c.share)).collect()
+    }
+
+    #[test]
+    fn a_heavy_caller_at_one_replica_is_known_at_the_other() {
+        let (mut one, mut other) = (Callers::default(), Callers::default());
+        report(&mut one, 150, (7, 1.0));
+        report(&mut other, 50, (8, 0.1));
+        let mut register = UsageRegister::default();
+        register.callers = one.register(NOW);
+        other.learn(&[(ReplicaId::new("one"), register)]);
+        assert_eq!(report(&mut other, 0, (8, 0.0)), [(7, 0.75)]);
+    }
+
+    #[test]
+    fn a_report_counts_for_no_more_than_its_agents_demand() {
+        let mut callers = Callers::default();
+        report(&mut callers, u32::MAX, (7, f64::INFINITY));
+        report(&mut callers, 200, (8, f64::NAN));
+        callers.learn(&[]);
+        let heavy = report(&mut callers, 0, (8, 0.0));
+        assert!(
+            matches!(heavy[..], [(7, share)] if share < 0.51),
+            "{heavy:?}"
+        );
+    }
+}

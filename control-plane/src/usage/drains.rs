@@ -1,0 +1,51 @@
+//! Requests and connections that are still at drained backends. For people: no decision reads them.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use breaker_core::{AgentId, BackendName, Timestamp};
+use rampmeter_api::store::DrainRegister;
+
+use super::Others;
+
+/// Agents repeat a count above 0 once a second.
+const VALID: Duration = Duration::from_millis(2500);
+
+#[derive(Debug, Default)]
+pub(super) struct Drains(BTreeMap<BackendName, BTreeMap<AgentId, (u32, Timestamp)>>);
+
+impl Drains {
+    pub(super) fn record(
+        &mut self,
+        name: BackendName,
+        agent: &AgentId,
+        count: u32,
+        now: Timestamp,
+    ) {
+        let agents = self.0.entry(name).or_default();
+        agents.insert(agent.clone(), (count, now));
+    }
+
+    /// Forgets old counts, and returns the sums of the others.
+    pub(super) fn register(&mut self, now: Timestamp) -> Vec<DrainRegister> {
+        self.0.retain(|_, agents| {
+            agents.retain(|_, (_, at)| now.since(*at) < VALID);
+            !agents.is_empty()
+        });
+        let register = |name: &BackendName| {
+            let mut register = DrainRegister::default();
+            register.backend = name.to_string();
+            register.remaining = self.remaining(name, &[]);
+            register
+        };
+        self.0.keys().map(register).collect()
+    }
+
+    pub(super) fn remaining(&self, name: &BackendName, others: &Others) -> u64 {
+        let own = self.0.get(name).into_iter().flat_map(BTreeMap::values);
+        let others = others.iter().flat_map(|(_, register)| &register.drains);
+        let others = others.filter(|drain| drain.backend == name.as_str());
+        own.map(|(count, _)| u64::from(*count))
+            .chain(others.map(|drain| drain.remaining))
+            .fold(0, u64::saturating_add)
+    }
+}

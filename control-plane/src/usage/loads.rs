@@ -1,0 +1,216 @@
+//! The load that backends report of themselves, and the limit on their rate that follows from it. The plan
+//! takes that limit as a capacity, so it moves and sheds requests, and no breaker sees it.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use breaker_core::{AgentId, BackendName, Timestamp, ids::ServiceName, load::LoadLimiter};
+use rampmeter_api::{store::LoadRegister, v1};
+
+use super::Others;
+use crate::store::ReplicaId;
+
+/// An agent's figure counts for this long, or until a newer one comes.
+const VALID: Duration = Duration::from_secs(2);
+
+/// Answers fade with this time constant.
+const FADES: Duration = Duration::from_millis(1500);
+
+/// Most answers in one report.
+const MOST_ANSWERS: u64 = 1_000_000;
+
+/// A backend's load, and the requests a second that it gets at most.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct LoadLimit {
+    pub(crate) load: f64,
+    pub(crate) full_at: f64,
+    pub(crate) rate: f64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Loads {
+    own: BTreeMap<BackendName, OfBackend>,
+    limits: BTreeMap<BackendName, LoadLimit>,
+}
+
+#[derive(Debug)]
+struct OfBackend {
+    full_at: f64,
+    /// Each agent's mean, and when it came.
+    loads: BTreeMap<AgentId, (f64, Timestamp)>,
+    /// Answers, and the seconds in which they came; both fade.
+    answers: (f64, f64),
+    faded: Timestamp,
+    reported: Timestamp,
+    limiter: LoadLimiter,
+    /// The load over all replicas, as of the last pass.
+    load: f64,
+}
+
+impl Loads {
+    pub(super) fn record(
+        &mut self,
+        (name, full_at): (BackendName, f64),
+        agent: &AgentId,
+        wire: &v1::LoadReport,
+        now: Timestamp,
+    ) {
+        let of_backend = self.own.entry(name).or_insert_with(|| OfBackend {
+            full_at,
+            loads: BTreeMap::new(),
+            answers: (0.0, 0.0),
+            faded: now - Duration::from_millis(wire.covers_ms.into()).min(VALID),
+            reported: now,
+            limiter: LoadLimiter::default(),
+            load: 0.0,
+        });
+        of_backend.fade(now);
+        (of_backend.full_at, of_backend.reported) = (full_at, now);
+        of_backend.answers.0 += wire.answers.min(MOST_ANSWERS) as f64;
+        if let Some(load) = wire.load.filter(|load| load.is_finite() && *load >= 0.0) {
+            of_backend.loads.insert(agent.clone(), (load, now));
+        }
+    }
+
+    pub(super) fn limit(&self, name: &BackendName) -> Option<LoadLimit> {
+        self.limits.get(name).copied()
+    }
+
+    /// Forgets old figures, and returns the others.
+    pub(super) fn register(&mut self, now: Timestamp) -> Vec<LoadRegister> {
+        self.own.retain(|_, of_backend| {
+            of_backend.fade(now);
+            of_backend.loads.retain(|_, (_, at)| now.since(*at) < VALID);
+            now.since(of_backend.reported) < 5 * VALID
+        });
+        let all = self.own.iter();
+        all.map(|(name, own)| own.register(name)).collect()
+    }
+
+    /// Follows the load over all replicas. Each replica has a limit, and that of the first by name counts for
+    /// all, or their plans would differ. Returns the services whose limits have changed.
+    pub(super) fn learn(
+        &mut self,
+        me: &ReplicaId,
+        others: &Others,
+        now: Timestamp,
+    ) -> Vec<ServiceName> {
+        let mut registers = BTreeMap::<String, Vec<(&ReplicaId, LoadRegister)>>::new();
+        for (replica, register) in others {
+            for load in &register.loads {
+                let of_backend = registers.entry(load.backend.clone()).or_default();
+                of_backend.push((replica, load.clone()));
+            }
+        }
+        for (name, own) in &mut self.own {
+            let all = registers.entry(name.to_string()).or_default();
+            let mine = own.register(name);
+            own.follow(all.iter().map(|(_, load)| load).chain([&mine]), now);
+            all.push((me, own.register(name)));
+        }
+        let limits = registers.iter().filter_map(|(name, all)| {
+            let (_, first) = all.iter().min_by_key(|(replica, _)| *replica)?;
+            let limit = LoadLimit {
+                load: first.fleet_load,
+                full_at: first.full_at,
+                rate: first.limit_rps.filter(|rate| *rate > 0.0)?,
+            };
+            Some((BackendName::parse(name).ok()?, limit))
+        });
+        let before = std::mem::replace(&mut self.limits, limits.collect());
+        let names = before.keys().chain(self.limits.keys());
+        let changed = names.filter(|name| before.get(*name) != self.limits.get(*name));
+        changed
+            .filter_map(|name| ServiceName::new(name.service()).ok())
+            .collect()
+    }
+}
+
+impl OfBackend {
+    fn fade(&mut self, now: Timestamp) {
+        let over = now.since(std::mem::replace(&mut self.faded, now));
+        let left = (-over.div_duration_f64(FADES)).exp();
+        let (answers, seconds) = self.answers;
+        self.answers = (
+            answers * left,
+            seconds * left + (1.0 - left) * FADES.as_secs_f64(),
+        );
+    }
+
+    fn register(&self, name: &BackendName) -> LoadRegister {
+        // The median, so that one agent of several cannot move it.
+        let mut loads: Vec<f64> = self.loads.values().map(|(load, _)| *load).collect();
+        loads.sort_by(f64::total_cmp);
+        let mut register = LoadRegister::default();
+        register.backend = name.to_string();
+        register.load = loads
+            .get(loads.len().saturating_sub(1) / 2)
+            .copied()
+            .unwrap_or_default();
+        register.agents = u32::try_from(loads.len()).unwrap_or(u32::MAX);
+        register.answers_rps = self.answers.0 / self.answers.1.max(0.1);
+        (register.fleet_load, register.full_at) = (self.load, self.full_at);
+        register.limit_rps = self.limiter.limit();
+        register
+    }
+
+    fn follow<'a>(&mut self, replicas: impl Iterator<Item = &'a LoadRegister>, now: Timestamp) {
+        let (mut sum, mut agents, mut answers) = (0.0, 0.0, 0.0);
+        for replica in replicas {
+            sum += replica.load * f64::from(replica.agents);
+            agents += f64::from(replica.agents);
+            answers += replica.answers_rps;
+        }
+        // A backend that says nothing is not loaded.
+        self.load = sum / f64::max(agents, 1.0);
+        self.limiter.follow(self.load / self.full_at, answers, now);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rampmeter_api::store::UsageRegister;
+
+    use super::*;
+
+    const NOW: Timestamp = Timestamp::from_millis(1_000_000);
+
+    fn east() -> BackendName {
+        BackendName::parse("pay/east").unwrap()
+    }
+
+    fn reported(loads: &[f64]) -> Loads {
+        let mut all = Loads::default();
+        for (n, load) in loads.iter().enumerate() {
+            let mut wire = v1::LoadReport::default();
+            (wire.load, wire.answers, wire.covers_ms) = (Some(*load), 10, 250);
+            all.record(
+                (east(), 0.9),
+                &AgentId::new(&format!("a{n}")).unwrap(),
+                &wire,
+                NOW,
+            );
+        }
+        all.learn(&ReplicaId::new("one"), &[], NOW);
+        all
+    }
+
+    #[test]
+    fn one_of_several_agents_sets_no_limit() {
+        assert_eq!(reported(&[0.2, 1e9]).limit(&east()), None);
+        assert!(reported(&[1.0, 1.0, 0.0]).limit(&east()).is_some());
+    }
+
+    #[test]
+    fn a_replica_without_agents_plans_with_the_limit_of_the_other() {
+        let (mut one, mut other) = (reported(&[1.2]), Loads::default());
+        let mut register = UsageRegister::default();
+        register.loads = one.register(NOW);
+        let changed = other.learn(
+            &ReplicaId::new("another"),
+            &[(ReplicaId::new("one"), register)],
+            NOW,
+        );
+        assert_eq!(changed, [ServiceName::new("pay").unwrap()]);
+        assert_eq!(other.limit(&east()), one.limit(&east()));
+    }
+}

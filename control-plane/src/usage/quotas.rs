@@ -1,0 +1,129 @@
+//! Requests that were counted against quotas, on their way between replicas. Rates would do for splitting a
+//! quota, but a bucket needs each request once. So counts go in numbered batches, and a register repeats the
+//! last few for a reader that has missed one.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::AddAssign,
+};
+
+use breaker_core::ids::ServiceName;
+use rampmeter_api::store::QuotaCountsRegister;
+
+use super::Others;
+use crate::store::ReplicaId;
+
+/// Batches in a register.
+const BATCHES: usize = 4;
+
+/// Keys in a batch, those nearest to their quota: 100 KiB for a register at worst.
+const KEYS: usize = 500;
+
+/// Keys of other replicas that wait for the next grants.
+const WAITING: usize = 20_000;
+
+/// Requests of one quota.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(crate) struct QuotaCounts {
+    pub(crate) wanted: f64,
+    pub(crate) admitted: f64,
+}
+
+impl AddAssign for QuotaCounts {
+    fn add_assign(&mut self, more: Self) {
+        self.wanted += more.wanted;
+        self.admitted += more.admitted;
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Quotas {
+    /// Own counts since the last batch, with their quota's rate.
+    unsent: BTreeMap<(ServiceName, u64), (QuotaCounts, f64)>,
+    batches: VecDeque<Vec<QuotaCountsRegister>>,
+    batch: u64,
+    /// The newest batch that was read of each replica.
+    read: BTreeMap<ReplicaId, u64>,
+    of_others: BTreeMap<String, Vec<(u64, QuotaCounts)>>,
+}
+
+impl Quotas {
+    /// `own` has each key with its counts and its quota's rate.
+    pub(super) fn exchange(
+        &mut self,
+        service: &ServiceName,
+        own: impl Iterator<Item = (u64, QuotaCounts, f64)>,
+    ) -> Vec<(u64, QuotaCounts)> {
+        for (key, counts, rate) in own.filter(|(_, counts, _)| counts.wanted > 0.0) {
+            let unsent = self.unsent.entry((service.clone(), key));
+            unsent.or_insert((QuotaCounts::default(), rate)).0 += counts;
+        }
+        self.of_others.remove(service.as_str()).unwrap_or_default()
+    }
+
+    /// Closes a batch.
+    pub(super) fn register(&mut self) -> Vec<QuotaCountsRegister> {
+        self.batch += 1;
+        let mut unsent = Vec::from_iter(std::mem::take(&mut self.unsent));
+        let used = |(counts, rate): &(QuotaCounts, f64)| counts.wanted / rate;
+        unsent.sort_by(|(_, a), (_, b)| used(b).total_cmp(&used(a)));
+        let entries = unsent.into_iter().take(KEYS);
+        let entries = entries.map(|((service, key), (counts, _))| {
+            let mut entry = QuotaCountsRegister::default();
+            (entry.batch, entry.service, entry.key_hash) = (self.batch, service.to_string(), key);
+            (entry.wanted, entry.admitted) = (counts.wanted, counts.admitted);
+            entry
+        });
+        self.batches.push_front(entries.collect());
+        self.batches.truncate(BATCHES);
+        self.batches.iter().flatten().cloned().collect()
+    }
+
+    /// Takes the batches that are new.
+    pub(super) fn learn(&mut self, others: &Others) {
+        if self.of_others.values().map(Vec::len).sum::<usize>() > WAITING {
+            self.of_others.clear();
+        }
+        let before = std::mem::take(&mut self.read);
+        for (replica, register) in others {
+            let read = before.get(replica).copied().unwrap_or_default();
+            let new = register.quotas.iter().filter(|entry| entry.batch > read);
+            let newest = new.clone().map(|entry| entry.batch).max();
+            self.read.insert(replica.clone(), newest.unwrap_or(read));
+            for entry in new {
+                let (wanted, admitted) = (entry.wanted, entry.admitted);
+                let of_service = self.of_others.entry(entry.service.clone()).or_default();
+                of_service.push((entry.key_hash, QuotaCounts { wanted, admitted }));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rampmeter_api::store::UsageRegister;
+
+    use super::*;
+
+    #[test]
+    fn each_request_reaches_another_replica_once_though_it_misses_or_repeats_a_register() {
+        let pay = ServiceName::new("pay").unwrap();
+        let (mut writer, mut reader) = (Quotas::default(), Quotas::default());
+        let mut total = QuotaCounts::default();
+        for reads in [1, 0, 0, 2, 1] {
+            let counts = QuotaCounts {
+                wanted: 3.0,
+                admitted: 2.0,
+            };
+            writer.exchange(&pay, [(7, counts, 10.0)].into_iter());
+            let mut register = UsageRegister::default();
+            register.quotas = writer.register();
+            let others = [(ReplicaId::new("writer"), register)];
+            (0..reads).for_each(|_| reader.learn(&others));
+            for (_, counts) in reader.exchange(&pay, std::iter::empty()) {
+                total += counts;
+            }
+        }
+        assert_eq!((total.wanted, total.admitted), (15.0, 10.0));
+    }
+}

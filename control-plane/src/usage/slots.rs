@@ -1,0 +1,220 @@
+//! Divides a backend's `limits.fleet_concurrency` into slots for replicas, and theirs into slots for agents.
+//!
+//! A slot is granted only after its last holder has given it up: an agent by saying that it has the smaller
+//! grant and fewer requests in flight; a replica by writing a smaller claim. A replica writes its claim and
+//! reads the others' in one step, so of two that claim the same slot at least the second sees that.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use breaker_core::{BackendName, Timestamp, shed::ShedKey, slots};
+use fleet_config::features;
+use rampmeter_api::{store::SlotsRegister, v1};
+
+use super::Others;
+use crate::{agents::Session, store::ReplicaId};
+
+/// While more want slots than there are, the odd ones change hands this often.
+const TURN: Duration = Duration::from_millis(500);
+
+/// The inputs of one pass.
+pub(super) struct Round<'a> {
+    pub(super) me: &'a ReplicaId,
+    /// This replica's agents, with those that it has lost lately.
+    pub(super) sessions: &'a [Arc<Session>],
+    /// Those of all replicas.
+    pub(super) agents_known: u32,
+    pub(super) now: Timestamp,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Slots(BTreeMap<BackendName, Pool>);
+
+/// One backend's slots at this replica.
+#[derive(Debug, Default)]
+struct Pool {
+    limit: u32,
+    /// By the number of their session.
+    holders: BTreeMap<u64, Holder>,
+    /// For agents that are cut off.
+    reserved: u32,
+    /// Its fair part, what it has claimed, and how much of that no other replica has claimed as well.
+    part: u32,
+    claimed: u32,
+    usable: u32,
+}
+
+/// One agent.
+#[derive(Debug, Default)]
+struct Holder {
+    wanted: u32,
+    /// Slots that it may still be using.
+    occupied: u32,
+    /// Its last grant, and that grant's number; 0: none yet.
+    granted: u32,
+    alone: u32,
+    sequence: u64,
+}
+
+impl Round<'_> {
+    fn live(&self) -> impl Iterator<Item = &Arc<Session>> {
+        self.obeying().filter(|session| !session.is_gone())
+    }
+
+    fn obeying(&self) -> impl Iterator<Item = &Arc<Session>> {
+        let level = |session: &Session| features::level_of(&session.who.version);
+        let all = self.sessions.iter();
+        all.filter(move |session| !features::lacks(level(session), "fleet_concurrency"))
+    }
+
+    /// The order in which replicas or agents get the odd slots in this turn.
+    fn rank(&self, name: &str) -> u64 {
+        let (turn, name) = (
+            self.now.as_millis() / TURN.as_millis() as u64,
+            ShedKey::of(name.as_bytes()),
+        );
+        name.place(name, turn).to_bits()
+    }
+}
+
+impl Slots {
+    pub(super) fn record(&mut self, session: &Session, wire: &v1::SlotsReport) {
+        let pool = self.0.get_mut(wire.backend.as_str());
+        let Some(holder) = pool.and_then(|pool| pool.holders.get_mut(&session.number)) else {
+            return;
+        };
+        holder.wanted = wire.wanted;
+        if wire.sequence == holder.sequence {
+            // No report takes a slot that was not granted.
+            holder.occupied = wire.in_flight.min(holder.occupied).max(holder.granted);
+        }
+    }
+
+    /// This replica's claims, beside the last known ones of the `others`.
+    pub(super) fn claim(
+        &mut self,
+        limits: &[(BackendName, u32)],
+        round: &Round<'_>,
+        others: &Others,
+    ) -> Vec<SlotsRegister> {
+        let mut before = std::mem::take(&mut self.0);
+        let claim = |(name, limit): &(BackendName, u32)| {
+            let mut pool = before.remove(name).unwrap_or_default();
+            pool.limit = *limit;
+            let register = pool.claim(name, round, others);
+            self.0.insert(name.clone(), pool);
+            register
+        };
+        limits.iter().map(claim).collect()
+    }
+
+    /// Grants within the claims. `others` were read when those were written; `None`: the store is away, and
+    /// this replica keeps what it had.
+    pub(super) fn grant(&mut self, round: &Round<'_>, others: Option<&Others>) {
+        for (name, pool) in &mut self.0 {
+            if let Some(others) = others {
+                pool.usable = pool.claimed.min(pool.unclaimed(name, others));
+            }
+            pool.usable = pool.usable.min(pool.claimed);
+            pool.grant(name, round);
+        }
+    }
+}
+
+fn claims<'a>(
+    name: &'a BackendName,
+    others: &'a Others,
+) -> impl Iterator<Item = (&'a ReplicaId, &'a SlotsRegister)> {
+    others.iter().filter_map(move |(replica, register)| {
+        let mut slots = register.slots.iter();
+        Some((replica, slots.find(|slots| slots.backend == name.as_str())?))
+    })
+}
+
+fn sum(counts: impl Iterator<Item = u32>) -> u32 {
+    counts.fold(0, u32::saturating_add)
+}
+
+impl Pool {
+    fn alone(&self, round: &Round<'_>) -> u32 {
+        let own = u32::try_from(round.sessions.len()).unwrap_or(u32::MAX);
+        slots::alone(self.limit, round.agents_known.max(own))
+    }
+
+    fn unclaimed(&self, name: &BackendName, others: &Others) -> u32 {
+        let claimed = sum(claims(name, others).map(|(_, claim)| claim.claimed));
+        self.limit.saturating_sub(claimed)
+    }
+
+    fn occupied(&self) -> u32 {
+        sum(self.holders.values().map(|holder| holder.occupied)).saturating_add(self.reserved)
+    }
+
+    fn claim(&mut self, name: &BackendName, round: &Round<'_>, others: &Others) -> SlotsRegister {
+        let mut before = std::mem::take(&mut self.holders);
+        let holder = |s: &Arc<Session>| (s.number, before.remove(&s.number).unwrap_or_default());
+        self.holders = round.live().map(holder).collect();
+        let (lost, alone) = (round.obeying().filter(|s| s.is_gone()), self.alone(round));
+        // They may be dead, so they do not get all.
+        self.reserved = sum(lost.map(|_| alone)).min(self.limit / 2);
+        let mut own = SlotsRegister::default();
+        own.backend = name.to_string();
+        own.agents = u32::try_from(self.holders.len()).unwrap_or(u32::MAX);
+        own.wanted =
+            sum(self.holders.values().map(|holder| holder.wanted)).saturating_add(self.reserved);
+
+        let mut all: Vec<_> = claims(name, others).chain([(round.me, &own)]).collect();
+        all.retain(|(_, claim)| claim.agents > 0 || claim.wanted > 0);
+        let is_short = sum(all.iter().map(|(_, claim)| claim.wanted)) > self.limit;
+        all.sort_by_key(|(replica, _)| (is_short.then(|| round.rank(replica.as_str())), *replica));
+        let wanted: Vec<u32> = all.iter().map(|(_, claim)| claim.wanted).collect();
+        let mut parts = all.iter().zip(slots::divide(self.limit, &wanted));
+        self.part = parts
+            .find(|((replica, _), _)| *replica == round.me)
+            .map_or(0, |(_, part)| part);
+        self.claimed = self
+            .part
+            .min(self.unclaimed(name, others))
+            .max(self.occupied());
+        own.claimed = self.claimed;
+        own
+    }
+
+    fn grant(&mut self, name: &BackendName, round: &Round<'_>) {
+        let (mut free, alone) = (
+            self.usable.saturating_sub(self.occupied()),
+            self.alone(round),
+        );
+        let total = self.part.min(self.usable).saturating_sub(self.reserved);
+        let is_short = sum(self.holders.values().map(|holder| holder.wanted)) > total;
+        let holders = round
+            .live()
+            .filter_map(|s| Some((s, self.holders.get(&s.number)?)));
+        let mut holders: Vec<_> = holders.collect();
+        holders.sort_by_cached_key(|(session, holder)| match is_short {
+            true => round.rank(session.who.agent.as_str()),
+            // Spare slots stay where they are.
+            false => u64::from(u32::MAX - holder.granted.saturating_sub(holder.wanted)),
+        });
+        let (sessions, wanted): (Vec<_>, Vec<_>) =
+            holders.iter().map(|(s, h)| (*s, h.wanted)).unzip();
+        for (session, part) in sessions.into_iter().zip(slots::divide(total, &wanted)) {
+            let Some(holder) = self.holders.get_mut(&session.number) else {
+                continue;
+            };
+            let granted = part.min(holder.occupied.saturating_add(free));
+            free -= granted.saturating_sub(holder.occupied);
+            holder.occupied = holder.occupied.max(granted);
+            if holder.sequence == 0 || (granted, alone) != (holder.granted, holder.alone) {
+                (holder.granted, holder.alone) = (granted, alone);
+                holder.sequence += 1;
+                let mut grant = v1::SlotGrant::default();
+                (grant.backend, grant.sequence) = (name.to_string(), holder.sequence);
+                (grant.slots, grant.slots_alone) = (granted, alone);
+                session.allowances.put_slots(grant);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,132 @@
+//! Two replicas and their agents, with demand that moves and messages that are late.
+
+use breaker_core::{AgentId, PopId};
+use rampmeter_api::store::UsageRegister;
+
+use super::*;
+use crate::agents::{Agents, Identity, Told};
+
+const LIMIT: u32 = 6;
+
+struct Agent {
+    session: Arc<Session>,
+    grant: v1::SlotGrant,
+    in_flight: u32,
+}
+
+struct Replica {
+    name: ReplicaId,
+    slots: Slots,
+    agents: Vec<Agent>,
+    /// What it has written, and last read.
+    register: UsageRegister,
+    others: Vec<(ReplicaId, UsageRegister)>,
+}
+
+fn replica(name: &str, count: usize) -> Replica {
+    let all = Agents::default();
+    let agent = |n| {
+        let who = Identity {
+            agent: AgentId::new(&format!("{name}{n}")).unwrap(),
+            instance: "1".to_owned(),
+            pop: PopId::new("p").unwrap(),
+            version: features::version_with_level("1"),
+            address: String::new(),
+        };
+        Agent {
+            session: all
+                .join(who, Told::default(), Timestamp::default())
+                .unwrap()
+                .0,
+            grant: v1::SlotGrant::default(),
+            in_flight: 0,
+        }
+    };
+    Replica {
+        name: ReplicaId::new(name),
+        slots: Slots::default(),
+        agents: (0..count).map(agent).collect(),
+        register: UsageRegister::default(),
+        others: Vec::new(),
+    }
+}
+
+/// One pass of one replica. Each of its agents then reads, serves and reports, or is late.
+fn step(
+    pair: &mut [Replica; 2],
+    step: u64,
+    rng: &mut fastrand::Rng,
+    wanted: impl Fn(usize, usize) -> u32,
+) {
+    let at = rng.usize(..2);
+    let other = (pair[1 - at].name.clone(), pair[1 - at].register.clone());
+    let this = &mut pair[at];
+    let sessions: Vec<_> = this.agents.iter().map(|a| a.session.clone()).collect();
+    let round = Round {
+        me: &this.name,
+        sessions: &sessions,
+        agents_known: 0,
+        now: Timestamp::from_millis(50 * step),
+    };
+    let limits = [(BackendName::parse("db/east").unwrap(), LIMIT)];
+    this.register.slots = this.slots.claim(&limits, &round, &this.others);
+    this.others = vec![other];
+    this.slots.grant(&round, Some(&this.others));
+    for (n, agent) in this.agents.iter_mut().enumerate() {
+        if rng.bool()
+            && let Some(mut allowances) = agent.session.allowances.take()
+        {
+            agent.grant = allowances.slots.remove(0);
+        }
+        let staying = agent.in_flight.saturating_sub(rng.u32(..2));
+        agent.in_flight = staying.max(wanted(at, n).min(agent.grant.slots));
+        let mut report = v1::SlotsReport::default();
+        (report.backend, report.sequence) = ("db/east".to_owned(), agent.grant.sequence);
+        (report.wanted, report.in_flight) = (wanted(at, n).max(agent.in_flight), agent.in_flight);
+        if rng.bool() {
+            this.slots.record(&agent.session, &report);
+        }
+    }
+    let in_flight = sum(pair.iter().flat_map(|r| &r.agents).map(|a| a.in_flight));
+    assert!(in_flight <= LIMIT, "{in_flight} in flight at step {step}");
+}
+
+#[test]
+fn the_limit_holds_and_all_slots_follow_the_demand() {
+    for agents in [1, 2, 50] {
+        let (mut pair, mut rng) = (
+            [replica("a", agents), replica("b", agents)],
+            fastrand::Rng::with_seed(8),
+        );
+        for phase in 0..30 {
+            let busy = (rng.usize(..2), rng.usize(..agents));
+            for n in 0..100 {
+                let wanted = |at, agent| if (at, agent) == busy { 20 } else { 0 };
+                step(&mut pair, 100 * phase + n, &mut rng, wanted);
+            }
+            assert_eq!(
+                pair[busy.0].agents[busy.1].in_flight, LIMIT,
+                "{agents} agents, phase {phase}"
+            );
+        }
+    }
+}
+
+#[test]
+fn more_agents_than_slots_take_turns() {
+    let (mut pair, mut rng) = (
+        [replica("a", 5), replica("b", 5)],
+        fastrand::Rng::with_seed(8),
+    );
+    let mut served = [0; 10];
+    for n in 0..3000 {
+        step(&mut pair, n, &mut rng, |_, _| 3);
+        for (served, agent) in served.iter_mut().zip(pair.iter().flat_map(|r| &r.agents)) {
+            *served += agent.in_flight;
+        }
+    }
+    assert!(
+        served.iter().all(|slots| *slots > 900),
+        "{served:?} of 1800 each"
+    );
+}

@@ -1,0 +1,100 @@
+//! One core's busiest shed keys, counted only while their service is cut, and the fleet's heavy ones.
+
+use std::sync::{
+    Arc, Mutex, PoisonError,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use arc_swap::ArcSwapOption;
+use breaker_core::{Priority, heavy::HeavyCallers, shed::ShedKey};
+
+/// Keys that are counted at a time. A count is too low by at most the requests divided by this (Misra and
+/// Gries, 1982).
+const COUNTED: usize = 64;
+
+#[derive(Debug, Default)]
+pub(crate) struct Callers {
+    is_counting: AtomicBool,
+    /// A request does not wait for it, and is not counted then.
+    counts: Mutex<CallerCounts>,
+    pub(crate) heavy: ArcSwapOption<HeavyCallers>,
+}
+
+/// Requests by priority, and those of the busiest keys.
+#[derive(Debug, Default)]
+pub(crate) struct CallerCounts {
+    pub(crate) all: [u32; Priority::ALL.len()],
+    pub(crate) keys: Vec<((Priority, u64), u32)>,
+}
+
+impl Callers {
+    pub(crate) fn set_counting(&self, is_on: bool) {
+        if self.is_counting.swap(is_on, Relaxed) && !is_on {
+            self.heavy.store(None);
+            self.take();
+        }
+    }
+
+    pub(crate) fn count(&self, priority: Priority, key: Option<ShedKey>) {
+        if self.is_counting.load(Relaxed)
+            && let Ok(mut counts) = self.counts.try_lock()
+        {
+            counts.add(priority, key);
+        }
+    }
+
+    pub(crate) fn heavy(&self) -> Option<Arc<HeavyCallers>> {
+        self.is_counting
+            .load(Relaxed)
+            .then(|| self.heavy.load_full())?
+    }
+
+    /// The counts since the last call.
+    pub(crate) fn take(&self) -> CallerCounts {
+        std::mem::take(&mut self.counts.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+impl CallerCounts {
+    fn add(&mut self, priority: Priority, key: Option<ShedKey>) {
+        let all = &mut self.all[priority as usize];
+        *all = all.saturating_add(1);
+        let Some(key) = key.map(|key| (priority, key.bits())) else {
+            return;
+        };
+        if let Some((_, count)) = self.keys.iter_mut().find(|(known, _)| *known == key) {
+            *count = count.saturating_add(1);
+        } else if self.keys.len() < COUNTED {
+            self.keys.push((key, 1));
+        } else {
+            self.keys.retain_mut(|(_, count)| {
+                *count -= 1;
+                *count > 0
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_heavy_key_is_found_among_thousands() {
+        let (callers, heavy) = (Callers::default(), ShedKey::of(b"heavy"));
+        callers.count(Priority::Low, Some(heavy));
+        callers.set_counting(true);
+        for n in 0..10_000_u32 {
+            let light = ShedKey::of(&n.to_le_bytes());
+            callers.count(
+                Priority::Normal,
+                Some(if n % 5 == 0 { heavy } else { light }),
+            );
+        }
+        let counts = callers.take();
+        assert_eq!(counts.all, [0, 0, 10_000, 0]);
+        let (key, count) = counts.keys.iter().max_by_key(|(_, count)| *count).unwrap();
+        assert_eq!(*key, (Priority::Normal, heavy.bits()));
+        assert!((1850..=2000).contains(count), "{count}");
+    }
+}

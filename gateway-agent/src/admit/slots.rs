@@ -1,0 +1,45 @@
+//! This agent's part of a backend's `limits.fleet_concurrency`.
+
+use std::sync::atomic::{
+    AtomicBool, AtomicU32,
+    Ordering::{Relaxed, SeqCst},
+};
+
+#[derive(Debug)]
+pub(crate) struct FleetSlots {
+    /// `u32::MAX`: the fleet has no limit.
+    granted: AtomicU32,
+    /// A request has found none since the last report.
+    were_short: AtomicBool,
+}
+
+impl Default for FleetSlots {
+    fn default() -> Self {
+        Self {
+            granted: AtomicU32::new(u32::MAX),
+            were_short: AtomicBool::new(false),
+        }
+    }
+}
+
+impl FleetSlots {
+    pub(crate) fn get(&self) -> u32 {
+        self.granted.load(SeqCst)
+    }
+
+    /// Returns whether there are more than before.
+    pub(crate) fn set(&self, slots: u32) -> bool {
+        self.get() != slots && self.granted.swap(slots, SeqCst) < slots
+    }
+
+    pub(crate) fn note_short(&self) {
+        // Read first: a write would slow down other cores.
+        if !self.were_short.load(Relaxed) {
+            self.were_short.store(true, Relaxed);
+        }
+    }
+
+    pub(crate) fn take_short(&self) -> bool {
+        self.were_short.swap(false, Relaxed)
+    }
+}

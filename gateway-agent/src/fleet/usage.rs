@@ -1,0 +1,245 @@
+//! Reports what this agent uses of things that the whole fleet shares, and applies its allowances: slots,
+//! heavy callers, backends' own load, and what remains at drained backends.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use breaker_core::{Priority, Timestamp, heavy::HeavyCallers};
+use rampmeter_api::v1;
+
+use crate::{
+    admit::{backend::Backend, recorder::Tally, service::Service, snapshot::Snapshot},
+    fleet::control::Control,
+};
+
+/// Least time between two reports of a backend's slots.
+const SLOTS_EVERY: Duration = Duration::from_millis(60);
+
+/// Callers and loads are reported with every so many hot reports.
+const HOT_REPORTS: u32 = 3;
+
+/// Interval of counts at drained backends.
+const DRAINS_EVERY: Duration = Duration::from_secs(1);
+
+/// Callers that a report names, those with most requests.
+const CALLERS_NAMED: usize = 16;
+
+#[derive(Debug, Default)]
+pub(super) struct Usage {
+    limited: Vec<Limited>,
+    /// The newest grants by backend. One may come before its configuration.
+    grants: BTreeMap<String, v1::SlotGrant>,
+    /// Backends with `load_report`, and how many requests they had served at the last report.
+    loaded: Vec<(Arc<Backend>, u64)>,
+    /// Services with a shed key.
+    keyed: Vec<Arc<Service>>,
+    /// When slots, callers and loads, and drains were last looked at.
+    looked: [Timestamp; 3],
+}
+
+/// A backend with `limits.fleet_concurrency`.
+#[derive(Debug)]
+struct Limited {
+    backend: Arc<Backend>,
+    limit: u32,
+    /// The most slots that requests have wanted since the last look.
+    wanted: u32,
+    reported: v1::SlotsReport,
+}
+
+impl Usage {
+    pub(super) fn configure(&mut self, table: &Snapshot) {
+        (self.limited, self.loaded) = Default::default();
+        for backend in table.backends() {
+            let options = table.options.of(backend.name.service());
+            match options.fleet_concurrency {
+                None => backend.live.set_slots(u32::MAX),
+                Some(limit) => self.limited.push(Limited {
+                    backend: backend.clone(),
+                    limit,
+                    wanted: 0,
+                    reported: v1::SlotsReport::default(),
+                }),
+            }
+            if options.load_report.is_some() {
+                self.loaded.push((backend.clone(), served(backend)));
+            }
+        }
+        let is_limited = |name: &str| self.limited.iter().any(|l| l.backend.name.as_str() == name);
+        self.grants.retain(|name, _| is_limited(name));
+        self.apply_slots();
+        let services = table.config.iter().flat_map(|config| &config.services);
+        let keyed = services.filter(|(_, service)| service.priority.shed_key.is_some());
+        self.keyed = keyed
+            .filter_map(|(name, _)| table.services.get(name).cloned())
+            .collect();
+    }
+
+    /// The stream has ended: its grants give way to the slots for agents on their own.
+    pub(super) fn disconnected(&mut self) {
+        for grant in self.grants.values_mut() {
+            (grant.slots, grant.sequence) = (grant.slots_alone, 0);
+        }
+        self.apply_slots();
+    }
+
+    /// An agent that has never had a grant is the whole fleet.
+    fn apply_slots(&self) {
+        for Limited { backend, limit, .. } in &self.limited {
+            let grant = self.grants.get(backend.name.as_str());
+            backend
+                .live
+                .set_slots(grant.map_or(*limit, |grant| grant.slots.min(*limit)));
+        }
+    }
+
+    /// What has changed of the slots.
+    fn slots(&mut self) -> Vec<v1::SlotsReport> {
+        let changed = self.limited.iter_mut().filter_map(|limited| {
+            let (name, live) = (limited.backend.name.as_str(), &limited.backend.live);
+            let mut report = v1::SlotsReport::default();
+            report.sequence = self.grants.get(name)?.sequence;
+            (report.backend, report.in_flight) = (name.to_owned(), limited.backend.in_flight());
+            report.wanted = std::mem::take(&mut limited.wanted);
+            // Those that were refused, or went elsewhere, are in no queue.
+            if live.slots.take_short() {
+                let slots = live.slots.get();
+                report.wanted = report.wanted.max(slots.saturating_add(slots / 2 + 1));
+            }
+            let before = std::mem::replace(&mut limited.reported, report.clone());
+            (before != report).then_some(report)
+        });
+        changed.collect()
+    }
+
+    fn loads(&mut self, covers: Duration) -> Vec<v1::LoadReport> {
+        let busy = self.loaded.iter_mut().filter_map(|(backend, before)| {
+            let (mut report, all) = (v1::LoadReport::default(), served(backend));
+            report.answers = all.wrapping_sub(std::mem::replace(before, all));
+            (report.backend, report.load) = (backend.name.to_string(), backend.live.load.take());
+            report.covers_ms = u32::try_from(covers.as_millis()).unwrap_or(u32::MAX);
+            (report.answers > 0 || report.load.is_some()).then_some(report)
+        });
+        busy.collect()
+    }
+}
+
+impl Control {
+    /// Applies what the control plane allows.
+    pub(super) fn allow(&mut self, allowances: v1::Allowances) {
+        for grant in allowances.slots {
+            self.usage.grants.insert(grant.backend.clone(), grant);
+        }
+        self.usage.apply_slots();
+        for wire in allowances.heavy {
+            let callers = wire.callers.iter().filter_map(|caller| {
+                let priority = Priority::ALL.get(caller.priority as usize)?;
+                Some((*priority, caller.key_hash, caller.share))
+            });
+            let heavy = Arc::new(HeavyCallers::new(callers));
+            let steered = self.services.get(wire.service.as_str());
+            for cell in steered.iter().flat_map(|steered| &*steered.service.cells) {
+                cell.callers.heavy.store(Some(heavy.clone()));
+            }
+        }
+    }
+
+    /// Sends what is due, if the stream's queue has room.
+    pub(super) fn report_usage(&mut self, now: Timestamp) {
+        let usage = &mut self.usage;
+        for Limited {
+            backend, wanted, ..
+        } in &mut usage.limited
+        {
+            *wanted = backend
+                .in_flight()
+                .saturating_add(backend.live.queue.len())
+                .max(*wanted);
+        }
+        let Some(link) = self.link.as_ref().filter(|link| link.has_room()) else {
+            return;
+        };
+        let intervals = [
+            SLOTS_EVERY.max(link.hot / 2),
+            HOT_REPORTS * link.hot,
+            DRAINS_EVERY,
+        ];
+        let [slots, counts, drains] = std::array::from_fn(|at| {
+            let since = now.since(usage.looked[at]);
+            (since >= intervals[at]).then(|| {
+                usage.looked[at] = now;
+                since
+            })
+        });
+        let mut report = v1::UsageReport::default();
+        if slots.is_some() {
+            report.slots = usage.slots();
+        }
+        if let Some(covers) = counts {
+            report.loads = usage.loads(covers);
+            report.callers = usage.keyed.iter().filter_map(|s| callers(s, now)).collect();
+        }
+        if drains.is_some() {
+            let services = self
+                .services
+                .values()
+                .filter(|steered| steered.has_drain_or_drill());
+            let backends = services.flat_map(|steered| &steered.service.regions);
+            report.drains = backends.filter_map(|backend| remaining(backend)).collect();
+        }
+        if report != v1::UsageReport::default() {
+            link.usage(report);
+        }
+    }
+}
+
+fn served(backend: &Backend) -> u64 {
+    let cells = backend.cells.iter();
+    cells
+        .map(|cell| cell.recorder.read().get(Tally::Success))
+        .sum()
+}
+
+fn remaining(backend: &Backend) -> Option<v1::DrainReport> {
+    let mut report = v1::DrainReport::default();
+    (report.backend, report.remaining) = (backend.name.to_string(), backend.in_flight());
+    (backend.live.departure.is_drained() && report.remaining > 0).then_some(report)
+}
+
+/// A service's busiest callers since the last call. They are counted while its demand is cut anywhere.
+fn callers(service: &Service, now: Timestamp) -> Option<v1::CallersReport> {
+    let is_split = service
+        .way
+        .load()
+        .plan()
+        .is_some_and(|(bands, _)| bands.whole().is_none());
+    let is_cut = is_split
+        || service.regions.iter().any(|region| {
+            let admission = region.live.stance.load().admission(now);
+            admission > 0.0 && admission < 1.0
+        });
+    let (mut all, mut keys) = ([0_u32; Priority::ALL.len()], BTreeMap::<_, u64>::new());
+    for cell in &*service.cells {
+        cell.callers.set_counting(is_cut);
+        let counts = is_cut.then(|| cell.callers.take()).unwrap_or_default();
+        for (all, count) in all.iter_mut().zip(counts.all) {
+            *all = all.saturating_add(count);
+        }
+        for (key, count) in counts.keys {
+            *keys.entry(key).or_default() += u64::from(count);
+        }
+    }
+    if all.iter().all(|count| *count == 0) {
+        return None;
+    }
+    let mut keys = Vec::from_iter(keys);
+    keys.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+    let mut report = v1::CallersReport::default();
+    (report.service, report.requests) = (service.name.to_string(), all.to_vec());
+    for ((priority, key_hash), count) in keys.into_iter().take(CALLERS_NAMED) {
+        let mut caller = v1::Caller::default();
+        (caller.priority, caller.key_hash) = (priority as u32, key_hash);
+        caller.share = count as f64 / f64::from(all[priority as usize]);
+        report.callers.push(caller);
+    }
+    Some(report)
+}
