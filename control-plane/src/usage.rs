@@ -27,7 +27,7 @@ use crate::{
     store::{REPLICA_TTL, ReplicaId},
 };
 
-/// Time between two passes: with a limit on requests in flight, with anything else to share, and without.
+/// Time between two passes: with slots or requests under a quota, with anything else to share, and without.
 const QUICK: Duration = Duration::from_millis(100);
 const BUSY: Duration = Duration::from_millis(250);
 const IDLE: Duration = Duration::from_secs(1);
@@ -188,6 +188,7 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
         own.quotas = state.quotas.register();
     }
     let is_busy = configured.has_quotas_or_loads || own != UsageRegister::default();
+    let is_quick = !own.slots.is_empty() || !own.quotas.is_empty();
     let others = match plane.peers.has_others(&plane.name) {
         true => plane.look("usage", plane.store.share_usage(own)).await.ok(),
         false => Some(Vec::new()),
@@ -204,9 +205,9 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
     state.callers.learn(&state.others);
     let changed = state.loads.learn(&plane.name, &state.others, now);
     plane.mailbox.urge_services(changed);
-    match (configured.limits.is_empty(), is_busy) {
-        (false, _) => QUICK + FOR_EACH_AGENT * u32::try_from(sessions.len()).unwrap_or(u32::MAX),
-        (true, true) => BUSY,
-        (true, false) => IDLE,
+    match (is_quick, is_busy) {
+        (true, _) => QUICK + FOR_EACH_AGENT.mul_f64(sessions.len() as f64),
+        (false, true) => BUSY,
+        (false, false) => IDLE,
     }
 }

@@ -85,3 +85,77 @@ fn a_wait_for_an_endpoint_is_within_the_total_and_can_be_turned_off() {
         ]
     );
 }
+
+fn refused(defaults: &str, own: &str) -> String {
+    let errors = FleetFile::parse(&text(defaults, own), "f");
+    errors.expect_err("it is wrong").to_string()
+}
+
+#[test]
+fn a_quota_is_read_under_both_names_and_sent_to_agents_under_the_older_one() {
+    for key in ["quota", "\"quota\"", "'quota'"] {
+        let new = text(
+            "throttle: {rate: 5, burst: 9}",
+            &format!("{key}: {{rate: 20}}"),
+        );
+        let (read, sent) = FleetFile::parse_respelled(&new, "f").unwrap();
+        assert_eq!(
+            read,
+            file("quota: {rate: 5, burst: 9}", "throttle: {rate: 20}")
+        );
+        assert!(!sent.contains("quota"), "{sent}");
+        assert_eq!(FleetFile::parse(&sent, "f").unwrap(), read);
+    }
+    let both = refused("", "quota: {rate: 1}, throttle: {rate: 2}");
+    assert!(both.contains("throttle is its older name"), "{both}");
+}
+
+#[test]
+fn older_agents_do_not_serve_a_service_with_a_quota_by_address() {
+    use fleet_config::features::{LEVEL, file_for};
+    let quota = "quota: {rate: 1, key: client_address}";
+    assert_eq!(
+        file("", quota).options.of("a").requires,
+        ["quota_by_address"]
+    );
+    let older = file_for(0, &text("", quota)).unwrap();
+    assert!(
+        older.contains("a-needs-newer-agent") && !older.contains("client_address"),
+        "{older}"
+    );
+    assert_eq!(file_for(LEVEL, &text("", quota)), None);
+    assert!(refused(quota, "").contains("belongs to a service"));
+}
+
+#[test]
+fn a_limit_for_the_fleet_brings_a_queue_unless_the_file_says_otherwise() {
+    let queue = |defaults| {
+        file(defaults, "limits: {fleet_concurrency: 6}")
+            .config
+            .services["a"]
+            .limits
+            .max_queue
+    };
+    assert_eq!((queue(""), queue("limits: {max_queue: 0}")), (100, 0));
+    let more = changes(
+        "limits: {fleet_concurrency: 6}",
+        "limits: {fleet_concurrency: 8}",
+    );
+    assert_eq!(more, ["~ services.a.limits.fleet_concurrency: 6 → 8"]);
+}
+
+#[test]
+fn a_load_report_needs_a_known_metric_and_the_depth_of_a_full_queue() {
+    let report = file("", "load_report: {}")
+        .options
+        .of("a")
+        .load_report
+        .unwrap();
+    assert_eq!(
+        (report.metric.as_str(), report.full_at),
+        ("application_utilization", 0.9)
+    );
+    assert!(refused("", "load_report: {metric: cpu}").contains("cpu_utilization"));
+    let queue = "load_report: {metric: named_metrics.num_requests_waiting}";
+    assert!(refused("load_report: {full_at: 0.8}", queue).contains("full_at is missing"));
+}

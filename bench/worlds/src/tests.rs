@@ -1,6 +1,7 @@
 //! The models do what they say, and the product runs in them.
 
 mod detection;
+mod distance;
 mod rules;
 
 use std::sync::Arc;

@@ -31,9 +31,9 @@ use crate::{
     usage::QuotaCounts,
 };
 
-/// Parts are worked out this often, and twice as often for up to so many agents.
+/// Parts are worked out at least this often; with few leases after [`SPACING`], plus so much for each.
 const EVERY: Duration = Duration::from_millis(500);
-const FEW: usize = 500;
+const FOR_EACH_LEASE: Duration = Duration::from_micros(200);
 
 /// Most leases of one service for agents without demand. A caller above its quota would get the whole rate
 /// at each of them.
@@ -71,8 +71,7 @@ pub async fn run(plane: Arc<Plane>) {
     };
     loop {
         granting.pass().await;
-        let are_few = !granting.services.is_empty() && plane.agents.count() <= FEW;
-        let every = if are_few { EVERY / 2 } else { EVERY };
+        let every = granting.interval();
         tokio::select! {
             biased;
             () = until_set(&plane.ending) => return,
@@ -139,6 +138,17 @@ struct QuotaPass {
 }
 
 impl Granting {
+    fn interval(&self) -> Duration {
+        let quotas = self
+            .services
+            .values()
+            .flat_map(|service| service.keys.values());
+        match quotas.map(|quota| quota.given.len()).sum::<usize>() {
+            0 => EVERY,
+            leases => EVERY.min(SPACING + FOR_EACH_LEASE.mul_f64(leases as f64)),
+        }
+    }
+
     async fn pass(&mut self) {
         let plane = self.plane.clone();
         let Some(fleet) = plane.fleet() else { return };

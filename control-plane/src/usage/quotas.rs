@@ -14,10 +14,10 @@ use super::Others;
 use crate::store::ReplicaId;
 
 /// Batches in a register.
-const BATCHES: usize = 4;
+const BATCHES: usize = 8;
 
 /// Keys in a batch, those nearest to their quota: 100 KiB for a register at worst.
-const KEYS: usize = 500;
+const KEYS: usize = 200;
 
 /// Keys of other replicas that wait for the next grants.
 const WAITING: usize = 20_000;

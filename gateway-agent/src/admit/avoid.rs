@@ -95,11 +95,24 @@ impl Avoid {
 
     /// Its slowness is no reason any more: no other region is better, or a crowd has come.
     pub(crate) fn end_slow(&self, now: Timestamp) {
-        if self.holds(DiversionReason::Slow, now) {
-            self.slow_until_ms.store(now.as_millis(), Relaxed);
-            let others = self.retry_after_until_ms.load(Relaxed);
-            let others = others.max(self.resets_until_ms.load(Relaxed));
-            self.until_ms.store(others, Relaxed);
+        self.end(&self.slow_until_ms, now);
+    }
+
+    /// It takes connections again.
+    pub(crate) fn end_resets(&self, now: Timestamp) {
+        self.end(&self.resets_until_ms, now);
+    }
+
+    fn end(&self, deadline_ms: &AtomicU64, now: Timestamp) {
+        if now.as_millis() < deadline_ms.load(Relaxed) {
+            deadline_ms.store(now.as_millis(), Relaxed);
+            let all = [
+                &self.retry_after_until_ms,
+                &self.slow_until_ms,
+                &self.resets_until_ms,
+            ];
+            let latest = all.iter().map(|until| until.load(Relaxed)).max();
+            self.until_ms.store(latest.unwrap_or_default(), Relaxed);
         }
     }
 

@@ -168,7 +168,7 @@ impl Quota {
         bucket.wanted.fetch_add(1, Relaxed);
         let (rate, alone) = (bucket.rate(now).or(self.common.rate(now)), self.alone.get());
         bucket.take(rate.unwrap_or(alone), &self.settings, now)?;
-        let admitted = bucket.admitted.fetch_add(1, Relaxed) as f64;
+        let admitted = (bucket.admitted.fetch_add(1, Relaxed) + 1) as f64;
         let busy = alone
             .max(BUSY.0 * f64::from(self.settings.burst))
             .max(BUSY.1);

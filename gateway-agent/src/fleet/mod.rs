@@ -10,6 +10,7 @@ pub mod link;
 pub mod local;
 mod messages;
 mod queue;
+mod reachability;
 mod regions;
 pub mod report;
 mod session;

@@ -97,7 +97,7 @@ impl Control {
     }
 
     /// Whether no control plane answers.
-    fn is_silent(&self) -> bool {
+    pub(super) fn is_silent(&self) -> bool {
         self.link.is_none() || self.is_unanswered
     }
 

@@ -24,7 +24,7 @@ use crate::{
 const CATCHES_UP: Duration = Duration::from_secs(1);
 
 /// Interval of reports while a caller takes more than this agent's equal part of its quota.
-const BUSY_QUOTA_EVERY: Duration = Duration::from_millis(250);
+const BUSY_QUOTA_EVERY: Duration = Duration::from_millis(200);
 
 /// One service of the configuration in force.
 #[derive(Debug)]

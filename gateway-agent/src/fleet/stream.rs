@@ -32,6 +32,7 @@ use crate::{
         drive::{Shared, stopped},
         link::{QUEUE, wrap},
         local::Identity,
+        reachability,
         session::Session,
     },
 };
@@ -232,7 +233,16 @@ impl Dialer {
     }
 
     /// Runs until stopped.
-    pub async fn run(mut self, mut stop: watch::Receiver<bool>) {
+    pub async fn run(self, stop: watch::Receiver<bool>) {
+        let control = self.control.clone();
+        tokio::select! {
+            biased;
+            () = self.keep_connected(stop) => {}
+            never = reachability::run(&control) => match never {},
+        }
+    }
+
+    async fn keep_connected(mut self, mut stop: watch::Receiver<bool>) {
         let mut next = 0;
         loop {
             let place = next % self.addresses.len();

@@ -181,6 +181,11 @@ impl Watched {
         }
     }
 
+    /// When a request last wanted it.
+    pub(super) fn last_wanted(&self) -> Option<Timestamp> {
+        self.queue.as_ref().map(|_| self.wanted_at)
+    }
+
     /// Whether other regions are, or should be, asked first because it is slow.
     pub(super) fn is_slow(&self, now: Timestamp) -> bool {
         self.backend.live.avoid.holds(DiversionReason::Slow, now) || self.local.is_slow(now)

@@ -30,6 +30,7 @@ mod retries;
 mod rig;
 mod room;
 mod routing;
+mod shares;
 mod siblings;
 mod silent;
 mod stall;

@@ -306,6 +306,17 @@ async fn if_a_client_does_not_say_goodbye_the_gateway_closes_towards_the_backend
     assert_eq!((goodbye.close_code(), masked), (Some(1001), true));
 }
 
+#[tokio::test]
+async fn a_drained_region_loses_a_websocket_though_neither_side_says_goodbye() {
+    let settings = format!("{SETTINGS}\n    timeouts: {{drain: 10ms}}");
+    let (rig, mut client, mut upstream) = Rig::with_request(&settings, OFFER).await;
+    upstream.write(SWITCHED).await;
+    client.head().await;
+    rig.backend("r").live.departure.set_drained(true);
+    assert_eq!(next(&mut client.0).await.close_code(), Some(1001));
+    rig.tunnels(0).await;
+}
+
 /// A stream of HTTP/2 to speak WebSocket on (RFC 8441).
 async fn over_http_2(rig: &Rig) -> TokioIo<hyper::upgrade::Upgraded> {
     let stream = TcpStream::connect(rig.address).await.expect("it listens");
