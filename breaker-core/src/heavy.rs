@@ -18,22 +18,40 @@ pub fn is_heavy(requests: f64, all: f64) -> bool {
     requests >= least + BY_CHANCE * least.max(1.0).sqrt()
 }
 
-/// The heavy callers of one origin: the hash of each one's key, and its share of its priority's demand.
+/// A plan is taken to leave out no more than this share of the demand.
+const MOST_UNPLANNED: f64 = 0.9;
+
+/// The heavy callers of one origin.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct HeavyCallers([Vec<(u64, f64)>; 4]);
+pub struct HeavyCallers {
+    /// By priority: the hash of each one's key, and its share of that priority's demand.
+    callers: [Vec<(u64, f64)>; 4],
+    unplanned: f64,
+}
 
 impl HeavyCallers {
     /// Shares are cut so that those of one priority add up to 1 at most.
     pub fn new(callers: impl IntoIterator<Item = (Priority, u64, f64)>) -> Self {
         let mut all = Self::default();
         for (priority, hash, share) in callers {
-            let callers = &mut all.0[priority as usize];
+            let callers = &mut all.callers[priority as usize];
             let left = 1.0 - callers.iter().map(|(_, share)| share).sum::<f64>();
             if share >= HEAVY && left >= HEAVY {
                 callers.push((hash, share.min(left)));
             }
         }
         all
+    }
+
+    /// The plan leaves out this share of the demand, so its cut admits too many. Heavy callers make up for that.
+    #[must_use]
+    pub fn with_unplanned(self, share: f64) -> Self {
+        let unplanned = if share > 0.0 {
+            share.min(MOST_UNPLANNED)
+        } else {
+            0.0
+        };
+        Self { unplanned, ..self }
     }
 
     /// A request's place within its priority, [0, 1). `usual` is its place without heavy callers; `next`
@@ -44,7 +62,7 @@ impl HeavyCallers {
         usual: f64,
         next: impl FnOnce() -> f64,
     ) -> f64 {
-        let callers = &self.0[priority as usize];
+        let callers = &self.callers[priority as usize];
         let shares = callers.iter().map(|(_, share)| *share);
         let light = (1.0 - shares.clone().sum::<f64>()).max(0.0);
         match callers
@@ -54,7 +72,8 @@ impl HeavyCallers {
             None => light * usual,
             Some((_, own)) => {
                 let level = own * next();
-                light + shares.map(|share| share.min(level)).sum::<f64>()
+                let place = light + shares.map(|share| share.min(level)).sum::<f64>();
+                (place / (1.0 - self.unplanned)).min(1.0_f64.next_down())
             }
         }
     }
@@ -82,6 +101,17 @@ mod tests {
         assert_eq!(admitted(0.1), [0, 0, 500]);
         assert_eq!(admitted(0.5), [250, 750, 1000]);
         assert_eq!(admitted(0.9), [833, 1000, 1000]);
+    }
+
+    #[test]
+    fn a_heavy_caller_makes_up_for_demand_that_the_plan_leaves_out() {
+        // 50 fit; 100 are wanted, 70 by one caller; the plan knows of 62.5 and admits 80 %.
+        let key = ShedKey::of(b"a");
+        let heavy = HeavyCallers::new([(Priority::Normal, key.bits(), 0.7)]).with_unplanned(0.375);
+        let evenly = (0..70).map(|n| (f64::from(n) + 0.5) / 70.0);
+        let admitted =
+            evenly.filter(|x| heavy.place((Priority::Normal, Some(key)), *x, || *x) < 0.8);
+        assert_eq!(admitted.count(), 20);
     }
 
     #[test]

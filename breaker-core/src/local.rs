@@ -244,7 +244,11 @@ impl LocalBreaker {
 
     /// Whether calls have been much slower than usual for a while.
     pub fn is_slow(&self, now: Timestamp) -> bool {
-        let since = self.breaker.evidence_since();
+        // An avoided region gets no requests that would age its window.
+        let since = self
+            .breaker
+            .evidence_since()
+            .max(now - self.configured.window);
         let rule = Rule::new(
             TripReason::SlowCallRate,
             &self.configured,

@@ -43,6 +43,9 @@ const TRIALS_WAITING: usize = 1024;
 /// How often the log names a stored record that cannot be read.
 const LOG_AGAIN: Duration = Duration::from_mins(1);
 
+/// After this time without a store, agents soon take their decisions for stale.
+const LONG_ABSENCE: Duration = Duration::from_secs(20);
+
 /// Time for all replicas to write their figures to a store that is back, and for one look at them.
 const JUST_RETURNED: Duration = Duration::from_secs(3);
 
@@ -104,8 +107,8 @@ pub struct Plane {
     pub links: Vec<Link>,
     /// `fleet` with its options.
     in_force: watch::Sender<Option<InForce>>,
-    /// When the store last came back.
-    store_returned: Mutex<Option<Instant>>,
+    /// When `store_up` last changed, and how long it had been as before.
+    store_changed: Mutex<(Instant, Duration)>,
     /// Keys of the store that cannot be read, and when that was logged.
     unreadable: Mutex<BTreeMap<String, Instant>>,
 }
@@ -142,7 +145,7 @@ impl Plane {
             ending: watch::Sender::new(false),
             links: Vec::new(),
             in_force: watch::Sender::new(None),
-            store_returned: Mutex::default(),
+            store_changed: Mutex::new((Instant::now(), Duration::ZERO)),
             unreadable: Mutex::default(),
         }
     }
@@ -287,13 +290,13 @@ impl Plane {
         result
     }
 
-    /// Whether the store has just come back, so that agents may know better than its records.
+    /// Whether the store has just come back after so long that agents may know better than its records.
     pub(crate) fn store_has_just_returned(&self) -> bool {
-        let returned = self
-            .store_returned
+        let (changed, lasted) = *self
+            .store_changed
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        returned.is_some_and(|at| at.elapsed() < JUST_RETURNED)
+        *self.store_up.borrow() && lasted >= LONG_ABSENCE && changed.elapsed() < JUST_RETURNED
     }
 
     fn set_store_up(&self, error: Option<&StoreError>) {
@@ -304,10 +307,12 @@ impl Plane {
         if !changed {
             return;
         }
-        *self
-            .store_returned
+        let mut last = self
+            .store_changed
             .lock()
-            .unwrap_or_else(PoisonError::into_inner) = up.then(Instant::now);
+            .unwrap_or_else(PoisonError::into_inner);
+        *last = (Instant::now(), last.0.elapsed());
+        drop(last);
         self.table.set_store_unavailable(!up);
         match error {
             None => tracing::info!(store = %self.store_name, "the store is back"),

@@ -102,7 +102,7 @@ impl AgentFigures {
             let mut window = Window::default();
             for slot in sent.slots.iter().rev().take(SLOTS_LIMIT) {
                 if slot.age_ms <= AGE_LIMIT_MS {
-                    let at = now - Duration::from_millis(u64::from(slot.age_ms));
+                    let at = now - self.flight - Duration::from_millis(u64::from(slot.age_ms));
                     window.add(at, seen(&wire.backend, slot, u32::MAX, cut));
                 }
             }

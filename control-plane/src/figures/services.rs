@@ -141,7 +141,7 @@ impl Services {
                     .note(|| wire.service.chars().take(80).collect());
                 continue;
             };
-            let demand = demand(wire, &mut reporting.budget, &mut taken.cut);
+            let said = demand(wire, &mut reporting.budget, &mut taken.cut);
             let callers = callers(wire, &mut taken.cut);
             let all = demand_of(&name);
             let woken = name.clone();
@@ -153,13 +153,14 @@ impl Services {
                 // Cutting single reports would lose their random peaks and keep their troughs.
                 Some(all) => {
                     let judged = (from.min(reporting.span(now).0), now);
-                    of_service.believe(agent, judged, demand, &all, &mut taken.cut)
+                    of_service.believe(agent, judged, said, &all, &mut taken.cut)
                 }
-                None => demand,
+                None => said,
             };
             let wanting = of_service.wanting(agent, pop);
             wanting.index = index;
             wanting.add(from, now, demand);
+            wanting.judge(said.total(), demand.total());
             of_service.record_callers(callers, from, now);
         }
         inner.agents.insert(agent.clone(), reporting);
@@ -201,11 +202,11 @@ impl Services {
         })
     }
 
-    /// Requests a second that an agent is believed to want of a service.
-    pub(crate) fn believed(&self, name: &ServiceName, agent: &AgentId) -> f64 {
+    /// Requests a second that an agent is believed to want of a service, and the share of its reports that is not.
+    pub(crate) fn believed(&self, name: &ServiceName, agent: &AgentId) -> (f64, f64) {
         let inner = self.lock();
         let wanting = inner.services.get(name).and_then(|s| s.agents.get(agent));
-        wanting.map_or(0.0, Wanting::shown)
+        wanting.map_or((0.0, 0.0), |w| (w.shown(), w.unbelieved()))
     }
 
     /// Drops services that are no longer configured.

@@ -199,19 +199,7 @@ impl Granting {
         for (key, more) in plane.usage.exchange_quotas(name, own) {
             *counts.entry(key).or_default() += more;
         }
-        // Everyone has a lease of key 0, which holds for callers without one of their own.
-        let keys = of_service.keys.iter();
-        let split =
-            keys.filter(|(key, of_quota)| **key != 0 && of_quota.bucket.factor(quota).is_some());
-        let split = split
-            .map(|(key, _)| *key)
-            .take(IDLE_LEASES / crew.own.len().max(1));
-        for key in split.chain([0]) {
-            let everyone = demand.entry(key).or_default();
-            for agent in crew.own.keys() {
-                everyone.entry(agent.clone()).or_default();
-            }
-        }
+        of_service.add_idle(&mut demand, quota, crew);
         let others = plane.quotas.others(name);
         let asked = others.is_some() || !crew.accompanied;
         let others = others.unwrap_or_default();
@@ -281,6 +269,35 @@ impl ServiceGrants {
         demand.iter().map(count).collect()
     }
 
+    /// Adds the agents that need a lease though they have no demand.
+    fn add_idle(&self, demand: &mut BTreeMap<u64, OfKey>, quota: &Throttle, crew: &Crew) {
+        let mut add = |key: u64, agent: &AgentId| {
+            demand
+                .entry(key)
+                .or_default()
+                .entry(agent.clone())
+                .or_default();
+        };
+        // The lease of key 0 holds for callers without one of their own.
+        crew.own.keys().for_each(|agent| add(0, agent));
+        let mut room = IDLE_LEASES / crew.own.len().max(1);
+        for (key, of_quota) in &self.keys {
+            let is_split = of_quota.bucket.factor(quota).is_some();
+            if is_split && room > 0 {
+                room -= 1;
+                crew.own.keys().for_each(|agent| add(*key, agent));
+            } else if !is_split {
+                // Their parts give way to the whole rate.
+                let parts = of_quota
+                    .given
+                    .iter()
+                    .filter(|(_, given)| given.lease.rate < quota.rate);
+                let parts = parts.filter(|(agent, _)| crew.own.contains_key(*agent));
+                parts.for_each(|(agent, _)| add(*key, agent));
+            }
+        }
+    }
+
     fn has_room_for_event(&mut self, now: Timestamp) -> bool {
         self.events
             .retain(|event| now.since(*event) < super::refusing::APART);
@@ -348,7 +365,7 @@ impl OfQuota {
         for (agent, rates) in demand {
             found.view.wanted += rates.wanted;
             found.view.admitted += rates.admitted;
-            found.view.agents += 1;
+            found.view.agents += u32::from(pass.quota.1 == 0 || rates.wanted > 0.0);
             match pass.crew.own.get(agent) {
                 Some(session) if !session.is_silent(now, VALID) => live.push(LiveAgent {
                     session,
@@ -359,7 +376,15 @@ impl OfQuota {
                 Some(_) | None => found.reserved += pass.alone(),
             }
         }
-        let part = self.part(pass, claim(&found.view));
+        // Without demand it still needs a part, for its first requests.
+        let agents = found.view.agents.max(u32::from(!demand.is_empty()));
+        let part = self.part(
+            pass,
+            Claim {
+                agents,
+                ..claim(&found.view)
+            },
+        );
         self.reserved = found.reserved;
         let parts = split_live(factor.unwrap_or(1.0) * part, found.reserved, &live);
         for (live, part) in live.iter().zip(parts) {

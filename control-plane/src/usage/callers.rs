@@ -21,6 +21,9 @@ const KEPT: usize = 64;
 /// A report may count so many seconds of its agent's believed demand, and so many requests more.
 const BELIEVED: (f64, f64) = (3.0, 50.0);
 
+/// An agent makes up for unplanned demand if this share of its reports is not believed.
+const NOTICED: f64 = 0.02;
+
 type Origin = (ServiceName, RegionOrder);
 
 #[derive(Debug, Default)]
@@ -29,9 +32,12 @@ pub(super) struct Callers(BTreeMap<Origin, OfOrigin>);
 #[derive(Debug, Default)]
 struct OfOrigin {
     own: Counts,
+    /// Those of its requests that plans leave out.
+    unplanned: f64,
     faded: Timestamp,
     /// Over all replicas, as of the last pass.
     heavy: Vec<v1::Caller>,
+    unplanned_share: f64,
 }
 
 /// Requests by priority, and those of callers by priority and hash.
@@ -42,18 +48,20 @@ struct Counts {
 }
 
 impl Callers {
-    /// Takes in the report of an agent whose demand is `believed` requests a second. Returns its answer.
+    /// Takes in the report of an agent whose demand is `believed` requests a second, which leaves out the share
+    /// `unbelieved` of what it reports. Returns its answer.
     pub(super) fn record(
         &mut self,
         origin: Origin,
         wire: &v1::CallersReport,
-        believed: f64,
+        (believed, unbelieved): (f64, f64),
         now: Timestamp,
     ) -> v1::HeavyCallers {
         let of_origin = self.0.entry(origin).or_default();
         of_origin.fade(now);
         let said: f64 = wire.requests.iter().map(|count| f64::from(*count)).sum();
         let weight = ((BELIEVED.0 * believed + BELIEVED.1) / said).min(1.0);
+        of_origin.unplanned += unbelieved * weight * said;
         let own = &mut of_origin.own;
         for (priority, count) in wire.requests.iter().enumerate().take(own.all.len()) {
             let mut left = weight * f64::from(*count);
@@ -73,6 +81,9 @@ impl Callers {
         let mut answer = v1::HeavyCallers::default();
         answer.service.clone_from(&wire.service);
         answer.callers.clone_from(&of_origin.heavy);
+        if unbelieved >= NOTICED {
+            answer.unplanned = of_origin.unplanned_share;
+        }
         answer
     }
 
@@ -117,6 +128,8 @@ impl Callers {
                 }
             }
             of_origin.heavy = counts.heavy();
+            of_origin.unplanned_share =
+                of_origin.unplanned / counts.all.iter().sum::<f64>().max(1.0);
         }
     }
 }
@@ -131,6 +144,7 @@ impl OfOrigin {
         for count in self.own.all.iter_mut().chain(self.own.callers.values_mut()) {
             *count *= left;
         }
+        self.unplanned *= left;
     }
 }
 
@@ -173,7 +187,7 @@ mod tests {
         let mut wire = v1::CallersReport::default();
         (wire.requests, wire.callers) = (vec![0, 0, requests, 0], vec![caller]);
         let origin = (ServiceName::new("pay").unwrap(), Vec::new());
-        let heavy = callers.record(origin, &wire, 50.0, NOW).callers;
+        let heavy = callers.record(origin, &wire, (50.0, 0.0), NOW).callers;
         heavy.iter().map(|c| (c.key_hash, c.share)).collect()
     }
 

@@ -225,7 +225,8 @@ async fn the_sum_holds_while_one_agent_is_killed_and_one_is_cut_off() {
     let fleet = Fleet::default();
     let mut crew = settled(&replica, &fleet).await;
     crew[1].mood.send_replace(Mood::Silent);
-    crew.remove(0).kill();
+    // The others still want more than the rate.
+    crew.remove(2).kill();
     // Past the silence at which the cut off agent loses its stream (5 s).
     watch_sum(&fleet, Duration::from_secs(8), Duration::from_secs(5)).await;
     let cut_off = fleet.of("a1").expect("it had a grant");

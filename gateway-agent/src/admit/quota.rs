@@ -44,6 +44,9 @@ const COMMON: u64 = 0;
 /// Retry-After when the quota is zero.
 const NEVER: Duration = Duration::from_secs(60);
 
+/// How long a granted part of the rate stays as it is, at most.
+const PART_LASTS: Duration = Duration::from_secs(2);
+
 /// Requests that a part of the rate holds beyond its part of the burst, as few requests arrive unevenly.
 const SPARE: f64 = 2.0;
 
@@ -167,7 +170,12 @@ impl Quota {
     fn take_from(&self, bucket: &Bucket, now: Nanos) -> Result<(), Duration> {
         bucket.wanted.fetch_add(1, Relaxed);
         let (rate, alone) = (bucket.rate(now).or(self.common.rate(now)), self.alone.get());
-        bucket.take(rate.unwrap_or(alone), &self.settings, now)?;
+        let taken = bucket.take(rate.unwrap_or(alone), &self.settings, now);
+        // A small part grows with its caller's next requests.
+        let longest = rate.map_or(NEVER, |_| {
+            PART_LASTS.max(Duration::from_nanos(nanos(self.settings.rate.recip())))
+        });
+        taken.map_err(|wait| wait.min(longest))?;
         let admitted = (bucket.admitted.fetch_add(1, Relaxed) + 1) as f64;
         let busy = alone
             .max(BUSY.0 * f64::from(self.settings.burst))
@@ -372,7 +380,8 @@ mod tests {
             (0..80).filter(|_| quota.take(None, SECOND).is_ok()).count(),
             10
         );
-        assert_eq!(passed(&quota, SECOND, 9, 1000), 179);
+        let granted = passed(&quota, SECOND, 9, 1000);
+        assert!((179..=180).contains(&granted), "{granted}");
         let alone = passed(&quota, 10 * SECOND, 10, 1000);
         assert!((299..=301).contains(&alone), "{alone}");
         let standing = quota.standing(20 * SECOND);

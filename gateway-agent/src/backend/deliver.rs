@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-/// Extension of responses whose body ends with the connection, so that truncation cannot be
+/// Extension of responses whose body ends with the connection, or with a drain, so that truncation cannot be
 /// detected.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct UntilClose;
@@ -101,6 +101,9 @@ pub(crate) fn deliver(
         // Their clients reconnect by themselves; an answer to a POST could not be resumed.
         if grpc || (call.trip.wish.idempotent && !sized && is_event_stream(&parts.headers)) {
             relay.leave_when_drained();
+            if !grpc {
+                parts.extensions.insert(UntilClose);
+            }
         }
         if let Some(deadline) = call.trip.deadline {
             // A body with a length has no trailers.

@@ -79,6 +79,9 @@ impl Usage {
         for grant in self.grants.values_mut() {
             (grant.slots, grant.sequence) = (grant.slots_alone, 0);
         }
+        for limited in &mut self.limited {
+            limited.reported = v1::SlotsReport::default();
+        }
         self.apply_slots();
     }
 
@@ -135,7 +138,7 @@ impl Control {
                 let priority = Priority::ALL.get(caller.priority as usize)?;
                 Some((*priority, caller.key_hash, caller.share))
             });
-            let heavy = Arc::new(HeavyCallers::new(callers));
+            let heavy = Arc::new(HeavyCallers::new(callers).with_unplanned(wire.unplanned));
             let steered = self.services.get(wire.service.as_str());
             for cell in steered.iter().flat_map(|steered| &*steered.service.cells) {
                 cell.callers.heavy.store(Some(heavy.clone()));

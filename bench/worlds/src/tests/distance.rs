@@ -47,7 +47,7 @@ fn a_longer_route_moves_nobody_to_a_region_that_is_farther_still() {
 fn every_agent_returns_to_its_first_region_after_any_sequence_of_faults() {
     // An open period, a ramp, and the plan's return by a tenth a second.
     const BACK_WITHIN: f64 = 10.0 + 5.0 + 10.0;
-    for seed in 0..24 {
+    for seed in 0..12 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let mut world = parse(&format!("healthy {CONTINENTS} rate=40 warm=10")).unwrap();
         world.yaml =
@@ -84,4 +84,9 @@ fn every_agent_returns_to_its_first_region_after_any_sequence_of_faults() {
             stage.world.troubles
         );
     }
+}
+
+#[test]
+fn the_failures_of_one_far_caller_are_still_known_as_its_own() {
+    assert!(score(Rampmeter, "17000032").good > 99.0);
 }

@@ -9,6 +9,9 @@ use indexmap::IndexMap;
 /// dozen entries at any rate of reporting.
 const STRETCH: Duration = Duration::from_millis(250);
 
+/// Weight of earlier reports in the share that was not believed.
+const KEEPS: f64 = 0.9;
+
 /// One agent's demand for one service.
 #[derive(Debug)]
 pub(super) struct Wanting {
@@ -20,6 +23,8 @@ pub(super) struct Wanting {
     /// Requests a second as shown to other replicas and the planner, the last two
     /// times.
     shown: [f64; 2],
+    /// Requests that it reported lately, and those of them that were not believed.
+    doubted: (f64, f64),
 }
 
 /// Demand that was spread evenly over some time.
@@ -39,6 +44,7 @@ impl Wanting {
             index: 0,
             stretches: VecDeque::new(),
             shown: [0.0; 2],
+            doubted: (0.0, 0.0),
         }
     }
 
@@ -70,6 +76,17 @@ impl Wanting {
                 push(&mut self.stretches, stretch);
             }
         }
+    }
+
+    /// Notes how many requests a report claimed, and how many were believed.
+    pub(super) fn judge(&mut self, said: f64, believed: f64) {
+        let (all, cut) = self.doubted;
+        self.doubted = (KEEPS * all + said, KEEPS * cut + said - believed);
+    }
+
+    /// The share of its recent reports that was not believed.
+    pub(super) fn unbelieved(&self) -> f64 {
+        self.doubted.1 / self.doubted.0.max(1.0)
     }
 
     /// Notes the requests a second that are shown now.

@@ -78,7 +78,9 @@ async fn a_quota_by_address_holds_over_a_clients_connections_and_no_field_change
     let mut upstream = backend.accept().await;
     upstream.head().await;
     let forged = "GET / HTTP/1.1\r\nhost: a\r\nx-forwarded-for: 10.1.1.1\r\n\r\n";
-    assert!(rig.ask(forged).await.contains("reason=quota"));
+    let mut second = rig.client().await;
+    second.write(forged).await;
+    assert!(second.head().await.contains("reason=quota"));
 
     let other = tokio::net::TcpSocket::new_v4().unwrap();
     other.bind(([127, 0, 0, 2], 0).into()).unwrap();
