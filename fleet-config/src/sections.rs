@@ -91,7 +91,7 @@ impl Settings {
         thresholds::check_slow_call(fields, &self);
         section(fields, "limits", |f| limits(f, &mut self));
         section(fields, "load_report", |f| {
-            load_report(f, &mut self.options.load_report)
+            load_report(f, &mut self.options.load_report);
         });
         fields.read("protocol", &mut self.protocol, one_of(&PROTOCOLS));
         fields.read("host_header", &mut self.host_header, |at| {

@@ -131,7 +131,7 @@ async fn a_heavy_caller_at_one_agent_is_shed_before_the_light_ones_at_all() {
     };
     let light = Load {
         callers: (0..200).map(|n| user(format!("u{n}"))).collect(),
-        ..fleet.load("pay", 30.0)
+        ..fleet.load("pay", 44.0)
     };
     let (_heavy, light) = (heavy.start(), light.start());
     until(

@@ -223,7 +223,10 @@ fn callers(service: &Service, now: Timestamp) -> Option<v1::CallersReport> {
     let (mut all, mut keys) = ([0_u32; Priority::ALL.len()], BTreeMap::<_, u64>::new());
     for cell in &*service.cells {
         cell.callers.set_counting(is_cut);
-        let counts = is_cut.then(|| cell.callers.take()).unwrap_or_default();
+        if !is_cut {
+            continue;
+        }
+        let counts = cell.callers.take();
         for (all, count) in all.iter_mut().zip(counts.all) {
             *all = all.saturating_add(count);
         }
