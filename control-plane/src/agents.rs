@@ -68,7 +68,7 @@ pub struct Session {
     reported: Mutex<Told>,
     /// The heartbeat that it has not answered yet, and when it was sent.
     pinged: Mutex<Option<(u64, Instant)>>,
-    /// The shorter of its last two round trips, in microseconds.
+    /// The round trip that is due to distance, in microseconds.
     round_trip_us: AtomicU64,
     /// Trials on their way to it.
     pub grants: mpsc::Sender<Grant>,
@@ -288,6 +288,17 @@ impl Agents {
     }
 }
 
+/// The round trip that is due to distance, after two measurements in a row. Waiting in a queue only adds to it,
+/// and differs each time. So it falls at once, and rises only when both agree.
+fn distance(known: Duration, before: Duration, latest: Duration) -> Duration {
+    let shorter = before.min(latest);
+    if before.abs_diff(latest) <= shorter / 8 + Duration::from_millis(3) {
+        shorter
+    } else {
+        known.min(latest)
+    }
+}
+
 impl Session {
     /// Notes that a message arrived.
     pub fn hear(&self, now: Timestamp) {
@@ -337,13 +348,9 @@ impl Session {
         };
         let took = at.elapsed();
         let before = std::mem::replace(&mut self.told().round_trip, took);
-        let shorter = if before.is_zero() {
-            took
-        } else {
-            took.min(before)
-        };
+        let distance = distance(self.round_trip(), before, took);
         self.round_trip_us
-            .store(shorter.as_micros() as u64, Ordering::Relaxed);
+            .store(distance.as_micros() as u64, Ordering::Relaxed);
         true
     }
 
@@ -423,5 +430,20 @@ mod tests {
         assert_eq!(in_time, Some(duration(Duration::from_millis(750))));
         assert_eq!(left(5_000), None);
         assert_eq!(left(6_000), None);
+    }
+
+    #[test]
+    fn a_round_trip_counts_as_distance_once_the_next_confirms_it() {
+        let after = |samples: &[u64]| {
+            let (mut known, mut before) = (Duration::ZERO, Duration::ZERO);
+            for latest in samples.iter().copied().map(Duration::from_millis) {
+                (known, before) = (distance(known, before, latest), latest);
+            }
+            known.as_millis()
+        };
+        assert_eq!(after(&[390, 250]), 0);
+        assert_eq!(after(&[104, 100, 900]), 100);
+        assert_eq!(after(&[100, 100, 200, 210]), 200);
+        assert_eq!(after(&[200, 200, 20]), 20);
     }
 }

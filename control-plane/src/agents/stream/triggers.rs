@@ -27,6 +27,9 @@ const QUIET: Duration = Duration::from_secs(2);
 /// Every agent gets one this often, to measure the round trip.
 const MEASURED: Duration = Duration::from_secs(10);
 
+/// The first measurement is confirmed after this time.
+const CONFIRMED: Duration = Duration::from_secs(4);
+
 /// Heartbeats go out this often to agents that do not answer.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 
@@ -107,15 +110,16 @@ fn state<T: Clone + Send + Sync + 'static>(value: &watch::Sender<T>) -> Source {
 /// A heartbeat or a tick at least every [`QUIET`]. The first heartbeat measures the round trip soon.
 fn timer(plane: Arc<Plane>, session: Arc<Session>) -> Source {
     let start = (plane, session, QUIET, None::<Instant>);
-    let timer = unfold(start, |(plane, session, wait, pinged)| async move {
+    let timer = unfold(start, |(plane, session, wait, due)| async move {
         sleep(wait).await;
         let silent = plane.clock.now().since(session.heard());
-        let is_measured = pinged.is_some_and(|at| at.elapsed() < MEASURED);
-        let (trigger, wait, pinged) = match silent < QUIET && is_measured {
-            true => (Trigger::Tick, QUIET - silent, pinged),
-            false => (Trigger::Ping, HEARTBEAT, Some(Instant::now())),
+        let is_measured = due.is_some_and(|at| Instant::now() < at);
+        let again = due.map_or(CONFIRMED, |_| MEASURED);
+        let (trigger, wait, due) = match silent < QUIET && is_measured {
+            true => (Trigger::Tick, QUIET - silent, due),
+            false => (Trigger::Ping, HEARTBEAT, Some(Instant::now() + again)),
         };
-        Some((trigger, (plane, session, wait, pinged)))
+        Some((trigger, (plane, session, wait, due)))
     });
     timer.boxed()
 }
