@@ -202,6 +202,44 @@ async fn a_caller_below_its_quota_has_the_whole_burst_at_every_agent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_hundred_agents_serve_a_caller_below_its_quota_and_limit_one_above_it() {
+    let _alone = alone().await;
+    let (_backend, address) = Backend::start().await;
+    let file = FleetFile::new(4, &["east"])
+        .service("pay", &[("east", address)])
+        .setting("quota", "rate", 50)
+        .setting("quota", "key", "header:x-key");
+    let fleet = Fleet::start(&file, 25).await.expect("a fleet");
+    let twenty_seconds = |key: &str, rate: u32| Load {
+        callers: vec![Caller::new(key, "x-key", key)],
+        count: Some((20 * rate).into()),
+        ..fleet.load("pay", rate.into())
+    };
+    let start = Instant::now();
+    let modest = twenty_seconds("modest", 40).start();
+    let greedy = twenty_seconds("greedy", 150).start();
+    eventually("twenty seconds have passed", SOON, || async {
+        settled(start.elapsed() >= 20 * SECOND)
+    })
+    .await;
+    let later = greedy.since(Instant::now() - 10 * SECOND);
+    let served = |records: &[Record]| records.iter().filter(|r| r.is_served()).count();
+    let (modest, greedy) = (modest.stop().await, greedy.stop().await);
+    let (first, last) = (served(&greedy) - served(&later), served(&later));
+    println!(
+        "modest: {} of {}; greedy: {first}, then {last}",
+        served(&modest),
+        modest.len()
+    );
+    assert!(100 * served(&modest) >= 99 * modest.len());
+    // The first ten seconds include the burst.
+    assert!(
+        first <= 605 && (350..=550).contains(&last),
+        "{first}, then {last}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_idle_agent_avoids_a_region_that_has_died_with_its_control_plane() {
     let _alone = alone().await;
     let east = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
