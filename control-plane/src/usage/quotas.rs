@@ -87,10 +87,12 @@ impl Quotas {
         let before = std::mem::take(&mut self.read);
         for (replica, register) in others {
             let read = before.get(replica).copied().unwrap_or_default();
-            let new = register.quotas.iter().filter(|entry| entry.batch > read);
-            let newest = new.clone().map(|entry| entry.batch).max();
-            self.read.insert(replica.clone(), newest.unwrap_or(read));
-            for entry in new {
+            let newest = register.quotas.iter().map(|entry| entry.batch).max();
+            let newest = newest.unwrap_or(read);
+            self.read.insert(replica.clone(), newest);
+            // A replica that has restarted under its old name counts from 1 again.
+            let read = if newest < read { 0 } else { read };
+            for entry in register.quotas.iter().filter(|entry| entry.batch > read) {
                 let (wanted, admitted) = (entry.wanted, entry.admitted);
                 let of_service = self.of_others.entry(entry.service.clone()).or_default();
                 of_service.push((entry.key_hash, QuotaCounts { wanted, admitted }));
@@ -106,11 +108,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_request_reaches_another_replica_once_though_it_misses_or_repeats_a_register() {
+    fn each_request_reaches_another_replica_once_despite_missed_or_repeated_registers_and_a_restart()
+     {
         let pay = ServiceName::new("pay").unwrap();
         let (mut writer, mut reader) = (Quotas::default(), Quotas::default());
         let mut total = QuotaCounts::default();
-        for reads in [1, 0, 0, 2, 1] {
+        for (step, reads) in [1, 0, 0, 2, 1, 2, 1].into_iter().enumerate() {
+            if step == 5 {
+                writer = Quotas::default();
+            }
             let counts = QuotaCounts {
                 wanted: 3.0,
                 admitted: 2.0,
@@ -124,6 +130,6 @@ mod tests {
                 total += counts;
             }
         }
-        assert_eq!((total.wanted, total.admitted), (15.0, 10.0));
+        assert_eq!((total.wanted, total.admitted), (21.0, 14.0));
     }
 }
