@@ -297,27 +297,23 @@ async fn the_feed_begins_with_everything_and_goes_on_with_what_changes() {
         assert_eq!(whole["fleet"]["all"]["backends"], json!(2));
     }
     call(replica.http, OVERRIDE, &[], &force_open(EAST)).await;
+    let began = std::time::Instant::now();
     for reader in &mut readers {
-        let changed = reader
-            .find(|message| {
-                message["backends"][EAST]["override"]
-                    .is_object()
-                    .then(|| message.clone())
-            })
-            .await;
-        assert_eq!(changed["backends"][EAST]["mode"], json!("MODE_FORCED_OPEN"));
-        assert_eq!(
-            changed["backends"][EAST].get("name"),
-            None,
-            "only what changed"
-        );
-        let tells = |message: &Value| {
+        // The event can come before the state, with it, or after it.
+        let (mut changed, mut is_told) = (None, false);
+        while changed.is_none() || !is_told {
+            let message = reader.find(|next| Some(next.clone())).await;
             let mut events = message["events"].as_array().into_iter().flatten();
-            events.any(|event| event["kind"] == "EVENT_KIND_OVERRIDE_SET")
-        };
-        if !tells(&changed) {
-            reader.find(|message| tells(message).then_some(())).await;
+            is_told |= events.any(|event| event["kind"] == "EVENT_KIND_OVERRIDE_SET");
+            let backend = &message["backends"][EAST];
+            if backend["override"].is_object() {
+                changed = Some(backend.clone());
+            }
+            assert!(began.elapsed() < SOON, "{changed:?}, event: {is_told}");
         }
+        let changed = changed.expect("the loop has ended");
+        assert_eq!(changed["mode"], json!("MODE_FORCED_OPEN"));
+        assert_eq!(changed.get("name"), None, "only what changed");
     }
 }
 
