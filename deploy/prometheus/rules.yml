@@ -1,4 +1,5 @@
-# Recording and alert rules for one fleet. severity `critical` is for a pager, `warning` for the next working day.
+# Recording and alert rules for one fleet. severity `critical` is for a pager, and means that callers are hurt now;
+# `warning` is for the next working day.
 # Prometheus serves the runbook itself, also while Rampmeter is down: copy consoles/ to its --web.console.templates.
 # Tested by `promtool test rules tests.yml`.
 groups:
@@ -13,6 +14,12 @@ groups:
             - sum by (service) (rate(rampmeter_agent_service_requests_total{fate="drilled"}[2m]))
       - record: service:rampmeter_requests_bad:ratio_rate2m
         expr: service:rampmeter_requests_bad:rate2m / (service:rampmeter_requests:rate2m > 0)
+      # 1 while a backend is OPEN or HALF_OPEN, or an override keeps all requests from it.
+      - record: backend:rampmeter_out:bool
+        expr: |
+          max by (service, backend_name) (
+            max by (service, backend_name, state) (rampmeter_control_backend_state{state="CLOSED"}) == bool 0
+              or max by (service, backend_name) (rampmeter_control_backend_admission) == bool 0)
 
       - alert: RampmeterRequestsFail
         # The second condition spares services that hardly anybody calls.
@@ -24,29 +31,41 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#requests-fail"
 
       - alert: RampmeterNoRoomElsewhere
+        # Refusals come in bursts and a breaker may close for a moment, so both sides look back two minutes.
+        # `for` is longer, so that the refusals of one moment page nobody.
         expr: |
-          max by (service, backend_name) (rampmeter_control_backend_state{state="CLOSED"}) == 0
-            and on (service) max by (service) (rampmeter_control_plan_shed_per_second) > 0
-        for: 1m
+          max_over_time(backend:rampmeter_out:bool[2m]) == 1
+            and on (service) sum by (service) (rate(rampmeter_agent_service_requests_total{fate="refused"}[2m])) > 0.1
+        for: 150s
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.backend_name }} is open, and the other regions of {{ $labels.service }} have no room for all of its requests"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#no-room-elsewhere"
 
       - alert: RampmeterPlanWaits
-        expr: max by (service) (rampmeter_control_plan_proposed) == 1
+        expr: |
+          max by (service) (rampmeter_control_plan_proposed) == 1
+            and service:rampmeter_requests_bad:ratio_rate2m > 0.05 and service:rampmeter_requests_bad:rate2m > 0.1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "Traffic of {{ $labels.service }} moves only when somebody approves the new plan"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#plan-waits"
 
+      - alert: RampmeterPlanNotApproved
+        expr: max by (service) (rampmeter_control_plan_proposed) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "A plan for {{ $labels.service }} has waited 15 minutes for approval"
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#plan-waits"
+
       - alert: RampmeterBackendOpen
-        expr: max by (service, backend_name) (rampmeter_control_backend_state{state="CLOSED"}) == 0
+        expr: backend:rampmeter_out:bool == 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.backend_name }} has not recovered for 10 minutes"
+          summary: "{{ $labels.backend_name }} has been open for 10 minutes"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#backend-open"
 
       - alert: RampmeterBackendSlow
@@ -72,7 +91,7 @@ groups:
       - alert: RampmeterNothingDecides
         expr: max(rampmeter_agent_stream_up) == 0 or max(rampmeter_control_store_up) == 0
         for: 1m
-        labels: {severity: critical}
+        labels: {severity: warning}
         annotations:
           summary: "The control plane or its store is away: no backend is opened or closed for the fleet"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#nothing-decides"

@@ -66,11 +66,17 @@ tests:
       - {series: 'rampmeter_control_backend_state{service="pay",backend_name="pay/us-east",state="OPEN",instance="c"}', values: "1 1 1 0 1 1 1 0 1 1 1 0 1x68"}
       - {series: 'rampmeter_control_backend_state{service="pay",backend_name="pay/us-west",state="CLOSED",instance="c"}', values: "1x80"}
       - {series: 'rampmeter_control_backend_state{service="search",backend_name="search/us-east",state="CLOSED",instance="c"}', values: "0x80"}
-      - {series: 'rampmeter_control_plan_shed_per_second{service="pay",instance="c"}', values: "40x80"}
-      - {series: 'rampmeter_control_plan_shed_per_second{service="search",instance="c"}', values: "0x80"}
+      # Bursts of refusals for 12 minutes, with up to a minute between them; the other service's came at once.
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused",instance="a"}', values: "0 40x4 90x2 120x4 200x1 230x4 300x3 330x4 400x4 470x2 520x4 600x4 670x40"}
+      - {series: 'rampmeter_agent_service_requests_total{service="search",fate="refused",instance="a"}', values: "0 0 500x78"}
+    promql_expr_test:
+      - expr: count_over_time(ALERTS{alertname="RampmeterNoRoomElsewhere",alertstate="firing"}[9m:15s]) >= bool 36
+        eval_time: 12m
+        exp_samples: [{labels: '{alertname="RampmeterNoRoomElsewhere",alertstate="firing",backend_name="pay/us-east",service="pay",severity="critical"}', value: 1}]
     alert_rule_test:
+      - {alertname: RampmeterNoRoomElsewhere, eval_time: 15m, exp_alerts: []}
       - alertname: RampmeterNoRoomElsewhere
-        eval_time: 2m
+        eval_time: 3m
         exp_alerts:
           - exp_labels: {severity: critical, service: pay, backend_name: pay/us-east}
             exp_annotations:
@@ -82,11 +88,11 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, service: pay, backend_name: pay/us-east}
             exp_annotations:
-              summary: pay/us-east has not recovered for 10 minutes
+              summary: pay/us-east has been open for 10 minutes
               runbook_url: /consoles/rampmeter-runbook.html#backend-open
           - exp_labels: {severity: warning, service: search, backend_name: search/us-east}
             exp_annotations:
-              summary: search/us-east has not recovered for 10 minutes
+              summary: search/us-east has been open for 10 minutes
               runbook_url: /consoles/rampmeter-runbook.html#backend-open
 
   - name: one backend stays slow, another pauses now and then
@@ -104,11 +110,29 @@ tests:
               summary: pay/us-east has been much slower than usual for 5 minutes
               runbook_url: /consoles/rampmeter-runbook.html#backend-slow
 
-  - name: a plan waits for approval
+  - name: an override keeps a closed backend out for long
     interval: 15s
     input_series:
-      - {series: 'rampmeter_control_plan_proposed{service="pay",instance="c1"}', values: "1x20 0x20"}
-      - {series: 'rampmeter_control_plan_proposed{service="pay",instance="c2"}', values: "1x20 0x20"}
+      - {series: 'rampmeter_control_backend_state{service="pay",backend_name="pay/us-east",state="CLOSED",instance="c"}', values: "1x60"}
+      - {series: 'rampmeter_control_backend_admission{service="pay",backend_name="pay/us-east",instance="c"}', values: "0x48 1x12"}
+    alert_rule_test:
+      - alertname: RampmeterBackendOpen
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: warning, service: pay, backend_name: pay/us-east}
+            exp_annotations:
+              summary: pay/us-east has been open for 10 minutes
+              runbook_url: /consoles/rampmeter-runbook.html#backend-open
+      - {alertname: RampmeterBackendOpen, eval_time: 13m, exp_alerts: []}
+
+  - name: a plan waits for approval while callers fail, and later the plan for the way back while none does
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_plan_proposed{service="pay",instance="c1"}', values: "1x20 0x19 1x80"}
+      - {series: 'rampmeter_control_plan_proposed{service="pay",instance="c2"}', values: "1x20 0x19 1x80"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="succeeded",instance="a"}', values: "0+100x120"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused",instance="a"}', values: "0+50x20 1000x100"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="drilled",instance="a"}', values: "0x120"}
     alert_rule_test:
       - alertname: RampmeterPlanWaits
         eval_time: 3m
@@ -118,6 +142,14 @@ tests:
               summary: Traffic of pay moves only when somebody approves the new plan
               runbook_url: /consoles/rampmeter-runbook.html#plan-waits
       - {alertname: RampmeterPlanWaits, eval_time: 8m, exp_alerts: []}
+      - {alertname: RampmeterPlanWaits, eval_time: 14m, exp_alerts: []}
+      - alertname: RampmeterPlanNotApproved
+        eval_time: 26m
+        exp_alerts:
+          - exp_labels: {severity: warning, service: pay}
+            exp_annotations:
+              summary: A plan for pay has waited 15 minutes for approval
+              runbook_url: /consoles/rampmeter-runbook.html#plan-waits
 
   - name: the only agent of a POP is gone
     interval: 15s
@@ -155,7 +187,7 @@ tests:
       - alertname: RampmeterNothingDecides
         eval_time: 2m
         exp_alerts: &nothing_decides
-          - exp_labels: {severity: critical}
+          - exp_labels: {severity: warning}
             exp_annotations:
               summary: "The control plane or its store is away: no backend is opened or closed for the fleet"
               runbook_url: /consoles/rampmeter-runbook.html#nothing-decides
