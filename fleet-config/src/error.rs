@@ -121,7 +121,7 @@ impl<'t> Report<'t> {
 
     pub(crate) fn warn(&self, warning: String) {
         let mut warnings = self.warnings.borrow_mut();
-        if warnings.len() < MAX_ERRORS {
+        if warnings.len() < MAX_ERRORS && !warnings.contains(&warning) {
             warnings.push(warning);
         }
     }

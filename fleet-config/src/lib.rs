@@ -27,6 +27,7 @@ mod routes;
 pub mod secrets;
 mod sections;
 mod settings;
+mod slips;
 mod spelling;
 mod thresholds;
 mod ties;

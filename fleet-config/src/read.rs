@@ -126,7 +126,10 @@ impl<'a> At<'a> {
     /// The text here.
     pub(crate) fn text(&self) -> Option<&'a str> {
         match self.value {
-            Value::Text(text) => Some(text),
+            Value::Text(text) => {
+                crate::slips::variable(self, text);
+                Some(text)
+            }
             Value::Bool(_) | Value::Integer(_) | Value::Float(_) => {
                 self.refuse("text", "put it in quotation marks")
             }

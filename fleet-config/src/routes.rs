@@ -8,6 +8,7 @@ use crate::{
     read::{At, Fields},
     secrets::HIDDEN,
     sections::PRIORITIES,
+    slips,
     tree::Value,
     values::{boolean, bytes, header_name, is_token, one_of, path},
 };
@@ -50,7 +51,9 @@ fn route(at: &At<'_>) -> Option<Route> {
     fields.read("methods", &mut route.methods, |at| {
         distinct(at, "method", method)
     });
-    fields.read("headers", &mut route.headers, headers);
+    fields.read("headers", &mut route.headers, |at| {
+        headers(at).inspect(|fields| slips::conditions(at, fields))
+    });
     fields.read("priority", &mut route.priority, |at| {
         one_of(&PRIORITIES)(at).map(Some)
     });
@@ -70,6 +73,7 @@ fn route(at: &At<'_>) -> Option<Route> {
 }
 
 fn path_match(fields: &mut Fields<'_>, out: &mut PathMatch) {
+    let path = |at: &At<'_>| path(at).inspect(|path| slips::path_parameter(at, path));
     let exact = fields.read("path", out, |at| path(at).map(PathMatch::Exact));
     let prefix = fields.read("path_prefix", out, |at| path(at).map(prefix));
     match (exact, prefix) {

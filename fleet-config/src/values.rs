@@ -107,9 +107,13 @@ pub(crate) fn count(range: RangeInclusive<u32>) -> impl Fn(&At<'_>) -> Option<u3
 pub(crate) fn number(at: &At<'_>) -> Option<f64> {
     match at.value {
         Value::Integer(number) => Some(*number as f64),
-        Value::Float(number) => Some(*number),
+        Value::Float(number) => {
+            crate::slips::thousands(at, *number);
+            Some(*number)
+        }
         Value::Text(text) => {
             let number = units::number(text.trim())?;
+            crate::slips::thousands(at, number);
             at.respell(number);
             Some(number)
         }
