@@ -37,24 +37,28 @@ async fn main() -> ExitCode {
     }
 }
 
-fn start_log(filter: &str) -> Result<(), String> {
+fn start_log(filter: &str, as_json: bool) -> Result<(), String> {
     let invalid =
         |why| format!("--log {filter:?}: {why}; for example: info, or warn,control_plane=debug");
     let filter = log_filter(filter).map_err(invalid)?;
     let filter = EnvFilter::try_new(&filter).map_err(|error| invalid(error.to_string()))?;
-    tracing_subscriber::fmt()
+    let log = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_ansi(program::has_colours(&std::io::stderr()))
-        .fmt_fields(program::log::EscapedFields::default())
-        .with_writer(std::io::stderr)
-        .init();
+        .with_writer(std::io::stderr);
+    if as_json {
+        log.json().init();
+    } else {
+        log.with_ansi(program::has_colours(&std::io::stderr()))
+            .fmt_fields(program::log::EscapedFields::default())
+            .init();
+    }
     Ok(())
 }
 
 async fn run(flags: Flags) -> Result<(), (u8, String)> {
     let args = &flags.args;
     args.check().map_err(|message| (USAGE, message))?;
-    start_log(&args.log).map_err(|message| (USAGE, message))?;
+    start_log(&args.log, flags.logs_json()).map_err(|message| (USAGE, message))?;
     let hang_ups = signal(SignalKind::hangup()).map_err(|e| (1, format!("SIGHUP: {e}")))?;
     tokio::spawn(log_hang_ups(hang_ups, args.config.is_some()));
     let config = args.config.as_deref().map(ConfigFile::read).transpose();

@@ -168,6 +168,9 @@ pub struct Cli {
 
 #[derive(Debug, Default, Args)]
 struct Newer {
+    #[command(flatten)]
+    log_format: program::log::LogFormat,
+
     /// As --admin-login, and for this machine, too: plain text gets only health checks. Needed
     /// behind any proxy or sidecar.
     #[arg(long, env = "RAMPMETER_ADMIN_REQUIRE_TLS")]
@@ -187,6 +190,11 @@ pub struct Flags {
 }
 
 impl Flags {
+    /// Whether the log is JSON.
+    pub fn logs_json(&self) -> bool {
+        self.newer.log_format.is_json()
+    }
+
     /// As [`Cli::read`].
     pub fn read() -> Self {
         let matches = program::arguments(Newer::augment_args(Cli::command()));

@@ -42,10 +42,28 @@ pub fn start(filter: EnvFilter) {
         .init();
 }
 
+/// As [`start`], with one JSON object a line.
+///
+/// # Panics
+/// If something logs already.
+pub fn start_json(filter: EnvFilter) {
+    let limited = Limited {
+        is_json: true,
+        ..Limited::new(format::json())
+    };
+    tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .fmt_fields(format::JsonFields::new())
+        .event_format(limited)
+        .with_writer(io::stderr)
+        .init();
+}
+
 /// Drops repeated lines of a kind within a second; the next one has their number. `debug` and
 /// `trace` lines are never dropped.
 struct Limited<F> {
     format: F,
+    is_json: bool,
     since: Instant,
     kinds: Mutex<HashMap<u64, FailureLimit>>,
 }
@@ -54,6 +72,7 @@ impl<F> Limited<F> {
     fn new(format: F) -> Self {
         Self {
             format,
+            is_json: false,
             since: Instant::now(),
             kinds: Mutex::default(),
         }
@@ -100,7 +119,11 @@ where
                 let mut line = String::new();
                 let into = Writer::new(&mut line);
                 self.format.format_event(context, into, event)?;
-                writeln!(writer, "{} suppressed={count}", line.trim_end())
+                let line = line.trim_end();
+                match line.strip_suffix('}').filter(|_| self.is_json) {
+                    Some(open) => writeln!(writer, "{open},\"suppressed\":{count}}}"),
+                    None => writeln!(writer, "{line} suppressed={count}"),
+                }
             }
         }
     }
@@ -202,6 +225,27 @@ mod tests {
             ..limited
         };
         assert!(later.let_through(1) > Some(0));
+    }
+
+    #[test]
+    fn a_json_line_has_that_number_as_a_field() {
+        let (lines, mut limited) = (Lines::default(), Limited::new(format::json()));
+        limited.is_json = true;
+        let into = lines.clone();
+        let subscriber = tracing_subscriber::fmt()
+            .event_format(limited)
+            .with_writer(move || into.clone())
+            .finish();
+        let text = || String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
+        tracing::subscriber::with_default(subscriber, || {
+            while !text().contains("suppressed") {
+                tracing::warn!("it fails\n}}");
+                std::thread::sleep(std::time::Duration::from_millis(10));
+            }
+        });
+        let last: serde_json::Value = serde_json::from_str(text().lines().last().unwrap()).unwrap();
+        assert_eq!(last["fields"]["message"], "it fails\n}");
+        assert!(last["suppressed"].as_u64() > Some(0), "{last}");
     }
 
     #[test]

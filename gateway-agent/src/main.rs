@@ -42,7 +42,10 @@ async fn run(flags: Flags) -> anyhow::Result<ExitCode> {
     };
     let filter = log_filter(&cli.log).map_err(invalid)?;
     let filter = EnvFilter::try_new(&filter).map_err(|error| invalid(error.to_string()))?;
-    logging::start(filter);
+    match flags.logs_json() {
+        true => logging::start_json(filter),
+        false => logging::start(filter),
+    }
     let collector = cli.otlp_metrics.clone();
     let (listen, admin, handover) = (cli.listen, cli.admin, cli.handover.clone());
     let settings = flags.settings().map_err(anyhow::Error::msg)?;

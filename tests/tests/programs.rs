@@ -41,6 +41,18 @@ fn agent(dir: &Path) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn both_programs_can_log_json() {
+    let dir = fleet_file();
+    for mut command in [control_plane(dir.path()), agent(dir.path())] {
+        command.args(["--listen", "127.0.0.1:0", "--log-format", "json"]);
+        let mut process = Process::start("json", &mut command).expect("it starts");
+        let line = process.line("\"level\":\"INFO\"").await.expect("a line");
+        let entry: serde_json::Value = serde_json::from_str(&line).expect("JSON");
+        assert!(entry["timestamp"].is_string() && entry["fields"]["message"].is_string());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn variables_are_read_as_people_write_them() {
     let dir = fleet_file();
     for yes in ["1", "yes", "on", "TRUE"] {

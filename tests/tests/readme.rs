@@ -83,8 +83,8 @@ impl Reader {
     }
 
     async fn run(&mut self, line: &str) {
-        // It is built already; and another fleet of this machine is not ours to stop.
-        let prepares = ["cargo build", "PATH=", "while pkill"];
+        // It is built already.
+        let prepares = ["cargo build", "PATH="];
         if prepares.iter().any(|start| line.starts_with(start)) {
             return;
         }

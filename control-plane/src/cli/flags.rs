@@ -26,6 +26,9 @@ pub struct Flags {
 
 #[derive(clap::Args)]
 struct Newer {
+    #[command(flatten)]
+    log_format: program::log::LogFormat,
+
     /// Trust no address, not even 127.0.0.1: plain text gets only health checks. Needed behind any
     /// proxy or sidecar. This machine's admin uses `rampctl --local-pki DIR`
     #[arg(long, env = "RAMPMETER_REQUIRE_TLS", requires = "pki")]
@@ -82,6 +85,11 @@ impl Flags {
     /// For the parser.
     pub fn command() -> Command {
         Providers::augment(Newer::augment_args(Args::command()))
+    }
+
+    /// Whether the log is JSON.
+    pub fn logs_json(&self) -> bool {
+        self.newer.log_format.is_json()
     }
 
     /// From what [`Self::command`] has parsed.
