@@ -15,8 +15,18 @@ const FILES: [&str; 7] = [
     "rampmeter/store/v1/store.proto",
 ];
 
-/// Types that may gain fields or variants without breaking the code that uses them.
-const NON_EXHAUSTIVE: [&str; 24] = [
+/// Files that are newer than the last release: all their types are `#[non_exhaustive]`.
+const NEW_FILES: [&str; 4] = [
+    "rampmeter/v1/history_service.proto",
+    "rampmeter/v1/host_service.proto",
+    "rampmeter/v1/endpoint_service.proto",
+    "rampmeter/v1/token_service.proto",
+];
+
+/// Types of other files that may gain fields or variants without breaking the code that uses them.
+const NON_EXHAUSTIVE: [&str; 26] = [
+    ".rampmeter.store.v1.OutageRecord",
+    ".rampmeter.store.v1.FailedTrials",
     ".rampmeter.v1.LiftRevocationRequest",
     ".rampmeter.v1.LiftRevocationResponse",
     ".rampmeter.v1.WaitsReport",
@@ -45,16 +55,18 @@ const NON_EXHAUSTIVE: [&str; 24] = [
 
 /// Fields that released messages gained, as (message, field). They are on the wire and in reflection,
 /// but not in the message's Rust struct, whose literals they would break: a new type has them.
-const NOT_IN_RUST: [(&str, &str); 4] = [
+const NOT_IN_RUST: [(&str, &str); 6] = [
     ("ConnectRequest", "diversions"),
     ("ConnectRequest", "waits"),
     ("ConnectRequest", "usage"),
+    ("ConnectRequest", "host"),
     ("ConnectResponse", "allowances"),
+    ("ConnectResponse", "drained_endpoints"),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let mut descriptors = protox::compile(FILES, ["proto"])?;
+    let mut descriptors = protox::compile(FILES.iter().chain(&NEW_FILES), ["proto"])?;
     let out = env::var("OUT_DIR")?;
     fs::write(
         Path::new(&out).join("rampmeter.bin"),
@@ -69,6 +81,14 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut builder = tonic_prost_build::configure().build_transport(false);
     for name in NON_EXHAUSTIVE {
         builder = builder.type_attribute(name, "#[non_exhaustive]");
+    }
+    let files = descriptors.file.iter();
+    for file in files.filter(|file| NEW_FILES.contains(&file.name())) {
+        let messages = file.message_type.iter().map(|message| message.name());
+        for name in messages.chain(file.enum_type.iter().map(|values| values.name())) {
+            let path = format!(".{}.{name}", file.package());
+            builder = builder.type_attribute(path, "#[non_exhaustive]");
+        }
     }
     builder.compile_fds(descriptors)?;
     Ok(())

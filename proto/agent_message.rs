@@ -27,6 +27,9 @@ pub struct AgentMessage {
     /// What the agent uses of things that the fleet shares.
     #[prost(message, optional, tag = "9")]
     pub usage: Option<v1::UsageReport>,
+    /// The agent's machine.
+    #[prost(message, optional, tag = "10")]
+    pub host: Option<v1::HostReport>,
 }
 
 /// A control plane's message: on the wire a `ConnectResponse`, likewise.
@@ -42,6 +45,9 @@ pub struct PlaneMessage {
     /// The agent's part of things that the fleet shares.
     #[prost(message, optional, tag = "10")]
     pub allowances: Option<v1::Allowances>,
+    /// Endpoints that operators have taken out of traffic.
+    #[prost(message, optional, tag = "11")]
+    pub drained_endpoints: Option<v1::DrainedEndpoints>,
 }
 
 impl AgentMessage {
@@ -93,7 +99,7 @@ mod tests {
         let set = FileDescriptorSet::decode(crate::DESCRIPTOR_SET).unwrap();
         let mut messages = set.file.iter().flat_map(|file| &file.message_type);
         let request = messages.find(|m| m.name() == "ConnectRequest").unwrap();
-        assert_eq!(request.field.len(), 9);
+        assert_eq!(request.field.len(), 10);
         for field in &request.field {
             // An empty message in this field.
             let bytes = [(field.number() as u8) << 3 | 2, 0];

@@ -15,10 +15,12 @@ pub mod store {
 
 mod agent_message;
 pub mod convert;
+mod fold;
 #[cfg(feature = "json")]
 pub mod json;
 
 pub use agent_message::{AgentMessage, PlaneMessage};
+pub use fold::fold;
 
 /// Encoded `FileDescriptorSet` of everything here.
 pub const DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/rampmeter.bin"));

@@ -9,7 +9,7 @@ use fleet_config::FleetConfig;
 use gateway_agent::{
     admit::{
         gate::CoreGate,
-        service::{Service, Wish},
+        service::{RequestInfo, Service},
     },
     config::configuration::ConfigSource,
     fleet::{control::Control, local::Identity},
@@ -103,15 +103,15 @@ fn prost_duration(duration: Duration) -> prost_types::Duration {
 
 fn admission(c: &mut Criterion) {
     let (mut control, gate, service) = agent();
-    let wish = Wish {
+    let info = RequestInfo {
         idempotent: true,
         key: Some(ShedKey::of(b"user-1")),
-        ..Wish::default()
+        ..RequestInfo::default()
     };
     c.bench_function("admit and record", |b| {
         b.iter(|| {
             let permit = gate
-                .admit(black_box(&service), &wish, &|_| false)
+                .admit(black_box(&service), &info, &|_| false)
                 .expect("closed");
             permit.finish(black_box(OutcomeClass::Success), None);
         });
@@ -120,7 +120,7 @@ fn admission(c: &mut Criterion) {
     c.bench_function("admit by a plan and record", |b| {
         b.iter(|| {
             let permit = gate
-                .admit(black_box(&service), &wish, &|_| false)
+                .admit(black_box(&service), &info, &|_| false)
                 .expect("planned");
             permit.finish(black_box(OutcomeClass::Success), None);
         });
@@ -128,7 +128,7 @@ fn admission(c: &mut Criterion) {
     open(&mut control);
     c.bench_function("refuse", |b| {
         b.iter(|| {
-            gate.admit(black_box(&service), &wish, &|_| false)
+            gate.admit(black_box(&service), &info, &|_| false)
                 .expect_err("open")
         });
     });

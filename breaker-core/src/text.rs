@@ -38,6 +38,20 @@ fn replace<'t>(text: &'t str, kept: &[char], spell: fn(char) -> String) -> Cow<'
     Cow::Owned(safe)
 }
 
+/// A rate or count without decimals, thousands apart: "12,000".
+pub fn whole(value: f64) -> String {
+    let digits = format!("{value:.0}");
+    let mut text = String::new();
+    for (at, digit) in digits.char_indices() {
+        let left = digits.len() - at;
+        if at > 0 && left.is_multiple_of(3) {
+            text.push(',');
+        }
+        text.push(digit);
+    }
+    text
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

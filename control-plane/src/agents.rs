@@ -2,6 +2,7 @@
 
 pub mod accept;
 pub mod adoption;
+pub(crate) mod hosts;
 pub mod stream;
 pub mod table;
 pub mod wire;

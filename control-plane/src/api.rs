@@ -2,6 +2,7 @@
 
 pub mod board;
 pub mod dashboard;
+pub mod families;
 pub mod health;
 pub mod http;
 pub mod metrics;

@@ -2,7 +2,7 @@
 
 use breaker_core::{
     BackendName, Breaker, Steering, Version,
-    breaker::{Happening, Override},
+    breaker::{Happening, Override, TrialOutcome},
     evidence::Suspect,
     ids::ServiceName,
     steering::Steered,
@@ -273,6 +273,9 @@ pub fn tell(plane: &Plane, name: &BackendName, version: Version, happenings: &[H
         if let Happening::Transition { to, .. } = happening {
             plane.metrics.transition(name, wide.scope(), *to);
         }
+        if let Happening::TrialEnded(_, TrialOutcome::Failed) = happening {
+            plane.failed_trials.add(name);
+        }
         tracing::info!(
             backend = %name, epoch = version.epoch, revision = version.revision,
             kind = wide.kind().as_str_name(), "{}", wide.summary
@@ -280,7 +283,8 @@ pub fn tell(plane: &Plane, name: &BackendName, version: Version, happenings: &[H
     }
 }
 
-fn stamp<'a>(
+/// The fields of an event that happens now.
+pub(crate) fn stamp<'a>(
     plane: &'a Plane,
     backend: Option<&'a BackendName>,
     version: Option<Version>,

@@ -14,6 +14,8 @@
 //! | `store` | what replicas share: in memory or in Redis |
 //! | `config` | the fleet file, its revisions and its candidate |
 //! | `quota` | rate limits over the fleet |
+//! | `journal` | records that replicas share and that decide no breaker: outages, hosts, drained endpoints, tokens |
+//! | `outages`, `graphs` | what happened to each backend, for people |
 //! | `api` | gRPC services for people, the dashboard, `/metrics`, `/healthz`, `/readyz` |
 //! | `simulation` | with that feature: a replica without sockets |
 
@@ -24,8 +26,12 @@ pub mod cli;
 pub mod clock;
 pub mod config;
 pub mod decide;
+mod endpoint_drains;
 pub mod events;
 pub mod figures;
+mod graphs;
+mod journal;
+mod outages;
 pub mod peers;
 pub mod plane;
 pub mod quota;

@@ -28,6 +28,9 @@ use crate::{
     decide::candidate::Candidates,
     events,
     figures::Figures,
+    graphs::Graphs,
+    journal::Journal,
+    outages::FailedTrials,
     peers::Peers,
     quota::Quotas,
     store::{
@@ -73,6 +76,12 @@ pub struct Plane {
     pub quotas: Quotas,
     /// What they use of things that the fleet shares.
     pub(crate) usage: Usage,
+    /// Outages, hosts, drained endpoints and tokens.
+    pub(crate) journal: Journal,
+    /// Failed trials that no outage has counted yet.
+    pub(crate) failed_trials: FailedTrials,
+    /// The last hour of each backend.
+    pub(crate) graphs: Graphs,
     /// Which backends agents were asked about.
     pub asked: Asked,
     /// The state for readers.
@@ -128,6 +137,9 @@ impl Plane {
             figures: Figures::default(),
             quotas: Quotas::default(),
             usage: Usage::default(),
+            journal: Journal::default(),
+            failed_trials: FailedTrials::default(),
+            graphs: Graphs::default(),
             asked: Asked::default(),
             board: Board::default(),
             candidates: Candidates::default(),
@@ -259,7 +271,12 @@ impl Plane {
         Ok(page)
     }
 
-    async fn measure<T>(&self, call: &'static str, answer: Answer<'_, T>) -> Result<T, StoreError> {
+    /// Waits for an answer of the store, without judging whether it is up.
+    pub(crate) async fn measure<T>(
+        &self,
+        call: &'static str,
+        answer: Answer<'_, T>,
+    ) -> Result<T, StoreError> {
         let start = Instant::now();
         let result = answer.await;
         self.metrics

@@ -17,5 +17,6 @@ mod slot;
 
 pub use granting::run;
 pub use refusing::News;
+pub(crate) use shown::add_metrics;
 pub use shown::{Quotas, Views, status, write};
 pub use slot::{Lease, Slot};

@@ -14,12 +14,13 @@ use crate::{
     agents::{accept, wire::AgentServer},
     api::{
         dashboard::Link,
+        families,
         health::{self, Health},
         http, services,
     },
     config,
     decide::{coordinator::Coordinator, probes, settle},
-    peers,
+    graphs, journal, outages, peers,
     plane::{Plane, until_set},
     quota,
     store::{ReplicaId, Store},
@@ -112,6 +113,10 @@ pub async fn serve_beside(
     let plane = Arc::new(plane);
     let mut tasks = JoinSet::new();
     spawn(&mut tasks, &plane, options.config);
+    // A simulated replica has no operators, and needs none of these.
+    tasks.spawn(journal::run(plane.clone()));
+    tasks.spawn(outages::run(plane.clone()));
+    tasks.spawn(graphs::run(plane.clone()));
     tasks.spawn(http::serve(plane.clone(), listeners.http));
     let mut exports = JoinSet::new();
     if let Some(collector) = beside.collector {
@@ -122,7 +127,7 @@ pub async fn serve_beside(
         let shared = plane.clone();
         exports.spawn(async move {
             collector
-                .send_until(sender, || http::metrics(&shared), until_set(&shared.ending))
+                .send_until(sender, || families::all(&shared), until_set(&shared.ending))
                 .await;
         });
     }

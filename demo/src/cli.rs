@@ -46,7 +46,7 @@ pub enum Output {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Runs one backend whose behaviour can be changed:
-    /// `curl -X POST http://ADDR/_script/503`.
+    /// `curl -X POST http://ADDR/_script/503`. `/_script/refuse:30s` closes the port for 30 s.
     Backend(Backend),
 }
 

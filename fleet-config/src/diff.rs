@@ -14,7 +14,7 @@ use crate::{
     sections::{PRIORITIES, PROTOCOLS},
     settings::{
         Ejection, Failover, FailoverMode, Fallback, HealthCheck, Limits, Priority, PriorityRule,
-        Probe, RequestKey, Retry, Throttle, Timeouts, UpstreamProtocol, UpstreamTls,
+        Probe, Quota, RequestKey, Retry, Timeouts, UpstreamProtocol, UpstreamTls,
     },
     units::{show_bytes, show_duration, show_share},
     values::GRPC_CODES,
@@ -410,7 +410,7 @@ fn retry(retry: &Retry) -> Shown {
     ])
 }
 
-fn throttle(throttle: &Throttle) -> Shown {
+fn throttle(throttle: &Quota) -> Shown {
     let key = throttle.key.as_ref().map(|key| ("key", request_key(key)));
     let always = [
         ("rate", leaf(throttle.rate)),

@@ -11,10 +11,11 @@ use std::collections::BTreeSet;
 use crate::{ConfigErrors, read::At, rewrite, tree::Value, values::list};
 
 /// The level of this version. An agent knows all features up to its level; e8bd73a has level 0.
-pub const LEVEL: usize = 2;
+pub const LEVEL: usize = 3;
 
 /// Each feature with its level.
-const FEATURES: [(&str, usize); 6] = [
+const FEATURES: [(&str, usize); 7] = [
+    (ENDPOINT_DRAIN, 3),
     ("fleet_concurrency", 2),
     ("latency_target", 1),
     ("load_report", 2),
@@ -22,6 +23,9 @@ const FEATURES: [(&str, usize); 6] = [
     ("route_order", 1),
     ("wait_for_endpoint", 1),
 ];
+
+/// Agents with this feature obey `rampctl endpoint drain`.
+pub const ENDPOINT_DRAIN: &str = "endpoint_drain";
 
 /// A quota with `key: client_address` requires this without saying so: older agents cannot read that key.
 pub(crate) const BY_ADDRESS: &str = "quota_by_address";
@@ -40,7 +44,7 @@ pub fn known() -> Vec<&'static str> {
     FEATURES.map(|(name, _)| name).to_vec()
 }
 
-/// A program's version with its level: `0.1.0+features.2`.
+/// A program's version with its level: `0.1.0+features.3`.
 pub fn version_with_level(version: &str) -> String {
     format!("{version}{IN_VERSION}{LEVEL}")
 }

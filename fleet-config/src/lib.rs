@@ -50,9 +50,11 @@ pub use model::{
 pub use naming::HostHeader;
 pub use options::{FleetFile, FleetOptions, LoadReport, ServiceOptions};
 pub use rewrite::with_services_of;
+#[doc(hidden)]
+pub use settings::Quota as Throttle;
 pub use settings::{
     Affinity, Ejection, Failover, FailoverMode, Fallback, HealthCheck, KeyPair, Limits, Priority,
-    PriorityRule, Probe, RequestKey, Retry, Throttle, Timeouts, UpstreamProtocol, UpstreamTls,
+    PriorityRule, Probe, Quota, RequestKey, Retry, Timeouts, UpstreamProtocol, UpstreamTls,
 };
 pub use tree::MAX_FILE_BYTES;
 pub use units::{duration as parse_duration, share as parse_share};

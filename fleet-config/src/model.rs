@@ -11,8 +11,8 @@ use crate::{
     cors::Cors,
     naming::HostHeader,
     settings::{
-        Affinity, Ejection, Failover, Fallback, HealthCheck, Limits, Priority, PriorityRule, Retry,
-        Throttle, Timeouts, UpstreamProtocol, UpstreamTls,
+        Affinity, Ejection, Failover, Fallback, HealthCheck, Limits, Priority, PriorityRule, Quota,
+        Retry, Timeouts, UpstreamProtocol, UpstreamTls,
     },
 };
 
@@ -67,7 +67,7 @@ pub struct Service {
     /// Retries of failed requests.
     pub retry: Option<Retry>,
     /// Rate limit.
-    pub throttle: Option<Throttle>,
+    pub throttle: Option<Quota>,
     /// Answers kept.
     pub fallback: Option<Fallback>,
     /// Which pages may read the gateway's own answers.

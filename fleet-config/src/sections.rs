@@ -11,7 +11,7 @@ use crate::{
     routes::headers,
     settings::{
         Affinity, Ejection, Failover, FailoverMode, Fallback, HealthCheck, KeyPair, Limits,
-        Priority, PriorityRule, Probe, RequestKey, Retry, Throttle, Timeouts, UpstreamProtocol,
+        Priority, PriorityRule, Probe, Quota, RequestKey, Retry, Timeouts, UpstreamProtocol,
         UpstreamTls,
     },
     thresholds::{self, Thresholds},
@@ -66,7 +66,7 @@ pub(crate) struct Settings {
     pub(crate) affinity: Option<Affinity>,
     pub(crate) priority: PriorityRule,
     pub(crate) retry: Option<Retry>,
-    pub(crate) throttle: Option<Throttle>,
+    pub(crate) throttle: Option<Quota>,
     pub(crate) fallback: Option<Fallback>,
     pub(crate) cors: Option<Cors>,
     pub(crate) failover: Option<Failover>,
@@ -293,7 +293,7 @@ fn retry(fields: &mut Fields<'_>, out: &mut Retry) {
     fields.read("grpc_codes", &mut out.grpc_codes, |at| list(at, grpc_code));
 }
 
-fn quota(fields: &mut Fields<'_>, out: &mut Option<Throttle>) {
+fn quota(fields: &mut Fields<'_>, out: &mut Option<Quota>) {
     let mut rate = out.as_ref().map(|throttle| throttle.rate);
     let mut burst = out.as_ref().map(|throttle| throttle.burst);
     let mut key = out.take().and_then(|throttle| throttle.key);
@@ -306,7 +306,7 @@ fn quota(fields: &mut Fields<'_>, out: &mut Option<Throttle>) {
         Some(rate) => {
             // Without a burst: the requests of one second.
             let burst = burst.unwrap_or(rate.ceil() as u32);
-            *out = Some(Throttle { rate, burst, key });
+            *out = Some(Quota { rate, burst, key });
         }
         None if written => {}
         None => fields

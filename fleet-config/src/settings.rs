@@ -207,7 +207,7 @@ impl Default for Retry {
 
 /// A quota: `quota:` in a file, or `throttle:` by its older name.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Throttle {
+pub struct Quota {
     /// Requests a second over the fleet, above 0.
     pub rate: f64,
     /// Requests at once, 1 and up.

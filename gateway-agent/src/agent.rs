@@ -409,7 +409,7 @@ impl ControlParts {
             };
             let (control, credentials) = (control.clone(), self.link.credentials());
             let host = self.host.host().clone();
-            let page = move || port::metrics_page(&control, Some(&host), credentials.as_deref());
+            let page = move || port::families(&control, Some(&host), credentials.as_deref());
             let mut left = leaving.clone();
             alone.spawn_local(async move {
                 collector.send_until(sender, page, stopped(&mut left)).await;

@@ -40,7 +40,7 @@ use crate::{
     dice::Dice,
     limits::{LEAST_REQUESTS, REQUESTS_PER_CONNECTION},
     request::{
-        agent_error::AgentError, body::Answer, headers::Via, naming::Naming, router::Router,
+        agent_error::AgentError, body::BoxedResponse, headers::Via, rewrite::Naming, router::Router,
     },
     serve::{activity::RequestLimit, connection_limit::ConnectionLimit, drain::Drain},
     telemetry::setup::{CoreTelemetry, Telemetry},
@@ -112,7 +112,7 @@ pub(crate) struct Upstream {
     pub(crate) naming: Naming,
     /// Field names keep the client's case.
     pub(crate) keeps_case: bool,
-    live: Arc<Backend>,
+    shared: Arc<Backend>,
 }
 
 /// How one core retries a service's requests; the same for all its regions.
@@ -272,27 +272,27 @@ fn upstreams(
             )
         })
         .collect();
-    let upstream = |live: &Arc<Backend>| {
-        let (service, backend) = config.backend(&live.name)?;
-        let known = before.and_then(|table| table.upstream(live.index));
-        let options = snapshot.options.of(live.name.service());
+    let upstream = |shared: &Arc<Backend>| {
+        let (service, backend) = config.backend(&shared.name)?;
+        let known = before.and_then(|table| table.upstream(shared.index));
+        let options = snapshot.options.of(shared.name.service());
         let upstream = Upstream {
-            name: live.name.clone(),
+            name: shared.name.clone(),
             timeouts: service.timeouts,
             fixed_connect: options.fixed_connect || service.timeouts.per_try.is_some(),
             wait_for_endpoint: options.wait_for_endpoint,
             reports_load: options.load_report.is_some(),
-            retries: retries.get(live.name.service()).cloned().flatten(),
+            retries: retries.get(shared.name.service()).cloned().flatten(),
             endpoints: match known {
                 Some(known) => known.endpoints.clone(),
-                None => Endpoints::new(live.live.clone(), connections.clone()),
+                None => Endpoints::new(shared.shared.clone(), connections.clone()),
             },
             http2: service.protocol == UpstreamProtocol::Http2,
             naming: Naming::new(service, backend),
             keeps_case: service.preserve_header_case,
-            live: live.clone(),
+            shared: shared.clone(),
         };
-        Some((live.index, upstream))
+        Some((shared.index, upstream))
     };
     snapshot.backends().filter_map(upstream).collect()
 }
@@ -327,7 +327,7 @@ fn retries(
 impl Upstream {
     /// Its number.
     pub(crate) fn index(&self) -> BackendIndex {
-        self.live.index
+        self.shared.index
     }
 
     /// Applies a refusal, a broken connection or a success to the choice of regions.
@@ -335,7 +335,7 @@ impl Upstream {
         &self,
         (core, service): (&Core, &admit::service::Service),
         (pool, grpc): (&Pool, bool),
-        answer: &Result<Answer, AgentError>,
+        answer: &Result<BoxedResponse, AgentError>,
     ) {
         let answer = match answer {
             _ if service.regions.len() < 2 => return,
@@ -344,7 +344,7 @@ impl Upstream {
             Err(_) => return,
         };
         pool.resets().update(Resets::answered);
-        let avoid = &self.live.live.avoid;
+        let avoid = &self.shared.shared.avoid;
         match classify::refusal(grpc, answer.status(), answer.headers()) {
             Some(OverloadAnswer { wait }) => {
                 if avoid.refused(core.gate.now(), wait) {
@@ -358,18 +358,18 @@ impl Upstream {
     }
 
     fn note_reset(&self, core: &Core, pool: &Pool) {
-        if self.endpoints.count_reset(pool) && self.live.live.avoid.resets(core.gate.now()) {
+        if self.endpoints.count_reset(pool) && self.shared.shared.avoid.resets(core.gate.now()) {
             tracing::info!(backend = %self.name, "its connections keep breaking: other regions are asked first");
         }
     }
 
     /// Counts a request that is retried with `permit`, which is of another backend.
     pub(crate) fn count_moved(&self, core: &Core, reason: DiversionReason, permit: &mut Permit) {
-        self.live.cells[core.gate.core()].count_moved(reason, permit);
+        self.shared.shards[core.gate.core()].count_moved(reason, permit);
     }
 
     /// Counts for this core.
     pub(crate) fn count(&self, core: &Core, tally: Tally) {
-        self.live.cells[core.gate.core()].recorder.count(tally);
+        self.shared.shards[core.gate.core()].recorder.count(tally);
     }
 }

@@ -35,7 +35,7 @@ pub fn request(header: &[u8]) {
         return;
     };
     let (mut parts, ()) = request.into_parts();
-    if let Ok(target) = intake::inspect(&parts, &HostLimits::default()) {
+    if let Ok(target) = validate::inspect(&parts, &HostLimits::default()) {
         assert!(target.path == "*" || target.path.starts_with('/'));
         assert!(!target.path.split('/').any(|segment| segment == ".."));
         let again = path::normalise(&target.path).expect("it was well-formed before");

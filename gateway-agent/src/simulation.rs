@@ -25,7 +25,7 @@ use crate::{
         stream::{ControlPlane, Dialer},
     },
     probe::prober,
-    request::{asked::Asked, proxy},
+    request::{client_request::ClientRequest, proxy},
     serve::{client_body::ClientBody, opening, server},
 };
 
@@ -117,7 +117,7 @@ impl Agent {
         let core = self.core.clone();
         self.tasks.spawn_local(async move {
             let client = opening::client(client, "http", core.edge.host.load_full())?;
-            let asked = Asked::of_parts(request.into_parts().0, ClientBody::NONE);
+            let asked = ClientRequest::of_parts(request.into_parts().0, ClientBody::NONE);
             let (head, mut body) = proxy::serve(core, Rc::new(client), asked)
                 .await
                 .into_parts();

@@ -95,27 +95,19 @@ pub fn check_replacement(in_use: &[Expiry], next: &[Expiry]) -> Result<(), Strin
         .try_for_each(Expiry::check)
 }
 
-/// The part of a Prometheus page about these files. `prefix` begins the metrics' names.
-pub fn metrics(prefix: &str, mut files: Vec<Expiry>) -> String {
-    // Of two versions of a file that are in use, the one that expires first.
+/// Each file once, with the start and end of its validity in Unix time: of two versions in use, the one that
+/// expires first.
+pub fn by_file(mut files: Vec<Expiry>) -> Vec<(String, [i64; 2])> {
     files.sort_by_key(|expiry| expiry.until);
     let mut seen = BTreeSet::new();
     files.retain(|expiry| seen.insert(expiry.file.clone()));
-    let family = |word: &str, help: &str, value: fn(&Expiry) -> i64| {
-        let name = format!("{prefix}_certificate_file_{word}_seconds");
-        let mut text = format!(
-            "# HELP {name} When the certificate in use from a file {help}, in Unix time.\n# TYPE {name} gauge\n"
-        );
-        for expiry in &files {
-            let file = expiry.file.to_string_lossy();
-            let file = breaker_core::text::escape(&file)
-                .replace('\\', r"\\")
-                .replace('"', "\\\"");
-            text += &format!("{name}{{file=\"{file}\"}} {}\n", value(expiry));
-        }
-        text
-    };
-    family("issued", "became valid", |e| e.from) + &family("expires", "expires", |e| e.until)
+    let named = files.into_iter().map(|Expiry { file, from, until }| {
+        (
+            breaker_core::text::escape(&file.to_string_lossy()).into_owned(),
+            [from, until],
+        )
+    });
+    named.collect()
 }
 
 fn now() -> i64 {
@@ -165,10 +157,10 @@ mod tests {
 
     #[test]
     fn a_chain_ends_with_its_first_link_and_a_bundle_with_its_last_authority() {
-        let page = metrics("x", chain(&[(2020, 2200), (2020, 2100), (2000, 2001)]));
-        assert!(
-            page.ends_with("x_certificate_file_expires_seconds{file=\"a.pem\"} 4102444800\n"),
-            "{page}"
+        let files = by_file(chain(&[(2020, 2200), (2020, 2100), (2000, 2001)]));
+        assert_eq!(
+            files,
+            [("a.pem".to_owned(), [1_577_836_800, 4_102_444_800])]
         );
         let bundle = Expiry::of_authorities("ca.pem".as_ref(), &pem(&[(2000, 2001), (2020, 2100)]));
         assert_eq!(bundle.unwrap().until, 4_102_444_800);

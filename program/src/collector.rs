@@ -1,8 +1,9 @@
-//! Sends the metrics of a program's own Prometheus page to an OpenTelemetry collector, OTLP over
-//! gRPC. Names and labels are those of the page.
+//! Sends a program's metrics to an OpenTelemetry collector, OTLP over gRPC. Names and labels are those of
+//! `/metrics`.
 
 pub mod messages;
-mod reading;
+mod otlp;
+mod released;
 
 use std::{
     str::FromStr,
@@ -18,6 +19,7 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
+use crate::metrics::Families;
 use messages::{
     EXPORT_METRICS, ExportMetricsRequest, ExportMetricsResponse, KeyValue, Metric, Resource,
     ResourceMetrics, Scope, ScopeMetrics,
@@ -64,27 +66,31 @@ pub struct Sender {
 }
 
 impl Collector {
-    /// Sends what `page` returns, again and again. Never ends. What the collector does not take
-    /// is not repeated, as the next page has newer sums.
-    pub async fn send(self, sender: Sender, page: impl Fn() -> String) {
-        self.send_until(sender, page, std::future::pending()).await;
-    }
-
-    /// As [`Self::send`] until `stop`, and then a last time.
+    /// Sends what `read` returns every 30 s until `stop`, and then a last time. What the collector does not take
+    /// is not repeated, as the next export has newer sums.
     pub async fn send_until(
         self,
         sender: Sender,
-        page: impl Fn() -> String,
+        read: impl Fn() -> Families,
         stop: impl Future<Output = ()>,
     ) {
-        self.send_every(EVERY, sender, page, stop).await;
+        self.send_every(EVERY, sender, |times| otlp::metrics(&read(), times), stop)
+            .await;
     }
 
+    /// As [`Self::send_until`], for a page in Prometheus' text format. Never ends.
+    pub async fn send(self, sender: Sender, page: impl Fn() -> String) {
+        let read = |times| released::metrics(&page(), times);
+        self.send_every(EVERY, sender, read, std::future::pending())
+            .await;
+    }
+
+    /// `read` gets the times of the start and of now.
     async fn send_every(
         self,
         every: Duration,
         sender: Sender,
-        page: impl Fn() -> String,
+        read: impl Fn((u64, u64)) -> Vec<Metric>,
         stop: impl Future<Output = ()>,
     ) {
         let mut client = Grpc::new(self.0.connect_lazy());
@@ -98,9 +104,9 @@ impl Collector {
                 _ = ticks.tick() => {}
                 () = &mut stop => break,
             }
-            let text = page();
+            let metrics = read((start, now()));
             let called = tokio::select! {
-                called = export(&mut client, &sender, &text, start) => called,
+                called = export(&mut client, &sender, metrics) => called,
                 () = &mut stop => break,
             };
             match (&called, fails) {
@@ -113,22 +119,20 @@ impl Collector {
             }
             fails = called.is_err();
         }
-        let text = page();
-        let last = timeout(LAST_EXPORT, export(&mut client, &sender, &text, start)).await;
+        let metrics = read((start, now()));
+        let last = timeout(LAST_EXPORT, export(&mut client, &sender, metrics)).await;
         if !matches!(last, Ok(Ok(()))) {
             tracing::warn!("the collector did not take the last metrics");
         }
     }
 }
 
-/// Sends one page, whose counters began at `start`.
 async fn export(
     client: &mut Grpc<Channel>,
     sender: &Sender,
-    page: &str,
-    start: u64,
+    metrics: Vec<Metric>,
 ) -> Result<(), Status> {
-    for part in reading::in_parts(reading::metrics(page, (start, now())), POINTS) {
+    for part in otlp::in_parts(metrics, POINTS) {
         let called = timeout(CALL, call(client, request(sender, part))).await;
         called.map_err(|_| Status::deadline_exceeded("no answer"))??;
     }

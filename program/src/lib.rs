@@ -4,6 +4,7 @@
 
 pub mod collector;
 pub mod log;
+pub mod metrics;
 pub mod usage;
 
 use std::{

@@ -1,7 +1,6 @@
 //! What this process uses of its host, under the names that Prometheus' own clients give it.
 
 use std::{
-    fmt::Write,
     fs,
     sync::{Mutex, MutexGuard, PoisonError},
     thread,
@@ -13,56 +12,53 @@ use rustix::{
     process::{Resource, getrlimit},
 };
 
-/// Metrics in Prometheus' text format; what the host does not tell is left out.
+use crate::metrics::Families;
+
+/// [`add_metrics`] alone, in Prometheus' text format.
 pub fn metrics() -> String {
+    let mut all = Families::default();
+    add_metrics(&mut all);
+    all.to_string()
+}
+
+/// Adds the metrics of this process. What the host does not tell has no sample.
+pub fn add_metrics(all: &mut Families) {
     let process = Process::read();
     let process = process.as_ref();
     let seconds = |ticks: u64| ticks as f64 / clock_ticks_per_second() as f64;
     let start = process.and_then(|p| Some(boot_time()? as f64 + seconds(p.start_ticks)));
     let resident = process.map(|p| (p.resident_pages * page_size() as u64) as f64);
-    let mut page = String::new();
-    for (name, kind, help, value) in [
-        (
-            "cpu_seconds_total",
-            "counter",
-            "CPU time used, by the program and by the kernel for it.",
-            process.map(|p| seconds(p.cpu_ticks)),
-        ),
-        ("resident_memory_bytes", "gauge", "Memory in use.", resident),
+    all.counter(
+        "process_cpu_seconds_total",
+        "CPU time used, by the program and by the kernel for it.",
+    )
+    .set_if_known(process.map(|p| seconds(p.cpu_ticks)));
+    for (name, help, value) in [
+        ("resident_memory_bytes", "Memory in use.", resident),
         (
             "virtual_memory_bytes",
-            "gauge",
             "Addresses in use, most of them without memory.",
             process.map(|p| p.virtual_bytes as f64),
         ),
         (
             "start_time_seconds",
-            "gauge",
             "When this process started, in Unix time.",
             start,
         ),
         (
             "open_fds",
-            "gauge",
             "Open file descriptors.",
             open_files().map(|count| count as f64),
         ),
         (
             "max_fds",
-            "gauge",
             "File descriptors that may be open.",
             getrlimit(Resource::Nofile).current.map(|most| most as f64),
         ),
     ] {
-        if let Some(value) = value {
-            // Writing to a string cannot fail.
-            let _ = writeln!(
-                page,
-                "# HELP process_{name} {help}\n# TYPE process_{name} {kind}\nprocess_{name} {value}"
-            );
-        }
+        all.gauge(format!("process_{name}"), help)
+            .set_if_known(value);
     }
-    page
 }
 
 /// Fields of `/proc/self/stat`.

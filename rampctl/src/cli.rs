@@ -2,6 +2,7 @@
 //! command start with `RAMPMETER_CTL_`, so that an agent's or a control plane's
 //! environment does not change what rampctl does.
 
+mod added;
 mod config;
 mod drill;
 mod identity;
@@ -14,7 +15,7 @@ use std::{
 };
 
 use clap::{
-    ArgMatches, Args, FromArgMatches, Parser, Subcommand, ValueEnum,
+    ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum,
     builder::{BoolishValueParser, NonEmptyStringValueParser},
     parser::ValueSource,
 };
@@ -22,6 +23,7 @@ use clap_complete::Shell;
 use rampmeter_api::v1::Version;
 
 use crate::login::Login;
+pub(crate) use added::{Added, Endpoint, Target};
 pub(crate) use config::{Apply, Candidate};
 pub(crate) use drill::{Drill, Failover, Fault};
 pub use identity::Proof;
@@ -88,22 +90,70 @@ pub struct Cli {
     pub command: Command,
 }
 
+/// The whole command line: [`Cli`], and the commands that came after its release.
+pub fn command_line() -> clap::Command {
+    Added::augment_subcommands(Cli::command())
+}
+
+/// One run of rampctl, with any command of [`command_line`].
+#[derive(Debug)]
+pub struct Invocation {
+    /// Its `command` stands for nothing if there is an added one.
+    pub(crate) cli: Cli,
+    pub(crate) added: Option<Added>,
+}
+
+impl Invocation {
+    /// From the command line, the environment and what `rampctl login` kept.
+    ///
+    /// # Errors
+    /// An argument is wrong.
+    pub fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        if !matches.subcommand_name().is_some_and(Added::has_subcommand) {
+            return Cli::read(matches).map(Self::from);
+        }
+        let cli = Cli {
+            control_plane: matches
+                .get_one("control_plane")
+                .cloned()
+                .unwrap_or_default(),
+            output: matches.get_one("output").copied().unwrap_or(Output::Table),
+            timeout: matches.get_one("timeout").copied().unwrap_or_default(),
+            proof: Proof::from_arg_matches(matches)?,
+            command: Command::Status,
+        };
+        Ok(Self {
+            cli: Cli::with_login(cli, matches),
+            added: Some(Added::from_arg_matches(matches)?),
+        })
+    }
+}
+
+impl From<Cli> for Invocation {
+    fn from(cli: Cli) -> Self {
+        Self { cli, added: None }
+    }
+}
+
 impl Cli {
     /// From the command line, the environment and what `rampctl login` kept.
     ///
     /// # Errors
     /// An argument is wrong.
     pub fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let mut cli = Self::from_arg_matches(matches)?;
+        Ok(Self::with_login(Self::from_arg_matches(matches)?, matches))
+    }
+
+    fn with_login(mut cli: Self, matches: &ArgMatches) -> Self {
         let is_default = matches.value_source("control_plane") == Some(ValueSource::DefaultValue);
         if cli.proof.local_pki.is_some() {
             if is_default {
                 cli.control_plane = cli.control_plane.replace("http:", "https:");
             }
-            return Ok(cli);
+            return cli;
         }
         let Some(login) = Login::read() else {
-            return Ok(cli);
+            return cli;
         };
         if is_default {
             cli.control_plane.clone_from(&login.control_plane);
@@ -115,7 +165,7 @@ impl Cli {
             cli.proof.is_kept = true;
             cli.proof.ca = cli.proof.ca.or(login.ca);
         }
-        Ok(cli)
+        cli
     }
 }
 
@@ -180,7 +230,7 @@ pub enum Command {
         #[arg(long, env = "RAMPMETER_CTL_SERVICE")]
         service: Option<String>,
     },
-    /// Every agent the fleet knows, also those lost within the last day
+    /// Every agent with its machine, also those lost within the last day and not replaced
     Agents {
         /// Only this POP
         #[arg(value_name = "POP", conflicts_with = "pop")]
@@ -189,7 +239,7 @@ pub enum Command {
         #[arg(long, env = "RAMPMETER_CTL_POP")]
         pop: Option<String>,
     },
-    /// What happened, oldest first
+    /// What happened, oldest first; repeats are folded into one line, unless --limit is given
     #[command(after_help = "Examples:
   rampctl events payments/us-east --limit 5
   rampctl events payments
@@ -359,9 +409,13 @@ pub enum State {
 }
 
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    fleet_config::parse_duration(text)
+    let days = text
+        .strip_suffix('d')
+        .and_then(|days| days.trim_end().parse::<u16>().ok());
+    days.map(|days| Duration::from_hours(24 * u64::from(days)))
+        .or_else(|| fleet_config::parse_duration(text))
         .filter(|duration| !duration.is_zero())
-        .ok_or_else(|| "use a number with ms, s, m or h, for example 10m".to_owned())
+        .ok_or_else(|| "use a number with ms, s, m, h or d, for example 10m".to_owned())
 }
 
 fn share(text: &str) -> Result<f64, String> {

@@ -7,9 +7,10 @@ use std::{
 
 use identity::{Claims, Own, PersonToken, Roots, Trust};
 use rampmeter_api::v1::{
-    fleet_service_client::FleetServiceClient, identity_service_client::IdentityServiceClient,
-    operator_service_client::OperatorServiceClient,
-    revocation_service_client::RevocationServiceClient,
+    endpoint_service_client::EndpointServiceClient, fleet_service_client::FleetServiceClient,
+    history_service_client::HistoryServiceClient, host_service_client::HostServiceClient,
+    identity_service_client::IdentityServiceClient, operator_service_client::OperatorServiceClient,
+    revocation_service_client::RevocationServiceClient, token_service_client::TokenServiceClient,
 };
 use rustls::ClientConfig;
 use tonic::{
@@ -149,6 +150,22 @@ impl Client {
         RevocationServiceClient::new(self.channel.clone())
     }
 
+    pub(crate) fn history(&self) -> HistoryServiceClient<Wire> {
+        HistoryServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    pub(crate) fn machines(&self) -> HostServiceClient<Wire> {
+        HostServiceClient::new(self.channel.clone())
+    }
+
+    pub(crate) fn endpoints(&self) -> EndpointServiceClient<Wire> {
+        EndpointServiceClient::new(self.channel.clone())
+    }
+
+    pub(crate) fn tokens(&self) -> TokenServiceClient<Wire> {
+        TokenServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
     /// Who decides: as given, else by the token's name, else the shell's user.
     pub(crate) fn actor(&self, given: Option<String>) -> String {
         match (given, &self.proof.token) {
@@ -175,6 +192,17 @@ impl Client {
     pub(crate) fn answer<T>(&self, result: Result<Response<T>, Status>) -> Result<T, Failure> {
         let answer = result.map(Response::into_inner);
         answer.map_err(|status| self.failure(&status))
+    }
+
+    /// As [`Self::answer`], for a call that older control planes lack.
+    pub(crate) fn newer<T>(&self, result: Result<Response<T>, Status>) -> Result<T, Failure> {
+        match result {
+            Err(status) if status.code() == Code::Unimplemented => Err(Failure::Refused(format!(
+                "the control plane at {} is too old for this command",
+                self.address
+            ))),
+            result => self.answer(result),
+        }
     }
 
     pub(crate) fn failure(&self, status: &Status) -> Failure {

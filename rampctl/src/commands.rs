@@ -2,16 +2,18 @@
 
 mod config;
 pub(crate) mod drill;
+mod endpoint;
+pub(crate) mod history;
 mod identity;
 pub(crate) mod read;
 pub(crate) mod steer;
 
 use std::{io::Write, pin::Pin, time::SystemTime};
 
-use clap::CommandFactory;
-
 use crate::{
-    cli::{Candidate, Cli, Command, Drill, Output, PlanAction, Token},
+    cli::{
+        Added, Candidate, Cli, Command, Drill, Invocation, Output, PlanAction, Token, command_line,
+    },
     client::Client,
     failure::Failure,
     follow,
@@ -90,14 +92,36 @@ impl Io<'_> {
     }
 }
 
-/// Runs a command to its end.
+impl Invocation {
+    /// Runs its command to its end.
+    ///
+    /// # Errors
+    /// Why it did not succeed; see [`Failure::exit_code`].
+    pub async fn run(self, io: &mut Io<'_>) -> Result<(), Failure> {
+        let Self { mut cli, added } = self;
+        let Some(added) = added else {
+            return run(cli, io).await;
+        };
+        identity::use_local_pki(&mut cli.proof)?;
+        let client = &Client::connect(&cli.control_plane, cli.timeout, cli.proof).await?;
+        match added {
+            Added::Outages { name, limit } => {
+                history::list(client, cli.output, io, name, limit).await
+            }
+            Added::Outage { id } => history::show(client, cli.output, io, id).await,
+            Added::Endpoint(command) => endpoint::run(client, cli.output, io, command).await,
+        }
+    }
+}
+
+/// Runs a released command to its end.
 ///
 /// # Errors
 /// Why it did not succeed; see [`Failure::exit_code`].
 pub async fn run(cli: Cli, io: &mut Io<'_>) -> Result<(), Failure> {
     if let Command::Completions { shell } = cli.command {
         let mut script = Vec::new();
-        clap_complete::generate(shell, &mut Cli::command(), "rampctl", &mut script);
+        clap_complete::generate(shell, &mut command_line(), "rampctl", &mut script);
         return Ok(io.out.write_all(&script)?);
     }
     if let Command::Validate { files } = &cli.command {
@@ -106,8 +130,15 @@ pub async fn run(cli: Cli, io: &mut Io<'_>) -> Result<(), Failure> {
     if let Command::Authority(step) = &cli.command {
         return identity::replace_authority(io, step);
     }
-    if let Command::Token(token @ Token::Create { pki: Some(pki), .. }) = &cli.command {
-        return identity::sign_token(io, pki, token);
+    if let Command::Token(Token::Create {
+        name,
+        role,
+        ttl,
+        pki: Some(pki),
+        ..
+    }) = &cli.command
+    {
+        return identity::sign_token(io, pki, (name, (*role).into()), *ttl);
     }
     if let Command::Top { .. } = &cli.command {
         top::check()?;
@@ -132,9 +163,7 @@ pub async fn run(cli: Cli, io: &mut Io<'_>) -> Result<(), Failure> {
         Command::Login if proof.token.is_none() => proof.token = Some(login::ask()?),
         _ => {}
     }
-    if proof.token.is_none() && proof.cert.is_none() {
-        identity::use_local_pki(&mut proof)?;
-    }
+    identity::use_local_pki(&mut proof)?;
     let client = &Client::connect(&cli.control_plane, cli.timeout, proof.clone()).await?;
     let output = cli.output;
     match cli.command {
@@ -174,6 +203,9 @@ pub async fn run(cli: Cli, io: &mut Io<'_>) -> Result<(), Failure> {
             };
             match follow {
                 true => follow::follow(client, output, io, &wanted).await,
+                false if limit.is_none() && output == Output::Table => {
+                    follow::folded(client, io, wanted).await
+                }
                 false => follow::past(client, output, io, &wanted).await,
             }
         }

@@ -11,6 +11,9 @@ use crate::{
 /// Events asked for at a time where many may be out of range.
 const PAGE_SIZE: u32 = 1000;
 
+/// Most events that are folded.
+pub(crate) const FOLDED: u32 = 5000;
+
 /// Printed events that are remembered, in case another control plane sends them again.
 const REMEMBERED: usize = 5000;
 
@@ -57,7 +60,11 @@ impl Wanted {
         let mut request = ListEventsRequest {
             backend: self.backend.clone(),
             service: self.service.clone(),
-            page_size: if all { self.limit } else { PAGE_SIZE },
+            page_size: if all {
+                self.limit.min(PAGE_SIZE)
+            } else {
+                PAGE_SIZE
+            },
             page_token: String::new(),
         };
         let mut found = ListEventsResponse::default();
@@ -65,7 +72,9 @@ impl Wanted {
             let call = client.request(request.clone());
             let page = client.answer(client.fleet().list_events(call).await)?;
             let at_end = page.next_page_token.is_empty();
-            let past = at_end || all || page.events.iter().any(|event| self.is_too_old(event));
+            let past = at_end
+                || (all && self.limit <= PAGE_SIZE)
+                || page.events.iter().any(|event| self.is_too_old(event));
             let events = page.events.into_iter();
             found.events.extend(events.filter(|e| self.is_in_range(e)));
             found.next_page_token = page.next_page_token;
@@ -101,6 +110,30 @@ pub(crate) async fn past(
     })?;
     if past.events.is_empty() {
         writeln!(io.notes, "{}", wanted.none())?;
+    }
+    Ok(())
+}
+
+/// As [`past`], with each event's repeats in its line; `wanted.limit` counts lines.
+pub(crate) async fn folded(
+    client: &Client,
+    io: &mut Io<'_>,
+    wanted: Wanted,
+) -> Result<(), Failure> {
+    let lines = wanted.limit as usize;
+    let wanted = Wanted {
+        limit: FOLDED,
+        ..wanted
+    };
+    let events = wanted.list(client).await?.events;
+    let count = events.len();
+    let folded = view::folded(events);
+    let shown = &folded[folded.len().saturating_sub(lines)..];
+    io.print(&view::table(shown.iter(), "", io.eye()))?;
+    if count == 0 {
+        writeln!(io.notes, "{}", wanted.none())?;
+    } else if count > folded.len() {
+        writeln!(io.notes, "Repeats are folded; --limit 1000 lists each.")?;
     }
     Ok(())
 }

@@ -27,6 +27,8 @@ named! {
     GetConfigResponse GetDrillResponse GetFleetResponse GetServiceResponse ListAgentsResponse
     ListBackendsResponse ListDrillsResponse ListEventsResponse ListServicesResponse
     OverrideBackendResponse WatchBackendsResponse
+    ClearEndpointDrainResponse DrainEndpointResponse GetOutageResponse ListEndpointDrainsResponse
+    ListHostsResponse ListOutagesResponse ListTokensResponse
 }
 
 /// As JSON on one line or, `pretty`, on many; fields in the API's order.
@@ -40,4 +42,18 @@ pub(crate) fn text<M: Named>(message: &M, pretty: bool) -> io::Result<String> {
     text.push(b'\n');
     let text = String::from_utf8(text).map_err(io::Error::other)?;
     Ok(breaker_core::text::escape_json(&text).into_owned())
+}
+
+/// `list` as a document, with the hosts of `hosts` as one more field.
+pub(crate) fn with_hosts(
+    list: &impl Named,
+    hosts: &rampmeter_api::v1::ListHostsResponse,
+) -> io::Result<String> {
+    let hosts: serde_json::Value = serde_json::from_str(&text(hosts, false)?)?;
+    let hosts = format!("{:#}", hosts["hosts"]).replace('\n', "\n  ");
+    let (list, hosts) = (text(list, true)?, breaker_core::text::escape_json(&hosts));
+    Ok(format!(
+        "{},\n  \"hosts\": {hosts}\n}}\n",
+        list.trim_end().trim_end_matches('}').trim_end()
+    ))
 }

@@ -2,12 +2,11 @@
 
 use std::{io, process::ExitCode};
 
-use clap::CommandFactory;
-use rampctl::{Cli, Io};
+use rampctl::{Invocation, Io};
 
 fn main() -> ExitCode {
-    let matches = program::arguments(Cli::command());
-    let cli = Cli::read(&matches).unwrap_or_else(|error| error.exit());
+    let matches = program::arguments(rampctl::command_line());
+    let invocation = Invocation::read(&matches).unwrap_or_else(|error| error.exit());
     let runtime = match tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
@@ -28,7 +27,7 @@ fn main() -> ExitCode {
             }
         }),
     };
-    let done = runtime.block_on(rampctl::run(cli, &mut io));
+    let done = runtime.block_on(invocation.run(&mut io));
     // A resolver that does not answer would keep the process.
     runtime.shutdown_background();
     match done {

@@ -42,14 +42,14 @@ impl FleetFile {
         self
     }
 
-    /// Adds a service behind `/NAME`, with its regions' addresses.
+    /// Adds a service behind `/NAME`, with its regions' addresses. A region may be named several times.
     #[must_use]
     pub fn service(mut self, name: &str, backends: &[(&str, SocketAddr)]) -> Self {
-        let backend = |(region, address): &(&str, SocketAddr)| {
-            (
-                (*region).to_owned(),
-                json!({ "endpoints": [format!("http://{address}")] }),
-            )
+        let backend = |(region, _): &(&str, SocketAddr)| {
+            let of_region = backends.iter().filter(|(other, _)| other == region);
+            let urls = of_region.map(|(_, address)| format!("http://{address}"));
+            let endpoints: Vec<_> = urls.collect();
+            ((*region).to_owned(), json!({ "endpoints": endpoints }))
         };
         let backends: Map<_, _> = backends.iter().map(backend).collect();
         let service =

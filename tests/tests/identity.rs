@@ -250,6 +250,26 @@ async fn a_revoked_agent_goes_and_returns_with_a_new_token() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn tokens_are_listed_without_their_secrets_and_say_when_they_are_revoked() {
+    let place = Place::start().await;
+    let printed = |args: &[&str]| String::from_utf8(place.rampctl(args).stdout).expect("text");
+    let secret = printed(&["token", "create", "--name", "ana", "--role", "viewer"]);
+    place.invitation(&[]);
+    let listed = printed(&["token", "list"]);
+    let rows: Vec<Vec<_>> = listed
+        .lines()
+        .map(|line| line.split_whitespace().collect())
+        .collect();
+    assert_eq!(
+        [&rows[1][1..4], &rows[2][2..4]],
+        [&["ana", "viewer", "in"][..], &["join", "in"]]
+    );
+    assert!(!listed.contains(secret.trim()));
+    printed(&["revoke", "token", rows[1][0], "--reason", "it leaked"]);
+    assert_eq!(printed(&["token", "list"]).matches("revoked").count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_agent_that_was_off_for_80_days_comes_back_by_itself() {
     let place = Place::start().await;
     let now = SystemTime::now();

@@ -6,6 +6,7 @@ use crate::{
     ids::RegionName,
     plan::{Plan, RegionFigures},
     steering::{Drain, Drill, DrillState, Fault, Steered},
+    text::whole,
 };
 
 /// An admission below this is mentioned.
@@ -237,20 +238,6 @@ fn seconds(time: Duration) -> String {
         short if short < 10.0 => format!("{short:.1} s"),
         long => format!("{long:.0} s"),
     }
-}
-
-/// A rate or count without decimals, thousands apart: "12,000".
-fn whole(value: f64) -> String {
-    let digits = format!("{value:.0}");
-    let mut text = String::new();
-    for (at, digit) in digits.char_indices() {
-        let left = digits.len() - at;
-        if at > 0 && left.is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
 }
 
 #[cfg(test)]

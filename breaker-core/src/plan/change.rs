@@ -94,11 +94,12 @@ impl Plan {
             })
     }
 
-    /// Whether the change to `next` deserves an event; the steps of a ramp or a return do not.
+    /// Whether the change to `next` deserves an event. The steps of a ramp or a return do not, nor do shares that
+    /// follow the demand.
     pub(crate) fn deserves_event(&self, next: &Self) -> bool {
         let outward = |(order, origin): (_, &OriginPlan)| {
             let current = self.origins.get(order);
-            origin.demand > 0.0 && current.is_some_and(|c| c.outward(origin) >= OUTWARD)
+            origin.demand > 0.0 && current.is_some_and(|c| c.goes_further(origin))
         };
         let turns = self.takers(next)
             || next.origins.iter().any(outward)
@@ -180,9 +181,31 @@ impl OriginPlan {
         pairs.any(|(old, new)| old - new >= LESS_ROOM || new - old >= MORE_ROOM)
     }
 
+    /// Whether `next` is the first to need a further region, or to shed.
+    fn goes_further(&self, next: &Self) -> bool {
+        let mut pairs = self.reach().zip(next.reach());
+        pairs.any(|(old, new)| old > 1.0 - OUTWARD && new <= 1.0 - OUTWARD)
+    }
+
     /// Share of the demand that moves outward, or begins to be shed.
     pub(crate) fn outward(&self, next: &Self) -> f64 {
         let pairs = self.reach().zip(next.reach());
         pairs.map(|(old, new)| old - new).fold(0.0, f64::max)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_further_region_or_shedding_is_news_and_other_shares_are_not() {
+        let origin = |shares: [f64; 2]| OriginPlan {
+            shares: shares.to_vec(),
+            ..OriginPlan::default()
+        };
+        let is_news = |old, new| origin(old).goes_further(&origin(new));
+        assert!(is_news([1.0, 0.0], [0.9, 0.1]) && is_news([0.0, 1.0], [0.0, 0.8]));
+        assert!(!is_news([0.9, 0.1], [0.5, 0.5]) && !is_news([0.0, 0.8], [0.0, 0.3]));
     }
 }

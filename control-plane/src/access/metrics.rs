@@ -1,34 +1,33 @@
 //! Metrics of certificates, identity providers and refusals.
 
+use program::metrics::{Families, Labels};
+
 use super::{Access, Oidc};
-use crate::api::metrics::Page;
 
 impl Access {
-    /// Their part of `/metrics`.
-    pub(crate) fn metrics(&self) -> String {
-        let mut page = Page::default();
+    pub(crate) fn add_metrics(&self, all: &mut Families) {
+        let times = self
+            .pki
+            .as_ref()
+            .map(|pki| pki.current().certificate.unix_seconds());
+        let help = "When this replica's certificate became valid, in Unix time.";
+        all.gauge("rampmeter_control_certificate_issued_seconds", help)
+            .set_if_known(times.map(|[issued, _]| issued));
+        let help = "When this replica's certificate expires, in Unix time.";
+        all.gauge("rampmeter_control_certificate_expires_seconds", help)
+            .set_if_known(times.map(|[_, expires]| expires));
+        let providers = self.providers.iter();
+        let help = "The last read of an identity provider's keys succeeded.";
+        all.gauge("rampmeter_control_oidc_provider_up", help).by(
+            &["issuer"],
+            providers.map(|one| (Labels::of([one.issuer()]), one.is_up())),
+        );
+        let help = "Calls refused for want of a certificate, a token or a role.";
+        all.counter("rampmeter_control_calls_refused_total", help)
+            .set(self.refusals.total.get());
         let mut files = Vec::from_iter(self.providers.iter().filter_map(Oidc::expiry));
         files.extend(self.store_files.iter().flat_map(|files| files.expiries()));
-        if let Some(pki) = &self.pki {
-            let [issued, expires] = pki.current().certificate.unix_seconds();
-            let text = "When this replica's certificate became valid, in Unix time.";
-            page.gauge("certificate_issued_seconds", text, issued);
-            let text = "When this replica's certificate expires, in Unix time.";
-            page.gauge("certificate_expires_seconds", text, expires);
-            files.extend(pki.expiries());
-        }
-        let name = "rampmeter_control_oidc_provider_up";
-        page.head(
-            name,
-            "gauge",
-            "The last read of an identity provider's keys succeeded.",
-        );
-        for provider in &self.providers {
-            let (issuer, up) = (provider.issuer(), u8::from(provider.is_up()));
-            page.line(format_args!("{name}{{issuer={issuer:?}}} {up}"));
-        }
-        let text = "Calls refused for want of a certificate, a token or a role.";
-        page.counter("calls_refused_total", text, &self.refusals.total);
-        page.finish() + &identity::expiry::metrics("rampmeter_control", files)
+        files.extend(self.pki.iter().flat_map(|pki| pki.expiries()));
+        all.certificate_files("rampmeter_control", &identity::expiry::by_file(files));
     }
 }

@@ -28,14 +28,23 @@ pub(super) fn need(path: &str) -> Need {
         | ("rampmeter.v1.IdentityService", "Join" | "GetCaller") => Need::Nothing,
         ("rampmeter.v1.IdentityService", "Renew") => Need::Certificate,
         ("rampmeter.v1.AgentService", _) => Need::Agent,
-        ("rampmeter.v1.FleetService", _)
+        (
+            "rampmeter.v1.FleetService"
+            | "rampmeter.v1.HistoryService"
+            | "rampmeter.v1.HostService",
+            _,
+        )
+        | ("rampmeter.v1.EndpointService", "ListEndpointDrains")
         | ("rampmeter.v1.OperatorService", "GetConfig")
         | ("rampmeter.v1.IdentityService", "ListRevocations") => Need::Role(Role::Viewer),
         (
             "rampmeter.v1.OperatorService",
             "OverrideBackend" | "ClearOverride" | "DrainRegion" | "ClearDrain" | "ApprovePlan"
             | "StartDrill" | "StopDrill",
-        ) => Need::Role(Role::Operator),
+        )
+        | ("rampmeter.v1.EndpointService", "DrainEndpoint" | "ClearEndpointDrain") => {
+            Need::Role(Role::Operator)
+        }
         _ => Need::Role(Role::Admin),
     }
 }

@@ -22,7 +22,7 @@ use tonic_types::StatusExt;
 use crate::{
     access::{Peer, Who},
     agents::{
-        Session,
+        Session, hosts,
         wire::{self, Inbound, Outbound},
     },
     plane::Plane,
@@ -67,6 +67,8 @@ pub(crate) async fn connect_from(
     }
     let accepted = accepted?;
     let session = accepted.session.clone();
+    let peer = extensions.get::<Peer>().and_then(Peer::ip);
+    hosts::connected(&plane, &session.who.agent, peer);
     // A heartbeat that finds no room is answered by the next one.
     let (heartbeats, to_answer) = mpsc::channel(1);
     let (mut refusal, refused) = oneshot::channel();

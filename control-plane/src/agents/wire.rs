@@ -48,6 +48,8 @@ pub struct Inbound {
     pub(crate) waits: Vec<v1::WaitsReport>,
     /// What it uses of things that the fleet shares.
     pub(crate) usage: Option<v1::UsageReport>,
+    /// Its machine.
+    pub(crate) host: Option<v1::HostReport>,
     /// A stream's first message, for [`held`](Self::held).
     whole: Bytes,
 }
@@ -63,6 +65,7 @@ impl Inbound {
             diversions: None,
             waits: Vec::new(),
             usage: None,
+            host: None,
             whole,
         })
     }
@@ -76,6 +79,7 @@ impl Inbound {
             diversions: request.diversions,
             waits: request.waits,
             usage: request.usage,
+            host: request.host,
             whole: Bytes::new(),
         })
     }
@@ -310,6 +314,7 @@ mod tests {
             diversions: None,
             waits: Vec::new(),
             usage: None,
+            host: None,
             whole,
         };
         let held = inbound.held().expect("valid");

@@ -10,8 +10,8 @@ use std::{
 };
 
 use breaker_core::{
-    AgentId, BackendName, Breaker, Evidence, Seen as Outcomes, Timestamp, blast,
-    breaker::StateName, queue::QueueState,
+    AgentId, BackendName, Breaker, Evidence, Timestamp, blast, breaker::StateName,
+    queue::QueueState,
 };
 use bytes::Bytes;
 use rampmeter_api::{
@@ -102,11 +102,7 @@ impl Board {
 
     /// Whether a backend's requests take much longer than usual, whatever is done about it.
     pub(crate) fn is_slow(&self, name: &BackendName, seen: &Seen, now: Timestamp) -> bool {
-        let mut lately = Outcomes::default();
-        for pop in &seen.figures.fleet.pops {
-            lately += pop.total.seen_since(now - SLOW_SPAN);
-        }
-        let counts = lately.as_slow();
+        let counts = seen.figures.seen_since(now - SLOW_SPAN).as_slow();
         let queue = self.queue(name);
         queue.is_slow()
             || queue.held >= 1.0
@@ -195,10 +191,7 @@ pub fn by_pop(figures: &ReplicaView, now: Timestamp) -> Vec<v1::PopTraffic> {
 
 /// The last ten seconds, for people.
 pub fn traffic(figures: &ReplicaView, now: Timestamp) -> v1::Traffic {
-    let mut all = Outcomes::default();
-    for pop in &figures.fleet.pops {
-        all += pop.total.seen_since(now - SPAN);
-    }
+    let all = figures.seen_since(now - SPAN);
     let counts = all.counts;
     let buckets: Buckets = figures
         .latency

@@ -1,7 +1,6 @@
 //! The HTTP port: the dashboard, Prometheus and probes.
 
 mod lease;
-mod steering;
 
 use std::{
     convert::Infallible,
@@ -10,7 +9,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use breaker_core::{BackendName, Breaker, BreakerPolicy, breaker::StateName};
+use breaker_core::breaker::StateName;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode, header};
 use http_body_util::Full;
@@ -25,9 +24,8 @@ pub use self::lease::Lease;
 use crate::{
     access::{Peer, Proof},
     api::{
-        board::Seen,
         dashboard::{Dashboard, READERS},
-        metrics::{Page, STATES},
+        families,
     },
     plane::{Plane, until_set},
 };
@@ -190,133 +188,7 @@ fn index(plane: &Plane) -> String {
 
 /// The page of `/metrics`.
 pub fn metrics(plane: &Plane) -> String {
-    let mut page = Page::default();
-    let up = |flag: bool| u8::from(flag);
-    page.gauge(
-        "agents",
-        "Agents connected to this replica.",
-        plane.agents.connected().len(),
-    );
-    page.gauge(
-        "store_up",
-        "The store answers.",
-        up(*plane.store_up.borrow()),
-    );
-    let revision = plane.fleet().map_or(0, |f| f.revision);
-    page.gauge(
-        "config_revision",
-        "Configuration in force; 0 for none.",
-        revision,
-    );
-    page.gauge(
-        "config_refused",
-        "The fleet file on this replica's disk is refused.",
-        up(*plane.config_refused.borrow()),
-    );
-    page.gauge(
-        "config_file_differs",
-        "The fleet file on this replica's disk is not what is in force.",
-        up(!plane.config_file.borrow().problem.is_empty()),
-    );
-    states(plane, &mut page);
-    steering::write(plane, &mut page);
-    crate::quota::write(plane, &mut page);
-    plane.metrics.write(&mut page);
-    page.finish() + &plane.access.metrics() + &program::usage::metrics()
-}
-
-fn states(plane: &Plane, page: &mut Page) {
-    let Some(fleet) = plane.fleet() else { return };
-    let name = "rampmeter_control_backend_state";
-    page.head(
-        name,
-        "gauge",
-        "State of each backend's breaker: 1 for the one it is in.",
-    );
-    let board = plane.board.all();
-    let each = |page: &mut Page,
-                write: &dyn Fn(&mut Page, &BackendName, &Breaker, &BreakerPolicy)| {
-        for (backend, seen) in &board {
-            if let Some(policy) = fleet.config.policy(backend) {
-                write(page, backend, &seen.breaker, policy);
-            }
-        }
-    };
-    each(page, &|page, backend, breaker, _| {
-        for state in STATES {
-            let word = state.as_str();
-            let is = u8::from(breaker.fleet.state() == state);
-            let labels = labels(backend);
-            page.line(format_args!("{name}{{{labels},state=\"{word}\"}} {is}"));
-        }
-    });
-    let now = plane.clock.now();
-    let name = "rampmeter_control_backend_admission";
-    page.head(name, "gauge", "Share of requests let through, 0 to 1.");
-    each(page, &|page, backend, breaker, policy| {
-        let admission = breaker.admission(policy, None, now);
-        page.line(format_args!("{name}{{{}}} {admission}", labels(backend)));
-    });
-    let name = "rampmeter_control_backend_transitions_total";
-    let text = "Transitions of each backend that this replica committed, for the fleet or one POP.";
-    page.head(name, "counter", text);
-    each(page, &|page, backend, _, _| {
-        for (scope, state, count) in plane.metrics.transitions_of(backend) {
-            let (labels, scope, to) = (labels(backend), scope.word(), state.as_str());
-            page.line(format_args!(
-                "{name}{{{labels},scope=\"{scope}\",to=\"{to}\"}} {count}"
-            ));
-        }
-    });
-    throttles(page, &board);
-    queues(plane, page, &board);
-    let name = "rampmeter_control_drill_running";
-    page.head(name, "gauge", "A drill fails requests of the service.");
-    for (service, seen) in plane.board.services.all() {
-        let runs = u8::from(seen.steering.running_drill().is_some());
-        page.line(format_args!("{name}{{service=\"{service}\"}} {runs}"));
-    }
-}
-
-fn throttles(page: &mut Page, board: &[(BackendName, Arc<Seen>)]) {
-    let name = "rampmeter_control_backend_throttle";
-    let text = "Share of requests that the throttle lets through; absent: all.";
-    page.head(name, "gauge", text);
-    for (backend, seen) in board {
-        if let Some(throttle) = seen.breaker.throttle {
-            let admission = throttle.admission;
-            page.line(format_args!("{name}{{{}}} {admission}", labels(backend)));
-        }
-    }
-}
-
-fn queues(plane: &Plane, page: &mut Page, board: &[(BackendName, Arc<Seen>)]) {
-    let name = "rampmeter_control_backend_slow";
-    page.head(name, "gauge", "Requests take much longer than usual.");
-    let now = plane.clock.now();
-    for (backend, seen) in board {
-        let is_slow = u8::from(plane.board.is_slow(backend, seen, now));
-        page.line(format_args!("{name}{{{}}} {is_slow}", labels(backend)));
-    }
-    let name = "rampmeter_control_backend_patience_seconds";
-    let text = "Time after which two of three callers have left; absent: they were not seen to.";
-    page.head(name, "gauge", text);
-    for (backend, _) in board {
-        if let Some(patience) = plane.board.queue(backend).patience {
-            page.line(format_args!("{name}{{{}}} {patience}", labels(backend)));
-        }
-    }
-}
-
-fn labels(backend: &BackendName) -> String {
-    of_region(backend.service(), backend.region())
-}
-
-/// `region` and `backend_name` are the agents', too, whose `backend` is the whole name.
-fn of_region(service: &str, region: &str) -> String {
-    format!(
-        "service=\"{service}\",backend=\"{region}\",region=\"{region}\",backend_name=\"{service}/{region}\""
-    )
+    families::all(plane).to_string()
 }
 
 fn text(status: StatusCode, body: String) -> Response<Full<Bytes>> {

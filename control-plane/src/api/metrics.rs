@@ -1,8 +1,9 @@
-//! Counters, and how Prometheus reads them.
+//! What a replica counts.
+
+mod released;
 
 use std::{
     collections::BTreeMap,
-    fmt::{self, Write},
     sync::{
         Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -11,7 +12,10 @@ use std::{
 };
 
 use breaker_core::{BackendName, breaker::StateName};
+use program::metrics::{Families, Histogram, Labels};
 use rampmeter_api::v1::Scope;
+
+pub use self::released::Page;
 
 /// Upper bounds of the buckets of every duration, in microseconds: from a
 /// memory store's answer to the slowest call that is allowed.
@@ -63,27 +67,13 @@ impl Durations {
         self.sum_us.add(micros);
     }
 
-    fn write(&self, page: &mut Page, name: &str, labels: &str) {
-        let mut below = 0;
-        let comma = if labels.is_empty() { "" } else { "," };
-        for (bound, bucket) in BOUNDS_US.iter().zip(&self.buckets) {
-            below += bucket.get();
-            let le = *bound as f64 / 1e6;
-            page.line(format_args!(
-                "{name}_bucket{{{labels}{comma}le=\"{le}\"}} {below}"
-            ));
-        }
-        let count = self.count.get();
-        page.line(format_args!(
-            "{name}_bucket{{{labels}{comma}le=\"+Inf\"}} {count}"
-        ));
-        let sum = self.sum_us.get() as f64 / 1e6;
-        let labels = match labels {
-            "" => String::new(),
-            labels => format!("{{{labels}}}"),
-        };
-        page.line(format_args!("{name}_sum{labels} {sum}"));
-        page.line(format_args!("{name}_count{labels} {count}"));
+    fn histogram(&self) -> Histogram {
+        let below = self.buckets.iter().scan(0, |below, bucket| {
+            *below += bucket.get();
+            Some(*below)
+        });
+        let buckets: Vec<_> = BOUNDS_US.into_iter().zip(below).collect();
+        Histogram::of_micros(buckets, self.count.get(), self.sum_us.get())
     }
 }
 
@@ -181,116 +171,91 @@ impl Metrics {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes all counters.
-    pub fn write(&self, page: &mut Page) {
-        page.counter("reports_total", "Reports taken in.", &self.reports);
-        page.counter(
-            "reports_urgent_total",
-            "Reports with trouble.",
-            &self.reports_urgent,
-        );
-        let text = "Reports dropped because their sequence was seen.";
-        page.counter("reports_repeated_total", text, &self.reports_repeated);
-        let text = "Figures of backends and services that are not configured.";
-        page.counter(
-            "reports_unknown_backend_total",
-            text,
-            &self.unknown_backends,
-        );
-        page.counter(
-            "figures_cut_total",
-            "Figures cut to what can be true.",
-            &self.figures_cut,
-        );
-        let name = "rampmeter_control_transitions_total";
-        page.head(name, "counter", "Transitions this replica committed.");
+    /// Adds all counters.
+    pub(super) fn add_to(&self, all: &mut Families) {
+        for (name, help, counter) in [
+            ("reports", "Reports taken in.", &self.reports),
+            (
+                "reports_urgent",
+                "Reports with trouble.",
+                &self.reports_urgent,
+            ),
+            (
+                "reports_repeated",
+                "Reports dropped because their sequence was seen.",
+                &self.reports_repeated,
+            ),
+            (
+                "reports_unknown_backend",
+                "Figures of backends and services that are not configured.",
+                &self.unknown_backends,
+            ),
+            (
+                "figures_cut",
+                "Figures cut to what can be true.",
+                &self.figures_cut,
+            ),
+            ("trials_granted", "Trial leases granted here.", &self.trials),
+            (
+                "commits_lost",
+                "Commits another replica was faster with.",
+                &self.commits_lost,
+            ),
+            (
+                "quota_leases_granted",
+                "Quota leases granted or renewed here.",
+                &self.quota_grants,
+            ),
+            (
+                "connections_refused",
+                "Connections turned away at the gRPC port.",
+                &self.turned_away,
+            ),
+        ] {
+            all.counter(format!("rampmeter_control_{name}_total"), help)
+                .set(counter.get());
+        }
         let by_state = [
             ("OPEN", &self.opened),
             ("HALF_OPEN", &self.half_opened),
             ("CLOSED", &self.closed),
         ];
-        for (state, counter) in by_state {
-            page.line(format_args!("{name}{{to=\"{state}\"}} {}", counter.get()));
-        }
-        page.counter(
-            "trials_granted_total",
-            "Trial leases granted here.",
-            &self.trials,
+        all.counter(
+            "rampmeter_control_transitions_total",
+            "Transitions this replica committed.",
+        )
+        .by(
+            &["to"],
+            by_state.map(|(state, counter)| (Labels::of([state]), counter.get())),
         );
-        let text = "Commits another replica was faster with.";
-        page.counter("commits_lost_total", text, &self.commits_lost);
-        let text = "Quota leases granted or renewed here.";
-        page.counter("quota_leases_granted_total", text, &self.quota_grants);
-        let text = "Connections turned away at the gRPC port.";
-        page.counter("connections_refused_total", text, &self.turned_away);
-        let name = "rampmeter_control_convergence_seconds";
-        page.head(
-            name,
-            "histogram",
-            "From a decision to its acknowledgement by an agent.",
-        );
-        self.convergence.write(page, name, "");
-        let name = "rampmeter_control_decide_seconds";
-        page.head(
-            name,
-            "histogram",
-            "From waking up for a report of trouble to its decision.",
-        );
-        self.decide.write(page, name, "");
-        self.write_store(page);
-    }
-
-    fn write_store(&self, page: &mut Page) {
+        let help = "From a decision to its acknowledgement by an agent.";
+        all.histogram("rampmeter_control_convergence_seconds", help)
+            .set(self.convergence.histogram());
+        let help = "From waking up for a report of trouble to its decision.";
+        all.histogram("rampmeter_control_decide_seconds", help)
+            .set(self.decide.histogram());
         let calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
-        let name = "rampmeter_control_store_call_seconds";
-        page.head(name, "histogram", "Calls to the store.");
-        for (call, of_call) in calls.iter() {
-            of_call.took.write(page, name, &format!("call=\"{call}\""));
-        }
-        let name = "rampmeter_control_store_errors_total";
-        page.head(name, "counter", "Calls to the store that failed.");
-        for (call, of_call) in calls.iter() {
-            page.line(format_args!(
-                "{name}{{call=\"{call}\"}} {}",
-                of_call.failed.get()
-            ));
-        }
-    }
-}
-
-/// A page in Prometheus' text format.
-#[derive(Debug, Default)]
-pub struct Page(String);
-
-impl Page {
-    /// Starts a metric.
-    pub fn head(&mut self, name: &str, kind: &str, help: &str) {
-        self.line(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}"));
-    }
-
-    /// One line.
-    pub fn line(&mut self, line: fmt::Arguments<'_>) {
-        // Writing to a string cannot fail.
-        let _ = writeln!(self.0, "{line}");
-    }
-
-    /// A whole gauge without labels.
-    pub fn gauge(&mut self, name: &str, help: &str, value: impl fmt::Display) {
-        let name = format!("rampmeter_control_{name}");
-        self.head(&name, "gauge", help);
-        self.line(format_args!("{name} {value}"));
-    }
-
-    /// A counter without labels.
-    pub fn counter(&mut self, name: &str, help: &str, counter: &Counter) {
-        let name = format!("rampmeter_control_{name}");
-        self.head(&name, "counter", help);
-        self.line(format_args!("{name} {}", counter.get()));
-    }
-
-    /// The page.
-    pub fn finish(self) -> String {
-        self.0
+        let calls = || {
+            calls
+                .iter()
+                .map(|(call, of_call)| (Labels::of([call]), of_call))
+        };
+        all.histogram(
+            "rampmeter_control_store_call_seconds",
+            "Calls to the store.",
+        )
+        .by(
+            &["call"],
+            calls().map(|(labels, call)| (labels, call.took.histogram())),
+        );
+        all.counter(
+            "rampmeter_control_store_errors_total",
+            "Calls to the store that failed.",
+        )
+        .by(
+            &["call"],
+            calls().map(|(labels, call)| (labels, call.failed.get())),
+        );
     }
 }
 

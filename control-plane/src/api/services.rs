@@ -1,6 +1,9 @@
 //! gRPC services for readers and operators.
 
+mod endpoints;
 pub mod fleet;
+mod history;
+mod hosts;
 pub mod identity;
 pub mod operator;
 mod paging;
@@ -9,13 +12,17 @@ pub mod status;
 use std::sync::Arc;
 
 use rampmeter_api::v1::{
-    fleet_service_server::FleetServiceServer, identity_service_server::IdentityServiceServer,
-    operator_service_server::OperatorServiceServer,
-    revocation_service_server::RevocationServiceServer,
+    endpoint_service_server::EndpointServiceServer, fleet_service_server::FleetServiceServer,
+    history_service_server::HistoryServiceServer, host_service_server::HostServiceServer,
+    identity_service_server::IdentityServiceServer, operator_service_server::OperatorServiceServer,
+    revocation_service_server::RevocationServiceServer, token_service_server::TokenServiceServer,
 };
 use tonic::service::Routes;
 
-use self::{fleet::Reader, identity::Identities, operator::Operator};
+use self::{
+    endpoints::Endpoints, fleet::Reader, history::History, hosts::Hosts, identity::Identities,
+    operator::Operator,
+};
 use crate::plane::Plane;
 
 /// Largest call of an operator: a fleet file at its cap, with actor and reason.
@@ -28,5 +35,9 @@ pub fn all(plane: &Arc<Plane>) -> Routes {
     Routes::new(operator.max_decoding_message_size(OPERATOR_MESSAGE))
         .add_service(IdentityServiceServer::new(Identities::new(plane.clone())))
         .add_service(RevocationServiceServer::new(Identities::new(plane.clone())))
+        .add_service(TokenServiceServer::new(Identities::new(plane.clone())))
+        .add_service(EndpointServiceServer::new(Endpoints(plane.clone())))
+        .add_service(HistoryServiceServer::new(History(plane.clone())))
+        .add_service(HostServiceServer::new(Hosts(plane.clone())))
         .add_service(FleetServiceServer::new(Reader::new(plane.clone())))
 }

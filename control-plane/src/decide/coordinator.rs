@@ -327,8 +327,10 @@ impl Coordinator {
         }
         self.epoch = newest;
         tracing::warn!(epoch = newest, "the store lost or changed its history");
-        let news = vec![events::of_epoch(&self.plane, newest)];
-        self.plane.append(About::Fleet, news).await;
+        if self.plane.peers.is_first(&self.plane.name) {
+            let news = vec![events::of_epoch(&self.plane, newest)];
+            self.plane.append(About::Fleet, news).await;
+        }
     }
 
     /// `start` is the round's start, so that backends looked at together stay due together and

@@ -111,6 +111,15 @@ impl Diversions {
         views
     }
 
+    /// Requests a second that agents of all replicas move away from a backend.
+    pub(crate) fn moved(&self, name: &BackendName, now: Timestamp) -> f64 {
+        let views = self.of(name, now);
+        views
+            .iter()
+            .map(|view| view.moved_milli as f64 / 1000.0)
+            .sum()
+    }
+
     /// An agent has left: it may count at another replica from now on.
     pub(super) fn forget(&self, agent: &AgentId) {
         for group in self.lock().values_mut().flat_map(Groups::values_mut) {

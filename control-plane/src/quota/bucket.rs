@@ -6,7 +6,6 @@
 use std::time::Duration;
 
 use breaker_core::Timestamp;
-use fleet_config::Throttle;
 
 use crate::usage::QuotaCounts;
 
@@ -42,7 +41,12 @@ impl Bucket {
     }
 
     /// Counts the fleet's requests since the last call.
-    pub(super) fn count(&mut self, counts: QuotaCounts, quota: &Throttle, now: Timestamp) {
+    pub(super) fn count(
+        &mut self,
+        counts: QuotaCounts,
+        quota: &fleet_config::Quota,
+        now: Timestamp,
+    ) {
         let (seconds, fades) = (self.elapsed(now), FADES.as_secs_f64());
         self.at = Some(now);
         let spent = self.spent + counts.admitted - quota.rate * seconds;
@@ -58,7 +62,7 @@ impl Bucket {
     }
 
     /// The multiple of the rate to split among agents; `None`: each may use all of it.
-    pub(super) fn factor(&self, quota: &Throttle) -> Option<f64> {
+    pub(super) fn factor(&self, quota: &fleet_config::Quota) -> Option<f64> {
         let factor = 1.0 + (size(quota) - self.spent) / (quota.rate * REPAID_IN);
         self.is_split.then(|| factor.clamp(FACTORS.0, FACTORS.1))
     }
@@ -70,7 +74,7 @@ impl Bucket {
 }
 
 /// Requests that a full bucket holds.
-pub(super) fn size(quota: &Throttle) -> f64 {
+pub(super) fn size(quota: &fleet_config::Quota) -> f64 {
     f64::from(quota.burst) + LUMP * quota.rate
 }
 
@@ -78,7 +82,7 @@ pub(super) fn size(quota: &Throttle) -> f64 {
 mod tests {
     use super::*;
 
-    const QUOTA: Throttle = Throttle {
+    const QUOTA: fleet_config::Quota = fleet_config::Quota {
         rate: 30.0,
         burst: 30,
         key: None,

@@ -12,7 +12,6 @@ use breaker_core::{
     quota::{Claim, alone},
 };
 use bytes::Bytes;
-use fleet_config::Throttle;
 use prost::Message;
 
 use super::{
@@ -185,7 +184,7 @@ impl Granting {
     fn serve(
         &mut self,
         name: &ServiceName,
-        quota: &Throttle,
+        quota: &fleet_config::Quota,
         crew: &Crew,
         outbox: &mut Outbox,
         news: &mut Vec<(ServiceName, Bytes)>,
@@ -259,7 +258,7 @@ impl ServiceGrants {
     fn count_own(
         &mut self,
         demand: &BTreeMap<u64, OfKey>,
-        quota: &Throttle,
+        quota: &fleet_config::Quota,
         crew: &Crew,
     ) -> BTreeMap<u64, QuotaCounts> {
         let count = |(key, agents): (&u64, &OfKey)| {
@@ -270,7 +269,12 @@ impl ServiceGrants {
     }
 
     /// Adds the agents that need a lease though they have no demand.
-    fn add_idle(&self, demand: &mut BTreeMap<u64, OfKey>, quota: &Throttle, crew: &Crew) {
+    fn add_idle(
+        &self,
+        demand: &mut BTreeMap<u64, OfKey>,
+        quota: &fleet_config::Quota,
+        crew: &Crew,
+    ) {
         let mut add = |key: u64, agent: &AgentId| {
             demand
                 .entry(key)
@@ -327,7 +331,12 @@ impl Pass<'_> {
 }
 
 impl OfQuota {
-    fn count_own(&mut self, demand: &OfKey, quota: &Throttle, now: Timestamp) -> QuotaCounts {
+    fn count_own(
+        &mut self,
+        demand: &OfKey,
+        quota: &fleet_config::Quota,
+        now: Timestamp,
+    ) -> QuotaCounts {
         let (most, seconds) = (bucket::size(quota) + quota.rate, self.bucket.elapsed(now));
         self.credits.retain(|agent, _| demand.contains_key(agent));
         let mut sum = QuotaCounts::default();

@@ -7,6 +7,7 @@ use std::{
 };
 
 use breaker_core::{ids::ServiceName, quota::Claim};
+use program::metrics::{Families, Labels};
 use rampmeter_api::v1;
 
 use crate::{
@@ -166,6 +167,11 @@ pub(super) fn hex(key: u64) -> String {
 
 /// Writes this replica's figures for Prometheus.
 pub fn write(plane: &Plane, page: &mut Page) {
+    page.add(|all| add_metrics(plane, all));
+}
+
+/// Adds this replica's figures.
+pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
     let quotas = plane.quotas.lock();
     type Value = fn(&ShownService) -> f64;
     let gauges: [(&str, &str, Value); 4] = [
@@ -192,10 +198,9 @@ pub fn write(plane: &Plane, page: &mut Page) {
     ];
     for (what, help, value) in gauges {
         let name = format!("rampmeter_control_quota_{what}_per_second");
-        page.head(&name, "gauge", help);
-        for (service, of_service) in quotas.iter() {
-            let value = value(of_service);
-            page.line(format_args!("{name}{{service=\"{service}\"}} {value}"));
-        }
+        let values = quotas
+            .iter()
+            .map(|(service, of)| (Labels::of([service.as_str()]), value(of)));
+        all.gauge(name, help).by(&["service"], values);
     }
 }

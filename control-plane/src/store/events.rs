@@ -13,7 +13,8 @@ use super::{About, EVENTS_KEPT, EVENTS_PAGE};
 /// are for starts of outages, so that no outage pushes out its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventsKept {
-    /// Of each backend and each service, and of the fleet; up to a tenth more at times.
+    /// Events kept for each backend, each service and the fleet. Old ones are dropped in batches, so there
+    /// can be a tenth more.
     pub each: usize,
     /// For so long; `None`: whatever their age.
     pub span: Option<Duration>,

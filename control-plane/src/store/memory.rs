@@ -18,8 +18,9 @@ use tokio::{sync::broadcast, time::Instant};
 use super::{
     About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, Current, DiversionView,
     EventCursor, EventPage, EventQuery, EventsKept, FILES_KEPT, HINTS_KEPT, Hint, Hints, Identify,
-    Identity, Presence, PutConfig, REPLICA_TTL, Record, ReplicaId, Store, SyncReply, SyncRequest,
-    events::KeptEvent, identity::Ballot, plausible, subject::Subject,
+    Identity, JournalReply, JournalRequest, Presence, PutConfig, REPLICA_TTL, Record, ReplicaId,
+    Store, SyncReply, SyncRequest, events::KeptEvent, identity::Ballot, journal::MemoryJournal,
+    plausible, subject::Subject,
 };
 
 /// Events kept in memory over all backends: at a KiB each, a hundred MiB at most.
@@ -52,6 +53,7 @@ struct State {
     /// Newest first.
     earlier: VecDeque<ConfigRecord>,
     identity: Ballot,
+    journal: MemoryJournal,
     events: VecDeque<KeptEvent>,
     /// How many of them are about each name, or more.
     event_counts: BTreeMap<About, usize>,
@@ -523,6 +525,10 @@ impl Store for MemoryStore {
             all.insert(self.replica.clone(), (now, own));
             Ok(others)
         })
+    }
+
+    fn journal(&self, request: JournalRequest) -> Answer<'_, JournalReply> {
+        Box::pin(async move { Ok(self.state().journal.exchange(request)) })
     }
 
     fn identify(&self, ask: Identify) -> Answer<'_, Option<Identity>> {

@@ -24,6 +24,7 @@ mod events;
 mod files;
 mod hints;
 mod identity;
+mod journal;
 pub mod memory;
 pub mod redis;
 mod subject;
@@ -47,6 +48,7 @@ pub use self::{
     events::{BadCursor, EventCursor, EventPage, EventQuery, EventsKept},
     hints::{Hint, Hints},
     identity::{Identify, Identity},
+    journal::{JournalEntry, JournalId, JournalReply, JournalRequest},
     subject::About,
     views::{CallerView, EndpointView, QuotaView, ReplicaView, ServiceView},
 };
@@ -253,6 +255,13 @@ pub trait Store: Send + Sync {
     fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
         let _ = own;
         Box::pin(async { Ok(Vec::new()) })
+    }
+
+    /// Removes entries from the journal, adds others, and reads on, in one step. A store without a journal
+    /// keeps nothing.
+    fn journal(&self, request: JournalRequest) -> Answer<'_, JournalReply> {
+        let _ = request;
+        Box::pin(async { Ok(JournalReply::default()) })
     }
 
     /// The store's identity; `None` until that is decided. A store that does not keep

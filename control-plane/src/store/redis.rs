@@ -16,6 +16,7 @@
 //! | `rm:{fleet}:identity` | the store's identity | for ever |
 //! | `rm:{fleet}:earlier` | earlier fleet files by revision | the last ones |
 //! | `rm:{fleet}:access` | revocations and used join tokens | for ever |
+//! | `rm:{fleet}:journal` | outages, hosts, drained endpoints and tokens, a stream | until replicas remove them |
 //! | `rm:{…}:hints:DB` | a channel for each group; channels ignore databases | |
 //!
 //! The number of commands depends on backends, services and how often replicas
@@ -25,6 +26,7 @@ mod check;
 mod connection;
 mod events;
 mod identity;
+mod journal;
 mod link;
 mod refusal;
 mod scripts;
@@ -56,8 +58,8 @@ use self::{
 use super::{
     About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, Corrupt, DiversionView,
     EventPage, EventQuery, EventsKept, FILES_KEPT, HINTS_KEPT, Hint, Hints, Identify, Identity,
-    OpenError, Presence, PutConfig, REPLICA_TTL, Record, ReplicaId, Store, StoreError, StoreTls,
-    SyncReply, SyncRequest, codec, subject::Subject,
+    JournalReply, JournalRequest, OpenError, Presence, PutConfig, REPLICA_TTL, Record, ReplicaId,
+    Store, StoreError, StoreTls, SyncReply, SyncRequest, codec, subject::Subject,
 };
 
 /// Groups of backends and services: enough to spread over any Cluster, few enough to list.
@@ -491,6 +493,10 @@ impl Store for RedisStore {
             });
             Ok(all.filter(|(name, _)| *name != self.replica).collect())
         })
+    }
+
+    fn journal(&self, request: JournalRequest) -> Answer<'_, JournalReply> {
+        Box::pin(self.exchange_journal(request))
     }
 
     fn identify(&self, ask: Identify) -> Answer<'_, Option<Identity>> {

@@ -4,8 +4,8 @@
 use std::{collections::BTreeMap, iter::Sum, time::Duration};
 
 use breaker_core::{
-    AgentId, ByPriority, FleetView, Load, PopId, Timestamp, Window, breaker::TrialCandidate,
-    controller::Observations, evidence::Suspect, plan::RegionOrder,
+    AgentId, ByPriority, FailureCounts, FleetView, Load, PopId, Seen, Timestamp, Window,
+    breaker::TrialCandidate, controller::Observations, evidence::Suspect, plan::RegionOrder,
 };
 
 /// One replica's figures for one backend. Views add up.
@@ -71,6 +71,24 @@ impl ReplicaView {
     /// The Retry-After to go by: see [`Observations::believed_retry_after`].
     pub fn retry_after(&self) -> Option<Duration> {
         self.observations(0.0).believed_retry_after()
+    }
+
+    /// How requests failed over the last ten seconds.
+    pub(crate) fn failures(&self) -> FailureCounts {
+        let mut counts = FailureCounts::default();
+        for pop in &self.fleet.pops {
+            counts += pop.failures;
+        }
+        counts
+    }
+
+    /// Outcomes at all POPs from `since` on.
+    pub(crate) fn seen_since(&self, since: Timestamp) -> Seen {
+        let mut all = Seen::default();
+        for pop in &self.fleet.pops {
+            all += pop.total.seen_since(since);
+        }
+        all
     }
 
     /// No agent has used it lately, wants it or checks its health.

@@ -87,8 +87,10 @@ async fn a_drill_is_noticed_moves_traffic_passes_and_leaves_nothing_behind() {
     assert_eq!((order.drill_id, order.share), (drill.id.clone(), 1.0));
     assert_eq!(replica.summary().await.drills_running, 1);
     let explained = replica.explained(EAST).await.summary;
-    let first = "A drill by ada injects failures at pay/us-east for another ";
+    let first = "pay/us-east is in a drill by ada since ";
     assert!(explained.starts_with(first), "{explained}");
+    let left = "injects failures at pay/us-east for another ";
+    assert!(explained.contains(left), "{explained}");
     let other = replica.explained(WEST).await.summary;
     assert!(other.starts_with(WEST), "{other}");
 

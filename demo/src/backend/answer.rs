@@ -198,8 +198,31 @@ async fn drain(mut body: Incoming) {
     while let Some(Ok(_)) = body.frame().await {}
 }
 
-fn control(remote: &watch::Sender<Behaviour>, word: &str) -> Reply {
+async fn refuse_for(remote: Arc<watch::Sender<Behaviour>>, lasts: Duration) {
+    // The answer to the command leaves first.
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    let before = remote.send_replace(Behaviour::all(Answer::Refuse));
+    tokio::time::sleep(lasts).await;
+    remote.send_replace(before);
+}
+
+fn control(remote: &Arc<watch::Sender<Behaviour>>, word: &str) -> Reply {
     let (code, text) = match word.replace("%25", "%").parse::<Behaviour>() {
+        // A closed port takes no further word, so `refuse:30s` ends by itself.
+        _ if let Some(lasts) = word
+            .strip_prefix("refuse:")
+            .and_then(super::behaviour::duration) =>
+        {
+            tokio::spawn(refuse_for(remote.clone(), lasts));
+            (StatusCode::OK, format!("now {word}\n"))
+        }
+        Ok(behaviour) if behaviour.refuses() => {
+            tokio::spawn(refuse_for(remote.clone(), Duration::MAX));
+            (
+                StatusCode::OK,
+                "now refuse, until it is restarted; refuse:30s ends by itself\n".to_owned(),
+            )
+        }
         Ok(behaviour) => {
             remote.send_replace(behaviour);
             (StatusCode::OK, format!("now {word}\n"))

@@ -155,7 +155,7 @@ impl FromStr for Behaviour {
     }
 }
 
-fn duration(text: &str) -> Option<Duration> {
+pub(super) fn duration(text: &str) -> Option<Duration> {
     let ms = |number: &str, unit: f64| {
         let ms = number.parse::<f64>().ok()? * unit;
         (0.0..=3_600_000.0)

@@ -3,14 +3,14 @@
 
 use crate::{
     admit::{diversion::DiversionCounts, recorder::Counters},
-    fleet::{control::Control, steered::Steered, watched::Watched},
+    fleet::{backend_state::BackendState, control::Control, service_state::ServiceState},
 };
 
 /// Backends, or services, of a usual fleet.
 const USUAL: usize = 1000;
 
 /// Once listed for its requests, a backend stays. `all`: `/metrics/all` is asked for.
-pub(super) fn backends(control: &Control, all: bool) -> impl Iterator<Item = &Watched> {
+pub(super) fn backends(control: &Control, all: bool) -> impl Iterator<Item = &BackendState> {
     let all = all || control.backends.len() <= USUAL;
     let backends = control.backends.values().map(Box::as_ref);
     backends.filter(move |watched| {
@@ -20,7 +20,7 @@ pub(super) fn backends(control: &Control, all: bool) -> impl Iterator<Item = &Wa
 }
 
 /// The same for services.
-pub(super) fn services(control: &Control, all: bool) -> impl Iterator<Item = &Steered> {
+pub(super) fn services(control: &Control, all: bool) -> impl Iterator<Item = &ServiceState> {
     let all = all || control.services.len() <= USUAL;
     let services = control.services.values().map(Box::as_ref);
     services.filter(move |steered| all || is_used(steered.counters()))

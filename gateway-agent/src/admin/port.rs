@@ -16,6 +16,7 @@ use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use identity::Stream;
+use program::metrics::Families;
 use serde_json::Value;
 use tokio::{
     sync::{Semaphore, watch},
@@ -173,7 +174,9 @@ fn answer(
         "/readyz" => ready(control, draining),
         "/metrics" | "/metrics/all" => {
             let page = match path {
-                "/metrics" => metrics_page(control, host.map(|host| &host.host), credentials),
+                "/metrics" => {
+                    families(control, host.map(|host| &host.host), credentials).to_string()
+                }
                 _ => metrics::page_of_all(&control.lock()),
             };
             respond(
@@ -196,30 +199,33 @@ fn answer(
     }
 }
 
-/// What `/metrics` has.
-pub(crate) fn metrics_page(
+/// All metrics now.
+pub(crate) fn families(
     control: &Shared,
     host: Option<&SharedHost>,
     credentials: Option<&Credentials>,
-) -> String {
-    let mut page = metrics::page(&control.lock());
-    if let Some(certificate) = credentials.and_then(Credentials::certificate) {
-        page += &metrics::of_certificate(&certificate);
-    }
+) -> Families {
+    let mut all = metrics::of_control(&control.lock(), false);
+    metrics::add_certificate(
+        credentials.and_then(Credentials::certificate).as_ref(),
+        &mut all,
+    );
     let mut files = credentials.map(Credentials::expiries).unwrap_or_default();
     files.extend(host.iter().flat_map(|host| host.load().expiries.clone()));
     for watched in control.lock().backends.values() {
         files.extend(
             watched
                 .backend
-                .live
+                .shared
                 .tls
                 .load()
                 .iter()
                 .flat_map(|tls| tls.expiries.clone()),
         );
     }
-    page + &identity::expiry::metrics("rampmeter_agent", files) + &program::usage::metrics()
+    all.certificate_files("rampmeter_agent", &identity::expiry::by_file(files));
+    program::usage::add_metrics(&mut all);
+    all
 }
 
 fn unauthorized(why: String) -> Response<Full<Bytes>> {

@@ -13,20 +13,20 @@ use serde_json::{Value, json};
 use crate::{
     admin::diversions,
     admit::{
-        blame::{Accused, By},
+        outliers::counts::{Accused, By},
         recorder::{Counters, OUTCOMES, REFUSALS, RETRIES, SERVED, Tally},
         refusal::RefusalReason,
+        routing::{Injection, RegionRouting, Strategy},
         rule::{AdmissionRule, Rule, ruling},
-        way::{Course, Injection, Way},
     },
     backend::addresses::TargetAddress,
     cache::kept::COUNTED,
     clock::{self, nanos},
     fleet::{
         apply::Held,
+        backend_state::{BackendState, Change},
         control::Control,
-        steered::Steered,
-        watched::{Change, Watched},
+        service_state::ServiceState,
     },
     telemetry::errors::What,
 };
@@ -94,7 +94,7 @@ fn link(control: &Control) -> Value {
     })
 }
 
-fn service(control: &Control, steered: &Steered, now: Timestamp) -> Value {
+fn service(control: &Control, steered: &ServiceState, now: Timestamp) -> Value {
     let way = steered.way();
     let service = &steered.service;
     let held = control.steerings.get(service.name.as_str());
@@ -125,7 +125,7 @@ fn service(control: &Control, steered: &Steered, now: Timestamp) -> Value {
     })
 }
 
-fn quota(steered: &Steered, now: Timestamp) -> Option<Value> {
+fn quota(steered: &ServiceState, now: Timestamp) -> Option<Value> {
     let quota = steered.service.quota.as_ref()?;
     let (settings, standing) = (quota.settings(), quota.standing(nanos(now)));
     let key = settings.key.as_ref().map(|RequestKey::Header(name)| name);
@@ -140,7 +140,7 @@ fn quota(steered: &Steered, now: Timestamp) -> Option<Value> {
 }
 
 /// Results of its cache; null without one.
-fn kept(steered: &Steered) -> Option<Value> {
+fn kept(steered: &ServiceState) -> Option<Value> {
     let kept = steered.service.kept.as_ref()?;
     let counts = COUNTED.into_iter().zip(kept.counts.read());
     let counts = counts.map(|((name, _), count)| (name.to_owned(), count.into()));
@@ -148,15 +148,15 @@ fn kept(steered: &Steered) -> Option<Value> {
 }
 
 /// How its requests find their region.
-fn course(way: &Way) -> &'static str {
+fn course(way: &RegionRouting) -> &'static str {
     match way.course {
-        Course::InOrder(_) => "IN_ORDER",
-        Course::Planned(_) => "PLANNED",
-        Course::Stale { .. } => "STALE_PLAN",
+        Strategy::InOrder(_) => "IN_ORDER",
+        Strategy::Planned(_) => "PLANNED",
+        Strategy::Stale { .. } => "STALE_PLAN",
     }
 }
 
-fn regions(steered: &Steered, way: &Way) -> Vec<Value> {
+fn regions(steered: &ServiceState, way: &RegionRouting) -> Vec<Value> {
     let regions = steered.service.regions.iter().enumerate();
     let bands = way.plan().map(|(bands, _)| bands.regions());
     regions
@@ -187,7 +187,7 @@ fn injection(control: &Control, drill: &Injection, now: Timestamp) -> Value {
     })
 }
 
-fn backend(control: &Control, watched: &Watched, now: Timestamp) -> Value {
+fn backend(control: &Control, watched: &BackendState, now: Timestamp) -> Value {
     let stance = watched.stance();
     let held = control.decisions.get(watched.backend.name.as_str());
     let newest = watched.changes.back();
@@ -204,22 +204,22 @@ fn backend(control: &Control, watched: &Watched, now: Timestamp) -> Value {
         "local": { "state": state_name(watched.local.state()), "trips": watched.local.circuit().trips() },
         "leases": leases(watched),
         "in_flight": watched.backend.in_flight(),
-        "queued": watched.backend.live.queue.len(),
-        "held": watched.backend.live.stall.held(),
-        "failover_limit": watched.backend.live.failover.get(),
+        "queued": watched.backend.shared.queue.len(),
+        "held": watched.backend.shared.stall.held(),
+        "failover_limit": watched.backend.shared.failover.get(),
         "max_concurrency": watched.max_concurrency(),
-        "unhealthy_endpoints": watched.backend.live.addresses.unhealthy().0,
+        "unhealthy_endpoints": watched.backend.shared.addresses.unhealthy().0,
         "endpoints": endpoints(watched),
         "avoided": diversions::avoided(&watched.backend, now),
-        "moved_urls": watched.backend.live.moved.count(),
+        "moved_urls": watched.backend.shared.moved.count(),
         "accused": watched.blame.accused().iter().map(accused).collect::<Vec<_>>(),
         "counters": counts(watched),
     })
 }
 
 /// Every address: how long it is still ejected and why, and how new it is.
-fn endpoints(watched: &Watched) -> Vec<Value> {
-    let (addresses, now) = (&watched.backend.live.addresses, clock::instant());
+fn endpoints(watched: &BackendState) -> Vec<Value> {
+    let (addresses, now) = (&watched.backend.shared.addresses, clock::instant());
     let targets = addresses.targets();
     let endpoint = |target: &Arc<TargetAddress>| {
         let left = addresses.ejected_for(target, now);
@@ -230,6 +230,7 @@ fn endpoints(watched: &Watched) -> Vec<Value> {
             "ejected_for_ms": left.map(|left| left.as_millis() as u64),
             "ejection_reason": left.map(|_| target.ejection_reason().as_str()),
             "needed_by_siblings": target.is_needed(addresses.since_start(now)),
+            "drained": addresses.is_drained(target),
             "fails_health_check": target.is_failing(),
             "awaits_health_check": target.is_unchecked(),
             "slow_start_for_ms": (!starting.is_zero()).then_some(starting.as_millis() as u64),
@@ -372,7 +373,7 @@ fn circuit(circuit: &Circuit, now: Timestamp) -> Value {
     })
 }
 
-fn leases(watched: &Watched) -> Vec<Value> {
+fn leases(watched: &BackendState) -> Vec<Value> {
     let fleet = watched.leases.iter().map(|lease| ("FLEET", lease));
     let local = watched.local.lease().map(|lease| ("AGENT", lease));
     fleet
@@ -383,7 +384,7 @@ fn leases(watched: &Watched) -> Vec<Value> {
         .collect()
 }
 
-fn counts(watched: &Watched) -> Value {
+fn counts(watched: &BackendState) -> Value {
     let counters = &watched.counters();
     json!({
         "demand": counters.get(Tally::Demand),

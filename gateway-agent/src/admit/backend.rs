@@ -18,24 +18,24 @@ use tokio::sync::Notify;
 
 use crate::{
     admit::{
-        accused::{Moved, Notes, RecentRequests},
         avoid::Avoid,
         departure::Departure,
+        dirty_set::Mark,
         diversion::{DiversionCounters, DiversionReason},
         failover::FailoverRoom,
-        kind::Kind,
+        latency_baseline::{Judged, Usual, Usuals},
+        outliers::samples::{Moved, Notes, RecentRequests},
         permit::Permit,
         queue::Queue,
         recorder::{Recorder, Tally},
+        request_class::RequestClass,
         round_trip::RoundTrip,
         rule::AdmissionRule,
-        service::Wish,
+        service::RequestInfo,
         shed_order::ByPriority,
         slots::FleetSlots,
         spill::Spill,
         stall::Stall,
-        touched::Mark,
-        usual::{Judged, Usual, Usuals},
         waits::WaitCounts,
     },
     backend::{addresses::Addresses, load_report::ReportedLoad, tls::Tls},
@@ -53,9 +53,9 @@ pub struct Backend {
     pub name: BackendName,
     /// Its number.
     pub index: BackendIndex,
-    pub(crate) live: Arc<Live>,
+    pub(crate) shared: Arc<SharedState>,
     /// One for each core.
-    pub(crate) cells: Box<[Arc<Cell>]>,
+    pub(crate) shards: Box<[Arc<Shard>]>,
     /// Set by each of its requests.
     pub(crate) mark: Mark,
 }
@@ -69,7 +69,7 @@ impl Backend {
         wake: Arc<Notify>,
         mark: Mark,
     ) -> Self {
-        let live = Arc::new(Live {
+        let shared = Arc::new(SharedState {
             name: name.clone(),
             index,
             salt: ShedKey::of(name.as_str().as_bytes()),
@@ -99,8 +99,8 @@ impl Backend {
             shuts: AtomicU32::new(0),
             wake,
         });
-        let cell = |_| {
-            Arc::new(Cell {
+        let shard = |_| {
+            Arc::new(Shard {
                 recorder: Recorder::marking(mark.clone()),
                 diversions: DiversionCounters::default(),
                 waits: WaitCounts::default(),
@@ -108,15 +108,15 @@ impl Backend {
                 usuals: Mutex::default(),
                 notes: Notes::default(),
                 lately: RecentRequests::default(),
-                live: live.clone(),
+                shared: shared.clone(),
             })
         };
         Self {
             name,
             index,
-            cells: (0..cores).map(cell).collect(),
+            shards: (0..cores).map(shard).collect(),
             mark: mark.clone(),
-            live,
+            shared,
         }
     }
 
@@ -127,18 +127,18 @@ impl Backend {
 
     /// What this agent knows of it, drains aside: those belong to its service.
     pub(crate) fn availability(&self, now: Timestamp) -> Availability {
-        let admission = self.live.stance.load().admission(now);
-        Availability::admitting(admission).unhealthy(self.live.avoid.is_on(now))
+        let admission = self.shared.stance.load().admission(now);
+        Availability::admitting(admission).unhealthy(self.shared.avoid.is_on(now))
     }
 
     /// Whether it admits trials only.
     pub(crate) fn is_shut(&self) -> bool {
-        self.live.stance.load().is_shut()
+        self.shared.stance.load().is_shut()
     }
 
     /// Requests in flight now.
     pub fn in_flight(&self) -> u32 {
-        self.live.in_flight.0.load(Relaxed)
+        self.shared.in_flight.0.load(Relaxed)
     }
 }
 
@@ -150,7 +150,7 @@ struct Apart<T>(T);
 
 /// The part of a backend's state that requests on all cores read.
 #[derive(Debug)]
-pub(crate) struct Live {
+pub(crate) struct SharedState {
     pub(crate) name: BackendName,
     pub(crate) index: BackendIndex,
     /// Makes its shedding independent of the plan's.
@@ -203,7 +203,7 @@ pub(crate) struct Live {
     pub(crate) wake: Arc<Notify>,
 }
 
-impl Live {
+impl SharedState {
     /// Whether another request may be in flight.
     pub(crate) fn has_room(&self) -> bool {
         self.in_flight.0.load(SeqCst) < self.limit()
@@ -265,7 +265,7 @@ impl Live {
 
 /// One core's part of a backend.
 #[derive(Debug)]
-pub(crate) struct Cell {
+pub(crate) struct Shard {
     pub(crate) recorder: Recorder,
     /// Requests that were meant for it and went elsewhere or nowhere.
     pub(crate) diversions: DiversionCounters,
@@ -278,10 +278,10 @@ pub(crate) struct Cell {
     /// Outcomes by URL and caller.
     pub(crate) notes: Notes,
     pub(crate) lately: RecentRequests,
-    pub(crate) live: Arc<Live>,
+    pub(crate) shared: Arc<SharedState>,
 }
 
-impl Cell {
+impl Shard {
     /// A request that was admitted at this time starts to wait for a response's header.
     pub(crate) fn start_wait(&self, admitted: Timestamp) {
         self.recorder.count(Tally::Waits);
@@ -289,31 +289,40 @@ impl Cell {
     }
 
     /// Whether such a request should try other regions first.
-    pub(crate) fn is_avoided(&self, wish: &Wish, now: Timestamp) -> bool {
-        self.live.avoid.is_on(now) || self.live.moved.is_on(wish.kind.url, now)
+    pub(crate) fn is_avoided(&self, info: &RequestInfo, now: Timestamp) -> bool {
+        self.shared.avoid.is_on(now) || self.shared.moved.is_on(info.kind.url, now)
     }
 
     /// Why such a request should; `None` if the reason has ended meanwhile.
-    pub(crate) fn avoided_for(&self, wish: &Wish, now: Timestamp) -> Option<DiversionReason> {
-        self.live.avoid.reasons(now).next().or_else(|| {
-            let is_moved = self.live.moved.is_on(wish.kind.url, now);
+    pub(crate) fn avoided_for(
+        &self,
+        info: &RequestInfo,
+        now: Timestamp,
+    ) -> Option<DiversionReason> {
+        self.shared.avoid.reasons(now).next().or_else(|| {
+            let is_moved = self.shared.moved.is_on(info.kind.url, now);
             is_moved.then_some(DiversionReason::FailingUrl)
         })
     }
 
     /// How long requests of a kind usually take.
-    pub(crate) fn usual(&self, kind: &Kind) -> Option<Usual> {
+    pub(crate) fn usual(&self, kind: &RequestClass) -> Option<Usual> {
         self.usuals.try_lock().ok()?.of(kind)
     }
 
     /// The same by the answers so far, however few.
-    pub(crate) fn usual_so_far(&self, kind: &Kind) -> Option<Usual> {
+    pub(crate) fn usual_so_far(&self, kind: &RequestClass) -> Option<Usual> {
         self.usuals.try_lock().ok()?.so_far(kind)
     }
 
     /// Judges the latency of a served request, and learns from it.
-    pub(crate) fn judge(&self, kind: &Kind, took: Duration, at: Timestamp) -> Option<Judged> {
-        let (_, factor) = self.live.slow_calls();
+    pub(crate) fn judge(
+        &self,
+        kind: &RequestClass,
+        took: Duration,
+        at: Timestamp,
+    ) -> Option<Judged> {
+        let (_, factor) = self.shared.slow_calls();
         let mut usuals = self.usuals.try_lock().ok()?;
         Some(usuals.answered(kind, took, at, factor))
     }
@@ -327,39 +336,39 @@ impl Cell {
     /// does not start this, as some are slow by chance.
     pub(crate) fn note(&self, permit: &Permit, seen: Seen) {
         if seen.overdue == 0 {
-            self.lately.add(&permit.wish);
+            self.lately.add(&permit.info);
         }
         let bad = seen.counts.failures + seen.counts.overloads > 0;
-        let failing = self.live.failing.load(Relaxed);
+        let failing = self.shared.failing.load(Relaxed);
         if !failing && !bad {
             return;
         }
         if !failing {
-            self.live.failing.store(true, Relaxed);
+            self.shared.failing.store(true, Relaxed);
         }
         if !bad && seen.overdue == 0 {
-            let url = permit.wish.kind.url;
-            self.live.moved.served(url, permit.admitted);
+            let url = permit.info.kind.url;
+            self.shared.moved.served(url, permit.admitted);
         }
-        self.notes.add(&permit.wish, seen);
+        self.notes.add(&permit.info, seen);
     }
 
     /// Takes a slot if one is free. Requests that have waited go before new ones.
     pub(crate) fn enter(&self, waited: bool) -> bool {
-        if !waited && self.live.queue.is_on() && self.live.queue.len() > 0 {
+        if !waited && self.shared.queue.is_on() && self.shared.queue.len() > 0 {
             return false;
         }
-        let before = self.live.in_flight.0.fetch_add(1, SeqCst);
-        let room = before < self.live.limit();
+        let before = self.shared.in_flight.0.fetch_add(1, SeqCst);
+        let room = before < self.shared.limit();
         if !room {
-            self.live.slots.note_short();
-            self.live.in_flight.0.fetch_sub(1, SeqCst);
+            self.shared.slots.note_short();
+            self.shared.in_flight.0.fetch_sub(1, SeqCst);
         }
         room
     }
 
     pub(crate) fn leave(&self) {
-        self.live.in_flight.0.fetch_sub(1, SeqCst);
-        self.live.queue.freed();
+        self.shared.in_flight.0.fetch_sub(1, SeqCst);
+        self.shared.queue.freed();
     }
 }

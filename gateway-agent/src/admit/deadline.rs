@@ -2,14 +2,14 @@
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
-use crate::admit::{backend::Cell, kind::Kind, overdue::NOTICED, permit::Permit};
+use crate::admit::{backend::Shard, overdue::NOTICED, permit::Permit, request_class::RequestClass};
 
 /// A request hangs once it has taken this many times its usual latency.
 const HANGS_AFTER: f32 = 3.0;
 
-impl Cell {
+impl Shard {
     /// Whether such calls usually take longer than `time`; `None`: none was answered yet.
-    pub(crate) fn is_too_short(&self, kind: &Kind, time: Duration) -> Option<bool> {
+    pub(crate) fn is_too_short(&self, kind: &RequestClass, time: Duration) -> Option<bool> {
         Some(time < self.usual_so_far(kind)?.needed())
     }
 }
@@ -17,21 +17,21 @@ impl Cell {
 impl Permit {
     /// Whether the backend had time enough to answer; `None`: no such call was answered yet.
     pub(crate) fn had_time(&self, waited: Duration) -> Option<bool> {
-        Some(!self.cell.is_too_short(&self.wish.kind, waited)?)
+        Some(!self.shard.is_too_short(&self.info.kind, waited)?)
     }
 
     /// Whether it counts against the backend that the caller's deadline ended this wait. Without
     /// a usual latency it does after a long wait in which nobody else was answered either.
     pub(crate) fn is_late(&self, waited: Duration) -> bool {
         self.had_time(waited).unwrap_or_else(|| {
-            let answered = self.cell.live.answered_ms.load(Relaxed);
+            let answered = self.shard.shared.answered_ms.load(Relaxed);
             waited >= NOTICED && answered <= self.admitted.as_millis()
         })
     }
 
     /// Whether it has waited far longer than usual; `None`: no such call was answered yet.
     pub(crate) fn hangs(&self, waited: Duration) -> Option<bool> {
-        let usual = self.cell.usual_so_far(&self.wish.kind)?;
+        let usual = self.shard.usual_so_far(&self.info.kind)?;
         Some(waited.as_micros() >= usual.slow_from_us(HANGS_AFTER).into())
     }
 }

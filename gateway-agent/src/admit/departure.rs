@@ -12,7 +12,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use crate::{admit::backend::Live, dice::uniform};
+use crate::{admit::backend::SharedState, dice::uniform};
 
 /// Nothing is ended in this first part of `timeouts.drain`: short streams end by themselves.
 const GRACE: f64 = 1.0 / 3.0;
@@ -64,13 +64,13 @@ impl Departure {
 }
 
 /// Waits until a connection to this backend that begins now must end.
-pub(crate) async fn due(live: Arc<Live>) {
+pub(crate) async fn due(shared: Arc<SharedState>) {
     sleep(LONG).await;
     let part = GRACE + (1.0 - GRACE) * uniform();
     loop {
-        let mut changed = pin!(live.departure.changed.notified());
+        let mut changed = pin!(shared.departure.changed.notified());
         changed.as_mut().enable();
-        let state = *live.departure.lock();
+        let state = *shared.departure.lock();
         let Some(since) = state.drained_since.filter(|_| !state.within.is_zero()) else {
             changed.await;
             continue;

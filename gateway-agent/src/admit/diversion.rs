@@ -8,7 +8,7 @@ use std::sync::{
 };
 
 use crate::admit::{
-    backend::{Backend, BackendIndex, Cell, Live},
+    backend::{Backend, BackendIndex, Shard, SharedState},
     permit::Permit,
     refusal::RefusalReason,
 };
@@ -82,9 +82,9 @@ impl DiversionReason {
     }
 
     /// The reason for a request that this backend's gate has just refused.
-    pub(super) fn of_refusal(reason: RefusalReason, live: &Live) -> Self {
+    pub(super) fn of_refusal(reason: RefusalReason, shared: &SharedState) -> Self {
         match reason {
-            RefusalReason::Local if live.stance.load().is_shut() => Self::LocalOpen,
+            RefusalReason::Local if shared.stance.load().is_shut() => Self::LocalOpen,
             RefusalReason::Local => Self::LocalRamp,
             RefusalReason::Limit | RefusalReason::QueueTimeout => Self::Limit,
             RefusalReason::Open
@@ -120,8 +120,8 @@ impl DiversionCounts {
     /// The counts since the start.
     pub(crate) fn of(backend: &Backend) -> Self {
         let mut sum = Self::default();
-        let cores = backend.cells.iter();
-        for counters in cores.filter_map(|cell| cell.diversions.0.get()) {
+        let cores = backend.shards.iter();
+        for counters in cores.filter_map(|shard| shard.diversions.0.get()) {
             for (sum, counter) in sum.0.iter_mut().zip(counters.iter()) {
                 sum.moved += counter.moved.load(Relaxed);
                 sum.refused += counter.refused.load(Relaxed);
@@ -166,20 +166,20 @@ impl DiversionCounters {
     }
 }
 
-impl Cell {
+impl Shard {
     /// Counts a request that got `permit` from another backend than this one, and notes that in
     /// the permit.
     #[cold]
     pub(crate) fn count_moved(&self, reason: DiversionReason, permit: &mut Permit) {
         self.diversions.of(reason).moved.fetch_add(1, Relaxed);
-        let backend = self.live.index;
+        let backend = self.shared.index;
         permit.moved_from = Some(MovedFrom { backend, reason });
     }
 
     /// Counts a request that this backend's gate refused and no other region took.
     #[cold]
     pub(super) fn count_refused(&self, reason: RefusalReason) {
-        let reason = DiversionReason::of_refusal(reason, &self.live);
+        let reason = DiversionReason::of_refusal(reason, &self.shared);
         self.diversions.of(reason).refused.fetch_add(1, Relaxed);
     }
 }

@@ -12,12 +12,12 @@ use tokio::time::Instant;
 
 use crate::{
     admit::{
-        backend::{Backend, Live},
-        gate::{Asking, CoreGate, MakeRoom, refusal},
+        backend::{Backend, SharedState},
+        gate::{Admission, CoreGate, MakeRoom, refusal},
         permit::Permit,
         refusal::{Denied, Refusal},
         rule::Answer,
-        service::{Service, Wish},
+        service::{RequestInfo, Service},
         stall::{Held, pause},
     },
     clock,
@@ -73,11 +73,11 @@ impl FailoverRoom {
     }
 }
 
-impl<'a> Asking<'a> {
+impl<'a> Admission<'a> {
     /// Whether a backend is at its failover limit for this request. LOW gets half of it.
     pub(super) fn is_at_limit(&self, backend: &Backend) -> bool {
-        let limit = backend.live.failover.get();
-        limit.is_some_and(|limit| match self.wish.priority {
+        let limit = backend.shared.failover.get();
+        limit.is_some_and(|limit| match self.info.priority {
             Priority::Critical | Priority::High => false,
             Priority::Normal => backend.in_flight() >= limit,
             Priority::Low => backend.in_flight() >= limit.div_ceil(2),
@@ -87,12 +87,13 @@ impl<'a> Asking<'a> {
     /// Whether it comes from a throttled region, and would make this backend's callers late, too. Patient
     /// callers are served behind a queue, so none is refused for their sake.
     pub(super) fn would_overrun(&self, backend: &Backend) -> bool {
-        let is_overloaded =
-            |home: &Live| home.is_throttled() && home.failover.callers_leave_soon.load(Relaxed);
+        let is_overloaded = |home: &SharedState| {
+            home.is_throttled() && home.failover.callers_leave_soon.load(Relaxed)
+        };
         self.is_at_limit(backend)
             && !self.waited
             && !backend.is_shut()
-            && is_overloaded(&self.regions[0].live)
+            && is_overloaded(&self.regions[0].shared)
     }
 
     /// The region to wait for, if all that could take it are at their failover limits.
@@ -108,12 +109,12 @@ impl<'a> Asking<'a> {
     /// Its first region's refusal, if it must wait for another. A request that may be a trial does not.
     pub(super) fn must_wait(&self) -> Option<Refusal> {
         let home = self.awaited().and(self.regions.first())?;
-        let stance = home.live.stance.load();
+        let stance = home.shared.stance.load();
         let Answer::Refuse(reason) = stance.answer(self.now, false) else {
             return None;
         };
         // Leases go to agents with demand.
-        self.count_demand(&home.cells[self.gate.core()]);
+        self.count_demand(&home.shards[self.gate.core()]);
         Some(refusal(home, self.turned(&stance, reason, None)))
     }
 }
@@ -125,20 +126,20 @@ impl CoreGate {
     /// With its first region's `refusal` when too many are held or its time is up; or as any request.
     pub(crate) async fn hold_for_failover(
         &self,
-        (service, wish): (&Service, &Wish),
+        (service, info): (&Service, &RequestInfo),
         refusal: Refusal,
         until: Option<Instant>,
         make_room: MakeRoom<'_>,
     ) -> Result<Permit, Denied> {
         let awaited = || {
             let way = service.way.load();
-            let full = self.asking(service, &way, wish, clock::instant()).awaited();
+            let full = self.asking(service, &way, info, clock::instant()).awaited();
             service.region(&full?.name)
         };
         if let Some(full) = awaited() {
             let mut held = Held::new(self, (service, full), (&service.regions[0], refusal.reason));
             let arrived = Instant::now();
-            let end = arrived + full.live.stall.longest();
+            let end = arrived + full.shared.stall.longest();
             let end = until.map_or(end, |until| until.min(end));
             while awaited().is_some() {
                 let time = (arrived.elapsed() / 2).clamp(LOOK_EVERY.0, LOOK_EVERY.1);
@@ -146,15 +147,18 @@ impl CoreGate {
                     return Err(Denied::Refused(refusal));
                 }
                 let waited_ms = arrived.elapsed().as_millis() as u32;
-                full.live.failover.held_for_ms.fetch_max(waited_ms, Relaxed);
+                full.shared
+                    .failover
+                    .held_for_ms
+                    .fetch_max(waited_ms, Relaxed);
             }
             held.refused_for = None;
         }
         let way = service.way.load();
-        let request = Asking {
+        let request = Admission {
             make_room,
             time_left: until.map(|until| until.saturating_duration_since(Instant::now())),
-            ..self.asking(service, &way, wish, clock::instant())
+            ..self.asking(service, &way, info, clock::instant())
         };
         request.admit(service)
     }

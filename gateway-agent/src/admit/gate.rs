@@ -1,7 +1,7 @@
 //! The gate that every request passes: which region takes it now, if any?
 //!
 //! Nothing here waits or locks, and only an admitted request's permit is allocated. The answer
-//! comes from the service's [`Way`] and the backends' [`AdmissionRule`]s, which the control side
+//! comes from the service's [`RegionRouting`] and the backends' [`AdmissionRule`]s, which the control side
 //! computes and swaps in as a whole; requests only read them, count, and claim trial leases by
 //! compare-exchange.
 
@@ -20,16 +20,16 @@ use breaker_core::{
 
 use crate::{
     admit::{
-        backend::{Backend, BackendIndex, Cell},
+        backend::{Backend, BackendIndex, Shard},
         lease::Lease,
         permit::{Admitted, Permit},
         recorder::Tally,
         refusal::{Denied, OverQuota, Refusal, RefusalReason},
+        routing::{RegionRouting, Strategy},
         rule::{AdmissionRule, Answer},
-        service::{Service, ServiceCell, Wish},
+        service::{RequestInfo, Service, ServiceShard},
         shed_order::ByPriority,
         snapshot::Snapshot,
-        way::{Course, Way},
     },
     clock::{self, Clock},
     dice::{Dice, unit},
@@ -96,42 +96,42 @@ impl CoreGate {
     pub fn admit(
         &self,
         service: &Service,
-        wish: &Wish,
+        info: &RequestInfo,
         make_room: MakeRoom<'_>,
     ) -> Result<Permit, Denied> {
-        self.admit_at(service, wish, clock::instant(), make_room)
+        self.admit_at(service, info, clock::instant(), make_room)
     }
 
     /// [`admit`](Self::admit), at this moment.
     pub(crate) fn admit_at(
         &self,
         service: &Service,
-        wish: &Wish,
+        info: &RequestInfo,
         started: Instant,
         make_room: MakeRoom<'_>,
     ) -> Result<Permit, Denied> {
-        self.admit_within(service, wish, (started, None), make_room)
+        self.admit_within(service, info, (started, None), make_room)
     }
 
     /// The same for a caller whose deadline leaves so much time.
     pub(crate) fn admit_within(
         &self,
         service: &Service,
-        wish: &Wish,
+        info: &RequestInfo,
         (started, time_left): (Instant, Option<Duration>),
         make_room: MakeRoom<'_>,
     ) -> Result<Permit, Denied> {
-        let served = &service.cells[self.core];
-        self.take_quota(service, wish, started)
+        let served = &service.shards[self.core];
+        self.take_quota(service, info, started)
             .inspect_err(|_| served.counts.count(Tally::OverQuota))
             .map_err(Denied::OverQuota)?;
-        served.counts.count(Tally::wanted(wish.priority));
-        served.callers.count(wish.priority, wish.key);
+        served.counts.count(Tally::wanted(info.priority));
+        served.callers.count(info.priority, info.key);
         let way = service.way.load();
-        let request = Asking {
+        let request = Admission {
             make_room,
             time_left,
-            ..self.asking(service, &way, wish, started)
+            ..self.asking(service, &way, info, started)
         };
         match request.must_wait() {
             Some(refusal) => Err(Denied::Full(refusal)),
@@ -142,16 +142,16 @@ impl CoreGate {
     pub(super) fn asking<'a>(
         &'a self,
         service: &'a Service,
-        way: &'a Way,
-        wish: &'a Wish,
+        way: &'a RegionRouting,
+        info: &'a RequestInfo,
         started: Instant,
-    ) -> Asking<'a> {
-        Asking {
+    ) -> Admission<'a> {
+        Admission {
             gate: self,
             regions: &service.regions,
-            served: &service.cells[self.core],
+            served: &service.shards[self.core],
             way,
-            wish,
+            info,
             started,
             now: self.clock.at(started),
             waited: false,
@@ -163,13 +163,13 @@ impl CoreGate {
     fn take_quota(
         &self,
         service: &Service,
-        wish: &Wish,
+        info: &RequestInfo,
         started: Instant,
     ) -> Result<(), OverQuota> {
         let Some(quota) = &service.quota else {
             return Ok(());
         };
-        let taken = quota.take(wish.caller, self.clock.nanos_at(started));
+        let taken = quota.take(info.caller, self.clock.nanos_at(started));
         taken.map_err(|wait| OverQuota {
             retry_after: wait + retry_after::soon(self.roll()),
             rate: quota.settings().rate,
@@ -187,13 +187,13 @@ impl CoreGate {
 pub type MakeRoom<'a> = &'a dyn Fn(BackendIndex) -> bool;
 
 /// One request in the gate.
-pub(super) struct Asking<'a> {
+pub(super) struct Admission<'a> {
     pub(super) gate: &'a CoreGate,
     /// Its service's, in order.
     pub(super) regions: &'a [Arc<Backend>],
-    pub(super) served: &'a Arc<ServiceCell>,
-    pub(super) way: &'a Way,
-    pub(super) wish: &'a Wish,
+    pub(super) served: &'a Arc<ServiceShard>,
+    pub(super) way: &'a RegionRouting,
+    pub(super) info: &'a RequestInfo,
     pub(super) started: Instant,
     pub(super) now: Timestamp,
     /// It has waited in the queue: it goes first and is not counted as demand again.
@@ -205,7 +205,7 @@ pub(super) struct Asking<'a> {
 
 /// A backend that refused.
 #[derive(Clone, Copy)]
-pub(super) struct Turned {
+pub(super) struct Refused {
     pub(super) reason: RefusalReason,
     /// The request's position among those refused for the same reason, [0, 1); `None`: all are
     /// refused.
@@ -214,13 +214,13 @@ pub(super) struct Turned {
     version: Version,
 }
 
-impl Asking<'_> {
+impl Admission<'_> {
     /// Admits it to a region, or counts its refusal.
     pub(super) fn admit(&self, service: &Service) -> Result<Permit, Denied> {
         let admitted = match &self.way.course {
-            Course::InOrder(order) => self.in_order(order),
-            Course::Planned(bands) => self.planned(bands, service),
-            Course::Stale { home, bands } => self.stale(*home, bands, service),
+            Strategy::InOrder(order) => self.in_order(order),
+            Strategy::Planned(bands) => self.planned(bands, service),
+            Strategy::Stale { home, bands } => self.stale(*home, bands, service),
         };
         admitted.inspect_err(|denied| match denied {
             // It is not refused yet.
@@ -235,43 +235,43 @@ impl Asking<'_> {
         })
     }
 
-    pub(super) fn count_demand(&self, cell: &Cell) {
-        cell.recorder.count(Tally::Demand);
-        if self.wish.idempotent {
-            cell.recorder.count(Tally::IdempotentDemand);
+    pub(super) fn count_demand(&self, shard: &Shard) {
+        shard.recorder.count(Tally::Demand);
+        if self.info.idempotent {
+            shard.recorder.count(Tally::IdempotentDemand);
         }
     }
 
     /// Tries one backend. `planned`: a fresh plan sends the request there.
-    pub(super) fn ask(&self, backend: &Backend, planned: bool) -> Result<Permit, Turned> {
-        let cell = &backend.cells[self.gate.core];
+    pub(super) fn ask(&self, backend: &Backend, planned: bool) -> Result<Permit, Refused> {
+        let shard = &backend.shards[self.gate.core];
         if self.would_overrun(backend) {
-            return Err(self.turned(&cell.live.stance.load(), RefusalReason::Throttle, None));
+            return Err(self.turned(&shard.shared.stance.load(), RefusalReason::Throttle, None));
         }
         if !self.waited {
-            self.count_demand(cell);
-            cell.recorder.count(Tally::wanted(self.wish.priority));
+            self.count_demand(shard);
+            shard.recorder.count(Tally::wanted(self.info.priority));
         }
         // Read before the stance: if the breaker opens in between, this request counts as a
         // straggler.
-        let shuts = cell.live.shuts.load(Relaxed);
-        let stance = cell.live.stance.load();
-        let mut asked = self.take(cell, &stance, planned);
+        let shuts = shard.shared.shuts.load(Relaxed);
+        let stance = shard.shared.stance.load();
+        let mut asked = self.take(shard, &stance, planned);
         if stance.shadow
             && asked
                 .as_ref()
                 .is_err_and(|(why, _)| *why != RefusalReason::Limit)
         {
-            cell.recorder.count(Tally::Shadowed);
+            shard.recorder.count(Tally::Shadowed);
             self.served.counts.count(Tally::Shadowed);
-            asked = self.pass(cell);
+            asked = self.pass(shard);
         }
         match asked {
-            Ok(trial) => Ok(self.permit(cell, &stance, shuts, trial)),
+            Ok(trial) => Ok(self.permit(shard, &stance, shuts, trial)),
             Err((reason, among)) => {
-                let final_word = reason != RefusalReason::Limit || !cell.live.queue.is_on();
+                let final_word = reason != RefusalReason::Limit || !shard.shared.queue.is_on();
                 if final_word && !self.waited {
-                    cell.recorder.count(Tally::of_refusal(reason));
+                    shard.recorder.count(Tally::of_refusal(reason));
                 }
                 Err(self.turned(&stance, reason, among))
             }
@@ -281,91 +281,91 @@ impl Asking<'_> {
     /// Takes a slot and, if needed, a trial lease; or returns why not.
     fn take(
         &self,
-        cell: &Cell,
+        shard: &Shard,
         stance: &AdmissionRule,
         planned: bool,
     ) -> Result<Option<Arc<Lease>>, (RefusalReason, Option<f64>)> {
         match stance.answer(self.now, planned) {
             Answer::Refuse(reason) => Err((reason, None)),
             Answer::Trial(leases, reason) => {
-                let lease = self.claim(cell, leases, reason);
+                let lease = self.claim(shard, leases, reason);
                 lease.map(Some).map_err(|reason| (reason, None))
             }
             Answer::Share(share, reason) => {
-                let rank = self.rank(cell, stance);
+                let rank = self.rank(shard, stance);
                 match rank < share {
-                    true => self.pass(cell),
+                    true => self.pass(shard),
                     false => Err((reason, Some((rank - share) / (1.0 - share)))),
                 }
             }
-            Answer::Pass => self.pass(cell),
+            Answer::Pass => self.pass(shard),
         }
     }
 
-    fn pass(&self, cell: &Cell) -> Result<Option<Arc<Lease>>, (RefusalReason, Option<f64>)> {
-        match self.enter(cell) {
+    fn pass(&self, shard: &Shard) -> Result<Option<Arc<Lease>>, (RefusalReason, Option<f64>)> {
+        match self.enter(shard) {
             true => Ok(None),
             false => Err((RefusalReason::Limit, None)),
         }
     }
 
-    fn enter(&self, cell: &Cell) -> bool {
+    fn enter(&self, shard: &Shard) -> bool {
         // With a queue, it waits first; eviction comes after that.
-        let may_evict = self.waited || !cell.live.queue.is_on();
-        cell.enter(self.waited)
-            || (may_evict && (self.make_room)(cell.live.index) && cell.enter(self.waited))
+        let may_evict = self.waited || !shard.shared.queue.is_on();
+        shard.enter(self.waited)
+            || (may_evict && (self.make_room)(shard.shared.index) && shard.enter(self.waited))
     }
 
     pub(super) fn claim(
         &self,
-        cell: &Cell,
+        shard: &Shard,
         leases: &[Arc<Lease>],
         reason: RefusalReason,
     ) -> Result<Arc<Lease>, RefusalReason> {
-        let (now, idempotent) = (self.now, self.wish.idempotent);
+        let (now, idempotent) = (self.now, self.info.idempotent);
         // No client is evicted for a request that gets no lease.
         let mut free = leases.iter().filter(|lease| lease.is_for(now, idempotent));
-        if !free.any(|lease| now + LEFT_OVER >= lease.claim_until || !self.is_hasty(cell)) {
+        if !free.any(|lease| now + LEFT_OVER >= lease.claim_until || !self.is_hasty(shard)) {
             return Err(reason);
         }
-        if !self.enter(cell) {
+        if !self.enter(shard) {
             return Err(RefusalReason::Limit);
         }
         let claimed = leases.iter().find(|lease| lease.claim(now, idempotent));
         if claimed.is_none() {
-            cell.leave();
+            shard.leave();
         }
         claimed.cloned().ok_or(reason)
     }
 
     /// Whether its deadline is below the usual latency, so that it would prove nothing.
-    fn is_hasty(&self, cell: &Cell) -> bool {
-        let too_short = |left| cell.is_too_short(&self.wish.kind, left);
+    fn is_hasty(&self, shard: &Shard) -> bool {
+        let too_short = |left| shard.is_too_short(&self.info.kind, left);
         self.time_left.and_then(too_short) == Some(true)
     }
 
     /// Its position in the service's demand.
     pub(super) fn position(&self, service: &Service) -> f64 {
         let place = self.place(service.salt, &self.served.places);
-        self.way.mix.position(self.wish.priority, place)
+        self.way.mix.position(self.info.priority, place)
     }
 
     /// Its position in the backend's demand.
-    pub(super) fn rank(&self, cell: &Cell, stance: &AdmissionRule) -> f64 {
-        let place = self.place(cell.live.salt, &cell.places);
-        stance.mix.position(self.wish.priority, place)
+    pub(super) fn rank(&self, shard: &Shard, stance: &AdmissionRule) -> f64 {
+        let place = self.place(shard.shared.salt, &shard.places);
+        stance.mix.position(self.info.priority, place)
     }
 
     /// Uniform in [0, 1) over requests, and the same each time for this one.
     pub(super) fn luck(&self) -> f64 {
         let nanos = self.gate.clock.nanos_at(self.started);
-        ShedKey::of(&nanos.to_le_bytes()).place(self.regions[0].live.salt, self.wish.client)
+        ShedKey::of(&nanos.to_le_bytes()).place(self.regions[0].shared.salt, self.info.client)
     }
 
     /// Its place within its priority.
     fn place(&self, salt: ShedKey, places: &ByPriority) -> f64 {
-        let (priority, next) = (self.wish.priority, || places.next(self.wish.priority));
-        let (key, hour) = (self.wish.key, self.gate.hour.load(Relaxed));
+        let (priority, next) = (self.info.priority, || places.next(self.info.priority));
+        let (key, hour) = (self.info.key, self.gate.hour.load(Relaxed));
         let place = key.map_or_else(next, |key| key.place(salt, hour));
         let heavy = self.served.callers.heavy();
         heavy.map_or(place, |heavy| heavy.place((priority, key), place, next))
@@ -376,8 +376,8 @@ impl Asking<'_> {
         stance: &AdmissionRule,
         reason: RefusalReason,
         among: Option<f64>,
-    ) -> Turned {
-        Turned {
+    ) -> Refused {
+        Refused {
             reason,
             among,
             retry_after: stance.retry_after(reason, self.now, self.gate.roll()),
@@ -387,16 +387,16 @@ impl Asking<'_> {
 
     pub(super) fn permit(
         &self,
-        cell: &Arc<Cell>,
+        shard: &Arc<Shard>,
         stance: &AdmissionRule,
         shuts: u32,
         trial: Option<Arc<Lease>>,
     ) -> Permit {
-        cell.start_wait(self.now);
-        cell.live.moved.sent(self.wish.kind.url, self.now);
+        shard.start_wait(self.now);
+        shard.shared.moved.sent(self.info.kind.url, self.now);
         Permit(Box::new(Admitted {
             waits: true,
-            cell: cell.clone(),
+            shard: shard.clone(),
             served: self.served.clone(),
             started: self.started,
             admitted: self.now,
@@ -409,19 +409,19 @@ impl Asking<'_> {
             trial,
             version: stance.version,
             shuts,
-            fault: self.fault(cell),
+            fault: self.fault(shard),
             moved_from: None,
             finished: false,
             tentative: false,
             counted: false,
-            wish: *self.wish,
+            info: *self.info,
         }))
     }
 
     /// What a drill does to it at this backend.
-    fn fault(&self, cell: &Cell) -> Option<Fault> {
+    fn fault(&self, shard: &Shard) -> Option<Fault> {
         let drill = self.way.drill.as_ref()?;
-        let runs = drill.backend == cell.live.index && self.now < drill.until;
+        let runs = drill.backend == shard.shared.index && self.now < drill.until;
         let hit = runs && self.served.drilled.next() < drill.share;
         if hit {
             self.served.counts.count(Tally::Drilled);
@@ -430,10 +430,10 @@ impl Asking<'_> {
     }
 }
 
-pub(super) fn refused(backend: &Backend, turned: Turned, now: Timestamp) -> Denied {
+pub(super) fn refused(backend: &Backend, turned: Refused, now: Timestamp) -> Denied {
     let may_wait = match turned.reason {
-        RefusalReason::Limit => backend.live.queue.is_on(),
-        RefusalReason::Throttle => backend.live.may_hold(now),
+        RefusalReason::Limit => backend.shared.queue.is_on(),
+        RefusalReason::Throttle => backend.shared.may_hold(now),
         _ => false,
     };
     match may_wait {
@@ -442,7 +442,7 @@ pub(super) fn refused(backend: &Backend, turned: Turned, now: Timestamp) -> Deni
     }
 }
 
-pub(super) fn refusal(backend: &Backend, turned: Turned) -> Refusal {
+pub(super) fn refusal(backend: &Backend, turned: Refused) -> Refusal {
     Refusal {
         reason: turned.reason,
         retry_after: turned.retry_after,

@@ -1,20 +1,20 @@
 //! What requests and the control side share, without a lock: the admission rule and
-//! the way that are read, the leases that are claimed, the counts that are written.
+//! the routing that are read, the leases that are claimed, the counts that are written.
 
-pub mod accused;
 pub(crate) mod avoid;
 pub mod backend;
-pub mod blame;
 pub(crate) mod callers;
 mod deadline;
 pub(crate) mod departure;
+pub(crate) mod dirty_set;
 pub(crate) mod diversion;
 pub(crate) mod failover;
 pub mod gate;
-pub mod kind;
+mod latency_baseline;
 pub mod lease;
+pub mod outliers;
 pub(crate) mod overdue;
-mod owed;
+mod pending_outcome;
 pub mod permit;
 pub(crate) mod queue;
 pub mod quota;
@@ -22,8 +22,11 @@ mod readmit;
 pub mod recorder;
 pub mod refusal;
 mod regions;
+mod released;
 pub(crate) mod repeats;
+pub mod request_class;
 pub(crate) mod round_trip;
+pub mod routing;
 pub mod rule;
 pub mod service;
 mod shed_order;
@@ -31,9 +34,7 @@ pub(crate) mod slots;
 pub mod snapshot;
 pub(crate) mod spill;
 pub(crate) mod stall;
-pub mod stance;
-pub mod steer;
-pub(crate) mod touched;
-mod usual;
 pub(crate) mod waits;
-pub mod way;
+
+#[doc(hidden)]
+pub use released::*;

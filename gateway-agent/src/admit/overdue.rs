@@ -7,7 +7,7 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 use breaker_core::{Counts, Seen, Timestamp};
 
 use crate::{
-    admit::{backend::Cell, permit::Permit, recorder::Tally},
+    admit::{backend::Shard, permit::Permit, recorder::Tally},
     clock,
 };
 
@@ -60,7 +60,7 @@ impl Permit {
         if self.waited.get() == Waited::TooLong || self.is_straggler() {
             return None;
         }
-        match self.cell.slow_from(self) {
+        match self.shard.slow_from(self) {
             SlowFrom::Known(from) if owed < from => return Some(from),
             SlowFrom::Known(_) => self.count_overdue(),
             SlowFrom::Unknown => self.waited.set(Waited::Long),
@@ -72,9 +72,9 @@ impl Permit {
     /// Counts it as a slow call before its end.
     fn count_overdue(&self) {
         self.waited.set(Waited::TooLong);
-        self.cell.recorder.count(Tally::Overdue);
-        self.cell.note(self, OVERDUE);
-        self.cell.live.wake.notify_one();
+        self.shard.recorder.count(Tally::Overdue);
+        self.shard.note(self, OVERDUE);
+        self.shard.shared.wake.notify_one();
     }
 
     /// The caller leaves. Returns whether it has waited too long.
@@ -89,18 +89,18 @@ impl Permit {
     }
 
     fn nobody_was_answered(&self) -> bool {
-        let answered = self.cell.live.answered_ms.load(Relaxed);
+        let answered = self.shard.shared.answered_ms.load(Relaxed);
         answered <= self.admitted.as_millis() && clock::elapsed(self.started) < LEAVES_BEFORE
     }
 }
 
-impl Cell {
+impl Shard {
     fn slow_from(&self, permit: &Permit) -> SlowFrom {
-        let (typed, factor) = self.live.slow_calls();
+        let (typed, factor) = self.shared.slow_calls();
         match typed {
             Some(typed) => SlowFrom::Known(typed),
             None if factor <= 0.0 => SlowFrom::Never,
-            None => match self.usual(&permit.wish.kind) {
+            None => match self.usual(&permit.info.kind) {
                 Some(usual) => {
                     let from = usual.slow_from_us(factor);
                     SlowFrom::Known(Duration::from_micros(from.into()))
@@ -112,7 +112,7 @@ impl Cell {
 
     /// The backend answered a request.
     pub(crate) fn answered(&self, at: Timestamp) {
-        let known = &self.live.answered_ms;
+        let known = &self.shared.answered_ms;
         if at.as_millis() > known.load(Relaxed) + ANSWERED_MS {
             known.store(at.as_millis(), Relaxed);
         }

@@ -15,15 +15,18 @@ use breaker_core::{
 };
 
 use crate::admit::{
-    backend::{BackendIndex, Cell},
+    backend::{BackendIndex, Shard},
     diversion::MovedFrom,
     lease::Lease,
     overdue::Waited,
     recorder::{Counts, Tally},
     refusal::RefusalReason,
-    service::{ServiceCell, Wish},
+    service::{RequestInfo, ServiceShard},
 };
-pub use crate::{admit::owed::Owed, clock};
+pub use crate::{admit::pending_outcome::PendingOutcome, clock};
+
+#[doc(hidden)]
+pub use self::PendingOutcome as Owed;
 
 /// One admitted request. It is in flight until it is finished. Dropping it means that its
 /// client left.
@@ -38,9 +41,9 @@ pub struct Permit(pub(crate) Box<Admitted>);
 pub struct Admitted {
     /// It waits for a response's header.
     pub(crate) waits: bool,
-    pub(crate) cell: Arc<Cell>,
+    pub(crate) shard: Arc<Shard>,
     /// The service's counts, of what callers see.
-    pub(crate) served: Arc<ServiceCell>,
+    pub(crate) served: Arc<ServiceShard>,
     pub(crate) started: Instant,
     /// The same on the agent's clock.
     pub(crate) admitted: Timestamp,
@@ -58,7 +61,7 @@ pub struct Admitted {
     pub(crate) delay: Duration,
     pub(crate) trial: Option<Arc<Lease>>,
     pub(crate) version: Version,
-    /// `Live::shuts` when it was admitted.
+    /// `SharedState::shuts` when it was admitted.
     pub(crate) shuts: u32,
     /// What a drill does to it.
     pub(crate) fault: Option<Fault>,
@@ -70,7 +73,7 @@ pub struct Admitted {
     /// Its outcome was counted for the backend.
     pub(crate) counted: bool,
     /// Its request's priority, keys and kind.
-    pub(crate) wish: Wish,
+    pub(crate) info: RequestInfo,
 }
 
 impl Deref for Permit {
@@ -90,7 +93,7 @@ impl DerefMut for Permit {
 impl Permit {
     /// The backend that it was admitted to.
     pub fn backend(&self) -> BackendIndex {
-        self.cell.live.index
+        self.shard.shared.index
     }
 
     /// The decision it was admitted under.
@@ -114,13 +117,13 @@ impl Permit {
     pub fn answered(&mut self, latency: Duration) {
         self.waited_for(latency);
         self.has_header = true;
-        self.cell.answered(self.admitted + latency);
+        self.shard.answered(self.admitted + latency);
     }
 
     /// Ends the backend's stall with the header that arrived `now`.
     pub(crate) fn end_stall(&self, now: Instant) {
         let at = self.admitted + now.saturating_duration_since(self.started);
-        self.cell.live.stall.served(at);
+        self.shard.shared.stall.served(at);
     }
 
     /// How long the gateway waited for the backend, with or without an answer.
@@ -132,14 +135,14 @@ impl Permit {
     /// It waits again after a failed attempt; its age counts from its admission.
     pub(super) fn resume_wait(&mut self) {
         if !std::mem::replace(&mut self.waits, true) {
-            self.cell.start_wait(self.admitted);
+            self.shard.start_wait(self.admitted);
         }
     }
 
     fn end_wait(&mut self) {
         if std::mem::take(&mut self.waits) {
-            self.cell.recorder.count(Tally::Waited);
-            self.cell.waits.end(self.admitted);
+            self.shard.recorder.count(Tally::Waited);
+            self.shard.waits.end(self.admitted);
         }
     }
 
@@ -156,7 +159,7 @@ impl Permit {
     /// Records the outcome. `retry_after` is what the backend asked for.
     pub fn finish(mut self, class: OutcomeClass, retry_after: Option<Duration>) {
         if let Some(wanted) = retry_after {
-            self.cell.recorder.retry_after(wanted);
+            self.shard.recorder.retry_after(wanted);
         }
         self.record(class);
     }
@@ -167,15 +170,15 @@ impl Permit {
         self.finished = true;
         self.end_wait();
         self.count_outcome(OutcomeClass::Success);
-        self.cell.live.tunnels.fetch_add(1, Relaxed);
-        Stay(self.cell.clone())
+        self.shard.shared.tunnels.fetch_add(1, Relaxed);
+        Stay(self.shard.clone())
     }
 
     /// It could not be sent for a reason on this host. Counts as a refusal, not as the
     /// backend's failure.
     pub fn withdraw(self, reason: RefusalReason) {
         self.counts().count(Tally::Refused);
-        self.cell.count_refused(reason);
+        self.shard.count_refused(reason);
         self.end(Tally::of_refusal(reason));
     }
 
@@ -188,18 +191,18 @@ impl Permit {
     /// against the backend.
     pub(crate) fn unfit_answer(self) {
         self.counts().count(Tally::Failed);
-        self.end(Tally::Unfit);
+        self.end(Tally::Invalid);
     }
 
     /// Ends it without an outcome: nothing is said about the backend.
     fn end(mut self, tally: Tally) {
         self.finished = true;
         self.end_wait();
-        self.cell.leave();
-        self.cell.recorder.count(tally);
+        self.shard.leave();
+        self.shard.recorder.count(tally);
         if let Some(lease) = self.trial.take() {
             lease.finish(OutcomeClass::ClientGone, false);
-            self.cell.live.wake.notify_one();
+            self.shard.shared.wake.notify_one();
         }
     }
 
@@ -210,13 +213,13 @@ impl Permit {
     /// Whether the breaker opened since it was admitted. Such a request may time out after the
     /// backend has recovered and must not open it again.
     pub(crate) fn is_straggler(&self) -> bool {
-        self.trial.is_none() && self.shuts != self.cell.live.shuts.load(Relaxed)
+        self.trial.is_none() && self.shuts != self.shard.shared.shuts.load(Relaxed)
     }
 
     fn record(&mut self, class: OutcomeClass) {
         self.finished = true;
         self.end_wait();
-        self.cell.leave();
+        self.shard.leave();
         self.count_outcome(class);
     }
 
@@ -239,14 +242,14 @@ impl Permit {
         let slow = match class {
             OutcomeClass::ClientGone => {
                 let abandoned = self.is_abandoned();
-                self.cell.recorder.count(match abandoned {
+                self.shard.recorder.count(match abandoned {
                     true => Tally::Abandoned,
                     false => Tally::ClientGone,
                 });
                 abandoned
             }
             _ if self.is_straggler() => {
-                self.cell.recorder.count(Tally::Straggler);
+                self.shard.recorder.count(Tally::Straggler);
                 return;
             }
             _ => self.count(class),
@@ -257,7 +260,7 @@ impl Permit {
             urgent = true;
         }
         if urgent {
-            self.cell.live.wake.notify_one();
+            self.shard.shared.wake.notify_one();
         }
     }
 
@@ -265,21 +268,21 @@ impl Permit {
     fn count_wait(&self, class: OutcomeClass) {
         if matches!(class, OutcomeClass::Failure(_) | OutcomeClass::Overload) {
             // With all its attempts, as a trial would.
-            self.cell.waits.failed(clock::elapsed(self.started));
+            self.shard.waits.failed(clock::elapsed(self.started));
         }
         let waited = || self.latency.unwrap_or_else(|| clock::elapsed(self.started));
         let has_header = self.has_header && self.latency.is_some();
         match class {
             _ if self.untimed => {}
-            OutcomeClass::Success => self.cell.waits.answered(waited()),
-            OutcomeClass::ClientGone if has_header => self.cell.waits.answered(waited()),
+            OutcomeClass::Success => self.shard.waits.answered(waited()),
+            OutcomeClass::ClientGone if has_header => self.shard.waits.answered(waited()),
             OutcomeClass::ClientGone => {
-                self.cell.waits.left(waited());
-                self.cell.live.stall.caller_left(self.admitted, waited());
+                self.shard.waits.left(waited());
+                self.shard.shared.stall.caller_left(self.admitted, waited());
             }
             // The caller of a request that goes on elsewhere still waits.
             OutcomeClass::Failure(FailureKind::Timeout) if !has_header && !self.tentative => {
-                self.cell.waits.left(waited());
+                self.shard.waits.left(waited());
             }
             OutcomeClass::Failure(_) | OutcomeClass::Overload => {}
         }
@@ -287,11 +290,11 @@ impl Permit {
 
     /// Counts an outcome of the backend. Returns whether it was slow.
     fn count(&self, class: OutcomeClass) -> bool {
-        let recorder = &self.cell.recorder;
+        let recorder = &self.shard.recorder;
         let overdue = self.waited.get() == Waited::TooLong;
         recorder.count(Tally::of_outcome(class));
         if class == OutcomeClass::Overload {
-            self.cell.live.spill.refused(self.admitted);
+            self.shard.shared.spill.refused(self.admitted);
         }
         let served = class == OutcomeClass::Success;
         let slow = (!self.untimed && self.time(served)) || overdue;
@@ -312,7 +315,7 @@ impl Permit {
             overdue: 0,
             late: one(overdue),
         };
-        self.cell.note(self, seen);
+        self.shard.note(self, seen);
         slow
     }
 
@@ -322,19 +325,19 @@ impl Permit {
         let latency = self.latency.unwrap_or_else(|| clock::elapsed(self.started));
         let at = self.admitted + latency;
         let latency = latency.saturating_sub(self.connecting);
-        self.cell.recorder.latency(latency);
-        let (typed, factor) = self.cell.live.slow_calls();
+        self.shard.recorder.latency(latency);
+        let (typed, factor) = self.shard.shared.slow_calls();
         // Latencies during a drill are not learned.
         let learned = match served && self.fault.is_none() {
             true => {
-                let judged = self.cell.judge(&self.wish.kind, latency, at);
+                let judged = self.shard.judge(&self.info.kind, latency, at);
                 if let Some(usual) = judged.and_then(|judged| judged.usual) {
-                    self.cell.recorder.took(latency, usual.mean_us);
+                    self.shard.recorder.took(latency, usual.mean_us);
                 }
                 judged.is_some_and(|judged| judged.slow)
             }
             false => {
-                let usual = self.cell.usual(&self.wish.kind);
+                let usual = self.shard.usual(&self.info.kind);
                 let from = usual.map(|usual| usual.slow_from_us(factor).into());
                 from.is_some_and(|from| latency.as_micros() >= from)
             }
@@ -348,11 +351,11 @@ impl Permit {
 
 /// The slot of a tunnel, kept after the outcome was counted.
 #[derive(Debug)]
-pub(crate) struct Stay(Arc<Cell>);
+pub(crate) struct Stay(Arc<Shard>);
 
 impl Drop for Stay {
     fn drop(&mut self) {
-        self.0.live.tunnels.fetch_sub(1, Relaxed);
+        self.0.shared.tunnels.fetch_sub(1, Relaxed);
         self.0.leave();
     }
 }

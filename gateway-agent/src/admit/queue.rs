@@ -24,12 +24,12 @@ use tokio::{
 };
 
 use crate::admit::{
-    backend::{Backend, Live},
+    backend::{Backend, SharedState},
     gate::{CoreGate, MakeRoom},
     permit::Permit,
     recorder::Tally,
     refusal::{Denied, Refusal, RefusalReason},
-    service::{Service, Wish},
+    service::{RequestInfo, Service},
 };
 
 /// The requests that wait for one backend.
@@ -52,7 +52,7 @@ struct Line {
 /// A request's place in a queue.
 #[derive(Debug)]
 struct Waiting {
-    live: Arc<Live>,
+    shared: Arc<SharedState>,
     priority: Priority,
 }
 
@@ -90,11 +90,11 @@ impl Queue {
 
 impl Waiting {
     /// Joins the end of its line; `None`: the queue is full.
-    fn join(live: &Arc<Live>, priority: Priority) -> Option<Self> {
-        let queue = &live.queue;
+    fn join(shared: &Arc<SharedState>, priority: Priority) -> Option<Self> {
+        let queue = &shared.queue;
         queue.line(priority).waiting.fetch_add(1, SeqCst);
         let waiting = Self {
-            live: live.clone(),
+            shared: shared.clone(),
             priority,
         };
         let before = queue.all.fetch_add(1, SeqCst);
@@ -105,10 +105,10 @@ impl Waiting {
 impl Drop for Waiting {
     /// Leaves the queue. A free slot that it did not take goes to the next request.
     fn drop(&mut self) {
-        let queue = &self.live.queue;
+        let queue = &self.shared.queue;
         queue.line(self.priority).waiting.fetch_sub(1, SeqCst);
         queue.all.fetch_sub(1, SeqCst);
-        if self.live.has_room() {
+        if self.shared.has_room() {
             queue.freed();
         }
     }
@@ -124,24 +124,24 @@ impl CoreGate {
     pub(crate) async fn wait(
         &self,
         service: &Service,
-        wish: &Wish,
+        info: &RequestInfo,
         full: Refusal,
         make_room: MakeRoom<'_>,
     ) -> Result<Permit, Denied> {
         let Some(backend) = service.region(&full.backend) else {
             return Err(Denied::Refused(full));
         };
-        let live = &backend.live;
-        let waited = match Waiting::join(live, wish.priority) {
+        let shared = &backend.shared;
+        let waited = match Waiting::join(shared, info.priority) {
             None => Err(full),
             Some(waiting) => {
-                let timeout = Duration::from_millis(live.queue.timeout_ms.load(Relaxed));
+                let timeout = Duration::from_millis(shared.queue.timeout_ms.load(Relaxed));
                 let deadline = Instant::now() + timeout;
                 let waited = self
                     .wait_until(
                         deadline,
                         service,
-                        wish,
+                        info,
                         backend,
                         (&waiting, full),
                         make_room,
@@ -152,10 +152,10 @@ impl CoreGate {
             }
         };
         waited.map_err(|refusal| {
-            let cell = &backend.cells[self.core()];
-            cell.recorder.count(Tally::of_refusal(refusal.reason));
-            cell.count_refused(refusal.reason);
-            service.cells[self.core()].counts.count(Tally::Refused);
+            let shard = &backend.shards[self.core()];
+            shard.recorder.count(Tally::of_refusal(refusal.reason));
+            shard.count_refused(refusal.reason);
+            service.shards[self.core()].counts.count(Tally::Refused);
             Denied::Refused(refusal)
         })
     }
@@ -164,17 +164,17 @@ impl CoreGate {
         &self,
         deadline: Instant,
         service: &Service,
-        wish: &Wish,
+        info: &RequestInfo,
         backend: &Arc<Backend>,
         (waiting, full): (&Waiting, Refusal),
         make_room: MakeRoom<'_>,
     ) -> Result<Permit, Refusal> {
-        let line = waiting.live.queue.line(waiting.priority);
+        let line = waiting.shared.queue.line(waiting.priority);
         loop {
             let mut freed = pin!(line.freed.notified());
             // From here on, every freed slot is noticed.
             freed.as_mut().enable();
-            match self.admit_waiting(service, wish, backend, &|_| false) {
+            match self.admit_waiting(service, info, backend, &|_| false) {
                 Ok(permit) => return Ok(permit),
                 Err(refusal) if refusal.reason != RefusalReason::Limit => return Err(refusal),
                 Err(_) => {}
@@ -183,7 +183,7 @@ impl CoreGate {
                 biased;
                 () = freed => {}
                 () = sleep_until(deadline) => {
-                    let last = self.admit_waiting(service, wish, backend, make_room);
+                    let last = self.admit_waiting(service, info, backend, make_room);
                     return last.map_err(|refusal| match refusal.reason {
                         RefusalReason::Limit => {
                             let reason = RefusalReason::QueueTimeout;

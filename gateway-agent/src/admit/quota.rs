@@ -19,7 +19,6 @@ use std::{
 };
 
 use breaker_core::shed::ShedKey;
-use fleet_config::Throttle;
 use rampmeter_api::v1;
 
 use crate::dice::uniform;
@@ -59,7 +58,7 @@ type Nanos = u64;
 /// One service's quota.
 #[derive(Debug)]
 pub struct Quota {
-    settings: Throttle,
+    settings: fleet_config::Quota,
     /// A caller has taken more than this agent's equal part of a second since the last report.
     is_busy: AtomicBool,
     /// The bucket of all callers; where each has its own, of those without.
@@ -130,7 +129,7 @@ pub struct Standing {
 
 impl Quota {
     /// A quota as configured; `before` is the same service's until now.
-    pub(crate) fn new(settings: &Throttle, before: Option<&Self>) -> Self {
+    pub(crate) fn new(settings: &fleet_config::Quota, before: Option<&Self>) -> Self {
         let share = before.map_or(1.0, |before| before.alone.get() / before.settings.rate);
         Self {
             is_busy: AtomicBool::new(false),
@@ -142,7 +141,7 @@ impl Quota {
     }
 
     /// The configured settings.
-    pub fn settings(&self) -> &Throttle {
+    pub fn settings(&self) -> &fleet_config::Quota {
         &self.settings
     }
 
@@ -264,7 +263,7 @@ impl Bucket {
 
     /// Changes its rate, and keeps the requests that it holds. A part of the whole rate keeps that part of
     /// them, rounded at random: with many agents, each part is less than one request.
-    fn change_rate(&self, rate: f64, quota: &Throttle, now: Nanos) {
+    fn change_rate(&self, rate: f64, quota: &fleet_config::Quota, now: Nanos) {
         let before = f64::from_bits(self.fills_at.0.swap(rate.to_bits(), Relaxed));
         let before = if before > 0.0 { before } else { quota.rate };
         let lacks = self.full_at.load(Relaxed).saturating_sub(now) as f64 / 1e9 * before;
@@ -277,7 +276,7 @@ impl Bucket {
     }
 
     /// Takes one request at `rate` a second.
-    fn take(&self, rate: f64, quota: &Throttle, now: Nanos) -> Result<(), Duration> {
+    fn take(&self, rate: f64, quota: &fleet_config::Quota, now: Nanos) -> Result<(), Duration> {
         if rate <= 0.0 {
             return Err(NEVER);
         }
@@ -308,7 +307,7 @@ impl Bucket {
 }
 
 /// Requests that a full bucket holds at this rate.
-fn size(rate: f64, quota: &Throttle) -> f64 {
+fn size(rate: f64, quota: &fleet_config::Quota) -> f64 {
     let burst = f64::from(quota.burst);
     burst.min(burst * rate / quota.rate + SPARE)
 }
@@ -334,7 +333,7 @@ mod tests {
 
     fn quota(rate: f64, burst: u32, keyed: bool) -> Quota {
         let key = keyed.then(|| RequestKey::Header("x-api-key".to_owned()));
-        Quota::new(&Throttle { rate, burst, key }, None)
+        Quota::new(&fleet_config::Quota { rate, burst, key }, None)
     }
 
     fn caller(n: usize) -> Option<ShedKey> {
@@ -479,7 +478,7 @@ mod tests {
     fn a_changed_configuration_keeps_what_an_agent_has_alone() {
         let before = quota(100.0, 50, false);
         before.lend(&grant(40.0, SECOND, 25.0));
-        let settings = Throttle {
+        let settings = fleet_config::Quota {
             rate: 200.0,
             ..before.settings().clone()
         };

@@ -7,12 +7,12 @@ use breaker_core::plan::bands::Placed;
 use crate::{
     admit::{
         backend::{Backend, BackendIndex},
-        gate::{Asking, CoreGate, MakeRoom, refusal},
+        gate::{Admission, CoreGate, MakeRoom, refusal},
         permit::Permit,
         refusal::Refusal,
+        routing::Strategy,
         rule::Answer,
-        service::{Service, Wish},
-        way::Course,
+        service::{RequestInfo, Service},
     },
     clock,
 };
@@ -23,13 +23,13 @@ impl CoreGate {
     pub(crate) fn readmit(
         &self,
         service: &Service,
-        wish: &Wish,
+        info: &RequestInfo,
         failed: BackendIndex,
         refused: &[BackendIndex],
     ) -> Option<Permit> {
         let at = service.regions.iter().position(|b| b.index == failed)?;
         let way = service.way.load();
-        let request = self.asking(service, &way, wish, clock::instant());
+        let request = self.asking(service, &way, info, clock::instant());
         request.elsewhere(at, refused, service)
     }
 
@@ -37,13 +37,13 @@ impl CoreGate {
     /// its lease if it is a trial, but a backend that sheds load gets no retries.
     pub(crate) fn may_go_on(&self, service: &Service, permit: &Permit) -> bool {
         let way = service.way.load();
-        let request = self.asking(service, &way, &permit.wish, clock::instant());
-        let stance = permit.cell.live.stance.load();
-        let planned = matches!(way.course, Course::Planned(_));
+        let request = self.asking(service, &way, &permit.info, clock::instant());
+        let stance = permit.shard.shared.stance.load();
+        let planned = matches!(way.course, Strategy::Planned(_));
         match stance.answer(request.now, planned) {
             _ if stance.shadow || permit.is_trial() => true,
             Answer::Pass => true,
-            Answer::Share(share, _) => request.rank(&permit.cell, &stance) < share,
+            Answer::Share(share, _) => request.rank(&permit.shard, &stance) < share,
             Answer::Trial(..) | Answer::Refuse(_) => false,
         }
     }
@@ -53,23 +53,23 @@ impl CoreGate {
     pub(crate) fn admit_waiting(
         &self,
         service: &Service,
-        wish: &Wish,
+        info: &RequestInfo,
         backend: &Arc<Backend>,
         make_room: MakeRoom<'_>,
     ) -> Result<Permit, Refusal> {
         let way = service.way.load();
-        let request = Asking {
+        let request = Admission {
             waited: true,
             make_room,
-            ..self.asking(service, &way, wish, clock::instant())
+            ..self.asking(service, &way, info, clock::instant())
         };
-        let planned = matches!(way.course, Course::Planned(_));
+        let planned = matches!(way.course, Strategy::Planned(_));
         let asked = request.ask(backend, planned);
         asked.map_err(|turned| refusal(backend, turned))
     }
 }
 
-impl Asking<'_> {
+impl Admission<'_> {
     /// Another region than the failed one, with headroom by the plan and no known trouble; a busier
     /// standby last.
     fn elsewhere(
@@ -82,14 +82,14 @@ impl Asking<'_> {
             at == failed || refused.contains(&self.regions[at].index) || self.avoids(at)
         };
         let (bands, planned) = match &self.way.course {
-            Course::InOrder(order) => {
+            Strategy::InOrder(order) => {
                 let others = order.iter().filter(|at| !is_out(**at));
                 let best = others.clone().min_by_key(|at| self.is_busier(**at))?;
                 let mut others = std::iter::once(best).chain(others.filter(|at| *at != best));
                 return others.find_map(|at| self.ask(&self.regions[*at], false).ok());
             }
-            Course::Planned(bands) => (bands, true),
-            Course::Stale { bands, .. } => (bands, false),
+            Strategy::Planned(bands) => (bands, true),
+            Strategy::Stale { bands, .. } => (bands, false),
         };
         let position = self.position(service);
         // The plan sends nothing to the failed region, as it is open: the request was a trial, and
@@ -107,7 +107,13 @@ impl Asking<'_> {
         };
         let refused_by = |at: usize| match is_out(at) {
             true => 1.0,
-            false => 1.0 - self.regions[at].live.stance.load().share(self.now, planned),
+            false => {
+                1.0 - self.regions[at]
+                    .shared
+                    .stance
+                    .load()
+                    .share(self.now, planned)
+            }
         };
         let other = self.alternate(bands, placed, refused_by)?;
         self.ask(&self.regions[other], planned).ok()

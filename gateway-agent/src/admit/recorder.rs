@@ -16,7 +16,7 @@ use breaker_core::{
     shed::{ByPriority, Priority},
 };
 
-use crate::admit::{refusal::RefusalReason, touched::Mark};
+use crate::admit::{dirty_set::Mark, refusal::RefusalReason};
 
 /// Everything that is counted for a backend or, where it says so, for a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,11 +110,11 @@ pub enum Tally {
     OverQuota,
     /// Answers that cannot be passed on: a header over the limits, or an unexpected transfer
     /// coding.
-    Unfit,
+    Invalid,
 }
 
 /// Places in a [`Counters`].
-pub const TALLIES: usize = Tally::Unfit as usize + 1;
+pub const TALLIES: usize = Tally::Invalid as usize + 1;
 
 /// Demand by priority, in the order of [`Priority::ALL`].
 const WANTED: [Tally; 4] = [
@@ -137,7 +137,7 @@ pub const OUTCOMES: [(&str, Tally); 12] = [
     ("abandoned", Tally::Abandoned),
     ("evicted", Tally::Evicted),
     ("straggler", Tally::Straggler),
-    ("unfit_answer", Tally::Unfit),
+    ("unfit_answer", Tally::Invalid),
 ];
 
 /// Results of retries, with their names in metrics and in `/state`.

@@ -10,7 +10,7 @@ use breaker_core::{
 use crate::admit::{
     backend::Backend,
     diversion::DiversionReason,
-    gate::{Asking, Turned, refused},
+    gate::{Admission, Refused, refused},
     permit::Permit,
     recorder::Tally,
     refusal::{Denied, Shed},
@@ -18,7 +18,7 @@ use crate::admit::{
     service::Service,
 };
 
-impl Asking<'_> {
+impl Admission<'_> {
     /// The first region that admits it; busier standbys come later, and avoided regions last. If
     /// none does, the refusal is the first region's, to which this POP will return.
     pub(super) fn in_order(&self, order: &[usize]) -> Result<Permit, Denied> {
@@ -30,7 +30,7 @@ impl Asking<'_> {
             };
             bits | turn << (nth % 64 * 2)
         });
-        let mut first: Option<(&Arc<Backend>, Turned)> = None;
+        let mut first: Option<(&Arc<Backend>, Refused)> = None;
         for turn in 0..3 {
             let now = |(nth, _): &(usize, &usize)| (turns >> (nth % 64 * 2)) & 3 == turn;
             for (nth, region) in order.iter().enumerate().filter(now) {
@@ -54,34 +54,34 @@ impl Asking<'_> {
 
     /// Counts a request that got `permit` elsewhere because `from` refused it or, without
     /// `turned`, is avoided or a busier standby.
-    fn moved(&self, from: &Backend, turned: Option<Turned>, mut permit: Permit) -> Permit {
-        let cell = &from.cells[self.gate.core()];
+    fn moved(&self, from: &Backend, turned: Option<Refused>, mut permit: Permit) -> Permit {
+        let shard = &from.shards[self.gate.core()];
         let is_loaded = || {
-            let has_refused = from.live.spill.share(self.now) > 0.0;
-            from.live.avoid.is_loaded() || has_refused || self.is_at_limit(from)
+            let has_refused = from.shared.spill.share(self.now) > 0.0;
+            from.shared.avoid.is_loaded() || has_refused || self.is_at_limit(from)
         };
         let reason = match turned {
-            Some(turned) => Some(DiversionReason::of_refusal(turned.reason, &cell.live)),
-            None => cell.avoided_for(self.wish, self.now),
+            Some(turned) => Some(DiversionReason::of_refusal(turned.reason, &shard.shared)),
+            None => shard.avoided_for(self.info, self.now),
         };
         if let Some(reason) = reason.or_else(|| is_loaded().then_some(DiversionReason::Loaded)) {
-            cell.count_moved(reason, &mut permit);
+            shard.count_moved(reason, &mut permit);
         }
         permit
     }
 
     /// Refuses a request that no region takes, and counts it unless it may still wait in the queue.
-    fn refuse(&self, backend: &Backend, turned: Turned) -> Denied {
+    fn refuse(&self, backend: &Backend, turned: Refused) -> Denied {
         let denied = refused(backend, turned, self.now);
         if !matches!(denied, Denied::Full(_)) {
-            backend.cells[self.gate.core()].count_refused(turned.reason);
+            backend.shards[self.gate.core()].count_refused(turned.reason);
         }
         denied
     }
 
     /// Whether to try other regions before this one.
     pub(super) fn avoids(&self, at: usize) -> bool {
-        self.regions[at].cells[self.gate.core()].is_avoided(self.wish, self.now)
+        self.regions[at].shards[self.gate.core()].is_avoided(self.info, self.now)
     }
 
     /// Whether this is a standby at its failover limit, one that [spills](Self::spills) this request, or
@@ -95,12 +95,12 @@ impl Asking<'_> {
         at > 0
             && (self.is_at_limit(region)
                 || self.spills(at)
-                || (region.live.avoid.is_loaded() && standbys.any(is_idler)))
+                || (region.shared.avoid.is_loaded() && standbys.any(is_idler)))
     }
 
     /// Whether this request is among those that a standby passes on to one that has refused fewer.
     fn spills(&self, at: usize) -> bool {
-        let share = |at: usize| self.regions[at].live.spill.share(self.now);
+        let share = |at: usize| self.regions[at].shared.spill.share(self.now);
         let own = share(at);
         if own <= 0.0 {
             return false;
@@ -171,7 +171,13 @@ impl Asking<'_> {
         };
         let refused_by = |at: usize| match at == placed.region && turned.among.is_none() {
             true => 1.0,
-            false => 1.0 - self.regions[at].live.stance.load().share(self.now, planned),
+            false => {
+                1.0 - self.regions[at]
+                    .shared
+                    .stance
+                    .load()
+                    .share(self.now, planned)
+            }
         };
         let other = self.alternate(bands, placed, refused_by);
         match other.map(|at| self.ask(&self.regions[at], planned)) {
@@ -190,7 +196,13 @@ impl Asking<'_> {
     fn ask_instead(&self, bands: &Bands, placed: Placed, planned: bool) -> Option<Permit> {
         let refused_by = |at: usize| match at == placed.region || self.avoids(at) {
             true => 1.0,
-            false => 1.0 - self.regions[at].live.stance.load().share(self.now, planned),
+            false => {
+                1.0 - self.regions[at]
+                    .shared
+                    .stance
+                    .load()
+                    .share(self.now, planned)
+            }
         };
         let other = self.alternate(bands, placed, refused_by)?;
         let is_better = self.avoids(placed.region) || !self.is_busier(other);
@@ -202,7 +214,7 @@ impl Asking<'_> {
         let Some(home) = self.regions.first() else {
             return Err(Denied::NoRegion);
         };
-        let stance = home.live.stance.load();
+        let stance = home.shared.stance.load();
         if stance.shadow {
             self.served.counts.count(Tally::Shadowed);
             let asked = self.ask(home, true);
@@ -215,8 +227,8 @@ impl Asking<'_> {
         match stance.answer(self.now, true) {
             // No region admits anything, so the home region's reason is given.
             Answer::Refuse(reason) | Answer::Trial(_, reason) if shed >= 1.0 => {
-                let cell = &home.cells[self.gate.core()];
-                cell.recorder.count(Tally::of_refusal(reason));
+                let shard = &home.shards[self.gate.core()];
+                shard.recorder.count(Tally::of_refusal(reason));
                 Err(refused(home, self.turned(&stance, reason, None), self.now))
             }
             _ => Err(Denied::Shed(Shed {
@@ -230,14 +242,14 @@ impl Asking<'_> {
     /// Tries those of these regions that are HALF_OPEN: the request may be their trial.
     fn try_on_the_way(&self, regions: &[Arc<Backend>]) -> Option<Permit> {
         regions.iter().find_map(|backend| {
-            let cell = &backend.cells[self.gate.core()];
-            self.count_demand(cell);
-            let shuts = cell.live.shuts.load(Relaxed);
-            let stance = cell.live.stance.load();
+            let shard = &backend.shards[self.gate.core()];
+            self.count_demand(shard);
+            let shuts = shard.shared.shuts.load(Relaxed);
+            let stance = shard.shared.stance.load();
             match stance.answer(self.now, true) {
                 Answer::Trial(leases, reason) if !stance.shadow => {
-                    let lease = self.claim(cell, leases, reason).ok()?;
-                    Some(self.permit(cell, &stance, shuts, Some(lease)))
+                    let lease = self.claim(shard, leases, reason).ok()?;
+                    Some(self.permit(shard, &stance, shuts, Some(lease)))
                 }
                 _ => None,
             }

@@ -11,22 +11,25 @@ use breaker_core::{
     ids::{BackendName, ServiceName},
     shed::{Priority, ShedKey},
 };
-use fleet_config::{Fallback, Throttle};
+use fleet_config::Fallback;
 
 use crate::{
     admit::{
         backend::Backend,
         callers::Callers,
-        kind::Kind,
+        dirty_set::Mark,
         quota::Quota,
         recorder::{Counters, Counts},
+        request_class::RequestClass,
+        routing::RegionRouting,
         shed_order::{ByPriority, Places},
-        touched::Mark,
-        way::Way,
     },
     cache::{kept::ServiceCache, store::Store},
     telemetry::errors::{Errors, What},
 };
+
+#[doc(hidden)]
+pub use self::RequestInfo as Wish;
 
 /// One service in one configuration.
 #[derive(Debug)]
@@ -35,7 +38,7 @@ pub struct Service {
     pub name: ServiceName,
     /// Its backends in the order this agent's POP prefers them.
     pub regions: Box<[Arc<Backend>]>,
-    pub(crate) way: ArcSwap<Way>,
+    pub(crate) way: ArcSwap<RegionRouting>,
     /// Makes the plan's shedding independent of the backends' throttles.
     pub(crate) salt: ShedKey,
     /// Its quota; kept while its settings stay the same.
@@ -43,7 +46,7 @@ pub struct Service {
     /// Its cache; `None`: it has none.
     pub(crate) kept: Option<Arc<ServiceCache>>,
     /// One for each core; the same in every configuration that has the service.
-    pub(crate) cells: Arc<[Arc<ServiceCell>]>,
+    pub(crate) shards: Arc<[Arc<ServiceShard>]>,
 }
 
 impl Service {
@@ -52,7 +55,7 @@ impl Service {
     pub(crate) fn new(
         name: ServiceName,
         regions: Box<[Arc<Backend>]>,
-        throttle: Option<&Throttle>,
+        throttle: Option<&fleet_config::Quota>,
         cores: usize,
         before: Option<&Self>,
     ) -> Self {
@@ -64,12 +67,12 @@ impl Service {
         // The control side looks at a service with its backends.
         let mark = regions.first().map(|backend| backend.mark.clone());
         let mark = mark.unwrap_or_default();
-        let cell = |_| Arc::new(ServiceCell::marking(mark.clone()));
-        let fresh = || (0..cores).map(cell).collect();
+        let shard = |_| Arc::new(ServiceShard::marking(mark.clone()));
+        let fresh = || (0..cores).map(shard).collect();
         Self {
-            way: ArcSwap::from_pointee(Way::in_order(regions.len())),
+            way: ArcSwap::from_pointee(RegionRouting::in_order(regions.len())),
             salt: ShedKey::of(name.as_str().as_bytes()),
-            cells: before.map_or_else(fresh, |before| before.cells.clone()),
+            shards: before.map_or_else(fresh, |before| before.shards.clone()),
             quota,
             kept: None,
             name,
@@ -97,23 +100,23 @@ impl Service {
     /// Counts since the start.
     pub fn counters(&self) -> Counters {
         let mut sum = Counters::default();
-        for cell in &*self.cells {
-            sum.add(&cell.counts.read());
+        for shard in &*self.shards {
+            sum.add(&shard.counts.read());
         }
         sum
     }
 
     /// An agent answered one of its requests on this core with an error of its own.
     pub(crate) fn count_error(&self, core: usize, reason: &'static str, detail: &'static str) {
-        let errors = self.cells[core].errors.get_or_init(Box::default);
+        let errors = self.shards[core].errors.get_or_init(Box::default);
         errors.add(reason, detail);
     }
 
     /// How many requests were answered so since the start, by reason and detail.
     pub(crate) fn errors(&self) -> BTreeMap<What, u64> {
         let mut sum = BTreeMap::new();
-        let cells = self.cells.iter().filter_map(|cell| cell.errors.get());
-        for (what, count) in cells.flat_map(|errors| errors.read()) {
+        let shards = self.shards.iter().filter_map(|shard| shard.errors.get());
+        for (what, count) in shards.flat_map(|errors| errors.read()) {
             *sum.entry(what).or_default() += count;
         }
         sum
@@ -122,7 +125,7 @@ impl Service {
 
 /// One core's part of a service.
 #[derive(Debug, Default)]
-pub(crate) struct ServiceCell {
+pub(crate) struct ServiceShard {
     pub(crate) counts: Counts,
     /// Positions of requests without a shed key.
     pub(crate) places: ByPriority,
@@ -133,7 +136,7 @@ pub(crate) struct ServiceCell {
     errors: OnceLock<Box<Errors>>,
 }
 
-impl ServiceCell {
+impl ServiceShard {
     fn marking(mark: Mark) -> Self {
         Self {
             counts: Counts::marking(mark),
@@ -144,7 +147,7 @@ impl ServiceCell {
 
 /// A request as admission sees it.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Wish {
+pub struct RequestInfo {
     /// How important it is.
     pub priority: Priority,
     /// Its shed key: requests with the same key are admitted together.
@@ -154,7 +157,7 @@ pub struct Wish {
     /// It may be a trial without harm.
     pub idempotent: bool,
     /// Its kind, for learned latencies.
-    pub kind: Kind,
+    pub kind: RequestClass,
     /// The caller, hashed: its quota's key or its address.
     pub client: u64,
 }

@@ -10,8 +10,8 @@ use tokio::sync::Notify;
 use crate::{
     admit::{
         backend::{Backend, BackendIndex},
+        dirty_set::DirtySet,
         service::Service,
-        touched::Touched,
     },
     cache::store::Store,
 };
@@ -33,7 +33,7 @@ pub struct Snapshot {
     /// the snapshot before this one still finds its backend.
     backends: Vec<Arc<Backend>>,
     /// Which of them had requests lately.
-    pub(crate) touched: Touched,
+    pub(crate) dirty_set: DirtySet,
 }
 
 impl Snapshot {
@@ -51,7 +51,7 @@ impl Snapshot {
             options: FleetOptions::default(),
             services: HashMap::new(),
             backends: Vec::new(),
-            touched: Touched::default(),
+            dirty_set: DirtySet::default(),
         }
     }
 
@@ -65,19 +65,19 @@ impl Snapshot {
         wake: &Arc<Notify>,
     ) -> Self {
         let mut backends = self.backends.clone();
-        let mut touched = self.touched.clone();
+        let mut dirty_set = self.dirty_set.clone();
         let mut known: HashMap<BackendName, BackendIndex> =
             backends.iter().map(|b| (b.name.clone(), b.index)).collect();
         for (name, service, backend) in config.backends() {
             let index = *known.entry(name.clone()).or_insert_with(|| {
                 let index = BackendIndex(backends.len() as u32);
-                let mark = touched.mark(backends.len());
+                let mark = dirty_set.mark(backends.len());
                 let backend = Backend::new(name.clone(), index, cores, wake.clone(), mark);
                 backends.push(Arc::new(backend));
                 index
             });
-            let live = &backends[index.0 as usize].live;
-            live.configure(service, backend);
+            let shared = &backends[index.0 as usize].shared;
+            shared.configure(service, backend);
         }
         let services = config.services.iter().map(|(name, settings)| {
             let order = config.region_order(pop, name);
@@ -96,7 +96,7 @@ impl Snapshot {
             options: FleetOptions::default(),
             cache: self.cache.clone(),
             backends,
-            touched,
+            dirty_set,
         }
     }
 
@@ -108,14 +108,14 @@ impl Snapshot {
                 .load_report
                 .as_ref()
                 .map(|report| report.metric.as_str());
-            backend.live.load.configure(metric);
-            backend.live.departure.configure(of_service.drain_time());
+            backend.shared.load.configure(metric);
+            backend.shared.departure.configure(of_service.drain_time());
             let tuning = of_service.tuning;
             // An owner who sets a target prefers a quick refusal.
             let found = self.config.as_ref().and_then(|c| c.backend(&backend.name));
             let holding = found.filter(|_| tuning.latency_target.is_none());
             let longest = holding.map(|(service, _)| service.timeouts.total);
-            backend.live.stall.configure(longest.unwrap_or_default());
+            backend.shared.stall.configure(longest.unwrap_or_default());
         }
         Self { options, ..self }
     }

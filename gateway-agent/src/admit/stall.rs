@@ -16,14 +16,14 @@ use breaker_core::{Timestamp, queue::QueueState};
 use tokio::time::{Instant, sleep};
 
 use crate::admit::{
-    backend::{Backend, Cell, Live},
+    backend::{Backend, Shard, SharedState},
     gate::{CoreGate, MakeRoom},
     overdue::{ANSWERED_MS, NOTICED},
     permit::Permit,
     recorder::Tally,
     refusal::{Denied, Refusal, RefusalReason},
     repeats::{Fingerprint, Repeats},
-    service::{Service, ServiceCell, Wish},
+    service::{RequestInfo, Service, ServiceShard},
 };
 
 /// Time between two looks of a held request at its backend.
@@ -108,7 +108,7 @@ impl Stall {
     }
 }
 
-impl Live {
+impl SharedState {
     /// Whether a request that its throttle does not admit may be held.
     pub(crate) fn may_hold(&self, now: Timestamp) -> bool {
         self.is_stalled(now) || self.is_recovering(now) || !self.stall.retry_waits().is_zero()
@@ -139,8 +139,8 @@ impl Live {
 pub(super) struct Held<'a> {
     stall: &'a Stall,
     /// Of the backend that refuses it.
-    cell: &'a Cell,
-    served: &'a ServiceCell,
+    shard: &'a Shard,
+    served: &'a ServiceShard,
     pub(super) refused_for: Option<RefusalReason>,
     /// As many are held already as may be in flight.
     pub(super) is_one_too_many: bool,
@@ -152,13 +152,13 @@ impl<'a> Held<'a> {
         (service, awaited): (&'a Service, &'a Backend),
         (refusing, reason): (&'a Backend, RefusalReason),
     ) -> Self {
-        let before = awaited.live.stall.held.fetch_add(1, Relaxed);
+        let before = awaited.shared.stall.held.fetch_add(1, Relaxed);
         Self {
-            stall: &awaited.live.stall,
-            cell: &refusing.cells[gate.core()],
-            served: &service.cells[gate.core()],
+            stall: &awaited.shared.stall,
+            shard: &refusing.shards[gate.core()],
+            served: &service.shards[gate.core()],
             refused_for: Some(reason),
-            is_one_too_many: before >= awaited.live.max_concurrency.load(Relaxed),
+            is_one_too_many: before >= awaited.shared.max_concurrency.load(Relaxed),
         }
     }
 }
@@ -166,7 +166,7 @@ impl<'a> Held<'a> {
 impl Drop for Held<'_> {
     fn drop(&mut self) {
         if let Some(reason) = self.refused_for {
-            self.cell.count_refused(reason);
+            self.shard.count_refused(reason);
             self.served.counts.count(Tally::Refused);
         }
         self.stall.held.fetch_sub(1, Relaxed);
@@ -181,7 +181,7 @@ impl CoreGate {
     /// When it is not to be held, or the backend does not admit it afterwards either.
     pub(crate) async fn hold(
         &self,
-        (service, wish, request): (&Service, &Wish, Fingerprint),
+        (service, info, request): (&Service, &RequestInfo, Fingerprint),
         refusal: Refusal,
         until: Option<Instant>,
         make_room: MakeRoom<'_>,
@@ -189,32 +189,33 @@ impl CoreGate {
         let Some(backend) = service.region(&refusal.backend) else {
             return Err(Denied::Refused(refusal));
         };
-        let live = &backend.live;
+        let shared = &backend.shared;
         let mut held = Held::new(self, (service, backend), (backend, refusal.reason));
         let has_waited = if held.is_one_too_many {
             false
-        } else if live.is_stalled(self.now()) || live.is_recovering(self.now()) {
-            self.wait_for_recovery(live, until).await
+        } else if shared.is_stalled(self.now()) || shared.is_recovering(self.now()) {
+            self.wait_for_recovery(shared, until).await
         } else {
-            live.stall.repeats.refuse(request, self.now())
-                && self.wait_for_room(live, request, until).await
+            shared.stall.repeats.refuse(request, self.now())
+                && self.wait_for_room(shared, request, until).await
         };
         if !has_waited {
             return Err(Denied::Refused(refusal));
         }
-        let admitted = self.admit_waiting(service, wish, backend, make_room);
+        let admitted = self.admit_waiting(service, info, backend, make_room);
         held.refused_for = admitted.as_ref().err().map(|refusal| refusal.reason);
         admitted.map_err(Denied::Refused)
     }
 
     /// Returns whether the stall and the recovery from it have ended in time.
-    async fn wait_for_recovery(&self, live: &Live, until: Option<Instant>) -> bool {
+    async fn wait_for_recovery(&self, shared: &SharedState, until: Option<Instant>) -> bool {
         let arrived = Instant::now();
-        while live.is_throttled() {
+        while shared.is_throttled() {
             let now = self.now();
-            if live.is_stalled(now) {
-                live.stall.postpone_recovery(now);
-            } else if !live.is_recovering(now) || live.stall.exceeds_patience(arrived.elapsed()) {
+            if shared.is_stalled(now) {
+                shared.stall.postpone_recovery(now);
+            } else if !shared.is_recovering(now) || shared.stall.exceeds_patience(arrived.elapsed())
+            {
                 break;
             }
             if !pause(LOOK_EVERY, until).await {
@@ -226,12 +227,17 @@ impl CoreGate {
     }
 
     /// Returns whether the throttle has ended in time.
-    async fn wait_for_room(&self, live: &Live, retry: Fingerprint, until: Option<Instant>) -> bool {
-        let end = Instant::now() + live.stall.retry_waits();
+    async fn wait_for_room(
+        &self,
+        shared: &SharedState,
+        retry: Fingerprint,
+        until: Option<Instant>,
+    ) -> bool {
+        let end = Instant::now() + shared.stall.retry_waits();
         let end = until.map_or(end, |until| until.min(end));
-        while live.is_throttled() {
+        while shared.is_throttled() {
             if !pause(LOOK_EVERY, Some(end)).await {
-                live.stall.repeats.refuse(retry, self.now());
+                shared.stall.repeats.refuse(retry, self.now());
                 return false;
             }
         }

@@ -6,6 +6,7 @@
 //! write.
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex, PoisonError,
@@ -49,6 +50,8 @@ pub(crate) struct Addresses {
     /// Rises with every change, so that cores notice changes by one read.
     changes: AtomicU64,
     unhealthy: ArcSwap<Unhealthy>,
+    /// Endpoints that an operator has taken out of traffic.
+    drained: ArcSwap<BTreeSet<String>>,
     targets: ArcSwap<Vec<Arc<TargetAddress>>>,
     /// Addresses that DNS no longer returns, and since when, oldest first. Requests do not read
     /// it.
@@ -159,6 +162,7 @@ impl Default for Addresses {
         Self {
             changes: AtomicU64::new(0),
             unhealthy: ArcSwap::default(),
+            drained: ArcSwap::default(),
             targets: ArcSwap::default(),
             absent: Mutex::default(),
             ejection: ArcSwap::from_pointee(Ejection::default()),
@@ -182,6 +186,34 @@ impl Addresses {
     /// Every address.
     pub(crate) fn targets(&self) -> Arc<Vec<Arc<TargetAddress>>> {
         self.targets.load_full()
+    }
+
+    /// The addresses of endpoints that are not drained. If a new fleet file leaves only drained ones, those.
+    pub(crate) fn undrained(&self) -> Arc<Vec<Arc<TargetAddress>>> {
+        let all = self.targets();
+        if self.drained.load().is_empty() {
+            return all;
+        }
+        let rest = Vec::from_iter(
+            all.iter()
+                .filter(|target| !self.is_drained(target))
+                .cloned(),
+        );
+        if rest.is_empty() { all } else { Arc::new(rest) }
+    }
+
+    pub(crate) fn is_drained(&self, target: &TargetAddress) -> bool {
+        self.drained.load().contains(&target.endpoint.to_string())
+    }
+
+    /// Sets the drained endpoints. Returns whether they changed.
+    pub(crate) fn set_drained(&self, drained: BTreeSet<String>) -> bool {
+        let differs = **self.drained.load() != drained;
+        if differs {
+            self.drained.store(Arc::new(drained));
+            self.changed();
+        }
+        differs
     }
 
     /// Endpoints that health checks found unhealthy.

@@ -19,9 +19,9 @@ use crate::admit::overdue::NOTICED;
 use crate::backend::{
     header_timeout::Alarm,
     http2_state::{Http2State, Received},
+    pinned::Owner,
     pool::Pool,
     reset_on_close::{Owes, StillExpected},
-    tied::Owner,
     upload::Upload,
 };
 
@@ -98,7 +98,7 @@ impl Connection {
     ) -> impl Future<Output = Result<Box<Response<Incoming>>, Unsent>> + use<> {
         let sent = match &mut self.kind {
             Kind::Http1 { line, .. } => {
-                line.owes.set(StillExpected::Answer);
+                line.owes.set(StillExpected::BoxedResponse);
                 Either::Left(line.sender.try_send_request(request))
             }
             Kind::Http2 { sender, stream } => {

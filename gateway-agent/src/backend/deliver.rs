@@ -38,7 +38,7 @@ pub(crate) fn deliver(
 ) -> Attempt {
     let grpc = call.grpc;
     let (mut parts, body) = response.into_parts();
-    exchange.live().load.read(&mut parts.headers);
+    exchange.shared().load.read(&mut parts.headers);
     let mut again = None;
     if let Some(verdict) = classify::at_header(grpc, parts.status, &parts.headers) {
         let (status, fields) = (parts.status, &parts.headers);
@@ -99,7 +99,7 @@ pub(crate) fn deliver(
         }
         let mut relay = Relay::new(body, exchange, patience, grpc, parts.status);
         // Their clients reconnect by themselves; an answer to a POST could not be resumed.
-        if grpc || (call.trip.wish.idempotent && !sized && is_event_stream(&parts.headers)) {
+        if grpc || (call.trip.info.idempotent && !sized && is_event_stream(&parts.headers)) {
             relay.leave_when_drained();
             if !grpc {
                 parts.extensions.insert(UntilClose);

@@ -17,13 +17,13 @@ use breaker_core::{
 };
 
 use crate::{
-    admit::backend::Live,
+    admit::backend::SharedState,
     backend::{
         addresses::{REMEMBERED, TargetAddress},
         connections::Connections,
+        pinned::Tie,
         pool::{Pool, Siblings},
         stalled::{Search, Wanted},
-        tied::Tie,
     },
     clock,
 };
@@ -50,13 +50,13 @@ impl Share {
 /// One backend's endpoints, as one core uses them.
 #[derive(Debug)]
 pub(crate) struct Endpoints {
-    live: Arc<Live>,
+    shared: Arc<SharedState>,
     connections: Rc<Connections>,
     /// Connections to all of them.
     open: Rc<Cell<u32>>,
     siblings: Rc<Siblings>,
     search: Search,
-    /// `Live::missed` when it was last looked at.
+    /// `SharedState::missed` when it was last looked at.
     missed: Cell<u32>,
     view: RefCell<View>,
 }
@@ -78,9 +78,9 @@ struct View {
 }
 
 impl Endpoints {
-    pub(crate) fn new(live: Arc<Live>, connections: Rc<Connections>) -> Rc<Self> {
+    pub(crate) fn new(shared: Arc<SharedState>, connections: Rc<Connections>) -> Rc<Self> {
         Rc::new(Self {
-            live,
+            shared,
             connections,
             open: Rc::default(),
             siblings: Rc::default(),
@@ -98,7 +98,7 @@ impl Endpoints {
             // Saves reading the clock.
             [only] => only,
             usable => {
-                let now = self.live.addresses.since_start(clock::instant());
+                let now = self.shared.addresses.since_start(clock::instant());
                 choice::cheaper_of_two(usable, |at| view.pools[*at].cost(now), roll)?
             }
         };
@@ -157,7 +157,7 @@ impl Endpoints {
     /// Counts a broken connection to one of them. Returns whether those to all usable ones keep
     /// breaking.
     pub(crate) fn count_reset(&self, pool: &Pool) -> bool {
-        let now = self.live.addresses.since_start(clock::instant());
+        let now = self.shared.addresses.since_start(clock::instant());
         pool.resets().update(|resets| resets.broke(now));
         self.refresh();
         let view = self.view.borrow();
@@ -181,13 +181,13 @@ impl Endpoints {
     pub(crate) fn make_room(&self) -> bool {
         let made = self.evict_one();
         if !made {
-            self.live.missed.fetch_add(1, Relaxed);
+            self.shared.missed.fetch_add(1, Relaxed);
         }
         made
     }
 
     fn evict_one(&self) -> bool {
-        let ours = |pool: &Pool| pool.is_of_backend(&self.live);
+        let ours = |pool: &Pool| pool.is_of_backend(&self.shared);
         self.connections
             .evict_one(&self.search, Wanted::Place, ours)
     }
@@ -200,9 +200,9 @@ impl Endpoints {
             return;
         }
         self.refresh();
-        let missed = self.live.missed.load(Relaxed);
+        let missed = self.shared.missed.load(Relaxed);
         let lately = missed.wrapping_sub(self.missed.replace(missed));
-        if !self.live.has_room() {
+        if !self.shared.has_room() {
             let some = lately.min(ROOM_AT_ONCE);
             (0..some).take_while(|_| self.evict_one()).for_each(drop);
         }
@@ -234,7 +234,7 @@ impl Endpoints {
 
     /// Applies changes of the endpoints. Mostly costs one read.
     fn refresh(&self) {
-        let changes = self.live.addresses.changes();
+        let changes = self.shared.addresses.changes();
         let view = &mut *self.view.borrow_mut();
         let holds = view.until.is_none_or(|until| clock::instant() < until);
         if view.seen == Some(changes) && holds {
@@ -247,7 +247,7 @@ impl Endpoints {
 
     /// Makes pools for the current addresses. Others only finish their requests.
     fn follow(&self, view: &mut View) {
-        let targets = self.live.addresses.targets();
+        let targets = self.shared.addresses.undrained();
         let same = view.pools.len() == targets.len()
             && (view.pools.iter().zip(&*targets)).all(|(pool, target)| pool.is_of(target));
         if same {
@@ -273,12 +273,12 @@ impl Endpoints {
     fn pool(&self, target: &Arc<TargetAddress>) -> Rc<Pool> {
         let connections = (self.connections.clone(), self.open.clone());
         let siblings = self.siblings.clone();
-        Pool::new(target.clone(), self.live.clone(), connections, siblings)
+        Pool::new(target.clone(), self.shared.clone(), connections, siblings)
     }
 
     /// Sets which endpoints may be used.
     fn sort_out(&self, view: &mut View) {
-        let (addresses, now) = (&self.live.addresses, clock::instant());
+        let (addresses, now) = (&self.shared.addresses, clock::instant());
         let unhealthy = addresses.unhealthy();
         let usable = Usable::of(
             &view.pools,
@@ -309,7 +309,7 @@ mod tests {
     use crate::{
         admit::{
             backend::{Backend, BackendIndex},
-            touched::Mark,
+            dirty_set::Mark,
         },
         backend::stalled::Stands,
         config::host::SharedHost,
@@ -332,18 +332,19 @@ mod tests {
     async fn a_core_makes_room_for_requests_of_others_while_there_is_none() {
         let name = BackendName::parse("pay/r").expect("a name");
         let backend = Backend::new(name, BackendIndex(0), 2, Arc::default(), Mark::default());
-        let live = &backend.live;
+        let shared = &backend.shared;
         let endpoint = Endpoint {
             scheme: Scheme::Http,
             host: "127.0.0.1".to_owned(),
             port: 1,
         };
-        live.addresses
+        shared
+            .addresses
             .configure(&[endpoint], Ejection::default(), false);
         let core = |core| {
             let share = Share { core, cores: 2 };
             let connections = Connections::new(share, SharedHost::default(), None);
-            Endpoints::new(live.clone(), connections)
+            Endpoints::new(shared.clone(), connections)
         };
         let (crowded, other) = (core(0), core(1));
         let pool = crowded.pick(0).expect("a pool");
@@ -353,14 +354,14 @@ mod tests {
         }
         let evicted = || clients.iter().filter(|client| client.1.get()).count();
         tokio::time::advance(Duration::from_secs(10)).await;
-        live.max_concurrency.store(0, Relaxed);
+        shared.max_concurrency.store(0, Relaxed);
         for _ in 0..2 {
             assert!(!other.make_room(), "it has no stalled client");
         }
         crowded.sweep();
         assert_eq!(evicted(), 2, "no more than were refused");
         assert!(!other.make_room());
-        live.max_concurrency.store(1, Relaxed);
+        shared.max_concurrency.store(1, Relaxed);
         crowded.sweep();
         assert_eq!(evicted(), 2, "there is room now");
         assert!(crowded.make_room());
@@ -378,13 +379,13 @@ mod tests {
         };
         let configure = |ports: &[u16]| {
             let endpoints: Vec<_> = ports.iter().map(|port| endpoint(*port)).collect();
-            let addresses = &backend.live.addresses;
+            let addresses = &backend.shared.addresses;
             addresses.configure(&endpoints, Ejection::default(), false);
         };
         let cores = [0, 1].map(|core| {
             let connections =
                 Connections::new(Share { core, cores: 2 }, SharedHost::default(), None);
-            Endpoints::new(backend.live.clone(), connections)
+            Endpoints::new(backend.shared.clone(), connections)
         });
         let ports = |core: &Endpoints| -> Vec<u16> {
             let keys = (0..600_u32).map(|client| ShedKey::of(&client.to_be_bytes()));

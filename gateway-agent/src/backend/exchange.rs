@@ -13,8 +13,8 @@ use tokio::time::Instant;
 
 use crate::{
     admit::{
-        backend::Live,
-        permit::{Owed, Permit},
+        backend::SharedState,
+        permit::{PendingOutcome, Permit},
     },
     backend::{
         classify::Verdict,
@@ -52,8 +52,8 @@ impl Exchange {
     }
 
     /// Its backend.
-    pub(crate) fn live(&self) -> &Arc<Live> {
-        self.load.live()
+    pub(crate) fn shared(&self) -> &Arc<SharedState> {
+        self.load.shared()
     }
 
     /// Registers the client, which may stall and then be evicted.
@@ -114,7 +114,7 @@ impl Exchange {
     }
 
     /// Records the outcome of an attempt that may be retried.
-    pub(crate) fn settle_attempt(&mut self, verdict: Verdict) -> Option<Owed> {
+    pub(crate) fn settle_attempt(&mut self, verdict: Verdict) -> Option<PendingOutcome> {
         let permit = self.permit.take()?;
         self.load.judge(verdict.class);
         Some(permit.finish_attempt(verdict.class, verdict.retry_after))

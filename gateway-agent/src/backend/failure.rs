@@ -7,7 +7,7 @@ use http::{HeaderMap, Response, header};
 use crate::{
     backend::{pool::ConnectError, upload::UploadFault},
     limits::{Excess, HeaderLimits},
-    request::{agent_error::AgentError, intake::Unfit},
+    request::{agent_error::AgentError, validate::Invalid},
     serve::framing::CHUNKED,
 };
 
@@ -87,7 +87,7 @@ impl Failure {
             Self::Upload(UploadFault::TooLarge) => AgentError::BodyTooLarge,
             Self::Upload(UploadFault::Stalled | UploadFault::Gone) => AgentError::BodyStalled,
             Self::Upload(UploadFault::Malformed) => {
-                AgentError::Unfit(Unfit::Ambiguous("the body has a malformed chunk"))
+                AgentError::Invalid(Invalid::Ambiguous("the body has a malformed chunk"))
             }
             Self::Reset(_) | Self::Upload(UploadFault::Superseded | UploadFault::Over) => {
                 AgentError::Reset

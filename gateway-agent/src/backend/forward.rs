@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout};
 use crate::{
     admit::{
         backend::BackendIndex,
-        permit::{Owed, Permit},
+        permit::{PendingOutcome, Permit},
         refusal::RefusalReason,
     },
     backend::{
@@ -33,7 +33,7 @@ use crate::{
         retry_copy::RetryCopy,
         upload::{Progress, Upload},
     },
-    request::{agent_error::AgentError, body::Answer, trip::Trip},
+    request::{agent_error::AgentError, body::BoxedResponse, trip::Trip},
 };
 
 /// Context of a request.
@@ -63,7 +63,7 @@ impl Call<'_> {
 /// The result of one attempt.
 #[derive(Debug)]
 pub(crate) struct Attempt {
-    pub(crate) answer: Result<Answer, AgentError>,
+    pub(crate) answer: Result<BoxedResponse, AgentError>,
     /// Time spent waiting for the backend.
     pub(crate) waited: Duration,
     /// Set if it may be retried. Boxed to keep every request's future small.
@@ -74,7 +74,7 @@ pub(crate) struct Attempt {
 #[derive(Debug)]
 pub(crate) struct Again {
     pub(crate) request: Box<Request<Upload>>,
-    pub(crate) owed: Owed,
+    pub(crate) owed: PendingOutcome,
 }
 
 /// Sends an admitted request to an endpoint: at once, if a connection is free.
@@ -174,7 +174,7 @@ pub(crate) struct Failed {
 }
 
 impl Failed {
-    /// Records it.
+    /// Counts this failed attempt for its backend and endpoint, or leaves its outcome pending for a retry.
     pub(crate) fn conclude(
         self,
         mut permit: Permit,

@@ -14,14 +14,14 @@ use http::HeaderValue;
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    admit::backend::Live,
+    admit::backend::SharedState,
     backend::{
         addresses::TargetAddress,
         connection::{Connection, IdleHttp1, Multiplexed},
         connections::Connections,
         header_timeout::Alarm,
+        pinned::{Owner, Tie},
         stalled::{Clients, Search},
-        tied::{Owner, Tie},
     },
 };
 
@@ -54,7 +54,7 @@ pub(crate) enum Protocol {
 #[derive(Debug)]
 pub(crate) struct Pool {
     target: Arc<TargetAddress>,
-    live: Arc<Live>,
+    shared: Arc<SharedState>,
     /// Its own host, for requests that name none.
     pub(crate) authority: HeaderValue,
     pub(crate) connections: Rc<Connections>,
@@ -72,7 +72,7 @@ pub(crate) struct Pool {
     /// Its requests whose clients may stall.
     pub(crate) standing: Clients,
     pub(crate) search: Search,
-    shared: RefCell<Vec<Multiplexed>>,
+    multiplexed: RefCell<Vec<Multiplexed>>,
     /// The HTTP/2 connection being made, shared by all requests that wait for it.
     connecting: RefCell<Option<Connecting>>,
     pub(crate) recovery: Recovery,
@@ -90,7 +90,7 @@ impl Pool {
     /// A pool without connections.
     pub(crate) fn new(
         target: Arc<TargetAddress>,
-        live: Arc<Live>,
+        shared: Arc<SharedState>,
         (connections, of_backend): (Rc<Connections>, Rc<Cell<u32>>),
         siblings: Rc<Siblings>,
     ) -> Rc<Self> {
@@ -98,7 +98,7 @@ impl Pool {
         let pool = Rc::new(Self {
             authority: authority.unwrap_or(HeaderValue::from_static("upstream.invalid")),
             target,
-            live,
+            shared,
             connections,
             of_backend,
             record: Record::default(),
@@ -110,7 +110,7 @@ impl Pool {
             idle: RefCell::default(),
             standing: Clients::default(),
             search: Search::default(),
-            shared: RefCell::default(),
+            multiplexed: RefCell::default(),
             connecting: RefCell::default(),
             recovery: Recovery::default(),
         });
@@ -132,13 +132,13 @@ impl Pool {
     }
 
     /// Whether it belongs to this backend.
-    pub(crate) fn is_of_backend(&self, live: &Arc<Live>) -> bool {
-        Arc::ptr_eq(&self.live, live)
+    pub(crate) fn is_of_backend(&self, shared: &Arc<SharedState>) -> bool {
+        Arc::ptr_eq(&self.shared, shared)
     }
 
     /// Whether both belong to one backend.
     pub(crate) fn is_sibling_of(&self, other: &Self) -> bool {
-        self.is_of_backend(&other.live)
+        self.is_of_backend(&other.shared)
     }
 
     /// Closes idle connections, now and later. Needed because their tasks and the pool keep
@@ -146,7 +146,7 @@ impl Pool {
     pub(crate) fn retire(&self) {
         self.retired.set(true);
         self.idle.borrow_mut().clear();
-        self.shared.borrow_mut().clear();
+        self.multiplexed.borrow_mut().clear();
     }
 
     /// Closes connections that have idled for too long.
@@ -161,15 +161,15 @@ impl Pool {
         self.idle.borrow_mut().retain(fresh);
         self.standing.sweep();
         let wanted = |shared: &Multiplexed| !shared.is_closed() && !shared.is_stale(now);
-        self.shared.borrow_mut().retain(wanted);
+        self.multiplexed.borrow_mut().retain(wanted);
     }
 
     /// When the first of its idle connections is closed.
     pub(crate) fn idles_until(&self) -> Option<Instant> {
         let idle = self.idle.borrow().front().map(|idle| idle.until);
-        let shared = self.shared.borrow();
-        let shared = shared.iter().filter_map(Multiplexed::idles_until);
-        shared.chain(idle).min()
+        let all = self.multiplexed.borrow();
+        let all = all.iter().filter_map(Multiplexed::idles_until);
+        all.chain(idle).min()
     }
 
     /// Closes that one.
@@ -183,7 +183,7 @@ impl Pool {
             return;
         }
         let other = |shared: &Multiplexed| shared.idles_until() != Some(first);
-        self.shared.borrow_mut().retain(other);
+        self.multiplexed.borrow_mut().retain(other);
     }
 
     /// An existing connection, if one is free.
@@ -256,18 +256,13 @@ impl Pool {
 
     /// There are HTTP/2 connections.
     fn has_shared(&self) -> bool {
-        let shared = self.shared.borrow();
-        shared.iter().any(|connection| !connection.is_closed())
+        let all = self.multiplexed.borrow();
+        all.iter().any(|connection| !connection.is_closed())
     }
 
     fn join_shared(&self) -> Option<Connection> {
-        let mut shared = self.shared.borrow_mut();
-        shared.retain(|connection| !connection.is_closed());
-        Some(
-            shared
-                .iter()
-                .find(|connection| connection.has_room())?
-                .lend(),
-        )
+        let mut all = self.multiplexed.borrow_mut();
+        all.retain(|connection| !connection.is_closed());
+        Some(all.iter().find(|connection| connection.has_room())?.lend())
     }
 }

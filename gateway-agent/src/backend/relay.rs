@@ -218,7 +218,7 @@ impl Relay {
             Some(Ok(ref mut frame)) => {
                 if let Some((exchange, trailers)) = self.exchange.as_ref().zip(frame.trailers_mut())
                 {
-                    exchange.live().load.read(trailers);
+                    exchange.shared().load.read(trailers);
                 }
                 let trailers = frame.trailers_ref();
                 if trailers.is_some() || self.ends_here() {
@@ -256,7 +256,7 @@ impl Relay {
 
     fn must_leave(&mut self, cx: &mut Context<'_>) -> bool {
         if let (Leaving::Later, Some(exchange)) = (&self.leaving, &self.exchange) {
-            self.leaving = Leaving::When(departure::due(exchange.live().clone()).boxed_local());
+            self.leaving = Leaving::When(departure::due(exchange.shared().clone()).boxed_local());
         }
         let Leaving::When(due) = &mut self.leaving else {
             return false;

@@ -40,7 +40,7 @@ pub(crate) struct ResetOnClose {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum StillExpected {
     #[default]
-    Answer,
+    BoxedResponse,
     /// In the middle of an answer, the kernel resets the connection by itself if more has
     /// come than was read; but what was sent until then arrives, as the rest of an upload may.
     Rest,
@@ -53,7 +53,7 @@ pub(crate) type Owes = Rc<Cell<StillExpected>>;
 impl ResetOnClose {
     /// A new connection. The caller sets `owes` when it sends a request.
     pub(crate) fn new(inner: Stream, owes: Owes) -> Self {
-        owes.set(StillExpected::Answer);
+        owes.set(StillExpected::BoxedResponse);
         Self {
             inner: inner.into(),
             owes,
@@ -73,7 +73,7 @@ impl ResetOnClose {
             self.stuck = None;
             return written;
         }
-        while self.owes.get() != StillExpected::Answer {
+        while self.owes.get() != StillExpected::BoxedResponse {
             let wait = self
                 .stuck
                 .get_or_insert_with(|| Box::pin(sleep(LINGER_IDLE)));
@@ -90,7 +90,7 @@ impl ResetOnClose {
 
 impl Drop for ResetOnClose {
     fn drop(&mut self) {
-        if self.owes.get() == StillExpected::Answer {
+        if self.owes.get() == StillExpected::BoxedResponse {
             self.inner.stream().reset_on_close();
         }
     }
@@ -104,7 +104,7 @@ impl AsyncRead for ResetOnClose {
     ) -> Poll<io::Result<()>> {
         let before = into.filled().len();
         let read = Pin::new(&mut self.inner).poll_read(cx, into);
-        if into.filled().len() > before && self.owes.get() == StillExpected::Answer {
+        if into.filled().len() > before && self.owes.get() == StillExpected::BoxedResponse {
             self.owes.set(StillExpected::Rest);
         }
         read
@@ -162,7 +162,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address");
         for (owed, goes_on) in [
-            (StillExpected::Answer, false),
+            (StillExpected::BoxedResponse, false),
             (StillExpected::Rest, false),
             (StillExpected::Nothing, true),
         ] {

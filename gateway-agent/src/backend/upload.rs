@@ -15,7 +15,7 @@ use http_body::{Body, Frame, SizeHint};
 use tokio::time::Instant;
 
 use crate::{
-    backend::{kept_body::Cursor, watchdog::Watchdog},
+    backend::{replay_body::Cursor, watchdog::Watchdog},
     request::headers::clean_trailers,
     serve::{activity::LEAST_PROGRESS, client_body::ClientBody},
 };

@@ -27,13 +27,14 @@ use crate::{
     config::configuration::{ConfigSource, FleetText},
     fleet::{
         apply::Decisions,
+        backend_state::{BackendState, Context},
+        endpoint_drains::EndpointDrains,
         link::{Connected, Due, Link, LinkStatus, Sources},
         local::Identity,
         regions::has_own_callers,
         report::Pace,
-        steered::Steered,
+        service_state::ServiceState,
         usage::Usage,
-        watched::{Context, Watched},
     },
     probe::findings::Findings,
     serve::connection_limit::ConnectionLimit,
@@ -72,9 +73,9 @@ pub struct Control {
     hour: Arc<AtomicU64>,
     pub(crate) decisions: Decisions<BackendName, Decision>,
     /// Boxed, as a map's nodes are half empty.
-    pub(crate) backends: BTreeMap<BackendName, Box<Watched>>,
+    pub(crate) backends: BTreeMap<BackendName, Box<BackendState>>,
     pub(crate) steerings: Decisions<ServiceName, Steering>,
-    pub(crate) services: BTreeMap<ServiceName, Box<Steered>>,
+    pub(crate) services: BTreeMap<ServiceName, Box<ServiceState>>,
     pub(crate) valid_for: Duration,
     /// Services whose callers a decision has refused since the control plane fell silent.
     pub(super) refusing: BTreeSet<ServiceName>,
@@ -94,6 +95,7 @@ pub struct Control {
     /// The access log and tracing.
     pub(crate) telemetry: Telemetry,
     pub(super) usage: Usage,
+    pub(super) endpoint_drains: EndpointDrains,
     pace: Pace,
     /// Backends, and services, to look at in each turn: with requests, failures, a decision that
     /// time changes, or something to report.
@@ -163,6 +165,7 @@ impl Control {
             status: LinkStatus::default(),
             probing: Findings::new(clock.now()),
             usage: Usage::default(),
+            endpoint_drains: EndpointDrains::default(),
             pace: Pace::default(),
             awake: BTreeSet::new(),
             awake_services: BTreeSet::new(),
@@ -288,7 +291,7 @@ impl Control {
                     watched.set_policy(service);
                     watched
                 }
-                None => Box::new(Watched::new(backend.clone(), service, now)),
+                None => Box::new(BackendState::new(backend.clone(), service, now)),
             };
             watched.tuning = next.options.of(backend.name.service()).tuning;
             watched.has_own_callers = has_own_callers(&next, &backend.name, &self.identity.pop);
@@ -303,6 +306,7 @@ impl Control {
         self.table.store(Arc::new(next));
         self.source = source;
         self.configure_probes(now);
+        self.apply_endpoint_drains(now);
         tracing::info!(
             revision,
             source = source.as_str(),
@@ -320,7 +324,7 @@ impl Control {
                     steered.renew(service.clone());
                     steered
                 }
-                None => Box::new(Steered::new(service.clone(), now)),
+                None => Box::new(ServiceState::new(service.clone(), now)),
             };
             self.services.insert(name.clone(), steered);
         }
@@ -393,6 +397,7 @@ impl Control {
         if now.since(turned) > STOOD_STILL {
             self.stood_still = Some((now, turned));
         }
+        self.expire_endpoint_drains(now);
         self.wake_up();
         for name in std::mem::take(&mut self.awake) {
             let Some(watched) = self.backends.get_mut(&name) else {
@@ -429,7 +434,7 @@ impl Control {
         let all = table.numbers();
         let some = all.div_ceil(TURNS).min(PATROLLED);
         let patrol = (0..some).map(|offset| (self.patrol + offset) % all);
-        for at in table.touched.take().chain(patrol) {
+        for at in table.dirty_set.take().chain(patrol) {
             let name = &table.backend(BackendIndex(at as u32)).name;
             let service = self.services.get_key_value(name.service());
             self.awake_services
@@ -536,12 +541,12 @@ impl Control {
             true => Duration::ZERO,
             false => Duration::MAX,
         };
-        let calm_of = |watched: &Watched| {
+        let calm_of = |watched: &BackendState| {
             let service = services.get(watched.backend.name.service());
             // A region that takes another one's callers may be full any moment.
-            let fails_over = |steered: &Steered| {
+            let fails_over = |steered: &ServiceState| {
                 let mut regions = steered.service.regions.iter();
-                regions.any(|region| region.live.stance.load().is_shut())
+                regions.any(|region| region.shared.stance.load().is_shut())
             };
             match service.is_some_and(|steered| steered.rehearses() || fails_over(steered)) {
                 true => hot,

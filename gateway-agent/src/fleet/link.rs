@@ -16,7 +16,7 @@ use rampmeter_api::{
 use tokio::sync::mpsc;
 
 use crate::{
-    fleet::{report::MAX_REPORT_BYTES, steered::Steered, watched::Watched},
+    fleet::{backend_state::BackendState, report::MAX_REPORT_BYTES, service_state::ServiceState},
     probe::findings::Findings,
 };
 
@@ -87,8 +87,8 @@ pub(crate) enum Due {
 /// Where reports come from.
 #[derive(Debug)]
 pub(crate) struct Sources<'a> {
-    pub(crate) backends: &'a mut BTreeMap<BackendName, Box<Watched>>,
-    pub(crate) services: &'a mut BTreeMap<ServiceName, Box<Steered>>,
+    pub(crate) backends: &'a mut BTreeMap<BackendName, Box<BackendState>>,
+    pub(crate) services: &'a mut BTreeMap<ServiceName, Box<ServiceState>>,
 }
 
 /// Messages that were queued.

@@ -2,10 +2,12 @@
 //! when the fleet cannot act.
 
 pub mod apply;
+pub mod backend_state;
 pub mod control;
 pub mod credentials;
 mod diversions;
 pub mod drive;
+mod endpoint_drains;
 pub mod link;
 pub mod local;
 mod messages;
@@ -13,8 +15,19 @@ mod queue;
 mod reachability;
 mod regions;
 pub mod report;
+pub mod service_state;
 mod session;
-pub mod steered;
 pub mod stream;
 mod usage;
-pub mod watched;
+
+/// Now [`service_state`].
+#[doc(hidden)]
+pub mod steered {
+    pub use super::service_state::ServiceState as Steered;
+}
+
+/// Now [`backend_state`].
+#[doc(hidden)]
+pub mod watched {
+    pub use super::backend_state::{BackendState as Watched, Change, Context};
+}

@@ -99,7 +99,7 @@ impl LocalQueue {
         terms: &Terms,
         is_cut_off: bool,
     ) -> Option<Cause> {
-        let addresses = &backend.live.addresses;
+        let addresses = &backend.shared.addresses;
         let ejected = addresses.share_answering_errors(clock::instant());
         let is_limited =
             (is_cut_off && self.state().patience.is_some()) || terms.latency_target.is_some();
@@ -159,9 +159,9 @@ impl LocalQueue {
         let mut waits = Waits::default();
         waits.wanted = std::mem::take(&mut self.wanted);
         waits.in_flight = waiting.into();
-        waits.held = backend.live.stall.held().into();
-        for cell in &backend.cells {
-            cell.waits.take(&mut waits, now);
+        waits.held = backend.shared.stall.held().into();
+        for shard in &backend.shards {
+            shard.waits.take(&mut waits, now);
         }
         // It is its own only witness.
         waits.confirmed = Duration::MAX;
@@ -172,7 +172,7 @@ impl LocalQueue {
                 .share(&mut self.monitor, &waits, &limit.terms, now);
             limit.log(backend, &state, now);
         }
-        let failover = &backend.live.failover;
+        let failover = &backend.shared.failover;
         let limit = self.failover.as_mut().and_then(|limit| {
             let held_for = failover.take_held_for();
             limit.observe(&self.monitor, &waits, held_for, now.since(self.sampled));
@@ -182,9 +182,9 @@ impl LocalQueue {
         let answered = backend.in_flight().saturating_sub(waiting);
         failover.set(limit.map(|limit| limit.saturating_add(answered)));
         failover.set_callers_leave_soon(state.callers_leave_soon());
-        backend.live.avoid.set_loaded(self.monitor.is_loaded());
-        backend.live.stall.set_queued(state.queued());
-        backend.live.stall.set_recovery(&state);
+        backend.shared.avoid.set_loaded(self.monitor.is_loaded());
+        backend.shared.stall.set_queued(state.queued());
+        backend.shared.stall.set_recovery(&state);
         self.sampled = now;
         // The control plane would take older waits for recent ones.
         if now.since(self.reported) > MAX_AGE {
@@ -213,8 +213,8 @@ impl LocalQueue {
         report.failed = waits.failed.counts().to_vec();
         report.deadlines = waits.deadlines.counts().to_vec();
         report.waiting = waits.waiting.counts().to_vec();
-        report.held = backend.live.stall.held();
-        report.round_trip_ms = backend.live.round_trip.millis();
+        report.held = backend.shared.stall.held();
+        report.round_trip_ms = backend.shared.round_trip.millis();
         report
     }
 }

@@ -65,7 +65,7 @@ pub(super) async fn run(control: &Shared) -> std::convert::Infallible {
 
 impl Check {
     async fn fails(&self, control: &Shared, has_failed: bool) -> bool {
-        let avoid = &self.backend.live.avoid;
+        let avoid = &self.backend.shared.avoid;
         let own = connects(&self.own, self.within).await;
         // If no region answers, this agent's own uplink is down.
         let other = !own && connects(&self.others, self.within).await;

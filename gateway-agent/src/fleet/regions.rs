@@ -48,7 +48,7 @@ impl Control {
         let own = queue(name).unwrap_or_default();
         let is_slow = own.is_slow() || self.backends.get(name).is_some_and(|w| w.is_slow(now));
         // Callers that another region loses are a reason to return soon, but none to stay in one that fails.
-        let stance = service.region(name).map(|own| own.live.stance.load());
+        let stance = service.region(name).map(|own| own.shared.stance.load());
         let is_left = is_slow || stance.is_some_and(|stance| stance.admission(now) < 1.0);
         let is_better = |mut other: QueueState| {
             if other.latency <= 0.0 {
@@ -60,7 +60,7 @@ impl Control {
         health::is_alone(others.map(|other| {
             let drained = steering.is_some_and(|s| s.is_drained(other.name.region(), now));
             let has_room = is_better(queue(&other.name).unwrap_or_default());
-            let is_metered = other.live.stance.load().throttle().is_some();
+            let is_metered = other.shared.stance.load().throttle().is_some();
             let watched = self.backends.get(&other.name);
             other
                 .availability(now)
@@ -92,7 +92,8 @@ impl Control {
         let regions = &table.services.get(name.service())?.regions;
         let mut others = regions.iter().filter(|other| other.name != *name);
         let mut elsewhere = Elsewhere::default();
-        elsewhere.sends_callers = others.any(|other| other.live.stance.load().admission(now) < 1.0);
+        elsewhere.sends_callers =
+            others.any(|other| other.shared.stance.load().admission(now) < 1.0);
         Some(elsewhere)
     }
 
@@ -111,7 +112,7 @@ impl Control {
         way.plan().is_none_or(|(bands, is_fresh)| {
             let regions = service.regions.iter().zip(bands.regions());
             let others = regions.filter(|(other, _)| {
-                other.name != *name && other.live.stance.load().share(now, is_fresh) >= 1.0
+                other.name != *name && other.shared.stance.load().share(now, is_fresh) >= 1.0
             });
             others
                 .map(|(_, band)| band.share + band.headroom)

@@ -61,6 +61,8 @@ pub(crate) struct Session<'a> {
     acknowledge_at: Option<Instant>,
     /// It was granted a quota, which lasts two seconds from its last message.
     has_quota: bool,
+    /// The host file's error as last reported; `None` before the first report.
+    host_reported: Option<Option<String>>,
 }
 
 /// The queue is full: the control plane does not read.
@@ -112,6 +114,7 @@ impl<'a> Session<'a> {
             heartbeat_after: heard_within(after.unwrap_or_default()),
             acknowledge_at: None,
             has_quota: false,
+            host_reported: None,
         }
     }
 
@@ -138,6 +141,7 @@ impl<'a> Session<'a> {
                     }
                     self.control.lock().is_unanswered = self.activity.unanswered > 0;
                     self.report_diversions();
+                    self.report_host();
                     if self.is_busy() {
                         continue;
                     }
@@ -188,6 +192,24 @@ impl<'a> Session<'a> {
         }
     }
 
+    /// Names this machine, and says why its host file is refused: at first, and when that changes.
+    fn report_host(&mut self) {
+        let error = self.control.lock().host_error.clone();
+        if self.host_reported.as_ref() == Some(&error) {
+            return;
+        }
+        let (mut message, mut report) = (AgentMessage::default(), v1::HostReport::default());
+        report.name = rustix::system::uname()
+            .nodename()
+            .to_string_lossy()
+            .into_owned();
+        report.file_error = error.clone().unwrap_or_default();
+        message.host = Some(report);
+        if self.up.try_send(message).is_ok() {
+            self.host_reported = Some(error);
+        }
+    }
+
     /// Queues a message. A full queue holds several seconds of messages.
     fn say(&self, message: Up) -> Result<(), Deaf> {
         self.up.try_send(wrap(message)).map_err(|_| Deaf)
@@ -199,6 +221,11 @@ impl<'a> Session<'a> {
         self.activity.unanswered = 0;
         if let Some(allowances) = message.allowances {
             self.control.lock().allow(allowances);
+        }
+        if let Some(list) = message.drained_endpoints {
+            let mut control = self.control.lock();
+            let now = control.clock.now();
+            control.take_drained_endpoints(list, now);
         }
         // Unknown messages of a newer control plane are ignored.
         let said = match message.message? {

@@ -52,7 +52,7 @@ impl Usage {
         for backend in table.backends() {
             let options = table.options.of(backend.name.service());
             match options.fleet_concurrency {
-                None => backend.live.set_slots(u32::MAX),
+                None => backend.shared.set_slots(u32::MAX),
                 Some(limit) => self.limited.push(Limited {
                     backend: backend.clone(),
                     limit,
@@ -90,7 +90,7 @@ impl Usage {
         for Limited { backend, limit, .. } in &self.limited {
             let grant = self.grants.get(backend.name.as_str());
             backend
-                .live
+                .shared
                 .set_slots(grant.map_or(*limit, |grant| grant.slots.min(*limit)));
         }
     }
@@ -98,14 +98,14 @@ impl Usage {
     /// What has changed of the slots.
     fn slots(&mut self) -> Vec<v1::SlotsReport> {
         let changed = self.limited.iter_mut().filter_map(|limited| {
-            let (name, live) = (limited.backend.name.as_str(), &limited.backend.live);
+            let (name, shared) = (limited.backend.name.as_str(), &limited.backend.shared);
             let mut report = v1::SlotsReport::default();
             report.sequence = self.grants.get(name)?.sequence;
             (report.backend, report.in_flight) = (name.to_owned(), limited.backend.in_flight());
             report.wanted = std::mem::take(&mut limited.wanted);
             // Those that were refused, or went elsewhere, are in no queue.
-            if live.slots.take_short() {
-                let slots = live.slots.get();
+            if shared.slots.take_short() {
+                let slots = shared.slots.get();
                 report.wanted = report.wanted.max(slots.saturating_add(slots / 2 + 1));
             }
             let before = std::mem::replace(&mut limited.reported, report.clone());
@@ -118,7 +118,7 @@ impl Usage {
         let busy = self.loaded.iter_mut().filter_map(|(backend, before)| {
             let (mut report, all) = (v1::LoadReport::default(), served(backend));
             report.answers = all.wrapping_sub(std::mem::replace(before, all));
-            (report.backend, report.load) = (backend.name.to_string(), backend.live.load.take());
+            (report.backend, report.load) = (backend.name.to_string(), backend.shared.load.take());
             report.covers_ms = u32::try_from(covers.as_millis()).unwrap_or(u32::MAX);
             (report.answers > 0 || report.load.is_some()).then_some(report)
         });
@@ -140,8 +140,8 @@ impl Control {
             });
             let heavy = Arc::new(HeavyCallers::new(callers).with_unplanned(wire.unplanned));
             let steered = self.services.get(wire.service.as_str());
-            for cell in steered.iter().flat_map(|steered| &*steered.service.cells) {
-                cell.callers.heavy.store(Some(heavy.clone()));
+            for shard in steered.iter().flat_map(|steered| &*steered.service.shards) {
+                shard.callers.heavy.store(Some(heavy.clone()));
             }
         }
     }
@@ -155,7 +155,7 @@ impl Control {
         {
             *wanted = backend
                 .in_flight()
-                .saturating_add(backend.live.queue.len())
+                .saturating_add(backend.shared.queue.len())
                 .max(*wanted);
         }
         let Some(link) = self.link.as_ref().filter(|link| link.has_room()) else {
@@ -196,16 +196,16 @@ impl Control {
 }
 
 fn served(backend: &Backend) -> u64 {
-    let cells = backend.cells.iter();
-    cells
-        .map(|cell| cell.recorder.read().get(Tally::Success))
+    let shards = backend.shards.iter();
+    shards
+        .map(|shard| shard.recorder.read().get(Tally::Success))
         .sum()
 }
 
 fn remaining(backend: &Backend) -> Option<v1::DrainReport> {
     let mut report = v1::DrainReport::default();
     (report.backend, report.remaining) = (backend.name.to_string(), backend.in_flight());
-    (backend.live.departure.is_drained() && report.remaining > 0).then_some(report)
+    (backend.shared.departure.is_drained() && report.remaining > 0).then_some(report)
 }
 
 /// A service's busiest callers since the last call. They are counted while its demand is cut anywhere.
@@ -217,16 +217,16 @@ fn callers(service: &Service, now: Timestamp) -> Option<v1::CallersReport> {
         .is_some_and(|(bands, _)| bands.whole().is_none());
     let is_cut = is_split
         || service.regions.iter().any(|region| {
-            let admission = region.live.stance.load().admission(now);
+            let admission = region.shared.stance.load().admission(now);
             admission > 0.0 && admission < 1.0
         });
     let (mut all, mut keys) = ([0_u32; Priority::ALL.len()], BTreeMap::<_, u64>::new());
-    for cell in &*service.cells {
-        cell.callers.set_counting(is_cut);
+    for shard in &*service.shards {
+        shard.callers.set_counting(is_cut);
         if !is_cut {
             continue;
         }
-        let counts = cell.callers.take();
+        let counts = shard.callers.take();
         for (all, count) in all.iter_mut().zip(counts.all) {
             *all = all.saturating_add(count);
         }

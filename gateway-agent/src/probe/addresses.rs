@@ -5,21 +5,21 @@ use std::sync::Arc;
 use breaker_core::probing::{Health, RiseFall, SOME_ADDRESSES_FAIL};
 
 use super::ask::CANNOT_CONNECT;
-use crate::{admit::backend::Live, backend::addresses::TargetAddress, clock};
+use crate::{admit::backend::SharedState, backend::addresses::TargetAddress, clock};
 
 /// One probe of an address.
 pub(super) type Probed = (Arc<TargetAddress>, Result<(), String>);
 
 /// The findings about one name.
 pub(super) struct AddressHealth {
-    live: Arc<Live>,
+    shared: Arc<SharedState>,
     found: Vec<(Arc<TargetAddress>, Health)>,
 }
 
 impl AddressHealth {
-    pub(super) fn new(live: Arc<Live>) -> Self {
+    pub(super) fn new(shared: Arc<SharedState>) -> Self {
         Self {
-            live,
+            shared,
             found: Vec::new(),
         }
     }
@@ -29,13 +29,13 @@ impl AddressHealth {
         if target.is_failing() && target.may_return() {
             target.await_check();
         }
-        self.live.addresses.set_failing(target, false);
+        self.shared.addresses.set_failing(target, false);
     }
 
     /// Applies one round of probes. Returns a prober's error about the unhealthy addresses; empty if
     /// there are none.
     pub(super) fn record(&mut self, round: &[Probed], limits: RiseFall) -> String {
-        let addresses = &self.live.addresses;
+        let addresses = &self.shared.addresses;
         let mut before = std::mem::take(&mut self.found);
         let mut failing = Vec::new();
         for (target, answer) in round {

@@ -48,7 +48,7 @@ impl Control {
     ) {
         let why = answer.as_ref().err().cloned().unwrap_or_default();
         if let Some(watched) = self.backends.get(&target.backend) {
-            let addresses = &watched.backend.live.addresses;
+            let addresses = &watched.backend.shared.addresses;
             match answer {
                 Ok(()) => addresses.passed(&target.endpoint, clock::instant()),
                 Err(_) => addresses.check_failed(&target.endpoint),
@@ -75,7 +75,7 @@ impl Control {
             let Some(watched) = self.backends.get(backend) else {
                 continue;
             };
-            let addresses = &watched.backend.live.addresses;
+            let addresses = &watched.backend.shared.addresses;
             let target = |endpoint| ProbeTarget {
                 backend: backend.clone(),
                 endpoint,
@@ -98,7 +98,7 @@ impl Control {
             let Some(watched) = self.backends.get(backend) else {
                 continue;
             };
-            let addresses = &watched.backend.live.addresses;
+            let addresses = &watched.backend.shared.addresses;
             let mut endpoints = addresses.unchecked();
             endpoints.retain(|endpoint| !addresses.unhealthy().0.contains(endpoint));
             unchecked.extend(endpoints.into_iter().map(|endpoint| ProbeTarget {
@@ -117,24 +117,24 @@ impl Control {
 
     /// Excludes unhealthy endpoints from requests. If all are unhealthy, other regions are
     /// preferred.
-    fn apply_health(&mut self, backend: &BackendName) {
+    pub(crate) fn apply_health(&mut self, backend: &BackendName) {
         let Some(watched) = self.backends.get(backend) else {
             return;
         };
         let unhealthy = self.probing.unhealthy(backend);
-        let live = &watched.backend.live;
-        for endpoint in live.addresses.unhealthy().0.difference(&unhealthy) {
-            live.addresses.passed(endpoint, clock::instant());
+        let shared = &watched.backend.shared;
+        for endpoint in shared.addresses.unhealthy().0.difference(&unhealthy) {
+            shared.addresses.passed(endpoint, clock::instant());
         }
-        let targets = live.addresses.targets();
+        let targets = shared.addresses.undrained();
         let mut endpoints = targets.iter().map(|target| target.endpoint.to_string());
         let all = !unhealthy.is_empty() && endpoints.all(|endpoint| unhealthy.contains(&endpoint));
-        if live.avoid.set_unhealthy(all) {
+        if shared.avoid.set_unhealthy(all) {
             match all {
                 true => tracing::warn!(%backend, "every endpoint is unhealthy"),
                 false => tracing::info!(%backend, "an endpoint is healthy again"),
             }
         }
-        live.addresses.set_unhealthy(Unhealthy(unhealthy));
+        shared.addresses.set_unhealthy(Unhealthy(unhealthy));
     }
 }

@@ -103,32 +103,35 @@ async fn watch(
         false => interval,
     };
     sleep(first_within.mul_f64(uniform())).await;
-    let live = control
+    let shared = control
         .lock()
         .backends
         .get(&target.backend)
-        .map(|watched| watched.backend.live.clone());
+        .map(|watched| watched.backend.shared.clone());
     // The job of a backend that has left ends, too.
-    let Some(live) = live else { return };
+    let Some(shared) = shared else { return };
     let probe = async |address: Option<SocketAddr>| {
         // Never closed.
         let _place = places.acquire().await;
         // Probes use the TLS settings of requests.
-        let (tls, limits) = (live.tls.load_full(), host.load().config.upstream);
+        let (tls, limits) = (shared.tls.load_full(), host.load().config.upstream);
         ask(&job, address, tls.as_deref(), &limits).await
     };
-    let (mut health, limits) = (AddressHealth::new(live.clone()), job.check.rise_fall());
+    let (mut health, limits) = (AddressHealth::new(shared.clone()), job.check.rise_fall());
     loop {
         let now = Instant::now();
         let next = now + interval.mul_f64(1.0 - JITTER + 2.0 * JITTER * uniform());
         let soonest = now + (interval / SOONER).max(LOOK);
-        let mut addresses = live.addresses.of(&target.endpoint);
+        let mut addresses = shared.addresses.of(&target.endpoint);
         let has_several = addresses.len() > 1;
         let is_whole = !has_several || control.lock().probing.checks_all_addresses(&target);
         addresses.retain(|one| {
             is_whole
                 || one.is_unchecked()
-                || live.addresses.ejected_for(one, clock::instant()).is_some()
+                || shared
+                    .addresses
+                    .ejected_for(one, clock::instant())
+                    .is_some()
         });
         let round =
             stream::iter(&addresses).map(async |one| (one.clone(), probe(one.address).await));

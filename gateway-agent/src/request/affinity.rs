@@ -4,7 +4,7 @@ use breaker_core::shed::ShedKey;
 use http::{HeaderMap, HeaderName};
 
 use crate::request::{
-    asked::Client,
+    client_request::Client,
     ranking::{address, field, hashed},
 };
 

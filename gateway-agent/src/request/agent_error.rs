@@ -7,7 +7,7 @@ use http::{HeaderName, StatusCode};
 
 use crate::{
     limits::{Excess, LimitedPart},
-    request::intake::Unfit,
+    request::validate::Invalid,
 };
 
 /// Marks the agent's own answers, with their reason.
@@ -18,8 +18,8 @@ pub(crate) const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-messag
 /// Why the agent answers instead of a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AgentError {
-    /// See [`Unfit`].
-    Unfit(Unfit),
+    /// See [`Invalid`].
+    Invalid(Invalid),
     /// It passed this agent before.
     Loop,
     /// No route matches.
@@ -139,7 +139,7 @@ impl AgentError {
     /// The cause, for reasons that have several.
     pub(crate) const fn cause(self) -> Option<Detail> {
         match self {
-            Self::Unfit(_) | Self::Oversized(_) => Some(self.face().detail),
+            Self::Invalid(_) | Self::Oversized(_) => Some(self.face().detail),
             _ => None,
         }
     }
@@ -148,10 +148,10 @@ impl AgentError {
         use StatusCode as S;
         use code::*;
         match self {
-            Self::Unfit(Unfit::Ambiguous(why)) => {
+            Self::Invalid(Invalid::Ambiguous(why)) => {
                 closing(face(S::BAD_REQUEST, INTERNAL, "bad_request", why))
             }
-            Self::Unfit(Unfit::TooLarge(excess)) => {
+            Self::Invalid(Invalid::TooLarge(excess)) => {
                 let fields = S::REQUEST_HEADER_FIELDS_TOO_LARGE;
                 let (status, grpc, reason, detail) = match excess.part {
                     LimitedPart::Target => (
@@ -181,7 +181,7 @@ impl AgentError {
                 };
                 closing(sized(excess, face(status, grpc, reason, detail)))
             }
-            Self::Unfit(Unfit::Connect) => closing(face(
+            Self::Invalid(Invalid::Connect) => closing(face(
                 S::METHOD_NOT_ALLOWED,
                 UNIMPLEMENTED,
                 "connect_method",

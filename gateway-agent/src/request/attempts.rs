@@ -26,19 +26,20 @@ use crate::{
     in_place::in_place,
     request::{
         agent_error::AgentError,
-        asked::{Asked, Client},
-        body::Answer,
+        body::BoxedResponse,
+        client_request::{Client, ClientRequest},
         deadline::Deadline,
         drill, framed,
         headers::{self, Via},
         hints,
-        intake::Unfit,
-        naming::{self, Renamed},
+        redirect_port::ClientOrigin,
         rejection::Rejection,
         retries::Attempts,
+        rewrite::{self, Renamed},
         router::Destination,
         trip::Trip,
         upgrade::Upgrade,
+        validate::Invalid,
     },
     telemetry::request_record::RequestRecord,
 };
@@ -49,15 +50,15 @@ pub(crate) async fn run(
     table: &Table,
     destination: &Destination,
     client: &Client,
-    mut asked: Box<Asked>,
+    mut asked: Box<ClientRequest>,
     record: &mut RequestRecord,
-) -> Result<Answer, Rejection> {
+) -> Result<BoxedResponse, Rejection> {
     // A request to switch protocols is not a gRPC call.
     asked.grpc &= asked.upgrade.is_none();
     let grpc = asked.grpc;
     // Classify priority, shed key and caller.
     let idempotent = asked.parts.method.is_idempotent() && !grpc;
-    let wish = destination.ranking.wish(&asked, client, idempotent);
+    let info = destination.ranking.info(&asked, client, idempotent);
     // Few have one, so it is boxed: every request's future would have to be larger.
     let deadline = grpc.then(|| Deadline::of(&asked.parts).map(Box::new));
     let deadline = deadline.flatten();
@@ -70,13 +71,13 @@ pub(crate) async fn run(
     let until = deadline.as_ref().map(|d| d.at);
     let admitted = match core
         .gate
-        .admit_within(&destination.service, &wish, time, &make_room)
+        .admit_within(&destination.service, &info, time, &make_room)
     {
         // Its first region is open, and the others are full.
         Err(Denied::Full(open))
             if !matches!(open.reason, RefusalReason::Throttle | RefusalReason::Limit) =>
         {
-            let request = (&*destination.service, &wish);
+            let request = (&*destination.service, &info);
             let hold = core
                 .gate
                 .hold_for_failover(request, open, until, &make_room);
@@ -87,15 +88,15 @@ pub(crate) async fn run(
     let permit = match admitted {
         Ok(permit) => permit,
         Err(Denied::Full(refusal)) if refusal.reason == RefusalReason::Throttle => {
-            let fingerprint = Fingerprint::of(wish.client, &asked.parts);
-            let request = (&*destination.service, &wish, fingerprint);
+            let fingerprint = Fingerprint::of(info.client, &asked.parts);
+            let request = (&*destination.service, &info, fingerprint);
             Box::pin(core.gate.hold(request, refusal, until, &make_room)).await?
         }
         // Wait for a place: also rare.
         Err(Denied::Full(full)) => {
             let wait = core
                 .gate
-                .wait(&destination.service, &wish, full, &make_room);
+                .wait(&destination.service, &info, full, &make_room);
             Box::pin(wait).await?
         }
         Err(denied) => return Err(denied.into()),
@@ -104,7 +105,7 @@ pub(crate) async fn run(
         core,
         table,
         service: &destination.service,
-        wish,
+        info,
         grpc,
         limits: &client.host.limits,
         deadline: deadline.as_deref(),
@@ -118,6 +119,7 @@ pub(crate) async fn run(
         pool,
         decision,
         renamed,
+        origin,
     } = begin(&trip, (destination, client), permit, asked, record)?;
     let mut attempt = attempt.await;
     if let Some(renamed) = &renamed {
@@ -125,12 +127,18 @@ pub(crate) async fn run(
     }
     record.attempted(&attempt.answer);
     upstream.note_answer((core, &destination.service), (&pool, grpc), &attempt.answer);
-    // Retry: the rare case, so its future is boxed.
-    if attempt.again.is_some() {
-        let attempts = Attempts::new(&trip, upstream, pool);
-        return Box::pin(attempts.go_on(attempt, decision, renamed.as_deref(), record)).await;
+    let mut answer = match attempt.again.is_some() {
+        // Retry: the rare case, so its future is boxed.
+        true => {
+            let attempts = Attempts::new(&trip, upstream, pool);
+            Box::pin(attempts.go_on(attempt, decision, renamed.as_deref(), record)).await?
+        }
+        false => conclude(attempt.answer, upstream, decision)?,
+    };
+    if answer.status().is_redirection() {
+        origin.correct(answer.headers_mut(), &destination.service);
     }
-    conclude(attempt.answer, upstream, decision)
+    Ok(answer)
 }
 
 /// A first attempt on its way.
@@ -141,6 +149,7 @@ struct Begun<'a> {
     decision: Version,
     /// `None`: all backends get the client's host and path.
     renamed: Option<Box<Renamed>>,
+    origin: ClientOrigin,
 }
 
 /// Sends an admitted request. No `async fn`, as nothing in it waits: what it needs
@@ -149,7 +158,7 @@ fn begin<'a>(
     trip: &'a Trip<'a>,
     (destination, client): (&Destination, &Client),
     permit: Permit,
-    asked: Box<Asked>,
+    asked: Box<ClientRequest>,
     record: &mut RequestRecord,
 ) -> Result<Begun<'a>, Rejection> {
     let Trip {
@@ -160,7 +169,7 @@ fn begin<'a>(
         tie,
         ..
     } = *trip;
-    let Asked {
+    let ClientRequest {
         parts,
         body,
         path,
@@ -198,6 +207,7 @@ fn begin<'a>(
         Some(rewrite) => Some(rewrite.apply(path.as_deref().unwrap_or(parts.uri.path()))),
         None => path,
     };
+    let origin = ClientOrigin::new(client, &parts.headers, host.clone());
     let named = destination.renames.then(|| host.clone());
     // gRPC streams pause on both sides.
     let pace = match grpc {
@@ -241,7 +251,7 @@ fn begin<'a>(
     }
     let mut timeouts = patience(upstream.timeouts, grpc, &permit);
     if let Some(deadline) = deadline {
-        permit.cell.waits.deadline(deadline.left());
+        permit.shard.waits.deadline(deadline.left());
         deadline.pass_on(request.headers_mut());
         timeouts = deadline.bound(timeouts);
     }
@@ -254,6 +264,7 @@ fn begin<'a>(
         pool,
         decision,
         renamed,
+        origin,
     })
 }
 
@@ -289,10 +300,10 @@ pub(crate) fn send<'a>(
 
 /// The last attempt's answer is the request's.
 pub(crate) fn conclude(
-    answer: Result<Answer, AgentError>,
+    answer: Result<BoxedResponse, AgentError>,
     upstream: &Upstream,
     decision: Version,
-) -> Result<Answer, Rejection> {
+) -> Result<BoxedResponse, Rejection> {
     answer.map_err(|fault| Rejection::ErrorAt(fault, upstream.name.clone(), decision))
 }
 
@@ -334,7 +345,7 @@ fn outgoing(
     if http2.is_some() {
         if parts.headers.contains_key(header::TRANSFER_ENCODING) {
             let why = "HTTP/2, which this backend speaks, has no transfer codings";
-            return Err(AgentError::Unfit(Unfit::Ambiguous(why)));
+            return Err(AgentError::Invalid(Invalid::Ambiguous(why)));
         }
         parts.version = http::Version::HTTP_2;
         parts.headers.remove(header::HOST);
@@ -366,6 +377,6 @@ fn upstream_uri(
     };
     match authority {
         None => Some(Uri::from(path)),
-        Some((scheme, authority)) => naming::absolute(scheme, authority, path),
+        Some((scheme, authority)) => rewrite::absolute(scheme, authority, path),
     }
 }

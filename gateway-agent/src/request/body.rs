@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// A response to a client. Boxed, as it is moved often.
-pub(crate) type Answer = Box<Response<Body>>;
+pub(crate) type BoxedResponse = Box<Response<Body>>;
 
 /// A response's body.
 #[derive(Debug)]

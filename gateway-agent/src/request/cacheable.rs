@@ -10,7 +10,7 @@ use crate::{
         key::{BaseUrl, Key},
     },
     request::{
-        asked::{Asked, Client},
+        client_request::{Client, ClientRequest},
         headers::FORWARDED_PROTO,
     },
 };
@@ -39,7 +39,7 @@ pub(crate) struct Get {
 
 impl Question {
     /// Reads a request to a service.
-    pub(crate) fn of(service: &str, client: &Client, asked: &Asked) -> Self {
+    pub(crate) fn of(service: &str, client: &Client, asked: &ClientRequest) -> Self {
         let scheme = scheme(client, &asked.parts.headers);
         let (parts, authority) = (&asked.parts, asked.authority());
         let get = parts.method == Method::GET || parts.method == Method::HEAD;

@@ -28,10 +28,10 @@ use crate::{
     core::{Core, Table},
     request::{
         agent_error::{AgentError, OURS},
-        asked::{Asked, Client},
         attempts,
         body::Body,
         cacheable::{Get, Question},
+        client_request::{Client, ClientRequest},
         outage::{finish, is_failure, is_forwarded, is_outage},
         rejection::Rejection,
         router::Destination,
@@ -55,7 +55,7 @@ pub(crate) struct ForwardContext {
 /// Answers a request to a service with a cache.
 pub(crate) async fn run(
     way: ForwardContext,
-    asked: Box<Asked>,
+    asked: Box<ClientRequest>,
     record: &mut RequestRecord,
 ) -> Result<Response<Body>, Rejection> {
     let service = way.destination.service.name.as_str();
@@ -97,7 +97,7 @@ impl Forward {
 impl ForwardContext {
     fn forward(
         &self,
-        asked: Box<Asked>,
+        asked: Box<ClientRequest>,
         record: &mut RequestRecord,
     ) -> impl Future<Output = Result<Response<Body>, Rejection>> {
         let answered = attempts::run(
@@ -115,7 +115,7 @@ impl ForwardContext {
     async fn look(
         &self,
         get: Box<Get>,
-        mut asked: Box<Asked>,
+        mut asked: Box<ClientRequest>,
         record: &mut RequestRecord,
     ) -> Result<Response<Body>, Rejection> {
         let found = self.find(&get);
@@ -136,7 +136,7 @@ impl ForwardContext {
                 }
                 Use::StaleAndAsk => {
                     self.kept.counts.stale();
-                    let response = answer::reply(stored, &get, Why::Asking);
+                    let response = answer::reply(stored, &get, Why::Admission);
                     if get.may_validate() {
                         self.ask_beside(get, asked, stored.clone());
                     }
@@ -175,7 +175,7 @@ impl ForwardContext {
     }
 
     /// Revalidates in the background. One request for each key at a time.
-    fn ask_beside(&self, get: Box<Get>, mut asked: Box<Asked>, stored: Arc<Stored>) {
+    fn ask_beside(&self, get: Box<Get>, mut asked: Box<ClientRequest>, stored: Arc<Stored>) {
         let Role::Lead(leading) = self.core.flights.join(&get.key) else {
             return;
         };
@@ -206,7 +206,7 @@ impl ForwardContext {
     async fn ask(
         &self,
         get: Box<Get>,
-        asked: Box<Asked>,
+        asked: Box<ClientRequest>,
         forward: Forward,
         record: &mut RequestRecord,
     ) -> Result<Response<Body>, Rejection> {
@@ -391,7 +391,7 @@ impl ForwardContext {
     async fn change(
         &self,
         place: &BaseUrl,
-        asked: Box<Asked>,
+        asked: Box<ClientRequest>,
         record: &mut RequestRecord,
     ) -> Result<Response<Body>, Rejection> {
         let service = self.destination.service.name.clone();
@@ -414,7 +414,11 @@ impl ForwardContext {
 }
 
 /// Adds the cached answer's validators to a request, if possible.
-fn validate(found: Option<Arc<Stored>>, get: &Get, asked: &mut Asked) -> Option<Arc<Stored>> {
+fn validate(
+    found: Option<Arc<Stored>>,
+    get: &Get,
+    asked: &mut ClientRequest,
+) -> Option<Arc<Stored>> {
     let stored = found
         .filter(|stored| get.may_validate() && conditional::has_validator(&stored.head.headers))?;
     conditional::ask_about(&stored.head.headers, &mut asked.parts.headers);

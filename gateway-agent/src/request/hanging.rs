@@ -28,7 +28,7 @@ impl ShutWatch {
     /// Looks at the region of `permit`. Returns whether it is time to leave. A trial never does,
     /// as it was sent to a shut region on purpose.
     pub(crate) fn has_lasted(&mut self, permit: &Permit, now: Timestamp) -> bool {
-        let is_shut = !permit.is_trial() && permit.cell.live.stance.load().is_shut();
+        let is_shut = !permit.is_trial() && permit.shard.shared.stance.load().is_shut();
         match *self {
             _ if !is_shut => *self = Self::Admitting,
             Self::Admitting => *self = Self::ShutSince(now),
@@ -49,14 +49,15 @@ impl Trip<'_> {
         watch: &mut ShutWatch,
     ) -> Option<Permit> {
         let regions = self.service.regions.iter();
-        let out = regions.filter(|b| refused.contains(&b.index) || b.live.stance.load().is_shut());
+        let out =
+            regions.filter(|b| refused.contains(&b.index) || b.shared.stance.load().is_shut());
         let out: Vec<_> = out.map(|backend| backend.index).collect();
         if out.len() == self.service.regions.len() {
             return None;
         }
         *watch = ShutWatch::Stays;
         let gate = &self.core.gate;
-        gate.readmit(self.service, &self.wish, permit.backend(), &out)
+        gate.readmit(self.service, &self.info, permit.backend(), &out)
     }
 
     /// The same within the retry budget, for a request that a backend may be working on.

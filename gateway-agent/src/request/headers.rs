@@ -10,9 +10,9 @@ use http::{
 
 use crate::{
     request::{
-        asked::Client,
-        disguised::{is_disguised, strip_disguised},
+        client_request::Client,
         field_lists::{CLAIMS, Group, NEVER, group, strip_hop_by_hop},
+        header_aliases::{is_disguised, strip_disguised},
     },
     serve::framing::CHUNKED,
 };

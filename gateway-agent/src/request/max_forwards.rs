@@ -7,7 +7,7 @@ use http::{HeaderName, HeaderValue, Method, Response, StatusCode, header, reques
 use crate::request::{
     agent_error::OURS,
     answer::METHODS,
-    body::{Answer, Body},
+    body::{Body, BoxedResponse},
 };
 
 const REASON: HeaderValue = HeaderValue::from_static("reason=max_forwards");
@@ -22,7 +22,7 @@ static REPEATED: [HeaderName; 4] = [
 ];
 
 /// Subtracts one hop, or returns the answer if none is left. Invalid values are passed on.
-pub(crate) fn count_down(parts: &mut Parts) -> Option<Answer> {
+pub(crate) fn count_down(parts: &mut Parts) -> Option<BoxedResponse> {
     if !matches!(parts.method, Method::OPTIONS | Method::TRACE) {
         return None;
     }

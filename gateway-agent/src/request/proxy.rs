@@ -11,23 +11,27 @@ use crate::{
     core::{Core, Table},
     request::{
         agent_error::AgentError,
-        asked::{Asked, Client},
         attempts,
-        body::{self, Answer},
+        body::{self, BoxedResponse},
         cached,
+        client_request::{Client, ClientRequest},
         cors::Reader,
-        intake::{self, Unfit},
         max_forwards, path,
         rejection::Rejection,
         router::Destination,
         upgrade::{self, Offer},
+        validate::{self, Invalid},
     },
     serve::{client_body::ClientBody, refused::Refused},
     telemetry::request_record::RequestRecord,
 };
 
 /// Answers a request. A panic fails only this request.
-pub(crate) async fn serve(core: Rc<Core>, client: Rc<Client>, asked: Box<Asked>) -> Answer {
+pub(crate) async fn serve(
+    core: Rc<Core>,
+    client: Rc<Client>,
+    asked: Box<ClientRequest>,
+) -> BoxedResponse {
     let (version, grpc) = (asked.parts.version, asked.grpc);
     let head = asked.parts.method == Method::HEAD;
     let mut record = RequestRecord::begin(core.telemetry.view(), &client, &asked.parts);
@@ -58,10 +62,10 @@ pub(crate) async fn serve(core: Rc<Core>, client: Rc<Client>, asked: Box<Asked>)
 pub(crate) fn refuse(
     core: &Core,
     client: &Client,
-    asked: &Asked,
+    asked: &ClientRequest,
     fault: AgentError,
     refused: Option<&Refused>,
-) -> Answer {
+) -> BoxedResponse {
     let mut record = RequestRecord::begin(core.telemetry.view(), client, &asked.parts);
     if let Some(refused) = refused {
         record.refused(refused);
@@ -77,7 +81,7 @@ fn reject(
     rejection: &Rejection,
     grpc: bool,
     reader: Option<Box<Reader>>,
-) -> Answer {
+) -> BoxedResponse {
     let mut answer = Box::new(rejection.answer(grpc));
     if let Some(reader) = reader {
         reader.may_read(&mut answer);
@@ -120,9 +124,9 @@ fn guarded<T>(
 async fn handle(
     core: &Rc<Core>,
     client: &Rc<Client>,
-    mut asked: Box<Asked>,
+    mut asked: Box<ClientRequest>,
     (record, reader): (&mut RequestRecord, &mut Option<Box<Reader>>),
-) -> Result<Answer, Rejection> {
+) -> Result<BoxedResponse, Rejection> {
     let table = core.table();
     let grpc = asked.grpc;
     let placed = place((core, &table), client, &mut asked, (record, reader));
@@ -177,14 +181,14 @@ type Misplaced<'t> = (Option<&'t Rc<Destination>>, AgentError);
 fn place<'t>(
     (core, table): (&Core, &'t Table),
     client: &Client,
-    asked: &mut Asked,
+    asked: &mut ClientRequest,
     (record, reader): (&mut RequestRecord, &mut Option<Box<Reader>>),
 ) -> Result<(&'t Rc<Destination>, bool), Misplaced<'t>> {
-    let Asked { parts, body, .. } = asked;
+    let ClientRequest { parts, body, .. } = asked;
     upgrade::translate(parts);
     // Normalise and refuse.
-    let target = intake::inspect(parts, &client.host.limits);
-    let target = target.map_err(|unfit| (None, AgentError::Unfit(unfit)))?;
+    let target = validate::inspect(parts, &client.host.limits);
+    let target = target.map_err(|unfit| (None, AgentError::Invalid(unfit)))?;
     if core.via.is_in(&parts.headers) {
         return Err((None, AgentError::Loop));
     }
@@ -200,7 +204,7 @@ fn place<'t>(
         false => AgentError::Unconfigured,
     };
     let destination = destination.ok_or((None, none))?;
-    record.service(&destination.service.name);
+    record.routed(&destination.service.name, &destination.route);
     let cors = destination.cors.as_deref();
     *reader = cors.and_then(|cors| Reader::of(cors, parts));
     if destination.as_it_came && merged != parts.uri.path() {
@@ -243,7 +247,7 @@ fn check_as_it_came(path: &str, leads_here: impl Fn(&str) -> bool) -> Result<(),
         true => Ok(()),
         false => {
             let why = "the path may lead out of its route, which passes it as it came";
-            Err(AgentError::Unfit(Unfit::Ambiguous(why)))
+            Err(AgentError::Invalid(Invalid::Ambiguous(why)))
         }
     }
 }
@@ -265,7 +269,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_panic_is_an_internal_error_for_that_request_only() {
-        async fn bug() -> Result<Answer, Rejection> {
+        async fn bug() -> Result<BoxedResponse, Rejection> {
             Ok("a bug"
                 .parse::<u8>()
                 .map(|_| Box::new(Response::new(Body::Empty)))

@@ -6,8 +6,8 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use http_body::Body;
 
 use crate::{
-    admit::{kind::Kind, service::Wish},
-    request::asked::{Asked, Client},
+    admit::{request_class::RequestClass, service::RequestInfo},
+    request::client_request::{Client, ClientRequest},
 };
 
 /// A route's way to rank its requests.
@@ -39,30 +39,35 @@ impl Ranking {
     }
 
     /// The inputs of admission.
-    pub(crate) fn wish(&self, asked: &Asked, client: &Client, idempotent: bool) -> Wish {
+    pub(crate) fn info(
+        &self,
+        asked: &ClientRequest,
+        client: &Client,
+        idempotent: bool,
+    ) -> RequestInfo {
         let headers = &asked.parts.headers;
         // gRPC messages have no length and are small.
         let body = match asked.grpc {
             true => Some(0),
             false => asked.body.size_hint().exact(),
         };
-        let wish = self.of_headers(headers, idempotent);
-        let caller = wish.caller.unwrap_or_else(|| address(client, headers));
-        Wish {
-            kind: Kind::of(asked.parts.method.as_str(), asked.path(), body),
+        let info = self.of_headers(headers, idempotent);
+        let caller = info.caller.unwrap_or_else(|| address(client, headers));
+        RequestInfo {
+            kind: RequestClass::of(asked.parts.method.as_str(), asked.path(), body),
             client: caller.bits(),
-            caller: wish.caller.or(self.by_address.then_some(caller)),
-            ..wish
+            caller: info.caller.or(self.by_address.then_some(caller)),
+            ..info
         }
     }
 
-    fn of_headers(&self, headers: &HeaderMap, idempotent: bool) -> Wish {
-        Wish {
+    fn of_headers(&self, headers: &HeaderMap, idempotent: bool) -> RequestInfo {
+        RequestInfo {
             priority: self.priority(headers),
             key: hashed(self.shed_key.as_ref(), headers),
             caller: hashed(self.caller.as_ref(), headers),
             idempotent,
-            ..Wish::default()
+            ..RequestInfo::default()
         }
     }
 

@@ -10,7 +10,7 @@ use crate::{
     admit::{
         backend::BackendIndex,
         diversion::DiversionReason,
-        permit::{Owed, Permit},
+        permit::{PendingOutcome, Permit},
         recorder::Tally,
     },
     backend::{
@@ -24,9 +24,9 @@ use crate::{
     request::{
         agent_error::AgentError,
         attempts::{conclude, patience, send},
-        body::Answer,
-        naming::Renamed,
+        body::BoxedResponse,
         rejection::Rejection,
+        rewrite::Renamed,
         trip::Trip,
         waiting::{Waited, may_wait},
     },
@@ -111,7 +111,7 @@ impl<'a> Attempts<'a> {
         mut decision: Version,
         renamed: Option<&Renamed>,
         record: &mut RequestRecord,
-    ) -> Result<Answer, Rejection> {
+    ) -> Result<BoxedResponse, Rejection> {
         let trip = self.trip;
         while let Some(mut again) = last.again.take() {
             self.spent += last.waited;
@@ -160,7 +160,7 @@ impl<'a> Attempts<'a> {
     }
 
     /// With `retry:`, a 503 without `Retry-After` is a failure like 502.
-    fn cause(&self, answer: &Result<Answer, AgentError>) -> Cause {
+    fn cause(&self, answer: &Result<BoxedResponse, AgentError>) -> Cause {
         let (status, fields) = match answer {
             Ok(answer) => (answer.status(), answer.headers()),
             Err(error @ (AgentError::Connect | AgentError::ConnectTimeout)) => {
@@ -196,7 +196,7 @@ impl<'a> Attempts<'a> {
         &mut self,
         cause: Cause,
         again: &mut Again,
-        answer: &mut Result<Answer, AgentError>,
+        answer: &mut Result<BoxedResponse, AgentError>,
     ) -> Option<NextTry> {
         if cause == Cause::Busy {
             self.busy.extend(self.tried.last().cloned());
@@ -252,8 +252,9 @@ impl<'a> Attempts<'a> {
 
     /// Whether packets to its only region are lost and may soon arrive again. A caller that leaves then
     /// does not shorten our time-out.
-    fn waits_for_packets(&self, cause: Cause, owed: &Owed) -> bool {
-        let may_recover = |permit: &Permit| permit.cell.live.may_recover(self.trip.core.gate.now());
+    fn waits_for_packets(&self, cause: Cause, owed: &PendingOutcome) -> bool {
+        let may_recover =
+            |permit: &Permit| permit.shard.shared.may_recover(self.trip.core.gate.now());
         cause == Cause::Unsent(AgentError::ConnectTimeout)
             && !self.upstream.fixed_connect
             && !self.another_region_serves()
@@ -264,7 +265,7 @@ impl<'a> Attempts<'a> {
     ///
     /// The budget is for retries that add load. A request that was never sent adds none, nor one
     /// whose connection broke and that goes to another endpoint.
-    async fn retry(&mut self, cause: Cause, owed: &mut Owed) -> Option<NextTry> {
+    async fn retry(&mut self, cause: Cause, owed: &mut PendingOutcome) -> Option<NextTry> {
         let (retries, upstream) = (self.retries_left()?, self.upstream);
         if !retries.regions && self.endpoint(cause).is_none() {
             return None;
@@ -364,11 +365,11 @@ impl<'a> Attempts<'a> {
 
     /// The next target: a second endpoint of the same backend, else another region, else any
     /// other [endpoint](Self::endpoint).
-    fn place(&self, cause: Cause, owed: &Owed) -> Option<NextTry> {
+    fn place(&self, cause: Cause, owed: &PendingOutcome) -> Option<NextTry> {
         let Trip {
             core,
             service,
-            wish,
+            info,
             ..
         } = self.trip;
         let here = || {
@@ -378,7 +379,7 @@ impl<'a> Attempts<'a> {
         };
         let elsewhere = || {
             let from = self.upstream.index();
-            let permit = core.gate.readmit(service, wish, from, &self.shunned(cause));
+            let permit = core.gate.readmit(service, info, from, &self.shunned(cause));
             permit.map(NextTry::Elsewhere)
         };
         match self.here < ENDPOINTS_FIRST && self.upstream.endpoints.has_other(&self.tried, true) {
@@ -403,7 +404,7 @@ impl<'a> Attempts<'a> {
         &mut self,
         next: NextTry,
         cause: Cause,
-        owed: Owed,
+        owed: PendingOutcome,
         record: &mut RequestRecord,
     ) -> Option<(Permit, Rc<Pool>)> {
         let mut permit = match next {

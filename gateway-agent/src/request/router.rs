@@ -13,7 +13,7 @@ use http::{HeaderMap, Method};
 
 use crate::{
     admit::service::Service,
-    request::{affinity::Affinity, naming::Rewrite, ranking::Ranking},
+    request::{affinity::Affinity, ranking::Ranking, rewrite::Rewrite},
 };
 
 /// The target of one route.
@@ -21,6 +21,8 @@ use crate::{
 pub(crate) struct Destination {
     /// The service, with its regions in the order the POP prefers them.
     pub(crate) service: Arc<Service>,
+    /// The route's path, for spans: `/login`, or `/api/*` for a prefix.
+    pub(crate) route: Arc<str>,
     /// How its requests are ranked.
     pub(crate) ranking: Ranking,
     /// Set if clients keep to one endpoint.
@@ -82,6 +84,12 @@ impl Router {
             for route in &settings.routes {
                 let destination = Rc::new(Destination {
                     service: service.clone(),
+                    route: match &route.path {
+                        PathMatch::Exact(path) => path.as_str().into(),
+                        PathMatch::Prefix(path) => {
+                            format!("{}/*", path.trim_end_matches('/')).into()
+                        }
+                    },
                     ranking: Ranking::new(route, settings),
                     affinity: affinity.clone(),
                     max_request_bytes: route.max_request_bytes,

@@ -8,9 +8,9 @@ use crate::{
     admit::{
         backend::BackendIndex,
         permit::Permit,
-        service::{Service, Wish},
+        service::{RequestInfo, Service},
     },
-    backend::{connection::Connection, forward::Call, pool::Pool, tied::Tie},
+    backend::{connection::Connection, forward::Call, pinned::Tie, pool::Pool},
     core::{Core, Retries, Table, Upstream},
     request::deadline::Deadline,
 };
@@ -20,7 +20,7 @@ pub(crate) struct Trip<'a> {
     pub(crate) core: &'a Core,
     pub(crate) table: &'a Table,
     pub(crate) service: &'a Service,
-    pub(crate) wish: Wish,
+    pub(crate) info: RequestInfo,
     pub(crate) grpc: bool,
     /// Limits of the client's connection.
     pub(crate) limits: &'a HostLimits,
@@ -67,6 +67,6 @@ impl Trip<'_> {
 impl fmt::Debug for Trip<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut shown = f.debug_struct("Trip");
-        shown.field("wish", &self.wish).finish_non_exhaustive()
+        shown.field("wish", &self.info).finish_non_exhaustive()
     }
 }

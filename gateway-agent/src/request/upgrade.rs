@@ -34,10 +34,10 @@ use crate::{
     dice::random,
     request::{
         agent_error::AgentError,
-        body::{Answer, Body},
+        body::{Body, BoxedResponse},
         field_lists::strip_hop_by_hop,
-        intake::Unfit,
         rejection::Rejection,
+        validate::Invalid,
     },
     serve::tunnel::Tunnel,
     telemetry::request_record::RequestRecord,
@@ -97,12 +97,12 @@ impl Offer {
         }
         wanted.retain(|token| allowed.contains(token));
         match (wanted.is_empty(), empty) {
-            (true, _) if extended => Err(AgentError::Unfit(Unfit::Connect)),
+            (true, _) if extended => Err(AgentError::Invalid(Invalid::Connect)),
             (true, true) => Ok(Self::None),
             (true, false) => Ok(Self::WithBody),
             (false, false) => {
                 let why = "a request that switches protocols must not have a body";
-                Err(AgentError::Unfit(Unfit::Ambiguous(why)))
+                Err(AgentError::Invalid(Invalid::Ambiguous(why)))
             }
             (false, true) => Ok(Self::Accepted(Box::new(Upgrade {
                 wanted,
@@ -139,10 +139,10 @@ fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = String>
 
 /// Marks the connection to be closed, unless the answer switches protocols.
 pub(crate) fn close_after(
-    answered: Result<Answer, Rejection>,
+    answered: Result<BoxedResponse, Rejection>,
     grpc: bool,
     record: &mut RequestRecord,
-) -> Answer {
+) -> BoxedResponse {
     let mut response = answered.unwrap_or_else(|rejection| {
         record.ours();
         Box::new(rejection.answer(grpc))

@@ -240,7 +240,7 @@ impl ClientSocket {
         match &mut self.guard {
             Guard::Http2(meter) if meter.turn_is_over() => {
                 meter.take_turn();
-                // Polled once, it has this task woken when they had their turn.
+                // One poll of `yield_now` wakes this task again after the other tasks have run.
                 pin!(yield_now()).poll(cx).is_pending()
             }
             _ => false,

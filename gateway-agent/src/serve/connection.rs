@@ -46,9 +46,10 @@ use crate::{
     request::{
         agent_error::AgentError,
         answer,
-        asked::{Asked, Client},
         body::{self, Body},
-        broken_call, headers, hints, proxy,
+        broken_call,
+        client_request::{Client, ClientRequest},
+        headers, hints, proxy,
     },
     serve::{
         activity::{Activity, RunningRequest},
@@ -142,12 +143,12 @@ impl ConnectionState {
         request: Request<Incoming>,
     ) -> impl Future<Output = Result<Response<Tracked>, Infallible>> + use<> {
         let runs = RunningRequest::new(activity);
-        let mut asked = Asked::new(request);
+        let mut asked = ClientRequest::new(request);
         let (grpc, version) = (asked.grpc, asked.parts.version);
         let interim = activity.interim.as_ref();
         let unanswered = interim.and_then(|interim| before_answer(interim, &mut asked));
         let refused = activity.refusal(&asked.parts.method);
-        let unfit = refused.map(|refused| AgentError::Unfit(refused.unfit));
+        let unfit = refused.map(|refused| AgentError::Invalid(refused.unfit));
         let fault = unfit.or(activity.is_crowded().then_some(AgentError::Full));
         let answer = match fault {
             Some(fault) => {
@@ -194,7 +195,7 @@ impl ConnectionState {
 }
 
 /// Prepares interim responses for an HTTP/2 request, if its client wants any.
-fn before_answer(interim: &Rc<Interim>, asked: &mut Asked) -> Option<Unanswered> {
+fn before_answer(interim: &Rc<Interim>, asked: &mut ClientRequest) -> Option<Unanswered> {
     let stream = interim.next_request()?;
     let waits = !asked.body.is_end_stream() && headers::expects_continue(&asked.parts.headers);
     let hinted = hints::are_welcome(&asked.parts);

@@ -11,9 +11,9 @@ use tokio::{io::AsyncReadExt, net::TcpStream};
 use tokio_rustls::TlsAcceptor;
 
 use crate::{
-    backend::tied::Ties,
+    backend::pinned::Ties,
     config::host::Host,
-    request::asked::Client,
+    request::client_request::Client,
     serve::{
         connection_limit::{AddressSlot, ConnectionLimit},
         proxy_protocol::{self, Sender},

@@ -1,14 +1,14 @@
 //! An HTTP/1 request that is refused before parsing, with its known parts for the access log.
 
 use crate::{
-    request::intake::Unfit,
+    request::validate::Invalid,
     telemetry::record::{MAX_HOST, MAX_METHOD, MAX_PATH, cut_bytes},
 };
 
 /// Why it is refused, and what it looked like.
 #[derive(Debug)]
 pub(crate) struct Refused {
-    pub(crate) unfit: Unfit,
+    pub(crate) unfit: Invalid,
     pub(crate) method: Box<str>,
     /// Without the query.
     pub(crate) path: Box<str>,
@@ -17,7 +17,7 @@ pub(crate) struct Refused {
 
 impl Refused {
     /// Reads method, host and path from a header, which may be incomplete.
-    pub(crate) fn new(unfit: Unfit, header: &[u8]) -> Self {
+    pub(crate) fn new(unfit: Invalid, header: &[u8]) -> Self {
         let lines = header.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii);
         let mut lines = lines.skip_while(|line| line.is_empty());
         let mut words = lines.next().unwrap_or_default().split(|byte| *byte == b' ');
@@ -51,7 +51,7 @@ mod tests {
             ("\u{16}\u{3}\u{1}", ["\u{16}\u{3}\u{1}", "", ""]),
             ("", ["", "", ""]),
         ] {
-            let found = Refused::new(Unfit::Ambiguous("why"), header.as_bytes());
+            let found = Refused::new(Invalid::Ambiguous("why"), header.as_bytes());
             let found = [&*found.method, &*found.path, &*found.host];
             assert_eq!(found, expected, "{header:?}");
         }

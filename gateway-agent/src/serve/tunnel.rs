@@ -87,7 +87,7 @@ impl Tunnel {
             leaving: false,
         };
         joined
-            .run(drain, departure::due(self.held.1.live().clone()))
+            .run(drain, departure::due(self.held.1.shared().clone()))
             .await;
         drop(self.held);
     }

@@ -98,7 +98,7 @@ pub(crate) async fn run(core: Rc<Core>) {
 fn names(snapshot: &Snapshot, only_failed: bool) -> BTreeSet<Endpoint> {
     let mut names = BTreeSet::new();
     for backend in snapshot.backends() {
-        for target in backend.live.addresses.targets().iter() {
+        for target in backend.shared.addresses.targets().iter() {
             let is_wanted = target.take_look_up() || !only_failed;
             if is_wanted && target.endpoint.host.parse::<std::net::IpAddr>().is_err() {
                 names.insert(target.endpoint.clone());
@@ -119,7 +119,7 @@ async fn resolve(
     }
     let mut users: BTreeMap<Endpoint, Vec<&Arc<Backend>>> = BTreeMap::new();
     for backend in snapshot.backends() {
-        for target in backend.live.addresses.targets().iter() {
+        for target in backend.shared.addresses.targets().iter() {
             if names.contains(&target.endpoint) {
                 let users = users.entry(target.endpoint.clone()).or_default();
                 if !users.last().is_some_and(|last| Arc::ptr_eq(last, backend)) {
@@ -137,7 +137,7 @@ async fn resolve(
             Ok(addresses) => {
                 failing.remove(&endpoint);
                 for backend in &users[&endpoint] {
-                    let known = &backend.live.addresses;
+                    let known = &backend.shared.addresses;
                     known.resolved(&endpoint, addresses.clone(), clock::instant());
                 }
             }
@@ -150,7 +150,7 @@ async fn resolve(
                 if state == Failing::Gone && before != state {
                     tracing::warn!(%endpoint, "DNS no longer has this name, dropping its addresses");
                     for backend in &users[&endpoint] {
-                        backend.live.addresses.forget(&endpoint);
+                        backend.shared.addresses.forget(&endpoint);
                     }
                 }
                 failing.insert(endpoint, state);
@@ -171,18 +171,18 @@ async fn lookup(endpoint: &Endpoint) -> Resolved {
 /// Reads TLS files again that changed, away from this core's requests.
 async fn reread(snapshot: &Snapshot) {
     for backend in snapshot.backends() {
-        let live = backend.live.clone();
-        let Some(tls) = live.tls.load_full() else {
+        let shared = backend.shared.clone();
+        let Some(tls) = shared.tls.load_full() else {
             continue;
         };
         let before = tls.clone();
         let next = tokio::task::spawn_blocking(move || tls.reload()).await;
         let Ok(Some(next)) = next else { continue };
         // Unless another configuration came meanwhile.
-        let still = live.tls.load();
+        let still = shared.tls.load();
         if still.as_ref().is_some_and(|now| Arc::ptr_eq(now, &before)) {
             tracing::info!(backend = %backend.name, "TLS files were read again");
-            live.tls.store(Some(Arc::new(next)));
+            shared.tls.store(Some(Arc::new(next)));
         }
     }
 }

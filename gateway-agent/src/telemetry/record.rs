@@ -1,7 +1,10 @@
 //! What is known about a request when it is over. Plain values, bounded, that
 //! leave the core whole: nothing in it holds a buffer of a connection.
 
-use std::time::{Duration, SystemTime};
+use std::{
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use breaker_core::{
     breaker::Version,
@@ -55,6 +58,8 @@ pub(crate) struct Record {
     /// `http` or `https`.
     pub(crate) scheme: &'static str,
     pub(crate) service: Option<ServiceName>,
+    /// The path of its route; of traced requests.
+    pub(crate) route: Option<Arc<str>>,
     /// `None`: the client left before there was one.
     pub(crate) status: Option<StatusCode>,
     /// `grpc-status`, of the header or the trailer.

@@ -3,6 +3,7 @@
 
 use std::{
     rc::Rc,
+    sync::Arc,
     time::{Duration, Instant, SystemTime},
 };
 
@@ -19,8 +20,8 @@ use crate::{
     backend::upload::Progress,
     request::{
         agent_error::{AgentError, Detail, GRPC_STATUS, OURS},
-        asked::Client,
-        body::{Answer, Body},
+        body::{Body, BoxedResponse},
+        client_request::Client,
     },
     serve::refused::Refused,
     telemetry::{
@@ -98,10 +99,11 @@ impl RequestRecord {
         }
     }
 
-    /// Sets the service.
-    pub(crate) fn service(&mut self, service: &ServiceName) {
+    /// Sets the service and the route.
+    pub(crate) fn routed(&mut self, service: &ServiceName, route: &Arc<str>) {
         if let Some(running) = &mut self.0 {
             running.record.service = Some(service.clone());
+            running.record.route = running.record.trace.as_ref().map(|_| route.clone());
         }
     }
 
@@ -153,7 +155,7 @@ impl RequestRecord {
     }
 
     /// Records the attempt's result.
-    pub(crate) fn attempted(&mut self, sent: &Result<Answer, AgentError>) {
+    pub(crate) fn attempted(&mut self, sent: &Result<BoxedResponse, AgentError>) {
         let Some(running) = &mut self.0 else { return };
         let first_too_many = running.record.tries as usize > MAX_ATTEMPTS;
         let attempt = running.record.attempts.last_mut();
@@ -168,7 +170,7 @@ impl RequestRecord {
     }
 
     /// Records the response and wraps its body; `ours`: the agent made it.
-    pub(crate) fn respond(mut self, ours: bool, mut response: Answer) -> Answer {
+    pub(crate) fn respond(mut self, ours: bool, mut response: BoxedResponse) -> BoxedResponse {
         let Some(running) = &mut self.0 else {
             return response;
         };
@@ -260,6 +262,7 @@ fn record(client: &Client, request: &Parts, trace: Option<Trace>, recorded: bool
             _ => "http",
         },
         service: None,
+        route: None,
         status: None,
         grpc_status: None,
         answer: None,

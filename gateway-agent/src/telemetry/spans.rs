@@ -47,6 +47,7 @@ fn server(record: &Record, trace: &Trace) -> Span {
     let backend = last.map(|attempt| attempt.backend.as_str());
     let decision = last.map(decision);
     more("server.address", Some(host).filter(|host| !host.is_empty()));
+    more("http.route", record.route.as_deref());
     more("user_agent.original", record.user_agent.as_deref());
     more(
         "rampmeter.service",
@@ -73,6 +74,10 @@ fn server(record: &Record, trace: &Trace) -> Span {
         0
     };
     Span {
+        name: match &record.route {
+            Some(route) => format!("{} {route}", name(record)),
+            None => name(record).to_owned(),
+        },
         kind: SpanKind::Server.into(),
         attributes,
         status: status(failed),
@@ -156,19 +161,23 @@ fn span(
 ) -> Span {
     let at = record.at.duration_since(UNIX_EPOCH).unwrap_or_default();
     let nanos = |after: Duration| u64::try_from((at + after).as_nanos()).unwrap_or(u64::MAX);
-    let name = match method(record) {
-        "_OTHER" => "HTTP",
-        method => method,
-    };
     Span {
         trace_id: trace.id.0.to_be_bytes().to_vec(),
         span_id: id.0.to_be_bytes().to_vec(),
         trace_state: trace.state.as_deref().unwrap_or_default().to_owned(),
         parent_span_id: parent.map_or_else(Vec::new, |id| id.0.to_be_bytes().to_vec()),
-        name: name.to_owned(),
+        name: name(record).to_owned(),
         start_time_unix_nano: nanos(started),
         end_time_unix_nano: nanos(ended),
         ..Span::default()
+    }
+}
+
+/// A span's name, without its route.
+fn name(record: &Record) -> &'static str {
+    match method(record) {
+        "_OTHER" => "HTTP",
+        method => method,
     }
 }
 

@@ -14,12 +14,13 @@ use tokio::{net::TcpListener, sync::mpsc};
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Request, Response, Status, transport::Server};
 
-use super::{Collector, Sender};
+use super::{Collector, Sender, otlp, released};
+use crate::metrics::{Families, Histogram, Labels};
 
 const PAGE: &str = r#"# HELP requests_total Requests, by "region".
 # TYPE requests_total counter
 requests_total{region="us-east",path="a\"b\\c"} 7
-requests_total{region="us-west"} 1
+requests_total{region="us-west",path=""} 1
 # HELP agents Connected agents.
 # TYPE agents gauge
 agents 3
@@ -36,6 +37,40 @@ took_seconds_bucket{call="commit",le="+Inf"} 1
 took_seconds_sum{call="commit"} 0.05
 took_seconds_count{call="commit"} 1
 "#;
+
+/// The same as [`PAGE`].
+fn families() -> Families {
+    let mut all = Families::default();
+    let requests = [
+        (Labels::of(["us-east", "a\"b\\c"]), 7_u64),
+        (Labels::of(["us-west"]).and(""), 1),
+    ];
+    all.counter("requests_total", "Requests, by \"region\".")
+        .by(&["region", "path"], requests);
+    all.gauge("agents", "Connected agents.").set(3_u32);
+    let took = [
+        (
+            Labels::of(["sync"]),
+            Histogram::of_micros([(100_000, 4), (1_000_000, 6)], 7, 2_500_000),
+        ),
+        (
+            Labels::of(["commit"]),
+            Histogram::of_micros([(100_000, 1), (1_000_000, 1)], 1, 50_000),
+        ),
+    ];
+    all.histogram("took_seconds", "How long it took.")
+        .by(&["call"], took);
+    all
+}
+
+#[test]
+fn prometheus_and_the_collector_get_the_same_metrics() {
+    assert_eq!(families().to_string(), PAGE);
+    assert_eq!(
+        otlp::metrics(&families(), (1, 2)),
+        released::metrics(PAGE, (1, 2))
+    );
+}
 
 struct Receiving(mpsc::Sender<ExportMetricsServiceRequest>);
 
@@ -76,7 +111,8 @@ async fn a_collector_gets_the_page_again_and_again() {
         instance: "edge-1".to_owned(),
     };
     let every = Duration::from_millis(10);
-    tokio::spawn(collector.send_every(every, from, || PAGE.to_owned(), std::future::pending()));
+    let read = |times| otlp::metrics(&families(), times);
+    tokio::spawn(collector.send_every(every, from, read, std::future::pending()));
     came.recv().await.expect("the first");
     let again = came.recv().await.expect("the second");
 
@@ -128,8 +164,8 @@ fn a_wrong_address_is_refused_with_a_right_one() {
 
 #[test]
 fn a_long_page_goes_in_parts_that_lack_nothing() {
-    let metrics = super::reading::metrics(PAGE, (1, 2));
-    let parts = super::reading::in_parts(metrics, 2);
+    let metrics = otlp::metrics(&families(), (1, 2));
+    let parts = otlp::in_parts(metrics, 2);
     let points = |metric: &super::messages::Metric| match &metric.data {
         Some(super::messages::Data::Gauge(gauge)) => gauge.data_points.len(),
         Some(super::messages::Data::Sum(sum)) => sum.data_points.len(),
@@ -163,8 +199,6 @@ async fn a_program_that_stops_sends_its_last_metrics() {
         instance: "edge-1".to_owned(),
     };
     let after_the_first = async { drop(came.recv().await) };
-    collector
-        .send_until(from, || PAGE.to_owned(), after_the_first)
-        .await;
+    collector.send_until(from, families, after_the_first).await;
     came.try_recv().expect("the last");
 }

@@ -88,6 +88,8 @@ pub enum Token {
         #[command(flatten)]
         by: By,
     },
+    /// Tokens that have not expired, join tokens included; those of --pki are not known
+    List,
 }
 
 /// `revoke`.
@@ -111,7 +113,7 @@ pub enum Revoke {
     },
     /// End a token
     Token {
-        /// Its id, as `rampctl events` shows it
+        /// Its id, as `rampctl token list` shows it
         id: String,
         /// Who decides, and why.
         #[command(flatten)]
@@ -171,14 +173,8 @@ impl From<Role> for identity::Role {
     }
 }
 
-/// A duration, also in days.
+/// How long a token lives.
 fn life(text: &str) -> Result<Duration, String> {
-    let days = text
-        .strip_suffix('d')
-        .and_then(|days| days.parse::<u32>().ok());
-    match days {
-        Some(days) => Ok(Duration::from_hours(24) * days),
-        None => super::duration(text),
-    }
-    .map_err(|_| "use a number with m, h or d, for example 1h or 7d".to_owned())
+    super::duration(text)
+        .map_err(|_| "use a number with m, h or d, for example 1h or 7d".to_owned())
 }

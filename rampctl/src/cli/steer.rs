@@ -20,7 +20,7 @@ pub struct Override {
         ignore_case = true
     )]
     pub mode: Option<Mode>,
-    /// For how long, 1s to 24h; then it ends by itself
+    /// For how long, 1s to 1d; then it ends by itself
     #[arg(
         long = "for",
         env = "RAMPMETER_CTL_FOR",
@@ -65,7 +65,7 @@ pub struct Drain {
     /// Only this service; every service in the region if not given
     #[arg(long, env = "RAMPMETER_CTL_SERVICE")]
     pub service: Option<String>,
-    /// For how long, 1s to 24h; then it ends by itself
+    /// For how long, 1s to 1d; then it ends by itself
     #[arg(
         long = "for",
         env = "RAMPMETER_CTL_FOR",

@@ -10,7 +10,8 @@ use identity::{AUTHORITY_KEY, Authority, Claims, Folder, Holder, PersonToken, Ro
 use prost_types::Timestamp;
 use rampmeter_api::v1::{
     CreateJoinTokenRequest, CreateTokenRequest, GetCallerRequest, GetCallerResponse,
-    LiftRevocationRequest, ListRevocationsRequest, RevokeRequest, revoke_request::What,
+    LiftRevocationRequest, ListRevocationsRequest, ListTokensRequest, RevokeRequest,
+    revoke_request::What,
 };
 
 use super::Io;
@@ -76,14 +77,20 @@ pub(super) async fn token(
     client: &Client,
     output: Output,
     io: &mut Io<'_>,
-    Token::Create {
+    command: Token,
+) -> Result<(), Failure> {
+    let Token::Create {
         name,
         role,
         ttl,
         by,
         ..
-    }: Token,
-) -> Result<(), Failure> {
+    } = command
+    else {
+        let request = client.request(ListTokensRequest::default());
+        let answer = client.newer(client.tokens().list_tokens(request).await)?;
+        return io.answer(output, &answer, access::tokens);
+    };
     let request = client.request(CreateTokenRequest {
         name,
         role: Role::from(role).to_string(),
@@ -109,13 +116,15 @@ fn describe_token(io: &mut Io<'_>, id: &str, until: Option<Timestamp>) -> Result
 }
 
 /// Signs a token with the authority's files.
-pub(super) fn sign_token(io: &mut Io<'_>, pki: &Path, token: &Token) -> Result<(), Failure> {
-    let Token::Create {
-        name, role, ttl, ..
-    } = token;
+pub(super) fn sign_token(
+    io: &mut Io<'_>,
+    pki: &Path,
+    (name, role): (&str, Role),
+    ttl: Duration,
+) -> Result<(), Failure> {
     let authority = open_authority(pki)?;
-    let until = SystemTime::now() + *ttl;
-    let token = PersonToken::new(name, (*role).into(), until);
+    let until = SystemTime::now() + ttl;
+    let token = PersonToken::new(name, role, until);
     let holder = token.holder().to_string().parse::<Holder>();
     holder.map_err(|why| refused(&why))?;
     let signed = token.sign(&authority).map_err(|why| refused(&why))?;
@@ -124,9 +133,10 @@ pub(super) fn sign_token(io: &mut Io<'_>, pki: &Path, token: &Token) -> Result<(
 }
 
 /// Makes an admin's proof from `--local-pki`: a token where the authority's key is there, else the
-/// control plane's own certificate.
+/// control plane's own certificate. A token or certificate that was given stays.
 pub(super) fn use_local_pki(proof: &mut Proof) -> Result<(), Failure> {
-    let Some(pki) = &proof.local_pki else {
+    let has_proof = proof.token.is_some() || proof.cert.is_some();
+    let Some(pki) = proof.local_pki.as_ref().filter(|_| !has_proof) else {
         return Ok(());
     };
     let [authorities, certificate, key] = Folder::at(pki).names().map(|name| pki.join(name));

@@ -5,19 +5,26 @@ use std::convert::Infallible;
 use rampmeter_api::v1::{
     Backend, BreakerState, ExplainBackendRequest, GetFleetRequest, GetFleetResponse,
     GetServiceRequest, ListAgentsRequest, ListAgentsResponse, ListBackendsRequest,
-    ListBackendsResponse, ListServicesRequest, WatchBackendsRequest,
+    ListBackendsResponse, ListEventsRequest, ListHostsRequest, ListHostsResponse,
+    ListServicesRequest, WatchBackendsRequest,
 };
 
-use super::Io;
+use super::{Io, history};
 use crate::{
     cli::{Output, State},
     client::Client,
     failure::Failure,
-    view::{access, agents, backends, changes, explain, services, status},
+    json,
+    view::{
+        access, agents, backends, changes, events, explain, graph, outages::Ongoing, services,
+        status,
+    },
 };
 
 /// Items asked for at a time.
 pub(crate) const PAGE_SIZE: u32 = 1000;
+/// Events that an explanation has at most.
+const HISTORY: usize = 20;
 /// Most pages that are asked for: a million items, and a server that never ends
 /// its list ends here.
 const MAX_PAGES: usize = 1000;
@@ -118,8 +125,12 @@ pub(super) async fn show_backends(
         }
         Output::Json => Vec::new(),
     };
+    let outages = match output {
+        Output::Table => history::ongoing(client, &wanted.unwrap_or_default()).await,
+        Output::Json => Ongoing::new(),
+    };
     io.answer(output, &all, |all, eye| {
-        backends::render(&all.backends, eye) + &services::refused_before(&services)
+        backends::render(&all.backends, &outages, eye) + &services::refused_before(&services)
     })
 }
 
@@ -168,7 +179,7 @@ pub(crate) async fn show_explanation(
     name: String,
 ) -> Result<(), Failure> {
     let request = client.request(ExplainBackendRequest { name: name.clone() });
-    let answer = client.answer(client.fleet().explain_backend(request).await)?;
+    let mut answer = client.answer(client.fleet().explain_backend(request).await)?;
     let service = match (output, name.split_once('/')) {
         (Output::Table, Some((service, _))) => service.to_owned(),
         _ => return io.answer(output, &answer, explain::render),
@@ -177,8 +188,23 @@ pub(crate) async fn show_explanation(
     let request = client.request(GetServiceRequest { name: service });
     let service = client.fleet().get_service(request).await;
     let plan = service.ok().and_then(|answer| answer.into_inner().plan);
+    let graph = history::graphs(client, &name, graph::HOUR).await.pop();
+    // A full history may be nothing but trials.
+    let shown = answer.history.len();
+    if shown >= HISTORY {
+        let request = ListEventsRequest {
+            backend: name,
+            page_size: PAGE_SIZE,
+            ..ListEventsRequest::default()
+        };
+        if let Ok(more) = client.fleet().list_events(client.request(request)).await {
+            answer.history = more.into_inner().events;
+        }
+    }
+    let folded = events::folded(answer.history.drain(..).rev());
+    answer.history = folded.into_iter().rev().take(shown).collect();
     io.answer(output, &answer, |answer, eye| {
-        explain::with_plan(answer, plan.as_ref(), eye)
+        explain::with_more(answer, plan.as_ref(), graph.as_ref(), eye)
     })
 }
 
@@ -190,9 +216,45 @@ pub(super) async fn show_agents(
 ) -> Result<(), Failure> {
     let all = list_agents(client, pop).await?;
     be_sure(client, all.agents.is_empty()).await?;
-    io.answer(output, &all, |all, eye| {
-        agents::render(&all.agents, eye) + &access::refused(&all.refused, eye)
-    })
+    let mut hosts = list_hosts(client).await;
+    let text = match output {
+        Output::Table => {
+            agents::render(&all.agents, &hosts, io.eye()) + &access::refused(&all.refused, io.eye())
+        }
+        Output::Json => {
+            let mut listed = ListHostsResponse::default();
+            listed.hosts.extend(
+                all.agents
+                    .iter()
+                    .filter_map(|agent| hosts.remove(&agent.name)),
+            );
+            json::with_hosts(&all, &listed)?
+        }
+    };
+    io.print(&text)
+}
+
+/// None from an older control plane.
+pub(crate) async fn list_hosts(client: &Client) -> agents::Hosts {
+    let (mut all, mut request) = (agents::Hosts::new(), ListHostsRequest::default());
+    request.page_size = PAGE_SIZE;
+    for _ in 0..MAX_PAGES {
+        let page = client
+            .machines()
+            .list_hosts(client.request(request.clone()))
+            .await;
+        let page = page.map(tonic::Response::into_inner).unwrap_or_default();
+        all.extend(
+            page.hosts
+                .into_iter()
+                .map(|host| (host.agent.clone(), host)),
+        );
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            break;
+        }
+    }
+    all
 }
 
 pub(crate) async fn list_agents(

@@ -6,7 +6,12 @@ use rampmeter_api::v1::{Agent, Backend, BreakerState, Mode, ServiceTraffic};
 
 use crate::{
     style::{Tone, Word},
-    view::{Eye, backends::note, services::callers},
+    view::{
+        Eye,
+        backends::note,
+        outages::{self, Ongoing},
+        services::callers,
+    },
     words,
 };
 
@@ -59,7 +64,7 @@ impl Shape {
             Self::Open => "OPEN: gets no requests",
             Self::HalfOpen => "HALF_OPEN: gets trial requests, one at a time",
             Self::Part => "takes traffic, but needs a look",
-            Self::Hand => "as an operator wants it: forced, or drained",
+            Self::Hand => "as an operator wants it: forced, drained, or in a drill",
         }
     }
 }
@@ -73,6 +78,12 @@ pub(super) struct Condition {
 }
 
 impl Condition {
+    pub(super) const DRILL: Self = Self {
+        rank: 3,
+        shape: Shape::Hand,
+        word: "drill",
+    };
+
     pub(super) fn of(backend: &Backend) -> Self {
         let (state, mode) = (backend.state(), backend.mode());
         let is = |rank, shape, word| Self { rank, shape, word };
@@ -109,13 +120,16 @@ impl Condition {
 }
 
 /// What brought a backend there, without its name.
-pub(super) fn why(backend: &Backend) -> String {
+pub(super) fn why(backend: &Backend, outages: &Ongoing) -> String {
     let by = |actor: &str, reason: &str| format!("{actor}: {reason}");
     if let Some(over) = &backend.r#override {
         return by(&over.actor, &over.reason);
     }
     if let Some(drain) = &backend.drain {
         return by(&drain.actor, &drain.reason);
+    }
+    if let Some(outage) = outages.get(&backend.name) {
+        return outage.summary.clone();
     }
     let change = backend.last_change.as_str();
     let change = change.strip_prefix(&backend.name).unwrap_or(change).trim();
@@ -197,8 +211,8 @@ pub(super) fn trouble(agent: &Agent) -> Option<String> {
 }
 
 /// How long a backend has been as it is.
-pub(super) fn since(backend: &Backend, now: SystemTime) -> String {
+pub(super) fn since(backend: &Backend, outages: &Ongoing, now: SystemTime) -> String {
     let by_hand = backend.r#override.as_ref().and_then(|one| one.create_time);
     let by_hand = by_hand.or_else(|| backend.drain.as_ref().and_then(|one| one.create_time));
-    words::ago(by_hand.or(backend.state_time), now)
+    words::ago(by_hand.or(outages::since(backend, outages)), now)
 }

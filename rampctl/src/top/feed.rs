@@ -12,7 +12,7 @@ use tokio::{
 };
 
 use super::{
-    fleet::{EVENTS, News},
+    fleet::{EVENTS, News, PAST},
     printed, reason,
     report::Topic,
 };
@@ -20,12 +20,12 @@ use crate::{
     cli::Output,
     client::Client,
     commands::{
-        Io, drill,
+        Io, drill, history,
         read::{self, PAGE_SIZE},
     },
     failure::Failure,
     follow::{self, Wanted},
-    view::drills,
+    view::{drills, outages::Ongoing},
 };
 
 /// First and longest pause before another attempt. It is short again after an answer for longer.
@@ -131,6 +131,8 @@ impl Feed {
         for part in [Part::Backends, Part::Fleet, Part::Services] {
             self.ask(client, part).await?;
         }
+        self.tell(News::Graphs(history::graphs(client, "", PAST).await));
+        self.tell(News::Hosts(read::list_hosts(client).await));
         let mut topic = self.topic.clone();
         let mut turns = TURNS.into_iter().cycle();
         loop {
@@ -152,7 +154,13 @@ impl Feed {
             Part::Backends => {
                 let all = read::list_backends(client, None, &[]).await?.backends;
                 let requests = pages(all.len());
+                // A calm fleet has no outage to ask for.
+                let is_calm = all.iter().all(|one| one.last_change.is_empty());
                 self.tell(News::Backends(all));
+                self.tell(News::Outages(match is_calm {
+                    true => Ongoing::new(),
+                    false => history::ongoing(client, "").await,
+                }));
                 requests
             }
             Part::Services => {
@@ -174,7 +182,13 @@ impl Feed {
     /// Runs the command for a topic, if it needs one. Returns how many requests it took.
     async fn print(&self, client: &Client, topic: Topic) -> Result<usize, Failure> {
         let (requests, result) = match topic.clone() {
-            Topic::Agents | Topic::Events => return Ok(0),
+            Topic::Events => return Ok(0),
+            Topic::Agents => {
+                let hosts = read::list_hosts(client).await;
+                let requests = hosts.len() / PAGE_SIZE as usize + 1;
+                self.tell(News::Hosts(hosts));
+                return Ok(requests);
+            }
             Topic::Backend(name) => {
                 let command = async |io: &mut Io<'_>| {
                     read::show_explanation(client, Output::Table, io, name).await

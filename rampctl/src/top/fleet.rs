@@ -5,18 +5,19 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use rampmeter_api::v1::{Backend, Event, GetFleetResponse, ListAgentsResponse, Service};
+use rampmeter_api::v1::{Backend, Event, GetFleetResponse, Graph, ListAgentsResponse, Service};
 
 use super::{condition::Condition, report::Topic};
+use crate::view::{agents::Hosts, events, outages::Ongoing};
 
 /// How far back the figures of each backend go.
-pub(super) const PAST: Duration = Duration::from_secs(5 * 60);
+pub(super) const PAST: Duration = Duration::from_mins(15);
 
-/// Figures that are kept of each backend: one for each look.
-const FIGURES: usize = 300;
+/// Of looks within this time, the highest figures are kept.
+const STEP: Duration = Duration::from_secs(5);
 
 /// Events that are kept, the newest.
-pub(super) const EVENTS: usize = 100;
+pub(super) const EVENTS: usize = 2000;
 
 /// What a control plane said, or that none does.
 #[derive(Debug)]
@@ -29,6 +30,10 @@ pub(super) enum News {
     Removed(String),
     Fleet(GetFleetResponse, ListAgentsResponse),
     Services(Vec<Service>),
+    Hosts(Hosts),
+    Outages(Ongoing),
+    /// Figures from before the first look.
+    Graphs(Vec<Graph>),
     Event(Box<Event>),
     /// What the command for a topic prints, or why it fails.
     Printed(Topic, String),
@@ -45,6 +50,8 @@ pub(super) struct Fleet {
     pub(super) backends: BTreeMap<String, Backend>,
     pub(super) services: BTreeMap<String, Service>,
     pub(super) agents: ListAgentsResponse,
+    pub(super) hosts: Hosts,
+    pub(super) outages: Ongoing,
     /// Newest first.
     pub(super) events: VecDeque<Event>,
     /// The last topic that was asked for, and what its command printed.
@@ -91,7 +98,14 @@ impl Fleet {
                 let named = all.into_iter().map(|one| (one.name.clone(), one));
                 self.services = named.collect();
             }
-            News::Event(event) => self.add(*event),
+            News::Hosts(hosts) => self.hosts = hosts,
+            News::Outages(outages) => self.outages = outages,
+            News::Graphs(graphs) => graphs.into_iter().for_each(|graph| self.recall(graph)),
+            News::Event(event) => self.add(Event {
+                evidence: None,
+                plan: None,
+                ..*event
+            }),
             News::Printed(topic, text) => self.printed = Some((topic, text)),
             News::Silent(_) | News::Refused(_) => {}
         }
@@ -101,14 +115,23 @@ impl Fleet {
         for backend in &all {
             let traffic = backend.traffic.unwrap_or_default();
             let figures = self.past.entry(backend.name.clone()).or_default();
-            figures.push_back(Figures {
-                at: now,
-                requests: traffic.requests_per_second,
-                failing: traffic.failure_rate.unwrap_or_default(),
-            });
-            if figures.len() > FIGURES {
-                figures.pop_front();
+            let (requests, failing) = (
+                traffic.requests_per_second,
+                traffic.failure_rate.unwrap_or_default(),
+            );
+            let age = |figures: &Figures| now.duration_since(figures.at).unwrap_or_default();
+            match figures.back_mut().filter(|last| age(last) < STEP) {
+                Some(last) => {
+                    (last.requests, last.failing) =
+                        (last.requests.max(requests), last.failing.max(failing));
+                }
+                None => figures.push_back(Figures {
+                    at: now,
+                    requests,
+                    failing,
+                }),
             }
+            while figures.pop_front_if(|first| age(first) > PAST).is_some() {}
         }
         // The list took a while: a change that came meanwhile is newer.
         let version = |one: &Backend| one.version.map(|version| (version.epoch, version.revision));
@@ -125,6 +148,34 @@ impl Fleet {
         });
         self.backends = newest.map(|one| (one.name.clone(), one)).collect();
         self.past.retain(|name, _| self.backends.contains_key(name));
+    }
+
+    /// Takes the control plane's figures as a backend's past.
+    fn recall(&mut self, graph: Graph) {
+        let figures = graph.points.iter().filter_map(|point| {
+            let requests = f64::from(point.requests_per_second);
+            Some(Figures {
+                at: point.time?.try_into().ok()?,
+                requests,
+                failing: f64::from(point.failed_per_second) / requests.max(f64::MIN_POSITIVE),
+            })
+        });
+        self.past.insert(graph.backend, figures.collect());
+    }
+
+    /// The events with their repeats folded, newest first.
+    pub(super) fn folded_events(&self) -> Vec<Event> {
+        let mut folded = events::folded(self.events.iter().rev().cloned());
+        folded.reverse();
+        folded
+    }
+
+    /// A backend's condition, which says so if a drill causes it.
+    pub(super) fn condition(&self, backend: &Backend) -> Condition {
+        match self.outages.get(&backend.name) {
+            Some(outage) if !outage.drill_id.is_empty() => Condition::DRILL,
+            _ => Condition::of(backend),
+        }
     }
 
     /// Ids are sorted by time. After an interruption, events come again.
@@ -157,7 +208,7 @@ impl Fleet {
         let mut urgency: BTreeMap<&str, u8> = BTreeMap::new();
         let mut rows = Vec::with_capacity(self.backends.len());
         for backend in self.backends.values() {
-            let condition = Condition::of(backend);
+            let condition = self.condition(backend);
             let of_service = urgency.entry(service_of(&backend.name)).or_insert(u8::MAX);
             *of_service = condition.rank.min(*of_service);
             if matches(filter, &format!("{} {}", backend.name, condition.word)) {

@@ -88,7 +88,11 @@ impl Report {
 /// Refused newcomers, then agents in trouble, then the others.
 fn list_agents(fleet: &Fleet, search: &str, eye: Eye) -> String {
     let is_wanted = |one: &&Agent| {
-        let text = format!("{} {} {} {}", one.name, one.pop, one.version, one.address);
+        let host = fleet.hosts.get(&one.name).map_or("", |host| &host.name);
+        let text = format!(
+            "{} {} {} {} {host}",
+            one.name, one.pop, one.version, one.address
+        );
         matches(search, &text)
     };
     let mut found: Vec<_> = fleet.agents.agents.iter().filter(is_wanted).collect();
@@ -101,7 +105,7 @@ fn list_agents(fleet: &Fleet, search: &str, eye: Eye) -> String {
     let mut text = access::refused(&fleet.agents.refused, eye) + "\n";
     text += &match found.is_empty() {
         true => "No agents.".to_owned(),
-        false => agents::brief(&found, eye),
+        false => agents::brief(&found, &fleet.hosts, eye),
     };
     if more > 0 {
         text += &format!("{more} more: / finds them.");
@@ -116,7 +120,8 @@ fn list_events(fleet: &Fleet, search: &str, eye: Eye) -> String {
         ..eye
     };
     let is_wanted = |one: &&Event| matches(search, &events::line(one, plain));
-    let found: Vec<_> = fleet.events.iter().filter(is_wanted).collect();
+    let folded = fleet.folded_events();
+    let found: Vec<_> = folded.iter().filter(is_wanted).collect();
     let mut text = match found.is_empty() {
         true => "No events.\n".to_owned(),
         false => events::table(found.into_iter(), "", eye),

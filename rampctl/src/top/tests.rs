@@ -60,7 +60,7 @@ fn fleet() -> Fleet {
         let ago = std::time::Duration::from_secs(ago);
         fleet.hear(news, eye().now - ago);
     };
-    for ago in [120, 60, 0] {
+    for ago in [360, 180, 0] {
         let mut broken = open();
         broken.last_change = "payments/us-east opened for the fleet: 11 of 11 refused".into();
         if ago > 0 {
@@ -127,7 +127,7 @@ fn what_is_broken_comes_first_and_is_told() {
     200 requests/s   5% not served   19 of 20 agents in sync   store available
     ▲ POP sin1 has no agent
     ▲ agent iad1-c of POP iad1 is out of sync: `rampctl agents`
-      BACKEND          STATE           ADMISSION REQ/S FAILING P99  REQ 5m  BAD 5m
+      BACKEND          STATE           ADMISSION REQ/S FAILING P99  REQ 15m BAD 15m
       payments/us-east ✗ OPEN          0%        1.1   100%    12ms     ██▁     ··█
       payments/us-west ◆ HALF_OPEN     0%        0     -       -        ···     ···
       search/eu-west   ■ FORCED_CLOSED 99.4%     512   0.1%    80ms     ███     ▁▁▁
@@ -158,7 +158,7 @@ fn a_wide_terminal_shows_notes_and_more_events() {
     200 requests/s   5% not served   19 of 20 agents in sync   store available
     ▲ POP sin1 has no agent
     ▲ agent iad1-c of POP iad1 is out of sync: `rampctl agents`
-      BACKEND          STATE           ADMISSION REQ/S FAILING P99  REQUESTS 5m                    FAILING 5m                     NOTE
+      BACKEND          STATE           ADMISSION REQ/S FAILING P99  REQUESTS 15m                   FAILING 15m                    NOTE
       payments/us-east ✗ OPEN          0%        1.1   100%    12ms                  █     █     ▁                  ·     ·     █ trial in 18s
       payments/us-west ◆ HALF_OPEN     0%        0     -       -                     ·     ·     ·                  ·     ·     · trial at fra1-a; 2 trials succeeded
       search/eu-west   ■ FORCED_CLOSED 99.4%     512   0.1%    80ms                  █     █     █                  ▁     ▁     ▁ iad1 OPEN 0%; FORCED_CLOSED by ana, ends in 9m: drill �[2J
@@ -287,7 +287,7 @@ fn an_override_is_asked_for_confirmed_and_made() {
     200 requests/s   5% not served   19 of 20 agents in sync   store available
     ▲ POP sin1 has no agent
     ▲ agent iad1-c of POP iad1 is out of sync: `rampctl agents`
-      BACKEND          STATE           ADMISSION REQ/S FAILING P99  REQ 5m  BAD 5m
+      BACKEND          STATE           ADMISSION REQ/S FAILING P99  REQ 15m BAD 15m
       payments/us-east ✗ OPEN          0%        1.1   100%    12ms     ██▁     ··█
       payments/us-west ◆ HALF_OPEN     0%        0     -       -        ···     ···
       ┌ Override payments/us-west ───────────────────────────────────────────────┐▁

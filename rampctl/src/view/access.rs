@@ -1,6 +1,8 @@
 //! Who calls, who was refused, what is revoked.
 
-use rampmeter_api::v1::{GetCallerResponse, ListRevocationsResponse, RefusedAgent};
+use rampmeter_api::v1::{
+    GetCallerResponse, ListRevocationsResponse, ListTokensResponse, RefusedAgent,
+};
 
 use crate::{
     style::{Tone, Word},
@@ -28,6 +30,27 @@ pub(crate) fn revocations(all: &ListRevocationsResponse, eye: Eye) -> String {
             words::clock(revocation.revoke_time).into(),
             Word::plain(&revocation.actor),
             Word::plain(&revocation.reason),
+        ]);
+    }
+    table.render(eye.colour)
+}
+
+pub(crate) fn tokens(all: &ListTokensResponse, eye: Eye) -> String {
+    let mut table = Table::new(&["ID", "FOR", "ROLE", "ENDS", "MADE (UTC)", "BY", "REASON"]);
+    for token in &all.tokens {
+        table.row([
+            Word::plain(&token.id),
+            Word::plain(&token.name),
+            Word::plain(&token.role),
+            match token.revoked {
+                true => Word::new("revoked", Tone::Bad),
+                false => words::until(token.expire_time, eye.now)
+                    .unwrap_or_default()
+                    .into(),
+            },
+            words::clock(token.create_time).into(),
+            Word::plain(&token.actor),
+            Word::plain(&token.reason),
         ]);
     }
     table.render(eye.colour)

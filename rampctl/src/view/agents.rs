@@ -1,6 +1,8 @@
 //! Agents, a line each.
 
-use rampmeter_api::v1::Agent;
+use std::collections::BTreeMap;
+
+use rampmeter_api::v1::{Agent, Host};
 
 use crate::{
     style::{Tone, Word},
@@ -9,7 +11,10 @@ use crate::{
     words,
 };
 
-pub(crate) fn render(agents: &[Agent], eye: Eye) -> String {
+/// The machines of agents, by their names. Older control planes know none.
+pub(crate) type Hosts = BTreeMap<String, Host>;
+
+pub(crate) fn render(agents: &[Agent], hosts: &Hosts, eye: Eye) -> String {
     let mut table = Table::new(&[
         "AGENT",
         "POP",
@@ -21,9 +26,12 @@ pub(crate) fn render(agents: &[Agent], eye: Eye) -> String {
         "RTT",
         "CONFIG",
         "SYNC",
+        "HOST",
+        "PEER",
         "NOTE",
     ]);
     for agent in agents {
+        let host = hosts.get(&agent.name);
         table.row([
             Word::plain(&agent.name),
             Word::plain(&agent.pop),
@@ -42,16 +50,21 @@ pub(crate) fn render(agents: &[Agent], eye: Eye) -> String {
             },
             Word::plain(agent.config_revision),
             sync(agent),
-            note(agent),
+            known(host.map(|host| &host.name)),
+            known(host.map(|host| &host.peer_address)),
+            note(agent, host),
         ]);
     }
     table.render(eye.colour)
 }
 
 /// Fewer columns, for a narrow terminal.
-pub(crate) fn brief(agents: &[&Agent], eye: Eye) -> String {
-    let mut table = Table::new(&["AGENT", "POP", "SYNC", "HEARD", "CONFIG", "VERSION", "NOTE"]);
+pub(crate) fn brief(agents: &[&Agent], hosts: &Hosts, eye: Eye) -> String {
+    let mut table = Table::new(&[
+        "AGENT", "POP", "SYNC", "HEARD", "CONFIG", "VERSION", "HOST", "NOTE",
+    ]);
     for agent in agents {
+        let host = hosts.get(&agent.name);
         table.row([
             Word::plain(&agent.name),
             Word::plain(&agent.pop),
@@ -59,10 +72,24 @@ pub(crate) fn brief(agents: &[&Agent], eye: Eye) -> String {
             words::wire_duration(agent.last_heard).into(),
             Word::plain(agent.config_revision),
             Word::plain(&agent.version),
-            note(agent),
+            known(host.map(|host| {
+                if host.name.is_empty() {
+                    &host.peer_address
+                } else {
+                    &host.name
+                }
+            })),
+            note(agent, host),
         ]);
     }
     table.render(eye.colour)
+}
+
+fn known(text: Option<&String>) -> Word {
+    Word::plain(
+        text.filter(|text| !text.is_empty())
+            .map_or("-", String::as_str),
+    )
 }
 
 fn sync(agent: &Agent) -> Word {
@@ -84,8 +111,14 @@ fn first(error: &str) -> String {
     }
 }
 
-fn note(agent: &Agent) -> Word {
+fn note(agent: &Agent, host: Option<&Host>) -> Word {
     let mut notes = Vec::new();
+    if let Some(host) = host.filter(|host| !host.file_error.is_empty()) {
+        notes.push(format!(
+            "refused its host file: {}",
+            first(&host.file_error)
+        ));
+    }
     if !agent.config_error.is_empty() {
         notes.push(format!(
             "refused the config: {}",

@@ -5,14 +5,17 @@ use rampmeter_api::v1::{Backend, BreakerState, Drain, Mode, Override, Traffic};
 use crate::{
     style::{Tone, Word},
     table::Table,
-    view::Eye,
+    view::{
+        Eye,
+        outages::{self, Ongoing},
+    },
     words,
 };
 
 /// Share of the demand from which retries, and clients that left, are shown.
 const NOTABLE: f64 = 0.05;
 
-pub(crate) fn render(backends: &[Backend], eye: Eye) -> String {
+pub(crate) fn render(backends: &[Backend], outages: &Ongoing, eye: Eye) -> String {
     let mut table = Table::new(&[
         "BACKEND",
         "STATE",
@@ -32,12 +35,12 @@ pub(crate) fn render(backends: &[Backend], eye: Eye) -> String {
             words::state(backend.state()),
             mode(backend),
             admission(backend),
-            words::ago(backend.state_time, eye.now).into(),
+            words::ago(outages::since(backend, outages), eye.now).into(),
             words::rate(traffic.requests_per_second).into(),
             failing(&traffic),
             words::rate(traffic.rejected_per_second).into(),
             words::wire_duration(traffic.latency_p99).into(),
-            note(backend, eye).into(),
+            note_with_outage(backend, outages, eye).into(),
         ]);
     }
     let mut out = table.render(eye.colour);
@@ -73,6 +76,15 @@ pub(crate) fn failing(traffic: &Traffic) -> Word {
         Some(rate) if rate >= 0.5 => Word::new(words::percent(rate), Tone::Bad),
         Some(rate) if rate >= 0.05 => Word::new(words::percent(rate), Tone::Warn),
         Some(rate) => Word::plain(words::percent(rate)),
+    }
+}
+
+/// Its outage first, and then [`note`].
+pub(crate) fn note_with_outage(backend: &Backend, outages: &Ongoing, eye: Eye) -> String {
+    match (outages.get(&backend.name), note(backend, eye)) {
+        (None, note) => note,
+        (Some(outage), note) if note.is_empty() => outage.summary.clone(),
+        (Some(outage), note) => format!("{}; {note}", outage.summary),
     }
 }
 

@@ -9,6 +9,22 @@ use crate::{
     words, wrap,
 };
 
+/// Folds repeats of events that are oldest first. The latest stands for all, and its summary counts them.
+pub(crate) fn folded(events: impl IntoIterator<Item = Event>) -> Vec<Event> {
+    let folded = rampmeter_api::fold(events)
+        .into_iter()
+        .filter_map(|folded| {
+            let mut event = folded.event?;
+            if folded.count > 1 {
+                let since = words::clock(folded.first_time);
+                let since = since.get(11..19).unwrap_or("-");
+                event.summary = format!("({} times since {since}) {}", folded.count, event.summary);
+            }
+            Some(event)
+        });
+    folded.collect()
+}
+
 /// In the order given, each line after `indent`.
 pub(crate) fn table<'a>(
     events: impl Iterator<Item = &'a Event> + Clone,

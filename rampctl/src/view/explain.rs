@@ -1,8 +1,8 @@
 //! Why a backend is in the state it is in.
 
 use rampmeter_api::v1::{
-    Backend, ByPriority, EndpointStatus, Event, Evidence, ExplainBackendResponse, Mode, Plan,
-    Policy,
+    Backend, ByPriority, EndpointStatus, Event, Evidence, ExplainBackendResponse, Graph, Mode,
+    Plan, Policy,
 };
 
 use crate::{
@@ -11,17 +11,22 @@ use crate::{
     view::{
         Eye,
         backends::{admission, mode, note},
-        events, plans,
+        events, graph, plans,
     },
     words, wrap,
 };
 
 pub(crate) fn render(answer: &ExplainBackendResponse, eye: Eye) -> String {
-    with_plan(answer, None, eye)
+    with_more(answer, None, None, eye)
 }
 
-/// The explanation, with the backend's part of its service's plan.
-pub(crate) fn with_plan(answer: &ExplainBackendResponse, plan: Option<&Plan>, eye: Eye) -> String {
+/// The explanation, with the backend's part of its service's plan, and its graph.
+pub(crate) fn with_more(
+    answer: &ExplainBackendResponse,
+    plan: Option<&Plan>,
+    graph: Option<&Graph>,
+    eye: Eye,
+) -> String {
     let mut out = String::new();
     Word::plain(&answer.summary).write(&mut out, 0, eye.colour);
     out += "\n\n";
@@ -29,6 +34,7 @@ pub(crate) fn with_plan(answer: &ExplainBackendResponse, plan: Option<&Plan>, ey
     if let Some(width) = eye.width {
         out = wrap::text(&out, width, eye.colour);
     }
+    out.extend(graph.map(|graph| graph::last_hour(graph, eye)));
     let status = answer.backend.iter().flat_map(|b| &b.endpoint_status);
     let status: Vec<_> = status.collect();
     if !status.is_empty() {
@@ -233,7 +239,10 @@ fn pace(p: &Policy, revision: u64) -> String {
         words::wire_duration(p.open_duration),
         words::wire_duration(p.max_open_duration),
         p.half_open_successes,
-        p.half_open_max_trials,
+        match p.half_open_max_trials {
+            u32::MAX => "several".to_owned(),
+            most => most.to_string(),
+        },
         words::wire_duration(p.ramp_duration)
     )
 }

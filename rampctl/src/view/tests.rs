@@ -207,7 +207,7 @@ fn the_fleet_at_a_glance() {
 
 #[test]
 fn backends_are_aligned_and_their_notes_say_the_rest() {
-    let text = backends::render(&[open(), half_open(), closed()], eye());
+    let text = backends::render(&[open(), half_open(), closed()], &Default::default(), eye());
     insta::assert_snapshot!(text, @r"
     BACKEND           STATE      MODE           ADMISSION  FOR    REQ/S  FAILING  REFUSED/S  P99   NOTE
     payments/us-east  OPEN       ENFORCE        0%         11s    1.1    100%     203        12ms  trial in 18s
@@ -266,13 +266,14 @@ fn a_note_says_what_gateways_do_by_themselves() {
 
 #[test]
 fn nothing_to_list_is_still_a_heading() {
-    insta::assert_snapshot!(backends::render(&[], eye()), @"BACKEND  STATE  MODE  ADMISSION  FOR  REQ/S  FAILING  REFUSED/S  P99  NOTE");
+    insta::assert_snapshot!(backends::render(&[], &Default::default(), eye()), @"BACKEND  STATE  MODE  ADMISSION  FOR  REQ/S  FAILING  REFUSED/S  P99  NOTE");
 }
 
 #[test]
 fn colour_changes_no_alignment() {
     let coloured = backends::render(
         &[open(), closed()],
+        &Default::default(),
         Eye {
             colour: true,
             ..eye()
@@ -283,7 +284,10 @@ fn colour_changes_no_alignment() {
     for code in ["\x1b[1;31m", "\x1b[32m", "\x1b[33m", "\x1b[2m", "\x1b[0m"] {
         plain = plain.replace(code, "");
     }
-    assert_eq!(plain, backends::render(&[open(), closed()], eye()));
+    assert_eq!(
+        plain,
+        backends::render(&[open(), closed()], &Default::default(), eye())
+    );
 }
 
 #[test]
@@ -432,10 +436,14 @@ fn agents_show_their_errors() {
         suspect_for: vec!["search/eu-west".into()],
         ..agent("fra1-agent-with-a-long-name")
     };
-    insta::assert_snapshot!(agents::render(&[agent("fra1-a"), behind], eye()), @r"
-    AGENT                        POP   VERSION  ADDRESS         REPLICA  CONNECTED  HEARD  RTT  CONFIG  SYNC  NOTE
-    fra1-a                       fra1  0.1.0    10.0.0.5:41234  cp-1     2h 3m      120ms  2ms  3       yes
-    fra1-agent-with-a-long-name  fra1  0.1.0    10.0.0.5:41234  cp-1     2h 3m      120ms  2ms  2       no    refused the config: unknown scheme; suspect vantage for search/eu-west
+    let mut host = rampmeter_api::v1::Host::default();
+    (host.name, host.peer_address) = ("edge-7".into(), "10.0.0.5".into());
+    host.file_error = "line 3: unknown key".into();
+    let hosts = [("fra1-a".to_owned(), host)].into();
+    insta::assert_snapshot!(agents::render(&[agent("fra1-a"), behind], &hosts, eye()), @r"
+    AGENT                        POP   VERSION  ADDRESS         REPLICA  CONNECTED  HEARD  RTT  CONFIG  SYNC  HOST    PEER      NOTE
+    fra1-a                       fra1  0.1.0    10.0.0.5:41234  cp-1     2h 3m      120ms  2ms  3       yes   edge-7  10.0.0.5  refused its host file: line 3: unknown key
+    fra1-agent-with-a-long-name  fra1  0.1.0    10.0.0.5:41234  cp-1     2h 3m      120ms  2ms  2       no    -       -         refused the config: unknown scheme; suspect vantage for search/eu-west
     ");
 }
 

@@ -9,9 +9,9 @@ mod top;
 
 use std::{io::Write, net::SocketAddr, time::Duration};
 
-use clap::{CommandFactory, Parser};
+use clap::Parser;
 use fake::Fake;
-use rampctl::{Cli, Failure, Interrupt, Io, run};
+use rampctl::{Cli, Failure, Interrupt, Invocation, Io};
 use rampmeter_api::v1::{BreakerState, ListEventsRequest, Mode};
 use tokio::{io::AsyncWriteExt, net::TcpListener};
 
@@ -50,7 +50,9 @@ async fn at(control_planes: &str, args: &[&str], interrupt: Interrupt) -> Outcom
     let all = ["rampctl", "--control-plane", control_planes]
         .into_iter()
         .chain(args.iter().copied());
-    let cli = Cli::try_parse_from(all).unwrap_or_else(|error| panic!("{error}"));
+    let matches = rampctl::command_line().try_get_matches_from(all);
+    let invocation = matches.and_then(|matches| Invocation::read(&matches));
+    let invocation = invocation.unwrap_or_else(|error| panic!("{error}"));
     let (mut out, mut notes) = (Vec::new(), Vec::new());
     let mut io = Io {
         out: &mut out,
@@ -58,7 +60,7 @@ async fn at(control_planes: &str, args: &[&str], interrupt: Interrupt) -> Outcom
         colour: false,
         interrupt,
     };
-    let result = run(cli, &mut io).await;
+    let result = invocation.run(&mut io).await;
     Outcome {
         out: String::from_utf8(out).expect("text"),
         notes: String::from_utf8(notes).expect("text"),
@@ -678,7 +680,7 @@ fn a_wrong_command_line_is_exit_code_2_and_says_what_is_allowed() {
 
 #[test]
 fn every_flag_has_an_environment_variable() {
-    let mut command = Cli::command();
+    let mut command = rampctl::command_line();
     command.build();
     let mut commands = vec![&command];
     let mut next = 0;

@@ -17,7 +17,7 @@ use tonic::Status;
 use super::{asking, demand};
 use crate::{
     agents::{
-        SILENCE, Session,
+        SILENCE, Session, hosts,
         wire::{Inbound, REPORT_LIMIT},
     },
     api::services::status,
@@ -136,6 +136,9 @@ impl Reader<'_> {
         }
         if let Some(report) = &inbound.usage {
             self.plane.usage.record(self.plane, self.session, report);
+        }
+        if let Some(report) = &inbound.host {
+            hosts::record(self.plane, &self.session.who.agent, report);
         }
         match inbound.message {
             Some(Message::Report(report)) => self.report(&report, &inbound.waits),

@@ -42,6 +42,8 @@ pub(super) enum Trigger {
     Trial(Grant),
     Quotas,
     Allowances,
+    /// The list of drained endpoints is known, or has changed.
+    DrainedEndpoints,
     /// Reports are wanted.
     Ask,
     /// A heartbeat is due.
@@ -79,6 +81,8 @@ pub(super) fn all(
         Some((Trigger::Ask, session))
     });
     let probes = WatchStream::new(session.probes.subscribe());
+    let drained = WatchStream::new(plane.journal.drains_changed.subscribe());
+    let drained = drained.filter(|changes| std::future::ready(*changes > 0));
     let end = refused.map(|status| Trigger::End(status.ok().map(Box::new)));
     let mut all = Triggers::from_iter([
         state(&plane.fleet),
@@ -91,6 +95,7 @@ pub(super) fn all(
         ReceiverStream::new(heartbeats).map(Trigger::Pong).boxed(),
         quotas.boxed(),
         allowances.boxed(),
+        drained.map(|_| Trigger::DrainedEndpoints).boxed(),
         asks.boxed(),
         timer(plane.clone(), session.clone()),
         end.into_stream().boxed(),

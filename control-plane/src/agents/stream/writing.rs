@@ -11,6 +11,7 @@ use std::{
 
 use breaker_core::asking::pace;
 use bytes::Bytes;
+use fleet_config::features::{self, ENDPOINT_DRAIN};
 use futures_util::{Stream, StreamExt};
 use prost::Message as _;
 use rampmeter_api::{
@@ -34,6 +35,7 @@ use crate::{
     },
     clock::jitter,
     config::Fleet,
+    endpoint_drains,
     plane::Plane,
 };
 
@@ -143,6 +145,7 @@ impl Writer {
             Trigger::Trial(grant) => grant.wire(now).map(Message::TrialGrant),
             Trigger::Quotas => self.session.quotas.take(now).map(Message::QuotaGrant),
             Trigger::Allowances => return self.send_allowances(),
+            Trigger::DrainedEndpoints => return self.send_drained_endpoints(),
             Trigger::Ask => self.session.asking.take().map(Message::ReportNow),
             Trigger::Pong(nonce) => Some(Message::Heartbeat(v1::Heartbeat { nonce })),
             Trigger::Ping => {
@@ -251,6 +254,18 @@ impl Writer {
         if message.allowances.is_some() {
             self.waiting.push_back(message.encode_to_vec().into());
         }
+    }
+
+    fn send_drained_endpoints(&mut self) {
+        if features::lacks(
+            features::level_of(&self.session.who.version),
+            ENDPOINT_DRAIN,
+        ) {
+            return;
+        }
+        let mut message = PlaneMessage::default();
+        message.drained_endpoints = Some(endpoint_drains::for_agents(&self.plane));
+        self.waiting.push_back(message.encode_to_vec().into());
     }
 
     fn go_away(&mut self, reason: &str) {

@@ -23,6 +23,21 @@ pub struct SeenService {
     pub figures: ServiceView,
 }
 
+impl SeenService {
+    /// Requests a second that prefer a region, and that the plan moves to others, and sheds.
+    pub(crate) fn moved_and_shed(&self, region: &str) -> (f64, f64) {
+        let (mut moved, mut shed) = (0.0, 0.0);
+        for (order, origin) in self.steering.plan.iter().flat_map(|plan| &plan.origins) {
+            if order.first().is_some_and(|first| first.as_str() == region) {
+                let demand = self.figures.origins.get(order).map_or(0.0, |d| d.total());
+                moved += demand * origin.shares.iter().skip(1).sum::<f64>();
+                shed += demand * (1.0 - origin.shares.iter().sum::<f64>()).max(0.0);
+            }
+        }
+        (moved, shed)
+    }
+}
+
 impl Services {
     /// One service.
     pub fn get(&self, name: &str) -> Option<Arc<SeenService>> {

@@ -11,7 +11,7 @@ use super::calls;
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, type and content.
-static FILES: [(&str, &str, &[u8]); 16] = [
+static FILES: [(&str, &str, &[u8]); 19] = [
     (
         "/",
         "text/html; charset=utf-8",
@@ -26,6 +26,17 @@ static FILES: [(&str, &str, &[u8]); 16] = [
         "/dashboard/icon.svg",
         "image/svg+xml",
         include_bytes!("page/icon.svg"),
+    ),
+    ("/dashboard/fold.js", SCRIPT, include_bytes!("page/fold.js")),
+    (
+        "/dashboard/graphs.js",
+        SCRIPT,
+        include_bytes!("page/graphs.js"),
+    ),
+    (
+        "/dashboard/outages.js",
+        SCRIPT,
+        include_bytes!("page/outages.js"),
     ),
     ("/dashboard/main.js", SCRIPT, include_bytes!("page/main.js")),
     ("/dashboard/draw.js", SCRIPT, include_bytes!("page/draw.js")),
@@ -143,7 +154,7 @@ mod tests {
     #[test]
     fn the_whole_page_is_small_and_loads_nothing_that_is_missing() {
         let size: usize = FILES.iter().map(|(_, _, content)| content.len()).sum();
-        assert!(size < 100 << 10, "{size} bytes");
+        assert!(size < 128 << 10, "{size} bytes");
         let names: Vec<_> = FILES.iter().map(|(path, ..)| *path).collect();
         for (path, _, content) in FILES {
             let text = std::str::from_utf8(content).expect("UTF-8");

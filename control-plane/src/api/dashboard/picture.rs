@@ -13,6 +13,7 @@ use tokio::{sync::watch, time::Instant};
 
 use crate::{
     api::services::fleet::{Overview, Reader},
+    endpoint_drains, outages,
     plane::Plane,
     store::EventQuery,
 };
@@ -101,6 +102,7 @@ impl Picture {
             let service = service.service.as_ref();
             service.map_or_else(String::new, |service| service.name.clone())
         };
+        let hosts = hosts_of(plane, &agents);
         let mut changes = Map::new();
         let mut compare = |kind, message, now: Vec<(String, Vec<u8>)>| {
             let known = self.known.entry(kind).or_default();
@@ -119,6 +121,12 @@ impl Picture {
         compare("agents", "Agent", named(agents, |a| a.name.clone()));
         let caller = |r: &v1::RefusedAgent| format!("{} {}", r.address, r.name);
         compare("refused", "RefusedAgent", named(refused, caller));
+        let outages = outages::ongoing(plane);
+        compare("outages", "Outage", named(outages, |o| o.backend.clone()));
+        compare("hosts", "Host", named(hosts, |host| host.agent.clone()));
+        let drains = endpoint_drains::in_force(plane);
+        let drained = |d: &v1::EndpointDrain| format!("{} {}", d.backend, d.endpoint);
+        compare("endpointDrains", "EndpointDrain", named(drains, drained));
         let events = self.new_events(plane).await;
         if !events.is_empty() {
             changes.insert("events".to_owned(), events.into());
@@ -162,6 +170,17 @@ impl Picture {
         self.events = new;
         values
     }
+}
+
+/// The hosts of these agents, without their times.
+fn hosts_of(plane: &Plane, agents: &[v1::Agent]) -> Vec<v1::Host> {
+    let hosts = &plane.journal.lock().hosts;
+    let host = |agent: &v1::Agent| {
+        let mut host = hosts.get(&agent.name)?.clone();
+        (host.create_time, host.update_time) = (None, None);
+        Some(host)
+    };
+    agents.iter().filter_map(host).collect()
 }
 
 fn named<M: Message>(
@@ -269,6 +288,10 @@ fn shorten_traffic(traffic: &mut v1::ServiceTraffic) {
 
 fn shorten_backend(backend: &mut v1::Backend) {
     backend.mix = None;
+    // The page has the outage by itself.
+    if let Some((_, last)) = backend.last_change.rsplit_once(". Last change: ") {
+        backend.last_change = last.to_owned();
+    }
     backend.admission = backend.admission.map(share);
     backend.capacity_per_second = backend.capacity_per_second.map(two_digits);
     for pop in &mut backend.pops {

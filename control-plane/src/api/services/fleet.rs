@@ -351,7 +351,7 @@ fn event_filter(
     }
 }
 
-fn decode(events: &[bytes::Bytes]) -> Vec<v1::Event> {
+pub(super) fn decode(events: &[bytes::Bytes]) -> Vec<v1::Event> {
     let decoded = events.iter().map(|bytes| v1::Event::decode(bytes.clone()));
     // An event that cannot be read is one of a newer version.
     decoded.filter_map(Result::ok).collect()

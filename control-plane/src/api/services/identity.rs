@@ -2,6 +2,7 @@
 
 mod joining;
 mod revocations;
+mod tokens;
 
 use std::{
     sync::{Arc, Mutex},
@@ -238,6 +239,8 @@ impl IdentityService for Identities {
         let signed = self.with_authority(sign)?;
         let JoinToken { id, pop, .. } = &signed.token;
         self.note_maker(&maker, id, until).await?;
+        self.list_token(id, (pop.as_str(), "join"), until, &caller)
+            .await;
         let summary = format!("join token {id} was made for POP {pop}");
         self.report(summary, Some(&caller)).await;
         Ok(Response::new(v1::CreateJoinTokenResponse {
@@ -268,6 +271,8 @@ impl IdentityService for Identities {
         let signed = self.with_authority(sign)?;
         let PersonToken { id, name, .. } = &signed.token;
         self.note_maker(&maker, id, until).await?;
+        self.list_token(id, (name, &role.to_string()), until, &caller)
+            .await;
         let summary = format!("token {id} was made for {role} {name}");
         self.report(summary, Some(&caller)).await;
         Ok(Response::new(v1::CreateTokenResponse {

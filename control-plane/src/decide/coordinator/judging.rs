@@ -174,7 +174,8 @@ async fn report_suppressed(
     happenings: &[Happening],
     now: Timestamp,
 ) {
-    if happenings.is_empty() || !recent.shadowed(now) {
+    // Every replica sees it, and one writes the event.
+    if happenings.is_empty() || !plane.peers.is_first(&plane.name) || !recent.shadowed(now) {
         return;
     }
     let (news, _) = events::of_step(plane, &record.name, &record.breaker, happenings, None);

@@ -13,6 +13,7 @@ pub(super) struct Scripts {
     pub(super) heartbeat: Script,
     pub(super) identity: Script,
     pub(super) access: Script,
+    pub(super) journal: Script,
 }
 
 const CLOCK: &str = include_str!("../scripts/clock.lua");
@@ -30,10 +31,11 @@ impl Scripts {
             heartbeat: of(&[CLOCK, include_str!("../scripts/heartbeat.lua")]),
             identity: of(&[include_str!("../scripts/identity.lua")]),
             access: of(&[include_str!("../scripts/access.lua")]),
+            journal: of(&[include_str!("../scripts/journal.lua")]),
         }
     }
 
-    pub(super) fn all(&self) -> [&Script; 7] {
+    pub(super) fn all(&self) -> [&Script; 8] {
         [
             &self.sync,
             &self.commit,
@@ -42,6 +44,7 @@ impl Scripts {
             &self.heartbeat,
             &self.identity,
             &self.access,
+            &self.journal,
         ]
     }
 }

@@ -2,6 +2,7 @@
 
 mod fleet;
 mod identity;
+mod journal;
 mod records;
 
 use std::{sync::Arc, time::Duration};
@@ -41,6 +42,7 @@ macro_rules! contract {
             the_fleet_file_is_changed_by_compare_and_set,
             earlier_fleet_files_are_kept_and_the_oldest_go_first,
             revocations_are_changed_by_compare_and_set,
+            the_journal_is_read_in_pages_without_removed_entries,
             hints_name_what_changed,
             the_clock_never_goes_back,
             a_sync_of_nothing_is_fine,
@@ -118,6 +120,7 @@ pub(in crate::store) use identity::{
     a_store_that_lost_its_identity_has_it_back_from_a_replica,
     a_store_whose_agents_name_no_fleet_gets_a_new_identity,
 };
+pub(in crate::store) use journal::the_journal_is_read_in_pages_without_removed_entries;
 
 pub(in crate::store) async fn versions_that_are_not_to_be_taken_over_are_outdone(
     place: &impl Place,

@@ -167,7 +167,7 @@ impl Pool {
 
     fn http1_builder(&self, limits: &UpstreamLimits) -> http1::Builder {
         let mut builder = http1_builder(limits);
-        if self.live.keeps_case.load(Relaxed) {
+        if self.shared.keeps_case.load(Relaxed) {
             // Names of ours are written in title case, as usual.
             builder.preserve_header_case(true).title_case_headers(true);
         }
@@ -184,7 +184,11 @@ impl Pool {
             if let Some(connection) = self.join_shared() {
                 return Ok(connection);
             }
-            let unsettled = self.shared.borrow().iter().find_map(Multiplexed::unsettled);
+            let unsettled = self
+                .multiplexed
+                .borrow()
+                .iter()
+                .find_map(Multiplexed::unsettled);
             if let Some(received) = unsettled {
                 let settled = timeout(SETTLED_AFTER.min(limit / 2), received.settled()).await;
                 settled.unwrap_or_else(|_| received.settle());
@@ -220,7 +224,7 @@ impl Pool {
         }
         let made = made?;
         if first {
-            self.shared.borrow_mut().push(made);
+            self.multiplexed.borrow_mut().push(made);
         }
         Ok(())
     }
@@ -268,7 +272,7 @@ impl Pool {
         limit: Duration,
     ) -> Result<(Stream, Open), ConnectError> {
         let counted = self.count().await?;
-        let all = self.live.max_connections.load(Relaxed);
+        let all = self.shared.max_connections.load(Relaxed);
         let part = self.connections.share.of(all);
         let mut place = self.target.count(self.open.get(), part, all);
         if place.is_none() && self.evict_one() {
@@ -289,13 +293,13 @@ impl Pool {
 
     /// Connects to its address. Others of the same name join in while that does not answer.
     async fn race(&self, http2: bool, limit: Duration) -> Result<Stream, ConnectError> {
-        let targets = self.live.addresses.candidates(&self.target);
-        let tls = self.live.tls.load_full();
+        let targets = self.shared.addresses.candidates(&self.target);
+        let tls = self.shared.tls.load_full();
         let under_way = vec![Cell::new(false); targets.len()];
         let attempts = (0..targets.len()).map(async |nth| {
             let target = &targets[nth];
             under_way[nth].set(true);
-            let (endpoint, round_trip) = (&target.endpoint, &self.live.round_trip);
+            let (endpoint, round_trip) = (&target.endpoint, &self.shared.round_trip);
             let dialled = dial(endpoint, target.address, tls.as_deref(), http2, round_trip).await;
             under_way[nth].set(false);
             match dialled {
@@ -323,7 +327,7 @@ impl Pool {
     }
 
     fn count_unreachable(&self, target: &Arc<TargetAddress>) {
-        self.live.addresses.refused(target);
+        self.shared.addresses.refused(target);
         self.count_failure(target);
     }
 

@@ -12,7 +12,7 @@ use fleet_config::Endpoint;
 use tokio::time::Instant;
 
 use super::{Pool, record::Caller};
-use crate::admit::backend::Live;
+use crate::admit::backend::SharedState;
 use crate::backend::stalled::Stands;
 
 /// One request in an endpoint's load. Dropped before a header came, it counts as abandoned.
@@ -48,8 +48,8 @@ impl Load {
     }
 
     /// Its backend.
-    pub(crate) fn live(&self) -> &Arc<Live> {
-        &self.pool.live
+    pub(crate) fn shared(&self) -> &Arc<SharedState> {
+        &self.pool.shared
     }
 
     /// Registers a client that may stall.
@@ -60,7 +60,7 @@ impl Load {
     /// A header below 400, or a time-out, came after this time. Until the request has ended well
     /// it cannot make the endpoint look quicker: gRPC sends its errors with status 200.
     pub(crate) fn observe(&self, waited: Duration, now: Instant) {
-        let at = self.pool.live.addresses.since_start(now.into_std());
+        let at = self.pool.shared.addresses.since_start(now.into_std());
         self.pool.waited_at_least(waited, at);
         self.header.set(Some((waited, at)));
     }
@@ -70,7 +70,7 @@ impl Load {
         let pool = &self.pool;
         let ending = match class {
             OutcomeClass::Success => {
-                pool.live.addresses.succeeded(&pool.target);
+                pool.shared.addresses.succeeded(&pool.target);
                 self.served().unwrap_or(Ending::ClientError)
             }
             OutcomeClass::Failure(_) => Ending::Failed,

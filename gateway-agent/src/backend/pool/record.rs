@@ -173,7 +173,7 @@ impl Pool {
         if !ending.is_error() {
             return;
         }
-        let (addresses, now) = (&self.live.addresses, clock::instant());
+        let (addresses, now) = (&self.shared.addresses, clock::instant());
         if ending == Ending::Refused {
             record.refused_at.set(Some(now));
         }
@@ -192,13 +192,13 @@ impl Pool {
     /// too many in a row.
     pub(super) fn count_failure(&self, target: &Arc<TargetAddress>) {
         let now = clock::instant();
-        if self.live.addresses.failed(target, now) {
+        if self.shared.addresses.failed(target, now) {
             self.eject(target, EjectionReason::FailuresInARow, now);
         }
     }
 
     fn eject(&self, target: &Arc<TargetAddress>, reason: EjectionReason, now: Instant) {
-        let addresses = &self.live.addresses;
+        let addresses = &self.shared.addresses;
         let heeds_siblings = addresses.ejection().heeds_siblings(reason);
         let serves = self.is_of(target) && !self.record.misses.get().serves_nothing();
         if heeds_siblings && serves && target.is_needed(addresses.since_start(now)) {
@@ -223,7 +223,7 @@ impl Pool {
                 review: comparison.review(),
             });
         }
-        let (backend, endpoint, address) = (&self.live.name, &target.endpoint, target.address);
+        let (backend, endpoint, address) = (&self.shared.name, &target.endpoint, target.address);
         let (seconds, in_a_row) = (lasts.as_secs(), reason == EjectionReason::FailuresInARow);
         let reason = reason.as_str();
         if in_a_row {
@@ -236,7 +236,7 @@ impl Pool {
 
     /// Adds a request to the reviews of its siblings' ejections, and ends those that do not help.
     fn review(&self, number: u64, ending: Ending) {
-        let (addresses, now) = (&self.live.addresses, clock::instant());
+        let (addresses, now) = (&self.shared.addresses, clock::instant());
         let time = addresses.since_start(now);
         self.siblings.reviews.borrow_mut().retain_mut(|ejected| {
             let Ejected { target, since, first, ended, review } = ejected;
@@ -251,7 +251,7 @@ impl Pool {
                 if review.served_some() {
                     target.set_needed(record.until);
                 }
-                let (backend, endpoint) = (&self.live.name, &target.endpoint);
+                let (backend, endpoint) = (&self.shared.name, &target.endpoint);
                 tracing::info!(%backend, %endpoint, address = ?target.address, "its siblings do no better: an endpoint is used again");
             }
             helps

@@ -2,7 +2,7 @@ use super::*;
 use crate::admit::refusal::RefusalReason;
 use crate::{
     limits::{Excess, LimitedPart},
-    request::intake::Unfit,
+    request::validate::Invalid,
 };
 use breaker_core::{FailureKind, ids::BackendName};
 
@@ -15,12 +15,12 @@ const fn excess(part: LimitedPart) -> Excess {
 }
 
 const ALL: [AgentError; 21] = [
-    AgentError::Unfit(Unfit::Ambiguous("why")),
-    AgentError::Unfit(Unfit::TooLarge(excess(LimitedPart::Target))),
-    AgentError::Unfit(Unfit::TooLarge(excess(LimitedPart::Field))),
+    AgentError::Invalid(Invalid::Ambiguous("why")),
+    AgentError::Invalid(Invalid::TooLarge(excess(LimitedPart::Target))),
+    AgentError::Invalid(Invalid::TooLarge(excess(LimitedPart::Field))),
     AgentError::Oversized(excess(LimitedPart::Header)),
     AgentError::Coded,
-    AgentError::Unfit(Unfit::Connect),
+    AgentError::Invalid(Invalid::Connect),
     AgentError::Loop,
     AgentError::NoRoute,
     AgentError::Unconfigured,
@@ -58,7 +58,7 @@ fn an_excess_is_answered_with_its_size_and_the_key_that_raises_it() {
     };
     for (said, expected) in [
         (
-            AgentError::Unfit(Unfit::TooLarge(field)),
+            AgentError::Invalid(Invalid::TooLarge(field)),
             "a field is longer than limits.max_field_bytes of the host file: 9100 bytes, 8192 are allowed",
         ),
         (
@@ -82,7 +82,7 @@ fn an_excess_is_answered_with_its_size_and_the_key_that_raises_it() {
 
 #[test]
 fn a_refused_method_is_answered_with_the_allowed_ones() {
-    let refused = fault(AgentError::Unfit(Unfit::Connect), None, false);
+    let refused = fault(AgentError::Invalid(Invalid::Connect), None, false);
     let allowed = refused.headers()[header::ALLOW].to_str().expect("text");
     assert!(allowed.starts_with("GET, HEAD, POST") && !allowed.contains("CONNECT"));
 }

@@ -35,7 +35,7 @@ pub(crate) enum Why {
     /// It is fresh, or its client accepts it stale.
     Hit,
     /// It is stale and being revalidated.
-    Asking,
+    Admission,
     /// Another request has just fetched it.
     Collapsed,
     /// Its backend has just confirmed it; `stored`: the renewed one was stored.
@@ -130,7 +130,7 @@ fn status(why: Why, lifetime: Duration, age: Duration) -> String {
     let ttl = lifetime.as_secs() as i64 - age.as_secs() as i64;
     let mut text = String::with_capacity(64);
     text.push_str(match why {
-        Why::Hit | Why::Asking => "rampmeter; hit",
+        Why::Hit | Why::Admission => "rampmeter; hit",
         Why::Collapsed => "rampmeter; fwd=miss; collapsed",
         Why::Validated { stored: true } => "rampmeter; fwd=stale; fwd-status=304; stored",
         Why::Validated { stored: false } => "rampmeter; fwd=stale; fwd-status=304",
@@ -147,7 +147,7 @@ fn status(why: Why, lifetime: Duration, age: Duration) -> String {
     }
     let _ = write!(text, "; ttl={ttl}");
     text.push_str(match why {
-        Why::Asking => "; detail=stale-while-revalidate",
+        Why::Admission => "; detail=stale-while-revalidate",
         Why::Emergency(_) if age < lifetime => "; detail=fallback",
         Why::Emergency(_) => "; detail=stale-if-error",
         Why::Hit | Why::Collapsed | Why::Validated { .. } => "",

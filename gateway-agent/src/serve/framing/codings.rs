@@ -3,7 +3,7 @@
 //! Other registered codings may precede it; the message is still chunked. hyper and the backend
 //! get them in one field and one form.
 
-use crate::request::intake::Unfit;
+use crate::request::validate::Invalid;
 
 /// The usual spelling.
 pub(crate) const CHUNKED: &str = "chunked";
@@ -18,7 +18,7 @@ const KNOWN: [&str; 6] = [
     "identity",
 ];
 
-const WRONG: Unfit = Unfit::Ambiguous("transfer-encoding must end in 'chunked', once");
+const WRONG: Invalid = Invalid::Ambiguous("transfer-encoding must end in 'chunked', once");
 
 /// The codings of one header.
 #[derive(Debug, Default)]
@@ -32,11 +32,11 @@ pub(super) struct Codings {
 
 impl Codings {
     /// Takes one more field.
-    pub(super) fn add(&mut self, name: &[u8], value: &[u8]) -> Result<(), Unfit> {
+    pub(super) fn add(&mut self, name: &[u8], value: &[u8]) -> Result<(), Invalid> {
         if name.contains(&b'_') {
             // Servers that treat `_` as `-` would confuse them.
             let why = "transfer_encoding is too like transfer-encoding";
-            return Err(Unfit::Ambiguous(why));
+            return Err(Invalid::Ambiguous(why));
         }
         self.fields += 1;
         let plain = value.eq_ignore_ascii_case(CHUNKED.as_bytes());
@@ -46,7 +46,7 @@ impl Codings {
             .try_for_each(|item| self.coding(item))
     }
 
-    fn coding(&mut self, item: &[u8]) -> Result<(), Unfit> {
+    fn coding(&mut self, item: &[u8]) -> Result<(), Invalid> {
         let mut parts = item.split(|byte| *byte == b';');
         let name = parts.next().unwrap_or_default().trim_ascii();
         let is_text = |byte: &u8| matches!(byte, b' ' | b'\t' | b'!'..=b'~');
@@ -68,7 +68,7 @@ impl Codings {
     }
 
     /// The normalised field, if it differs.
-    pub(super) fn checked(self) -> Result<Option<String>, Unfit> {
+    pub(super) fn checked(self) -> Result<Option<String>, Invalid> {
         let mut all = self.before;
         all.push(CHUNKED);
         match self.chunked {

@@ -12,7 +12,7 @@ use memchr::memchr;
 
 use crate::{
     limits::{Excess, LimitedPart},
-    request::intake::Unfit,
+    request::validate::Invalid,
     serve::framing::{
         codings::{Codings, is_like},
         target,
@@ -81,13 +81,13 @@ impl Head {
         &mut self,
         bytes: &[u8],
         limits: &HostLimits,
-    ) -> Result<Option<Whole>, Unfit> {
+    ) -> Result<Option<Whole>, Invalid> {
         while let Some(at) = memchr(b'\n', &bytes[self.seen..]) {
             let end = self.seen + at;
             let line = &bytes[self.line..end];
             let line = line
                 .strip_suffix(b"\r")
-                .ok_or(Unfit::Ambiguous("a line must end in CR LF"))?;
+                .ok_or(Invalid::Ambiguous("a line must end in CR LF"))?;
             let begin = std::mem::replace(&mut self.line, end + 1);
             self.seen = end + 1;
             match (&self.request_line, line) {
@@ -110,21 +110,21 @@ impl Head {
     }
 
     /// Refuses an incomplete header that is invalid or too long already.
-    fn check_unfinished(&self, line: &[u8], limits: &HostLimits) -> Result<(), Unfit> {
+    fn check_unfinished(&self, line: &[u8], limits: &HostLimits) -> Result<(), Invalid> {
         let Some(_) = self.request_line else {
             let begins_well = |byte: &u8| byte.is_ascii_graphic() || *byte == b'\r';
             if !line.first().is_none_or(begins_well) {
-                return Err(Unfit::Ambiguous("this is no request line"));
+                return Err(Invalid::Ambiguous("this is no request line"));
             }
             let target = line.len().saturating_sub(REST_OF_LINE);
             let excess =
                 Excess::of_unfinished(LimitedPart::Target, target, limits.max_target_bytes);
-            return excess.map_or(Ok(()), |excess| Err(Unfit::TooLarge(excess)));
+            return excess.map_or(Ok(()), |excess| Err(Invalid::TooLarge(excess)));
         };
         // Its colon, its space and CR are not counted.
         let checked = self.check_size(line.len().saturating_sub(3), limits);
         checked.map_err(|unfit| match unfit {
-            Unfit::TooLarge(excess) => Unfit::TooLarge(Excess {
+            Invalid::TooLarge(excess) => Invalid::TooLarge(Excess {
                 size: None,
                 ..excess
             }),
@@ -132,37 +132,37 @@ impl Head {
         })
     }
 
-    fn check_size(&self, field: usize, limits: &HostLimits) -> Result<(), Unfit> {
+    fn check_size(&self, field: usize, limits: &HostLimits) -> Result<(), Invalid> {
         let too_long = Excess::of(LimitedPart::Field, field, limits.max_field_bytes);
         // The final size is not known.
         let all = self.size + field;
         let all = || Excess::of_unfinished(LimitedPart::Header, all, limits.max_header_bytes);
         match too_long.or_else(all) {
-            Some(excess) => Err(Unfit::TooLarge(excess)),
+            Some(excess) => Err(Invalid::TooLarge(excess)),
             None => Ok(()),
         }
     }
 
-    fn field(&mut self, line: &[u8], limits: &HostLimits) -> Result<(), Unfit> {
-        let colon = memchr(b':', line).ok_or(Unfit::Ambiguous("a field has no colon"))?;
+    fn field(&mut self, line: &[u8], limits: &HostLimits) -> Result<(), Invalid> {
+        let colon = memchr(b':', line).ok_or(Invalid::Ambiguous("a field has no colon"))?;
         let (name, value) = (&line[..colon], &line[colon + 1..]);
         let value = value.strip_prefix(b" ").unwrap_or(value);
         self.fields += 1;
         let fields = self.fields as usize;
         if let Some(excess) = Excess::of_unfinished(LimitedPart::Fields, fields, limits.max_headers)
         {
-            return Err(Unfit::TooLarge(excess));
+            return Err(Invalid::TooLarge(excess));
         }
         self.check_size(name.len() + value.len(), limits)?;
         self.size += name.len() + value.len();
         if matches!(name, [] | [b' ' | b'\t', ..] | [.., b' ' | b'\t']) {
-            return Err(Unfit::Ambiguous(
+            return Err(Invalid::Ambiguous(
                 "a field's name must not be empty or have spaces around it, nor a value go on in the next line",
             ));
         }
         if !is_token(name) {
             let why = "a field's name has a character that names cannot have";
-            return Err(Unfit::Ambiguous(why));
+            return Err(Invalid::Ambiguous(why));
         }
         match name.len() {
             6 if is_like(name, b"expect") => self.expect = true,
@@ -170,7 +170,7 @@ impl Head {
             14 if is_like(name, b"content-length") => {
                 let length = length(name, value.trim_ascii())?;
                 if self.length.replace(length).is_some() {
-                    return Err(Unfit::Ambiguous("there is more than one content-length"));
+                    return Err(Invalid::Ambiguous("there is more than one content-length"));
                 }
             }
             17 if is_like(name, b"transfer-encoding") => {
@@ -181,24 +181,24 @@ impl Head {
         Ok(())
     }
 
-    fn whole(&mut self, bytes: &[u8]) -> Result<Whole, Unfit> {
+    fn whole(&mut self, bytes: &[u8]) -> Result<Whole, Invalid> {
         let head = std::mem::take(self);
         let Some(line) = head.request_line else {
-            return Err(Unfit::Ambiguous("there is no request line"));
+            return Err(Invalid::Ambiguous("there is no request line"));
         };
         // Control characters are allowed only as line ends.
         if controls(&bytes[..head.line]) != 2 * (head.fields + head.empty + 2) {
             let why = "there is a control character in the header";
-            return Err(Unfit::Ambiguous(why));
+            return Err(Invalid::Ambiguous(why));
         }
         let payload = match (head.codings.is_some(), head.length) {
             (false, length) => Payload::Length(length.unwrap_or(0)),
             (true, Some(_)) => {
                 let why = "content-length and transfer-encoding exclude each other";
-                return Err(Unfit::Ambiguous(why));
+                return Err(Invalid::Ambiguous(why));
             }
             (true, None) if line.http10 => {
-                return Err(Unfit::Ambiguous("HTTP/1.0 has no transfer-encoding"));
+                return Err(Invalid::Ambiguous("HTTP/1.0 has no transfer-encoding"));
             }
             (true, None) => Payload::Chunked,
         };
@@ -219,9 +219,9 @@ impl Head {
 /// Bytes of a request line beside its target: a method, two spaces, the version.
 const REST_OF_LINE: usize = 64;
 
-fn request_line(line: &[u8], begin: usize, limits: &HostLimits) -> Result<RequestLine, Unfit> {
-    const WRONG: Unfit =
-        Unfit::Ambiguous("the request line must be a method, a target and HTTP/1.1");
+fn request_line(line: &[u8], begin: usize, limits: &HostLimits) -> Result<RequestLine, Invalid> {
+    const WRONG: Invalid =
+        Invalid::Ambiguous("the request line must be a method, a target and HTTP/1.1");
     let method = memchr(b' ', line).ok_or(WRONG)?;
     if !line.first().is_some_and(u8::is_ascii_graphic) {
         return Err(WRONG);
@@ -238,7 +238,7 @@ fn request_line(line: &[u8], begin: usize, limits: &HostLimits) -> Result<Reques
     let target = line.get(method + 1..end).ok_or(WRONG)?;
     let excess = Excess::of(LimitedPart::Target, target.len(), limits.max_target_bytes);
     if let Some(excess) = excess {
-        return Err(Unfit::TooLarge(excess));
+        return Err(Invalid::TooLarge(excess));
     }
     let other = match target {
         // An empty path means `/`.
@@ -284,14 +284,14 @@ fn controls(header: &[u8]) -> u32 {
 }
 
 /// Accepts a single number of digits only.
-fn length(name: &[u8], value: &[u8]) -> Result<u64, Unfit> {
-    const WRONG: Unfit = Unfit::Ambiguous("content-length must be one number");
+fn length(name: &[u8], value: &[u8]) -> Result<u64, Invalid> {
+    const WRONG: Invalid = Invalid::Ambiguous("content-length must be one number");
     let digits = !value.is_empty() && value.iter().all(u8::is_ascii_digit);
     let number = std::str::from_utf8(value).ok().filter(|_| digits);
     let number = number.and_then(|text| text.parse().ok()).ok_or(WRONG)?;
     match name.contains(&b'_') {
         // Servers that read names as CGI does take it for the other.
-        true => Err(Unfit::Ambiguous(
+        true => Err(Invalid::Ambiguous(
             "content_length is too like content-length",
         )),
         false => Ok(number),

@@ -11,7 +11,7 @@ use fleet_config::HostLimits;
 
 pub(crate) use codings::CHUNKED;
 
-use crate::request::intake::Unfit;
+use crate::request::validate::Invalid;
 use chunks::Chunks;
 use head::{Head, Payload, Whole};
 
@@ -53,7 +53,7 @@ pub(crate) enum Next {
     /// Wait for more bytes, or for an answer.
     Wait,
     /// Refuse the request and read nothing after it.
-    Refuse(Unfit),
+    Refuse(Invalid),
     /// The body is malformed: end the connection.
     End,
 }

@@ -8,7 +8,7 @@ use http::Uri;
 
 use crate::{
     limits::{Excess, LimitedPart},
-    request::intake::Unfit,
+    request::validate::Invalid,
 };
 
 /// Bytes that are allowed everywhere in a path and query.
@@ -23,7 +23,7 @@ static PLAIN: [bool; 256] = {
 };
 
 /// The rewritten target; `None`: unchanged.
-pub(super) fn checked(target: &[u8], limits: &HostLimits) -> Result<Option<String>, Unfit> {
+pub(super) fn checked(target: &[u8], limits: &HostLimits) -> Result<Option<String>, Invalid> {
     let plain = target.first() == Some(&b'/') && target.iter().all(|b| PLAIN[usize::from(*b)]);
     // hyper's limit.
     if plain && target.len() < usize::from(u16::MAX) - 1 {
@@ -32,17 +32,17 @@ pub(super) fn checked(target: &[u8], limits: &HostLimits) -> Result<Option<Strin
     let wrong = |byte: &u8| *byte <= b' ' || *byte == 0x7f;
     if target.iter().any(wrong) {
         let why = "the request target has a space or a control character";
-        return Err(Unfit::Ambiguous(why));
+        return Err(Invalid::Ambiguous(why));
     }
     let escaped = escaped(target);
     let excess = Excess::of(LimitedPart::Target, escaped.len(), limits.max_target_bytes);
     if let Some(excess) = excess {
-        return Err(Unfit::TooLarge(excess));
+        return Err(Invalid::TooLarge(excess));
     }
     match escaped.parse::<Uri>() {
         Ok(_) if escaped.as_bytes() == target => Ok(None),
         Ok(_) => Ok(Some(escaped)),
-        Err(_) => Err(Unfit::Ambiguous("the request target is malformed")),
+        Err(_) => Err(Invalid::Ambiguous("the request target is malformed")),
     }
 }
 
@@ -110,11 +110,11 @@ mod tests {
         ] {
             let found = checked(given, &HostLimits::default());
             let text = String::from_utf8_lossy(given);
-            assert!(matches!(found, Err(Unfit::Ambiguous(_))), "{text}");
+            assert!(matches!(found, Err(Invalid::Ambiguous(_))), "{text}");
         }
         let limits = HostLimits::default();
         let long = "/?".to_owned() + &"\"".repeat(limits.max_target_bytes as usize - 2);
         let found = checked(long.as_bytes(), &limits);
-        assert!(matches!(found, Err(Unfit::TooLarge(_))), "{found:?}");
+        assert!(matches!(found, Err(Invalid::TooLarge(_))), "{found:?}");
     }
 }

@@ -15,7 +15,7 @@ fn rig() -> Rig {
 fn unhealthy(rig: &Rig, regions: &[&str]) {
     for region in ["a", "b", "c"] {
         let name = format!("pay/{region}");
-        let avoid: &Avoid = &rig.control.backends[name.as_str()].backend.live.avoid;
+        let avoid: &Avoid = &rig.control.backends[name.as_str()].backend.shared.avoid;
         avoid.set_unhealthy(regions.contains(&region));
     }
 }
@@ -24,12 +24,12 @@ fn unhealthy(rig: &Rig, regions: &[&str]) {
 fn without_a_plan_they_are_asked_last_and_never_refused() {
     let mut rig = rig();
     unhealthy(&rig, &["a"]);
-    assert_eq!(rig.send(10, &Wish::default()), [0, 10, 0, 0]);
+    assert_eq!(rig.send(10, &RequestInfo::default()), [0, 10, 0, 0]);
     rig.decide_for("b", decision(0, open()));
     rig.decide_for("c", decision(0, open()));
-    assert_eq!(rig.send(10, &Wish::default()), [10, 0, 0, 0]);
+    assert_eq!(rig.send(10, &RequestInfo::default()), [10, 0, 0, 0]);
     unhealthy(&rig, &["a", "b", "c"]);
-    assert_eq!(rig.send(10, &Wish::default()), [10, 0, 0, 0]);
+    assert_eq!(rig.send(10, &RequestInfo::default()), [10, 0, 0, 0]);
 }
 
 #[test]
@@ -37,11 +37,11 @@ fn by_a_plan_the_others_have_as_much_as_fits_there_and_the_rest_is_asked_all_the
     let mut rig = rig();
     rig.steer(plan([(1.0, 0.0), (0.0, 0.3), (0.0, 0.1)]));
     unhealthy(&rig, &["a"]);
-    let sent = rig.send(100, &Wish::default());
+    let sent = rig.send(100, &RequestInfo::default());
     let near = |at: usize, expected: usize| sent[at].abs_diff(expected) <= 3;
     assert!(near(0, 60) && near(1, 30) && near(2, 10), "{sent:?}");
     unhealthy(&rig, &["a", "b", "c"]);
-    assert_eq!(rig.send(100, &Wish::default()), [100, 0, 0, 0]);
+    assert_eq!(rig.send(100, &RequestInfo::default()), [100, 0, 0, 0]);
 }
 
 #[test]
@@ -50,7 +50,7 @@ fn a_stale_plan_moves_no_more_than_it_gave() {
     rig.steer(plan([(1.0, 0.0), (0.0, 1.0), (0.0, 0.0)]));
     unhealthy(&rig, &["a"]);
     rig.pass(secs(31));
-    assert_eq!(rig.send(100, &Wish::default()), [0, 100, 0, 0]);
+    assert_eq!(rig.send(100, &RequestInfo::default()), [0, 100, 0, 0]);
 }
 
 #[test]
@@ -72,7 +72,7 @@ fn what_fails_is_not_sent_on_to_one_of_them() {
     let next = |refused: &[BackendIndex]| {
         let permit = rig
             .gate
-            .readmit(&service, &Wish::default(), failed, refused);
+            .readmit(&service, &RequestInfo::default(), failed, refused);
         permit.map(|permit| permit.backend())
     };
     assert_eq!(next(&[]), Some(service.regions[1].index));
@@ -87,20 +87,20 @@ fn what_fails_is_not_sent_on_to_one_of_them() {
 #[test]
 fn a_moved_url_comes_back_where_a_request_is_sent_and_is_forgotten_where_none_is() {
     let mut rig = rig();
-    let mut wish = Wish::default();
-    wish.kind.url = 7;
-    let live = |rig: &Rig, region: &str| {
+    let mut info = RequestInfo::default();
+    info.kind.url = 7;
+    let shared = |rig: &Rig, region: &str| {
         let name = format!("pay/{region}");
-        rig.control.backends[name.as_str()].backend.live.clone()
+        rig.control.backends[name.as_str()].backend.shared.clone()
     };
     for region in ["a", "c"] {
-        let live = live(&rig, region);
-        live.failing.store(true, Relaxed);
-        assert!(live.moved.add(7, rig.now(), secs(10)));
+        let shared = shared(&rig, region);
+        shared.failing.store(true, Relaxed);
+        assert!(shared.moved.add(7, rig.now(), secs(10)));
     }
-    assert_eq!(rig.send(10, &wish), [0, 10, 0, 0]);
+    assert_eq!(rig.send(10, &info), [0, 10, 0, 0]);
     rig.pass(secs(11));
-    assert_eq!(rig.send(10, &wish), [10, 0, 0, 0], "the first is served");
+    assert_eq!(rig.send(10, &info), [10, 0, 0, 0], "the first is served");
     rig.pass(secs(10));
-    assert_eq!(live(&rig, "c").moved.count(), 0);
+    assert_eq!(shared(&rig, "c").moved.count(), 0);
 }

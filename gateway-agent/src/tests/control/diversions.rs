@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::{
     admin::{metrics, state::state},
-    admit::{backend::Live, diversion::DiversionReason},
+    admit::{backend::SharedState, diversion::DiversionReason},
 };
 
 /// Agents without a plan, and with one that has room in the second region.
@@ -18,8 +18,8 @@ fn rigs(settings: &str) -> [Rig; 2] {
     rigs
 }
 
-fn first(rig: &Rig) -> Arc<Live> {
-    rig.control.backends["pay/a"].backend.live.clone()
+fn first(rig: &Rig) -> Arc<SharedState> {
+    rig.control.backends["pay/a"].backend.shared.clone()
 }
 
 /// The first region in `/state`.
@@ -53,8 +53,8 @@ fn reported(rig: &mut Rig) -> Vec<(Reason, u64, u64)> {
 }
 
 /// Ten requests go to the second region, and everything names this reason.
-fn moves_for(rig: &mut Rig, wish: &Wish, word: &str, reason: Reason) {
-    assert_eq!(rig.send(10, wish), [0, 10, 0, 0], "{word}");
+fn moves_for(rig: &mut Rig, info: &RequestInfo, word: &str, reason: Reason) {
+    assert_eq!(rig.send(10, info), [0, 10, 0, 0], "{word}");
     assert_eq!(shown(rig)["counters"]["moved"][word], 10, "{word}");
     assert_eq!(sample(rig, "moved_total", word), Some(10), "{word}");
     assert_eq!(reported(rig), [(reason, 10, 0)]);
@@ -78,7 +78,7 @@ fn reasons_are_listed_in_the_order_of_their_counters() {
 fn requests_that_follow_the_plan_are_not_counted() {
     let [_, mut rig] = rigs("");
     rig.steer(plan([(0.0, 0.0), (0.5, 0.0), (0.0, 0.0)]));
-    let sent = rig.send(100, &Wish::default());
+    let sent = rig.send(100, &RequestInfo::default());
     assert!(sent[1] > 0 && sent[3] > 0, "moved and shed: {sent:?}");
     assert_eq!(reported(&mut rig), []);
     assert_eq!(shown(&rig)["avoided"], json!([]));
@@ -92,8 +92,8 @@ fn a_retry_after_is_named() {
             rig.pass(secs(1));
             first(&rig).avoid.refused(rig.now(), Some(secs(60)));
         }
-        let wish = Wish::default();
-        moves_for(&mut rig, &wish, "retry_after", Reason::RetryAfter);
+        let info = RequestInfo::default();
+        moves_for(&mut rig, &info, "retry_after", Reason::RetryAfter);
         assert_eq!(shown(&rig)["avoided"][0]["reason"], "retry_after");
         assert_eq!(sample(&rig, "avoided", "retry_after"), Some(1));
         assert_eq!(sample(&rig, "avoided", "slow"), Some(0));
@@ -104,7 +104,7 @@ fn a_retry_after_is_named() {
 fn slowness_is_named_with_its_end() {
     for mut rig in rigs("") {
         first(&rig).avoid.slow(rig.now(), secs(3600));
-        moves_for(&mut rig, &Wish::default(), "slow", Reason::Slow);
+        moves_for(&mut rig, &RequestInfo::default(), "slow", Reason::Slow);
         let avoided = &shown(&rig)["avoided"][0];
         assert_eq!(avoided["reason"], "slow");
         let left = avoided["ends_in_ms"].as_u64().expect("a number");
@@ -116,10 +116,10 @@ fn slowness_is_named_with_its_end() {
 fn a_loaded_standby_is_named() {
     let [_, mut rig] = rigs("");
     rig.steer(plan([(0.0, 0.0), (1.0, 0.0), (0.0, 1.0)]));
-    let (service, wish) = (rig.service(), Wish::default());
-    let _in_flight = rig.wish_of(&service, &wish).unwrap();
-    service.regions[1].live.avoid.set_loaded(true);
-    assert_eq!(rig.send(1, &wish), [0, 0, 1, 0]);
+    let (service, info) = (rig.service(), RequestInfo::default());
+    let _in_flight = rig.wish_of(&service, &info).unwrap();
+    service.regions[1].shared.avoid.set_loaded(true);
+    assert_eq!(rig.send(1, &info), [0, 0, 1, 0]);
     let standby = &state(&rig.control)["backends"][1];
     assert_eq!(standby["counters"]["moved"]["loaded"], 1);
     rig.pass(secs(1));
@@ -135,7 +135,12 @@ fn a_loaded_standby_is_named() {
 fn unhealthy_endpoints_are_named() {
     for mut rig in rigs("") {
         first(&rig).avoid.set_unhealthy(true);
-        moves_for(&mut rig, &Wish::default(), "unhealthy", Reason::Unhealthy);
+        moves_for(
+            &mut rig,
+            &RequestInfo::default(),
+            "unhealthy",
+            Reason::Unhealthy,
+        );
         let expected = json!([{"reason": "unhealthy", "ends_in_ms": null}]);
         assert_eq!(shown(&rig)["avoided"], expected);
     }
@@ -146,19 +151,19 @@ fn broken_connections_are_named_and_count_for_ten_seconds() {
     for mut rig in rigs("") {
         first(&rig).avoid.resets(rig.now());
         assert_eq!(sample(&rig, "avoided", "resets"), Some(1));
-        moves_for(&mut rig, &Wish::default(), "resets", Reason::Resets);
+        moves_for(&mut rig, &RequestInfo::default(), "resets", Reason::Resets);
         rig.pass(secs(9));
-        assert_eq!(rig.send(10, &Wish::default()), [10, 0, 0, 0]);
+        assert_eq!(rig.send(10, &RequestInfo::default()), [10, 0, 0, 0]);
     }
 }
 
 #[test]
 fn a_failing_url_is_named() {
     for mut rig in rigs("") {
-        let mut wish = Wish::default();
-        wish.kind.url = 7;
+        let mut info = RequestInfo::default();
+        info.kind.url = 7;
         assert!(first(&rig).moved.add(7, rig.now(), secs(10)));
-        moves_for(&mut rig, &wish, "failing_url", Reason::FailingUrl);
+        moves_for(&mut rig, &info, "failing_url", Reason::FailingUrl);
     }
 }
 
@@ -166,10 +171,15 @@ fn a_failing_url_is_named() {
 fn the_local_breaker_is_named_while_it_is_open_and_while_it_ramps() {
     for mut rig in rigs("") {
         open_locally(&mut rig);
-        moves_for(&mut rig, &Wish::default(), "local_open", Reason::LocalOpen);
+        moves_for(
+            &mut rig,
+            &RequestInfo::default(),
+            "local_open",
+            Reason::LocalOpen,
+        );
         rig.pass(secs(13));
         rig.serve(3, OutcomeClass::Success);
-        let moved = rig.send(100, &Wish::default())[1] as u64;
+        let moved = rig.send(100, &RequestInfo::default())[1] as u64;
         assert_eq!(reported(&mut rig), [(Reason::LocalRamp, moved, 0)]);
     }
 }
@@ -178,7 +188,7 @@ fn the_local_breaker_is_named_while_it_is_open_and_while_it_ramps() {
 fn the_concurrency_limit_is_named() {
     for mut rig in rigs("limits: {max_concurrency: 1}") {
         let _in_flight = rig.ask(true).expect("admitted");
-        moves_for(&mut rig, &Wish::default(), "limit", Reason::Limit);
+        moves_for(&mut rig, &RequestInfo::default(), "limit", Reason::Limit);
     }
 }
 
@@ -186,7 +196,12 @@ fn the_concurrency_limit_is_named() {
 fn a_decision_that_the_plan_does_not_include_is_named() {
     for mut rig in rigs("") {
         rig.decide_for("a", decision(0, open()));
-        moves_for(&mut rig, &Wish::default(), "decision", Reason::Decision);
+        moves_for(
+            &mut rig,
+            &RequestInfo::default(),
+            "decision",
+            Reason::Decision,
+        );
     }
 }
 
@@ -195,7 +210,7 @@ fn requests_without_room_elsewhere_are_reported_as_refused() {
     let [_, mut rig] = rigs("");
     rig.steer(plan([(1.0, 0.0), (0.0, 0.3), (0.0, 0.0)]));
     open_locally(&mut rig);
-    let sent = rig.send(100, &Wish::default());
+    let sent = rig.send(100, &RequestInfo::default());
     let (moved, refused) = (sent[1] as u64, sent[3] as u64);
     assert!(moved > 0 && refused > 0, "{sent:?}");
     assert_eq!(reported(&mut rig), [(Reason::LocalOpen, moved, refused)]);
@@ -208,7 +223,7 @@ fn an_avoided_region_that_gets_the_requests_anyway_counts_none() {
         for region in ["b", "c"] {
             rig.decide_for(region, decision(0, open()));
         }
-        assert_eq!(rig.send(10, &Wish::default()), [10, 0, 0, 0]);
+        assert_eq!(rig.send(10, &RequestInfo::default()), [10, 0, 0, 0]);
         assert_eq!(reported(&mut rig), []);
     }
 }
@@ -217,11 +232,11 @@ fn an_avoided_region_that_gets_the_requests_anyway_counts_none() {
 fn what_was_moved_long_before_a_control_plane_came_is_not_reported() {
     let mut rig = Rig::of(three_regions(""));
     first(&rig).avoid.set_unhealthy(true);
-    rig.send(100, &Wish::default());
+    rig.send(100, &RequestInfo::default());
     rig.pass(secs(60));
-    rig.send(1, &Wish::default());
+    rig.send(1, &RequestInfo::default());
     rig.connect();
-    rig.send(5, &Wish::default());
+    rig.send(5, &RequestInfo::default());
     let reported = reported(&mut rig);
     assert!(
         matches!(reported[..], [(Reason::Unhealthy, 5..=6, 0)]),

@@ -35,14 +35,14 @@ fn somebody_makes_room_for_a_trial_and_not_for_a_refusal() {
     rig.connect();
     let standing = Cell::new(Some(rig.ask(true).expect("a place")));
     let make_room = |_| standing.take().is_some();
-    let wish = Wish {
+    let info = RequestInfo {
         idempotent: true,
-        ..Wish::default()
+        ..RequestInfo::default()
     };
     rig.decide(half_open());
     let ask = |rig: &Rig| {
         let now = rig.start.1 + rig.elapsed;
-        rig.gate.admit_at(&rig.service(), &wish, now, &make_room)
+        rig.gate.admit_at(&rig.service(), &info, now, &make_room)
     };
     let refused = ask(&rig).expect_err("it has no lease");
     assert!(
@@ -95,7 +95,7 @@ fn requests_of_a_backend_that_left_the_configuration_still_find_it() {
         .install_text(ConfigSource::ControlPlane, text, now);
     installed.expect("a good configuration");
     before.finish(OutcomeClass::Success, None);
-    rig.wish_of(&service, &Wish::default())
+    rig.wish_of(&service, &RequestInfo::default())
         .expect("routed by the snapshot before")
         .finish(FAILED, None);
     assert!(!rig.control.backends.contains_key(BACKEND));

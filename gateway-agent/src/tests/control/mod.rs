@@ -35,14 +35,14 @@ use crate::{
         permit::Permit,
         recorder::Tally,
         refusal::{Denied, Refusal, RefusalReason},
-        service::{Service, Wish},
+        service::{RequestInfo, Service},
     },
     config::configuration::{ConfigSource, FleetText},
     fleet::{
+        backend_state::BackendState,
         control::Control,
         link::{CALM, Connected, HOT, Link, QUEUE},
         local::Identity,
-        watched::Watched,
     },
 };
 
@@ -152,24 +152,24 @@ impl Rig {
     }
 
     fn ask(&self, idempotent: bool) -> Result<Permit, Refusal> {
-        let wish = Wish {
+        let info = RequestInfo {
             idempotent,
-            ..Wish::default()
+            ..RequestInfo::default()
         };
-        match self.wish(&wish) {
+        match self.info(&info) {
             Ok(permit) => Ok(permit),
             Err(Denied::Refused(refusal)) => Err(refusal),
             Err(denied) => panic!("{denied:?}"),
         }
     }
 
-    fn wish(&self, wish: &Wish) -> Result<Permit, Denied> {
-        self.wish_of(&self.service(), wish)
+    fn info(&self, info: &RequestInfo) -> Result<Permit, Denied> {
+        self.wish_of(&self.service(), info)
     }
 
-    fn wish_of(&self, service: &Service, wish: &Wish) -> Result<Permit, Denied> {
+    fn wish_of(&self, service: &Service, info: &RequestInfo) -> Result<Permit, Denied> {
         let at = self.start.1 + self.elapsed;
-        self.gate.admit_at(service, wish, at, &|_| false)
+        self.gate.admit_at(service, info, at, &|_| false)
     }
 
     fn reason(&self) -> Option<RefusalReason> {
@@ -184,7 +184,7 @@ impl Rig {
         }
     }
 
-    fn watched(&self) -> &Watched {
+    fn watched(&self) -> &BackendState {
         &self.control.backends[BACKEND]
     }
 
@@ -272,11 +272,11 @@ impl Rig {
 
     /// Sends so many requests of this kind; how many each region took, and
     /// behind them how many none did.
-    fn send(&mut self, count: usize, wish: &Wish) -> Vec<usize> {
+    fn send(&mut self, count: usize, info: &RequestInfo) -> Vec<usize> {
         let service = self.service();
         let mut taken = vec![0; service.regions.len() + 1];
         for _ in 0..count {
-            let region = match self.wish_of(&service, wish) {
+            let region = match self.wish_of(&service, info) {
                 Ok(permit) => {
                     let backend = permit.backend();
                     permit.finish(OutcomeClass::Success, None);
@@ -409,17 +409,17 @@ fn plan(parts: [(f64, f64); 3]) -> v1::ServiceDecision {
     }
 }
 
-fn of_priority(priority: Priority) -> Wish {
-    Wish {
+fn of_priority(priority: Priority) -> RequestInfo {
+    RequestInfo {
         priority,
-        ..Wish::default()
+        ..RequestInfo::default()
     }
 }
 
-fn of_user(user: usize) -> Wish {
-    Wish {
+fn of_user(user: usize) -> RequestInfo {
+    RequestInfo {
         key: Some(ShedKey::of(format!("user-{user}").as_bytes())),
-        ..Wish::default()
+        ..RequestInfo::default()
     }
 }
 

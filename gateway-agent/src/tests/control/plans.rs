@@ -1,7 +1,7 @@
 //! Choice of regions under a plan.
 
 use super::*;
-use crate::{admit::way::Course, config::state_dir::Saved};
+use crate::{admit::routing::Strategy, config::state_dir::Saved};
 
 fn rig() -> Rig {
     let mut rig = Rig::of(three_regions(""));
@@ -26,17 +26,17 @@ fn about(found: &[usize], expected: &[usize]) {
 #[test]
 fn without_a_plan_regions_are_tried_in_their_order() {
     let mut rig = rig();
-    assert_eq!(rig.send(100, &Wish::default()), [100, 0, 0, 0]);
+    assert_eq!(rig.send(100, &RequestInfo::default()), [100, 0, 0, 0]);
     rig.decide_for("a", decision(0, open()));
-    assert_eq!(rig.send(100, &Wish::default()), [0, 100, 0, 0]);
+    assert_eq!(rig.send(100, &RequestInfo::default()), [0, 100, 0, 0]);
 }
 
 #[test]
 fn regions_get_their_shares_and_what_fits_nowhere_is_shed() {
     let mut rig = planned([(0.5, 0.0), (0.2, 0.0), (0.1, 0.0)]);
-    about(&rig.send(100, &Wish::default()), &[50, 20, 10, 20]);
+    about(&rig.send(100, &RequestInfo::default()), &[50, 20, 10, 20]);
     // LOW is not in the mix so far, so it comes last.
-    let denied = rig.wish(&of_priority(Priority::Low)).expect_err("shed");
+    let denied = rig.info(&of_priority(Priority::Low)).expect_err("shed");
     let Denied::Shed(shed) = denied else {
         panic!("{denied:?}");
     };
@@ -80,7 +80,7 @@ fn all_agents_give_a_user_one_answer() {
     for user in 0..1000 {
         // No time passes, as users' places change at each full hour.
         let mut answers = rigs.iter().map(|rig| {
-            let permit = rig.wish(&of_user(user)).ok()?;
+            let permit = rig.info(&of_user(user)).ok()?;
             let backend = permit.backend();
             permit.finish(OutcomeClass::Success, None);
             Some(backend)
@@ -98,7 +98,7 @@ fn all_agents_give_a_user_one_answer() {
 fn requests_refused_by_a_region_go_where_there_is_headroom_and_no_further() {
     let mut rig = planned([(1.0, 0.0), (0.0, 0.3), (0.0, 0.1)]);
     rig.decide_for("a", decision(0, open()));
-    about(&rig.send(100, &Wish::default()), &[0, 30, 10, 60]);
+    about(&rig.send(100, &RequestInfo::default()), &[0, 30, 10, 60]);
     let refused = (0..20).find_map(|_| rig.reason());
     assert_eq!(refused, Some(RefusalReason::Open), "its own region's");
 }
@@ -113,7 +113,7 @@ fn requests_refused_by_a_throttle_share_the_headroom_too() {
             ..decision(0, closed())
         },
     );
-    about(&rig.send(100, &Wish::default()), &[50, 20, 0, 30]);
+    about(&rig.send(100, &RequestInfo::default()), &[50, 20, 0, 30]);
     let refused = (0..20).find_map(|_| rig.ask(false).err()).expect("one is");
     assert_eq!(refused.reason, RefusalReason::Throttle);
     assert!((secs(1)..secs(7)).contains(&refused.retry_after));
@@ -123,21 +123,21 @@ fn requests_refused_by_a_throttle_share_the_headroom_too() {
 fn a_plan_has_the_fleets_ramp_in_it_but_not_this_pops() {
     let mut rig = planned([(0.6, 0.0), (0.4, 0.0), (0.0, 0.0)]);
     rig.decide_for("a", decision(0, ramping(0.1)));
-    about(&rig.send(100, &Wish::default()), &[60, 40, 0, 0]);
+    about(&rig.send(100, &RequestInfo::default()), &[60, 40, 0, 0]);
     let mut own = decision(0, closed());
     own.pops.push(v1::PopCircuit {
         pop: "fra1".to_owned(),
         circuit: Some(ramping(0.5)),
     });
     rig.decide_for("a", own);
-    about(&rig.send(100, &Wish::default()), &[30, 40, 0, 30]);
+    about(&rig.send(100, &RequestInfo::default()), &[30, 40, 0, 30]);
 }
 
 #[test]
 fn a_half_open_region_on_the_way_is_offered_its_trial_first() {
     let mut rig = planned([(0.0, 0.0), (1.0, 0.0), (0.0, 0.0)]);
     rig.decide_for("a", decision(0, half_open()));
-    assert_eq!(rig.send(10, &Wish::default()), [0, 10, 0, 0]);
+    assert_eq!(rig.send(10, &RequestInfo::default()), [0, 10, 0, 0]);
     let now = rig.now();
     let grant = v1::TrialGrant {
         backend: "pay/a".to_owned(),
@@ -145,7 +145,7 @@ fn a_half_open_region_on_the_way_is_offered_its_trial_first() {
         expires_in: Some(prost(secs(3))),
     };
     rig.control.grant(&grant, now);
-    assert_eq!(rig.send(10, &Wish::default()), [1, 9, 0, 0]);
+    assert_eq!(rig.send(10, &RequestInfo::default()), [1, 9, 0, 0]);
 }
 
 #[test]
@@ -161,7 +161,7 @@ fn a_trial_may_be_a_request_that_would_be_shed() {
         expires_in: Some(prost(secs(3))),
     };
     rig.control.grant(&grant, now);
-    assert_eq!(rig.send(10, &Wish::default()), [0, 1, 0, 9]);
+    assert_eq!(rig.send(10, &RequestInfo::default()), [0, 1, 0, 9]);
     assert_eq!(rig.count_of("c", Tally::Demand), 9, "it finds trials, too");
 }
 
@@ -181,7 +181,7 @@ fn where_nothing_is_admitted_at_all_home_says_why() {
 #[test]
 fn diverted_requests_are_demand_of_the_regions_they_pass_but_not_directed_there() {
     let mut rig = planned([(0.0, 0.0), (0.0, 0.0), (1.0, 0.0)]);
-    rig.send(100, &Wish::default());
+    rig.send(100, &RequestInfo::default());
     let counted = |region| {
         let counts = |tally| rig.count_of(region, tally);
         (counts(Tally::Demand), counts(Tally::WantedNormal))
@@ -206,9 +206,9 @@ fn of_a_plan_nobody_stands_by_home_comes_first_and_others_take_no_more_than_it_s
     rig.pass(secs(31));
     assert!(matches!(
         rig.service().way.load().course,
-        Course::Stale { home: 0, .. }
+        Strategy::Stale { home: 0, .. }
     ));
-    assert_eq!(rig.send(100, &Wish::default()), [100, 0, 0, 0]);
+    assert_eq!(rig.send(100, &RequestInfo::default()), [100, 0, 0, 0]);
     // Its own breaker opens.
     while rig.ask(false).is_ok_and(|permit| {
         let home = permit.backend() == BackendIndex(0);
@@ -217,11 +217,11 @@ fn of_a_plan_nobody_stands_by_home_comes_first_and_others_take_no_more_than_it_s
     }) {
         rig.pass(millis(20));
     }
-    about(&rig.send(100, &Wish::default()), &[0, 40, 10, 50]);
+    about(&rig.send(100, &RequestInfo::default()), &[0, 40, 10, 50]);
     // It comes back, and binds again.
     rig.connect();
     rig.steer(plan([(0.0, 0.0), (0.0, 0.0), (1.0, 0.0)]));
-    assert_eq!(rig.send(100, &Wish::default()), [0, 0, 100, 0]);
+    assert_eq!(rig.send(100, &RequestInfo::default()), [0, 0, 100, 0]);
 }
 
 #[test]
@@ -236,12 +236,16 @@ fn a_drained_region_is_left_out_until_the_drain_expires() {
         }],
         ..plan([(0.0, 0.0); 3])
     });
-    assert_eq!(rig.send(10, &Wish::default()), [0, 10, 0, 0]);
+    assert_eq!(rig.send(10, &RequestInfo::default()), [0, 10, 0, 0]);
     rig.control.disconnected(None);
     rig.pass(secs(59));
-    assert_eq!(rig.send(10, &Wish::default()), [0, 10, 0, 0], "also alone");
+    assert_eq!(
+        rig.send(10, &RequestInfo::default()),
+        [0, 10, 0, 0],
+        "also alone"
+    );
     rig.pass(secs(2));
-    assert_eq!(rig.send(10, &Wish::default()), [10, 0, 0, 0]);
+    assert_eq!(rig.send(10, &RequestInfo::default()), [10, 0, 0, 0]);
 }
 
 /// Drains the second of [`two_regions`] for this long, or ends its drain.
@@ -340,7 +344,7 @@ fn a_plan_for_other_regions_than_ours_is_not_ours() {
         origin.regions.swap(0, 1);
     }
     rig.steer(other);
-    assert_eq!(rig.send(10, &Wish::default()), [10, 0, 0, 0]);
+    assert_eq!(rig.send(10, &RequestInfo::default()), [10, 0, 0, 0]);
 }
 
 #[test]
@@ -349,7 +353,7 @@ fn an_older_plan_is_not_taken_and_the_newest_is_named_in_hello_and_on_disk() {
     rig.steer(plan([(0.0, 0.0), (1.0, 0.0), (0.0, 0.0)]));
     rig.revision = 0;
     rig.steer(plan([(0.0, 0.0), (0.0, 0.0), (1.0, 0.0)]));
-    assert_eq!(rig.send(10, &Wish::default()), [0, 10, 0, 0]);
+    assert_eq!(rig.send(10, &RequestInfo::default()), [0, 10, 0, 0]);
     let held = rig.control.steerings.to_wire(rig.now());
     assert_eq!(held.len(), 1);
     let version = held[0].version.expect("a version");
@@ -366,7 +370,7 @@ fn an_older_plan_is_not_taken_and_the_newest_is_named_in_hello_and_on_disk() {
         let now = rig.now();
         rig.control.restore(&saved, 1_000_000 + age, now);
         rig.control.refresh_all(now);
-        assert_eq!(rig.send(10, &Wish::default()), taken, "{age} ms old");
+        assert_eq!(rig.send(10, &RequestInfo::default()), taken, "{age} ms old");
     }
 }
 
@@ -385,20 +389,20 @@ fn a_plan_leaves_with_its_service() {
         installed.expect("a good configuration");
     }
     assert_eq!(rig.control.steerings.to_wire(now), []);
-    assert_eq!(rig.send(10, &Wish::default()), [10, 0, 0, 0]);
+    assert_eq!(rig.send(10, &RequestInfo::default()), [10, 0, 0, 0]);
 }
 
 #[test]
 fn a_new_configuration_keeps_the_plan_and_the_counts() {
     let mut rig = planned([(0.0, 0.0), (1.0, 0.0), (0.0, 0.0)]);
-    rig.send(10, &Wish::default());
+    rig.send(10, &RequestInfo::default());
     let now = rig.now();
     let text = FleetText::read(2, three_regions("limits: {max_concurrency: 7}"));
     let installed = rig
         .control
         .install_text(ConfigSource::ControlPlane, text, now);
     installed.expect("a good configuration");
-    assert_eq!(rig.send(10, &Wish::default()), [0, 10, 0, 0]);
+    assert_eq!(rig.send(10, &RequestInfo::default()), [0, 10, 0, 0]);
     let counters = rig.control.services["pay"].counters();
     assert_eq!(counters.get(Tally::Success), 20);
 }

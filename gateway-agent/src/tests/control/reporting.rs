@@ -137,7 +137,7 @@ fn a_large_fleet_is_reported_in_messages_of_bounded_size() {
     let table = rig.control.table.load_full();
     for i in 0..900 {
         for _ in 0..100 {
-            let permit = rig.wish_of(&table.services[name(i).as_str()], &Wish::default());
+            let permit = rig.wish_of(&table.services[name(i).as_str()], &RequestInfo::default());
             permit
                 .expect("admitted")
                 .finish(OutcomeClass::Success, None);

@@ -43,14 +43,14 @@ fn a_service_report_says_what_callers_wanted_and_got() {
         (4, Priority::Critical, OutcomeClass::ClientGone),
     ] {
         for _ in 0..count {
-            let permit = rig.wish(&of_priority(priority)).expect("admitted");
+            let permit = rig.info(&of_priority(priority)).expect("admitted");
             permit.finish(class, None);
         }
     }
-    let shed = (0..5).filter(|_| rig.wish(&of_priority(Priority::Low)).is_err());
+    let shed = (0..5).filter(|_| rig.info(&of_priority(Priority::Low)).is_err());
     assert_eq!(shed.count(), 5);
     rig.decide_for("a", decision(0, open()));
-    rig.wish(&of_priority(Priority::Critical))
+    rig.info(&of_priority(Priority::Critical))
         .expect_err("OPEN");
     rig.pass(secs(1));
     let served = rig.served();
@@ -66,7 +66,7 @@ fn a_service_is_reported_once_a_second_and_more_often_while_it_refuses() {
     let reports = |rig: &mut Rig, turns| {
         let mut reports = 0;
         for _ in 0..turns {
-            rig.send(1, &Wish::default());
+            rig.send(1, &RequestInfo::default());
             let sent = rig.sent().into_iter();
             let services = sent.filter(|up| matches!(up, Up::Report(r) if !r.services.is_empty()));
             reports += services.count();
@@ -85,7 +85,7 @@ fn shadow_serves_what_it_would_have_shed_and_counts_it() {
     let mut rig = Rig::of(yaml);
     rig.connect();
     rig.steer(plan([(0.25, 0.0), (0.0, 0.0), (0.0, 0.0)]));
-    assert_eq!(rig.send(100, &Wish::default())[3], 0);
+    assert_eq!(rig.send(100, &RequestInfo::default())[3], 0);
     rig.pass(secs(1));
     let served = rig.served();
     assert!((72..=78).contains(&served.shadowed), "{served:?}");
@@ -103,7 +103,7 @@ fn a_throttle_holds_as_long_as_somebody_stands_by_it_and_is_reported() {
         decisions: vec![throttled],
         ..v1::Decisions::default()
     });
-    let admitted = rig.send(100, &Wish::default())[0];
+    let admitted = rig.send(100, &RequestInfo::default())[0];
     assert!((22..=28).contains(&admitted), "{admitted}");
     let reports = rig.reports();
     let refused = reports[0].rejections.expect("some").throttle;
@@ -112,7 +112,7 @@ fn a_throttle_holds_as_long_as_somebody_stands_by_it_and_is_reported() {
     assert_eq!(directed, 100.0, "what is wanted is also what is refused");
     rig.control.disconnected(None);
     rig.pass(secs(31));
-    assert_eq!(rig.send(100, &Wish::default())[0], 100);
+    assert_eq!(rig.send(100, &RequestInfo::default())[0], 100);
 }
 
 #[test]
@@ -121,12 +121,12 @@ fn alone_a_ramp_cuts_by_the_mix_that_this_agent_sees() {
     let critical = of_priority(Priority::Critical);
     rig.send(20, &critical);
     while rig.state() == StateName::Closed {
-        rig.wish(&critical).expect("closed").finish(FAILED, None);
+        rig.info(&critical).expect("closed").finish(FAILED, None);
         rig.pass(millis(20));
     }
     rig.pass(secs(13));
     for _ in 0..3 {
-        rig.wish(&critical)
+        rig.info(&critical)
             .expect("a trial")
             .finish(OutcomeClass::Success, None);
         rig.pass(millis(20));
@@ -182,13 +182,13 @@ fn with_quota(throttle: &str) -> Rig {
 }
 
 /// Asks 1000 times a second; how many were within the quota.
-fn within_quota(rig: &mut Rig, seconds: u64, wish: &Wish) -> usize {
+fn within_quota(rig: &mut Rig, seconds: u64, info: &RequestInfo) -> usize {
     let service = rig.service();
     let mut within = 0;
     for _ in 0..seconds * 50 {
         for _ in 0..20 {
             rig.elapsed += millis(1);
-            match rig.wish_of(&service, wish) {
+            match rig.wish_of(&service, info) {
                 Ok(permit) => {
                     within += 1;
                     permit.finish(OutcomeClass::Success, None);
@@ -220,18 +220,18 @@ fn lend(rig: &mut Rig, key_hash: u64, rate: f64, rate_alone: f64) {
 #[test]
 fn a_quota_is_the_configured_one_until_lent_then_the_grant_then_what_remains_alone() {
     let mut rig = with_quota("rate: 200, burst: 1");
-    assert_eq!(within_quota(&mut rig, 1, &Wish::default()), 200);
+    assert_eq!(within_quota(&mut rig, 1, &RequestInfo::default()), 200);
     lend(&mut rig, 0, 50.0, 20.0);
-    let lent = within_quota(&mut rig, 2, &Wish::default());
+    let lent = within_quota(&mut rig, 2, &RequestInfo::default());
     assert!((99..=101).contains(&lent), "{lent}");
-    let alone = within_quota(&mut rig, 2, &Wish::default());
+    let alone = within_quota(&mut rig, 2, &RequestInfo::default());
     assert!((39..=41).contains(&alone), "{alone}");
 }
 
 #[test]
 fn requests_over_a_quota_are_no_demand_and_ask_no_region() {
     let mut rig = with_quota("rate: 100, burst: 1");
-    let within = within_quota(&mut rig, 2, &Wish::default());
+    let within = within_quota(&mut rig, 2, &RequestInfo::default());
     rig.pass(secs(1));
     let mut quotas = Vec::new();
     let mut demand = 0.0;
@@ -255,9 +255,9 @@ fn requests_over_a_quota_are_no_demand_and_ask_no_region() {
 #[test]
 fn a_caller_is_lent_its_own_part_and_named_by_a_hash() {
     let mut rig = with_quota("rate: 100, burst: 1, key: \"header:x-api-key\"");
-    let caller = |name: &str| Wish {
+    let caller = |name: &str| RequestInfo {
         caller: Some(ShedKey::of(name.as_bytes())),
-        ..Wish::default()
+        ..RequestInfo::default()
     };
     let (ann, bob) = (caller("ann"), caller("bob"));
     assert_eq!(within_quota(&mut rig, 1, &ann), 100);
@@ -279,5 +279,5 @@ fn a_grant_that_makes_no_sense_is_not_taken() {
     for (rate, alone) in [(f64::NAN, 1.0), (-1.0, 1.0), (1.0, f64::INFINITY)] {
         lend(&mut rig, 0, rate, alone);
     }
-    assert_eq!(within_quota(&mut rig, 1, &Wish::default()), 100);
+    assert_eq!(within_quota(&mut rig, 1, &RequestInfo::default()), 100);
 }

@@ -6,7 +6,7 @@ use tokio::time::Instant as Tick;
 
 use super::*;
 use crate::{
-    admit::kind::Kind,
+    admit::request_class::RequestClass,
     backend::{
         exchange::SendingPermit,
         header_timeout::{Alarm, Wait},
@@ -26,8 +26,8 @@ fn known() -> Rig {
 
 /// Slow calls, including those not yet reported to the control side.
 fn slow_by_now(rig: &Rig) -> u64 {
-    let cells = rig.watched().backend.cells.iter();
-    let counts = cells.map(|cell| cell.recorder.read().slow());
+    let shards = rig.watched().backend.shards.iter();
+    let counts = shards.map(|shard| shard.recorder.read().slow());
     counts.sum()
 }
 
@@ -79,7 +79,7 @@ fn a_call_is_slow_that_takes_much_longer_than_usual() {
 fn usual_latencies_are_forgotten_with_the_backend() {
     let mut rig = known();
     let backend = rig.watched().backend.clone();
-    let usual = || backend.cells[0].usual(&Kind::default());
+    let usual = || backend.shards[0].usual(&RequestClass::default());
     assert!(usual().is_some());
     let text = FleetText::read(2, fleet("").replace("us-east", "us-west"));
     let now = rig.now();
@@ -251,17 +251,17 @@ async fn an_answer_that_came_while_the_agent_was_stopped_is_no_time_out() {
     assert_eq!(slow_by_now(&rig), 0);
 }
 
-fn of_url(path: &str) -> Wish {
-    Wish {
-        kind: Kind::of("GET", path, Some(0)),
+fn of_url(path: &str) -> RequestInfo {
+    RequestInfo {
+        kind: RequestClass::of("GET", path, Some(0)),
         client: path.len() as u64,
-        ..Wish::default()
+        ..RequestInfo::default()
     }
 }
 
 /// The region of a request for this URL, and its outcome there.
 fn ask(rig: &mut Rig, path: &str) -> String {
-    let permit = rig.wish(&of_url(path)).expect("admitted");
+    let permit = rig.info(&of_url(path)).expect("admitted");
     let region = rig
         .control
         .table

@@ -213,7 +213,7 @@ async fn a_failed_connection_has_its_name_looked_up_before_its_turn() {
     old.bind(super::rig::local()).expect("a port");
     let old = old.local_addr().map(|address| (address, old));
     let (old, _socket) = old.expect("an address");
-    let addresses = &rig.backend("r").live.addresses;
+    let addresses = &rig.backend("r").shared.addresses;
     let name = addresses.targets()[0].endpoint.clone();
     addresses.resolved(&name, vec![old], started);
     within(async {

@@ -19,13 +19,13 @@ async fn full(settings: &str) -> (Rig, Scripted, Scripted) {
         settings,
     ));
     rig.refuse("r", RefusalReason::Open, Duration::MAX);
-    rig.backend("far").live.failover.set(Some(0));
+    rig.backend("far").shared.failover.set(Some(0));
     (rig, near, far)
 }
 
 async fn holds(rig: &Rig, count: u32) {
     within(async {
-        while rig.backend("far").live.stall.held() != count {
+        while rig.backend("far").shared.stall.held() != count {
             sleep(Duration::from_millis(1)).await;
         }
     })
@@ -53,7 +53,7 @@ async fn a_held_request_is_served_when_there_is_room_or_its_region_closes() {
         holds(&rig, 1).await;
         match closes {
             true => meter(&rig, None),
-            false => rig.backend("far").live.failover.set(Some(1)),
+            false => rig.backend("far").shared.failover.set(Some(1)),
         }
         serves(if closes { &near } else { &far }, client).await;
         assert_eq!(rig.served(Tally::Refused), 0);
@@ -92,7 +92,10 @@ async fn a_throttled_request_exceeds_the_limit_only_while_callers_are_patient() 
     let (rig, _near, far) = full("").await;
     meter(&rig, Some(0.0));
     serves(&far, sent(&rig, GET).await).await;
-    rig.backend("r").live.failover.set_callers_leave_soon(true);
+    rig.backend("r")
+        .shared
+        .failover
+        .set_callers_leave_soon(true);
     assert!(
         sent(&rig, GET)
             .await
@@ -112,7 +115,7 @@ async fn a_third_region_with_room_serves_at_once() {
     ];
     let rig = Rig::start(&fleet(&regions, ""));
     rig.refuse("r", RefusalReason::Open, Duration::MAX);
-    rig.backend("far").live.failover.set(Some(0));
+    rig.backend("far").shared.failover.set(Some(0));
     serves(&third, sent(&rig, GET).await).await;
 }
 
@@ -127,7 +130,7 @@ async fn a_retry_goes_to_the_third_region_only_if_the_second_is_loaded_and_busie
             ("third", third.address),
         ];
         let rig = Rig::start(&fleet(&regions, ""));
-        rig.backend("far").live.avoid.set_loaded(is_loaded);
+        rig.backend("far").shared.avoid.set_loaded(is_loaded);
         let _first = sent(&rig, GET).await;
         near.accept().await.head().await;
         let _waits = far.accept().await;

@@ -6,7 +6,7 @@ use super::{
     GET, OK,
     rig::{Rig, Scripted, Wire, fleet},
 };
-use crate::admit::{recorder::Tally, refusal::RefusalReason, steer::Bands, way::Course};
+use crate::admit::{recorder::Tally, refusal::RefusalReason, routing::Strategy, steer::Bands};
 
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";
 
@@ -79,7 +79,7 @@ async fn it_is_still_answered_where_it_is_if_no_other_region_admits_it() {
         stays(|two| two.open("far")),
         stays(|two| drop(two.rig.grant_trial("far"))),
         stays(|two| {
-            let no_room = Course::Planned(Bands::new([(0.0, 0.0), (0.0, 0.0)]));
+            let no_room = Strategy::Planned(Bands::new([(0.0, 0.0), (0.0, 0.0)]));
             two.rig.steer(|_, way| way.course = no_room);
         }),
     );

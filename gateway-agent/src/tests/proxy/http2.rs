@@ -168,7 +168,7 @@ async fn resource_exhausted_does_not_end_a_stall() {
             status
         );
         let now = crate::clock::Clock::new().now();
-        assert_eq!(rig.backend("r").live.may_recover(now), ends, "{status}");
+        assert_eq!(rig.backend("r").shared.may_recover(now), ends, "{status}");
     }
 }
 

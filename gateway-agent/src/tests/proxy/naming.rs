@@ -281,3 +281,20 @@ async fn an_ipv6_address_is_an_endpoint() {
     upstream.write(OK).await;
     assert!(client.head().await.starts_with("http/1.1 200"));
 }
+
+#[tokio::test]
+async fn a_redirect_to_the_clients_host_loses_the_backends_port() {
+    let east = Scripted::start().await;
+    let rig = Rig::start(&regions(
+        &[("east", east.address, "")],
+        "path_prefix: /",
+        "",
+    ));
+    let port = east.address.port();
+    let answer = format!(
+        "HTTP/1.1 301 Moved\r\nlocation: http://a.example:{port}/docs/\r\ncontent-length: 0\r\n\r\n"
+    );
+    let request = "GET /docs HTTP/1.1\r\nhost: a.example\r\n\r\n";
+    let (_, head) = exchange(&rig, &east, request, &answer).await;
+    assert_eq!(field(&head, "location"), "http://a.example/docs/");
+}

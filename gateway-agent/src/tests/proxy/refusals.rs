@@ -11,8 +11,8 @@ use super::{
 };
 use crate::admit::{
     recorder::Tally,
+    routing::{RegionRouting, Strategy},
     steer::Bands,
-    way::{Course, Way},
 };
 
 const RETRY: &str = "retry: {}";
@@ -147,7 +147,9 @@ async fn a_region_that_refuses_for_a_second_is_left_alone_where_another_has_room
     }
     assert_eq!(rig.count("near", Tally::Demand), 3);
     // Without room elsewhere, it is asked all the same.
-    let full = |way: &mut Way| way.course = Course::Planned(Bands::new([(1.0, 0.0), (0.0, 0.0)]));
+    let full = |way: &mut RegionRouting| {
+        way.course = Strategy::Planned(Bands::new([(1.0, 0.0), (0.0, 0.0)]));
+    };
     rig.steer(|_, way| full(way));
     client.write(GET).await;
     answer(first.as_mut().expect("near"), "\r\n\r\n", OK).await;

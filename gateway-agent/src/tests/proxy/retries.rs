@@ -22,8 +22,8 @@ use super::{
 use crate::admit::{
     recorder::Tally,
     refusal::RefusalReason,
+    routing::{Injection, Strategy},
     steer::Bands,
-    way::{Course, Injection},
 };
 
 const RETRY: &str = "retry: {}";
@@ -482,7 +482,7 @@ async fn a_failed_trial_goes_back_to_the_region_that_the_plan_has_for_it() {
     let mut first = near.accept().await;
     first.head().await;
     // All room of the other region is planned for requests such as this one.
-    rig.steer(|_, way| way.course = Course::Planned(Bands::new([(0.0, 0.0), (1.0, 0.0)])));
+    rig.steer(|_, way| way.course = Strategy::Planned(Bands::new([(0.0, 0.0), (1.0, 0.0)])));
     drop(first);
     let mut second = far.accept().await;
     second.head().await;
@@ -497,7 +497,9 @@ async fn a_plan_says_whether_another_region_has_room_for_a_retry() {
         let far = Scripted::start().await;
         let regions = [("near", near.address), ("far", far.address)];
         let rig = Rig::start(&fleet(&regions, RETRY));
-        rig.steer(|_, way| way.course = Course::Planned(Bands::new([(1.0, 0.0), (0.0, headroom)])));
+        rig.steer(|_, way| {
+            way.course = Strategy::Planned(Bands::new([(1.0, 0.0), (0.0, headroom)]));
+        });
         let mut client = rig.client().await;
         client.write(GET).await;
         let mut first = near.accept().await;

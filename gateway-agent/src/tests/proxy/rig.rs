@@ -23,10 +23,10 @@ use crate::{
         lease::Lease,
         recorder::Tally,
         refusal::RefusalReason,
+        routing::RegionRouting,
         rule::{AdmissionRule, Rule},
         service::Service,
         snapshot::Snapshot,
-        way::Way,
     },
     backend::tls::Tls,
     clock::Clock,
@@ -194,7 +194,7 @@ impl Rig {
 
     /// The servers that region `r` trusts.
     pub(super) fn trust(&self) -> Arc<Tls> {
-        let tls = self.backend("r").live.tls.load_full();
+        let tls = self.backend("r").shared.tls.load_full();
         tls.expect("its endpoints speak TLS")
     }
 
@@ -213,8 +213,8 @@ impl Rig {
     /// As if region `r` had answered a request just before the agent started.
     pub(super) fn has_answered(&self) {
         let at = Clock::new().now() - Duration::from_millis(10);
-        self.backend("r").cells[0].answered(at);
-        self.backend("r").live.stall.served(at);
+        self.backend("r").shards[0].answered(at);
+        self.backend("r").shared.stall.served(at);
     }
 
     /// Lets a region have one trial.
@@ -246,14 +246,14 @@ impl Rig {
             mix: Mix::default(),
             shadow: false,
         };
-        self.backend(region).live.stance.store(Arc::new(stance));
+        self.backend(region).shared.stance.store(Arc::new(stance));
     }
 
     /// Sets the plan of service `s`.
-    pub(super) fn steer(&self, way: impl FnOnce(&Service, &mut Way)) {
+    pub(super) fn steer(&self, way: impl FnOnce(&Service, &mut RegionRouting)) {
         let table = self.table.load();
         let service = &table.services["s"];
-        let mut next = Way::in_order(service.regions.len());
+        let mut next = RegionRouting::in_order(service.regions.len());
         next.version = Version {
             epoch: 3,
             revision: 42,
@@ -265,7 +265,7 @@ impl Rig {
     /// Waits until every name of a region's endpoints has addresses.
     pub(super) async fn resolved(&self, region: &str) {
         let backend = self.backend(region);
-        let targets = || backend.live.addresses.targets();
+        let targets = || backend.shared.addresses.targets();
         within(async {
             while targets().iter().any(|target| target.address.is_none()) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -278,7 +278,7 @@ impl Rig {
     pub(super) async fn queued(&self, count: u32) {
         let backend = self.backend("r");
         within(async {
-            while backend.live.queue.len() != count {
+            while backend.shared.queue.len() != count {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         })
@@ -306,7 +306,7 @@ impl Rig {
 
     /// Counts of a region.
     pub(super) fn count(&self, region: &str, tally: Tally) -> u64 {
-        self.backend(region).cells[0].recorder.read().get(tally)
+        self.backend(region).shards[0].recorder.read().get(tally)
     }
 
     /// Waits until a region has counted so many.
@@ -327,7 +327,7 @@ impl Rig {
 
     /// The largest Retry-After of a region's backend since the last call.
     pub(super) fn retry_after(&self, region: &str) -> Duration {
-        self.backend(region).cells[0].recorder.take_retry_after()
+        self.backend(region).shards[0].recorder.take_retry_after()
     }
 
     /// Waits until so many requests of region `r` are in flight.
@@ -345,7 +345,7 @@ impl Rig {
     pub(super) async fn tunnels(&self, count: u32) {
         let backend = self.backend("r");
         within(async {
-            while backend.live.tunnels.load(Relaxed) != count {
+            while backend.shared.tunnels.load(Relaxed) != count {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         })
@@ -357,7 +357,7 @@ impl Rig {
     pub(super) async fn settled(&self, tally: Tally) {
         let backend = self.backend("r");
         let outcomes = || {
-            let counts = backend.cells[0].recorder.read();
+            let counts = backend.shards[0].recorder.read();
             counts.completed() + counts.get(Tally::ClientGone)
         };
         within(async {
@@ -366,7 +366,7 @@ impl Rig {
             }
         })
         .await;
-        let counts = backend.cells[0].recorder.read();
+        let counts = backend.shards[0].recorder.read();
         assert_eq!((outcomes(), counts.get(tally)), (1, 1), "{counts:?}");
     }
 

@@ -19,7 +19,7 @@ async fn a_backend_is_asked_for_its_load_and_the_client_does_not_see_it() {
         .await;
     let head = client.head().await;
     assert!(!head.contains("endpoint-load-metrics"), "{head}");
-    assert_eq!(rig.backend("r").live.load.take(), Some(0.75));
+    assert_eq!(rig.backend("r").shared.load.take(), Some(0.75));
     client.write(GET).await;
     assert_eq!(
         field(&upstream.head().await, "endpoint-load-metrics-format"),
@@ -32,7 +32,7 @@ async fn a_stream_of_events_ends_cleanly_when_its_region_is_drained() {
     let (rig, mut client, mut upstream) = Rig::with_request("timeouts: {drain: 10ms}", GET).await;
     upstream.write(EVENTS).await;
     client.until("data: 1").await;
-    rig.backend("r").live.departure.set_drained(true);
+    rig.backend("r").shared.departure.set_drained(true);
     client.until("0\r\n\r\n").await;
     rig.in_flight(0).await;
 }
@@ -44,17 +44,19 @@ async fn connections_leave_in_the_last_two_thirds_of_the_time_unless_the_drain_e
         departure::due,
     };
     let name = breaker_core::BackendName::parse("s/r").unwrap();
-    let live = Backend::new(
+    let shared = Backend::new(
         name,
         BackendIndex(0),
         1,
         Default::default(),
         Default::default(),
     )
-    .live;
-    live.departure.configure(Duration::from_secs(30));
-    live.departure.set_drained(true);
-    let all: Vec<_> = (0..200).map(|_| tokio::spawn(due(live.clone()))).collect();
+    .shared;
+    shared.departure.configure(Duration::from_secs(30));
+    shared.departure.set_drained(true);
+    let all: Vec<_> = (0..200)
+        .map(|_| tokio::spawn(due(shared.clone())))
+        .collect();
     let after = async |seconds| {
         tokio::time::sleep(Duration::from_secs(seconds)).await;
         all.iter().filter(|task| task.is_finished()).count()
@@ -62,9 +64,9 @@ async fn connections_leave_in_the_last_two_thirds_of_the_time_unless_the_drain_e
     assert_eq!(after(9).await, 0);
     let half = after(11).await;
     assert!((60..140).contains(&half), "{half}");
-    live.departure.set_drained(false);
+    shared.departure.set_drained(false);
     assert_eq!(after(60).await, half);
-    live.departure.set_drained(true);
+    shared.departure.set_drained(true);
     assert_eq!(after(31).await, 200);
 }
 

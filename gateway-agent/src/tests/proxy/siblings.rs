@@ -58,7 +58,7 @@ fn rig(endpoints: &[String], settings: &str) -> Rig {
 
 /// The ejected endpoints, and why.
 pub(super) fn ejected(rig: &Rig) -> Vec<(String, EjectionReason)> {
-    let addresses = &rig.backend("r").live.addresses;
+    let addresses = &rig.backend("r").shared.addresses;
     let targets = addresses.targets();
     let now = clock::instant();
     let out = targets

@@ -26,7 +26,7 @@ pub(super) fn meter(rig: &Rig, throttle: Option<f64>) {
         }),
         ..AdmissionRule::pass()
     };
-    rig.backend("r").live.stance.store(Arc::new(rule));
+    rig.backend("r").shared.stance.store(Arc::new(rule));
 }
 
 /// A backend whose last caller has left without an answer, and that admits nothing.
@@ -46,7 +46,7 @@ async fn stalled(settings: &str) -> (Rig, Scripted) {
 
 async fn holds(rig: &Rig, count: u32) {
     within(async {
-        while rig.backend("r").live.stall.held() != count {
+        while rig.backend("r").shared.stall.held() != count {
             sleep(Duration::from_millis(1)).await;
         }
     })
@@ -83,7 +83,7 @@ async fn a_held_request_is_refused_when_the_backend_answers_and_has_no_room() {
     let (rig, _script) = stalled("").await;
     let mut client = held(&rig).await;
     rig.backend("r")
-        .live
+        .shared
         .stall
         .served(Clock::new().now() + Duration::from_secs(60));
     assert!(client.head().await.contains("reason=throttle"));
@@ -104,7 +104,7 @@ async fn no_more_are_held_than_may_be_in_flight_and_one_whose_caller_leaves_coun
 async fn queued(settings: &str, seconds: f64) -> (Rig, Scripted) {
     let script = Scripted::start().await;
     let rig = Rig::in_front_of(script.address, settings);
-    rig.backend("r").live.stall.set_queued(seconds);
+    rig.backend("r").shared.stall.set_queued(seconds);
     meter(&rig, Some(0.0));
     (rig, script)
 }

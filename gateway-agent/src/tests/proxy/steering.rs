@@ -10,17 +10,17 @@ use super::{
 };
 use crate::admit::{
     recorder::Tally,
+    routing::{Injection, RegionRouting, Strategy},
     steer::Bands,
-    way::{Course, Injection, Way},
 };
 
 /// As a call of gRPC, over HTTP/1: what decides is the content type.
 const CALL: &str = "POST /x.S/M HTTP/1.1\r\nhost: a.example\r\ncontent-type: application/grpc\r\ncontent-length: 0\r\n\r\n";
 
 /// Only CRITICAL and HIGH have room.
-fn half_of_all(way: &mut Way) {
+fn half_of_all(way: &mut RegionRouting) {
     way.mix = Mix::of(ByPriority([1.0; 4]));
-    way.course = Course::Planned(Bands::new([(0.5, 0.0)]));
+    way.course = Strategy::Planned(Bands::new([(0.5, 0.0)]));
 }
 
 pub(super) fn drill(rig: &Rig, fault: Fault) {
@@ -196,7 +196,7 @@ async fn a_drill_may_only_delay() {
 async fn a_plan_moves_requests_to_another_region() {
     let (first, second) = (Scripted::start().await, Scripted::start().await);
     let rig = Rig::start(&fleet(&[("r", first.address), ("q", second.address)], ""));
-    rig.steer(|_, way| way.course = Course::Planned(Bands::new([(0.0, 0.0), (1.0, 0.0)])));
+    rig.steer(|_, way| way.course = Strategy::Planned(Bands::new([(0.0, 0.0), (1.0, 0.0)])));
     let mut client = rig.client().await;
     client.write(GET).await;
     let mut upstream = second.accept().await;

@@ -312,7 +312,7 @@ async fn a_drained_region_loses_a_websocket_though_neither_side_says_goodbye() {
     let (rig, mut client, mut upstream) = Rig::with_request(&settings, OFFER).await;
     upstream.write(SWITCHED).await;
     client.head().await;
-    rig.backend("r").live.departure.set_drained(true);
+    rig.backend("r").shared.departure.set_drained(true);
     assert_eq!(next(&mut client.0).await.close_code(), Some(1001));
     rig.tunnels(0).await;
 }

@@ -14,7 +14,7 @@ use tonic::Status;
 
 use self::plane::{Plane, decisions};
 use crate::{
-    admit::{gate::CoreGate, service::Wish},
+    admit::{gate::CoreGate, service::RequestInfo},
     clock::nanos,
     config::configuration::ConfigSource,
     fleet::{
@@ -66,7 +66,9 @@ impl Client {
     fn fail_once(&self) {
         use breaker_core::{FailureKind, OutcomeClass};
         let service = &self.gate.snapshot().services["pay"];
-        let permit = self.gate.admit(service, &Wish::default(), &|_| false);
+        let permit = self
+            .gate
+            .admit(service, &RequestInfo::default(), &|_| false);
         let permit = permit.expect("admitted");
         permit.finish(OutcomeClass::Failure(FailureKind::Reset), None);
     }

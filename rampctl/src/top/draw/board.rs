@@ -24,6 +24,9 @@ use crate::{
 /// Lines of the chosen backend's story: a title, two of why, one of each other answer.
 const STORY: usize = 5;
 
+/// Events that the highest terminal has room for.
+const MOST_EVENTS: usize = 100;
+
 pub(super) fn board(
     frame: &mut Frame<'_>,
     mut area: Rect,
@@ -77,9 +80,16 @@ pub(super) fn board(
 /// The answer to "is anything broken?".
 fn headline(fleet: &Fleet) -> Word {
     let all = fleet.backends.len();
-    let conditions = fleet.backends.values().map(|one| (one, Condition::of(one)));
+    let conditions = fleet
+        .backends
+        .values()
+        .map(|one| (one, fleet.condition(one)));
     let worst: Vec<_> = conditions.filter(|(_, is)| !is.is_well()).collect();
-    let open: Vec<_> = worst.iter().filter(|(_, is)| is.rank == 0).collect();
+    // Each trial makes it HALF_OPEN for a moment.
+    let is_down = |(one, is): &&(&Backend, Condition)| {
+        is.rank == 0 || (is.rank == 1 && fleet.outages.contains_key(&one.name))
+    };
+    let open: Vec<_> = worst.iter().filter(is_down).collect();
     let (shape, text) = match (open.as_slice(), worst.as_slice()) {
         _ if fleet.heard.is_none() => (Shape::Part, "Asking the control plane…".to_owned()),
         _ if all == 0 && fleet.all.backends > 0 => {
@@ -91,6 +101,7 @@ fn headline(fleet: &Fleet) -> Word {
             let text = format!("{} of {all} backends are OPEN", open.len());
             (Shape::Open, text)
         }
+        ([], [(one, Condition::DRILL)]) => (Shape::Hand, format!("{} is in a drill", one.name)),
         ([], [(one, _)]) => (Shape::Part, format!("{} needs a look", one.name)),
         ([], [_, ..]) => {
             let text = format!("{} of {all} backends need a look", worst.len());
@@ -166,11 +177,11 @@ fn story(
         "{} {} for {}",
         backend.name,
         is.word,
-        condition::since(backend, eye.now)
+        condition::since(backend, &fleet.outages, eye.now)
     );
     let mut lines = vec![Line::raw(title).style(Modifier::BOLD)];
     let answers = [
-        ("Why ", condition::why(backend), 2),
+        ("Why ", condition::why(backend, &fleet.outages), 2),
         ("Hurt", condition::hurt(service, traffic), 1),
         ("Next", condition::next(backend, eye), 1),
     ];
@@ -187,7 +198,8 @@ fn story(
 
 /// The newest events. Each has two lines at most.
 fn happened(fleet: &Fleet, width: u16, eye: Eye) -> Vec<Line<'static>> {
-    let events = fleet.events.iter().flat_map(|event| {
+    let folded = fleet.folded_events();
+    let events = folded.iter().take(MOST_EVENTS).flat_map(|event| {
         let clock = words::clock(event.event_time);
         let clock = clock.get(11..19).unwrap_or("-");
         let what = events::what(event);

@@ -51,7 +51,7 @@ pub(super) fn report(
 /// A backend with its state, or all tabs with the open one in brackets.
 fn title(fleet: &Fleet, screen: &Screen, open: &Topic) -> Vec<Word> {
     if let Topic::Backend(name) = open {
-        let is = fleet.backends.get(name).map(Condition::of);
+        let is = fleet.backends.get(name).map(|one| fleet.condition(one));
         let badge = is.map_or_else(Word::default, Condition::badge);
         return vec![Word::plain(name), Word::plain("  "), badge];
     }

@@ -10,7 +10,7 @@ use crate::{
         fleet::{Fleet, Highest},
         text::line,
     },
-    view::{Eye, backends},
+    view::{Eye, backends, graph::bar},
     words,
 };
 
@@ -22,9 +22,6 @@ const NOTED: usize = 140;
 
 /// Columns that a name leaves to the figures.
 const FIGURES: usize = 48;
-
-/// Heights of a graph, lowest first.
-const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 type Row<'a> = (&'a Backend, Condition);
 
@@ -67,8 +64,8 @@ pub(super) fn rows(
         let backend = at.checked_sub(1).and_then(|at| shown.get(at));
         match backend {
             None if graph > 0 => {
-                let titles = ["REQUESTS 5m", "FAILING 5m"];
-                let short = ["REQ 5m", "BAD 5m"];
+                let titles = ["REQUESTS 15m", "FAILING 15m"];
+                let short = ["REQ 15m", "BAD 15m"];
                 let titles = if graph > 11 { titles } else { short };
                 let titles = titles.map(|text| fit(&Word::new(text, Tone::Faint), graph + 1));
                 words.extend(titles);
@@ -81,7 +78,9 @@ pub(super) fn rows(
         if is_noted {
             words.push(match backend {
                 None => Word::new("NOTE", Tone::Faint),
-                Some((backend, _)) => backends::note(backend, eye).into(),
+                Some((backend, _)) => {
+                    backends::note_with_outage(backend, &fleet.outages, eye).into()
+                }
             });
         }
         let line = line(&words, eye.colour);
@@ -137,16 +136,4 @@ fn graphs(past: &[Highest]) -> [Word; 4] {
     let requests = requests.map(bar).collect::<String>();
     let failing = failing.map(bar).collect::<String>();
     [requests.into(), gap(), Word::new(failing, tone), gap()]
-}
-
-/// A dot stands for none, and a space for a time nobody looked at.
-fn bar(share: Option<f64>) -> char {
-    match share {
-        None => ' ',
-        Some(share) if share > 0.0 => {
-            let height = (share * BARS.len() as f64).ceil() as usize;
-            BARS[height.clamp(1, BARS.len()) - 1]
-        }
-        Some(_) => '·',
-    }
 }

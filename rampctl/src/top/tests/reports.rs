@@ -56,10 +56,10 @@ fn refused_lost_and_out_of_sync_agents_come_first() {
     REFUSED  ADDRESS    LAST  ATTEMPTS  WHY
     new      192.0.2.7  -     3         its token expired
 
-    AGENT   POP   SYNC  HEARD  CONFIG  VERSION  NOTE
-    gw-999  fra1  LOST  -      0       0.1.0
-    gw-998  fra1  no    -      0       0.1.0
-    gw-000  fra1  yes   -      0       0.1.0
+    AGENT   POP   SYNC  HEARD  CONFIG  VERSION  HOST  NOTE
+    gw-999  fra1  LOST  -      0       0.1.0    -
+    gw-998  fra1  no    -      0       0.1.0    -
+    gw-000  fra1  yes   -      0       0.1.0    -
     498 lines below  ↑↓ scroll  Tab next page  / find  Esc back
     ");
 }

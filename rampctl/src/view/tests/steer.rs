@@ -339,7 +339,7 @@ fn a_candidate_shows_the_decisions_it_would_have_made() {
 
 #[test]
 fn a_backend_that_is_metered_says_so_in_its_note_and_its_explanation() {
-    let table = backends::render(&[closed_west()], eye());
+    let table = backends::render(&[closed_west()], &Default::default(), eye());
     insta::assert_snapshot!(table, @r"
     BACKEND           STATE   MODE     ADMISSION  FOR  REQ/S  FAILING  REFUSED/S  P99  NOTE
     payments/us-west  CLOSED  ENFORCE  100%       -    0      -        0          -    throttled to 63%; sheds LOW wholly, NORMAL 40 %; 1 of 2 endpoints unhealthy
@@ -349,7 +349,7 @@ fn a_backend_that_is_metered_says_so_in_its_note_and_its_explanation() {
         backend: Some(closed_west()),
         ..ExplainBackendResponse::default()
     };
-    let text = explain::with_plan(&answer, service().plan.as_ref(), eye());
+    let text = explain::with_more(&answer, service().plan.as_ref(), None, eye());
     insta::assert_snapshot!(text, @r"
     payments/us-west is CLOSED.
 

@@ -2,7 +2,7 @@
 
 import { h, remember } from './draw.js';
 import { fleet, now } from './live.js';
-import { links, shape, table, toBackend } from './parts.js';
+import { isLately, links, shape, table, toBackend } from './parts.js';
 import { byName, clock, count, since, span } from './words.js';
 
 /** Agents that are listed at first. */
@@ -11,41 +11,48 @@ const LISTED = 100;
 let filter = '';
 let listed = LISTED;
 
-function standing(agent) {
-  if (agent.lost) return { rank: 0, word: 'LOST', shape: 'OPEN', tone: 'bad' };
+function standing(agent, host) {
+  if (agent.lost) return { rank: isLately(agent) ? 0 : 10, word: 'LOST', shape: 'OPEN', tone: 'bad' };
   if (agent.configError) return { rank: 1, word: 'refused the config', shape: 'PART', tone: 'warn' };
+  if (host.fileError) return { rank: 1, word: 'refused its host file', shape: 'PART', tone: 'warn' };
   if (!agent.inSync) return { rank: 2, word: 'out of sync', shape: 'PART', tone: 'warn' };
   if (agent.suspectFor?.length) return { rank: 3, word: 'suspect', shape: 'HALF_OPEN', tone: 'warn' };
   return { rank: 9, word: 'in sync', shape: 'CLOSED', tone: 'good' };
 }
 
-const described = remember((agent) => {
-  const is = standing(agent);
+const NO_HOST = {};
+const hostOf = (agent) => fleet.hosts[agent.name] ?? NO_HOST;
+const described = (agent) => describer(agent)(hostOf(agent));
+
+const describer = remember((agent) => remember((host) => {
+  const is = standing(agent, host);
   return {
     is,
     row: {
       key: agent.name,
       cells: [agent.name, agent.pop, h('span', { class: `badge ${is.tone}` }, shape(is.shape, is.tone), is.word),
+        host.name ?? '–', [agent.address, host.peerAddress && !agent.address?.includes(host.peerAddress) && `, from ${host.peerAddress}`],
         agent.version, agent.configRevision ?? '–', agent.replica, clock(agent.connectTime), [
           agent.lost && `silent for ${span(agent.lastHeard)}`,
           agent.configError,
+          host.fileError,
           agent.suspectFor?.length > 0 && ['evidence that no other agent confirms, for ',
             agent.suspectFor.map((name) => h('a', { href: toBackend(name) }, name, ' '))],
           links({ agent: agent.name, pop: agent.pop })]],
     },
   };
-});
+}));
 
 export function agentsPage(redraw) {
   const wanted = filter.toLowerCase();
   const found = Object.values(fleet.agents)
-    .filter((agent) => `${agent.name} ${agent.pop} ${agent.version} ${agent.replica}`.toLowerCase().includes(wanted))
+    .filter((agent) => `${agent.name} ${agent.pop} ${agent.version} ${agent.replica} ${agent.address} ${hostOf(agent).name}`.toLowerCase().includes(wanted))
     .sort((a, b) => described(a).is.rank - described(b).is.rank || byName(a.name, b.name));
   const refused = Object.values(fleet.refused);
   const ill = found.filter((agent) => described(agent).is.rank < 9).length;
   return [
     h('section', { key: 'headline', class: `headline ${ill || refused.length ? 'warn' : 'good'}` },
-      h('h1', {}, ill ? `${ill} of ${count(found.length, 'agent')} need a look` : `${count(found.length, 'agent')}, all in sync`)),
+      h('h1', {}, ill ? `${ill} of ${count(found.length, 'agent')} need a look` : `${count(found.filter((agent) => !agent.lost).length, 'agent')}, all in sync`)),
     refused.length > 0 && h('section', { key: 'refused', class: 'panel wide' },
       h('header', {}, h('h2', {}, 'Refused newcomers'), h('span', { class: 'faint' }, 'by this control plane, within the last hour')),
       table('Refused newcomers', ['Name', 'Address', 'Last', 'Attempts', 'Why'], refused.map((one) => ({
@@ -54,10 +61,10 @@ export function agentsPage(redraw) {
       })))),
     h('section', { key: 'agents', class: 'panel wide' },
       h('header', {}, h('h2', {}, 'Agents'), h('input', {
-        type: 'search', class: 'find', placeholder: 'Name, POP, version', 'aria-label': 'Find an agent',
+        type: 'search', class: 'find', placeholder: 'Name, POP, host, address', 'aria-label': 'Find an agent',
         oninput: (event) => { filter = event.target.value; redraw(); },
       })),
-      table('Agents', ['Agent', 'POP', 'Sync', 'Version', 'Config', 'Control plane', 'Connected (UTC)', 'Note'],
+      table('Agents', ['Agent', 'POP', 'Sync', 'Host', 'Address', 'Version', 'Config', 'Control plane', 'Connected (UTC)', 'Note'],
         found.slice(0, listed).map((agent) => described(agent).row)),
       found.length > listed && h('button', { type: 'button', onclick: () => { listed = Infinity; redraw(); } }, `Show all ${found.length}`)),
   ];

@@ -2,15 +2,20 @@
 
 import { change } from './change.js';
 import { h } from './draw.js';
+import { fold, summaryOf } from './fold.js';
+import { graphs } from './graphs.js';
 import { call, fleet, link, now } from './live.js';
 import {
-  condition, facts, hurt, linksOf, mayChange, next, shape, table, time, what,
+  condition, drillAt, facts, hurt, linksOf, mayChange, next, shape, table, time, what, withCommands,
 } from './parts.js';
-import { chart, timeline } from './timeline.js';
-import { count, notes, percent, rate, reasonOf, since, span, version } from './words.js';
+import { chosen, timeline } from './timeline.js';
+import { count, notes, percent, rate, reasonOf, since, span, until, version } from './words.js';
 
 /** How old an explanation may be while figures change. */
 const FRESH = 2000;
+
+/** The same of its graph. */
+const GRAPH_FRESH = 10000;
 
 const HOW = {
   timeout: 'time-out', connect: 'failed connection', reset: 'broken response',
@@ -22,26 +27,44 @@ let shown = {};
 export function backendPage(redraw, [service, region]) {
   const name = `${service}/${region}`;
   const backend = fleet.backends[name];
-  if (shown.name !== name) shown = { name, at: 0, events: [] };
+  if (shown.name !== name) shown = { name, at: 0, graphAt: 0, events: [] };
   if (!backend) return h('section', { class: 'headline warn' }, h('h1', {}, `There is no backend ${name}`));
   refresh(backend, redraw);
-  const { answer, events } = shown;
+  const { answer, events, graph } = shown;
   const known = new Set(events.map((event) => event.id));
-  const all = [...fleet.events.filter((event) => event.backend === name && !known.has(event.id)), ...events];
+  const all = [...fleet.events.filter((event) => isAbout(event, name) && !known.has(event.id)), ...events]
+    .sort((a, b) => (a.id < b.id ? 1 : -1));
   const is = condition(backend);
+  const outage = fleet.outages[name];
+  // The explanation begins with the outage, too.
+  const explained = (answer?.summary ?? backend.lastChange ?? '').replace(/^\S+ is (down|throttled|recovering|in a drill)\b.*?(requests? failed[^.]*)\. /, '');
   return [
     h('section', { key: name, class: `headline ${is.tone}` },
       h('h1', {}, shape(is.shape, is.tone), name, h('span', { class: 'pill' }, is.word)),
-      h('p', { class: 'why' }, answer?.summary ?? backend.lastChange ?? ''),
+      outage && h('p', { class: 'why lead' }, h('span', {}, withCommands(outage.summary)), h('a', { href: `#/outages/${outage.id}` }, 'Timeline as Markdown')),
+      h('p', { class: `why ${outage ? 'faint' : ''}` }, explained),
       h('dl', { class: 'story' },
-        h('div', {}, h('dt', {}, 'Hurt'), h('dd', {}, hurt(service))),
+        h('div', {}, h('dt', {}, 'Hurt now'), h('dd', {}, hurt(service))),
         h('div', {}, h('dt', {}, 'Next'), h('dd', {}, next(backend)))),
       shown.error && h('p', { class: 'error', role: 'alert' }, shown.error),
       actions(backend)),
     h('div', { key: 'panels', class: 'panels' },
-      timeline(backend, all, redraw), chart(name), answer && [how(answer), state(backend, answer)],
+      timeline(backend, all, graph ? Date.parse(graph.configureTime) : now(), redraw),
+      h('div', { key: 'graphs', class: 'graphs wide' }, graphs(graph?.points ?? [], all, chosen)), answer && [how(answer), state(backend, answer)],
       answer?.evidence && vantages(answer.evidence), endpoints(answer?.backend ?? backend), history(all)),
   ];
+}
+
+/** Events of a backend, of its service as a whole, and changes of the fleet file. */
+const isAbout = (event, name) => (event.backend ? event.backend === name
+  : event.service === name.split('/')[0] || event.kind === 'EVENT_KIND_CONFIG_APPLIED');
+
+/** Those that are kept. Of the fleet's, only the newest are looked through. */
+async function eventsOf(name) {
+  const queries = [{ backend: name }, { service: name.split('/')[0] }, {}];
+  const pages = await Promise.all(queries.map((query) => call('FleetService/ListEvents', { ...query, pageSize: 600 })));
+  const all = pages.flatMap((page) => page.events).filter((event) => isAbout(event, name));
+  return [...new Map(all.map((event) => [event.id, event])).values()];
 }
 
 async function refresh(backend, redraw) {
@@ -50,7 +73,12 @@ async function refresh(backend, redraw) {
   of.isAsking = true;
   try {
     of.answer = await call('FleetService/ExplainBackend', { name: of.name });
-    if (!of.events.length) of.events = (await call('FleetService/ListEvents', { backend: of.name, pageSize: 300 })).events;
+    if (Date.now() - of.graphAt >= GRAPH_FRESH) {
+      [of.graph] = (await call('HistoryService/ListGraphs', { backend: of.name })).graphs;
+      of.graphAt = Date.now();
+    }
+    if (!of.hasEvents) of.events = await eventsOf(of.name);
+    of.hasEvents = true;
     of.error = '';
   } catch (error) {
     of.error = error.message;
@@ -61,13 +89,16 @@ async function refresh(backend, redraw) {
 }
 
 function actions(backend) {
+  const [service] = backend.name.split('/');
+  const target = { backend: backend.name, service, plan: fleet.services[service]?.proposedPlan, drill: drillAt(backend.name) };
   const act = (kind, text, grave) => h('button', {
-    key: kind, type: 'button', class: grave && 'grave', onclick: () => change(kind, { backend: backend.name }),
+    key: kind, type: 'button', class: grave && 'grave', onclick: () => change(kind, target),
   }, text);
   return h('footer', {}, mayChange() && [
+    target.plan && act('approve', 'Approve the plan…'),
     backend.override ? act('clear', 'End the override…') : [
       act('open', 'Force open…', true), act('close', 'Let traffic in…'), act('shadow', 'Only watch…')],
-    backend.drain ? act('undrain', 'End the drain…') : act('drain', 'Drain…'), act('drill', 'Drill…'),
+    backend.drain ? act('undrain', 'End the drain…') : act('drain', 'Drain…'), target.drill ? act('stop', 'Stop the drill…') : act('drill', 'Drill…'),
   ], linksOf(backend.name));
 }
 
@@ -118,22 +149,27 @@ function vantages({ pops, suspects, popsFailing, popsActive, popsNeeded, coverag
     ]);
 }
 
-function endpoints({ endpoints: all = [], endpointStatus: status = [] }) {
+function endpoints({ name, endpoints: all = [], endpointStatus: status = [] }) {
   const found = new Map(status.map((one) => [one.endpoint, one]));
   return h('section', { class: 'panel wide' }, h('header', {}, h('h2', {}, 'Endpoints')),
-    table('Endpoints', ['Endpoint', 'Health', 'Error'], all.map((endpoint) => {
+    table('Endpoints', ['Endpoint', 'Health', 'Error', 'Drain'], all.map((endpoint) => {
       const one = found.get(endpoint);
       const ill = one && (!one.healthy || one.unhealthyPops?.length > 0);
       const word = !one ? 'not checked' : !one.healthy ? 'unhealthy' : ill ? `unhealthy at ${one.unhealthyPops.join(', ')}` : 'healthy';
       const tone = !one ? '' : ill ? 'bad' : 'good';
-      return { key: endpoint, cells: [endpoint, h('span', { class: `badge ${tone}` }, one && shape(ill ? 'OPEN' : 'CLOSED', tone), word), one?.error || '–'] };
+      const drain = fleet.endpointDrains[`${name} ${endpoint}`];
+      const drained = [drain && `by ${drain.actor}, ends ${until(drain.expireTime, now())}: ${drain.reason} `,
+        mayChange() && (drain || all.length > 1) && h('button', {
+          type: 'button', onclick: () => change(drain ? 'undrainEndpoint' : 'drainEndpoint', { backend: name, endpoint }),
+        }, drain ? 'Put back…' : 'Take out…')];
+      return { key: endpoint, cells: [endpoint, h('span', { class: `badge ${tone}` }, one && shape(ill ? 'OPEN' : 'CLOSED', tone), word), one?.error || '–', drained] };
     })));
 }
 
 function history(events) {
   return h('section', { class: 'panel wide' }, h('header', {}, h('h2', {}, 'History'),
     h('a', { href: `#/events?q=${encodeURIComponent(shown.name)}` }, 'All events')),
-  events.length ? table('History', ['Time (UTC)', 'What', 'Summary'], events.slice(0, 30).map((event) => (
-    { key: event.id, cells: [h('a', { href: `#/events/${event.id}` }, time(event.eventTime)), what(event), event.summary] })))
+  events.length ? table('History', ['Time (UTC)', 'What', 'Summary'], fold(events).slice(0, 30).map(({ event, ...repeats }) => (
+    { key: event.id, cells: [h('a', { href: `#/events/${event.id}` }, time(event.eventTime)), what(event), summaryOf({ event, ...repeats })] })))
     : h('p', { class: 'faint' }, 'Nothing has happened to it.'));
 }

@@ -21,6 +21,9 @@ export function byHand() {
     Drains: backends.filter((one) => one.drain).map(({ name, drain }) => ({
       key: name, cells: [to(name), 'drained', until(drain.expireTime, now()), drain.actor, drain.reason, end('undrain', { backend: name }, 'End…')],
     })),
+    'Drained endpoints': Object.entries(fleet.endpointDrains).map(([key, { backend, endpoint, expireTime, actor, reason }]) => ({
+      key, cells: [to(backend), endpoint, until(expireTime, now()), actor, reason, end('undrainEndpoint', { backend, endpoint }, 'End…')],
+    })),
     Drills: services.filter(([, one]) => one.drill?.state === 'DRILL_STATE_RUNNING').map(([name, { drill }]) => ({
       key: name, cells: [to(drill.backend), drilled(drill), until(drill.endTime, now()), drill.actor, drill.reason, end('stop', { drill }, 'Stop…')],
     })),

@@ -1,18 +1,23 @@
 // Asks for what a change needs, says what it does, and makes it.
 
 import { draw, h } from './draw.js';
-import { call, link, now } from './live.js';
+import { call, fleet, link, now } from './live.js';
 import { clock, regionOf, serviceOf } from './words.js';
 
 const NAME = 'rampmeter-name';
 
 const override = (mode) => ({ backend }) => ['OverrideBackend', { name: backend, mode: `MODE_${mode}` }];
 
+/** What becomes of a backend's requests when it gets none. */
+const elsewhere = (backend) => (fleet.services[serviceOf(backend)]?.service?.backends.length > 1
+  ? 'Other regions take what they have room for.'
+  : `${serviceOf(backend)} has no other region, so all its requests are refused.`);
+
 /** Each change: its title, what it does, its call, and what else it asks for. */
 const CHANGES = {
   open: {
     title: ({ backend }) => `Force ${backend} open`,
-    effect: ({ backend }) => `No gateway sends requests to ${backend}. Other regions take what they have room for.`,
+    effect: ({ backend }) => `No gateway sends requests to ${backend}. ${elsewhere(backend)}`,
     call: override('FORCED_OPEN'), lasts: true, button: 'Force open', isGrave: true,
   },
   close: {
@@ -33,7 +38,7 @@ const CHANGES = {
   drain: {
     title: ({ backend }) => `Drain ${regionOf(backend)}`,
     effect: ({ backend }, { everything }) =>
-      `${everything ? 'All services leave' : `${serviceOf(backend)} leaves`} ${regionOf(backend)}. Other regions take what they have room for.`,
+      `${everything ? 'All services leave' : `${serviceOf(backend)} leaves`} ${regionOf(backend)}. ${elsewhere(backend)}`,
     call: ({ backend }, { everything }) => ['DrainRegion', { region: regionOf(backend), service: everything ? '' : serviceOf(backend) }],
     lasts: true, button: 'Drain', isGrave: true,
     more: ({ backend }, fields) => check('everything', `All services in ${regionOf(backend)}`, fields),
@@ -42,6 +47,16 @@ const CHANGES = {
     title: ({ backend }) => `End the drain of ${backend}`,
     effect: ({ backend }) => `${serviceOf(backend)} uses ${regionOf(backend)} again.`,
     call: ({ backend }) => ['ClearDrain', { region: regionOf(backend), service: serviceOf(backend) }], button: 'End the drain',
+  },
+  drainEndpoint: {
+    title: ({ endpoint }) => `Take ${endpoint} out`,
+    effect: ({ backend }) => `It gets no new requests of ${backend}. Those in flight finish.`,
+    call: (target) => ['DrainEndpoint', target], service: 'EndpointService', lasts: true, button: 'Take it out',
+  },
+  undrainEndpoint: {
+    title: ({ endpoint }) => `Put ${endpoint} back`,
+    effect: ({ backend }) => `It gets requests of ${backend} again.`,
+    call: (target) => ['ClearEndpointDrain', target], service: 'EndpointService', button: 'Put it back',
   },
   drill: {
     title: ({ backend }) => `Rehearse a failure of ${backend}`,
@@ -142,12 +157,12 @@ async function submit(event) {
   Object.assign(asked, { isBusy: true, error: '' });
   show();
   try {
-    const { warnings = [] } = await call(`OperatorService/${method}`, { ...body, ...more });
+    const { warnings = [] } = await call(`${of.service ?? 'OperatorService'}/${method}`, { ...body, ...more });
     if (warnings.length) asked.warnings = warnings;
     else box.close();
   } catch (error) {
     asked.isLast ||= error.message.includes('break_glass');
-    asked.error = error.message.replace(/:? *set break_glass.*/, '.');
+    asked.error = error.message.replace(/ To do it anyway, set break_glass \(.*?\)/g, '');
   }
   asked.isBusy = false;
   if (box.open) show();

@@ -1,6 +1,7 @@
 // What happened: by text and time, each with a link of its own.
 
 import { h } from './draw.js';
+import { fold, summaryOf } from './fold.js';
 import { call, fleet, link, now } from './live.js';
 import { about, facts, table, time, what } from './parts.js';
 import { clock, reasonOf, version } from './words.js';
@@ -43,6 +44,7 @@ export function eventsPage(redraw, [id], query) {
     const text = `${event.backend} ${event.service} ${event.kind} ${event.summary} ${event.actor} ${event.actorReason}`.toLowerCase();
     return at >= from && at <= to && wanted.every((word) => text.includes(word));
   });
+  const rows = query.has('each') ? found.map((event) => ({ event, count: 1 })) : fold(found);
   const moment = (name, label) => h('input', {
     type: 'datetime-local', step: 1, 'aria-label': label, value: query.get(name) ?? '', onchange: set(name),
   });
@@ -56,14 +58,16 @@ export function eventsPage(redraw, [id], query) {
         }),
         h('select', { 'aria-label': 'Time span', onchange: set('in') }, SPANS.map(([value, text]) => (
           h('option', { value, selected: value === within }, text)))),
+        h('select', { 'aria-label': 'Repeats', onchange: set('each') },
+          h('option', { value: '' }, 'Fold repeats'), h('option', { value: '1', selected: query.has('each') }, 'List each')),
         within === 'at' && [moment('from', 'From (UTC)'), moment('to', 'To (UTC)')]),
       problem && h('p', { class: 'error', role: 'alert' }, problem),
-      found.length ? table('Events', ['Time (UTC)', 'About', 'What', 'Summary', 'By'], found.slice(0, listed).map((event) => ({
+      found.length ? table('Events', ['Time (UTC)', 'About', 'What', 'Summary', 'By'], rows.slice(0, listed).map(({ event, ...repeats }) => ({
         key: event.id, tone: event.id === id && 'chosen',
         cells: [h('a', { href: `#/events/${event.id}?${query}`, 'aria-label': `Event at ${clock(event.eventTime)}` }, time(event.eventTime)),
-          about(event) || '–', what(event), event.summary, event.actor],
+          about(event) || '–', what(event), summaryOf({ event, ...repeats }), event.actor],
       }))) : h('p', { class: 'faint' }, state === 'busy' ? 'Looking…' : 'No event fits.'),
-      found.length > listed && h('button', { type: 'button', onclick: () => { listed += LISTED; redraw(); } }, 'Show more')),
+      rows.length > listed && h('button', { type: 'button', onclick: () => { listed += LISTED; redraw(); } }, 'Show more')),
   ];
 }
 

@@ -5,9 +5,9 @@ import { h, remember } from './draw.js';
 import { flows } from './flows.js';
 import { fleet, now } from './live.js';
 import {
-  badge, condition, hurt, linksOf, mayChange, next, shape, toBackend, withCommands,
+  badge, condition, drillAt, hurt, linksOf, mayChange, next, shape, toBackend, withCommands,
 } from './parts.js';
-import { byName, callers, count, percent, rate, regionOf, serviceOf, since, span, total } from './words.js';
+import { byName, callers, count, drilled, percent, rate, regionOf, serviceOf, since, span, total } from './words.js';
 
 /** Broken backends that are described; the table has all. */
 const DESCRIBED = 6;
@@ -19,7 +19,8 @@ export function fleetPage(redraw) {
   const worst = backends.map((backend) => ({ backend, is: condition(backend) }))
     .filter(({ is }) => is.rank < 9)
     .sort((a, b) => a.is.rank - b.is.rank || byName(a.backend.name, b.backend.name));
-  const problems = fleet.all.problems ?? [];
+  // An outage has a card.
+  const problems = (fleet.all.problems ?? []).filter((text) => !fleet.outages[text.split(' ')[0]] || text.includes(' is slow, '));
   return [
     headline(worst, backends),
     worst.length > 0 && h('section', { key: 'worst', class: 'cards', 'aria-label': 'What is broken' },
@@ -34,12 +35,13 @@ export function fleetPage(redraw) {
 
 function headline(worst, backends) {
   const { all } = fleet;
-  const open = worst.filter(({ is }) => is.rank === 0);
+  const open = worst.filter(({ backend, is }) => is.rank === 0 || (is.rank === 1 && fleet.outages[backend.name]));
   let text = `All ${count(backends.length, 'backend')} take traffic`;
   let tone = 'good';
   if (!backends.length) [text, tone] = ['No backends are configured', 'warn'];
   else if (open.length === 1) [text, tone] = [`${open[0].backend.name} is OPEN`, 'bad'];
   else if (open.length) [text, tone] = [`${open.length} of ${backends.length} backends are OPEN`, 'bad'];
+  else if (worst.length === 1 && worst[0].is.word === 'drill') [text, tone] = [`A drill runs at ${worst[0].backend.name}`, 'hand'];
   else if (worst.length === 1) [text, tone] = [`${worst[0].backend.name} needs a look`, 'warn'];
   else if (worst.length) [text, tone] = [`${worst.length} of ${backends.length} backends need a look`, 'warn'];
   const traffic = Object.values(fleet.services).map((service) => service.traffic ?? {});
@@ -54,7 +56,7 @@ function headline(worst, backends) {
     ['store', all.storeAvailable ? 'available' : 'NOT available', !all.storeAvailable],
   ];
   return h('section', { key: 'headline', class: `headline ${tone}` },
-    h('h1', {}, shape({ good: 'CLOSED', warn: 'PART', bad: 'OPEN' }[tone], tone), text),
+    h('h1', {}, shape({ good: 'CLOSED', warn: 'PART', bad: 'OPEN', hand: 'HAND' }[tone], tone), text),
     h('dl', {}, figures.map(([name, value, isBad]) => h('div', { class: isBad && 'warn' },
       h('dt', {}, name), h('dd', {}, value)))));
 }
@@ -62,19 +64,27 @@ function headline(worst, backends) {
 function card(backend) {
   const { name } = backend;
   const is = condition(backend);
-  const why = (backend.lastChange ?? '').replace(`${name} `, '');
+  const [outage, drill] = [fleet.outages[name], drillAt(name)];
+  const service = serviceOf(name);
+  const plan = fleet.services[service]?.proposedPlan;
   const forced = backend.override ?? backend.drain;
-  const reason = forced ? `${forced.actor}: ${forced.reason}` : why;
-  const act = (kind, text) => h('button', { type: 'button', onclick: () => change(kind, { backend: name }) }, text);
+  const why = drill ? `${drill.actor} rehearses that ${drilled(drill)}: ${drill.reason}`
+    : [forced && `${forced.actor}: ${forced.reason}`, outage?.summary].filter(Boolean).join('. It is ')
+      || (backend.lastChange ?? '').replace(`${name} `, '');
+  const act = (kind, text, style) => h('button', {
+    key: kind, type: 'button', class: style, onclick: () => change(kind, { backend: name, service, plan, drill }),
+  }, text);
+  const began = drill?.startTime ?? forced?.createTime ?? outage?.startTime ?? backend.stateTime;
   return h('article', { key: name, class: `card ${is.tone}` },
     h('header', {}, badge(backend), h('h2', {}, h('a', { href: toBackend(name) }, name)),
-      h('span', { class: 'faint' }, `for ${since(forced?.createTime ?? backend.stateTime, now())}`)),
+      h('span', { class: 'faint' }, `for ${since(began, now())}`)),
     h('dl', {},
-      h('dt', {}, 'Why'), h('dd', {}, reason || (backend.throttle === undefined ? 'some of its requests fail' : 'it takes less than is wanted')),
-      h('dt', {}, 'Hurt'), h('dd', {}, hurt(serviceOf(name))),
-      h('dt', {}, 'Next'), h('dd', {}, next(backend))),
-    h('footer', {}, h('a', { class: 'button', href: toBackend(name) }, 'Explain'),
-      mayChange() && (forced
+      h('dt', {}, 'Why'), h('dd', {}, why || (backend.throttle === undefined ? 'some of its requests fail' : 'it takes less than is wanted')),
+      h('dt', {}, 'Hurt now'), h('dd', {}, hurt(service)),
+      h('dt', {}, 'Next'), h('dd', {}, plan ? `a plan waits for approval: ${plan.summary}` : next(backend))),
+    h('footer', {}, mayChange() && [plan && act('approve', 'Approve…', 'main'), drill && act('stop', 'Stop…', 'main')],
+      h('a', { class: 'button', href: toBackend(name) }, 'Explain'),
+      mayChange() && !drill && (forced
         ? act(backend.override ? 'clear' : 'undrain', 'End it…')
         : [act('close', 'Let traffic in…'), act('drain', 'Drain…')]),
       linksOf(name)));
@@ -113,7 +123,12 @@ const serviceLine = remember(({ traffic = {} }) => {
   return h('span', { class: `figures ${lost ? 'warn' : ''}` }, total(traffic.demand) || lost ? callers(traffic) : 'no callers');
 });
 
-const cell = remember((backend) => {
+/** A drill or an outage changes a cell, though its backend stays the same. */
+const cell = (backend) => (drillAt(backend.name) || fleet.outages[backend.name] ? describe(backend) : calmCell(backend));
+
+const calmCell = remember(describe);
+
+function describe(backend) {
   const is = condition(backend);
   const traffic = backend.traffic ?? {};
   const failing = traffic.failureRate ?? 0;
@@ -125,6 +140,6 @@ const cell = remember((backend) => {
     traffic.requestsPerSecond > 0 ? h('span', { class: 'figures' },
       h('span', {}, `${rate(traffic.requestsPerSecond)}/s`),
       h('span', { class: failing >= 0.05 ? 'warn' : '' }, percent(failing)),
-      traffic.latencyP99 && h('span', {}, span(traffic.latencyP99)))
+      h('span', {}, span(traffic.latencyP99)))
       : h('span', { class: 'figures' }, 'no requests'));
-});
+}

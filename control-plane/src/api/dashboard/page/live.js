@@ -11,12 +11,15 @@ const SILENCE = 10000;
 /** How long a page that nobody sees keeps its feed: browsers have few connections to a host. */
 const HIDDEN = 30000;
 
-/** Figures of each backend that are kept for its chart: five minutes. */
-const KEPT = 300;
+/** What the feed sends by name. */
+const KINDS = ['services', 'backends', 'agents', 'refused', 'outages', 'hosts', 'endpointDrains'];
+
+/** The newest events that are kept. */
+const EVENTS = 5000;
 
 /** The fleet as of the last message. Its messages are the API's, by name. */
 export const fleet = {
-  all: {}, services: {}, backends: {}, agents: {}, refused: {}, events: [], links: [],
+  all: {}, services: {}, backends: {}, agents: {}, refused: {}, outages: {}, hosts: {}, endpointDrains: {}, events: [], links: [],
 };
 
 /** How this page stands to the control plane. */
@@ -32,9 +35,6 @@ export const link = {
   /** The control plane has another version of this page. */
   isOld: false,
 };
-
-/** Requests a second and failing share of each backend, oldest first. */
-export const past = new Map();
 
 let offset = 0;
 let page = '';
@@ -153,23 +153,17 @@ function take(message) {
   link.error = '';
   offset = message.time - link.heard;
   if (message.whole) {
-    for (const kind of ['services', 'backends', 'agents', 'refused']) fleet[kind] = {};
+    for (const kind of KINDS) fleet[kind] = {};
     fleet.events = [];
     fleet.links = message.links ?? [];
     link.isOld = page !== '' && page !== message.page;
     page ||= message.page;
   }
-  for (const kind of ['services', 'backends', 'agents', 'refused']) {
+  for (const kind of KINDS) {
     if (message[kind]) merge(kind, message[kind]);
   }
   if (message.fleet) fleet.all = changed(message.whole ? {} : fleet.all, message.fleet.all);
-  if (message.events) fleet.events = [...message.events, ...fleet.events].slice(0, 500);
-  for (const [name, { traffic = {} }] of Object.entries(fleet.backends)) {
-    if (!past.has(name)) past.set(name, []);
-    const figures = past.get(name);
-    figures.push([link.heard, traffic.requestsPerSecond ?? 0, traffic.failureRate ?? 0]);
-    if (figures.length > KEPT) figures.shift();
-  }
+  if (message.events) fleet.events = [...message.events, ...fleet.events].slice(0, EVENTS);
   tell();
 }
 

@@ -7,10 +7,11 @@ import { draw, h } from './draw.js';
 import { eventsPage } from './events.js';
 import { fleetPage } from './fleet.js';
 import { fleet, follow, hasToken, link, logIn, onChange } from './live.js';
-import { condition, links, shape } from './parts.js';
+import { outagesPage } from './outages.js';
+import { condition, isLately, links, shape } from './parts.js';
 import { duration } from './words.js';
 
-const PAGES = { '': fleetPage, backend: backendPage, agents: agentsPage, events: eventsPage, 'by-hand': byHandPage };
+const PAGES = { '': fleetPage, backend: backendPage, outages: outagesPage, agents: agentsPage, events: eventsPage, 'by-hand': byHandPage };
 
 /** The picture counts as live when it is younger. */
 const LIVE = 3500;
@@ -43,7 +44,8 @@ function show() {
 }
 
 function top(page) {
-  const ill = Object.values(fleet.agents).filter((agent) => agent.lost || !agent.inSync).length;
+  const ill = Object.values(fleet.agents).filter((agent) => (agent.lost ? isLately(agent) : !agent.inSync || fleet.hosts[agent.name]?.fileError)).length;
+  const outages = Object.values(fleet.outages).filter((outage) => !outage.drillId).length;
   const hands = Object.values(byHand()).flat().length;
   const tab = (of, text, n, tone) => h('a', { href: `#/${of}`, 'aria-current': (page === of || (!of && page === 'backend')) && 'page' },
     text, n > 0 && h('span', { class: `count ${tone}` }, n));
@@ -60,7 +62,7 @@ function top(page) {
     h('a', { class: 'skip', href: '#main', onclick: skip }, 'To the content'),
     h('a', { class: 'brand', href: '#/' }, h('svg', { viewBox: '0 0 32 32', 'aria-hidden': 'true' },
       h('path', { d: 'M5 25h7c6 0 5-17 15-17' }), h('path', { d: 'M5 16h6M5 7h9' })), 'Rampmeter'),
-    h('nav', { 'aria-label': 'Pages' }, tab('', 'Fleet'), tab('agents', 'Agents', ill, 'warn'), tab('events', 'Events'), tab('by-hand', 'By hand', hands, 'hand')),
+    h('nav', { 'aria-label': 'Pages' }, tab('', 'Fleet'), tab('outages', 'Outages', outages, 'bad'), tab('agents', 'Agents', ill, 'warn'), tab('events', 'Events'), tab('by-hand', 'By hand', hands, 'hand')),
     h('span', { class: 'right' }, links(), age(),
       !hasToken() && !name && role === 'viewer' && h('button', { type: 'button', class: 'plain', onclick: ask }, 'Log in'),
       hasToken() && h('button', { type: 'button', class: 'plain', title: role && `role ${role}`, onclick: () => logIn('') }, `Log out ${name ?? ''}`)));

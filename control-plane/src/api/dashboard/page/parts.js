@@ -19,11 +19,21 @@ export const shape = (name, tone) => h('svg', {
   class: `shape ${tone ?? ''}`, viewBox: '0 0 16 16', 'aria-hidden': 'true',
 }, SHAPES[name].map((d, i) => h('path', { d, class: i ? 'ink' : 'body' })));
 
+/** The drill that runs at a backend. */
+export function drillAt(name) {
+  const { drill } = fleet.services[serviceOf(name)] ?? {};
+  return drill?.state === 'DRILL_STATE_RUNNING' && drill.backend === name ? drill : undefined;
+}
+
+/** A lost agent needs a look for an hour. */
+export const isLately = (agent) => parseFloat(agent.lastHeard ?? '0') < 3600;
+
 /** How urgent a backend is, the most urgent first, with its shape and tone. */
 export function condition(backend) {
   const state = stateOf(backend);
   const mode = modeOf(backend);
   const failing = backend.traffic?.failureRate ?? 0;
+  if (drillAt(backend.name)) return { rank: 3, shape: 'HAND', tone: 'hand', word: 'drill' };
   if (backend.drain) return { rank: 4, shape: 'HAND', tone: 'hand', word: 'drained' };
   if (mode === 'FORCED_OPEN') return { rank: 3, shape: 'HAND', tone: 'hand', word: mode };
   if (mode === 'FORCED_CLOSED') return { rank: 3, shape: 'HAND', tone: 'hand', word: mode };
@@ -33,7 +43,7 @@ export function condition(backend) {
   if (state === 'OPEN') return { rank: 0, shape: state, tone: 'bad', word: state };
   if (state === 'HALF_OPEN') return { rank: 1, shape: state, tone: 'warn', word: state };
   const isPart = backend.admission < 1 || backend.pops?.length > 0;
-  if (isPart) return { rank: 2, shape: 'PART', tone: 'warn', word: state };
+  if (isPart || fleet.outages[backend.name]) return { rank: 2, shape: 'PART', tone: 'warn', word: state };
   if (failing >= 0.05) return { rank: 2, shape: 'PART', tone: 'warn', word: state };
   const isIll = backend.endpointStatus?.length > 0 || backend.agentsOpenLocally > 0;
   if (isIll) return { rank: 5, shape: 'PART', tone: 'warn', word: state };
@@ -76,9 +86,15 @@ export const facts = (pairs) => h('dl', { class: 'facts' }, pairs
   .filter(([, value]) => value !== null && value !== undefined && value !== '')
   .map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))));
 
-/** Text with commands in `backticks`. */
-export const withCommands = (text) =>
-  text.split('`').map((part, i) => (i % 2 ? h('code', {}, part) : part));
+/** Text with commands in `backticks`. A command that a page replaces becomes a link to it. */
+export const withCommands = (text) => text.split('`').map((part, i) => {
+  if (i % 2 === 0) return part;
+  const [, command, name] = part.split(' ');
+  const href = {
+    agents: '#/agents', events: '#/events', outages: '#/outages', plan: '#/by-hand', explain: toBackend(name), service: `#/events?q=${name}`,
+  }[command];
+  return href ? h('a', { href }, 'details') : h('code', {}, part);
+});
 
 /** The team's own dashboards, of which everything they name is known. */
 export function links(known = {}) {
@@ -104,6 +120,8 @@ export const mayChange = () => ['operator', 'admin'].includes(link.caller.role);
 export function next(backend) {
   const { override: over, drain } = backend;
   const state = stateOf(backend);
+  const drill = drillAt(backend.name);
+  if (drill) return `the drill ends ${until(drill.endTime, now())} at the latest`;
   if (drain) return `the drain ends ${until(drain.expireTime, now())}`;
   if (over) return `the override ends ${until(over.expireTime, now())}`;
   if (state === 'OPEN') return `HALF_OPEN ${until(backend.retryTime, now())}, then one trial request at a time`;

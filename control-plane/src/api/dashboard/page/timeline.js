@@ -1,19 +1,18 @@
-// A breaker's states over time, and its figures of the last minutes.
+// A breaker's states over time.
 
 import { h } from './draw.js';
-import { now, past } from './live.js';
-import { clock, duration, kindOf, percent, rate, stateOf } from './words.js';
+import { BY_HAND } from './graphs.js';
+import { fleet, now } from './live.js';
+import { clock, duration, kindOf, stateOf } from './words.js';
 
 const MINUTE = 60_000;
 const SPANS = [[15 * MINUTE, '15 min'], [60 * MINUTE, '1 h'], [360 * MINUTE, '6 h'], [1440 * MINUTE, '24 h']];
 
-/** Events that people caused, which explain what breakers do. */
-const BY_HAND = /OVERRIDE|DRAIN|DRILL|CONFIG_APPLIED|EPOCH/;
+/** The time span that timeline and graphs show. */
+export let chosen = SPANS[1][0];
 
-let chosen = SPANS[0][0];
-
-/** `events` are those of one backend, newest first. */
-export function timeline(backend, events, redraw) {
+/** `events` are those about one backend, newest first. Nothing is known from before `known`. */
+export function timeline(backend, events, known, redraw) {
   const end = now();
   const start = end - chosen;
   const at = (time) => (100 * (Math.max(start, time) - start)) / chosen;
@@ -26,7 +25,10 @@ export function timeline(backend, events, redraw) {
   }));
   const [first] = turns;
   const before = first ? stateOf({ state: first.fromState }) : stateOf(backend);
-  states.unshift({ key: 'first', state: before, from: start, to: states[0]?.from ?? end });
+  states.unshift({ key: 'first', state: before, from: Math.max(start, known), to: states[0]?.from ?? end });
+  // Of a long outage, the oldest events are dropped.
+  const { startTime } = fleet.outages[backend.name] ?? {};
+  if (before !== 'CLOSED' && startTime) states[0].from = Math.max(states[0].from, Date.parse(startTime));
   const shown = states.filter(({ from, to }) => to > start && to > from);
   const marks = events.filter((event) => BY_HAND.test(kindOf(event)) && Date.parse(event.eventTime) > start);
   const ticks = [0, 1, 2, 3, 4].map((i) => start + (i * chosen) / 4);
@@ -45,27 +47,4 @@ export function timeline(backend, events, redraw) {
         key: event.id, '--from': at(Date.parse(event.eventTime)), title: `${clock(event.eventTime)} ${event.summary}`,
       }))),
     h('div', { class: 'ticks', 'aria-hidden': 'true' }, ticks.map((tick, i) => h('span', {}, i === 4 ? 'now' : clock(tick).slice(11, 16)))));
-}
-
-/** Requests a second, and of them the failing ones, since the page was opened. */
-export function chart(name) {
-  const figures = past.get(name) ?? [];
-  const last = figures.at(-1) ?? [0, 0, 0];
-  const span = Math.max(MINUTE, last[0] - (figures[0]?.[0] ?? 0));
-  const most = Math.max(1, ...figures.map(([, requests]) => requests));
-  const x = (time) => (1000 * (1 - (last[0] - time) / span)).toFixed(1);
-  const area = (value) => {
-    const points = figures.map((figure) => `${x(figure[0])} ${(100 - (96 * value(figure)) / most).toFixed(1)}`);
-    return points.length ? `M${x(figures[0][0])} 100L${points.join('L')}L1000 100Z` : '';
-  };
-  return h('section', { class: 'panel' },
-    h('header', {}, h('h2', {}, 'Requests'), h('span', { class: 'faint' }, `last ${duration(Math.min(span, 5 * MINUTE))}`)),
-    h('svg', {
-      class: 'chart', viewBox: '0 0 1000 100', preserveAspectRatio: 'none', role: 'img',
-      'aria-label': `${rate(last[1])} requests a second, ${percent(last[2])} of them failing`,
-    },
-    h('path', { class: 'requests', d: area(([, requests]) => requests) }),
-    h('path', { class: 'failing', d: area(([, requests, failing]) => requests * failing) })),
-    h('p', {}, h('b', {}, `${rate(last[1])}/s`), ', ', h('b', { class: last[2] >= 0.05 ? 'bad' : '' }, percent(last[2])), ' failing; ',
-      h('span', { class: 'faint' }, `at most ${rate(most)}/s`)));
 }

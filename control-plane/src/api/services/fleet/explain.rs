@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use breaker_core::{
-    BackendName, Breaker, BreakerPolicy, Circuit, FailureCounts, Mode, Timestamp,
-    breaker::Override, explain,
+    BackendName, Breaker, BreakerPolicy, Circuit, Mode, Timestamp, breaker::Override, explain,
 };
 use prost::Message;
 use rampmeter_api::{
@@ -18,6 +17,7 @@ use crate::{
     api::{board::Seen, services::status},
     config::Fleet,
     decide::probes,
+    endpoint_drains, outages,
     plane::Plane,
     store::{EventQuery, ReplicaView},
 };
@@ -76,9 +76,12 @@ pub(super) async fn explain(
     let history = plane.events(query).await.unwrap_or_default();
     let health = health(fleet, name, seen.as_ref().map(|s| &s.figures));
     let (next, next_time) = next(breaker, policy, health.hopeless, now);
+    outages::observe(plane, fleet, name);
     let backend = render::backend(plane, fleet, name);
-    // First, as a drill or a drain explains failures.
-    let mut text = services::done_to(plane, name, now);
+    let outage = outages::sentence_about(plane, name);
+    let mut text = outage.map_or_else(String::new, |outage| format!("{outage}. "));
+    // Before the state, as a drill or a drain explains failures.
+    text.push_str(&services::done_to(plane, name, now));
     text.push_str(&summary(
         name,
         breaker,
@@ -103,6 +106,7 @@ pub(super) async fn explain(
     text.push_str(&would_have_refused(breaker, policy, wanted, now));
     text.push_str(&services::by_plan(plane, name));
     text.push_str(&health.text);
+    text.push_str(&endpoint_drains::sentences(plane, name));
     Ok(v1::ExplainBackendResponse {
         summary: text,
         backend,
@@ -113,7 +117,7 @@ pub(super) async fn explain(
         policy: Some(policy.into()),
         config_revision: fleet.revision,
         history: decode(&history.events),
-        failures: seen.as_ref().map(|seen| failures(seen).into()),
+        failures: seen.as_ref().map(|seen| seen.figures.failures().into()),
     })
 }
 
@@ -163,17 +167,9 @@ fn low_coverage(evidence: &v1::Evidence, policy: &BreakerPolicy) -> String {
     )
 }
 
-fn failures(seen: &Seen) -> FailureCounts {
-    let mut counts = FailureCounts::default();
-    for pop in &seen.figures.fleet.pops {
-        counts += pop.failures;
-    }
-    counts
-}
-
 /// How requests failed lately, with the time-out that ended them, where it is one number.
 fn failed_how(fleet: &Fleet, name: &BackendName, seen: &Seen, live: bool) -> String {
-    let counts = failures(seen);
+    let counts = seen.figures.failures();
     let mut text = match (live, explain::failures(&counts)) {
         // The evidence has it.
         (true, _) => String::new(),

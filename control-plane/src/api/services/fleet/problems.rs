@@ -6,6 +6,7 @@ use rampmeter_api::v1;
 use super::render;
 use crate::{
     config::{Fleet, requires},
+    outages,
     plane::Plane,
 };
 
@@ -25,6 +26,10 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
             all.push(format!("{more} more {what}"));
         }
     };
+    add(
+        outages::sentences(plane),
+        "backends have an outage: `rampctl outages`",
+    );
     add(refusing(plane), "services refuse requests");
     if let Some(live) = plane.in_force() {
         add(
@@ -45,6 +50,7 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
         )
     });
     add(lost.collect(), "agents are lost");
+    add(host_files(plane, agents), "agents refuse their host file");
     add(files(plane), "fleet files are not in force");
     all
 }
@@ -123,6 +129,17 @@ fn empty_pops(fleet: Option<&Fleet>, agents: &[v1::Agent]) -> Vec<String> {
     let has_agent = |pop: &str| agents.iter().any(|agent| !agent.lost && agent.pop == pop);
     let empty = pops.filter(|pop| !has_agent(pop.as_str()));
     empty.map(|pop| format!("POP {pop} has no agent")).collect()
+}
+
+fn host_files(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
+    let hosts = &plane.journal.lock().hosts;
+    let connected = agents.iter().filter(|agent| !agent.lost);
+    let hosts = connected.filter_map(|agent| hosts.get(&agent.name));
+    let refusing = hosts.filter(|host| !host.file_error.is_empty());
+    let said = refusing.map(|v1::Host { agent, name, .. }| {
+        format!("agent {agent} on {name} refuses its host file or a certificate: `rampctl agents`")
+    });
+    said.collect()
 }
 
 fn files(plane: &Plane) -> Vec<String> {

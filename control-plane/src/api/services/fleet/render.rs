@@ -11,10 +11,11 @@ use rampmeter_api::{
 
 use super::{problems, services};
 use crate::{
+    agents::hosts,
     api::board::{self, Seen},
     config::Fleet,
     decide::probes,
-    peers,
+    outages, peers,
     plane::Plane,
     store::{FileStanding, ReplicaId, ReplicaView, ServiceView},
 };
@@ -40,7 +41,11 @@ pub(super) fn backend(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Optio
     let last = seen.as_ref().map(|s| s.last_transition.clone());
     // The event is our own; an empty one has no summary.
     let last = v1::Event::decode(last.unwrap_or_default()).unwrap_or_default();
-    backend.last_change = last.summary;
+    backend.last_change = match (outages::sentence_about(plane, name), last.summary) {
+        (None, last) => last,
+        (Some(outage), last) if last.is_empty() => outage,
+        (Some(outage), last) => format!("{outage}. Last change: {last}"),
+    };
     backend.agents_open_locally = figures.map_or(0, |figures| figures.open_locally);
     backend.endpoint_status = probes::status(
         &fleet.config,
@@ -102,6 +107,9 @@ pub(super) fn agents(plane: &Plane) -> Vec<v1::Agent> {
     agents.sort_by(|(_, a), (_, b)| a.agent.cmp(&b.agent));
     agents.dedup_by(|(_, a), (_, b)| a.agent == b.agent);
     let mut suspects = plane.board.suspects();
+    let hosts = &plane.journal.lock().hosts;
+    let replaced = hosts::replaced(agents.iter().map(|(_, agent)| agent), hosts);
+    agents.retain(|(_, agent)| !replaced.contains(&agent.agent));
     let rendered = agents.into_iter().map(|(replica, agent)| {
         let suspect_for = suspects.remove(&agent.agent).unwrap_or_default();
         v1::Agent {
@@ -109,7 +117,7 @@ pub(super) fn agents(plane: &Plane) -> Vec<v1::Agent> {
             name: agent.agent.as_str().to_owned(),
             pop: agent.pop.as_str().to_owned(),
             version: agent.version,
-            address: agent.address,
+            address: hosts::reachable(agent.address, hosts.get(agent.agent.as_str())),
             replica: replica.as_str().to_owned(),
             connect_time: Some(timestamp(agent.connected)),
             last_heard: Some(duration(now.since(agent.heard))),

@@ -129,6 +129,8 @@ fn changed(
             admission: None,
             trial_leases: Vec::new(),
             pop_traffic: Vec::new(),
+            // It has an outage's counts.
+            last_change: String::new(),
             ..backend.clone()
         };
         if sent.get(&name) != Some(&state) {

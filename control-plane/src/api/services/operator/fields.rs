@@ -86,8 +86,8 @@ fn bounded(field: &str, text: &str) -> Result<String, Status> {
     Ok(breaker_core::text::escape(text).into_owned())
 }
 
-pub(super) fn expiry(value: Option<&prost_types::Duration>) -> Result<Duration, Status> {
-    let allowed = "allowed are 1 s to 24 h (as JSON: \"600s\")";
+pub(in crate::api) fn expiry(value: Option<&prost_types::Duration>) -> Result<Duration, Status> {
+    let allowed = "allowed are 1 s to 24 h (as JSON: \"600s\"); repeat the call to extend it";
     let Some(value) = value else {
         return Err(status::invalid(
             "expires_in",
@@ -104,7 +104,7 @@ pub(super) fn expiry(value: Option<&prost_types::Duration>) -> Result<Duration, 
 }
 
 /// One line for each write, apart from the rest of the log.
-pub(super) fn audit(call: &str, subject: &str, caller: &Caller) {
+pub(in crate::api) fn audit(call: &str, subject: &str, caller: &Caller) {
     let Caller {
         actor,
         reason,

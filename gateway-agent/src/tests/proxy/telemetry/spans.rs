@@ -163,7 +163,6 @@ async fn a_request_is_a_server_s_span_with_a_client_s_under_it() {
             (hex(&span.trace_id), &*span.trace_state),
             (TRACE.into(), "a=1")
         );
-        assert_eq!(span.name, "GET");
         assert_eq!(span.status, None);
         assert!(span.start_time_unix_nano <= span.end_time_unix_nano);
         let attributes = attributes(&span.attributes);
@@ -172,6 +171,7 @@ async fn a_request_is_a_server_s_span_with_a_client_s_under_it() {
             "{attributes:?}"
         );
     }
+    assert_eq!([&server.name, &attempt.name], ["GET /*", "GET"]);
     assert_eq!(hex(&server.parent_span_id), SPAN);
     assert_eq!(attempt.parent_span_id, server.span_id);
     // What the backend does hangs under the attempt.
@@ -185,6 +185,7 @@ async fn a_request_is_a_server_s_span_with_a_client_s_under_it() {
         &[
             ("http.request.method", "GET"),
             ("url.path", "/x"),
+            ("http.route", "/*"),
             ("url.scheme", "http"),
             ("server.address", "a.example"),
             ("server.port", "81"),

@@ -1,0 +1,176 @@
+//! The machines that agents run on, so that an operator can find them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+
+use breaker_core::{AgentId, PopId, Timestamp, text::escape};
+use rampmeter_api::{convert::timestamp, v1};
+
+use crate::{
+    journal::{Record, Table, time},
+    peers,
+    plane::Plane,
+    store::AgentPresence,
+};
+
+/// How often the record of a connected agent is written again, so that it is kept.
+const REFRESH_EVERY: Duration = Duration::from_hours(1);
+
+/// Most characters of a host name, and of an error.
+const NAME_LIMIT: usize = 253;
+const ERROR_LIMIT: usize = 500;
+
+impl Record for v1::Host {
+    const KIND: &'static str = "host";
+    const MOST: usize = 50_000;
+    /// Lost agents are listed for a day.
+    const KEPT_FOR: Duration = Duration::from_hours(25);
+
+    fn key(&self) -> String {
+        self.agent.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        time(self.update_time)
+    }
+}
+
+/// An agent has connected from `peer`. Its report follows, unless it is an older one.
+pub(super) fn connected(plane: &Plane, agent: &AgentId, peer: Option<IpAddr>) {
+    change(plane, agent, |host| {
+        host.peer_address = peer.map(|peer| peer.to_string()).unwrap_or_default();
+        (host.name, host.file_error) = Default::default();
+    });
+}
+
+/// Takes in an agent's report.
+pub(super) fn record(plane: &Plane, agent: &AgentId, report: &v1::HostReport) {
+    let kept =
+        |text: &str, limit| escape(&text.chars().take(limit).collect::<String>()).into_owned();
+    change(plane, agent, |host| {
+        host.name = kept(&report.name, NAME_LIMIT);
+        host.file_error = kept(&report.file_error, ERROR_LIMIT);
+    });
+}
+
+/// Renews the records of this replica's agents.
+pub(crate) fn refresh(plane: &Plane) {
+    let now = plane.clock.now();
+    for session in plane.agents.connected() {
+        let agent = &session.who.agent;
+        let written = plane
+            .journal
+            .lock()
+            .hosts
+            .get(agent.as_str())
+            .map(Record::time);
+        if written.is_some_and(|at| now.since(at) >= REFRESH_EVERY) {
+            change(plane, agent, |_| {});
+        }
+    }
+}
+
+fn change(plane: &Plane, agent: &AgentId, edit: impl FnOnce(&mut v1::Host)) {
+    let now = plane.clock.now();
+    let hosts = &mut plane.journal.lock().hosts;
+    let mut host = hosts.get(agent.as_str()).cloned().unwrap_or_default();
+    agent.as_str().clone_into(&mut host.agent);
+    host.create_time.get_or_insert(timestamp(now));
+    host.update_time = Some(timestamp(now.max(host.time() + Duration::from_millis(1))));
+    edit(&mut host);
+    hosts.put(host);
+}
+
+/// An agent's address, with the one it connects from in place of `0.0.0.0` or `[::]`.
+pub(crate) fn reachable(address: String, host: Option<&v1::Host>) -> String {
+    let with_peer = || {
+        let listens = address.parse::<SocketAddr>().ok();
+        let port = listens.filter(|at| at.ip().is_unspecified())?.port();
+        Some(SocketAddr::new(host?.peer_address.parse().ok()?, port).to_string())
+    };
+    with_peer().unwrap_or(address)
+}
+
+/// Lost agents that were replaced: each by one agent of its POP whose name was new after the loss.
+pub(crate) fn replaced<'a>(
+    agents: impl Iterator<Item = &'a AgentPresence> + Clone,
+    hosts: &Table<v1::Host>,
+) -> BTreeSet<AgentId> {
+    let mut lost: Vec<_> = agents.clone().filter(|a| !peers::is_connected(a)).collect();
+    lost.sort_by_key(|agent| std::cmp::Reverse(agent.heard));
+    let Some(first_loss) = lost.last().map(|agent| agent.heard) else {
+        return BTreeSet::new();
+    };
+    let mut arrivals = BTreeMap::<&PopId, Vec<Timestamp>>::new();
+    for agent in agents {
+        let came = hosts
+            .get(agent.agent.as_str())
+            .map(|host| time(host.create_time));
+        let came = came.filter(|came| *came > first_loss);
+        arrivals.entry(&agent.pop).or_default().extend(came);
+    }
+    arrivals
+        .values_mut()
+        .for_each(|times| times.sort_unstable());
+    // The latest loss takes the latest arrival. An agent that came and was lost too has still replaced one.
+    lost.retain(|agent| {
+        let times = arrivals.get_mut(&agent.pop);
+        times.is_some_and(|times| times.pop_if(|came| *came > agent.heard).is_some())
+    });
+    lost.into_iter().map(|agent| agent.agent.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_new_agent_replaces_one_of_its_pop_that_was_lost_before() {
+        let at = Timestamp::from_millis;
+        let mut hosts = Table::<v1::Host>::default();
+        // Name, POP, when it first came, and when it was lost.
+        let agents = [
+            ("old", "fra1", 1, None),
+            ("lost-1", "fra1", 1, Some(10)),
+            ("lost-2", "fra1", 1, Some(20)),
+            ("crashed", "fra1", 21, Some(30)),
+            ("new", "fra1", 31, None),
+            ("lost-3", "iad1", 1, Some(10)),
+            ("earlier", "iad1", 9, None),
+        ];
+        let agents = agents.map(|(name, pop, came, lost): (_, _, _, Option<u64>)| {
+            let mut host = v1::Host::default();
+            (host.agent, host.create_time) = (name.to_owned(), Some(timestamp(at(came))));
+            hosts.put(host);
+            AgentPresence {
+                agent: AgentId::new(name).unwrap(),
+                instance: lost.map_or("1", |_| "").to_owned(),
+                pop: PopId::new(pop).unwrap(),
+                version: String::new(),
+                address: String::new(),
+                connected: at(came),
+                heard: at(lost.unwrap_or(99)),
+                round_trip: Duration::ZERO,
+                in_sync: true,
+                config_revision: 1,
+                config_error: String::new(),
+            }
+        });
+        let replaced = replaced(agents.iter(), &hosts);
+        let names: Vec<_> = replaced.iter().map(AgentId::as_str).collect();
+        assert_eq!(names, ["crashed", "lost-2"]);
+    }
+
+    #[test]
+    fn an_agent_that_listens_everywhere_is_shown_at_its_peer_address() {
+        let mut host = v1::Host::default();
+        host.peer_address = "fd00::7".to_owned();
+        let shown = |address: &str| reachable(address.to_owned(), Some(&host));
+        assert_eq!(shown("0.0.0.0:8080"), "[fd00::7]:8080");
+        assert_eq!(shown("10.0.0.1:8080"), "10.0.0.1:8080");
+        assert_eq!(reachable("[::]:80".to_owned(), None), "[::]:80");
+    }
+}

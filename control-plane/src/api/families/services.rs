@@ -1,0 +1,70 @@
+//! The metrics of services: plans, drains and drills.
+
+use program::metrics::{Families, Labels};
+
+use super::{BACKEND, of_region};
+use crate::{api::board::services::SeenService, plane::Plane};
+
+pub(super) fn add(plane: &Plane, all: &mut Families) {
+    let services = plane.board.services.all();
+    type Value = fn(&SeenService) -> f64;
+    let of_services: [(&str, &str, Value); 5] = [
+        (
+            "drill_running",
+            "A drill fails requests of the service.",
+            |seen| f64::from(seen.steering.running_drill().is_some()),
+        ),
+        (
+            "plan_revision",
+            "Revision of what is decided about a service; 0 before the first plan.",
+            |seen| seen.steering.version.revision as f64,
+        ),
+        ("plan_proposed", "A plan waits for approval.", |seen| {
+            f64::from(seen.steering.proposed.is_some())
+        }),
+        (
+            "service_demand_per_second",
+            "Requests that callers want, per second.",
+            |seen| seen.figures.demand().total(),
+        ),
+        (
+            "plan_shed_per_second",
+            "Requests that the plan sheds because they fit nowhere, per second.",
+            |seen| seen.steering.plan.as_ref().map_or(0.0, |plan| plan.shed),
+        ),
+    ];
+    for (name, help, value) in of_services {
+        let values = services
+            .iter()
+            .map(|(service, seen)| (Labels::of([service.as_str()]), value(seen)));
+        all.gauge(format!("rampmeter_control_{name}"), help)
+            .by(&["service"], values);
+    }
+    let regions = || {
+        services.iter().flat_map(|(service, seen)| {
+            let regions = seen.steering.plan.iter().flat_map(|plan| &plan.regions);
+            regions.map(move |(region, figures)| {
+                let labels = of_region(service.as_str(), region.as_str());
+                (
+                    labels,
+                    figures.planned,
+                    seen.steering.drains.contains_key(region),
+                )
+            })
+        })
+    };
+    let help = "Requests that the plan sends to a backend, per second.";
+    all.gauge("rampmeter_control_plan_backend_per_second", help)
+        .by(
+            &BACKEND,
+            regions().map(|(labels, planned, _)| (labels, planned)),
+        );
+    all.gauge(
+        "rampmeter_control_backend_drained",
+        "An operator drains a backend.",
+    )
+    .by(
+        &BACKEND,
+        regions().map(|(labels, _, is_drained)| (labels, is_drained)),
+    );
+}

@@ -1,0 +1,211 @@
+//! `EndpointService`: single endpoints out of traffic, for a limited time.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use fleet_config::features::{self, ENDPOINT_DRAIN};
+use rampmeter_api::{
+    convert::timestamp,
+    v1::{self, endpoint_service_server::EndpointService},
+};
+use tonic::{Request, Response, Status};
+
+use super::{operator::fields, status};
+use crate::{config::Fleet, endpoint_drains, events::Caller, journal, plane::Plane};
+
+/// Most drains in force: every agent gets all of them with each change.
+const MOST: usize = 2000;
+
+/// The service.
+pub(super) struct Endpoints(pub(super) Arc<Plane>);
+
+#[tonic::async_trait]
+impl EndpointService for Endpoints {
+    async fn drain_endpoint(
+        &self,
+        request: Request<v1::DrainEndpointRequest>,
+    ) -> Result<Response<v1::DrainEndpointResponse>, Status> {
+        let (plane, from) = (&self.0, fields::origin(&request));
+        let request = request.into_inner();
+        let fleet = plane.fleet().ok_or_else(status::no_config)?;
+        let mut drains = targets(&fleet, &request.endpoint, &request.backend)?;
+        let caller = fields::caller(&request.actor, &request.reason, from)?;
+        let lasting = fields::expiry(request.expires_in.as_ref())?;
+        let in_force = self.in_force().await?;
+        if in_force.len() + drains.len() > MOST {
+            let message = format!("at most {MOST} endpoints can be drained: drain a region");
+            return Err(status::precondition("TOO_MANY_DRAINS", message));
+        }
+        for drain in &mut drains {
+            check_others_remain(&fleet, drain, &in_force)?;
+            drain.expire_time = Some(timestamp(plane.clock.now() + lasting));
+        }
+        let mut response = v1::DrainEndpointResponse::default();
+        response.warnings = self.put("DrainEndpoint", &mut drains, &caller).await;
+        response.warnings.extend(too_old(plane));
+        response.drains = drains;
+        Ok(Response::new(response))
+    }
+
+    async fn clear_endpoint_drain(
+        &self,
+        request: Request<v1::ClearEndpointDrainRequest>,
+    ) -> Result<Response<v1::ClearEndpointDrainResponse>, Status> {
+        let from = fields::origin(&request);
+        let request = request.into_inner();
+        let caller = fields::caller(&request.actor, &request.reason, from)?;
+        // The endpoint may have left the fleet file since.
+        let mut drains = self.in_force().await?;
+        drains.retain(|drain| {
+            is_meant(&drain.endpoint, &request.endpoint)
+                && (request.backend.is_empty() || request.backend == drain.backend)
+        });
+        if drains.is_empty() {
+            let endpoint = status::shorten(&request.endpoint, 300);
+            let message =
+                format!("{endpoint:?} is not drained: `rampctl endpoint list` lists all that are");
+            return Err(status::precondition("NO_DRAIN", message));
+        }
+        drains.iter_mut().for_each(|drain| drain.expire_time = None);
+        let mut response = v1::ClearEndpointDrainResponse::default();
+        response.warnings = self.put("ClearEndpointDrain", &mut drains, &caller).await;
+        response.drains = drains;
+        Ok(Response::new(response))
+    }
+
+    async fn list_endpoint_drains(
+        &self,
+        _: Request<v1::ListEndpointDrainsRequest>,
+    ) -> Result<Response<v1::ListEndpointDrainsResponse>, Status> {
+        let mut response = v1::ListEndpointDrainsResponse::default();
+        response.drains = endpoint_drains::in_force(&self.0);
+        Ok(Response::new(response))
+    }
+}
+
+impl Endpoints {
+    /// The drains of all replicas, as of now.
+    async fn in_force(&self) -> Result<Vec<v1::EndpointDrain>, Status> {
+        let exchanged = journal::exchange(&self.0).await;
+        exchanged.map_err(|error| status::of_store(&error))?;
+        Ok(endpoint_drains::in_force(&self.0))
+    }
+
+    /// Stores changed drains, and waits until other replicas have read them: a deploy goes on when the call
+    /// returns. Returns warnings.
+    async fn put(
+        &self,
+        call: &str,
+        drains: &mut [v1::EndpointDrain],
+        caller: &Caller,
+    ) -> Vec<String> {
+        let plane = &self.0;
+        for drain in &mut *drains {
+            drain.actor.clone_from(&caller.actor);
+            drain.reason.clone_from(&caller.reason);
+            endpoint_drains::put(plane, drain);
+            fields::audit(
+                call,
+                &format!("{} of {}", drain.endpoint, drain.backend),
+                caller,
+            );
+        }
+        if journal::exchange(plane).await.is_err() {
+            return vec!["the store is away: agents get this change when it is back".to_owned()];
+        }
+        for drain in &*drains {
+            endpoint_drains::report(plane, drain, Some(caller)).await;
+        }
+        if plane.peers.has_others(&plane.name) {
+            tokio::time::sleep(journal::EVERY.mul_f64(1.5)).await;
+        }
+        Vec::new()
+    }
+}
+
+/// Whether `asked` names this endpoint, with or without its scheme.
+fn is_meant(endpoint: &str, asked: &str) -> bool {
+    let asked = asked.trim().trim_end_matches('/');
+    let authority = endpoint
+        .split_once("://")
+        .map_or(endpoint, |(_, rest)| rest);
+    asked.eq_ignore_ascii_case(endpoint) || asked.eq_ignore_ascii_case(authority)
+}
+
+/// A drain for each backend that has the endpoint, or for the one that is named.
+fn targets(fleet: &Fleet, endpoint: &str, backend: &str) -> Result<Vec<v1::EndpointDrain>, Status> {
+    if endpoint.trim().is_empty() {
+        let message = "must be set, for example \"10.0.0.10:8080\"";
+        return Err(status::invalid("endpoint", message));
+    }
+    if !backend.is_empty() {
+        status::backend(fleet, backend)?;
+    }
+    let (mut drains, mut known) = (Vec::new(), BTreeSet::new());
+    let backends = fleet.config.backends();
+    for (name, _, of) in
+        backends.filter(|(name, ..)| backend.is_empty() || name.as_str() == backend)
+    {
+        for configured in of.endpoints.iter().map(ToString::to_string) {
+            if is_meant(&configured, endpoint) {
+                let mut drain = v1::EndpointDrain::default();
+                (drain.backend, drain.endpoint) = (name.to_string(), configured.clone());
+                drains.push(drain);
+            }
+            known.insert(configured);
+        }
+    }
+    match drains.is_empty() {
+        true => Err(status::not_among(
+            "endpoint",
+            endpoint,
+            known.iter().map(String::as_str),
+        )),
+        false => Ok(drains),
+    }
+}
+
+fn check_others_remain(
+    fleet: &Fleet,
+    drain: &v1::EndpointDrain,
+    in_force: &[v1::EndpointDrain],
+) -> Result<(), Status> {
+    let name = status::backend(fleet, &drain.backend)?;
+    let drained = in_force
+        .iter()
+        .filter(|other| other.backend == drain.backend);
+    let is_drained = |endpoint: String| {
+        drained
+            .clone()
+            .chain([drain])
+            .any(|d| d.endpoint == endpoint)
+    };
+    let configured = fleet.config.backend(&name).into_iter();
+    let endpoints = configured.flat_map(|(_, backend)| &backend.endpoints);
+    if !endpoints.map(ToString::to_string).all(is_drained) {
+        return Ok(());
+    }
+    let message = format!(
+        "{} is the last endpoint of {name} in traffic, so nothing was drained: use `rampctl drain {} --service {}`",
+        drain.endpoint,
+        name.region(),
+        name.service()
+    );
+    Err(status::precondition("LAST_ENDPOINT", message))
+}
+
+/// A warning about agents that will go on sending requests: they, or their replicas, are too old.
+fn too_old(plane: &Plane) -> Option<String> {
+    let lacks = |version: &str| features::lacks(features::level_of(version), ENDPOINT_DRAIN);
+    let replicas = plane.peers.replicas().into_iter();
+    let old: BTreeSet<_> = replicas
+        .filter(|(_, r)| lacks(&r.version))
+        .map(|(name, _)| name)
+        .collect();
+    let agents = plane.peers.agents().into_iter();
+    let agents = agents.filter(|(replica, agent)| old.contains(replica) || lacks(&agent.version));
+    let names: Vec<_> = agents.map(|(_, agent)| agent.agent).collect();
+    (!names.is_empty()).then(|| {
+        let names = status::few("", names.iter().map(|name| name.as_str()));
+        format!("these agents, or their control planes, are too old to drain an endpoint: {names}")
+    })
+}

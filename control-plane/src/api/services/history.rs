@@ -1,0 +1,180 @@
+//! `HistoryService`: outages and graphs.
+
+use std::{sync::Arc, time::Duration};
+
+use breaker_core::{BackendName, ids::ServiceName};
+use rampmeter_api::{
+    convert::{duration_up_to, timestamp},
+    store::OutageRecord,
+    v1::{self, history_service_server::HistoryService},
+};
+use tonic::{Request, Response, Status};
+
+use super::{fleet::decode, paging, status};
+use crate::{
+    graphs,
+    journal::{Record, time},
+    outages::{self, words},
+    plane::Plane,
+    store::{EVENTS_PAGE, EventQuery},
+};
+
+/// Events from this long before an outage may explain it, and those until this long after it end it.
+const BEFORE: Duration = Duration::from_mins(5);
+const AFTER: Duration = Duration::from_secs(10);
+
+/// Points in one page of graphs: a MiB.
+const POINTS: usize = 20_000;
+
+/// The service.
+pub(super) struct History(pub(super) Arc<Plane>);
+
+#[tonic::async_trait]
+impl HistoryService for History {
+    async fn list_outages(
+        &self,
+        request: Request<v1::ListOutagesRequest>,
+    ) -> Result<Response<v1::ListOutagesResponse>, Status> {
+        let request = request.into_inner();
+        let (size, name) = (paging::size(request.page_size)?, request.name.as_str());
+        let now = self.0.clock.now();
+        let mut response = v1::ListOutagesResponse::default();
+        {
+            let outages = &self.0.journal.lock().outages;
+            let is_named = |o: &OutageRecord| {
+                name.is_empty() || o.backend == name || o.backend.split('/').next() == Some(name)
+            };
+            let place = |o: &OutageRecord| format!("{:020} {}", u64::MAX - o.start_ms, o.backend);
+            let found = outages
+                .all()
+                .filter(|o| is_named(o) && !(request.ongoing && o.end_ms > 0));
+            let mut found: Vec<_> = found.map(|outage| (place(outage), outage)).collect();
+            found.sort_by(|a, b| a.0.cmp(&b.0));
+            let (page, next) = paging::page(
+                found.into_iter(),
+                |o| &o.0,
+                size as u32,
+                &request.page_token,
+            )?;
+            response.outages = page.iter().map(|(_, o)| outages::wire(o, now)).collect();
+            response.next_page_token = next;
+        }
+        if response.outages.is_empty() && request.page_token.is_empty() {
+            self.check_name(name)?;
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn get_outage(
+        &self,
+        request: Request<v1::GetOutageRequest>,
+    ) -> Result<Response<v1::GetOutageResponse>, Status> {
+        let (plane, id) = (&self.0, request.into_inner().id);
+        let found = {
+            let outages = &plane.journal.lock().outages;
+            let latest = || outages::of_backend(outages, &id).next_back();
+            outages.get(&id).or_else(latest).cloned()
+        };
+        let Some(record) = found else {
+            self.check_name(id.split('@').next().unwrap_or_default())?;
+            let known = std::iter::empty();
+            return Err(status::not_found("outage", &id, known, "rampctl outages"));
+        };
+        let events = self.events(&record).await;
+        let now = plane.clock.now();
+        let mut response = v1::GetOutageResponse::default();
+        response.markdown = words::markdown(&record, events.as_deref(), now);
+        response.events = events.unwrap_or_default();
+        response.outage = Some(outages::wire(&record, now));
+        Ok(Response::new(response))
+    }
+
+    async fn list_graphs(
+        &self,
+        request: Request<v1::ListGraphsRequest>,
+    ) -> Result<Response<v1::ListGraphsResponse>, Status> {
+        let (plane, request) = (&self.0, request.into_inner());
+        let fleet = plane.fleet().ok_or_else(status::no_config)?;
+        let span = request.span.map_or(Ok(graphs::KEPT), |span| {
+            let span = duration_up_to("span", Some(&span), graphs::KEPT);
+            span.map_err(|error| Status::invalid_argument(error.to_string()))
+        })?;
+        let names = match request.backend.as_str() {
+            "" => plane.graphs.names(),
+            name => vec![status::backend(&fleet, name)?],
+        };
+        let since = plane.clock.now() - span;
+        let (mut response, mut points) = (v1::ListGraphsResponse::default(), 0);
+        for name in names
+            .iter()
+            .filter(|name| *name.as_str() > *request.page_token)
+        {
+            let mut graph = v1::Graph::default();
+            graph.backend = name.to_string();
+            graph.configure_time = Some(timestamp(fleet.since(name)));
+            graph.points = plane.graphs.points(name, since.max(fleet.since(name)));
+            points += graph.points.len().max(1);
+            response.graphs.push(graph);
+            if points >= POINTS {
+                response.next_page_token = name.to_string();
+                break;
+            }
+        }
+        Ok(Response::new(response))
+    }
+}
+
+impl History {
+    /// Outages outlive their backends, so only a name without any can be a misspelt one.
+    fn check_name(&self, name: &str) -> Result<(), Status> {
+        match self.0.fleet().filter(|_| !name.is_empty()) {
+            None => Ok(()),
+            Some(fleet) if name.contains('/') => status::backend(&fleet, name).map(drop),
+            Some(fleet) => status::known_service(&fleet, name),
+        }
+    }
+
+    /// The events of an outage's backend and service, and changes of the fleet file. `None`: the store is away.
+    async fn events(&self, outage: &OutageRecord) -> Option<Vec<v1::FoldedEvent>> {
+        let backend = BackendName::parse(&outage.backend).ok()?;
+        let service = ServiceName::new(backend.service()).ok()?;
+        let start = outages::start(outage);
+        let during = start - BEFORE..=outage.time() + AFTER;
+        let mut events = Vec::new();
+        for (backend, service) in [(Some(backend), None), (None, Some(service))] {
+            let query = EventQuery {
+                backend,
+                service,
+                limit: EVENTS_PAGE,
+                before: None,
+            };
+            events.extend(
+                decode(&self.0.events(query).await.ok()?.events)
+                    .into_iter()
+                    .rev(),
+            );
+        }
+        // Before the start, only what people did is of interest.
+        events.retain(|event| {
+            time(event.event_time) >= start - AFTER || !event.actor_reason.is_empty()
+        });
+        let config = self.0.measure("config", self.0.store.config()).await.ok()?;
+        let changes = config.into_iter().flat_map(|config| config.changes);
+        events.extend(changes.map(|change| v1::Event {
+            kind: v1::EventKind::ConfigApplied.into(),
+            event_time: Some(timestamp(change.applied)),
+            summary: format!(
+                "revision {} of the fleet file is in force, from {}",
+                change.revision, change.source
+            ),
+            actor: change.actor,
+            actor_reason: change.reason,
+            ..v1::Event::default()
+        }));
+        events.retain(|event| during.contains(&time(event.event_time)));
+        events.sort_by_key(|event| time(event.event_time));
+        let mut folded = rampmeter_api::fold(events);
+        folded.sort_by_key(|event| time(event.first_time));
+        Some(folded)
+    }
+}

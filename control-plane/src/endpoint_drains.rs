@@ -1,0 +1,128 @@
+//! Endpoints that operators have taken out of traffic. Agents get the whole list, and end each drain by
+//! themselves when it expires.
+
+use std::time::Duration;
+
+use breaker_core::{BackendName, Timestamp};
+use prost::Message;
+use rampmeter_api::{
+    convert::{duration, timestamp},
+    v1,
+};
+
+use crate::{
+    events::{self, Caller},
+    journal::{Record, time},
+    plane::Plane,
+};
+
+impl Record for v1::EndpointDrain {
+    const KIND: &'static str = "endpoint-drain";
+    const MOST: usize = 20_000;
+    /// Longer than any drain: a cleared one must outlive older copies of itself.
+    const KEPT_FOR: Duration = Duration::from_hours(25);
+
+    fn key(&self) -> String {
+        format!("{} {}", self.backend, self.endpoint)
+    }
+
+    fn time(&self) -> Timestamp {
+        time(self.update_time)
+    }
+}
+
+/// Drains that have not ended, by backend and endpoint.
+pub(crate) fn in_force(plane: &Plane) -> Vec<v1::EndpointDrain> {
+    let now = plane.clock.now();
+    let drains = &plane.journal.lock().endpoint_drains;
+    let drains = drains.all().filter(|drain| time(drain.expire_time) > now);
+    drains.cloned().collect()
+}
+
+/// The same as a message for agents.
+pub(crate) fn for_agents(plane: &Plane) -> v1::DrainedEndpoints {
+    let now = plane.clock.now();
+    let mut message = v1::DrainedEndpoints::default();
+    for drain in in_force(plane) {
+        let mut one = v1::DrainedEndpoint::default();
+        one.expires_in = Some(duration(now.until(time(drain.expire_time))));
+        (one.backend, one.endpoint) = (drain.backend, drain.endpoint);
+        message.endpoints.push(one);
+    }
+    message
+}
+
+/// One sentence for each drained endpoint of a backend, each with a space in front.
+pub(crate) fn sentences(plane: &Plane, name: &BackendName) -> String {
+    let now = plane.clock.now();
+    let drains = in_force(plane).into_iter();
+    let said = drains.filter(|d| d.backend == name.as_str()).map(|drain| {
+        let left = now.until(time(drain.expire_time)).as_secs_f64();
+        let (actor, endpoint, reason) = (drain.actor, drain.endpoint, drain.reason);
+        format!(" {actor} drains {endpoint} for another {left:.0} s: {reason}.")
+    });
+    said.collect()
+}
+
+/// Sets or clears a drain. It is stored with the next exchange.
+pub(crate) fn put(plane: &Plane, drain: &mut v1::EndpointDrain) {
+    let drains = &mut plane.journal.lock().endpoint_drains;
+    let before = drains.get(&drain.key()).map(Record::time);
+    // Later than the copy that it replaces, whatever the clocks say.
+    let after = before.unwrap_or_default() + Duration::from_millis(1);
+    drain.update_time = Some(timestamp(plane.clock.now().max(after)));
+    drains.put(drain.clone());
+}
+
+/// Writes the event about a drain that was set or has ended.
+pub(crate) async fn report(plane: &Plane, drain: &v1::EndpointDrain, caller: Option<&Caller>) {
+    let Ok(name) = BackendName::parse(&drain.backend) else {
+        return;
+    };
+    let (endpoint, actor, reason) = (&drain.endpoint, &drain.actor, &drain.reason);
+    let (kind, summary) = match (drain.expire_time, caller) {
+        (Some(_), _) => {
+            let lasts = time(drain.expire_time).since(drain.time()).as_secs_f64();
+            let text = format!("{actor} drains {endpoint} of {name} for {lasts:.0} s: {reason}");
+            (v1::EventKind::DrainSet, text)
+        }
+        (None, Some(_)) => {
+            let text = format!("{actor} ends the drain of {endpoint} of {name}: {reason}");
+            (v1::EventKind::DrainCleared, text)
+        }
+        (None, None) => {
+            let text = format!("the drain of {endpoint} of {name} by {actor} ran out");
+            (v1::EventKind::DrainCleared, text)
+        }
+    };
+    tracing::info!(backend = %name, endpoint, kind = kind.as_str_name(), "{summary}");
+    let mut event = events::stamp(plane, Some(&name), None).event(kind, summary);
+    if let Some(caller) = caller {
+        caller.sign(&mut event);
+    }
+    plane.append(name, vec![event.encode_to_vec().into()]).await;
+}
+
+/// Clears drains that have expired, with an event. One replica does that.
+pub(crate) async fn report_expired(plane: &Plane) {
+    if !plane.peers.is_first(&plane.name) {
+        return;
+    }
+    let now = plane.clock.now();
+    let expired: Vec<_> = {
+        let tables = &mut *plane.journal.lock();
+        let drains = tables.endpoint_drains.all().filter(|_| tables.is_read);
+        let expired = drains.filter(|d| d.expire_time.is_some() && time(d.expire_time) <= now);
+        let mut expired: Vec<_> = expired.cloned().collect();
+        for drain in &mut expired {
+            // Just after its own copy, so that it loses to a new drain from another replica.
+            drain.update_time = Some(timestamp(drain.time() + Duration::from_millis(1)));
+            drain.expire_time = None;
+            tables.endpoint_drains.put(drain.clone());
+        }
+        expired
+    };
+    for drain in &expired {
+        report(plane, drain, None).await;
+    }
+}

@@ -1,0 +1,149 @@
+//! Records that replicas share and that decide no breaker: outages, hosts, drained endpoints and tokens.
+//!
+//! Every replica has all of them in memory. Once a second it appends those that it changed to the store's journal,
+//! removes their older entries, and merges what others appended. There is no compare-and-set: two copies of a
+//! record merge to the same result in any order. A store that lost its journal gets all records again.
+
+mod table;
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use rampmeter_api::{store::OutageRecord, v1};
+use tokio::{sync::watch, time::Instant};
+
+use self::table::AnyTable;
+pub(crate) use self::table::{Record, Table, time};
+use crate::{
+    agents::hosts,
+    endpoint_drains,
+    plane::{Plane, pause},
+    store::{JournalId, JournalReply, JournalRequest, StoreError},
+};
+
+/// Time between two exchanges.
+pub(crate) const EVERY: Duration = Duration::from_secs(1);
+
+/// The same while entries wait to be written or read.
+const WITH_BACKLOG: Duration = Duration::from_millis(20);
+
+/// How often old records are removed.
+const SWEEP_EVERY: Duration = Duration::from_mins(1);
+
+/// One replica's copy of the journal.
+#[derive(Debug, Default)]
+pub(crate) struct Journal {
+    tables: Mutex<Tables>,
+    /// The journal's name and the last entry read. Locked for a whole exchange.
+    position: tokio::sync::Mutex<(String, JournalId)>,
+    /// Counts changes of the drained endpoints; 0 until they are known.
+    pub(crate) drains_changed: watch::Sender<u64>,
+}
+
+/// All records.
+#[derive(Debug, Default)]
+pub(crate) struct Tables {
+    pub(crate) endpoint_drains: Table<v1::EndpointDrain>,
+    pub(crate) tokens: Table<v1::Token>,
+    pub(crate) outages: Table<OutageRecord>,
+    pub(crate) hosts: Table<v1::Host>,
+    /// The store's journal was read to its end once.
+    pub(crate) is_read: bool,
+}
+
+impl Journal {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Tables> {
+        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Tables {
+    fn all(&mut self) -> [&mut dyn AnyTable; 4] {
+        [
+            &mut self.endpoint_drains,
+            &mut self.tokens,
+            &mut self.outages,
+            &mut self.hosts,
+        ]
+    }
+
+    /// Merges a reply to a request that was about the journal at `position`. Returns whether entries wait.
+    fn merge(&mut self, reply: &JournalReply, position: &mut (String, JournalId)) -> bool {
+        let is_same = position.0 == reply.journal;
+        if !is_same {
+            *position = (reply.journal.clone(), JournalId::default());
+        }
+        let mut has_backlog = reply.is_full();
+        self.is_read |= !has_backlog;
+        for table in self.all() {
+            match is_same {
+                true => table.confirm(),
+                false => table.write_all_again(),
+            }
+            for (id, entry) in &reply.entries {
+                table.read(*id, entry);
+            }
+            has_backlog |= table.has_changes();
+        }
+        position.1 = reply.entries.last().map_or(position.1, |(id, _)| *id);
+        has_backlog
+    }
+}
+
+/// Writes this replica's changes, and reads those of others. Returns whether more entries wait.
+pub(crate) async fn exchange(plane: &Plane) -> Result<bool, StoreError> {
+    let journal = &plane.journal;
+    let mut position = journal.position.lock().await;
+    let mut request = JournalRequest {
+        journal: position.0.clone(),
+        fresh: uuid::Uuid::now_v7().to_string(),
+        after: position.1,
+        ..JournalRequest::default()
+    };
+    for table in journal.lock().all() {
+        table.write(&mut request);
+    }
+    let reply = plane.measure("journal", plane.store.journal(request));
+    let reply = reply.await?;
+    let mut tables = journal.lock();
+    let has_backlog = tables.merge(&reply, &mut position);
+    // An incomplete list would end drains at agents.
+    let changes = tables.is_read.then(|| tables.endpoint_drains.changes() + 1);
+    drop(tables);
+    if let Some(changes) = changes {
+        let differs = |sent: &mut u64| std::mem::replace(sent, changes) != changes;
+        journal.drains_changed.send_if_modified(differs);
+    }
+    Ok(has_backlog)
+}
+
+/// Exchanges until the process ends.
+pub(crate) async fn run(plane: Arc<Plane>) {
+    let mut swept = Instant::now();
+    loop {
+        // Changes wait in memory while the store is away.
+        let exchanged = exchange(&plane).await;
+        if exchanged.is_ok() {
+            endpoint_drains::report_expired(&plane).await;
+        }
+        if swept.elapsed() >= SWEEP_EVERY {
+            swept = Instant::now();
+            hosts::refresh(&plane);
+            for table in plane.journal.lock().all() {
+                table.sweep(plane.clock.now());
+            }
+        }
+        let wait = match exchanged {
+            Ok(true) => WITH_BACKLOG,
+            Ok(false) | Err(_) => EVERY,
+        };
+        if !pause(&plane, wait).await {
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

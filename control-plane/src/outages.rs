@@ -1,0 +1,208 @@
+//! Outages: each is one record from a backend's first opening or throttle until it has its traffic back. They
+//! are for people; no decision reads them.
+//!
+//! Every replica sees the same breakers and figures, and so advances its own copy of each record once a second.
+//! The [journal](crate::journal) merges the copies, and keeps them over restarts.
+
+mod record;
+mod situation;
+pub(crate) mod words;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use breaker_core::{BackendName, Timestamp};
+use rampmeter_api::{
+    convert::{duration, timestamp},
+    store::OutageRecord,
+    v1::{self, OutageCause, OutageState},
+};
+
+use self::situation::Situation;
+use crate::{
+    config::Fleet,
+    journal::{Record, Table},
+    plane::{Plane, pause},
+};
+
+/// Time between two looks at all backends.
+const EVERY: Duration = Duration::from_secs(1);
+
+/// Failed trials that this replica has committed since the last look, by backend.
+#[derive(Debug, Default)]
+pub(crate) struct FailedTrials(Mutex<BTreeMap<BackendName, u64>>);
+
+impl FailedTrials {
+    pub(crate) fn add(&self, name: &BackendName) {
+        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        *counts.entry(name.clone()).or_default() += 1;
+    }
+
+    fn take(&self, name: &BackendName) -> u64 {
+        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        counts.remove(name).unwrap_or_default()
+    }
+}
+
+/// Begins, advances and ends outages until the process ends.
+pub(crate) async fn run(plane: Arc<Plane>) {
+    while pause(&plane, EVERY).await {
+        let Some(fleet) = plane.fleet() else { continue };
+        let ongoing = ongoing_records(&plane).into_iter();
+        let mut names = BTreeSet::from_iter(ongoing.flat_map(|o| BackendName::parse(&o.backend)));
+        for (name, seen) in plane.board.all() {
+            if situation::may_be_in_trouble(&seen) {
+                names.insert(name);
+            }
+        }
+        for (_, service) in plane.board.services.all() {
+            names.extend(
+                service
+                    .steering
+                    .running_drill()
+                    .map(|drill| drill.backend.clone()),
+            );
+        }
+        for name in &names {
+            observe(&plane, &fleet, name);
+            tokio::task::consume_budget().await;
+        }
+    }
+}
+
+/// Brings a backend's outage up to date.
+pub(crate) fn observe(plane: &Plane, fleet: &Fleet, name: &BackendName) {
+    // Without the store, figures stand still. Before the journal is read, an outage may have a record already.
+    if !*plane.store_up.borrow() || !plane.journal.lock().is_read {
+        return;
+    }
+    let now = plane.clock.now();
+    let Some(situation) = Situation::of(plane, fleet, name, now) else {
+        return;
+    };
+    let trials = (plane.name.as_str(), plane.failed_trials.take(name));
+    let outages = &mut plane.journal.lock().outages;
+    let latest = latest(outages, name.as_str());
+    for next in record::advance(latest.clone(), name.as_str(), &situation, trials, now) {
+        match latest
+            .as_ref()
+            .is_none_or(|latest| record::is_news(latest, &next))
+        {
+            true => outages.put(next),
+            false => outages.put_here(next),
+        }
+    }
+}
+
+/// A backend's latest outage. Where two replicas have each begun the same one, the later record is removed.
+fn latest(outages: &mut Table<OutageRecord>, backend: &str) -> Option<OutageRecord> {
+    loop {
+        let mut newest = of_backend(outages, backend).rev().cloned();
+        let (last, before) = (newest.next()?, newest.next());
+        drop(newest);
+        match before {
+            Some(before) if before.end_ms == 0 || before.end_ms > last.start_ms => {
+                outages.remove(&last.key());
+            }
+            _ => return Some(last),
+        }
+    }
+}
+
+/// A backend's outages, oldest first.
+pub(crate) fn of_backend<'a>(
+    outages: &'a Table<OutageRecord>,
+    backend: &str,
+) -> impl DoubleEndedIterator<Item = &'a OutageRecord> + use<'a> {
+    // `A` follows `@`.
+    outages.range(format!("{backend}@"), format!("{backend}A"))
+}
+
+/// Outages that have not ended, the oldest first and one for each backend.
+pub(crate) fn ongoing_records(plane: &Plane) -> Vec<OutageRecord> {
+    let outages = &plane.journal.lock().outages;
+    let mut ongoing: Vec<_> = outages.all().filter(|o| o.end_ms == 0).cloned().collect();
+    ongoing.dedup_by(|later, first| later.backend == first.backend);
+    ongoing.sort_by_key(|outage| outage.start_ms);
+    ongoing
+}
+
+/// The same for readers.
+pub(crate) fn ongoing(plane: &Plane) -> Vec<v1::Outage> {
+    let now = plane.clock.now();
+    ongoing_records(plane)
+        .iter()
+        .map(|outage| wire(outage, now))
+        .collect()
+}
+
+/// One sentence for each outage, unless its backend already recovers.
+pub(crate) fn sentences(plane: &Plane) -> Vec<String> {
+    let (mut outages, now) = (ongoing_records(plane), plane.clock.now());
+    outages.retain(|outage| state(outage.state) != OutageState::Recovering);
+    outages
+        .iter()
+        .map(|outage| words::sentence(outage, now))
+        .collect()
+}
+
+/// The sentence about a backend's outage, while it lasts.
+pub(crate) fn sentence_about(plane: &Plane, name: &BackendName) -> Option<String> {
+    let outages = &plane.journal.lock().outages;
+    let latest = of_backend(outages, name.as_str()).next_back();
+    Some(words::sentence(
+        latest.filter(|outage| outage.end_ms == 0)?,
+        plane.clock.now(),
+    ))
+}
+
+/// An outage for readers.
+pub(crate) fn wire(record: &OutageRecord, now: Timestamp) -> v1::Outage {
+    let mut outage = v1::Outage::default();
+    (outage.id, outage.backend) = (record.key(), record.backend.clone());
+    outage.summary = words::summary(record, now);
+    (outage.state, outage.first_cause, outage.cause) =
+        (record.state, record.first_cause, record.cause);
+    outage.start_time = Some(timestamp(start(record)));
+    outage.end_time = end(record).map(timestamp);
+    outage.failed_trials = failed_trials(record);
+    [
+        outage.failed_requests,
+        outage.refused_requests,
+        outage.moved_requests,
+    ] = [record.failed, record.refused, record.moved].map(|count| count.round() as u64);
+    outage.uncounted =
+        (record.uncounted_ms > 0).then(|| duration(Duration::from_millis(record.uncounted_ms)));
+    (outage.pops, outage.shadow) = (record.pops.clone(), record.shadow);
+    outage.drill_id.clone_from(&record.drill_id);
+    outage.drill_actor.clone_from(&record.drill_actor);
+    outage.drill_reason.clone_from(&record.drill_reason);
+    outage
+}
+
+pub(crate) fn start(outage: &OutageRecord) -> Timestamp {
+    Timestamp::from_millis(outage.start_ms)
+}
+
+fn end(outage: &OutageRecord) -> Option<Timestamp> {
+    (outage.end_ms > 0).then(|| Timestamp::from_millis(outage.end_ms))
+}
+
+pub(crate) fn failed_trials(outage: &OutageRecord) -> u64 {
+    let counts = outage.failed_trials.iter().map(|trials| trials.count);
+    counts.fold(0, u64::saturating_add)
+}
+
+fn state(stored: i32) -> OutageState {
+    stored.try_into().unwrap_or_default()
+}
+
+pub(crate) fn cause(stored: i32) -> OutageCause {
+    stored.try_into().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests;

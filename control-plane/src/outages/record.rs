@@ -1,0 +1,209 @@
+//! How an outage's record begins, advances and ends. Pure.
+
+use std::time::Duration;
+
+use breaker_core::Timestamp;
+use rampmeter_api::{
+    store::{FailedTrials, OutageRecord},
+    v1::{OutageCause, OutageState},
+};
+
+use super::{end, situation::Situation, start, words};
+use crate::{figures::SPAN, journal::Record};
+
+/// Trouble that returns within this time continues the last outage.
+const CONTINUES_WITHIN: Duration = Duration::from_mins(1);
+
+/// Longest wait for the plan to bring all traffic back. A full region never gets all of it.
+const RETURNS_WITHIN: Duration = Duration::from_mins(1);
+
+/// The first count includes this time before the start, in which the failures were that opened the breaker.
+const ONSET: Duration = Duration::from_secs(3);
+
+/// Rates say nothing about a longer time between two looks.
+const LONGEST_STEP: Duration = Duration::from_secs(15);
+
+/// Counts that have only grown are stored this often, in milliseconds.
+const STORED_EVERY_MS: u64 = 5000;
+
+impl Record for OutageRecord {
+    const KIND: &'static str = "outage";
+    const MOST: usize = 20_000;
+    const KEPT_FOR: Duration = Duration::from_hours(90 * 24);
+
+    fn key(&self) -> String {
+        format!(
+            "{}@{}Z",
+            self.backend,
+            words::date_and_time(start(self)).replace(' ', "T")
+        )
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.update_ms)
+    }
+
+    fn merge_copy(&mut self, mut other: Self) {
+        if (other.update_ms, other.end_ms) > (self.update_ms, self.end_ms) {
+            std::mem::swap(self, &mut other);
+        }
+        self.failed = self.failed.max(other.failed);
+        self.refused = self.refused.max(other.refused);
+        self.moved = self.moved.max(other.moved);
+        for theirs in other.failed_trials {
+            let ours = trials_of(self, &theirs.replica);
+            *ours = theirs.count.max(*ours);
+        }
+    }
+}
+
+/// One replica's count of failed trials.
+fn trials_of<'a>(outage: &'a mut OutageRecord, replica: &str) -> &'a mut u64 {
+    let all = &mut outage.failed_trials;
+    let found = all.binary_search_by(|trials| trials.replica.as_str().cmp(replica));
+    let at = found.unwrap_or_else(|at| {
+        let mut trials = FailedTrials::default();
+        replica.clone_into(&mut trials.replica);
+        all.insert(at, trials);
+        at
+    });
+    &mut all[at].count
+}
+
+/// The records that change by one look at a backend, whose `latest` outage may have ended. `trials` failed since
+/// the last look, and were committed by this `replica`.
+pub(super) fn advance(
+    latest: Option<OutageRecord>,
+    backend: &str,
+    situation: &Situation,
+    (replica, trials): (&str, u64),
+    now: Timestamp,
+) -> Vec<OutageRecord> {
+    let is_trouble = situation
+        .state
+        .is_some_and(|state| state != OutageState::Recovering);
+    let drill = situation.drill.as_ref().map_or("", |[id, ..]| id);
+    let mut changed = Vec::new();
+    let mut not_before = Timestamp::default();
+    let mut current = None;
+    if let Some(mut latest) = latest {
+        // A drill and a real outage are never one.
+        let is_other = is_trouble && latest.drill_id != drill;
+        not_before = (start(&latest) + Duration::from_secs(1)).max(latest.time());
+        match end(&latest) {
+            None if is_other => {
+                (latest.end_ms, latest.state) = (latest.update_ms, OutageState::Ended.into());
+                changed.push(latest);
+            }
+            None => current = Some(latest),
+            Some(end) if is_trouble && !is_other && now.since(end) < CONTINUES_WITHIN => {
+                latest.end_ms = 0;
+                (latest.failed_counted, latest.refused_counted) = (latest.failed, latest.refused);
+                latest.counted_ms = end.max(now - ONSET).as_millis();
+                latest.update_ms = now.as_millis();
+                current = Some(latest);
+            }
+            Some(_) => {}
+        }
+    }
+    let begun = || is_trouble.then(|| begin(backend, situation, not_before, now));
+    if let Some(mut outage) = current.or_else(begun) {
+        if trials > 0 {
+            *trials_of(&mut outage, replica) += trials;
+        }
+        let last_look = outage.time();
+        follow(&mut outage, situation, last_look, now);
+        count(&mut outage, situation, now);
+        changed.push(outage);
+    }
+    changed
+}
+
+fn begin(
+    backend: &str,
+    situation: &Situation,
+    not_before: Timestamp,
+    now: Timestamp,
+) -> OutageRecord {
+    let start = situation.since.max(not_before);
+    let mut outage = OutageRecord::default();
+    backend.clone_into(&mut outage.backend);
+    (outage.start_ms, outage.update_ms) = (start.as_millis(), start.as_millis());
+    outage.counted_ms = (start - ONSET).max(now - SPAN).as_millis();
+    [outage.drill_id, outage.drill_actor, outage.drill_reason] =
+        situation.drill.clone().unwrap_or_default();
+    outage
+}
+
+/// Adds the requests since the last look. A rate over the last [`SPAN`] is an exact count of that time, so counts
+/// advance by whole spans. Only the first and the last are counted before they are over.
+fn count(outage: &mut OutageRecord, situation: &Situation, now: Timestamp) {
+    let step = now.since(outage.time());
+    let counted = Timestamp::from_millis(outage.counted_ms);
+    let mut open = now.since(counted);
+    if step > LONGEST_STEP {
+        let uncounted = step.saturating_sub(SPAN).as_millis() as u64;
+        outage.uncounted_ms = outage.uncounted_ms.saturating_add(uncounted);
+        (outage.failed_counted, outage.refused_counted) = (outage.failed, outage.refused);
+        open = SPAN;
+    }
+    outage.moved += situation.moved * if step > LONGEST_STEP { SPAN } else { step }.as_secs_f64();
+    let seconds = match open {
+        // At first, all failures of the last span belong to it.
+        _ if counted < start(outage) => open.max(SPAN),
+        _ if open >= SPAN || end(outage).is_some() => open,
+        _ => Duration::ZERO,
+    }
+    .as_secs_f64();
+    let failed = outage.failed_counted + situation.failed * seconds;
+    let refused = outage.refused_counted + situation.refused * seconds;
+    (outage.failed, outage.refused) = (outage.failed.max(failed), outage.refused.max(refused));
+    if open >= SPAN {
+        (outage.failed_counted, outage.refused_counted) = (failed, refused);
+        outage.counted_ms = now.as_millis();
+    }
+    outage.update_ms = outage.update_ms.max(now.as_millis());
+}
+
+/// Updates state and cause, and ends the outage when all is normal.
+fn follow(outage: &mut OutageRecord, situation: &Situation, last_look: Timestamp, now: Timestamp) {
+    outage.shadow = situation.is_shadow;
+    let Some(state) = situation.state else {
+        if outage.unrestricted_ms == 0 {
+            outage.unrestricted_ms = now.as_millis();
+        }
+        outage.state = OutageState::Recovering.into();
+        let waited = now.since(Timestamp::from_millis(outage.unrestricted_ms));
+        if !situation.is_returning || waited >= RETURNS_WITHIN {
+            // Nobody knows when it ended between two looks that are far apart.
+            let end = now.min(last_look + LONGEST_STEP).max(start(outage));
+            (outage.end_ms, outage.state) = (end.as_millis(), OutageState::Ended.into());
+        }
+        return;
+    };
+    (outage.state, outage.unrestricted_ms) = (state.into(), 0);
+    outage.worst_state = outage.worst_state.max(state.into());
+    if !situation.pops.is_empty() {
+        outage.pops.clone_from(&situation.pops);
+    }
+    if state != OutageState::Recovering && situation.cause != OutageCause::Unspecified {
+        outage.cause = situation.cause.into();
+        if outage.first_cause == i32::from(OutageCause::Unspecified) {
+            outage.first_cause = outage.cause;
+        }
+    }
+}
+
+/// Whether other replicas must get `next` now.
+pub(super) fn is_news(before: &OutageRecord, next: &OutageRecord) -> bool {
+    let notable = |o: &OutageRecord| {
+        (
+            o.start_ms,
+            o.end_ms,
+            o.state,
+            o.cause,
+            o.update_ms / STORED_EVERY_MS,
+        )
+    };
+    notable(before) != notable(next) || before.failed_trials != next.failed_trials
+}

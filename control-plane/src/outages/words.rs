@@ -1,0 +1,225 @@
+//! An outage in one sentence, and as Markdown. Pure.
+
+use std::{fmt::Write, time::Duration};
+
+use breaker_core::{Timestamp, text::whole};
+use rampmeter_api::{
+    convert::timestamp,
+    store::OutageRecord,
+    v1::{self, EventKind, OutageCause, OutageState},
+};
+
+use super::{end, failed_trials, start, state};
+use crate::journal::{Record, time};
+
+/// "payments/us-east is down since 18:30 UTC (11 min): …".
+pub(super) fn sentence(outage: &OutageRecord, now: Timestamp) -> String {
+    let verb = if end(outage).is_some() { "was" } else { "is" };
+    format!("{} {verb} {}", outage.backend, summary(outage, now))
+}
+
+/// "down since 18:30 UTC (11 min): connections fail; 34 trials failed; 12 requests failed, 19,400 moved".
+pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
+    let is_drill = !outage.drill_id.is_empty();
+    let (began, took) = (clock(start(outage), now), lasted(outage, now));
+    let what = |stored| match state(stored) {
+        _ if is_drill => format!("in a drill by {}", outage.drill_actor),
+        OutageState::Throttled => "throttled".to_owned(),
+        OutageState::DownAtPops => format!("down at {}", outage.pops.join(", ")),
+        _ => "down".to_owned(),
+    };
+    let when = match (end(outage), state(outage.state)) {
+        (Some(_), _) => format!("{} for {took} from {began}", what(outage.worst_state)),
+        (None, OutageState::Recovering) => {
+            format!(
+                "recovering, after being {} since {began} ({took})",
+                what(outage.worst_state)
+            )
+        }
+        (None, _) => format!("{} since {began} ({took})", what(outage.state)),
+    };
+    let mut parts = vec![match is_drill {
+        true => outage.drill_reason.clone(),
+        false => causes(outage),
+    }];
+    match failed_trials(outage) {
+        0 => {}
+        1 => parts.push("1 trial failed".to_owned()),
+        trials => parts.push(format!("{} trials failed", whole(trials as f64))),
+    }
+    parts.push(cost(outage));
+    if outage.shadow {
+        parts.push("the mode is SHADOW, so the breaker only watches".to_owned());
+    }
+    if is_drill && state(outage.state) == OutageState::Down {
+        parts.push(format!(
+            "`rampctl drill stop {} --reason …` ends it",
+            outage.drill_id
+        ));
+    }
+    format!("{when}: {}", parts.join("; "))
+}
+
+/// A cause, to follow a colon.
+pub(crate) const fn cause(cause: OutageCause) -> &'static str {
+    match cause {
+        OutageCause::Connect => "connections fail",
+        OutageCause::Timeout => "requests time out",
+        OutageCause::Reset => "connections break",
+        OutageCause::Http5xx => "it answers with 5xx",
+        OutageCause::Grpc => "it answers with gRPC errors",
+        OutageCause::Abandoned => "callers give up waiting",
+        OutageCause::Overload => "it answers 503 or 429",
+        OutageCause::Slow => "it is slow",
+        OutageCause::HealthChecks => "every endpoint fails its health checks",
+        OutageCause::Drill => "a drill",
+        _ => "the cause is unknown",
+    }
+}
+
+fn causes(outage: &OutageRecord) -> String {
+    let [first, latest] =
+        [outage.first_cause, outage.cause].map(|stored| cause(super::cause(stored)));
+    match first == latest {
+        true => latest.to_owned(),
+        false => format!("{latest} (at first: {first})"),
+    }
+}
+
+/// "12 requests failed, 3 refused, 19,400 moved".
+fn cost(outage: &OutageRecord) -> String {
+    let mut text = match &*whole(outage.failed) {
+        "0" => "no request failed".to_owned(),
+        "1" => "1 request failed".to_owned(),
+        failed => format!("{failed} requests failed"),
+    };
+    for (count, what) in [(outage.refused, "refused"), (outage.moved, "moved")] {
+        if count > 0.5 {
+            let _ = write!(text, ", {} {what}", whole(count));
+        }
+    }
+    if outage.uncounted_ms > 0 {
+        let _ = write!(
+            text,
+            " ({} not counted)",
+            span(Duration::from_millis(outage.uncounted_ms))
+        );
+    }
+    text
+}
+
+fn lasted(outage: &OutageRecord, now: Timestamp) -> String {
+    span(end(outage).unwrap_or(now).since(start(outage)))
+}
+
+fn span(span: Duration) -> String {
+    match span.as_secs() {
+        seconds @ 0..120 => format!("{seconds} s"),
+        seconds @ 120..7200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
+    }
+}
+
+/// "2026-11-23 18:30:12", in UTC.
+pub(super) fn date_and_time(at: Timestamp) -> String {
+    let text = timestamp(at).to_string();
+    text.get(..19).unwrap_or(&text).replace('T', " ")
+}
+
+/// "18:30 UTC", with the date if that is not today.
+fn clock(at: Timestamp, now: Timestamp) -> String {
+    let (at, now) = (date_and_time(at), date_and_time(now));
+    let from = if at.get(..10) == now.get(..10) { 11 } else { 0 };
+    format!("{} UTC", at.get(from..16).unwrap_or(&at))
+}
+
+/// The facts and the timeline, for a post-mortem. `events` is `None` if they cannot be read now.
+pub(crate) fn markdown(
+    outage: &OutageRecord,
+    events: Option<&[v1::FoldedEvent]>,
+    now: Timestamp,
+) -> String {
+    let title = if outage.drill_id.is_empty() {
+        "Outage"
+    } else {
+        "Drill"
+    };
+    let began = date_and_time(start(outage));
+    let mut text = format!(
+        "# {title} of {}, {began} UTC\n\n{}.\n\n| | |\n|---|---|\n",
+        outage.backend,
+        plain(&sentence(outage, now))
+    );
+    let ended = end(outage).map_or_else(|| "not yet".to_owned(), |at| date_and_time(at) + " UTC");
+    let service = outage.backend.split('/').next().unwrap_or_default();
+    for (name, value) in [
+        ("Began", began + " UTC"),
+        ("Ended", ended),
+        ("Lasted", lasted(outage, now)),
+        (
+            "First cause",
+            cause(super::cause(outage.first_cause)).to_owned(),
+        ),
+        ("Last cause", cause(super::cause(outage.cause)).to_owned()),
+        ("Failed trials", whole(failed_trials(outage) as f64)),
+        (
+            &format!("Failed requests of {service}"),
+            whole(outage.failed),
+        ),
+        (
+            &format!("Refused requests of {service}"),
+            whole(outage.refused),
+        ),
+        ("Requests moved to other regions", whole(outage.moved)),
+        ("Id", outage.key()),
+    ] {
+        let _ = writeln!(text, "| {name} | {value} |");
+    }
+    text += "\nRequests are added up from rates, and can be some percent off.\n\n## Timeline\n\n";
+    match events {
+        None => text + "The events cannot be read, as the store is away.\n",
+        Some([]) => text + "Its events are not kept any more.\n",
+        Some(events) => {
+            text + "| Time (UTC) | What | Details |\n|---|---|---|\n"
+                + &events.iter().filter_map(row).collect::<String>()
+        }
+    }
+}
+
+fn row(folded: &v1::FoldedEvent) -> Option<String> {
+    let event = folded.event.as_ref()?;
+    let clock = |at| {
+        date_and_time(time(at))
+            .get(11..)
+            .unwrap_or_default()
+            .to_owned()
+    };
+    let what = match event.kind() {
+        EventKind::Transition => format!(
+            "{} → {}",
+            event.from_state().word(),
+            event.to_state().word()
+        ),
+        kind => kind.word().to_owned(),
+    };
+    let (first, details) = (clock(folded.first_time), plain(&event.summary));
+    Some(match folded.count {
+        1 => format!("| {first} | {what} | {details} |\n"),
+        count => format!(
+            "| {first} to {} | {what}, {count} times | the last: {details} |\n",
+            clock(event.event_time)
+        ),
+    })
+}
+
+/// Keeps an operator's words from becoming a cell's end, HTML or a link.
+fn plain(text: &str) -> String {
+    let mut escaped = String::new();
+    for character in breaker_core::text::escape(text).chars() {
+        if "\\|<>[]*".contains(character) {
+            escaped.push('\\');
+        }
+        escaped.push(character);
+    }
+    escaped
+}

@@ -1,0 +1,256 @@
+//! The metrics of backends: requests, states, decisions, endpoints and latencies.
+
+use std::sync::atomic::Ordering::Relaxed;
+
+use breaker_core::{breaker::StateName, histogram};
+use program::metrics::{Families, Family, Histogram, Labels, Value};
+
+use super::{BACKEND, of_backend};
+use crate::{
+    admin::{listed, state::state_name},
+    admit::{
+        avoid::AVOID_REASONS,
+        diversion::DiversionCounts,
+        recorder::{OUTCOMES, REFUSALS, RETRIES, Tally},
+    },
+    clock,
+    fleet::{backend_state::BackendState, control::Control},
+};
+
+/// Upper bounds of the latency histogram, in microseconds.
+const BOUNDS_US: [u64; 14] = [
+    1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000, 2_500_000,
+    5_000_000, 10_000_000, 30_000_000,
+];
+
+const STATES: [StateName; 3] = [StateName::Closed, StateName::Open, StateName::HalfOpen];
+
+/// The backends that are listed, each with its labels.
+struct Listed<'a>(Vec<(Labels, &'a BackendState)>);
+
+impl Listed<'_> {
+    /// One sample for each backend.
+    fn each<V: Into<Value>>(&self, family: &mut Family, value: impl Fn(&BackendState) -> V) {
+        family.by(
+            &BACKEND,
+            self.0
+                .iter()
+                .map(|(labels, backend)| (labels.clone(), value(backend))),
+        );
+    }
+
+    /// Several for each, by one more label.
+    fn by<V: Into<Value>, I: IntoIterator<Item = (&'static str, V)>>(
+        &self,
+        family: &mut Family,
+        label: &'static str,
+        values: impl Fn(&BackendState) -> I,
+    ) {
+        let samples = self.0.iter().flat_map(|(labels, backend)| {
+            let values = values(backend).into_iter();
+            values.map(|(word, value)| (labels.and(word), value))
+        });
+        family.by(&[&BACKEND[..], &[label]].concat(), samples);
+    }
+
+    /// One for each of these counters.
+    fn tallies<const N: usize>(
+        &self,
+        family: &mut Family,
+        label: &'static str,
+        tallies: [(&'static str, Tally); N],
+    ) {
+        self.by(family, label, |backend| {
+            let counters = backend.counters();
+            tallies.map(|(word, tally)| (word, counters.get(tally)))
+        });
+    }
+}
+
+pub(super) fn add(control: &Control, lists_all: bool, all: &mut Families) {
+    let backends = listed::backends(control, lists_all);
+    let listed = Listed(
+        backends
+            .map(|watched| (of_backend(&watched.backend.name), watched))
+            .collect(),
+    );
+    requests(&listed, all);
+    diversions(control, &listed, all);
+    states(control, &listed, all);
+    endpoints(control, &listed, all);
+    latencies(&listed, all);
+}
+
+fn counter(tally: Tally) -> impl Fn(&BackendState) -> u64 {
+    move |watched| watched.counters().get(tally)
+}
+
+fn requests(listed: &Listed<'_>, all: &mut Families) {
+    let help = "Forwarded requests by what became of them.";
+    listed.tallies(
+        all.counter("rampmeter_agent_requests_total", help),
+        "outcome",
+        OUTCOMES,
+    );
+    let help = "Requests refused by this agent, by reason.";
+    listed.tallies(
+        all.counter("rampmeter_agent_rejected_total", help),
+        "reason",
+        REFUSALS,
+    );
+    let help = "Retries: sent to this backend, or not made after one failed there.";
+    listed.tallies(
+        all.counter("rampmeter_agent_retries_total", help),
+        "outcome",
+        RETRIES,
+    );
+    let help = "Requests that wanted this backend, also those refused.";
+    listed.each(
+        all.counter("rampmeter_agent_demand_total", help),
+        counter(Tally::Demand),
+    );
+    let help = "Requests that SHADOW let through.";
+    listed.each(
+        all.counter("rampmeter_agent_shadow_rejections_total", help),
+        counter(Tally::Shadowed),
+    );
+    let help = "Requests in flight.";
+    listed.each(all.gauge("rampmeter_agent_in_flight", help), |w| {
+        w.backend.in_flight()
+    });
+    let help = "Requests that wait for a place in flight.";
+    listed.each(all.gauge("rampmeter_agent_queued", help), |w| {
+        w.backend.shared.queue.len()
+    });
+    let help =
+        "Requests that wait at the agent, as the backend is throttled or at its failover limit.";
+    listed.each(all.gauge("rampmeter_agent_held", help), |w| {
+        w.backend.shared.stall.held()
+    });
+    let help = "Requests in flight that have switched protocols: WebSocket and others.";
+    listed.each(all.gauge("rampmeter_agent_tunnels", help), |w| {
+        w.backend.shared.tunnels.load(Relaxed)
+    });
+}
+
+fn diversions(control: &Control, listed: &Listed<'_>, all: &mut Families) {
+    let now = control.clock.now();
+    let help = "Requests that this agent sent to another region instead of this backend, apart from the plan, by reason.";
+    listed.by(
+        all.counter("rampmeter_agent_moved_total", help),
+        "reason",
+        |w| {
+            let counts = DiversionCounts::of(&w.backend).by_reason();
+            let counts = counts.filter(|(_, count)| count.moved > 0);
+            Vec::from_iter(counts.map(|(reason, count)| (reason.as_str(), count.moved)))
+        },
+    );
+    let help = "This agent asks other regions before this backend, for this reason.";
+    listed.by(all.gauge("rampmeter_agent_avoided", help), "reason", |w| {
+        AVOID_REASONS.map(|reason| (reason.as_str(), w.backend.shared.avoid.holds(reason, now)))
+    });
+    let help = "URLs that fail here alone, so that another region is asked first.";
+    listed.each(all.gauge("rampmeter_agent_moved_urls", help), |w| {
+        w.backend.shared.moved.count()
+    });
+}
+
+fn states(control: &Control, listed: &Listed<'_>, all: &mut Families) {
+    let now = control.clock.now();
+    let one_hot = |is: StateName| STATES.map(|state| (state_name(state), state == is));
+    let help = "What requests meet: 1 for the state in force.";
+    listed.by(all.gauge("rampmeter_agent_state", help), "state", |w| {
+        one_hot(w.state)
+    });
+    let help = "This agent's own breaker: 1 for its state.";
+    listed.by(
+        all.gauge("rampmeter_agent_local_state", help),
+        "state",
+        |w| one_hot(w.local.state()),
+    );
+    let help = "Share of requests let through, 0 to 1.";
+    listed.each(all.gauge("rampmeter_agent_admission", help), |w| {
+        w.stance().admission(now)
+    });
+    let help = "Share of requests that the fleet's throttle lets through, 0 to 1.";
+    listed.each(all.gauge("rampmeter_agent_throttle", help), |w| {
+        w.stance().throttle().unwrap_or(1.0)
+    });
+    let held = |w: &BackendState| control.decisions.get(w.backend.name.as_str());
+    let version =
+        |w: &BackendState| held(w).map_or_else(Default::default, |held| held.decision.version);
+    let help = "Epoch of the decision in force; 0 for none.";
+    listed.each(all.gauge("rampmeter_agent_decision_epoch", help), |w| {
+        version(w).epoch
+    });
+    let help = "Revision of the decision in force; 0 for none.";
+    listed.each(all.gauge("rampmeter_agent_decision_revision", help), |w| {
+        version(w).revision
+    });
+    let help = "Time since the control plane last confirmed the decision.";
+    listed.each(
+        all.gauge("rampmeter_agent_decision_age_seconds", help),
+        |w| held(w).map_or(f64::NAN, |held| now.since(held.heard).as_secs_f64()),
+    );
+}
+
+fn endpoints(control: &Control, listed: &Listed<'_>, all: &mut Families) {
+    let probes = control.probing.counts.iter().flat_map(|(backend, probes)| {
+        let labels = of_backend(backend);
+        [
+            (labels.and("succeeded"), probes.succeeded),
+            (labels.and("failed"), probes.failed),
+        ]
+    });
+    all.counter(
+        "rampmeter_agent_probes_total",
+        "Health checks that this agent sent.",
+    )
+    .by(&[&BACKEND[..], &["result"]].concat(), probes);
+    let help = "Endpoints that health checks took out at this agent.";
+    listed.each(
+        all.gauge("rampmeter_agent_unhealthy_endpoints", help),
+        |w| w.backend.shared.addresses.unhealthy().0.len(),
+    );
+    let help = "Addresses of endpoints that are left out for failing or refusing.";
+    listed.each(all.gauge("rampmeter_agent_ejected_endpoints", help), |w| {
+        let (addresses, now) = (&w.backend.shared.addresses, clock::instant());
+        let targets = addresses.targets();
+        targets
+            .iter()
+            .filter(|target| addresses.ejected_for(target, now).is_some())
+            .count()
+    });
+}
+
+fn latencies(listed: &Listed<'_>, all: &mut Families) {
+    let seconds = |tally| move |w: &BackendState| w.counters().get(tally) as f64 / 1e6;
+    let help = "Calls that took much longer than usual, or slow_call_duration.";
+    listed.each(all.counter("rampmeter_agent_slow_calls_total", help), |w| {
+        w.counters().slow()
+    });
+    let help = "Of slow calls, those that were counted before their end.";
+    listed.each(
+        all.counter("rampmeter_agent_overdue_calls_total", help),
+        counter(Tally::Overdue),
+    );
+    let help = "Time that served requests took, of those whose usual time is known.";
+    listed.each(
+        all.counter("rampmeter_agent_took_seconds_total", help),
+        seconds(Tally::TookUs),
+    );
+    let help = "Time that the same requests usually take.";
+    listed.each(
+        all.counter("rampmeter_agent_usual_seconds_total", help),
+        seconds(Tally::UsualUs),
+    );
+    let help = "Time from admission to outcome.";
+    listed.each(
+        all.histogram("rampmeter_agent_request_duration_seconds", help),
+        |w| {
+            let (buckets, micros) = w.latencies();
+            let below = |bound| (bound, buckets[..=histogram::bucket(bound)].iter().sum());
+            Histogram::of_micros(BOUNDS_US.map(below), buckets.iter().sum(), micros)
+        },
+    );
+}

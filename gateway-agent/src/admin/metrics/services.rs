@@ -1,0 +1,130 @@
+//! The metrics of services: what callers want and get, plans, quotas and the cache.
+
+use breaker_core::Priority;
+use program::metrics::{Families, Family, Labels, Value};
+
+use super::{BACKEND, of_backend};
+use crate::{
+    admin::listed,
+    admit::recorder::SERVED,
+    cache::kept::COUNTED,
+    clock::nanos,
+    fleet::{control::Control, service_state::ServiceState},
+};
+
+/// The services that are listed, each with its labels.
+struct Listed<'a>(Vec<(Labels, &'a ServiceState)>);
+
+impl Listed<'_> {
+    /// One sample for each service that has a value.
+    fn some<V: Into<Value>>(
+        &self,
+        family: &mut Family,
+        value: impl Fn(&ServiceState) -> Option<V>,
+    ) {
+        let samples = self
+            .0
+            .iter()
+            .filter_map(|(labels, service)| Some((labels.clone(), value(service)?)));
+        family.by(&["service"], samples);
+    }
+
+    fn each<V: Into<Value>>(&self, family: &mut Family, value: impl Fn(&ServiceState) -> V) {
+        self.some(family, |service| Some(value(service)));
+    }
+}
+
+pub(super) fn add(control: &Control, lists_all: bool, all: &mut Families) {
+    let services = listed::services(control, lists_all);
+    let listed = Listed(
+        services
+            .map(|s| (Labels::of([s.service.name.as_str()]), s))
+            .collect(),
+    );
+    demand(&listed, all);
+    plans(control, &listed, all);
+    quotas(control, &listed, all);
+    cache(control, &listed, all);
+}
+
+fn demand(listed: &Listed<'_>, all: &mut Families) {
+    let wanted = listed.0.iter().flat_map(|(labels, s)| {
+        let counts = Priority::ALL.into_iter().zip(s.counters().wanted().0);
+        counts.map(|(priority, count)| (labels.and(priority.as_str()), count))
+    });
+    let help = "Requests that wanted a service, once each, without those over its quota.";
+    all.counter("rampmeter_agent_service_demand_total", help)
+        .by(&["service", "priority"], wanted);
+    let served = listed.0.iter().flat_map(|(labels, s)| {
+        let counters = s.counters();
+        SERVED.map(|(fate, tally)| (labels.and(fate), counters.get(tally)))
+    });
+    let help = "What became of a service's requests, as callers saw it. Do not add up: shed is part of refused, \
+                drilled of failed, shadowed of the first three.";
+    all.counter("rampmeter_agent_service_requests_total", help)
+        .by(&["service", "fate"], served);
+}
+
+fn plans(control: &Control, listed: &Listed<'_>, all: &mut Families) {
+    let held = |s: &ServiceState| control.steerings.get(s.service.name.as_str());
+    let version = |s: &ServiceState| held(s).map_or_else(Default::default, |h| h.decision.version);
+    let help = "Epoch of the service's decision in force; 0 for none.";
+    listed.each(all.gauge("rampmeter_agent_plan_epoch", help), |s| {
+        version(s).epoch
+    });
+    let help = "Revision of the service's decision in force; 0 for none.";
+    listed.each(all.gauge("rampmeter_agent_plan_revision", help), |s| {
+        version(s).revision
+    });
+    let help = "No control plane has confirmed the service's plan lately.";
+    listed.each(all.gauge("rampmeter_agent_plan_stale", help), |s| {
+        s.way().plan().is_some_and(|(_, fresh)| !fresh)
+    });
+    let help = "Share of the demand that the plan sheds, 0 to 1.";
+    listed.each(all.gauge("rampmeter_agent_plan_shed", help), |s| {
+        s.way().plan().map_or(0.0, |(bands, _)| bands.shed())
+    });
+    let help = "A drill fails or delays requests of the service here.";
+    listed.each(all.gauge("rampmeter_agent_drill", help), |s| {
+        s.way().drill.is_some()
+    });
+    let shares = listed.0.iter().flat_map(|(_, s)| {
+        let way = s.way();
+        let bands = way.plan().map_or(&[][..], |(bands, _)| bands.regions());
+        let regions = s.service.regions.iter().zip(bands);
+        Vec::from_iter(regions.map(|(backend, band)| (of_backend(&backend.name), band.share)))
+    });
+    let help = "Share of the demand that the plan sends to a region, 0 to 1.";
+    all.gauge("rampmeter_agent_plan_share", help)
+        .by(&BACKEND, shares);
+}
+
+fn quotas(control: &Control, listed: &Listed<'_>, all: &mut Families) {
+    let now = nanos(control.clock.now());
+    let standing = |s: &ServiceState| Some(s.service.quota.as_ref()?.standing(now));
+    let help = "Requests a second that this agent has, for all callers without their own.";
+    listed.some(all.gauge("rampmeter_agent_quota_rate", help), |s| {
+        Some(standing(s)?.rate)
+    });
+    let help = "Callers with a bucket of their own.";
+    listed.some(all.gauge("rampmeter_agent_quota_keys", help), |s| {
+        Some(standing(s)?.keys)
+    });
+}
+
+/// Results of services with `fallback` or `cache`.
+fn cache(control: &Control, listed: &Listed<'_>, all: &mut Families) {
+    for (at, (name, help)) in COUNTED.into_iter().enumerate() {
+        let family = all.counter(format!("rampmeter_agent_cache_{name}_total"), help);
+        listed.some(family, |s| Some(s.service.kept.as_ref()?.counts.read()[at]));
+    }
+    let store = control.store();
+    let help = "Memory for kept answers that is in use, all services together.";
+    all.gauge("rampmeter_agent_cache_bytes", help)
+        .set(store.bytes());
+    all.gauge(
+        "rampmeter_agent_cache_entries",
+        "Answers kept, of all services.",
+    )
+    .set(store.entries());
+}

@@ -1,0 +1,343 @@
+//! Outcomes by URL and by caller, from the first failure of each on, so that evidence against a
+//! backend can be judged without the worst of them. Runs on the control side; pure, time is an
+//! argument.
+
+use std::time::Duration;
+
+use breaker_core::{AccusedKind, BreakerPolicy, Seen, Timestamp, Window};
+
+use crate::admit::outliers::samples::Note;
+
+/// URLs and callers that are tracked at a time. Only the worst matter.
+const MAX_ACCUSED: usize = 16;
+
+/// URLs, and callers, that a report names.
+const MAX_REPORTED: usize = 4;
+
+/// An entry with a single failure may be replaced after this time.
+const REPLACEABLE_AFTER: Duration = Duration::from_secs(1);
+
+/// Least outcomes of other URLs before a URL can fail alone,
+const LEAST_OTHERS: u64 = 5;
+/// and one in this many of them may be bad.
+const WELL: u64 = 10;
+
+/// The common property of failing requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum By {
+    /// Their URL, without identifiers.
+    Url,
+    /// Their caller.
+    Caller,
+}
+
+/// One URL, or caller, whose requests fail.
+#[derive(Debug, Clone)]
+pub struct Accused {
+    /// A URL or a caller.
+    pub by: By,
+    /// Its hash.
+    pub hash: u64,
+    /// Its outcomes since the first bad one, within the evidence window.
+    pub outcomes: Window,
+    /// Its share of the backend's requests before, 0 to 1.
+    pub share: f64,
+    /// Requests that `share` was measured over.
+    pub share_of: u64,
+    unreported: Window,
+    failed_at: Timestamp,
+    /// Outcomes since the first bad one, or since it was last moved.
+    own: Seen,
+    /// Those of others meanwhile, up to its last failure: later ones may be of a backend that has recovered.
+    others: Seen,
+    others_later: Seen,
+}
+
+/// All entries of one backend.
+#[derive(Debug, Default)]
+pub struct Blame {
+    accused: Vec<Accused>,
+}
+
+/// Requests of one URL or caller, and all requests.
+pub type Part = (u64, u64);
+
+fn bad(seen: Seen) -> u64 {
+    let counts = seen.as_slow();
+    counts.failures + counts.overloads + counts.slow
+}
+
+impl Blame {
+    /// All entries.
+    pub fn accused(&self) -> &[Accused] {
+        &self.accused
+    }
+
+    /// Adds outcomes recorded in the slot of `now`.
+    pub fn add(&mut self, notes: &[Note], now: Timestamp, part: impl Fn(By, u64) -> Part) {
+        for note in notes {
+            for (by, hash) in [(By::Url, note.url), (By::Caller, note.caller)] {
+                self.add_one(by, hash, note.seen, now, &part);
+            }
+        }
+    }
+
+    fn add_one(
+        &mut self,
+        by: By,
+        hash: u64,
+        seen: Seen,
+        now: Timestamp,
+        part: &impl Fn(By, u64) -> Part,
+    ) {
+        let mut known = false;
+        for accused in self.accused.iter_mut().filter(|accused| accused.by == by) {
+            if accused.hash != hash {
+                accused.others_later += seen;
+                continue;
+            }
+            known = true;
+            accused.add(seen, now);
+        }
+        if !known && bad(seen) > 0 && self.has_place(by, now) {
+            let (own, all) = part(by, hash);
+            let mut accused = Accused {
+                by,
+                hash,
+                outcomes: Window::default(),
+                share: own as f64 / all.max(1) as f64,
+                share_of: all,
+                unreported: Window::default(),
+                failed_at: now,
+                own: Seen::default(),
+                others: Seen::default(),
+                others_later: Seen::default(),
+            };
+            accused.add(seen, now);
+            self.accused.push(accused);
+        }
+    }
+
+    /// Whether there is room for another entry, if need be by replacing one with a single
+    /// failure.
+    fn has_place(&mut self, by: By, now: Timestamp) -> bool {
+        let alike = self.accused.iter().filter(|accused| accused.by == by);
+        if alike.count() < MAX_ACCUSED {
+            return true;
+        }
+        let spare = self.accused.iter().position(|accused| {
+            let replaceable = now.since(accused.failed_at) >= REPLACEABLE_AFTER;
+            accused.by == by && replaceable && bad(accused.own) <= 1
+        });
+        spare.map(|at| self.accused.swap_remove(at)).is_some()
+    }
+
+    /// Removes outcomes older than the evidence window.
+    pub fn expire(&mut self, now: Timestamp, keep: Duration) {
+        self.accused
+            .retain(|accused| now.since(accused.failed_at) < keep);
+        for accused in &mut self.accused {
+            accused.outcomes.compact(now, keep);
+            accused.unreported.compact(now, keep);
+        }
+    }
+
+    /// URLs that fail repeatedly while the backend serves all others. Each is returned once,
+    /// and again only after as many further failures.
+    pub fn failing_alone(&mut self, policy: &BreakerPolicy) -> Vec<u64> {
+        let urls = self.accused.iter_mut().filter(|a| a.by == By::Url);
+        let alone = urls.filter(|accused| accused.fails_alone(policy));
+        let named = alone.map(|accused| {
+            (accused.own, accused.others, accused.others_later) = Default::default();
+            accused.hash
+        });
+        named.collect()
+    }
+
+    /// Takes the worst entries with unreported outcomes and marks them as reported.
+    pub fn take_worst(&mut self) -> Vec<breaker_core::Accused> {
+        let mut worst: Vec<&mut Accused> = self.accused.iter_mut().collect();
+        worst.sort_by_key(|accused| std::cmp::Reverse(accused.weight()));
+        let mut left = [MAX_REPORTED; 2];
+        let named = worst.into_iter().filter(|accused| {
+            let left = &mut left[accused.by as usize];
+            let named = *left > 0;
+            *left = left.saturating_sub(1);
+            named
+        });
+        let new = named.filter(|accused| !accused.unreported.is_empty());
+        new.map(|accused| {
+            let window = std::mem::take(&mut accused.unreported);
+            accused.with(window)
+        })
+        .collect()
+    }
+}
+
+impl Accused {
+    /// The entry in the form that the breaker uses.
+    pub fn evidence(&self) -> breaker_core::Accused {
+        self.with(self.outcomes.clone())
+    }
+
+    fn with(&self, window: Window) -> breaker_core::Accused {
+        breaker_core::Accused {
+            kind: match self.by {
+                By::Url => AccusedKind::Url,
+                By::Caller => AccusedKind::Caller,
+            },
+            hash: self.hash,
+            window,
+            share: self.share,
+            share_of: self.share_of,
+        }
+    }
+
+    fn add(&mut self, seen: Seen, now: Timestamp) {
+        self.outcomes.add(now, seen);
+        self.unreported.add(now, seen);
+        self.own += seen;
+        if bad(seen) > 0 {
+            self.failed_at = now;
+        }
+        if seen.counts.failures > 0 {
+            self.others += std::mem::take(&mut self.others_later);
+        }
+    }
+
+    /// Bad outcomes in the evidence window.
+    fn weight(&self) -> u64 {
+        bad(self.outcomes.seen_since(Timestamp::default()))
+    }
+
+    fn fails_alone(&self, policy: &BreakerPolicy) -> bool {
+        let own = self.own.counts;
+        let (others, others_bad) = (self.others.as_slow(), bad(self.others));
+        let often = own.failures >= u64::from(policy.min_request_volume);
+        let mostly = own.failures as f64 >= policy.failure_rate_threshold * own.requests as f64;
+        let others_are_well =
+            others.requests >= LEAST_OTHERS && others_bad * WELL <= others.requests;
+        often && mostly && others_are_well
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use breaker_core::Counts;
+
+    use super::*;
+
+    const GOOD: Counts = Counts {
+        requests: 1,
+        failures: 0,
+        overloads: 0,
+        slow: 0,
+    };
+    const FAILED: Counts = Counts {
+        failures: 1,
+        ..GOOD
+    };
+
+    fn at(millis: u64) -> Timestamp {
+        Timestamp::from_millis(millis)
+    }
+
+    fn note(url: u64, caller: u64, counts: Counts) -> Note {
+        Note {
+            url,
+            caller,
+            seen: counts.into(),
+        }
+    }
+
+    /// A request every 20 ms, each by another caller.
+    fn blame(requests: u64, of: impl Fn(u64) -> (u64, Counts)) -> Blame {
+        let mut blame = Blame::default();
+        for nth in 0..requests {
+            let (url, counts) = of(nth);
+            blame.add(&[note(url, 1000 + nth, counts)], at(20 * nth), |_, _| {
+                (0, 64)
+            });
+        }
+        blame
+    }
+
+    #[test]
+    fn outcomes_count_from_the_first_failure_on() {
+        let blame = blame(10, |nth| match nth {
+            4 | 6 => (1, FAILED),
+            _ => (1, GOOD),
+        });
+        let accused = blame.accused().iter().find(|a| a.by == By::Url);
+        let total = accused.map(|a| a.outcomes.total_since(at(0)));
+        let expected = Counts {
+            requests: 6,
+            failures: 2,
+            ..Counts::default()
+        };
+        assert_eq!(total, Some(expected));
+        let callers = blame.accused().iter().filter(|a| a.by == By::Caller);
+        assert_eq!(callers.count(), 2);
+    }
+
+    #[test]
+    fn a_url_that_fails_alone_is_named_once_and_others_never() {
+        let policy = BreakerPolicy::default();
+        let mut one_bad = blame(50, |nth| match nth % 5 {
+            0 => (7, FAILED),
+            other => (other, GOOD),
+        });
+        assert_eq!(one_bad.failing_alone(&policy), [7]);
+        assert!(one_bad.failing_alone(&policy).is_empty());
+        let mut all_bad = blame(50, |nth| (nth % 5, FAILED));
+        assert!(all_bad.failing_alone(&policy).is_empty());
+        let mut only_one = blame(50, |_| (7, FAILED));
+        assert!(
+            only_one.failing_alone(&policy).is_empty(),
+            "nobody knows of others"
+        );
+        let mut now_and_then = blame(200, |nth| match nth % 20 {
+            0 => (7, FAILED),
+            other => (7 * (other % 2), GOOD),
+        });
+        assert!(now_and_then.failing_alone(&policy).is_empty());
+    }
+
+    #[test]
+    fn a_url_does_not_fail_alone_if_the_others_were_served_only_after_its_last_failure() {
+        let mut recovered = blame(16, |nth| if nth < 8 { (7, FAILED) } else { (1, GOOD) });
+        assert!(
+            recovered
+                .failing_alone(&BreakerPolicy::default())
+                .is_empty()
+        );
+    }
+
+    #[test]
+    fn the_worst_are_reported_and_nothing_twice() {
+        let mut blame = blame(100, |nth| match nth % 2 {
+            0 => (7, FAILED),
+            _ => (100 + nth, FAILED),
+        });
+        let first = blame.take_worst();
+        let urls: Vec<_> = first
+            .iter()
+            .filter(|a| a.kind == AccusedKind::Url)
+            .collect();
+        assert_eq!(urls.len(), MAX_REPORTED);
+        assert_eq!(urls[0].hash, 7);
+        assert_eq!(urls[0].window.total_since(at(0)).failures, 50);
+        assert!(blame.take_worst().iter().all(|accused| accused.hash != 7));
+        assert!(blame.accused().len() <= 2 * MAX_ACCUSED);
+    }
+
+    #[test]
+    fn a_caller_that_fails_no_more_is_forgotten_with_the_evidence() {
+        let mut blame = blame(1, |_| (7, FAILED));
+        let keep = Duration::from_secs(10);
+        blame.expire(at(9_999), keep);
+        assert!(!blame.accused().is_empty());
+        blame.expire(at(10_000), keep);
+        assert!(blame.accused().is_empty());
+    }
+}

@@ -1,0 +1,27 @@
+//! Released paths and names of what has moved.
+
+pub use super::outliers::{counts as blame, samples as accused};
+
+/// Now [`request_class`](super::request_class).
+pub mod kind {
+    pub use crate::admit::request_class::RequestClass as Kind;
+}
+
+/// Now [`rule`](super::rule) and [`breaker_core::admission`].
+pub mod stance {
+    pub use breaker_core::admission::Shares;
+
+    pub use crate::admit::rule::{AdmissionRule as Stance, Inputs, Rule, ruling};
+}
+
+/// Now [`breaker_core::plan::bands`].
+pub mod steer {
+    pub use breaker_core::plan::bands::{Band, Bands, Placed};
+}
+
+/// Now [`routing`](super::routing).
+pub mod way {
+    pub use crate::admit::routing::{
+        Directions, Injection, RegionRouting as Way, Strategy as Course,
+    };
+}

@@ -1,0 +1,200 @@
+//! Keeps a request's body while it is sent, for a retry: the bytes themselves, without copies,
+//! up to [`MAX_KEPT_BYTES`].
+//!
+//! One attempt reads it at a time. The connection of a failed attempt may live a moment longer,
+//! so attempts are numbered and only the newest gets data.
+
+use std::{
+    cell::RefCell,
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll, ready},
+};
+
+use bytes::Bytes;
+use http::HeaderMap;
+use http_body::{Body as _, Frame, SizeHint};
+
+use crate::{
+    backend::{retry::MAX_KEPT_BYTES, upload::UploadFault},
+    serve::client_body::ClientBody,
+};
+
+/// Most pieces of a kept body, as each has overhead however small it is.
+const MAX_KEPT_PIECES: usize = 256;
+
+/// A body that several attempts read one after the other.
+#[derive(Debug)]
+pub(crate) struct ReplayBody(RefCell<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    /// The rest of the client's body; `None` at its end.
+    rest: Option<ClientBody>,
+    /// Bytes that the client may send in all.
+    max_bytes: u64,
+    bytes: Vec<Bytes>,
+    size: usize,
+    trailers: Option<HeaderMap>,
+    /// It exceeds the limit and cannot be sent again.
+    lost: bool,
+    /// Number of the attempt that reads it.
+    attempt: u32,
+}
+
+/// One attempt's position in a kept body.
+#[derive(Debug)]
+pub(crate) struct Cursor {
+    kept: Rc<ReplayBody>,
+    attempt: u32,
+    /// How many of the kept pieces it has.
+    pieces: u32,
+    /// Bytes in the pieces that it has.
+    read: u32,
+    has_trailers: bool,
+}
+
+impl Cursor {
+    /// Starts with an unread body.
+    pub(crate) fn new(body: ClientBody, max_bytes: u64) -> Self {
+        let inner = Inner {
+            rest: Some(body),
+            max_bytes,
+            bytes: Vec::new(),
+            size: 0,
+            trailers: None,
+            lost: false,
+            attempt: 0,
+        };
+        Self::at_start(Rc::new(ReplayBody(RefCell::new(inner))), 0)
+    }
+
+    fn at_start(kept: Rc<ReplayBody>, attempt: u32) -> Self {
+        Self {
+            kept,
+            attempt,
+            pieces: 0,
+            read: 0,
+            has_trailers: false,
+        }
+    }
+
+    /// The cursor for another attempt, which begins with [`Self::restart`].
+    pub(crate) fn another(&self) -> Self {
+        Self::at_start(self.kept.clone(), self.attempt + 1)
+    }
+
+    /// Bytes that the client may send in all.
+    pub(crate) fn max_bytes(&self) -> u64 {
+        self.kept.0.borrow().max_bytes
+    }
+
+    /// Takes over from the attempt before.
+    pub(crate) fn restart(&self) {
+        self.kept.0.borrow_mut().attempt = self.attempt;
+    }
+
+    /// Everything that was sent is still there.
+    pub(crate) fn is_whole(&self) -> bool {
+        !self.kept.0.borrow().lost
+    }
+
+    /// The next piece: one that was kept, else one from the client.
+    pub(crate) fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, UploadFault>>> {
+        let mut inner = self.kept.0.borrow_mut();
+        if inner.attempt != self.attempt {
+            return Poll::Ready(Some(Err(UploadFault::Superseded)));
+        }
+        if let Some(bytes) = inner.bytes.get(self.pieces as usize) {
+            self.pieces += 1;
+            self.read += bytes.len() as u32;
+            return Poll::Ready(Some(Ok(Frame::data(bytes.clone()))));
+        }
+        let Some(rest) = &mut inner.rest else {
+            let trailers = inner.trailers.clone().filter(|_| !self.has_trailers);
+            self.has_trailers = true;
+            return Poll::Ready(trailers.map(|trailers| Ok(Frame::trailers(trailers))));
+        };
+        let next = ready!(Pin::new(&mut *rest).poll_frame(cx));
+        let ended = rest.is_end_stream();
+        Poll::Ready(match next {
+            None => {
+                inner.rest = None;
+                self.has_trailers = true;
+                None
+            }
+            Some(Err(error)) => {
+                inner.lost = true;
+                Some(Err(UploadFault::of(&error)))
+            }
+            Some(Ok(frame)) => {
+                // Pieces need not be kept when no other attempt can follow.
+                match Rc::strong_count(&self.kept) {
+                    1 => inner.lose(),
+                    _ => inner.keep(&frame),
+                }
+                self.pieces = inner.bytes.len() as u32;
+                self.read = inner.size as u32;
+                self.has_trailers = frame.is_trailers();
+                if ended {
+                    inner.rest = None;
+                }
+                Some(Ok(frame))
+            }
+        })
+    }
+
+    /// Nothing more will come.
+    pub(crate) fn is_end(&self) -> bool {
+        let inner = self.kept.0.borrow();
+        let replayed = self.pieces as usize == inner.bytes.len();
+        let trailers_replayed = self.has_trailers || inner.trailers.is_none();
+        let ended = inner.rest.as_ref().is_none_or(ClientBody::is_end_stream);
+        replayed && trailers_replayed && ended
+    }
+
+    /// The size of the rest.
+    pub(crate) fn size_hint(&self) -> SizeHint {
+        let inner = self.kept.0.borrow();
+        let kept = (inner.size as u64).saturating_sub(u64::from(self.read));
+        match &inner.rest {
+            // Trailers do not go with a length.
+            None if inner.trailers.is_some() => SizeHint::default(),
+            None => SizeHint::with_exact(kept),
+            Some(rest) => {
+                let hint = rest.size_hint();
+                let mut sum = SizeHint::default();
+                if let Some(upper) = hint.upper() {
+                    sum.set_upper(upper + kept);
+                }
+                sum.set_lower(hint.lower() + kept);
+                sum
+            }
+        }
+    }
+}
+
+impl Inner {
+    fn keep(&mut self, frame: &Frame<Bytes>) {
+        if self.lost {
+            return;
+        }
+        if let Some(bytes) = frame.data_ref() {
+            self.size += bytes.len();
+            self.bytes.push(bytes.clone());
+        }
+        self.trailers = frame.trailers_ref().cloned();
+        if self.size > MAX_KEPT_BYTES || self.bytes.len() > MAX_KEPT_PIECES {
+            self.lose();
+        }
+    }
+
+    fn lose(&mut self) {
+        self.lost = true;
+        self.size = 0;
+        self.bytes = Vec::new();
+    }
+}

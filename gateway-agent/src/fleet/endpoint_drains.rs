@@ -1,0 +1,62 @@
+//! Endpoints that operators have taken out of traffic. Each drain ends when it expires, also without the control
+//! plane.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use breaker_core::{BackendName, Timestamp};
+use rampmeter_api::{
+    convert::{decision::MAX_AHEAD, duration_up_to},
+    v1,
+};
+
+use crate::fleet::control::Control;
+
+/// When each drain ends, by backend and endpoint.
+#[derive(Debug, Default)]
+pub(super) struct EndpointDrains {
+    ends: BTreeMap<BackendName, BTreeMap<String, Timestamp>>,
+    first_end: Option<Timestamp>,
+}
+
+impl Control {
+    /// Replaces all drains with the control plane's list.
+    pub(crate) fn take_drained_endpoints(&mut self, list: v1::DrainedEndpoints, now: Timestamp) {
+        let ends = &mut self.endpoint_drains.ends;
+        ends.values_mut().for_each(BTreeMap::clear);
+        for drain in list.endpoints {
+            let left = duration_up_to("expires_in", drain.expires_in.as_ref(), MAX_AHEAD);
+            match (BackendName::parse(&drain.backend), left) {
+                (Ok(name), Ok(left)) => drop(
+                    ends.entry(name)
+                        .or_default()
+                        .insert(drain.endpoint, now + left),
+                ),
+                _ => tracing::warn!(?drain, "an endpoint's drain makes no sense"),
+            }
+        }
+        self.apply_endpoint_drains(now);
+    }
+
+    pub(super) fn expire_endpoint_drains(&mut self, now: Timestamp) {
+        if self.endpoint_drains.first_end.is_some_and(|end| end <= now) {
+            self.apply_endpoint_drains(now);
+        }
+    }
+
+    /// Tells backends which of their endpoints are drained now.
+    pub(super) fn apply_endpoint_drains(&mut self, now: Timestamp) {
+        let mut ends = std::mem::take(&mut self.endpoint_drains.ends);
+        ends.retain(|backend, endpoints| {
+            endpoints.retain(|_, end| *end > now);
+            let drained: BTreeSet<_> = endpoints.keys().cloned().collect();
+            let addresses = self.backends.get(backend).map(|watched| &watched.backend.shared.addresses);
+            if addresses.is_some_and(|addresses| addresses.set_drained(drained)) {
+                tracing::info!(%backend, endpoints = ?endpoints.keys(), "the drained endpoints have changed");
+                self.apply_health(backend);
+            }
+            !endpoints.is_empty()
+        });
+        let first_end = ends.values().flat_map(BTreeMap::values).min().copied();
+        self.endpoint_drains = EndpointDrains { ends, first_end };
+    }
+}

@@ -1,0 +1,83 @@
+//! A request as it came, and its client.
+
+use std::sync::Arc;
+
+use breaker_core::shed::ShedKey;
+use http::{HeaderMap, HeaderValue, Request, request::Parts};
+use hyper::body::Incoming;
+
+use crate::{
+    backend::{classify, pinned::Ties},
+    config::host::Host,
+    request::{client_address, upgrade::Upgrade, validate},
+    serve::{client_body::ClientBody, interim::Voice},
+};
+
+/// The client of a request.
+#[derive(Debug)]
+pub(crate) struct Client {
+    /// Its address, for backends.
+    pub(crate) address: HeaderValue,
+    /// The same, hashed once for all its requests.
+    pub(crate) key: ShedKey,
+    /// Whether it came by `http` or `https`, for backends.
+    pub(crate) scheme: HeaderValue,
+    /// It is a trusted proxy.
+    pub(crate) trusted: bool,
+    /// The host in force when it connected.
+    pub(crate) host: Arc<Host>,
+    pub(crate) ties: Ties,
+}
+
+impl Client {
+    /// If it is a trusted proxy, the address for which it forwards a request.
+    pub(crate) fn forwards_for<'h>(&self, headers: &'h HeaderMap) -> Option<&'h [u8]> {
+        self.trusted
+            .then(|| client_address::forwarded(&self.host, headers))?
+    }
+}
+
+/// A client's request. Boxed from its arrival on, because it is moved often.
+#[derive(Debug)]
+pub(crate) struct ClientRequest {
+    pub(crate) parts: Parts,
+    pub(crate) body: ClientBody,
+    /// Normalised, without query; `None`: as it came.
+    pub(crate) path: Option<String>,
+    pub(crate) grpc: bool,
+    /// It asks to switch protocols, and its service allows that.
+    pub(crate) upgrade: Option<Box<Upgrade>>,
+    /// Set if its client accepts early hints.
+    pub(crate) hints: Option<Voice>,
+}
+
+impl ClientRequest {
+    /// Wraps a request as it came.
+    pub(crate) fn new(request: Request<Incoming>) -> Box<Self> {
+        let (parts, body) = request.into_parts();
+        let body = ClientBody::new(body, parts.version);
+        Self::of_parts(parts, body)
+    }
+
+    #[inline]
+    pub(crate) fn of_parts(parts: Parts, body: ClientBody) -> Box<Self> {
+        Box::new(Self {
+            grpc: classify::is_grpc(&parts.headers),
+            body,
+            parts,
+            path: None,
+            upgrade: None,
+            hints: None,
+        })
+    }
+
+    /// Normalised path, without query.
+    pub(crate) fn path(&self) -> &str {
+        self.path.as_deref().unwrap_or(self.parts.uri.path())
+    }
+
+    /// Host and port as the client sent them; empty if it named none.
+    pub(crate) fn authority(&self) -> &str {
+        validate::authority(&self.parts).unwrap_or_default()
+    }
+}

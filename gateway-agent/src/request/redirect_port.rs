@@ -1,0 +1,94 @@
+//! Redirects that name the backend's own port. nginx answers `/docs` with `http://HOST:PORT/docs/`: the host that
+//! the client asked for, but its own scheme and port, which the client cannot reach.
+
+use http::{HeaderMap, HeaderValue, Uri, header, uri::Authority};
+
+use crate::{
+    admit::service::Service,
+    request::{client_request::Client, headers::FORWARDED_PROTO},
+};
+
+/// The scheme and host that a client asked for.
+#[derive(Debug)]
+pub(crate) struct ClientOrigin {
+    host: HeaderValue,
+    is_https: bool,
+}
+
+impl ClientOrigin {
+    pub(crate) fn new(client: &Client, headers: &HeaderMap, host: HeaderValue) -> Self {
+        let forwarded = client.trusted.then(|| headers.get(FORWARDED_PROTO));
+        let is_https = forwarded.flatten().unwrap_or(&client.scheme) == "https";
+        Self { host, is_https }
+    }
+
+    /// Points a redirect at the client's origin if it has that host with the port of one of the service's endpoints.
+    #[cold]
+    pub(crate) fn correct(&self, headers: &mut HeaderMap, service: &Service) {
+        let is_endpoint = |scheme: &str, port| {
+            service.regions.iter().any(|backend| {
+                let targets = backend.shared.addresses.targets();
+                let mut endpoints = targets.iter().map(|target| &target.endpoint);
+                endpoints
+                    .any(|endpoint| endpoint.port == port && endpoint.scheme.to_string() == scheme)
+            })
+        };
+        let location = headers
+            .get(header::LOCATION)
+            .and_then(|value| value.to_str().ok());
+        let corrected = location.and_then(|location| self.corrected(location, is_endpoint));
+        if let Some(corrected) = corrected.and_then(|text| HeaderValue::try_from(text).ok()) {
+            headers.insert(header::LOCATION, corrected);
+        }
+    }
+
+    fn corrected(&self, location: &str, is_endpoint: impl Fn(&str, u16) -> bool) -> Option<String> {
+        let (uri, asked) = (location.parse::<Uri>().ok()?, self.host.to_str().ok()?);
+        let (scheme, authority) = (uri.scheme_str()?, uri.authority()?);
+        let is_same_name = asked
+            .parse::<Authority>()
+            .ok()?
+            .host()
+            .eq_ignore_ascii_case(authority.host());
+        // A redirect from `http` to `https` is meant.
+        let is_upgrade = scheme == "https" && !self.is_https;
+        if !is_same_name || is_upgrade || !is_endpoint(scheme, authority.port_u16()?) {
+            return None;
+        }
+        let rest = location
+            .split_once("://")?
+            .1
+            .get(authority.as_str().len()..)?;
+        Some(format!(
+            "{}://{asked}{rest}",
+            if self.is_https { "https" } else { "http" }
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_clients_host_with_an_endpoints_port_is_corrected() {
+        let origin = ClientOrigin {
+            host: HeaderValue::from_static("shop.example"),
+            is_https: true,
+        };
+        for (location, expected) in [
+            (
+                "http://Shop.example:9001/docs/?a#b",
+                Some("https://shop.example/docs/?a#b"),
+            ),
+            ("http://shop.example:9002/docs/", None),
+            ("http://shop.example/docs/", None),
+            ("http://login.example:9001/", None),
+            ("/docs/", None),
+        ] {
+            let corrected =
+                origin.corrected(location, |scheme, port| (scheme, port) == ("http", 9001));
+            assert_eq!(corrected.as_deref(), expected, "{location}");
+        }
+    }
+}

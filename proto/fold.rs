@@ -1,0 +1,132 @@
+//! Folds repeated events, so that an outage of an hour fits on a screen.
+
+use std::collections::HashMap;
+
+use crate::v1::{Event, EventKind, FoldedEvent};
+
+/// An event repeats an earlier one within so many seconds: more than the longest default open period.
+const REPEATS_WITHIN: i64 = 360;
+
+/// Folds `events`, which are oldest first. Each result stands where its latest repeat was.
+pub fn fold(events: impl IntoIterator<Item = Event>) -> Vec<FoldedEvent> {
+    let mut folded: Vec<Option<FoldedEvent>> = Vec::new();
+    let mut places = HashMap::new();
+    for event in events {
+        let before = key(&event).and_then(|key| places.insert(key, folded.len()));
+        let is_recent = |earlier: &mut FoldedEvent| {
+            let earlier = earlier.event.as_ref().map_or(0, seconds);
+            seconds(&event).saturating_sub(earlier) <= REPEATS_WITHIN
+        };
+        let earlier = before.and_then(|at| folded[at].take_if(is_recent));
+        folded.push(Some(FoldedEvent {
+            count: earlier.as_ref().map_or(1, |e| e.count.saturating_add(1)),
+            first_time: earlier.map_or(event.event_time, |e| e.first_time),
+            event: Some(event),
+        }));
+    }
+    folded.into_iter().flatten().collect()
+}
+
+fn seconds(event: &Event) -> i64 {
+    event.event_time.map_or(0, |at| at.seconds)
+}
+
+/// Equal for repeats: they differ only in figures, or in the agent that ran a trial. `None` for what
+/// people did, which is never folded.
+fn key(event: &Event) -> Option<String> {
+    use EventKind as Kind;
+    let words = match event.kind() {
+        Kind::TrialGranted | Kind::TrialSucceeded | Kind::TrialFailed | Kind::TrialLost => {
+            String::new()
+        }
+        Kind::Transition | Kind::ShadowTrip | Kind::SuspectVantage | Kind::RampCut => {
+            format!("{} {} {}", event.from_state, event.to_state, event.subject)
+        }
+        Kind::RampFinished | Kind::EpochStarted => event.subject.clone(),
+        // The summary begins with the endpoint.
+        Kind::EndpointHealthy | Kind::EndpointUnhealthy => {
+            event.summary.split(' ').next()?.to_owned()
+        }
+        Kind::ThrottleSet
+        | Kind::ThrottleEnded
+        | Kind::PlanChanged
+        | Kind::PlanProposed
+        | Kind::ShedStarted
+        | Kind::ShedEnded
+        | Kind::QuotaExhausted
+        | Kind::QuotaRecovered => {
+            let words = event.summary.split(' ');
+            let words = words.filter(|word| !word.starts_with(|c: char| c.is_ascii_digit()));
+            words.collect()
+        }
+        _ => return None,
+    };
+    Some(format!(
+        "{} {} {} {words}",
+        event.backend, event.service, event.kind
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn event(seconds: i64, kind: EventKind, summary: &str) -> Event {
+        Event {
+            event_time: Some(prost_types::Timestamp { seconds, nanos: 0 }),
+            kind: kind.into(),
+            summary: summary.to_owned(),
+            ..Event::default()
+        }
+    }
+
+    fn folded(events: impl IntoIterator<Item = Event>) -> Vec<(String, u32, i64)> {
+        let row = |f: FoldedEvent| {
+            (
+                f.event.unwrap().summary,
+                f.count,
+                f.first_time.unwrap().seconds,
+            )
+        };
+        fold(events).into_iter().map(row).collect()
+    }
+
+    #[test]
+    fn repeats_differ_only_in_figures_and_stand_where_the_latest_was() {
+        let plan = |at, text| event(at, EventKind::PlanChanged, text);
+        let trial = |at, text| event(at, EventKind::TrialFailed, text);
+        let events = [
+            plan(1, "1,200 go to eu-1"),
+            trial(2, "by edge-1"),
+            plan(3, "18 go to eu-2"),
+            plan(4, "19 go to eu-1"),
+            trial(5, "by other"),
+        ];
+        let expected = [
+            ("18 go to eu-2", 1, 3),
+            ("19 go to eu-1", 2, 1),
+            ("by other", 2, 2),
+        ];
+        assert_eq!(
+            folded(events),
+            expected.map(|(text, count, first)| (text.to_owned(), count, first))
+        );
+    }
+
+    #[test]
+    fn changes_by_people_other_backends_and_later_outages_are_no_repeats() {
+        let drain = |at| event(at, EventKind::DrainSet, "ada drains");
+        let trial = |at, backend: &str| Event {
+            backend: backend.to_owned(),
+            ..event(at, EventKind::TrialFailed, "")
+        };
+        let events = [
+            drain(1),
+            drain(2),
+            trial(3, "a/x"),
+            trial(4, "a/y"),
+            trial(1000, "a/x"),
+        ];
+        assert_eq!(folded(events).len(), 5);
+    }
+}

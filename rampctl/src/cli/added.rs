@@ -1,0 +1,76 @@
+//! Commands that came after the release. The released [`Command`](super::Command) cannot gain variants.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+use super::{Why, duration};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Added {
+    /// Outages and drills, newest first: since when, why, and what they cost callers
+    #[command(
+        display_order = 2,
+        after_help = "Examples:
+  rampctl outages
+  rampctl outages payments/us-east"
+    )]
+    Outages {
+        /// Only of this backend, SERVICE/REGION, or of this service
+        #[arg(value_name = "BACKEND|SERVICE")]
+        name: Option<String>,
+        /// How many of the latest
+        #[arg(long, env = "RAMPMETER_CTL_LIMIT", default_value = "50", value_parser = clap::value_parser!(u32).range(1..=1000))]
+        limit: u32,
+    },
+    /// One outage with its timeline, as Markdown for a post-mortem
+    #[command(
+        display_order = 2,
+        after_help = "Examples:
+  rampctl outage payments/us-east > post-mortem.md
+  rampctl outage payments/us-east@2026-11-23T18:30:12Z"
+    )]
+    Outage {
+        /// Its id, as `rampctl outages` lists it, or a backend for its latest outage
+        #[arg(value_name = "ID|BACKEND")]
+        id: String,
+    },
+    /// Take one endpoint out of traffic for a deploy, and put it back
+    #[command(subcommand, display_order = 14)]
+    Endpoint(Endpoint),
+}
+
+/// `endpoint`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Endpoint {
+    /// Send it no new requests for a while; those in flight finish
+    #[command(
+        after_help = "Example:\n  rampctl endpoint drain 10.0.0.10:8080 --for 10m --reason 'deploy of v42'"
+    )]
+    Drain {
+        #[command(flatten)]
+        target: Target,
+        /// For how long, 1s to 1d; then it gets requests again by itself
+        #[arg(long = "for", env = "RAMPMETER_CTL_FOR", value_name = "DURATION", value_parser = duration)]
+        expires_in: Duration,
+    },
+    /// Put it back into traffic now
+    #[command(
+        after_help = "Example:\n  rampctl endpoint undrain 10.0.0.10:8080 --reason 'v42 is up'"
+    )]
+    Undrain(Target),
+    /// Endpoints that are drained
+    List,
+}
+
+/// Which endpoint, and who decides.
+#[derive(Debug, Args)]
+pub(crate) struct Target {
+    /// HOST:PORT, as in the fleet file
+    pub(crate) endpoint: String,
+    /// Only for this backend, SERVICE/REGION; for every backend that has the endpoint if not given
+    #[arg(long, env = "RAMPMETER_CTL_BACKEND")]
+    pub(crate) backend: Option<String>,
+    #[command(flatten)]
+    pub(crate) why: Why,
+}

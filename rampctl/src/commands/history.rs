@@ -1,0 +1,86 @@
+//! Outages and graphs. Older control planes have neither, and other commands then do without.
+
+use std::time::Duration;
+
+use rampmeter_api::v1::{GetOutageRequest, Graph, ListGraphsRequest, ListOutagesRequest, Outage};
+
+use super::{Io, read::PAGE_SIZE};
+use crate::{cli::Output, client::Client, failure::Failure, view::outages};
+
+/// Most pages of outages or graphs that another command asks for.
+const MAX_PAGES: usize = 20;
+
+pub(super) async fn list(
+    client: &Client,
+    output: Output,
+    io: &mut Io<'_>,
+    name: Option<String>,
+    limit: u32,
+) -> Result<(), Failure> {
+    let mut request = ListOutagesRequest::default();
+    (request.name, request.page_size) = (name.unwrap_or_default(), limit);
+    let answer = client.newer(client.history().list_outages(client.request(request)).await)?;
+    io.answer(output, &answer, |answer, eye| {
+        outages::list(&answer.outages, eye)
+    })?;
+    if answer.outages.is_empty() {
+        writeln!(io.notes, "no outages")?;
+    }
+    Ok(())
+}
+
+pub(super) async fn show(
+    client: &Client,
+    output: Output,
+    io: &mut Io<'_>,
+    id: String,
+) -> Result<(), Failure> {
+    let mut request = GetOutageRequest::default();
+    request.id = id;
+    let answer = client.newer(client.history().get_outage(client.request(request)).await)?;
+    io.answer(output, &answer, |answer, _| {
+        breaker_core::text::escape_lines(&answer.markdown).into_owned()
+    })
+}
+
+/// The ongoing outages of a backend or a service, or of all.
+pub(crate) async fn ongoing(client: &Client, name: &str) -> outages::Ongoing {
+    let mut request = ListOutagesRequest::default();
+    (request.name, request.ongoing, request.page_size) = (name.to_owned(), true, PAGE_SIZE);
+    let mut all: Vec<Outage> = Vec::new();
+    for _ in 0..MAX_PAGES {
+        let page = client
+            .history()
+            .list_outages(client.request(request.clone()))
+            .await;
+        let page = page.map(tonic::Response::into_inner).unwrap_or_default();
+        all.extend(page.outages);
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            break;
+        }
+    }
+    all.into_iter()
+        .map(|outage| (outage.backend.clone(), outage))
+        .collect()
+}
+
+/// The graph of a backend, or of all.
+pub(crate) async fn graphs(client: &Client, backend: &str, span: Duration) -> Vec<Graph> {
+    let mut request = ListGraphsRequest::default();
+    (request.backend, request.span) = (backend.to_owned(), span.try_into().ok());
+    let mut all = Vec::new();
+    for _ in 0..MAX_PAGES {
+        let page = client
+            .history()
+            .list_graphs(client.request(request.clone()))
+            .await;
+        let page = page.map(tonic::Response::into_inner).unwrap_or_default();
+        all.extend(page.graphs);
+        request.page_token = page.next_page_token;
+        if request.page_token.is_empty() {
+            break;
+        }
+    }
+    all
+}

@@ -1,0 +1,33 @@
+//! Outages, a line each.
+
+use std::collections::BTreeMap;
+
+use rampmeter_api::v1::{Backend, Outage, OutageState};
+
+use crate::{
+    style::{Tone, Word},
+    table::Table,
+    view::Eye,
+};
+
+/// Outages that have not ended, by backend.
+pub(crate) type Ongoing = BTreeMap<String, Outage>;
+
+pub(crate) fn list(outages: &[Outage], eye: Eye) -> String {
+    let mut table = Table::new(&["OUTAGE", "SUMMARY"]);
+    for outage in outages {
+        let tone = match outage.state() {
+            OutageState::Ended => Tone::Plain,
+            OutageState::Down if outage.drill_id.is_empty() => Tone::Bad,
+            _ => Tone::Warn,
+        };
+        table.row([Word::plain(&outage.id), Word::new(&outage.summary, tone)]);
+    }
+    table.render(eye.colour)
+}
+
+/// Since when a backend is as it is. Each trial changes its state, so an outage counts from its start.
+pub(crate) fn since(backend: &Backend, outages: &Ongoing) -> Option<prost_types::Timestamp> {
+    let outage = outages.get(&backend.name);
+    outage.map_or(backend.state_time, |outage| outage.start_time)
+}
