@@ -20,6 +20,15 @@ groups:
           max by (service, backend_name) (
             max by (service, backend_name, state) (rampmeter_control_backend_state{state="CLOSED"}) == bool 0
               or max by (service, backend_name) (rampmeter_control_backend_admission) == bool 0)
+      # What summaries begin with: how long an outage has lasted, its latest cause, and its counts.
+      - record: backend:rampmeter_outage:seconds
+        expr: |
+          topk by (backend_name) (1, max by (service, backend_name, cause) (round(time() - rampmeter_control_outage_start_seconds)))
+      - record: backend:rampmeter_outage:count
+        expr: |
+          max by (backend_name, what) (
+            label_replace(rampmeter_control_outage_requests, "what", "requests $1", "fate", "(.*)")
+              or label_replace(rampmeter_control_outage_failed_trials, "what", "trials failed", "", ""))
 
       - alert: RampmeterRequestsFail
         # The second condition spares services that hardly anybody calls.
@@ -27,7 +36,12 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.service }} fail or are refused"
+          summary: >-
+            {{ range printf "backend:rampmeter_outage:seconds{service='%s'}" $labels.service | query -}}
+            {{ .Labels.backend_name }} has had an outage for {{ .Value | humanizeDuration }}: {{ .Labels.cause }}
+            {{- range printf "backend:rampmeter_outage:count{backend_name='%s'} > 0" .Labels.backend_name | query | sortByLabel "what" -}}
+            ; {{ printf "%.0f" .Value }} {{ .Labels.what }}{{ end }}. {{ end -}}
+            {{ $value | humanizePercentage }} of the requests to {{ $labels.service }} fail or are refused
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#requests-fail"
 
       - alert: RampmeterNoRoomElsewhere
@@ -39,7 +53,12 @@ groups:
         for: 150s
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.backend_name }} is open, and the other regions of {{ $labels.service }} have no room for all of its requests"
+          summary: >-
+            {{ range printf "backend:rampmeter_outage:seconds{backend_name='%s'}" $labels.backend_name | query -}}
+            {{ .Labels.backend_name }} has had an outage for {{ .Value | humanizeDuration }}: {{ .Labels.cause }}
+            {{- range printf "backend:rampmeter_outage:count{backend_name='%s'} > 0" .Labels.backend_name | query | sortByLabel "what" -}}
+            ; {{ printf "%.0f" .Value }} {{ .Labels.what }}{{ end }}. {{ end -}}
+            {{ $labels.backend_name }} is open, and the other regions of {{ $labels.service }} have no room for all of its requests
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#no-room-elsewhere"
 
       - alert: RampmeterPlanWaits
@@ -49,7 +68,12 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Traffic of {{ $labels.service }} moves only when somebody approves the new plan"
+          summary: >-
+            {{ range printf "backend:rampmeter_outage:seconds{service='%s'}" $labels.service | query -}}
+            {{ .Labels.backend_name }} has had an outage for {{ .Value | humanizeDuration }}: {{ .Labels.cause }}
+            {{- range printf "backend:rampmeter_outage:count{backend_name='%s'} > 0" .Labels.backend_name | query | sortByLabel "what" -}}
+            ; {{ printf "%.0f" .Value }} {{ .Labels.what }}{{ end }}. {{ end -}}
+            Traffic of {{ $labels.service }} moves only when somebody approves the new plan
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#plan-waits"
 
       - alert: RampmeterPlanNotApproved
@@ -65,7 +89,12 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.backend_name }} has been open for 10 minutes"
+          summary: >-
+            {{ range printf "backend:rampmeter_outage:seconds{backend_name='%s'}" $labels.backend_name | query -}}
+            {{ .Labels.backend_name }} has had an outage for {{ .Value | humanizeDuration }}: {{ .Labels.cause }}
+            {{- range printf "backend:rampmeter_outage:count{backend_name='%s'} > 0" .Labels.backend_name | query | sortByLabel "what" -}}
+            ; {{ printf "%.0f" .Value }} {{ .Labels.what }}{{ end }}. {{ end -}}
+            {{ $labels.backend_name }} has been open for 10 minutes
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#backend-open"
 
       - alert: RampmeterBackendSlow

@@ -69,6 +69,14 @@ tests:
       # Bursts of refusals for 12 minutes, with up to a minute between them; the other service's came at once.
       - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="refused",instance="a"}', values: "0 40x4 90x2 120x4 200x1 230x4 300x3 330x4 400x4 470x2 520x4 600x4 670x40"}
       - {series: 'rampmeter_agent_service_requests_total{service="search",fate="refused",instance="a"}', values: "0 0 500x78"}
+      # Both replicas tell the outage, one a moment behind. Its cause changes.
+      - {series: 'rampmeter_control_outage_start_seconds{service="pay",backend_name="pay/us-east",cause="it is slow",instance="c"}', values: "0x4 stale"}
+      - {series: 'rampmeter_control_outage_start_seconds{service="pay",backend_name="pay/us-east",cause="connections fail",instance="c"}', values: "_x5 0x75"}
+      - {series: 'rampmeter_control_outage_start_seconds{service="pay",backend_name="pay/us-east",cause="connections fail",instance="d"}', values: "_x5 0x75"}
+      - {series: 'rampmeter_control_outage_failed_trials{service="pay",backend_name="pay/us-east",instance="c"}', values: "3x80"}
+      - {series: 'rampmeter_control_outage_failed_trials{service="pay",backend_name="pay/us-east",instance="d"}', values: "2x80"}
+      - {series: 'rampmeter_control_outage_requests{service="pay",backend_name="pay/us-east",fate="failed",instance="c"}', values: "0x80"}
+      - {series: 'rampmeter_control_outage_requests{service="pay",backend_name="pay/us-east",fate="moved",instance="c"}', values: "0+100x80"}
     promql_expr_test:
       - expr: count_over_time(ALERTS{alertname="RampmeterNoRoomElsewhere",alertstate="firing"}[9m:15s]) >= bool 36
         eval_time: 12m
@@ -80,7 +88,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, service: pay, backend_name: pay/us-east}
             exp_annotations:
-              summary: pay/us-east is open, and the other regions of pay have no room for all of its requests
+              summary: >-
+                pay/us-east has had an outage for 3m 0s: connections fail; 1200 requests moved; 3 trials failed.
+                pay/us-east is open, and the other regions of pay have no room for all of its requests
               runbook_url: /consoles/rampmeter-runbook.html#no-room-elsewhere
       - {alertname: RampmeterBackendOpen, eval_time: 9m, exp_alerts: []}
       - alertname: RampmeterBackendOpen
@@ -88,7 +98,9 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, service: pay, backend_name: pay/us-east}
             exp_annotations:
-              summary: pay/us-east has been open for 10 minutes
+              summary: >-
+                pay/us-east has had an outage for 11m 0s: connections fail; 4400 requests moved; 3 trials failed.
+                pay/us-east has been open for 10 minutes
               runbook_url: /consoles/rampmeter-runbook.html#backend-open
           - exp_labels: {severity: warning, service: search, backend_name: search/us-east}
             exp_annotations:

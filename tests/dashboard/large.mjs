@@ -75,6 +75,8 @@ function answer(method, { name } = {}) {
   });
   switch (method) {
     case 'GetCaller': return { role: 'admin' };
+    case 'ListGraphs': return { graphs: [] };
+    case 'ListOutages': return { outages: [] };
     case 'ListEvents': return { nextPageToken: '', events: [
       turn('4', 20, 'CLOSED', 'OPEN', 'opened for the fleet: 214 of 240 requests failed'),
       turn('3', 300, 'HALF_OPEN', 'CLOSED', 'closed and ramps up for the fleet'),

@@ -105,9 +105,28 @@ try {
     await picture('broken', '#/');
     await at('#/');
     await page.click(`.card:has-text("${BACKEND}") >> text=Explain`);
-    await page.waitForSelector('.why:has-text("requests failed")');
+    await page.waitForSelector('.why:has-text("down since"):has-text("connections fail")');
+    await page.waitForSelector('.graph .mark.bad', { state: 'attached' });
     await page.waitForSelector('h2:has-text("Evidence by POP")');
     await picture('backend', `#/backend/${BACKEND}`);
+  });
+  await test('it lists the outage, and prints it as Markdown', async () => {
+    await page.click('text=Timeline as Markdown');
+    await page.waitForSelector(`pre:has-text("# Outage of ${BACKEND}")`);
+    await picture('outages', '#/outages');
+  });
+  await test('a drill says so, and an operator stops it', async () => {
+    const drill = { backend: 'search/us-west', fault: 'DRILL_FAULT_ERROR', duration: '120s', reason: 'game day', actor: 'ada' };
+    const started = await fleet.call('OperatorService/StartDrill', drill);
+    assert(started.drill, JSON.stringify(started));
+    await picture('drill', '#/');
+    const stop = page.locator('.card:has-text("in a drill by ada") button:has-text("Stop")');
+    await stop.click();
+    await page.fill('[name=reason]', 'seen');
+    await page.fill('[name=actor]', 'ana');
+    await page.click('dialog button[type=submit]');
+    await stop.waitFor({ state: 'detached' });
+    await at(`#/backend/${BACKEND}`);
   });
   await test('an operator forces it open, and the events say who and why', async () => {
     await page.click('text=Force open…');
