@@ -36,12 +36,13 @@ fn every_example_in_the_docs_is_accepted() {
     for page in [
         include_str!("../../docs/gateway.md"),
         include_str!("../../docs/traffic.md"),
-        include_str!("../../docs/operations.md"),
+        include_str!("../../docs/fleet-file.md"),
     ] {
         for example in examples(page) {
-            let parsed = match example.starts_with("listeners:") {
-                true => HostConfig::parse(&example, "host.yaml").map(drop),
-                false => FleetConfig::parse(&service(&example), "fleet.yaml").map(drop),
+            let parsed = match example.split(':').next() {
+                Some("listeners") => HostConfig::parse(&example, "host.yaml").map(drop),
+                Some("pops") => FleetConfig::parse(&example, "fleet.yaml").map(drop),
+                _ => FleetConfig::parse(&service(&example), "fleet.yaml").map(drop),
             };
             assert!(
                 parsed.is_ok(),

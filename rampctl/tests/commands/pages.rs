@@ -1,7 +1,6 @@
 //! Pages about commands: those in docs/ name commands of this version, and each has a manual page.
 
-use clap::{Parser, error::ErrorKind};
-use rampctl::Cli;
+use clap::error::ErrorKind;
 
 /// Code on a page that begins with `rampctl`, as a shell splits it.
 fn commands(page: &str) -> Vec<Vec<String>> {
@@ -28,7 +27,10 @@ fn every_command_in_the_docs_is_one_that_rampctl_takes() {
     let mut seen = 0;
     for page in [
         include_str!("../../../docs/decisions.md"),
+        include_str!("../../../docs/endpoints.md"),
+        include_str!("../../../docs/fleet-file.md"),
         include_str!("../../../docs/gateway.md"),
+        include_str!("../../../docs/on-call.md"),
         include_str!("../../../docs/keys.md"),
         include_str!("../../../docs/operations.md"),
         include_str!("../../../docs/traffic.md"),
@@ -40,7 +42,7 @@ fn every_command_in_the_docs_is_one_that_rampctl_takes() {
                 "N" => "6",
                 other => other,
             });
-            let Err(error) = Cli::try_parse_from(typed) else {
+            let Err(error) = rampctl::command_line().try_get_matches_from(typed) else {
                 seen += 1;
                 continue;
             };
