@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use redis::{ErrorKind, RedisError, RedisResult, Value, from_redis_value};
 
-use super::{Group, RedisStore, connection::Connection};
+use super::{Group, RedisStore, connection::Connection, link::Link};
 use crate::store::{EventCursor, EventPage, EventQuery, StoreError};
 
 /// Events read at once from a group: at first from one of many, and at most. Each
@@ -42,12 +42,11 @@ struct Tail {
 impl RedisStore {
     pub(super) async fn list_events(&self, query: EventQuery) -> Result<EventPage, StoreError> {
         let oldest = self.kept.oldest(self.seen().clock);
-        let run = |connection| async move { list(connection, &query, oldest).await };
-        self.link.run(run).await
+        list(&self.link, &query, oldest).await
     }
 }
 
-async fn list(connection: Connection, query: &EventQuery, oldest: u64) -> RedisResult<EventPage> {
+async fn list(link: &Link, query: &EventQuery, oldest: u64) -> Result<EventPage, StoreError> {
     let groups: Vec<_> = match query.about() {
         Some(about) => vec![Group::of(&about)],
         None => Group::all().collect(),
@@ -57,17 +56,13 @@ async fn list(connection: Connection, query: &EventQuery, oldest: u64) -> RedisR
     } else {
         AT_ONCE.0
     };
-    let read = |group| {
-        let mut connection = connection.clone();
-        async move {
-            let mut tail = Tail::new(group, query.before, oldest, at_once);
-            tail.fill(&mut connection, query).await?;
-            Ok::<_, RedisError>(tail)
-        }
+    let read = |group| async move {
+        let mut tail = Tail::new(group, query.before, oldest, at_once);
+        tail.fill(link, query).await?;
+        Ok::<_, StoreError>(tail)
     };
     let reads = stream::iter(groups.into_iter().map(read)).buffered(GROUPS_AT_ONCE);
     let mut tails: Vec<_> = reads.try_collect().await?;
-    let mut connection = connection.clone();
     let mut page: Vec<Entry> = Vec::new();
     loop {
         let newest = tails.iter_mut().max_by_key(|tail| tail.head());
@@ -79,7 +74,7 @@ async fn list(connection: Connection, query: &EventQuery, oldest: u64) -> RedisR
             return Ok(self::page(page, true));
         }
         page.push(entry);
-        tail.fill(&mut connection, query).await?;
+        tail.fill(link, query).await?;
     }
 }
 
@@ -116,22 +111,26 @@ impl Tail {
         self.buffer.front().map(|(cursor, _)| *cursor)
     }
 
-    /// Makes sure that the buffer has a head, unless there is none.
-    async fn fill(&mut self, connection: &mut Connection, query: &EventQuery) -> RedisResult<()> {
+    /// Makes sure that the buffer has a head, unless there is none. Each read has its own time limit, as a page
+    /// takes many round trips.
+    async fn fill(&mut self, link: &Link, query: &EventQuery) -> Result<(), StoreError> {
         while self.buffer.is_empty() && !self.exhausted {
-            let mut read = redis::cmd("XREVRANGE");
-            read.arg(self.group.key("events"))
-                .arg(&self.end)
-                .arg(self.oldest);
-            read.arg("COUNT").arg(self.at_once);
-            let entries: Vec<Value> = read.query_async(connection).await?;
-            self.exhausted = entries.len() < self.at_once;
-            self.at_once = (self.at_once * 2).min(AT_ONCE.1.max(self.at_once));
-            for entry in entries {
-                self.take(entry, query)?;
-            }
+            link.run(|connection| self.read(connection, query)).await?;
         }
         Ok(())
+    }
+
+    async fn read(&mut self, mut connection: Connection, query: &EventQuery) -> RedisResult<()> {
+        let mut read = redis::cmd("XREVRANGE");
+        read.arg(self.group.key("events"))
+            .arg(&self.end)
+            .arg(self.oldest);
+        read.arg("COUNT").arg(self.at_once);
+        let entries: Vec<Value> = read.query_async(&mut connection).await?;
+        self.exhausted = entries.len() < self.at_once;
+        self.at_once = (self.at_once * 2).min(AT_ONCE.1.max(self.at_once));
+        let mut entries = entries.into_iter();
+        entries.try_for_each(|entry| self.take(entry, query))
     }
 
     fn take(&mut self, entry: Value, query: &EventQuery) -> RedisResult<()> {

@@ -15,7 +15,7 @@ use tokio::{
 
 use super::{RedisServer, history::pair};
 use crate::store::{
-    About, Hint, ReplicaId, Store, StoreError,
+    About, EventQuery, Hint, ReplicaId, Store, StoreError,
     redis::RedisStore,
     testing::{backend, contract::wait_for, open_until, try_read},
 };
@@ -149,7 +149,8 @@ async fn late_answers_now_and_then_do_not_cost_the_connection() {
 
 /// Forwards to `port`. Connections made while `stalled` are forwarded; older
 /// ones carry nothing any more, without an error, as when a firewall forgot them.
-async fn proxy(port: u16, stalled: Arc<AtomicBool>) -> u16 {
+/// Bytes take `delay` on their way.
+async fn proxy(port: u16, stalled: Arc<AtomicBool>, delay: Duration) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let own = listener.local_addr().expect("its address").port();
     tokio::spawn(async move {
@@ -157,13 +158,18 @@ async fn proxy(port: u16, stalled: Arc<AtomicBool>) -> u16 {
             let server = TcpStream::connect(("127.0.0.1", port)).await;
             let server = server.expect("the server is up");
             let old = !stalled.load(Relaxed);
-            tokio::spawn(forward(client, server, old.then(|| stalled.clone())));
+            tokio::spawn(forward(client, server, old.then(|| stalled.clone()), delay));
         }
     });
     own
 }
 
-async fn forward(mut client: TcpStream, mut server: TcpStream, stalled: Option<Arc<AtomicBool>>) {
+async fn forward(
+    mut client: TcpStream,
+    mut server: TcpStream,
+    stalled: Option<Arc<AtomicBool>>,
+    delay: Duration,
+) {
     let (mut up, mut down) = ([0; 65_536], [0; 65_536]);
     loop {
         let (to, bytes) = tokio::select! {
@@ -177,6 +183,7 @@ async fn forward(mut client: TcpStream, mut server: TcpStream, stalled: Option<A
         {
             std::future::pending::<()>().await;
         }
+        tokio::time::sleep(delay).await;
         if to.write_all(bytes).await.is_err() {
             return;
         }
@@ -187,7 +194,7 @@ async fn forward(mut client: TcpStream, mut server: TcpStream, stalled: Option<A
 async fn a_connection_that_carries_nothing_any_more_is_replaced() {
     let server = RedisServer::start(&[]);
     let stalled = Arc::new(AtomicBool::new(false));
-    let port = proxy(server.port(), stalled.clone()).await;
+    let port = proxy(server.port(), stalled.clone(), Duration::ZERO).await;
     let url = format!("redis://127.0.0.1:{port}/0");
     let store = RedisStore::open(&url, ReplicaId::new("a")).await;
     let store = store.expect("a Redis");
@@ -196,6 +203,24 @@ async fn a_connection_that_carries_nothing_any_more_is_replaced() {
     fails_in_time(&store).await;
     fails_in_time(&store).await;
     comes_back(&store).await;
+}
+
+#[tokio::test]
+async fn the_fleets_events_are_listed_though_that_takes_longer_than_one_call_may() {
+    let server = RedisServer::start(&[]);
+    let port = proxy(server.port(), Arc::default(), Duration::from_millis(12)).await;
+    let url = format!("redis://127.0.0.1:{port}/0");
+    let store = RedisStore::open(&url, ReplicaId::new("a")).await;
+    let store = store.expect("a Redis");
+    comes_back(&store).await;
+    let about = About::Backend(backend("pay/us"));
+    store.append(about, vec!["e".into()]).await.unwrap();
+    let query = EventQuery {
+        limit: 10,
+        ..EventQuery::default()
+    };
+    let page = soon("it lists", async || store.events(query.clone()).await.ok()).await;
+    assert_eq!(page.events, ["e"]);
 }
 
 #[tokio::test]
