@@ -6,7 +6,7 @@ use http::{HeaderName, HeaderValue, Request};
 
 use crate::{
     cache::directives::Directives,
-    request::{field_lists, intake, path},
+    request::{field_lists, path, validate},
     serve::{
         framing::{Framing, Next},
         proxy_protocol,

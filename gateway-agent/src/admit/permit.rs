@@ -191,7 +191,7 @@ impl Permit {
     /// against the backend.
     pub(crate) fn unfit_answer(self) {
         self.counts().count(Tally::Failed);
-        self.end(Tally::Invalid);
+        self.end(Tally::Unfit);
     }
 
     /// Ends it without an outcome: nothing is said about the backend.

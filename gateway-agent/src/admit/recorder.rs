@@ -110,11 +110,11 @@ pub enum Tally {
     OverQuota,
     /// Answers that cannot be passed on: a header over the limits, or an unexpected transfer
     /// coding.
-    Invalid,
+    Unfit,
 }
 
 /// Places in a [`Counters`].
-pub const TALLIES: usize = Tally::Invalid as usize + 1;
+pub const TALLIES: usize = Tally::Unfit as usize + 1;
 
 /// Demand by priority, in the order of [`Priority::ALL`].
 const WANTED: [Tally; 4] = [
@@ -137,7 +137,7 @@ pub const OUTCOMES: [(&str, Tally); 12] = [
     ("abandoned", Tally::Abandoned),
     ("evicted", Tally::Evicted),
     ("straggler", Tally::Straggler),
-    ("unfit_answer", Tally::Invalid),
+    ("unfit_answer", Tally::Unfit),
 ];
 
 /// Results of retries, with their names in metrics and in `/state`.

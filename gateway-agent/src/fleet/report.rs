@@ -196,7 +196,7 @@ impl Pending {
             local_state: gauges.local_state.into(),
             client_gone: sum.get(Tally::ClientGone)
                 + sum.get(Tally::Evicted)
-                + sum.get(Tally::Invalid),
+                + sum.get(Tally::Unfit),
             directed: Some(sum.wanted().into()),
             took_us: sum.get(Tally::TookUs),
             usual_us: sum.get(Tally::UsualUs),

@@ -59,7 +59,7 @@ async fn ask(rig: &Rig, expected: u16, why: &str) {
         let text = client.until("}\n").await;
         assert!(text.contains("upstream.max_"), "{why}: {text}");
         // It says nothing about the backend.
-        assert_eq!(rig.count("r", Tally::Invalid), 1, "{why}");
+        assert_eq!(rig.count("r", Tally::Unfit), 1, "{why}");
         assert_eq!(rig.count("r", Tally::Reset), 0, "{why}");
     }
 }

@@ -167,7 +167,7 @@ async fn a_header_too_large_from_a_backend_is_a_bad_gateway() {
         .write(&format!("HTTP/1.1 200 OK\r\nx: {long}\r\n\r\n"))
         .await;
     assert!(client.head().await.starts_with("http/1.1 502"));
-    assert_eq!(rig.count("r", Tally::Invalid), 1);
+    assert_eq!(rig.count("r", Tally::Unfit), 1);
     assert_eq!(rig.count("r", Tally::Reset), 0);
 }
 

@@ -156,7 +156,7 @@ async fn a_response_that_does_not_pass_is_logged_and_not_held_against_its_backen
         let text = client.until("}\n").await;
         assert!(text.contains(detail), "{text}");
         logged_as(&logged, reason, detail).await;
-        assert_eq!(logged.rig.count("r", Tally::Invalid), 1);
+        assert_eq!(logged.rig.count("r", Tally::Unfit), 1);
         assert_eq!(logged.rig.count("r", Tally::Reset), 0);
     }
 }
