@@ -120,7 +120,7 @@ try {
     const started = await fleet.call('OperatorService/StartDrill', drill);
     assert(started.drill, JSON.stringify(started));
     await picture('drill', '#/');
-    const stop = page.locator('.card:has-text("in a drill by ada") button:has-text("Stop")');
+    const stop = page.locator('.card:has-text("ada rehearses") button:has-text("Stop")');
     await stop.click();
     await page.fill('[name=reason]', 'seen');
     await page.fill('[name=actor]', 'ana');

@@ -8,6 +8,9 @@ import { clock, duration, kindOf, stateOf } from './words.js';
 const MINUTE = 60_000;
 const SPANS = [[15 * MINUTE, '15 min'], [60 * MINUTE, '1 h'], [360 * MINUTE, '6 h'], [1440 * MINUTE, '24 h']];
 
+/** Pixels of the window that a state needs to show its name. */
+const LABEL_WIDTH = 90;
+
 /** The time span that timeline and graphs show. */
 export let chosen = SPANS[1][0];
 
@@ -42,7 +45,7 @@ export function timeline(backend, events, known, redraw) {
       shown.map(({ key, state, from, to }) => h('span', {
         key, class: `state ${state}`, '--from': at(from), '--to': at(to),
         title: `${state} from ${clock(from)} for ${duration(to - from)}`,
-      }, at(to) - at(from) > 8 && h('b', {}, state))),
+      }, (at(to) - at(from)) * innerWidth > 100 * LABEL_WIDTH && h('b', {}, state))),
       marks.map((event) => h('i', {
         key: event.id, '--from': at(Date.parse(event.eventTime)), title: `${clock(event.eventTime)} ${event.summary}`,
       }))),
