@@ -112,7 +112,7 @@ try {
   });
   await test('it lists the outage, and prints it as Markdown', async () => {
     await page.click('text=Timeline as Markdown');
-    await page.waitForSelector(`pre:has-text("# Outage of ${BACKEND}")`);
+    await page.waitForSelector(`.markdown:has-text("# Outage of ${BACKEND}")`);
     await picture('outages', '#/outages');
   });
   await test('a drill says so, and an operator stops it', async () => {
