@@ -2,6 +2,7 @@
 //!
 //! The limit is the rate that it serves, times the square root of how far it is from full. That settles at
 //! full for a utilisation, which follows the rate, and for a queue, which grows while the rate is too high.
+//! Below full the limit keeps rising, as a plan may use only a part of it: nothing is shed for good while there is room.
 //! A backend that is far from full has no limit: its load at rest says little about what it can serve.
 
 use std::time::Duration;
@@ -17,6 +18,9 @@ const ENDS_AFTER: Duration = Duration::from_secs(10);
 /// The limit is within these multiples of the rate that it serves.
 const FACTORS: (f64, f64) = (0.5, 1.5);
 
+/// Below full, the limit rises by that square root in this time: longer than a report of the load takes.
+const RISES_IN: Duration = Duration::from_secs(2);
+
 /// The limit stays above this share of the highest rate served under it, and above so many requests a second:
 /// the load may have another cause than our requests.
 const FLOOR: (f64, f64) = (0.1, 1.0);
@@ -27,6 +31,7 @@ pub struct LoadLimiter {
     limit: Option<f64>,
     most_served: f64,
     nearly_full_at: Timestamp,
+    followed_at: Timestamp,
 }
 
 impl LoadLimiter {
@@ -44,10 +49,15 @@ impl LoadLimiter {
             return;
         }
         self.most_served = self.most_served.max(served);
-        let mut limit = served * load.recip().sqrt().clamp(FACTORS.0, FACTORS.1);
+        let step = now.since(std::mem::replace(&mut self.followed_at, now));
+        let factor = load.recip().sqrt().clamp(FACTORS.0, FACTORS.1);
+        let (mut limit, before) = (served * factor, self.limit.unwrap_or_default());
         if load < NEARLY_FULL {
             // Less demand is no sign of less capacity.
-            limit = limit.max(self.limit.unwrap_or_default());
+            limit = limit.max(before);
+        } else if load < 1.0 {
+            let risen = before * factor.powf(step.min(RISES_IN).div_duration_f64(RISES_IN));
+            limit = limit.max(risen.min(FACTORS.1 * served));
         }
         self.limit = Some(limit.max(FLOOR.0 * self.most_served).max(FLOOR.1));
     }
@@ -75,6 +85,22 @@ mod tests {
     fn a_utilisation_settles_at_full() {
         let (served, load) = settle(|rate| (rate, 0.2 + rate / 100.0));
         assert!((served - 80.0).abs() < 1.0, "{served} at {load}");
+    }
+
+    #[test]
+    fn a_standby_that_gets_only_a_part_of_its_limit_is_filled_all_the_same() {
+        let mut loads = Vec::new();
+        settle(|rate| {
+            let served = 0.75 * rate;
+            loads.push(served / 80.0);
+            (served, served / 80.0)
+        });
+        let late = &loads[120..];
+        let mean = late.iter().sum::<f64>() / late.len() as f64;
+        assert!(
+            mean > 0.8 && late.iter().all(|load| *load < 1.1),
+            "{late:?}"
+        );
     }
 
     #[test]
