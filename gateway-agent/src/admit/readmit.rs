@@ -107,13 +107,7 @@ impl Admission<'_> {
         };
         let refused_by = |at: usize| match is_out(at) {
             true => 1.0,
-            false => {
-                1.0 - self.regions[at]
-                    .shared
-                    .stance
-                    .load()
-                    .share(self.now, planned)
-            }
+            false => self.refused_share(at, planned),
         };
         let other = self.alternate(bands, placed, refused_by)?;
         self.ask(&self.regions[other], planned).ok()

@@ -171,13 +171,7 @@ impl Admission<'_> {
         };
         let refused_by = |at: usize| match at == placed.region && turned.among.is_none() {
             true => 1.0,
-            false => {
-                1.0 - self.regions[at]
-                    .shared
-                    .stance
-                    .load()
-                    .share(self.now, planned)
-            }
+            false => self.refused_share(at, planned),
         };
         let other = self.alternate(bands, placed, refused_by);
         match other.map(|at| self.ask(&self.regions[at], planned)) {
@@ -192,17 +186,17 @@ impl Admission<'_> {
         }
     }
 
+    /// The share of requests that the region at this index refuses now.
+    pub(super) fn refused_share(&self, at: usize, planned: bool) -> f64 {
+        let rule = self.regions[at].shared.stance.load();
+        1.0 - rule.share(self.now, planned)
+    }
+
     /// A region that is not avoided, within the headroom that the plan gave it.
     fn ask_instead(&self, bands: &Bands, placed: Placed, planned: bool) -> Option<Permit> {
         let refused_by = |at: usize| match at == placed.region || self.avoids(at) {
             true => 1.0,
-            false => {
-                1.0 - self.regions[at]
-                    .shared
-                    .stance
-                    .load()
-                    .share(self.now, planned)
-            }
+            false => self.refused_share(at, planned),
         };
         let other = self.alternate(bands, placed, refused_by)?;
         let is_better = self.avoids(placed.region) || !self.is_busier(other);
