@@ -16,15 +16,16 @@ const FILES: [&str; 7] = [
 ];
 
 /// Files that are newer than the last release: all their types are `#[non_exhaustive]`.
-const NEW_FILES: [&str; 4] = [
+const NEW_FILES: [&str; 5] = [
     "rampmeter/v1/history_service.proto",
     "rampmeter/v1/host_service.proto",
     "rampmeter/v1/endpoint_service.proto",
     "rampmeter/v1/token_service.proto",
+    "rampmeter/v1/split_service.proto",
 ];
 
 /// Types of other files that may gain fields or variants without breaking the code that uses them.
-const NON_EXHAUSTIVE: [&str; 26] = [
+const NON_EXHAUSTIVE: [&str; 29] = [
     ".rampmeter.store.v1.OutageRecord",
     ".rampmeter.store.v1.FailedTrials",
     ".rampmeter.v1.LiftRevocationRequest",
@@ -41,6 +42,7 @@ const NON_EXHAUSTIVE: [&str; 26] = [
     ".rampmeter.v1.Caller",
     ".rampmeter.v1.LoadReport",
     ".rampmeter.v1.DrainReport",
+    ".rampmeter.v1.EndpointsReport",
     ".rampmeter.v1.Allowances",
     ".rampmeter.v1.SlotGrant",
     ".rampmeter.v1.HeavyCallers",
@@ -51,17 +53,20 @@ const NON_EXHAUSTIVE: [&str; 26] = [
     ".rampmeter.store.v1.LoadRegister",
     ".rampmeter.store.v1.DrainRegister",
     ".rampmeter.store.v1.QuotaCountsRegister",
+    ".rampmeter.store.v1.SplitRegister",
+    ".rampmeter.store.v1.EndpointsRegister",
 ];
 
 /// Fields that released messages gained, as (message, field). They are on the wire and in reflection,
 /// but not in the message's Rust struct, whose literals they would break: a new type has them.
-const NOT_IN_RUST: [(&str, &str); 6] = [
+const NOT_IN_RUST: [(&str, &str); 7] = [
     ("ConnectRequest", "diversions"),
     ("ConnectRequest", "waits"),
     ("ConnectRequest", "usage"),
     ("ConnectRequest", "host"),
     ("ConnectResponse", "allowances"),
     ("ConnectResponse", "drained_endpoints"),
+    ("ConnectResponse", "rolled_back_splits"),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -48,6 +48,9 @@ pub struct PlaneMessage {
     /// Endpoints that operators have taken out of traffic.
     #[prost(message, optional, tag = "11")]
     pub drained_endpoints: Option<v1::DrainedEndpoints>,
+    /// Splits whose targets get no requests.
+    #[prost(message, optional, tag = "12")]
+    pub rolled_back_splits: Option<v1::RolledBackSplits>,
 }
 
 impl AgentMessage {

@@ -34,6 +34,7 @@ pub mod reporting;
 pub mod session;
 pub mod shed;
 pub mod slots;
+pub mod split;
 pub mod steering;
 pub mod step;
 pub mod text;

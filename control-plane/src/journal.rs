@@ -1,4 +1,4 @@
-//! Records that replicas share and that decide no breaker: outages, hosts, drained endpoints and tokens.
+//! Records that replicas share and that decide no breaker: outages, hosts, drained endpoints, splits and tokens.
 //!
 //! Every replica has all of them in memory. Once a second it appends those that it changed to the store's journal,
 //! removes their older entries, and merges what others appended. There is no compare-and-set: two copies of a
@@ -20,6 +20,7 @@ use crate::{
     agents::hosts,
     endpoint_drains,
     plane::{Plane, pause},
+    splits,
     store::{JournalId, JournalReply, JournalRequest, StoreError},
 };
 
@@ -40,12 +41,15 @@ pub(crate) struct Journal {
     position: tokio::sync::Mutex<(String, JournalId)>,
     /// Counts changes of the drained endpoints; 0 until they are known.
     pub(crate) drains_changed: watch::Sender<u64>,
+    /// The same of splits.
+    pub(crate) splits_changed: watch::Sender<u64>,
 }
 
 /// All records.
 #[derive(Debug, Default)]
 pub(crate) struct Tables {
     pub(crate) endpoint_drains: Table<v1::EndpointDrain>,
+    pub(crate) splits: Table<v1::Split>,
     pub(crate) tokens: Table<v1::Token>,
     pub(crate) outages: Table<OutageRecord>,
     pub(crate) hosts: Table<v1::Host>,
@@ -60,9 +64,10 @@ impl Journal {
 }
 
 impl Tables {
-    fn all(&mut self) -> [&mut dyn AnyTable; 4] {
+    fn all(&mut self) -> [&mut dyn AnyTable; 5] {
         [
             &mut self.endpoint_drains,
+            &mut self.splits,
             &mut self.tokens,
             &mut self.outages,
             &mut self.hosts,
@@ -107,16 +112,27 @@ pub(crate) async fn exchange(plane: &Plane) -> Result<bool, StoreError> {
     }
     let reply = plane.measure("journal", plane.store.journal(request));
     let reply = reply.await?;
-    let mut tables = journal.lock();
-    let has_backlog = tables.merge(&reply, &mut position);
-    // An incomplete list would end drains at agents.
-    let changes = tables.is_read.then(|| tables.endpoint_drains.changes() + 1);
-    drop(tables);
-    if let Some(changes) = changes {
-        let differs = |sent: &mut u64| std::mem::replace(sent, changes) != changes;
-        journal.drains_changed.send_if_modified(differs);
-    }
+    let has_backlog = journal.lock().merge(&reply, &mut position);
+    announce(plane);
     Ok(has_backlog)
+}
+
+/// Has the lists that have changed sent to agents.
+pub(crate) fn announce(plane: &Plane) {
+    let (journal, tables) = (&plane.journal, plane.journal.lock());
+    // An incomplete list would end drains and rollbacks at agents.
+    if !tables.is_read {
+        return;
+    }
+    for (sender, changes) in [
+        (
+            &journal.drains_changed,
+            tables.endpoint_drains.changes() + 1,
+        ),
+        (&journal.splits_changed, tables.splits.changes() + 1),
+    ] {
+        sender.send_if_modified(|sent| std::mem::replace(sent, changes) != changes);
+    }
 }
 
 /// Exchanges until the process ends.
@@ -127,6 +143,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
         let exchanged = exchange(&plane).await;
         if exchanged.is_ok() {
             endpoint_drains::report_expired(&plane).await;
+            splits::forget_removed(&plane);
         }
         if swept.elapsed() >= SWEEP_EVERY {
             swept = Instant::now();

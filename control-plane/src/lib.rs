@@ -39,6 +39,7 @@ mod released;
 pub mod serve;
 #[cfg(feature = "simulation")]
 pub mod simulation;
+mod splits;
 pub mod store;
 mod usage;
 

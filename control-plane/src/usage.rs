@@ -1,5 +1,6 @@
 //! What agents use of things that the whole fleet shares, beside the outcomes of their requests: slots,
-//! quotas, a shedding service's room, a backend's own load, a drained region's connections.
+//! quotas, a shedding service's room, a backend's own load, a drained region's connections, the outcomes of
+//! splits, ready endpoints.
 //!
 //! None of it is committed. Each replica adds up what its agents report, and exchanges that with the others
 //! several times a second in one register.
@@ -7,23 +8,29 @@
 mod allowances;
 mod callers;
 mod drains;
+mod endpoints;
 mod loads;
 mod quotas;
 mod slots;
+mod splits;
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use breaker_core::{BackendName, Timestamp, ids::ServiceName};
+use breaker_core::{BackendName, Timestamp, ids::ServiceName, split::Outcomes};
 use rampmeter_api::{store::UsageRegister, v1};
+use tokio::sync::Notify;
 
 pub(crate) use self::{allowances::Outbox, loads::LoadLimit, quotas::QuotaCounts};
 use crate::{
     agents::Session,
     config::InForce,
+    journal::Record,
     plane::{Plane, pause},
+    splits::{self as rollbacks, SplitName},
     store::{REPLICA_TTL, ReplicaId},
 };
 
@@ -31,6 +38,9 @@ use crate::{
 const QUICK: Duration = Duration::from_millis(100);
 const BUSY: Duration = Duration::from_millis(250);
 const IDLE: Duration = Duration::from_secs(1);
+
+/// Least time between two passes, when news calls for one.
+const HURRIED: Duration = Duration::from_millis(20);
 
 /// Each agent adds this much to the quickest of them, as a pass looks at all.
 const FOR_EACH_AGENT: Duration = Duration::from_micros(50);
@@ -40,7 +50,12 @@ type Others = [(ReplicaId, UsageRegister)];
 
 /// All usage that this replica knows of.
 #[derive(Debug, Default)]
-pub(crate) struct Usage(Mutex<State>);
+pub(crate) struct Usage {
+    state: Mutex<State>,
+    /// Of backends with `capacity_rps_per_endpoint`, as of the last pass.
+    capacities: Mutex<BTreeMap<BackendName, f64>>,
+    hurry: Notify,
+}
 
 #[derive(Debug, Default)]
 struct State {
@@ -49,6 +64,8 @@ struct State {
     loads: loads::Loads,
     drains: drains::Drains,
     quotas: quotas::Quotas,
+    splits: splits::Splits,
+    endpoints: endpoints::Endpoints,
     others: Vec<(ReplicaId, UsageRegister)>,
     /// When `others` was read.
     read: Timestamp,
@@ -71,7 +88,7 @@ impl Usage {
         }
         for wire in &report.loads {
             if let Some(name) = backend(&wire.backend)
-                && let Some(settings) = fleet.options.of(name.service()).load_report
+                && let Some(settings) = &fleet.options.of(name.service()).load_report
             {
                 state
                     .loads
@@ -83,14 +100,50 @@ impl Usage {
                 state.drains.record(name, agent, wire.remaining, now);
             }
         }
+        let service = |name: &str| Some(fleet.config.services.get_key_value(name)?.0.clone());
+        for wire in &report.splits {
+            if let Some(name) = service(&wire.service).zip(service(&wire.target))
+                && state.splits.record(&name, agent, wire, now)
+            {
+                self.hurry();
+            }
+        }
+        for wire in &report.endpoints {
+            if let Some(name) = backend(&wire.backend)
+                && state
+                    .endpoints
+                    .record(name, agent, wire.ready_endpoints, now)
+            {
+                self.hurry();
+            }
+        }
+        // Reports of demand take these two locks in the other order.
+        drop(state);
         for wire in &report.callers {
             if let Some((name, _)) = fleet.config.services.get_key_value(wire.service.as_str()) {
                 let origin = (name.clone(), fleet.order(&session.who.pop, name));
                 let believed = plane.figures.services.believed(name, agent);
-                let heavy = state.callers.record(origin, wire, believed, now);
+                let heavy = self.lock().callers.record(origin, wire, believed, now);
                 session.allowances.put_heavy(heavy);
             }
         }
+    }
+
+    /// Brings the next pass forward.
+    pub(crate) fn hurry(&self) {
+        self.hurry.notify_one();
+    }
+
+    /// Requests a second that a backend takes: as configured, or by its ready endpoints.
+    pub(crate) fn capacity(&self, backend: &fleet_config::Backend) -> Option<f64> {
+        let by_endpoints = || lock(&self.capacities).get(&backend.name).copied();
+        backend.capacity_rps.or_else(by_endpoints)
+    }
+
+    /// The recent outcomes of a split's service and of its target.
+    pub(crate) fn split_outcomes(&self, name: &SplitName, now: Timestamp) -> [Outcomes; 2] {
+        let state = self.lock();
+        state.splits.recent(name, &state.others, now)
     }
 
     /// The limit that follows from a backend's load reports, if there is one.
@@ -119,8 +172,12 @@ impl Usage {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Exchanges and grants until the process ends.
@@ -130,12 +187,21 @@ pub(crate) async fn run(plane: Arc<Plane>) {
         let wait = match plane.in_force() {
             Some(fleet) => {
                 configured.follow(&fleet);
-                pass(&plane, &configured).await
+                let wait = pass(&plane, &configured).await;
+                follow_endpoints(&plane, &configured);
+                judge_splits(&plane).await;
+                wait
             }
             None => BUSY,
         };
-        if !pause(&plane, wait).await {
-            return;
+        let hurried = async {
+            tokio::time::sleep(HURRIED).await;
+            plane.usage.hurry.notified().await;
+        };
+        tokio::select! {
+            biased;
+            goes_on = pause(&plane, wait) => if !goes_on { return },
+            () = hurried => {}
         }
     }
 }
@@ -147,6 +213,9 @@ struct Configured {
     /// Backends with a limit on requests in flight.
     limits: Vec<(BackendName, u32)>,
     has_quotas_or_loads: bool,
+    splits: Vec<SplitName>,
+    /// `capacity_rps_per_endpoint`, and the number of endpoints unless agents discover them.
+    per_endpoint: BTreeMap<BackendName, (f64, Option<u32>)>,
 }
 
 impl Configured {
@@ -156,7 +225,14 @@ impl Configured {
         }
         *self = Self::default();
         self.revision = fleet.revision;
-        for (name, service, _) in fleet.config.backends() {
+        self.splits = fleet.options.splits().into_keys().collect();
+        for (name, service, backend) in fleet.config.backends() {
+            if let Some(options) = fleet.options.of_backend(name)
+                && let Some(each) = options.capacity_rps_per_endpoint
+            {
+                let listed = (!options.is_discovered()).then_some(backend.endpoints.len() as u32);
+                self.per_endpoint.insert(name.clone(), (each, listed));
+            }
             let options = fleet.options.of(name.service());
             let limit = options.fleet_concurrency;
             self.limits.extend(limit.map(|limit| (name.clone(), limit)));
@@ -179,20 +255,35 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
         now,
     };
     let mut own = UsageRegister::default();
+    own.split_changes = rollbacks::urgent_changes(plane);
+    let splits = configured.splits.iter().filter_map(|name| {
+        let record = rollbacks::get(plane, name);
+        (!record.rolled_back).then(|| (name.clone(), record.time()))
+    });
+    let running = splits.collect();
     {
         let state = &mut *plane.usage.lock();
+        state.splits.follow(running);
+        own.splits = state.splits.register(now);
+        let is_wanted = |name: &BackendName| configured.per_endpoint.contains_key(name);
+        own.endpoints = state.endpoints.register(is_wanted, now);
         own.slots = state.slots.claim(&configured.limits, &round, &state.others);
         own.callers = state.callers.register(now);
         own.loads = state.loads.register(now);
         own.drains = state.drains.register(now);
         own.quotas = state.quotas.register();
     }
-    let is_busy = configured.has_quotas_or_loads || own != UsageRegister::default();
-    let is_quick = !own.slots.is_empty() || !own.quotas.is_empty();
+    let is_busy = configured.has_quotas_or_loads
+        || !configured.splits.is_empty()
+        || own != UsageRegister::default();
+    let is_quick = !own.slots.is_empty() || !own.quotas.is_empty() || !own.splits.is_empty();
     let others = match plane.peers.has_others(&plane.name) {
         true => plane.look("usage", plane.store.share_usage(own)).await.ok(),
         false => Some(Vec::new()),
     };
+    for (_, register) in others.iter().flatten() {
+        rollbacks::learn(plane, &register.split_changes);
+    }
     let state = &mut *plane.usage.lock();
     let is_read = others.is_some();
     if let Some(others) = others {
@@ -209,5 +300,40 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
         (true, _) => QUICK + FOR_EACH_AGENT.mul_f64(sessions.len() as f64),
         (false, true) => BUSY,
         (false, false) => IDLE,
+    }
+}
+
+/// Computes the capacities that follow from ready endpoints, and has their services planned anew if they changed.
+fn follow_endpoints(plane: &Plane, configured: &Configured) {
+    let mut capacities = BTreeMap::new();
+    for (name, (each, listed)) in &configured.per_endpoint {
+        let state = &mut *plane.usage.lock();
+        let ready = listed.or_else(|| state.endpoints.ready(name, &state.others));
+        capacities.extend(ready.map(|ready| (name.clone(), each * f64::from(ready))));
+    }
+    let before = std::mem::replace(&mut *lock(&plane.usage.capacities), capacities.clone());
+    let changed = capacities
+        .iter()
+        .filter(|(name, now)| before.get(*name) != Some(*now));
+    let services =
+        Vec::from_iter(changed.filter_map(|(name, _)| ServiceName::new(name.service()).ok()));
+    if !services.is_empty() {
+        plane.mailbox.urge_services(services);
+    }
+}
+
+/// Rolls back the splits whose targets do clearly worse.
+async fn judge_splits(plane: &Plane) {
+    let verdicts = {
+        let state = plane.usage.lock();
+        state
+            .splits
+            .judge(&plane.name, &state.others, plane.clock.now())
+    };
+    for (name, verdict) in verdicts {
+        if !rollbacks::get(plane, &name).rolled_back {
+            let split = rollbacks::change(plane, &name, true, verdict.to_string(), None);
+            rollbacks::report(plane, &name, &split, None).await;
+        }
     }
 }

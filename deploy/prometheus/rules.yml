@@ -164,6 +164,21 @@ groups:
           summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} refuses its newest fleet file, host file or certificate, and keeps the one before"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#agent-file-refused"
 
+      - alert: RampmeterAgentLacksSource
+        expr: (rampmeter_agent_problems > 0) * on (job, instance) group_left (agent, pop) rampmeter_agent_info
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Agent {{ $labels.agent }} in {{ $labels.pop }} cannot read a list of endpoints, keys of tokens or a file that the fleet file names"
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#agent-lacks-source"
+
+      - alert: RampmeterSplitRolledBack
+        expr: max by (service, target) (rampmeter_control_split_rolled_back) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.target }} is rolled back, and gets no users of {{ $labels.service }}"
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#split-rolled-back"
+
       - alert: RampmeterFleetFileNotInForce
         expr: rampmeter_control_config_refused == 1 or rampmeter_control_config_file_differs == 1
         for: 5m

@@ -313,3 +313,28 @@ tests:
             exp_annotations:
               summary: Control plane c cannot read the keys of idp
               runbook_url: /consoles/rampmeter-runbook.html#identity-provider-down
+
+  - name: an API server is away, and one split of two is rolled back
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_agent_info{job="a",instance="a",agent="fra1-1",pop="fra1"}', values: "1x20"}
+      - {series: 'rampmeter_agent_problems{job="a",instance="a"}', values: "2x20"}
+      - {series: 'rampmeter_control_split_rolled_back{instance="c1",service="pay",target="v2"}', values: "1x20"}
+      - {series: 'rampmeter_control_split_rolled_back{instance="c2",service="pay",target="v2"}', values: "1x20"}
+      - {series: 'rampmeter_control_split_rolled_back{instance="c1",service="pay",target="v3"}', values: "0x20"}
+    alert_rule_test:
+      - {alertname: RampmeterAgentLacksSource, eval_time: 1m, exp_alerts: []}
+      - alertname: RampmeterAgentLacksSource
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: a, instance: a, agent: fra1-1, pop: fra1}
+            exp_annotations:
+              summary: Agent fra1-1 in fra1 cannot read a list of endpoints, keys of tokens or a file that the fleet file names
+              runbook_url: /consoles/rampmeter-runbook.html#agent-lacks-source
+      - alertname: RampmeterSplitRolledBack
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: warning, service: pay, target: v2}
+            exp_annotations:
+              summary: v2 is rolled back, and gets no users of pay
+              runbook_url: /consoles/rampmeter-runbook.html#split-rolled-back

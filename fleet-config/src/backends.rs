@@ -8,6 +8,7 @@ use std::{
 use breaker_core::ids::{BackendName, RegionName, ServiceName};
 
 use crate::{
+    discovery::BackendOptions,
     model::{Backend, Endpoint, Scheme},
     naming::{host_header, path_in_front},
     read::At,
@@ -23,6 +24,7 @@ const MAX_ENDPOINTS: usize = 1000;
 pub(crate) fn read<'a>(
     at: &At<'a>,
     service: &ServiceName,
+    options: &mut BTreeMap<RegionName, BackendOptions>,
 ) -> BTreeMap<RegionName, (At<'a>, Option<Backend>)> {
     let entries = at.fields().into_iter().flat_map(|fields| fields.named());
     let mut backends = BTreeMap::new();
@@ -30,7 +32,9 @@ pub(crate) fn read<'a>(
         match RegionName::new(name) {
             Ok(region) => {
                 let name = BackendName::of(service, &region);
-                let backend = backend(&at, name);
+                let (backend, own) = backend(&at, name).unzip();
+                let own = own.filter(|own| *own != BackendOptions::default());
+                options.extend(own.map(|own| (region.clone(), own)));
                 backends.insert(region, (at, backend));
             }
             Err(error) => at.error(error),
@@ -39,7 +43,7 @@ pub(crate) fn read<'a>(
     backends
 }
 
-fn backend(at: &At<'_>, name: BackendName) -> Option<Backend> {
+fn backend(at: &At<'_>, name: BackendName) -> Option<(Backend, BackendOptions)> {
     let mut fields = at.fields()?;
     let mut endpoints = None;
     let given = fields.read("endpoints", &mut endpoints, |at| list(at).map(Some));
@@ -54,14 +58,19 @@ fn backend(at: &At<'_>, name: BackendName) -> Option<Backend> {
     fields.read("host_header", &mut host, |at| host_header(at).map(Some));
     let mut path = None;
     fields.read("path", &mut path, path_in_front);
+    let options = BackendOptions::read(&mut fields, endpoints.as_deref());
     fields.finish();
-    Some(Backend {
+    if capacity_rps.is_some() && options.capacity_rps_per_endpoint.is_some() {
+        at.error("capacity_rps and capacity_rps_per_endpoint are both given: use one of them");
+    }
+    let backend = Backend {
         name,
         endpoints: endpoints?,
         capacity_rps,
         host_header: host,
         path,
-    })
+    };
+    Some((backend, options))
 }
 
 fn list(at: &At<'_>) -> Option<Vec<Endpoint>> {

@@ -1,22 +1,112 @@
-//! `cors:` of a service: pages that may read the gateway's own answers. A backend decides about
-//! its answers itself.
+//! `cors:` of a service: pages that may read the gateway's own answers, or all answers.
+
+use std::time::Duration;
 
 use crate::{
-    diff::{Shown, branch, leaf},
+    diff::{self, Shown, branch, leaf},
     read::{At, Fields},
-    values::{boolean, list},
+    routes::method,
+    sections::secs,
+    units::show_duration,
+    values::{boolean, duration, header_name, list, one_of},
 };
+
+/// The keys with which the gateway answers for all of CORS, unless `answers` is `own`.
+pub(crate) const KEYS_OF_ALL: [&str; 5] =
+    ["answers", "methods", "headers", "expose_headers", "max_age"];
 
 /// Pages of other origins that may read the gateway's own answers.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Cors {
-    /// Such as `https://app.example.com`, in lower case, sorted; `*`: all.
+    /// Such as `https://app.example.com`, in lower case, sorted; `*`: all; `https://*.example.com`: all below
+    /// that name.
     pub origins: Vec<String>,
     /// Also for requests with cookies or a login.
     pub credentials: bool,
 }
 
-pub(crate) fn read(fields: &mut Fields<'_>, out: &mut Option<Cors>) {
+/// With `answers: all`: the gateway answers preflights, and writes the fields of backends' answers. `*` in a list
+/// stands for all.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CorsOptions {
+    /// Methods beyond GET, HEAD and POST.
+    pub methods: Vec<String>,
+    /// Fields that pages may send.
+    pub headers: Vec<String>,
+    /// Fields that pages may read.
+    pub expose_headers: Vec<String>,
+    /// How long browsers keep a preflight's answer.
+    pub max_age: Duration,
+}
+
+impl Cors {
+    /// Whether pages of this origin are allowed.
+    pub fn allows(&self, origin: &str) -> bool {
+        self.origins
+            .iter()
+            .any(|allowed| match allowed.split_once('*') {
+                None => origin.eq_ignore_ascii_case(allowed),
+                Some(("", _)) => true,
+                Some((scheme, parent)) => {
+                    let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
+                    let labels = origin
+                        .strip_prefix(scheme)
+                        .and_then(|rest| rest.strip_suffix(parent));
+                    labels.is_some_and(|labels| !labels.is_empty() && labels.bytes().all(is_name))
+                }
+            })
+    }
+}
+
+impl CorsOptions {
+    fn read(fields: &mut Fields<'_>, inherited: Option<Self>) -> Option<Self> {
+        let answers_all = fields.optional("answers", one_of(&[("own", false), ("all", true)]));
+        let is_inherited = inherited.is_some();
+        let mut options = inherited.unwrap_or(Self {
+            methods: Vec::new(),
+            headers: Vec::new(),
+            expose_headers: Vec::new(),
+            max_age: secs(5),
+        });
+        let names = |at: &At<'_>| list(at, header_name);
+        let written = [
+            fields.read("methods", &mut options.methods, |at| list(at, method)),
+            fields.read("headers", &mut options.headers, names),
+            fields.read("expose_headers", &mut options.expose_headers, names),
+            fields.read(
+                "max_age",
+                &mut options.max_age,
+                duration(secs(0)..=secs(24 * 3600)),
+            ),
+        ]
+        .contains(&true);
+        if written && answers_all == Some(false) {
+            fields.at.error(
+                "methods, headers, expose_headers and max_age have no effect with answers: own: use answers: all",
+            );
+        }
+        answers_all
+            .unwrap_or(written || is_inherited)
+            .then_some(options)
+    }
+
+    pub(crate) fn show(&self) -> [(&'static str, Shown); 5] {
+        [
+            ("answers", leaf("all")),
+            ("methods", leaf(diff::list(&self.methods))),
+            ("headers", leaf(diff::list(&self.headers))),
+            ("expose_headers", leaf(diff::list(&self.expose_headers))),
+            ("max_age", leaf(show_duration(self.max_age))),
+        ]
+    }
+}
+
+pub(crate) fn read(
+    fields: &mut Fields<'_>,
+    out: &mut Option<Cors>,
+    options: &mut Option<CorsOptions>,
+) {
     let mut cors = out.take().unwrap_or_default();
     let written = fields.read("origins", &mut cors.origins, |at| match at.is_empty() {
         true => at.refuse(
@@ -26,6 +116,7 @@ pub(crate) fn read(fields: &mut Fields<'_>, out: &mut Option<Cors>) {
         false => list(at, origin),
     });
     fields.read("credentials", &mut cors.credentials, boolean);
+    *options = CorsOptions::read(fields, options.take());
     if cors.credentials && cors.origins.iter().any(|origin| origin == "*") {
         fields.at.error(
             "credentials: true lets every page of the web act with its reader's login if origins has \
@@ -44,6 +135,7 @@ pub(crate) fn read(fields: &mut Fields<'_>, out: &mut Option<Cors>) {
 fn origin(at: &At<'_>) -> Option<String> {
     let text = at.text()?.to_ascii_lowercase();
     let authority = text.split_once("://").map(|(_, authority)| authority);
+    let authority = authority.map(|host| host.strip_prefix("*.").unwrap_or(host));
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._:[]".contains(&byte);
     match authority {
         Some(host) if !host.is_empty() && host.bytes().all(plain) => Some(text),

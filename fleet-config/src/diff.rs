@@ -2,6 +2,7 @@
 
 mod options;
 
+pub use self::options::route_settings;
 use std::{collections::BTreeMap, ops::RangeInclusive, path::PathBuf};
 
 use breaker_core::policy::{BreakerPolicy, Mode};
@@ -73,6 +74,7 @@ fn add_settings(path: &str, shown: &Shown, all: &mut Vec<(String, String)>) {
             }
         }
         Shown::Leaf(value) | Shown::Fixed(value) => all.push((path.to_owned(), value.clone())),
+        Shown::Secret(_) => all.push((path.to_owned(), secrets::HIDDEN.to_owned())),
     }
 }
 
@@ -89,6 +91,8 @@ pub(crate) enum Shown {
     Leaf(String),
     /// Set by the file, which changes its effect even where the value is the default.
     Fixed(String),
+    /// Compared, and never printed.
+    Secret(String),
     Branch(BTreeMap<String, Shown>),
 }
 
@@ -118,6 +122,9 @@ fn compare(
             ) => {
                 lines.push(format!("~ {path}: {old} → {new}"));
             }
+            (Some(Shown::Secret(_)), Some(Shown::Secret(_))) => {
+                lines.push(format!("~ {path}: {0} → {0}", secrets::HIDDEN));
+            }
             (old, new) => {
                 lines.extend(old.map(|old| line('-', &path, old)));
                 lines.extend(new.map(|new| line('+', &path, new)));
@@ -129,6 +136,7 @@ fn compare(
 fn line(sign: char, path: &str, shown: &Shown) -> String {
     match shown {
         Shown::Leaf(value) | Shown::Fixed(value) => format!("{sign} {path}: {value}"),
+        Shown::Secret(_) => format!("{sign} {path}: {}", secrets::HIDDEN),
         Shown::Branch(_) => format!("{sign} {path}"),
     }
 }
@@ -142,11 +150,20 @@ pub(crate) fn branch<K: ToString>(entries: impl IntoIterator<Item = (K, Shown)>)
     )
 }
 
+/// A branch of the entries that have a value.
+pub(crate) fn given<const N: usize>(entries: [(&str, Option<Shown>); N]) -> Shown {
+    branch(
+        entries
+            .into_iter()
+            .filter_map(|(key, shown)| Some((key, shown?))),
+    )
+}
+
 pub(crate) fn leaf(value: impl ToString) -> Shown {
     Shown::Leaf(value.to_string())
 }
 
-fn list<T: ToString>(items: &[T]) -> String {
+pub(crate) fn list<T: ToString>(items: &[T]) -> String {
     let items: Vec<_> = items.iter().map(ToString::to_string).collect();
     format!("[{}]", items.join(", "))
 }
@@ -160,7 +177,7 @@ fn fleet(config: &FleetConfig, options: &FleetOptions) -> BTreeMap<String, Shown
     });
     let services = config.services.iter().map(|(name, settings)| {
         let mut shown = service(settings);
-        options::add(&options.of(name.as_str()), &mut shown);
+        options::add(options.of(name.as_str()), settings, &mut shown);
         (name, shown)
     });
     let parts = [("pops", branch(pops)), ("services", branch(services))];
@@ -217,8 +234,8 @@ fn route(route: &Route) -> (String, Shown) {
     for (name, value) in &route.headers {
         key += &format!(" {name}={value:?}");
     }
-    let always = [("normalize_path", leaf(route.normalize_path))];
-    let optional = [
+    let parts = [
+        ("normalize_path", Some(leaf(route.normalize_path))),
         ("priority", route.priority.map(|p| leaf(word(p)))),
         (
             "max_request_bytes",
@@ -226,13 +243,7 @@ fn route(route: &Route) -> (String, Shown) {
         ),
         ("prefix_rewrite", route.prefix_rewrite.as_ref().map(leaf)),
     ];
-    let optional = optional
-        .into_iter()
-        .filter_map(|(key, shown)| Some((key, shown?)));
-    (
-        format!("[{key}]"),
-        branch(always.into_iter().chain(optional)),
-    )
+    (format!("[{key}]"), given(parts))
 }
 
 fn backend(backend: &Backend) -> Shown {
@@ -362,8 +373,7 @@ fn tls(tls: &UpstreamTls) -> Shown {
         ("cert_file", pair.map(|pair| file(&pair.cert_file))),
         ("key_file", pair.map(|pair| file(&pair.key_file))),
     ];
-    let given = parts.into_iter();
-    branch(given.filter_map(|(key, shown)| Some((key, shown?))))
+    given(parts)
 }
 
 fn ejection(ejection: &Ejection) -> Shown {

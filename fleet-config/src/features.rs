@@ -3,48 +3,61 @@
 //! Agents only warn of unknown keys, so an older one would serve a service without a newer
 //! restriction. It gets a file in which that service keeps its routes, and answers 503.
 //!
-//! A key that restricts who is served gets a feature here, at a new level, and its reader must
-//! refuse a service that does not require that feature.
+//! A key that changes who is served, or whose value older agents cannot read, gets a feature here at a new level.
+//! A service with that key requires the feature without saying so.
 
-use std::collections::BTreeSet;
+mod older;
 
-use crate::{ConfigErrors, read::At, rewrite, tree::Value, values::list};
+pub use self::older::file_for;
+use crate::{
+    ConfigErrors, cors,
+    read::At,
+    tree::Value,
+    values::{is_word, list},
+};
 
 /// The level of this version. An agent knows all features up to its level; e8bd73a has level 0.
-pub const LEVEL: usize = 3;
+pub const LEVEL: usize = 4;
+
+/// The level that has filters, splits and discovery.
+const EDGE_LEVEL: usize = 4;
 
 /// Each feature with its level.
-const FEATURES: [(&str, usize); 7] = [
+const FEATURES: [(&str, usize); 17] = [
+    ("access", EDGE_LEVEL),
+    ("cookie_affinity", EDGE_LEVEL),
+    ("cors", EDGE_LEVEL),
+    ("discovery", EDGE_LEVEL),
     (ENDPOINT_DRAIN, 3),
     ("fleet_concurrency", 2),
     ("latency_target", 1),
     ("load_report", 2),
-    (BY_ADDRESS, 2),
+    ("quota_by_address", 2),
+    ("redirect", EDGE_LEVEL),
+    ("request_headers", EDGE_LEVEL),
+    ("response_headers", EDGE_LEVEL),
     ("route_order", 1),
+    ("route_patterns", EDGE_LEVEL),
+    ("route_timeouts", EDGE_LEVEL),
+    (SPLIT, EDGE_LEVEL),
     ("wait_for_endpoint", 1),
 ];
 
 /// Agents with this feature obey `rampctl endpoint drain`.
 pub const ENDPOINT_DRAIN: &str = "endpoint_drain";
 
-/// A quota with `key: client_address` requires this without saying so: older agents cannot read that key.
-pub(crate) const BY_ADDRESS: &str = "quota_by_address";
+/// Agents with this feature split and mirror requests, and obey rollbacks.
+pub const SPLIT: &str = "split";
 
 /// Stands between an agent's version and its level. Control planes of all versions pass a version on.
 const IN_VERSION: &str = "+features.";
-
-/// The name of a region that no agent uses, and of its POP.
-const NOWHERE: &str = "needs-newer-agent";
-
-/// The backend of services that must not be served.
-const NO_BACKEND: &str = "{endpoints: ['http://127.0.0.1:1']}";
 
 /// The features of this version.
 pub fn known() -> Vec<&'static str> {
     FEATURES.map(|(name, _)| name).to_vec()
 }
 
-/// A program's version with its level: `0.1.0+features.3`.
+/// A program's version with its level: `0.1.0+features.4`.
 pub fn version_with_level(version: &str) -> String {
     format!("{version}{IN_VERSION}{LEVEL}")
 }
@@ -77,65 +90,68 @@ pub(crate) fn read(at: &At<'_>) -> Option<Vec<String>> {
     })
 }
 
-/// The fleet file for agents of a level. `None`: they lack nothing that it requires, or it is no
-/// fleet file.
-pub fn file_for(level: usize, text: &str) -> Option<String> {
-    // Saves reading most files twice. A key may be spelled with escapes.
-    if !["requires", "client_address", "\\"]
-        .iter()
-        .any(|word| text.contains(word))
-    {
-        return None;
-    }
-    let mut file = rewrite::read(text)?;
-    let mut closed = 0;
-    for entry in file.get_mut("services")?.entries_mut() {
-        let service = &mut entry.node.value;
-        let required = service.get("requires").into_iter();
-        if required
-            .flat_map(Value::texts)
-            .chain(has_quota_by_address(service).then_some(BY_ADDRESS))
-            .any(|feature| lacks(level, feature))
-        {
-            closed += 1;
-            // Under another name it has no cached answers.
-            let name: String = entry.key.chars().take(36).collect();
-            entry.key = format!("{name}-{NOWHERE}-{closed}");
-            *service = unserved(service.get("routes")?.clone(), [NOWHERE].into())?;
-        }
-    }
-    if closed == 0 {
-        return None;
-    }
-    add_references(&mut file)?;
-    rewrite::write(&file)
+/// The features that a service needs by its keys, and by those that it inherits.
+pub(crate) fn implied<'v>(
+    service: &'v Value,
+    defaults: Option<&'v Value>,
+) -> impl Iterator<Item = &'static str> + use<> {
+    let at = |path: &[&str]| {
+        let find = |start: &'v Value| path.iter().try_fold(start, |value, key| value.get(key));
+        let own = find(service).filter(|value| !value.is_null());
+        own.or_else(|| find(defaults?))
+    };
+    let routes = service.get("routes").map_or(&[][..], Value::items);
+    let has = |key: &str| {
+        let of_routes = routes.iter().filter_map(|route| route.value.get(key));
+        of_routes.chain(at(&[key])).any(is_on)
+    };
+    let is_address = |key: &Value| matches!(key, Value::Text(text) if text == "client_address");
+    let by_address = |name| at(&[name, "key"]).is_some_and(is_address);
+    let cors = at(&["cors", "origins"]).is_some_and(has_origin_pattern)
+        || cors::KEYS_OF_ALL
+            .iter()
+            .any(|key| at(&["cors", key]).is_some());
+    let all = [
+        ("access", has("access")),
+        (
+            "cookie_affinity",
+            at(&["affinity"]).is_some_and(has_cookie_affinity),
+        ),
+        ("cors", cors),
+        (
+            "quota_by_address",
+            by_address("quota") || by_address("throttle"),
+        ),
+        (
+            "redirect",
+            ["https_redirect", "redirect", "respond"]
+                .into_iter()
+                .any(has),
+        ),
+        ("request_headers", has("request_headers")),
+        (
+            "route_patterns",
+            ["path_regex", "path_rewrite", "query"].into_iter().any(has),
+        ),
+    ];
+    all.into_iter()
+        .filter_map(|(name, is_used)| is_used.then_some(name))
 }
 
-fn has_quota_by_address(service: &Value) -> bool {
-    let mut keys = ["quota", "throttle"]
-        .into_iter()
-        .filter_map(|name| service.get(name)?.get("key"));
-    keys.any(|key| matches!(key, Value::Text(text) if text == "client_address"))
-}
-
-fn unserved(routes: Value, regions: BTreeSet<&str>) -> Option<Value> {
-    let (mut service, mut backends) = (Value::Map(Vec::new()), Value::Map(Vec::new()));
-    for region in regions {
-        backends.push(region, rewrite::read(NO_BACKEND)?);
+fn is_on(value: &Value) -> bool {
+    match value {
+        Value::Null | Value::Bool(false) => false,
+        Value::Text(text) => !["none", "false", "no", "off"]
+            .iter()
+            .any(|word| is_word(text, word)),
+        _ => true,
     }
-    service.push("routes", routes);
-    service.push("backends", backends);
-    Some(service)
 }
 
-/// Agents refuse a file unless each region has a POP, and each POP a backend.
-fn add_references(file: &mut Value) -> Option<()> {
-    let pops = file.get("pops")?.entries().iter();
-    let regions = pops.filter_map(|pop| pop.node.value.get("region_order")?.texts().next());
-    let routes = rewrite::read(&format!("[{{hosts: [{NOWHERE}.invalid], path: /}}]"))?;
-    let service = unserved(routes, regions.collect())?;
-    file.get_mut("services")?.push(NOWHERE, service);
-    let pop = rewrite::read(&format!("region_order: [{NOWHERE}]"))?;
-    file.get_mut("pops")?.push(NOWHERE, pop);
-    Some(())
+fn has_cookie_affinity(affinity: &Value) -> bool {
+    matches!(affinity, Value::Text(text) if text.starts_with("cookie:"))
+}
+
+fn has_origin_pattern(origins: &Value) -> bool {
+    origins.texts().any(|origin| origin.contains("://*."))
 }

@@ -10,14 +10,15 @@ use crate::{
     features,
     model::{Backend, FleetConfig, Pop, Route, Scheme, Service},
     naming::warn_of_names,
-    options::{FleetFile, FleetOptions},
+    options::{FleetFile, FleetOptions, RouteOptions, ServiceOptions},
     read::{At, Fields},
+    redirect,
     references::{check_regions, check_routes},
     routes,
     sections::Settings,
     settings::UpstreamProtocol,
     spelling::{plain_spaces, respell},
-    ties, tree,
+    split, ties, tree,
 };
 
 /// Most services and POPs; more would exceed one agent's memory and one `/metrics` page.
@@ -96,26 +97,16 @@ fn read<'t>(
     let text = plain_spaces(text);
     let root = tree::read(&text, source)?;
     let report = Report::new(&text, source, lenient);
-    let (pops, services, options) = sections(&At::root(&root, &report));
+    let file = sections(&At::root(&root, &report));
     let (warnings, respelled) = report.finish()?;
-    let config = FleetConfig {
-        pops,
-        services,
-        warnings,
-    };
-    Ok((FleetFile { config, options }, respell(text, respelled)))
+    let mut file =
+        file.ok_or_else(|| ConfigErrors::single(source, 0, "it is no fleet file".to_owned()))?;
+    file.config.warnings = warnings;
+    Ok((file, respell(text, respelled)))
 }
 
-fn sections(
-    root: &At<'_>,
-) -> (
-    BTreeMap<PopId, Pop>,
-    BTreeMap<ServiceName, Service>,
-    FleetOptions,
-) {
-    let Some(mut fields) = root.fields() else {
-        return Default::default();
-    };
+fn sections(root: &At<'_>) -> Option<FleetFile> {
+    let mut fields = root.fields()?;
     fields.skip_extensions();
     let pops = fields.get("pops");
     let defaults = fields.get("defaults");
@@ -135,27 +126,51 @@ fn sections(
             ));
         }
     }
-    let defaults = defaults.map(|at| read_defaults(&at)).unwrap_or_default();
+    let defaults = Defaults {
+        settings: defaults.as_ref().map(read_defaults).unwrap_or_default(),
+        written: defaults.map(|at| at.value),
+    };
     let pops = pops.map(|at| read_pops(&at)).unwrap_or_default();
     let services = services
         .map(|at| read_services(&at, &defaults))
         .unwrap_or_default();
     check_routes(&services);
+    split::check(&services);
     check_regions(&pops, &services);
     let route_order = ties::order(&services);
     ties::warn(&services, &route_order);
     let options = services
         .iter()
-        .map(|(name, read)| (name.clone(), read.settings.options.clone()));
+        .map(|(name, read)| (name.clone(), read.options()));
     let options = FleetOptions::new(options, route_order);
+    let places = services.iter().map(|(name, read)| {
+        (
+            name.clone(),
+            Vec::from_iter(read.routes.iter().map(|(at, _)| at.clone())),
+        )
+    });
+    let places = places.collect();
     let without_places = |(name, read): (ServiceName, ServiceRead<'_>)| (name, read.into_service());
-    (
-        pops.into_iter()
+    let config = FleetConfig {
+        pops: pops
+            .into_iter()
             .map(|(name, (_, pop))| (name, pop))
             .collect(),
-        services.into_iter().map(without_places).collect(),
-        options,
-    )
+        services: services.into_iter().map(without_places).collect(),
+        warnings: Vec::new(),
+    };
+    let file = FleetFile { config, options };
+    // A route with an error is missing, and may be the one that ends a redirect.
+    if root.report.count() == 0 {
+        redirect::loops::check(&file, &places);
+    }
+    Some(file)
+}
+
+/// The section `defaults`.
+struct Defaults<'a> {
+    settings: Settings,
+    written: Option<&'a tree::Value>,
 }
 
 fn read_defaults(at: &At<'_>) -> Settings {
@@ -244,11 +259,31 @@ pub(crate) struct ServiceRead<'a> {
     /// How many services come before it.
     pub(crate) place: usize,
     pub(crate) routes: Vec<(At<'a>, Route)>,
+    /// One for each route.
+    pub(crate) route_options: Vec<RouteOptions>,
     pub(crate) backends: Backends<'a>,
-    settings: Settings,
+    pub(crate) settings: Settings,
 }
 
 impl ServiceRead<'_> {
+    /// Whether a route is left out for its errors.
+    pub(crate) fn has_wrong_route(&self) -> bool {
+        let written = self.at.value.get("routes");
+        written.is_some_and(|routes| routes.items().len() > self.routes.len())
+    }
+
+    fn options(&self) -> ServiceOptions {
+        let mut options = self.settings.options.clone();
+        if self
+            .route_options
+            .iter()
+            .any(|route| *route != RouteOptions::default())
+        {
+            options.routes.clone_from(&self.route_options);
+        }
+        options
+    }
+
     fn into_service(self) -> Service {
         let settings = self.settings;
         let mut routes: Vec<_> = self.routes.into_iter().map(|(_, route)| route).collect();
@@ -285,7 +320,7 @@ pub(crate) type Backends<'a> = BTreeMap<RegionName, (At<'a>, Option<Backend>)>;
 
 pub(crate) type Services<'a> = BTreeMap<ServiceName, ServiceRead<'a>>;
 
-fn read_services<'a>(at: &At<'a>, defaults: &Settings) -> Services<'a> {
+fn read_services<'a>(at: &At<'a>, defaults: &Defaults<'_>) -> Services<'a> {
     let mut services = BTreeMap::new();
     for (name, at) in named(at, "service", MAX_SERVICES) {
         match ServiceName::new(name) {
@@ -304,30 +339,31 @@ fn service<'a>(
     at: At<'a>,
     place: usize,
     name: &ServiceName,
-    defaults: &Settings,
+    defaults: &Defaults<'_>,
 ) -> Option<ServiceRead<'a>> {
     let mut fields = at.fields()?;
-    let routes = required(
-        &mut fields,
-        "routes",
-        "one route, for example [{path_prefix: /}]",
-    );
-    let routes = routes.map(|at| routes::read(&at)).unwrap_or_default();
-    let backends = required(&mut fields, "backends", "one region with its endpoints");
-    let backends = backends
-        .map(|at| backends::read(&at, name))
-        .unwrap_or_default();
-    let mut settings = defaults.clone().read(&mut fields);
-    fields.read("requires", &mut settings.options.requires, features::read);
-    let requires = settings.options.requires.iter();
-    if settings.has_quota_by_address() && !requires.into_iter().any(|f| f == features::BY_ADDRESS) {
-        settings
-            .options
-            .requires
-            .push(features::BY_ADDRESS.to_owned());
+    // `split::check` reports a service without routes.
+    let routes = fields.get("routes");
+    if let Some(at) = routes.as_ref().filter(|at| at.is_empty()) {
+        at.error("is empty: give at least one route, for example [{path_prefix: /}]");
     }
+    let backends = required(&mut fields, "backends", "one region with its endpoints");
+    let mut settings = defaults.settings.clone().read(&mut fields);
+    let (routes, route_options) = routes
+        .map(|at| routes::read(&at, &settings))
+        .unwrap_or_default();
+    let options = &mut settings.options;
+    let backends = backends
+        .map(|at| backends::read(&at, name, &mut options.backends))
+        .unwrap_or_default();
+    fields.read("requires", &mut options.requires, features::read);
+    options
+        .requires
+        .extend(features::implied(at.value, defaults.written).map(str::to_owned));
+    options.requires.sort_unstable();
+    options.requires.dedup();
     fields.finish();
-    if backends.len() == 1 && settings.failover != defaults.failover {
+    if backends.len() == 1 && settings.failover != defaults.settings.failover {
         at.report.warn(format!(
             "{}.failover has no effect: there is no other region than {}",
             at.path,
@@ -340,6 +376,7 @@ fn service<'a>(
         at,
         place,
         routes,
+        route_options,
         backends,
         settings,
     })

@@ -2,6 +2,7 @@
 //! certificates, limits, access log and traces.
 
 mod limits;
+mod options;
 mod shown;
 
 use std::{net::SocketAddr, path::PathBuf};
@@ -18,6 +19,7 @@ use crate::{
 };
 
 pub use limits::{HostLimits, UpstreamLimits};
+pub use options::{Cluster, HostOptions};
 
 /// Everything about a host.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -146,6 +148,17 @@ impl HostConfig {
     /// # Errors
     /// Everything that is wrong with it, at once.
     pub fn parse(text: &str, source: &str) -> Result<Self, ConfigErrors> {
+        Self::parse_with_options(text, source).map(|(config, _)| config)
+    }
+
+    /// As [`parse`](Self::parse), with the settings that it has no field for.
+    ///
+    /// # Errors
+    /// Everything that is wrong with it, at once.
+    pub fn parse_with_options(
+        text: &str,
+        source: &str,
+    ) -> Result<(Self, HostOptions), ConfigErrors> {
         if text.trim().is_empty() {
             let why = "the file is empty, as after a write that failed: write {} for a host \
                        without settings of its own";
@@ -154,16 +167,16 @@ impl HostConfig {
         let text = plain_spaces(text);
         let root = tree::read(&text, source)?;
         let report = Report::new(&text, source, false);
-        let config = host(&At::root(&root, &report));
+        let (config, options) = host(&At::root(&root, &report));
         let (warnings, _) = report.finish()?;
-        Ok(Self { warnings, ..config })
+        Ok((Self { warnings, ..config }, options))
     }
 }
 
-fn host(root: &At<'_>) -> HostConfig {
+fn host(root: &At<'_>) -> (HostConfig, HostOptions) {
     let mut config = HostConfig::default();
     let Some(mut fields) = root.fields() else {
-        return config;
+        return Default::default();
     };
     fields.skip_extensions();
     if let Some(at) = fields.get("listeners") {
@@ -181,8 +194,9 @@ fn host(root: &At<'_>) -> HostConfig {
     section(&mut fields, "cache", |f| {
         f.read("max_bytes", &mut config.cache_bytes.0, bytes(0..=1 << 40));
     });
+    let options = HostOptions::read(&mut fields);
     fields.finish();
-    config
+    (config, options)
 }
 
 fn listeners(at: &At<'_>) -> Vec<Listener> {

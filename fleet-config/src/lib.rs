@@ -8,53 +8,72 @@
 //!
 //! A [`FleetFile`] is a [`FleetConfig`] with the settings that it has no field for.
 
+mod access;
 mod backends;
 mod cors;
 mod diff;
+mod discovery;
 mod encoding;
 mod error;
 pub mod features;
+mod filters;
 mod fleet;
+mod headers;
 mod host;
 mod log;
+mod matcher;
 mod model;
 mod naming;
 mod options;
+pub mod paths;
 mod read;
+mod redirect;
 mod references;
+mod respond;
 mod rewrite;
+mod router;
 mod routes;
 pub mod secrets;
 mod sections;
 mod settings;
 mod slips;
 mod spelling;
+mod split;
 mod thresholds;
 mod ties;
 mod tree;
 mod units;
 mod values;
 
-pub use cors::Cors;
-pub use diff::{diff, diff_with_options, settings, settings_with_options};
+pub use access::{Access, ForwardAuth, Jwt};
+pub use cors::{Cors, CorsOptions};
+pub use diff::{diff, diff_with_options, route_settings, settings, settings_with_options};
+pub use discovery::{BackendOptions, KubernetesService};
 pub use encoding::decode;
 pub use error::{ConfigError, ConfigErrors};
+pub use filters::Filters;
+pub use headers::{FieldValue, HeaderChanges, read_value};
 pub use host::{
-    AccessLog, AddressRange, CacheBytes, ClientAuth, HostConfig, HostLimits, Listener, ListenerTls,
-    Tracing, UpstreamLimits,
+    AccessLog, AddressRange, CacheBytes, ClientAuth, Cluster, HostConfig, HostLimits, HostOptions,
+    Listener, ListenerTls, Tracing, UpstreamLimits,
 };
 pub use log::log_filter;
+pub use matcher::PathMatcher;
 pub use model::{
     Backend, Endpoint, FleetConfig, HostPattern, PathMatch, Pop, Route, Scheme, Service,
 };
 pub use naming::HostHeader;
-pub use options::{FleetFile, FleetOptions, LoadReport, ServiceOptions};
+pub use options::{FleetFile, FleetOptions, LoadReport, RouteOptions, ServiceOptions};
+pub use redirect::{Location, Redirect};
+pub use respond::Respond;
 pub use rewrite::with_services_of;
+pub use router::{RouteEntry, RouteRequest, Router};
 #[doc(hidden)]
 pub use settings::Quota as Throttle;
 pub use settings::{
     Affinity, Ejection, Failover, FailoverMode, Fallback, HealthCheck, KeyPair, Limits, Priority,
     PriorityRule, Probe, Quota, RequestKey, Retry, Timeouts, UpstreamProtocol, UpstreamTls,
 };
+pub use split::Shares;
 pub use tree::MAX_FILE_BYTES;
 pub use units::{duration as parse_duration, share as parse_share};

@@ -37,7 +37,7 @@ pub struct Pop {
 /// A service, which clients call.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Service {
-    /// Which requests are for it; at least one, most specific wins.
+    /// Which requests are for it; most specific wins. None if only splits or mirrors lead to it.
     pub routes: Vec<Route>,
     /// Its copies; at least one.
     pub backends: BTreeMap<RegionName, Backend>,
@@ -83,12 +83,13 @@ pub struct Service {
 pub struct Route {
     /// Any of these hosts; empty: every host.
     pub hosts: Vec<HostPattern>,
-    /// The normalised path.
+    /// The normalised path. See also [`regex`](Self::regex).
     pub path: PathMatch,
     /// Any of these methods, sorted; empty: every method.
     pub methods: Vec<String>,
     /// All of these header fields, name in lower case, with exactly these
-    /// values; sorted.
+    /// values; sorted. [`header_fields`](Self::header_fields) and [`query`](Self::query) tell them from
+    /// query parameters.
     pub headers: Vec<(String, String)>,
     /// Priority of its requests.
     pub priority: Option<Priority>,
@@ -100,6 +101,51 @@ pub struct Route {
     /// Backends get the normalised path, which the route is found by in any case; `false`:
     /// the path as the client sent it.
     pub normalize_path: bool,
+}
+
+/// `Route` and `PathMatch` are released, and gain nothing. So a regular expression is kept as an exact path behind
+/// [`REGEX_MARK`], and a query parameter as a header field behind [`QUERY_MARK`]. No request has such a path or
+/// field, so code that knows neither never matches the route.
+pub(crate) const REGEX_MARK: char = '~';
+pub(crate) const QUERY_MARK: char = '?';
+
+impl Route {
+    /// Its `path_regex`, which must match the whole path.
+    pub fn regex(&self) -> Option<&str> {
+        self.path.regex()
+    }
+
+    /// The header fields that a request must have, as name and value.
+    pub fn header_fields(&self) -> impl Iterator<Item = (&str, &str)> {
+        let fields = self
+            .headers
+            .iter()
+            .filter(|(name, _)| !name.starts_with(QUERY_MARK));
+        fields.map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+
+    /// The query parameters that it must have.
+    pub fn query(&self) -> impl Iterator<Item = (&str, &str)> {
+        let all = self.headers.iter();
+        all.filter_map(|(name, value)| Some((name.strip_prefix(QUERY_MARK)?, value.as_str())))
+    }
+
+    /// Its conditions in words, without secrets: `path_prefix /pay; methods GET`.
+    pub fn conditions(&self) -> String {
+        let hosts = Vec::from_iter(self.hosts.iter().map(ToString::to_string));
+        let mut parts = vec![self.path.to_string()];
+        for (key, list) in [("hosts", &hosts), ("methods", &self.methods)] {
+            parts.extend((!list.is_empty()).then(|| format!("{key} {}", list.join(", "))));
+        }
+        let fields = self.header_fields().map(|field| ("header", field));
+        for (kind, (name, value)) in fields.chain(self.query().map(|one| ("query", one))) {
+            parts.push(format!(
+                "{kind} {name}: {}",
+                crate::secrets::shown(name, value)
+            ));
+        }
+        parts.join("; ")
+    }
 }
 
 /// A host, or all hosts below one.
@@ -142,7 +188,15 @@ pub enum PathMatch {
 }
 
 impl PathMatch {
+    fn regex(&self) -> Option<&str> {
+        match self {
+            Self::Exact(text) => text.strip_prefix(REGEX_MARK),
+            Self::Prefix(_) => None,
+        }
+    }
+
     /// Whether a normalised path, without query, matches.
+    #[inline]
     pub fn matches(&self, path: &str) -> bool {
         match self {
             Self::Exact(exact) => path == exact,
@@ -157,6 +211,7 @@ impl PathMatch {
 impl fmt::Display for PathMatch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            _ if let Some(regex) = self.regex() => write!(f, "path_regex {regex}"),
             Self::Prefix(path) => write!(f, "path_prefix {path}"),
             Self::Exact(path) => write!(f, "path {path}"),
         }

@@ -112,7 +112,7 @@ pub(crate) fn path_in_front(at: &At<'_>) -> Option<Option<String>> {
 }
 
 /// `/a/` as `/a`, and `/` as it is.
-fn without_slash(path: String) -> String {
+pub(crate) fn without_slash(path: String) -> String {
     match path.strip_suffix('/') {
         None | Some("") => path,
         Some(short) => short.to_owned(),

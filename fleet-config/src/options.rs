@@ -1,14 +1,25 @@
 //! Settings that [`Service`](crate::Service) and its parts have no field for: those are released,
 //! and cannot gain one.
 //!
-//! A new key of a service is a field of [`ServiceOptions`]. It is read in `sections.rs`, shown in
+//! A new key is a field of [`ServiceOptions`], [`RouteOptions`] or [`BackendOptions`]. It is shown in
 //! `diff/options.rs` and described in docs/fleet.schema.json.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::{Arc, LazyLock},
+    time::Duration,
+};
 
-use breaker_core::{Tuning, ids::ServiceName};
+use breaker_core::{
+    Tuning,
+    ids::{BackendName, RegionName, ServiceName},
+};
 
-use crate::model::FleetConfig;
+use crate::{
+    cors::CorsOptions, discovery::BackendOptions, filters::Filters, headers::HeaderChanges,
+    model::FleetConfig, redirect::Redirect, respond::Respond, settings::Timeouts, split::Shares,
+};
 
 /// Everything that a fleet file says.
 #[derive(Debug, Clone, PartialEq)]
@@ -54,8 +65,39 @@ impl FleetOptions {
     }
 
     /// Those of one service; the defaults for an unknown one.
-    pub fn of(&self, service: &str) -> ServiceOptions {
-        self.services.get(service).cloned().unwrap_or_default()
+    pub fn of(&self, service: &str) -> &ServiceOptions {
+        static DEFAULTS: LazyLock<ServiceOptions> = LazyLock::new(ServiceOptions::default);
+        self.services.get(service).unwrap_or(&DEFAULTS)
+    }
+
+    /// Those of one backend, if it has any.
+    pub fn of_backend(&self, name: &BackendName) -> Option<&BackendOptions> {
+        self.of(name.service()).backends.get(name.region())
+    }
+
+    /// The filters of all services and routes.
+    pub fn filters(&self) -> impl Iterator<Item = &Filters> {
+        self.services.values().flat_map(|service| {
+            let of_routes = service.routes.iter().map(|route| &route.filters);
+            of_routes.chain([&service.filters])
+        })
+    }
+
+    /// The files with values of header fields that each agent's host must have.
+    pub fn value_files(&self) -> BTreeSet<&PathBuf> {
+        self.filters().flat_map(Filters::value_files).collect()
+    }
+
+    /// Each service with a target of its splits, and the largest share that a route sends there.
+    pub fn splits(&self) -> BTreeMap<(ServiceName, ServiceName), f64> {
+        let mut splits = BTreeMap::new();
+        for (name, service) in &*self.services {
+            for (target, share) in service.routes.iter().flat_map(|route| &route.split) {
+                let largest = splits.entry((name.clone(), target.clone())).or_default();
+                *largest = share.max(*largest);
+            }
+        }
+        splits
     }
 }
 
@@ -76,15 +118,67 @@ pub struct ServiceOptions {
     pub fleet_concurrency: Option<u32>,
     /// The load that its backends report.
     pub load_report: Option<LoadReport>,
+    /// The filters that its routes inherit.
+    pub filters: Filters,
+    /// The changes of request and response headers that the service has itself, not by `defaults`. They also apply
+    /// to requests that a split or mirror sends it.
+    pub own_headers: [HeaderChanges; 2],
+    /// Set if the gateway answers for all of CORS.
+    pub cors: Option<CorsOptions>,
+    /// The cookie that keeps a client at one endpoint.
+    pub affinity_cookie: Option<String>,
+    /// The statuses that are retried; empty: the default ones.
+    pub retry_statuses: Vec<u16>,
+    /// Of the backends that have any.
+    pub backends: BTreeMap<RegionName, BackendOptions>,
+    /// One for each route; none if all have the defaults.
+    pub(crate) routes: Vec<RouteOptions>,
     /// `None`: the default of [`drain_time`](Self::drain_time).
     pub(crate) drain: Option<Duration>,
 }
 
 impl ServiceOptions {
+    /// Those of the route at this place.
+    pub fn route(&self, index: usize) -> &RouteOptions {
+        static DEFAULTS: LazyLock<RouteOptions> = LazyLock::new(RouteOptions::default);
+        self.routes.get(index).unwrap_or(&DEFAULTS)
+    }
+
+    /// The fields in which `access` tells backends who calls, on any route. No client may send them.
+    pub fn identity_headers(&self) -> BTreeSet<&String> {
+        let filters = self.routes.iter().map(|route| &route.filters);
+        let checks = filters
+            .chain([&self.filters])
+            .flat_map(|filters| &filters.access);
+        checks
+            .flat_map(|access| access.identity_headers())
+            .collect()
+    }
+
     /// Long connections leave a drained region within this time; zero: they stay.
     pub fn drain_time(&self) -> Duration {
         self.drain.unwrap_or(Duration::from_secs(30))
     }
+}
+
+/// A route's settings beside its [`Route`](crate::Route).
+#[derive(Debug, Clone, Default, PartialEq)]
+#[non_exhaustive]
+pub struct RouteOptions {
+    /// Its filters, with those of its service.
+    pub filters: Filters,
+    /// It redirects.
+    pub redirect: Option<Redirect>,
+    /// It has a fixed answer.
+    pub respond: Option<Respond>,
+    /// The whole path for backends, with `$1` for a group of `path_regex`.
+    pub path_rewrite: Option<String>,
+    /// `None`: those of its service.
+    pub timeouts: Option<Timeouts>,
+    /// Other services that serve a share of its requests.
+    pub split: Shares,
+    /// Other services that get a copy of a share of them.
+    pub mirror: Shares,
 }
 
 /// Which figure of ORCA's `endpoint-load-metrics` is a backend's load.

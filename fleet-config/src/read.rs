@@ -123,6 +123,15 @@ impl<'a> At<'a> {
         }
     }
 
+    /// Reports a secret that a viewer's copy of the file lacks, and returns whether `text` is one.
+    pub(crate) fn is_hidden(&self, text: &str) -> bool {
+        let is_hidden = text.starts_with(secrets::HIDDEN) && !self.report.lenient;
+        if is_hidden {
+            self.error("the secret is hidden in this copy of the file: read the file as an admin");
+        }
+        is_hidden
+    }
+
     /// The text here.
     pub(crate) fn text(&self) -> Option<&'a str> {
         match self.value {
@@ -140,7 +149,8 @@ impl<'a> At<'a> {
 
 /// A note on a character that looks like another, for an error about `text`; or nothing.
 pub(crate) fn misleading_note(text: &str) -> String {
-    misleading(text).map_or_else(String::new, |c| {
+    let is_unseen = |c: &char| !matches!(c, '\r' | '\n');
+    misleading(text).filter(is_unseen).map_or_else(String::new, |c| {
         let code = u32::from(c);
         format!("; it has the character U+{code:04X}, which looks like another or like none: type it anew")
     })
@@ -202,6 +212,31 @@ impl<'a> Fields<'a> {
             *into = value;
         }
         true
+    }
+
+    /// The value of a key; `None` if it is absent or wrong.
+    pub(crate) fn optional<T>(
+        &mut self,
+        key: &'static str,
+        parse: impl FnOnce(&At<'a>) -> Option<T>,
+    ) -> Option<T> {
+        parse(&self.get(key)?)
+    }
+
+    /// The same, with an error if it is absent.
+    pub(crate) fn required<T>(
+        &mut self,
+        key: &'static str,
+        example: &str,
+        parse: impl FnOnce(&At<'a>) -> Option<T>,
+    ) -> Option<T> {
+        let at = self.get(key);
+        if at.is_none() {
+            self.at.error(format_args!(
+                "{key} is missing: give it, for example {example}"
+            ));
+        }
+        parse(&at?)
     }
 
     /// Sets the spelling of a key for older readers.

@@ -46,13 +46,28 @@ impl Value {
         }
     }
 
+    /// None unless it is a list.
+    pub(crate) fn items(&self) -> &[Node] {
+        match self {
+            Self::List(items) => items,
+            _ => &[],
+        }
+    }
+
+    pub(crate) fn is_null(&self) -> bool {
+        *self == Self::Null
+    }
+
+    /// Removes a key from a mapping.
+    pub(crate) fn remove(&mut self, key: &str) {
+        if let Self::Map(entries) = self {
+            entries.retain(|entry| entry.key != key);
+        }
+    }
+
     /// The texts of a list.
     pub(crate) fn texts(&self) -> impl Iterator<Item = &str> {
-        let items = match self {
-            Self::List(items) => &items[..],
-            _ => &[],
-        };
-        items.iter().filter_map(|item| match &item.value {
+        self.items().iter().filter_map(|item| match &item.value {
             Self::Text(text) => Some(text.as_str()),
             _ => None,
         })

@@ -3,12 +3,15 @@
 use std::net::IpAddr;
 
 use crate::{
-    model::{HostPattern, PathMatch, Route},
+    headers::text_value,
+    matcher,
+    model::{HostPattern, PathMatch, QUERY_MARK, REGEX_MARK, Route},
     naming::prefix_rewrite,
+    options::RouteOptions,
     read::{At, Fields},
-    secrets::HIDDEN,
-    sections::PRIORITIES,
-    slips,
+    redirect, respond,
+    sections::{PRIORITIES, Settings, route_timeouts},
+    slips, split,
     tree::Value,
     values::{boolean, bytes, header_name, is_token, one_of, path},
 };
@@ -19,21 +22,24 @@ const MAX_ROUTES: usize = 1000;
 const MAX_CONDITIONS: usize = 100;
 
 /// The routes with their places in the file, for messages about pairs of them.
-pub(crate) fn read<'a>(at: &At<'a>) -> Vec<(At<'a>, Route)> {
+pub(crate) fn read<'a>(
+    at: &At<'a>,
+    service: &Settings,
+) -> (Vec<(At<'a>, Route)>, Vec<RouteOptions>) {
     let items = at.items().unwrap_or_default();
     if items.len() > MAX_ROUTES {
         at.error(format_args!(
             "{} routes: at most {MAX_ROUTES} are allowed",
             items.len()
         ));
-        return Vec::new();
+        return Default::default();
     }
-    let read = |at: At<'a>| route(&at).map(|route| (at, route));
+    let read = |at: At<'a>| route(&at, service).map(|(route, options)| ((at, route), options));
     items.into_iter().filter_map(read).collect()
 }
 
 /// `None` for a route with errors, as its matches are not known.
-fn route(at: &At<'_>) -> Option<Route> {
+fn route(at: &At<'_>, service: &Settings) -> Option<(Route, RouteOptions)> {
     let errors = at.report.count();
     let mut fields = at.fields()?;
     let mut route = Route {
@@ -54,6 +60,10 @@ fn route(at: &At<'_>) -> Option<Route> {
     fields.read("headers", &mut route.headers, |at| {
         headers(at).inspect(|fields| slips::conditions(at, fields))
     });
+    route
+        .headers
+        .extend(fields.optional("query", query).unwrap_or_default());
+    route.headers.sort_unstable();
     fields.read("priority", &mut route.priority, |at| {
         one_of(&PRIORITIES)(at).map(Some)
     });
@@ -62,29 +72,91 @@ fn route(at: &At<'_>) -> Option<Route> {
     });
     prefix_rewrite(&mut fields, &mut route.prefix_rewrite);
     fields.read("normalize_path", &mut route.normalize_path, boolean);
-    if !route.normalize_path && route.prefix_rewrite.is_some() {
-        fields.at.error(
-            "normalize_path: false passes the path as it came, so no part of it can be replaced: \
-             leave out strip_prefix and prefix_rewrite, or this",
-        );
-    }
+    let options = options(&mut fields, &route, service);
     fields.finish();
-    (at.report.count() == errors).then_some(route)
+    check_combination(at, &route, &options);
+    (at.report.count() == errors).then_some((route, options))
+}
+
+fn options(fields: &mut Fields<'_>, route: &Route, service: &Settings) -> RouteOptions {
+    let mut options = RouteOptions {
+        filters: service.options.filters.clone(),
+        path_rewrite: fields.optional("path_rewrite", |at| matcher::template(at, route)),
+        redirect: fields.optional("redirect", |at| redirect::read(at, route)),
+        respond: fields.optional("respond", respond::read),
+        timeouts: fields.optional("timeouts", |at| route_timeouts(at, service.timeouts)),
+        split: fields.optional("split", split::read).unwrap_or_default(),
+        mirror: fields.optional("mirror", split::shares).unwrap_or_default(),
+    };
+    options.filters.read(fields);
+    options
+}
+
+/// Refuses keys that contradict each other.
+fn check_combination(at: &At<'_>, route: &Route, options: &RouteOptions) {
+    let (by_prefix, whole) = (
+        route.prefix_rewrite.is_some(),
+        options.path_rewrite.is_some(),
+    );
+    let forwards = by_prefix || whole || !options.split.is_empty() || !options.mirror.is_empty();
+    let ends = [
+        options.redirect.is_some(),
+        options.respond.is_some(),
+        forwards,
+    ];
+    at.error(match () {
+        () if !route.normalize_path && (by_prefix || whole) => {
+            "normalize_path: false passes the path as it came, so no part of it can be replaced: \
+             leave out strip_prefix, prefix_rewrite and path_rewrite, or this"
+        }
+        () if by_prefix && (whole || route.regex().is_some()) => {
+            "strip_prefix and prefix_rewrite replace a prefix, path_rewrite the whole path: use only path_rewrite"
+        }
+        () if ends.iter().filter(|is_given| **is_given).count() > 1 => {
+            "a route has redirect, or respond, or sends requests on with a rewrite, split or mirror: use one of them"
+        }
+        () => return,
+    });
 }
 
 fn path_match(fields: &mut Fields<'_>, out: &mut PathMatch) {
     let path = |at: &At<'_>| path(at).inspect(|path| slips::path_parameter(at, path));
     let exact = fields.read("path", out, |at| path(at).map(PathMatch::Exact));
     let prefix = fields.read("path_prefix", out, |at| path(at).map(prefix));
-    match (exact, prefix) {
-        (true, true) => fields
-            .at
-            .error("path and path_prefix are both given: use one of them"),
-        (false, false) => fields
-            .at
-            .error("path_prefix is missing: use path_prefix or path, for example path_prefix: /"),
-        _ => {}
+    let regex = fields.read("path_regex", out, |at| {
+        matcher::regex(at).map(|regex| PathMatch::Exact(format!("{REGEX_MARK}{regex}")))
+    });
+    fields.at.error(match (exact, prefix, regex) {
+        (true, true, _) => "path and path_prefix are both given: use one of them",
+        (true, _, true) | (_, true, true) => {
+            "path_regex is given beside path or path_prefix: use one of them"
+        }
+        (false, false, false) => {
+            "path_prefix is missing: use path_prefix or path, for example path_prefix: /"
+        }
+        _ => return,
+    });
+}
+
+/// Conditions on query parameters, whose names keep their case.
+fn query(at: &At<'_>) -> Option<Vec<(String, String)>> {
+    let parameter = |(name, at): &(&str, At<'_>)| {
+        let value = at.text().filter(|text| !at.is_hidden(text))?;
+        Some((format!("{QUERY_MARK}{name}"), value.to_owned()))
+    };
+    Some(conditions(at)?.iter().filter_map(parameter).collect())
+}
+
+fn conditions<'a>(at: &At<'a>) -> Option<Vec<(&'a str, At<'a>)>> {
+    let entries: Vec<_> = at.fields()?.named().collect();
+    if entries.is_empty() || entries.len() > MAX_CONDITIONS {
+        at.error(format_args!(
+            "{} entries: use 1 to {MAX_CONDITIONS}, or leave the key out",
+            entries.len()
+        ));
+        return None;
     }
+    Some(entries)
 }
 
 /// `/pay/` and `/pay` match the same.
@@ -182,7 +254,7 @@ fn is_dns_name(name: &str) -> bool {
     }
 }
 
-fn method(at: &At<'_>) -> Option<String> {
+pub(crate) fn method(at: &At<'_>) -> Option<String> {
     let text = at.text()?;
     if is_token(text) && !text.bytes().any(|byte| byte.is_ascii_lowercase()) {
         return Some(text.to_owned());
@@ -191,14 +263,7 @@ fn method(at: &At<'_>) -> Option<String> {
 }
 
 pub(crate) fn headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
-    let entries: Vec<_> = at.fields()?.named().collect();
-    if entries.is_empty() || entries.len() > MAX_CONDITIONS {
-        at.error(format_args!(
-            "{} entries: use 1 to {MAX_CONDITIONS}, or leave the key out",
-            entries.len()
-        ));
-        return None;
-    }
+    let entries = conditions(at)?;
     let count = entries.len();
     let mut list: Vec<(String, String)> = entries.iter().filter_map(header).collect();
     list.sort_unstable();
@@ -213,22 +278,13 @@ pub(crate) fn headers(at: &At<'_>) -> Option<Vec<(String, String)>> {
 }
 
 fn header((name, value): &(&str, At<'_>)) -> Option<(String, String)> {
-    let key = Value::Text((*name).to_owned());
-    let name = header_name(&At {
-        value: &key,
+    field_name(name, value).zip(text_value(value))
+}
+
+/// The name of a header field that is the key of `value`.
+pub(crate) fn field_name(name: &str, value: &At<'_>) -> Option<String> {
+    header_name(&At {
+        value: &Value::Text(name.to_owned()),
         ..value.clone()
-    });
-    let text = value.text()?;
-    if text.starts_with(HIDDEN) && !value.report.lenient {
-        value.error("the secret is hidden in this copy of the file: read the file as an admin");
-        return None;
-    }
-    let plain = text.bytes().all(|byte| matches!(byte, b' '..=b'~')) && text.trim() == text;
-    if !plain {
-        return value.refuse(
-            "a header field's value",
-            "use printable ASCII without outer spaces",
-        );
-    }
-    Some((name?, text.to_owned()))
+    })
 }

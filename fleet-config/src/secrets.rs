@@ -1,7 +1,7 @@
 //! Keeps the secrets of a fleet file out of diffs, errors and viewers' answers.
 //!
-//! Secrets are the values of `health_check.headers`, and those of a route's `headers` whose names
-//! suggest one.
+//! Secrets are the values of `health_check.headers` and `request_headers`, and those of a route's `headers` and
+//! `query` whose names suggest one.
 
 use std::{
     cmp::Reverse,
@@ -45,8 +45,14 @@ pub fn shown<'v>(name: &str, value: &'v str) -> &'v str {
 
 /// Whether the value of a key such as `defaults.health_check.headers.cookie` is a secret.
 pub(crate) fn is_secret_at(path: &str) -> bool {
-    let of_route = path.split_once("].headers.");
-    path.contains(PROBE_HEADERS) || of_route.is_some_and(|(_, name)| is_secret_name(name))
+    let of_route = path
+        .split_once("].headers.")
+        .or(path.split_once("].query."));
+    let is_value = |key: &str| !key.starts_with(".remove") && !key.ends_with(".file");
+    path.split_once(".request_headers")
+        .is_some_and(|(_, key)| is_value(key))
+        || path.contains(PROBE_HEADERS)
+        || of_route.is_some_and(|(_, name)| is_secret_name(name))
 }
 
 /// A URL without its user and password; `None` if the text has none.
@@ -75,7 +81,7 @@ fn has_anchored_secret(text: &str) -> bool {
     fn has_secret(entry: &Entry) -> bool {
         let value = &entry.node.value;
         is_secret_name(&entry.key)
-            || entry.key == "headers"
+            || ["headers", "request_headers", "set", "add"].contains(&entry.key.as_str())
             || value.entries().iter().any(has_secret)
     }
     let is_anchor = |entry: &&Entry| entry.key.starts_with("x-");

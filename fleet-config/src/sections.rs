@@ -46,6 +46,9 @@ pub(crate) const PROTOCOLS: [(&str, UpstreamProtocol); 2] = [
 /// The default queue with `limits.fleet_concurrency`: its length and its longest wait.
 const FLEET_QUEUE: (u32, Duration) = (100, secs(2));
 
+/// Stands for a time-out of none.
+pub(crate) const UNLIMITED: Duration = secs(30 * 24 * 3600);
+
 /// The default of `load_report.full_at` for a utilisation.
 const FULL_AT: f64 = 0.9;
 
@@ -102,9 +105,14 @@ impl Settings {
         section(fields, "tls", |f| tls(f, &mut self.tls));
         fields.read("upgrades", &mut self.upgrades, |at| list(at, token));
         section(fields, "ejection", |f| ejection(f, &mut self.ejection));
-        fields.read("affinity", &mut self.affinity, |at| affinity(at).map(Some));
+        if let Some(read) = fields.optional("affinity", affinity) {
+            (self.affinity, self.options.affinity_cookie) = read;
+        }
         section(fields, "retry", |f| {
             retry(f, self.retry.get_or_insert_default());
+            f.read("statuses", &mut self.options.retry_statuses, |at| {
+                list(at, |at| count(500..=599)(at).map(|status| status as u16))
+            });
         });
         fields.respell_key("quota", "throttle");
         for name in ["quota", "throttle"] {
@@ -114,13 +122,16 @@ impl Settings {
         section(fields, "fallback", |f| {
             fallback(f, self.fallback.get_or_insert_default());
         });
-        section(fields, "cors", |f| cors::read(f, &mut self.cors));
+        section(fields, "cors", |f| {
+            cors::read(f, &mut self.cors, &mut self.options.cors);
+        });
         section(fields, "failover", |f| {
             failover(f, self.failover.get_or_insert_default());
         });
         section(fields, "health_check", |f| {
             health_check(f, self.health_check.get_or_insert_default());
         });
+        self.options.own_headers = self.options.filters.read(fields);
         self
     }
 }
@@ -162,6 +173,29 @@ fn timeouts(fields: &mut Fields<'_>, out: &mut Timeouts, options: &mut ServiceOp
     fields.read("drain", &mut options.drain, |at| {
         duration(ms(0)..=secs(24 * 3600))(at).map(Some)
     });
+}
+
+/// A route's `timeouts`. Its `total` replaces the service's limits on the wait for a header too, or a longer one
+/// would have no effect. `0s` is no limit, as in Gateway API.
+pub(crate) fn route_timeouts(at: &At<'_>, service: Timeouts) -> Option<Timeouts> {
+    let (mut fields, mut out) = (at.fields()?, service);
+    let limit = |at: &At<'_>| duration(ms(0)..=secs(24 * 3600))(at);
+    if let Some(total) = fields.optional("total", limit) {
+        out.total_ends_bodies = !total.is_zero();
+        out.total = if total.is_zero() { UNLIMITED } else { total };
+        (out.response_headers, out.call_headers, out.per_try) = (out.total, out.total, None);
+        out.connect = out.connect.min(out.total);
+    }
+    let total = out.total;
+    let part = |at: &At<'_>| {
+        within_total(at, limit(at)?, total).map(|part| (!part.is_zero()).then_some(part))
+    };
+    if let Some(part) = fields.optional("response_headers", part) {
+        (out.response_headers, out.call_headers) = (part.unwrap_or(total), part.unwrap_or(total));
+    }
+    fields.read("per_try", &mut out.per_try, part);
+    fields.finish();
+    Some(out)
 }
 
 /// A time-out that was written must not exceed the total; one that was not is

@@ -18,14 +18,14 @@ const MAX_COMPARED: usize = 100;
 /// same names differ in a value.
 type Rivals<'a> = BTreeMap<Vec<&'a str>, Vec<&'a (At<'a>, Route)>>;
 
-/// The services whose routes can tie, in the file's order. Only routes with `headers` can: two
-/// others that match alike are an error.
+/// The services whose routes can tie, in the file's order. Only routes with `headers`, `query` or
+/// `path_regex` can: two others that match alike are an error.
 pub(crate) fn order(services: &Services<'_>) -> Vec<ServiceName> {
     let can_tie = |service: &ServiceRead<'_>| {
         service
             .routes
             .iter()
-            .any(|(_, route)| !route.headers.is_empty())
+            .any(|(_, route)| !route.headers.is_empty() || route.regex().is_some())
     };
     let mut order = Vec::from_iter(services.iter().filter(|(_, service)| can_tie(service)));
     order.sort_by_key(|(_, service)| service.place);
@@ -40,7 +40,13 @@ pub(crate) fn warn(services: &Services<'_>, order: &[ServiceName]) {
         let mut winner = None;
         for host in or_any(&route.hosts) {
             let rivals = earlier
-                .entry((host, &route.path, names.len(), route.methods.is_empty()))
+                .entry((
+                    host,
+                    &route.path,
+                    names.len(),
+                    route.query().count(),
+                    route.methods.is_empty(),
+                ))
                 .or_default();
             let others = rivals.iter().filter(|(theirs, _)| **theirs != names);
             let mut others = others.flat_map(|(_, routes)| routes).take(MAX_COMPARED);

@@ -16,7 +16,7 @@ use crate::{error::ConfigErrors, read::misleading_note, secrets, spelling::Span}
 pub const MAX_FILE_BYTES: usize = 4 << 20;
 /// Most keys and values: 10,000 services with 40 each, and some.
 const MAX_NODES: usize = 500_000;
-/// Deepest nesting; the deepest setting is at 6.
+/// Deepest nesting; the deepest setting is at 8.
 const MAX_DEPTH: usize = 32;
 /// Most parser events that aliases may stand for, so that a small file cannot
 /// unfold into a huge one.

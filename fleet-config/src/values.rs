@@ -279,19 +279,22 @@ pub(crate) fn load_metric(at: &At<'_>) -> Option<String> {
     }
 }
 
-/// `client_address` or `header:NAME`.
-pub(crate) fn affinity(at: &At<'_>) -> Option<Affinity> {
+/// `client_address` or `header:NAME`; or else the name of `cookie:NAME`.
+pub(crate) fn affinity(at: &At<'_>) -> Option<(Option<Affinity>, Option<String>)> {
     match at.text()? {
-        "client_address" => Some(Affinity::ClientAddress),
+        "client_address" => Some((Some(Affinity::ClientAddress), None)),
         text if text.starts_with("header:") => {
             let RequestKey::Header(name) = request_key(at)?;
-            Some(Affinity::Header(name))
+            Some((Some(Affinity::Header(name)), None))
         }
-        _ => at.refuse(
-            "an affinity",
-            "use client_address, or header:NAME of a field that callers send from their first \
-             request on",
-        ),
+        text => match text.strip_prefix("cookie:").filter(|name| is_token(name)) {
+            Some(name) => Some((None, Some(name.to_owned()))),
+            None => at.refuse(
+                "an affinity",
+                "use client_address, cookie:NAME of a cookie that the gateway sets, or header:NAME of a field \
+                 that callers send from their first request on",
+            ),
+        },
     }
 }
 

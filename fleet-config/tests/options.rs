@@ -150,6 +150,7 @@ fn a_load_report_needs_a_known_metric_and_the_depth_of_a_full_queue() {
         .options
         .of("a")
         .load_report
+        .clone()
         .unwrap();
     assert_eq!(
         (report.metric.as_str(), report.full_at),

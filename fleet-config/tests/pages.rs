@@ -35,6 +35,10 @@ fn every_example_in_the_docs_is_accepted() {
     let mut seen = 0;
     for page in [
         include_str!("../../docs/gateway.md"),
+        include_str!("../../docs/routes.md"),
+        include_str!("../../docs/access.md"),
+        include_str!("../../docs/splits.md"),
+        include_str!("../../docs/discovery.md"),
         include_str!("../../docs/traffic.md"),
         include_str!("../../docs/fleet-file.md"),
     ] {

@@ -47,6 +47,27 @@ fn the_fleet_schema_and_the_reader_know_the_same_keys() {
         ("/$defs/service", "services: {s: {HERE}}"),
         ("/$defs/route", "services: {s: {routes: [{HERE}]}}"),
         ("/$defs/backend", "services: {s: {backends: {r: {HERE}}}}"),
+        (
+            "/$defs/kubernetes",
+            "services: {s: {backends: {r: {kubernetes: {HERE}}}}}",
+        ),
+        (
+            "/$defs/redirect",
+            "services: {s: {routes: [{path: /, redirect: {HERE}}]}}",
+        ),
+        (
+            "/$defs/respond",
+            "services: {s: {routes: [{path: /, respond: {HERE}}]}}",
+        ),
+        (
+            "/$defs/route_timeouts",
+            "services: {s: {routes: [{path: /, timeouts: {HERE}}]}}",
+        ),
+        ("/$defs/jwt", "defaults: {access: {jwt: {HERE}}}"),
+        (
+            "/$defs/forward_auth",
+            "defaults: {access: {forward_auth: {HERE}}}",
+        ),
     ] {
         assert_eq!(in_schema(pointer), known_to_reader(file), "{pointer}");
     }
@@ -79,6 +100,8 @@ fn the_host_schema_and_the_reader_know_the_same_keys() {
         ("/$defs/access_log", "access_log: {HERE}"),
         ("/$defs/tracing", "tracing: {HERE}"),
         ("/$defs/cache", "cache: {HERE}"),
+        ("/$defs/kubernetes", "kubernetes: {HERE}"),
+        ("/$defs/dns", "dns: {HERE}"),
     ] {
         let known = known_to_reader(HostConfig::parse, file);
         assert_eq!(in_schema(&schema, pointer), known, "{pointer}");

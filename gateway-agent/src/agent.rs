@@ -34,6 +34,7 @@ use crate::{
     fleet::{
         control::Control,
         credentials::Credentials,
+        discovery,
         drive::{self, Shared, stopped},
         local::Identity,
         stream::{ControlPlane, Dialer},
@@ -325,6 +326,10 @@ fn prepare(
             let (text, file) = local_file::read_file(&path).map_err(StartError::Config)?;
             let installed = control.install_file(ConfigSource::File, 0, file, now);
             installed.map_err(StartError::Config)?;
+            // The file is this host's own, so what it names must be here.
+            if let Some(problem) = control.problems().first() {
+                return Err(StartError::Config(format!("{}: {problem}", path.display())));
+            }
             Ok(ConfigFeed::File { path, text })
         }
         Source::ControlPlane(addresses) => {
@@ -347,6 +352,9 @@ fn remember(control: &mut Control, dir: &StateDir) {
     let now = control.clock.now();
     if let Some(saved) = dir.load::<v1::Decisions>(persist::DECISIONS) {
         control.restore(&saved, unix_ms(), now);
+    }
+    if let Some(Saved { message, .. }) = dir.load(persist::ROLLBACKS) {
+        control.splits.take_rollbacks(message);
     }
     if let Some(Saved { message, .. }) = dir.load::<v1::Config>(persist::CONFIG) {
         let text = FleetText::read(message.revision, message.yaml);
@@ -382,6 +390,11 @@ impl ControlParts {
         let mut tasks = JoinSet::new();
         tasks.spawn_local(drive::run(control.clone(), finishing.clone()));
         let host = self.host.host().clone();
+        tasks.spawn_local(discovery::run(
+            control.clone(),
+            host.clone(),
+            finishing.clone(),
+        ));
         tasks.spawn_local(prober::run(control.clone(), host, finishing.clone()));
         let waiting = match self.handover {
             Some((handover, copies)) => handover.wait(copies).await,

@@ -7,7 +7,6 @@ use std::{
     collections::{BTreeMap, HashMap},
     rc::Rc,
     sync::Arc,
-    time::Duration,
 };
 
 use breaker_core::{
@@ -15,12 +14,11 @@ use breaker_core::{
     endpoints::resets::Resets,
     ids::{BackendName, ServiceName},
 };
-use fleet_config::{FleetConfig, HostLimits, Retry, Service, Timeouts, UpstreamProtocol};
+use fleet_config::{FleetConfig, HostLimits, Retry, Router, Service, UpstreamProtocol};
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
     admit::{
-        self,
         backend::{Backend, BackendIndex},
         diversion::DiversionReason,
         gate::CoreGate,
@@ -40,7 +38,12 @@ use crate::{
     dice::Dice,
     limits::{LEAST_REQUESTS, REQUESTS_PER_CONNECTION},
     request::{
-        agent_error::AgentError, body::BoxedResponse, headers::Via, rewrite::Naming, router::Router,
+        agent_error::AgentError,
+        body::BoxedResponse,
+        destination::{self, Destination},
+        headers::Via,
+        rewrite::Naming,
+        trip::Trip,
     },
     serve::{activity::RequestLimit, connection_limit::ConnectionLimit, drain::Drain},
     telemetry::setup::{CoreTelemetry, Telemetry},
@@ -86,7 +89,7 @@ pub(crate) struct Core {
 #[derive(Debug)]
 pub(crate) struct Table {
     snapshot: Arc<Snapshot>,
-    pub(crate) router: Router,
+    pub(crate) router: Router<Rc<Destination>>,
     upstreams: BTreeMap<BackendIndex, Upstream>,
     /// Some backend needs field names in the client's case.
     pub(crate) keeps_case: bool,
@@ -96,11 +99,6 @@ pub(crate) struct Table {
 #[derive(Debug)]
 pub(crate) struct Upstream {
     pub(crate) name: BackendName,
-    pub(crate) timeouts: Timeouts,
-    /// The file limits the time for a connection: by `timeouts.connect` or `timeouts.per_try`.
-    pub(crate) fixed_connect: bool,
-    /// How long a request may wait while no endpoint takes a connection.
-    pub(crate) wait_for_endpoint: Option<Duration>,
     /// `None`: `max_retries` is 0.
     pub(crate) retries: Option<Rc<Retries>>,
     pub(crate) endpoints: Rc<Endpoints>,
@@ -235,9 +233,7 @@ impl Table {
         let mut services = config.iter().flat_map(|config| config.services.values());
         Self {
             router: config
-                .map(|config| {
-                    Router::new(config, &snapshot.services, snapshot.options.route_order())
-                })
+                .map(|config| destination::router(&snapshot, config))
                 .unwrap_or_default(),
             upstreams: upstreams.unwrap_or_default(),
             keeps_case: services.any(|service| service.preserve_header_case),
@@ -278,9 +274,6 @@ fn upstreams(
         let options = snapshot.options.of(shared.name.service());
         let upstream = Upstream {
             name: shared.name.clone(),
-            timeouts: service.timeouts,
-            fixed_connect: options.fixed_connect || service.timeouts.per_try.is_some(),
-            wait_for_endpoint: options.wait_for_endpoint,
             reports_load: options.load_report.is_some(),
             retries: retries.get(shared.name.service()).cloned().flatten(),
             endpoints: match known {
@@ -333,10 +326,11 @@ impl Upstream {
     /// Applies a refusal, a broken connection or a success to the choice of regions.
     pub(crate) fn note_answer(
         &self,
-        (core, service): (&Core, &admit::service::Service),
-        (pool, grpc): (&Pool, bool),
+        trip: &Trip<'_>,
+        pool: &Pool,
         answer: &Result<BoxedResponse, AgentError>,
     ) {
+        let (core, service, grpc) = (&*trip.core, trip.service(), trip.grpc);
         let answer = match answer {
             _ if service.regions.len() < 2 => return,
             Ok(answer) => answer,

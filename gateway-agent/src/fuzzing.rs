@@ -6,7 +6,7 @@ use http::{HeaderName, HeaderValue, Request};
 
 use crate::{
     cache::directives::Directives,
-    request::{field_lists, path, validate},
+    request::{field_lists, validate},
     serve::{
         framing::{Framing, Next},
         proxy_protocol,
@@ -38,7 +38,8 @@ pub fn request(header: &[u8]) {
     if let Ok(target) = validate::inspect(&parts, &HostLimits::default()) {
         assert!(target.path == "*" || target.path.starts_with('/'));
         assert!(!target.path.split('/').any(|segment| segment == ".."));
-        let again = path::normalise(&target.path).expect("it was well-formed before");
+        let again =
+            fleet_config::paths::normalise(&target.path).expect("it was well-formed before");
         assert_eq!(again, target.path, "normal forms are stable");
         assert!(!target.host.bytes().any(|byte| byte.is_ascii_uppercase()));
     }

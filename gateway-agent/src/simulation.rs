@@ -117,7 +117,10 @@ impl Agent {
         let core = self.core.clone();
         self.tasks.spawn_local(async move {
             let client = opening::client(client, "http", core.edge.host.load_full())?;
-            let asked = ClientRequest::of_parts(request.into_parts().0, ClientBody::NONE);
+            let asked = ClientRequest::of_parts(
+                request.into_parts().0,
+                ClientBody::whole(bytes::Bytes::new()),
+            );
             let (head, mut body) = proxy::serve(core, Rc::new(client), asked)
                 .await
                 .into_parts();

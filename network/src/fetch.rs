@@ -35,28 +35,12 @@ impl Client {
     /// # Errors
     /// The file cannot be read, or has no certificate.
     pub fn new(authorities: Option<&Path>) -> Result<Self, String> {
-        let mut roots = RootCertStore::empty();
-        if let Some(path) = authorities {
-            let read = CertificateDer::pem_file_iter(path);
-            let read = read.map_err(|error| format!("{}: {error}", path.display()))?;
-            roots.add_parsable_certificates(read.flatten());
-            if roots.is_empty() {
-                return Err(format!("{} has no certificate in PEM", path.display()));
-            }
+        let mut roots = RootCertStore::from_iter(Authorities::read(None)?.0);
+        if authorities.is_some() {
+            roots.extend(Authorities::read(authorities)?.0);
         }
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        let tls = ClientConfig::builder_with_provider(Arc::new(default_provider()))
-            .with_safe_default_protocol_versions()
-            .map_err(|error| error.to_string())?
-            .with_root_certificates(roots)
-            .with_no_client_auth();
-        let builder = || {
-            reqwest::Client::builder()
-                .tls_backend_preconfigured(tls.clone())
-                .user_agent(concat!("rampmeter/", env!("CARGO_PKG_VERSION")))
-                .redirect(redirects())
-                .timeout(TIMEOUT)
-        };
+        let tls = trusting(roots)?;
+        let builder = || builder(tls.clone()).redirect(redirects()).timeout(TIMEOUT);
         Ok(Self {
             remote: builder().https_only(true).build().map_err(causes)?,
             local: builder().no_proxy().build().map_err(causes)?,
@@ -98,6 +82,59 @@ impl Client {
     }
 }
 
+/// Whom a [`direct`] client trusts.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Authorities(Vec<rustls::pki_types::TrustAnchor<'static>>);
+
+impl Authorities {
+    /// Nobody, for plain text.
+    pub const NONE: Self = Self(Vec::new());
+
+    /// Those of a PEM file, or without one the system's. It blocks.
+    ///
+    /// # Errors
+    /// The file cannot be read, or has no certificate.
+    pub fn read(file: Option<&Path>) -> Result<Self, String> {
+        let mut roots = RootCertStore::empty();
+        let Some(path) = file else {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+            return Ok(Self(roots.roots));
+        };
+        let read = CertificateDer::pem_file_iter(path);
+        let read = read.map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
+        roots.add_parsable_certificates(read.flatten());
+        match roots.is_empty() {
+            true => Err(format!("{} has no certificate in PEM", path.display())),
+            false => Ok(Self(roots.roots)),
+        }
+    }
+}
+
+/// A client for servers of one's own network: it uses no proxy, follows no redirect, and has no time-out.
+///
+/// # Errors
+/// TLS cannot be set up.
+pub fn direct(authorities: &Authorities) -> Result<reqwest::Client, String> {
+    let tls = trusting(RootCertStore::from_iter(authorities.0.iter().cloned()))?;
+    builder(tls)
+        .no_proxy()
+        .redirect(Policy::none())
+        .build()
+        .map_err(causes)
+}
+
+fn trusting(roots: RootCertStore) -> Result<ClientConfig, String> {
+    let builder = ClientConfig::builder_with_provider(Arc::new(default_provider()));
+    let builder = builder.with_safe_default_protocol_versions();
+    let builder = builder.map_err(|error| error.to_string())?;
+    Ok(builder.with_root_certificates(roots).with_no_client_auth())
+}
+
+fn builder(tls: ClientConfig) -> reqwest::ClientBuilder {
+    let builder = reqwest::Client::builder().tls_backend_preconfigured(tls);
+    builder.user_agent(concat!("rampmeter/", env!("CARGO_PKG_VERSION")))
+}
+
 /// Checks that a URL may be read.
 ///
 /// # Errors
@@ -126,8 +163,8 @@ fn redirects() -> Policy {
     })
 }
 
-/// The library's own message is only "error sending request".
-fn causes(error: reqwest::Error) -> String {
+/// An error with its causes, and without its URL: the library's own message is only "error sending request".
+pub fn causes(error: reqwest::Error) -> String {
     let error = error.without_url();
     let all = successors(Some(&error as &dyn Error), |error| (*error).source());
     Vec::from_iter(all.map(ToString::to_string)).join(": ")

@@ -1,6 +1,7 @@
 //! How the programs reach others, and which callers are on their own machine.
 
 mod connect;
+pub mod dns;
 pub mod fetch;
 mod local;
 mod race;

@@ -10,7 +10,8 @@ use rampmeter_api::v1::{
     endpoint_service_client::EndpointServiceClient, fleet_service_client::FleetServiceClient,
     history_service_client::HistoryServiceClient, host_service_client::HostServiceClient,
     identity_service_client::IdentityServiceClient, operator_service_client::OperatorServiceClient,
-    revocation_service_client::RevocationServiceClient, token_service_client::TokenServiceClient,
+    revocation_service_client::RevocationServiceClient, split_service_client::SplitServiceClient,
+    token_service_client::TokenServiceClient,
 };
 use rustls::ClientConfig;
 use tonic::{
@@ -160,6 +161,10 @@ impl Client {
 
     pub(crate) fn endpoints(&self) -> EndpointServiceClient<Wire> {
         EndpointServiceClient::new(self.channel.clone())
+    }
+
+    pub(crate) fn splits(&self) -> SplitServiceClient<Wire> {
+        SplitServiceClient::new(self.channel.clone())
     }
 
     pub(crate) fn tokens(&self) -> TokenServiceClient<Wire> {

@@ -6,6 +6,8 @@ mod endpoint;
 pub(crate) mod history;
 mod identity;
 pub(crate) mod read;
+mod route;
+mod split;
 pub(crate) mod steer;
 
 use std::{io::Write, pin::Pin, time::SystemTime};
@@ -99,8 +101,12 @@ impl Invocation {
     /// Why it did not succeed; see [`Failure::exit_code`].
     pub async fn run(self, io: &mut Io<'_>) -> Result<(), Failure> {
         let Self { mut cli, added } = self;
-        let Some(added) = added else {
-            return run(cli, io).await;
+        let added = match added {
+            None => return run(cli, io).await,
+            Some(Added::Route(asked)) if asked.file.is_some() => {
+                return route::run(None, cli.output, io, asked).await;
+            }
+            Some(added) => added,
         };
         identity::use_local_pki(&mut cli.proof)?;
         let client = &Client::connect(&cli.control_plane, cli.timeout, cli.proof).await?;
@@ -110,6 +116,8 @@ impl Invocation {
             }
             Added::Outage { id } => history::show(client, cli.output, io, id).await,
             Added::Endpoint(command) => endpoint::run(client, cli.output, io, command).await,
+            Added::Route(asked) => route::run(Some(client), cli.output, io, asked).await,
+            Added::Split(command) => split::run(client, cli.output, io, command).await,
         }
     }
 }

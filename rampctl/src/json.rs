@@ -29,6 +29,7 @@ named! {
     OverrideBackendResponse WatchBackendsResponse
     ClearEndpointDrainResponse DrainEndpointResponse GetOutageResponse ListEndpointDrainsResponse
     ListHostsResponse ListOutagesResponse ListTokensResponse
+    ListSplitsResponse ResumeSplitResponse RollBackSplitResponse
 }
 
 /// As JSON on one line or, `pretty`, on many; fields in the API's order.

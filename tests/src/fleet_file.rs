@@ -58,6 +58,13 @@ impl FleetFile {
         self
     }
 
+    /// Sets a key of one service.
+    #[must_use]
+    pub fn of_service(mut self, service: &str, key: &str, value: Value) -> Self {
+        self.services[service][key] = value;
+        self
+    }
+
     /// Sets a breaker setting of every service.
     #[must_use]
     pub fn breaker(self, key: &str, value: impl Into<Value>) -> Self {

@@ -2,23 +2,23 @@
 //! systems.
 
 mod claims;
-mod keys;
 mod roles;
-mod signatures;
 
-use std::path::PathBuf;
+use std::{path::PathBuf, time::Duration};
 
-use identity::{Holder, expiry::Expiry};
-use jsonwebtoken::{
-    DecodingKey, Validation, decode, decode_header,
-    errors::{Error, ErrorKind},
+use identity::{
+    Holder,
+    expiry::Expiry,
+    jwt::{KeySource, Keys, TokenFault},
 };
 use serde_json::Value;
 
 pub(crate) use self::claims::MAX_NAME;
-use self::keys::Keys;
 pub use self::roles::RoleRule;
 use super::Known;
+
+/// The provider's clock may be off by so much.
+const LEEWAY: Duration = Duration::from_secs(60);
 
 /// An identity provider.
 pub struct Oidc {
@@ -35,12 +35,13 @@ impl Oidc {
     /// The URL is not `https://`.
     pub fn new(issuer: &str, audience: &str, roles: Vec<RoleRule>) -> Result<Self, String> {
         network::fetch::check(issuer).map_err(|why| format!("--oidc-issuer {issuer}: {why}"))?;
-        signatures::install();
+        let mut keys = Keys::new(KeySource::Issuer(issuer.to_owned()));
+        keys.hint = hint;
         Ok(Self {
             issuer: issuer.to_owned(),
             audience: audience.to_owned(),
             roles,
-            keys: Keys::default(),
+            keys,
         })
     }
 
@@ -75,49 +76,24 @@ impl Oidc {
     /// # Errors
     /// It does not count, or allows nothing.
     pub fn check(&self, token: &str) -> Result<Known, String> {
-        let refused = |error: Error| match error.kind() {
-            ErrorKind::ExpiredSignature => "the token has expired: get a new one".to_owned(),
-            ErrorKind::InvalidIssuer => format!("the token is not of {}", self.issuer),
-            ErrorKind::InvalidAudience => {
+        self.verify(token).map_err(|fault| match fault {
+            TokenFault::Expired => "the token has expired: get a new one".to_owned(),
+            TokenFault::WrongIssuer => format!("the token is not of {}", self.issuer),
+            TokenFault::WrongAudience => {
                 format!("the token is not for {:?} (--oidc-audience)", self.audience)
             }
-            _ => format!("the token is refused: {error}"),
-        };
-        let unknown = || {
-            format!(
+            TokenFault::Invalid(why) => format!("the token is refused: {why}"),
+            _ => format!(
                 "{} has no key that signed this token, or has not answered yet",
                 self.issuer
-            )
-        };
-        self.verify(token).ok_or_else(unknown)?.map_err(refused)?;
+            ),
+        })?;
         self.known(&claims::read(token).ok_or("the token has no claims")?)
     }
 
-    /// `None`: no known key has signed it.
-    fn verify(&self, token: &str) -> Option<Result<(), Error>> {
-        let header = match decode_header(token) {
-            Ok(header) => header,
-            Err(error) => return Some(Err(error)),
-        };
-        let mut validation = Validation::new(header.alg);
-        validation.set_issuer(&[&self.issuer]);
-        validation.set_audience(&[&self.audience]);
-        validation.set_required_spec_claims(&["exp", "iss", "aud"]);
-        validation.validate_nbf = true;
-        let is_of_other_key = |error: &Error| {
-            matches!(
-                error.kind(),
-                ErrorKind::InvalidSignature
-                    | ErrorKind::InvalidAlgorithm
-                    | ErrorKind::InvalidKeyFormat
-            )
-        };
-        let keys = self.keys.current();
-        keys.iter()
-            .filter(|key| header.kid.is_none() || key.common.key_id == header.kid)
-            .filter_map(|key| DecodingKey::from_jwk(key).ok())
-            .map(|key| decode::<Value>(token, &key, &validation).map(drop))
-            .find(|verified| !verified.as_ref().is_err_and(is_of_other_key))
+    fn verify(&self, token: &str) -> Result<Value, TokenFault> {
+        self.keys
+            .verify(token, &self.issuer, &self.audience, LEEWAY)
     }
 
     fn known(&self, claims: &Value) -> Result<Known, String> {
@@ -144,14 +120,29 @@ impl Oidc {
 
     /// Reads the keys again if none of them has signed this token: providers use a new key at once.
     pub(super) async fn learn_key_of(&self, token: &str) {
-        if self.verify(token).is_none() {
+        if matches!(
+            self.verify(token),
+            Err(TokenFault::UnknownKey | TokenFault::WrongSignature)
+        ) {
             self.keys.refresh().await;
         }
     }
 
     /// Reads the provider's keys for ever.
     pub(super) async fn keep_current(&self) {
-        self.keys.keep_current(&self.issuer).await;
+        self.keys.keep_current().await;
+    }
+}
+
+fn hint(error: &str) -> &'static str {
+    if error.contains("UnknownIssuer") {
+        "; name its authority with --oidc-ca"
+    } else if error.contains("401 ") || error.contains("403 ") {
+        "; if it wants a token, name one with --oidc-token-file"
+    } else if error.starts_with("it calls itself") {
+        ": use that as --oidc-issuer"
+    } else {
+        ""
     }
 }
 

@@ -35,6 +35,7 @@ pub(super) fn need(path: &str) -> Need {
             _,
         )
         | ("rampmeter.v1.EndpointService", "ListEndpointDrains")
+        | ("rampmeter.v1.SplitService", "ListSplits")
         | ("rampmeter.v1.OperatorService", "GetConfig")
         | ("rampmeter.v1.IdentityService", "ListRevocations") => Need::Role(Role::Viewer),
         (
@@ -42,6 +43,7 @@ pub(super) fn need(path: &str) -> Need {
             "OverrideBackend" | "ClearOverride" | "DrainRegion" | "ClearDrain" | "ApprovePlan"
             | "StartDrill" | "StopDrill",
         )
+        | ("rampmeter.v1.SplitService", "RollBackSplit" | "ResumeSplit")
         | ("rampmeter.v1.EndpointService", "DrainEndpoint" | "ClearEndpointDrain") => {
             Need::Role(Role::Operator)
         }

@@ -23,6 +23,9 @@ const REFRESH_EVERY: Duration = Duration::from_hours(1);
 const NAME_LIMIT: usize = 253;
 const ERROR_LIMIT: usize = 500;
 
+/// Most problems of one agent that are kept.
+const PROBLEMS_KEPT: usize = 5;
+
 impl Record for v1::Host {
     const KIND: &'static str = "host";
     const MOST: usize = 50_000;
@@ -42,7 +45,7 @@ impl Record for v1::Host {
 pub(super) fn connected(plane: &Plane, agent: &AgentId, peer: Option<IpAddr>) {
     change(plane, agent, |host| {
         host.peer_address = peer.map(|peer| peer.to_string()).unwrap_or_default();
-        (host.name, host.file_error) = Default::default();
+        (host.name, host.file_error, host.problems) = Default::default();
     });
 }
 
@@ -53,6 +56,8 @@ pub(super) fn record(plane: &Plane, agent: &AgentId, report: &v1::HostReport) {
     change(plane, agent, |host| {
         host.name = kept(&report.name, NAME_LIMIT);
         host.file_error = kept(&report.file_error, ERROR_LIMIT);
+        let problems = report.problems.iter().take(PROBLEMS_KEPT);
+        host.problems = problems.map(|text| kept(text, ERROR_LIMIT)).collect();
     });
 }
 

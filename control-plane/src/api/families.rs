@@ -5,7 +5,7 @@ mod services;
 use program::metrics::{Families, Labels};
 
 use super::metrics::STATES;
-use crate::{endpoint_drains, outages, plane::Plane, quota};
+use crate::{endpoint_drains, outages, plane::Plane, quota, splits};
 
 /// The labels of a backend. `region` and `backend_name` are the agents', too, whose `backend` is the whole name.
 const BACKEND: [&str; 4] = ["service", "backend", "region", "backend_name"];
@@ -48,6 +48,16 @@ fn replica(plane: &Plane, all: &mut Families) {
         "Endpoints that operators have drained.",
     )
     .set(endpoint_drains::in_force(plane).len());
+    let splits = splits::all(plane).into_iter();
+    let splits = splits.map(|(_, split)| {
+        (
+            Labels::of([split.service.as_str(), &split.target]),
+            split.rolled_back,
+        )
+    });
+    let help = "The target of a split gets no requests until somebody resumes it.";
+    all.gauge("rampmeter_control_split_rolled_back", help)
+        .by(&["service", "target"], splits);
 }
 
 fn backends(plane: &Plane, all: &mut Families) {

@@ -7,6 +7,7 @@ mod hosts;
 pub mod identity;
 pub mod operator;
 mod paging;
+mod splits;
 pub mod status;
 
 use std::sync::Arc;
@@ -15,13 +16,14 @@ use rampmeter_api::v1::{
     endpoint_service_server::EndpointServiceServer, fleet_service_server::FleetServiceServer,
     history_service_server::HistoryServiceServer, host_service_server::HostServiceServer,
     identity_service_server::IdentityServiceServer, operator_service_server::OperatorServiceServer,
-    revocation_service_server::RevocationServiceServer, token_service_server::TokenServiceServer,
+    revocation_service_server::RevocationServiceServer, split_service_server::SplitServiceServer,
+    token_service_server::TokenServiceServer,
 };
 use tonic::service::Routes;
 
 use self::{
     endpoints::Endpoints, fleet::Reader, history::History, hosts::Hosts, identity::Identities,
-    operator::Operator,
+    operator::Operator, splits::Splits,
 };
 use crate::plane::Plane;
 
@@ -37,6 +39,7 @@ pub fn all(plane: &Arc<Plane>) -> Routes {
         .add_service(RevocationServiceServer::new(Identities::new(plane.clone())))
         .add_service(TokenServiceServer::new(Identities::new(plane.clone())))
         .add_service(EndpointServiceServer::new(Endpoints(plane.clone())))
+        .add_service(SplitServiceServer::new(Splits(plane.clone())))
         .add_service(HistoryServiceServer::new(History(plane.clone())))
         .add_service(HostServiceServer::new(Hosts(plane.clone())))
         .add_service(FleetServiceServer::new(Reader::new(plane.clone())))

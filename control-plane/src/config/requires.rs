@@ -16,16 +16,17 @@ pub(super) fn check(
     live: Option<&InForce>,
     next: &FleetFile,
 ) -> Result<(), ConfigErrors> {
-    let is_new = |(feature, services): (&String, &BTreeSet<&str>)| {
+    let users = users(&next.config, &next.options);
+    let mut new = users.iter().filter(|(feature, services)| {
         services
             .iter()
             .any(|name| live.is_none_or(|live| !live.options.of(name).requires.contains(feature)))
-    };
-    match old_replicas(plane) {
-        Some(why) if users(&next.config, &next.options).iter().any(is_new) => Err(
-            features::refusal(format!("{why}, then apply the file again")),
-        ),
-        _ => Ok(()),
+    });
+    match new.find_map(|(feature, _)| old_replicas(plane, feature)) {
+        Some(why) => Err(features::refusal(format!(
+            "{why}, then apply the file again"
+        ))),
+        None => Ok(()),
     }
 }
 
@@ -58,7 +59,10 @@ pub(crate) fn unmet(plane: &Plane, config: &FleetConfig, options: &FleetOptions)
             )
         })
     });
-    old_replicas(plane).into_iter().chain(sentences).collect()
+    let old = users
+        .keys()
+        .find_map(|feature| old_replicas(plane, feature));
+    old.into_iter().chain(sentences).collect()
 }
 
 /// The services that require each feature.
@@ -68,18 +72,21 @@ fn users<'c>(
 ) -> BTreeMap<String, BTreeSet<&'c str>> {
     let mut users = BTreeMap::<_, BTreeSet<_>>::new();
     for service in config.services.keys() {
-        for feature in options.of(service.as_str()).requires {
-            users.entry(feature).or_default().insert(service.as_str());
+        for feature in &options.of(service.as_str()).requires {
+            users
+                .entry(feature.clone())
+                .or_default()
+                .insert(service.as_str());
         }
     }
     users
 }
 
-fn old_replicas(plane: &Plane) -> Option<String> {
+fn old_replicas(plane: &Plane, feature: &str) -> Option<String> {
     let replicas = plane.peers.replicas();
     let old = replicas
         .iter()
-        .filter(|(_, replica)| features::level_of(&replica.version) == 0);
+        .filter(|(_, replica)| features::lacks(features::level_of(&replica.version), feature));
     let old = BTreeSet::from_iter(old.map(|(name, _)| name.as_str()));
     (!old.is_empty()).then(|| {
         format!(

@@ -8,7 +8,7 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
-# Of all pods. Its token is not mounted, but see controlPlane.mountServiceAccountToken.
+# Of all pods but agents with agent.kubernetes.region. Its token is not mounted, but see controlPlane.mountServiceAccountToken.
 serviceAccount:
   create: true
   # Empty: the release's name, or "default" without `create`.
@@ -65,6 +65,13 @@ agent:
     # Of the first listener. The others have the port of their address.
     port: 80
     annotations: {}
+  # For backends with `kubernetes:` in the fleet file: docs/discovery.md. With a region, agents get a service account of
+  # their own that may list and watch EndpointSlices, and nothing else.
+  kubernetes:
+    # The region of the fleet file that this cluster is.
+    region: ""
+    # Those of the Services. Empty: the release's.
+    namespaces: []
   # The host file: listeners with TLS, limits, access log. docs/keys.md has every key.
   host:
     listeners: [{address: "0.0.0.0:8080"}]

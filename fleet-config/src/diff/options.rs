@@ -2,13 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Shown, branch, leaf, list};
+use super::{Shown, branch, leaf, list, list_settings, route};
 use crate::{
-    options::{FleetOptions, ServiceOptions},
+    filters::Filters,
+    model::Service,
+    options::{FleetOptions, RouteOptions, ServiceOptions},
+    sections::UNLIMITED,
+    split,
     units::show_duration,
 };
 
-pub(super) fn add(options: &ServiceOptions, service: &mut Shown) {
+pub(super) fn add(options: &ServiceOptions, settings: &Service, service: &mut Shown) {
     // Every field by name, so that a new one cannot be forgotten here.
     let ServiceOptions {
         tuning,
@@ -18,7 +22,41 @@ pub(super) fn add(options: &ServiceOptions, service: &mut Shown) {
         fleet_concurrency,
         load_report,
         drain,
+        filters,
+        own_headers: _,
+        cors,
+        affinity_cookie,
+        retry_statuses,
+        backends,
+        routes,
     } = options;
+    extend(Some(service), filters.show(&Filters::default()));
+    extend(
+        Some(service),
+        affinity_cookie
+            .as_ref()
+            .map(|name| ("affinity", leaf(format_args!("cookie:{name}")))),
+    );
+    extend(
+        part(service, "cors"),
+        cors.iter().flat_map(|cors| cors.show()),
+    );
+    let statuses = (!retry_statuses.is_empty()).then(|| ("statuses", leaf(list(retry_statuses))));
+    extend(part(service, "retry"), statuses);
+    for (region, backend) in backends {
+        let shown = backend
+            .show()
+            .into_iter()
+            .filter_map(|(key, shown)| Some((key, shown?)));
+        extend(
+            part(service, "backends").and_then(|all| part(all, region.as_str())),
+            shown,
+        );
+    }
+    for (of, options) in settings.routes.iter().zip(routes) {
+        let shown = part(service, "routes").and_then(|all| part(all, &route(of).0));
+        extend(shown, of_route(options, filters));
+    }
     if let Some((limits, limit)) = section(service, "limits").zip(*fleet_concurrency) {
         limits.insert("fleet_concurrency".to_owned(), leaf(limit));
     }
@@ -58,6 +96,53 @@ pub(super) fn add(options: &ServiceOptions, service: &mut Shown) {
     }
 }
 
+/// What applies to a route's requests, inherited filters too, by key: `access.allow`, `[10.0.0.0/8]`.
+pub fn route_settings(options: &RouteOptions) -> Vec<(String, String)> {
+    list_settings(&branch(of_route(options, &Filters::default())))
+}
+
+/// A route's options, with the filters that it does not inherit.
+fn of_route(options: &RouteOptions, inherited: &Filters) -> Vec<(&'static str, Shown)> {
+    let RouteOptions {
+        filters,
+        redirect,
+        respond,
+        path_rewrite,
+        timeouts,
+        split,
+        mirror,
+    } = options;
+    let timeouts = timeouts.map(|timeouts| {
+        let limit = |time| {
+            leaf(if time == UNLIMITED {
+                "none".to_owned()
+            } else {
+                show_duration(time)
+            })
+        };
+        super::given([
+            ("total", Some(limit(timeouts.total))),
+            ("response_headers", Some(limit(timeouts.response_headers))),
+            ("per_try", timeouts.per_try.map(limit)),
+        ])
+    });
+    let own = [
+        (
+            "redirect",
+            redirect.as_ref().map(|redirect| redirect.show()),
+        ),
+        ("respond", respond.as_ref().map(|respond| respond.show())),
+        ("path_rewrite", path_rewrite.as_ref().map(leaf)),
+        ("timeouts", timeouts),
+        ("split", split::show(split)),
+        ("mirror", split::show(mirror)),
+    ];
+    let own = own
+        .into_iter()
+        .filter_map(|(key, shown)| Some((key, shown?)));
+    own.chain(filters.show(inherited)).collect()
+}
+
 /// The line for services that changed places, where that can decide a tie of their routes.
 pub(super) fn changed_order(old: &FleetOptions, new: &FleetOptions) -> Option<String> {
     let [old, new] = [(old, new), (new, old)].map(|(own, other)| {
@@ -71,12 +156,22 @@ pub(super) fn changed_order(old: &FleetOptions, new: &FleetOptions) -> Option<St
 }
 
 fn section<'a>(service: &'a mut Shown, name: &str) -> Option<&'a mut BTreeMap<String, Shown>> {
-    parts(parts(service)?.get_mut(name)?)
+    parts(part(service, name)?)
+}
+
+fn part<'a>(shown: &'a mut Shown, name: &str) -> Option<&'a mut Shown> {
+    parts(shown)?.get_mut(name)
+}
+
+fn extend(shown: Option<&mut Shown>, more: impl IntoIterator<Item = (&'static str, Shown)>) {
+    if let Some(parts) = shown.and_then(parts) {
+        parts.extend(more.into_iter().map(|(key, shown)| (key.to_owned(), shown)));
+    }
 }
 
 fn parts(shown: &mut Shown) -> Option<&mut BTreeMap<String, Shown>> {
     match shown {
         Shown::Branch(parts) => Some(parts),
-        Shown::Leaf(_) | Shown::Fixed(_) => None,
+        Shown::Leaf(_) | Shown::Fixed(_) | Shown::Secret(_) => None,
     }
 }

@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// The labels of a backend. `region` and `backend_name` are the control plane's, too, whose `backend` is the region.
-const BACKEND: [&str; 4] = ["service", "backend", "region", "backend_name"];
+pub(super) const BACKEND: [&str; 4] = ["service", "backend", "region", "backend_name"];
 
 /// The page of `/metrics`: of thousands of backends and services, those that are used.
 pub fn page(control: &Control) -> String {
@@ -37,6 +37,7 @@ pub(crate) fn of_control(control: &Control, lists_all: bool) -> Families {
     agent(control, &mut all);
     backends::add(control, lists_all, &mut all);
     services::add(control, lists_all, &mut all);
+    super::edge::add_metrics(control, &mut all);
     telemetry(control, &mut all);
     all
 }
@@ -52,7 +53,7 @@ pub(super) fn add_certificate(certificate: Option<&Certificate>, all: &mut Famil
         .set_if_known(times.map(|[_, expires]| expires));
 }
 
-fn of_backend(name: &BackendName) -> Labels {
+pub(super) fn of_backend(name: &BackendName) -> Labels {
     Labels::of([name.service(), name.as_str(), name.region(), name.as_str()])
 }
 

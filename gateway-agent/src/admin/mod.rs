@@ -1,6 +1,7 @@
 //! An agent's admin port: read-only, with a few pages.
 
 mod diversions;
+mod edge;
 mod listed;
 pub mod metrics;
 pub mod port;

@@ -66,7 +66,10 @@ impl HostInForce {
                 forwarded_proto: None,
             });
         }
-        let settings = config.settings().into_iter();
+        let settings = config
+            .settings()
+            .into_iter()
+            .chain(self.host.load().options.settings());
         settings
             .map(|(key, value)| (key, Value::from(value)))
             .collect()

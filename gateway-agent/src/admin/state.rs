@@ -11,7 +11,7 @@ use rampmeter_api::convert::decision::Decision;
 use serde_json::{Value, json};
 
 use crate::{
-    admin::diversions,
+    admin::{diversions, edge},
     admit::{
         outliers::counts::{Accused, By},
         recorder::{Counters, OUTCOMES, REFUSALS, RETRIES, SERVED, Tally},
@@ -48,9 +48,11 @@ pub fn state(control: &Control) -> Value {
             "error": control.config_error,
         },
         "host": {"error": control.host_error},
+        "problems": control.problems(),
         "control_plane": link(control),
         "errors": errors(control),
         "services": services.map(|steered| service(control, steered, now)).collect::<Vec<_>>(),
+        "splits": edge::splits(control),
         "cache": {
             "bytes": control.store().bytes(),
             "max_bytes": control.store().limit(),
@@ -210,6 +212,7 @@ fn backend(control: &Control, watched: &BackendState, now: Timestamp) -> Value {
         "max_concurrency": watched.max_concurrency(),
         "unhealthy_endpoints": watched.backend.shared.addresses.unhealthy().0,
         "endpoints": endpoints(watched),
+        "discovery": edge::discovery(control, &watched.backend.name, now),
         "avoided": diversions::avoided(&watched.backend, now),
         "moved_urls": watched.backend.shared.moved.count(),
         "accused": watched.blame.accused().iter().map(accused).collect::<Vec<_>>(),

@@ -110,11 +110,12 @@ impl CoreGate {
         started: Instant,
         make_room: MakeRoom<'_>,
     ) -> Result<Permit, Denied> {
-        self.admit_within(service, info, (started, None), make_room)
+        self.pay_quota(service, info, started)?;
+        self.admit_paid(service, info, (started, None), make_room)
     }
 
-    /// The same for a caller whose deadline leaves so much time.
-    pub(crate) fn admit_within(
+    /// The same once its quota is paid, for a caller whose deadline leaves so much time.
+    pub(crate) fn admit_paid(
         &self,
         service: &Service,
         info: &RequestInfo,
@@ -122,9 +123,6 @@ impl CoreGate {
         make_room: MakeRoom<'_>,
     ) -> Result<Permit, Denied> {
         let served = &service.shards[self.core];
-        self.take_quota(service, info, started)
-            .inspect_err(|_| served.counts.count(Tally::OverQuota))
-            .map_err(Denied::OverQuota)?;
         served.counts.count(Tally::wanted(info.priority));
         served.callers.count(info.priority, info.key);
         let way = service.way.load();
@@ -160,20 +158,25 @@ impl CoreGate {
         }
     }
 
-    fn take_quota(
+    /// Takes a request out of its service's quota, or counts its refusal.
+    #[inline]
+    pub(crate) fn pay_quota(
         &self,
         service: &Service,
         info: &RequestInfo,
         started: Instant,
-    ) -> Result<(), OverQuota> {
+    ) -> Result<(), Denied> {
         let Some(quota) = &service.quota else {
             return Ok(());
         };
         let taken = quota.take(info.caller, self.clock.nanos_at(started));
-        taken.map_err(|wait| OverQuota {
-            retry_after: wait + retry_after::soon(self.roll()),
-            rate: quota.settings().rate,
-            service: service.name.clone(),
+        taken.map_err(|wait| {
+            service.shards[self.core].counts.count(Tally::OverQuota);
+            Denied::OverQuota(OverQuota {
+                retry_after: wait + retry_after::soon(self.roll()),
+                rate: quota.settings().rate,
+                service: service.name.clone(),
+            })
         })
     }
 
@@ -310,6 +313,9 @@ impl Admission<'_> {
     }
 
     fn enter(&self, shard: &Shard) -> bool {
+        if shard.shared.addresses.is_empty() {
+            return false;
+        }
         // With a queue, it waits first; eviction comes after that.
         let may_evict = self.waited || !shard.shared.queue.is_on();
         shard.enter(self.waited)

@@ -29,10 +29,11 @@ pub(crate) mod round_trip;
 pub mod routing;
 pub mod rule;
 pub mod service;
-mod shed_order;
+pub(crate) mod shed_order;
 pub(crate) mod slots;
 pub mod snapshot;
 pub(crate) mod spill;
+pub(crate) mod split;
 pub(crate) mod stall;
 pub(crate) mod waits;
 

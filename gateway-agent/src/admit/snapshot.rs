@@ -12,8 +12,10 @@ use crate::{
         backend::{Backend, BackendIndex},
         dirty_set::DirtySet,
         service::Service,
+        split::{SplitState, SplitStates},
     },
     cache::store::Store,
+    config::external::External,
 };
 
 /// One configuration, ready for requests.
@@ -25,6 +27,9 @@ pub struct Snapshot {
     pub config: Option<Arc<FleetConfig>>,
     /// The settings that `config` has no field for.
     pub(crate) options: FleetOptions,
+    /// What `options` name and do not have themselves.
+    pub(crate) external: External,
+    pub(crate) splits: SplitStates,
     /// Each service, with its backends in the order this agent's POP prefers them.
     pub services: HashMap<ServiceName, Arc<Service>>,
     /// Answers kept by all services; the same in every snapshot.
@@ -49,6 +54,8 @@ impl Snapshot {
             revision: 0,
             config: None,
             options: FleetOptions::default(),
+            external: External::default(),
+            splits: SplitStates::new(),
             services: HashMap::new(),
             backends: Vec::new(),
             dirty_set: DirtySet::default(),
@@ -94,6 +101,8 @@ impl Snapshot {
             services: services.collect(),
             config: Some(config.clone()),
             options: FleetOptions::default(),
+            external: self.external.clone(),
+            splits: self.splits.clone(),
             cache: self.cache.clone(),
             backends,
             dirty_set,
@@ -117,7 +126,23 @@ impl Snapshot {
             let longest = holding.map(|(service, _)| service.timeouts.total);
             backend.shared.stall.configure(longest.unwrap_or_default());
         }
-        Self { options, ..self }
+        let cores = self
+            .backends
+            .first()
+            .map_or(1, |backend| backend.shards.len());
+        let splits = options.splits().into_keys().map(|name| {
+            let known = self.splits.get(&name).cloned();
+            (
+                name,
+                known.unwrap_or_else(|| Arc::new(SplitState::new(cores))),
+            )
+        });
+        Self {
+            external: self.external.next(&options),
+            splits: splits.collect(),
+            options,
+            ..self
+        }
     }
 
     /// The backend of a number that some snapshot gave out.

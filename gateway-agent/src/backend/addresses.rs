@@ -24,10 +24,12 @@ use fleet_config::{Ejection, Endpoint};
 
 use crate::{clock, probe::Unhealthy};
 
+mod discovered;
 mod ejections;
 mod health;
 mod newcomers;
 
+use discovered::Lists;
 use ejections::Ejections;
 use newcomers::Newcomer;
 
@@ -53,6 +55,10 @@ pub(crate) struct Addresses {
     /// Endpoints that an operator has taken out of traffic.
     drained: ArcSwap<BTreeSet<String>>,
     targets: ArcSwap<Vec<Arc<TargetAddress>>>,
+    /// There is no target.
+    is_empty: AtomicBool,
+    /// What the targets are made of. Requests do not read it.
+    lists: Mutex<Lists>,
     /// Addresses that DNS no longer returns, and since when, oldest first. Requests do not read
     /// it.
     absent: Mutex<Vec<(Arc<TargetAddress>, Instant)>>,
@@ -164,6 +170,8 @@ impl Default for Addresses {
             unhealthy: ArcSwap::default(),
             drained: ArcSwap::default(),
             targets: ArcSwap::default(),
+            is_empty: AtomicBool::new(false),
+            lists: Mutex::default(),
             absent: Mutex::default(),
             ejection: ArcSwap::from_pointee(Ejection::default()),
             ejecting: Mutex::new(()),
@@ -232,6 +240,16 @@ impl Addresses {
     /// Applies a configuration. `anew`: drops all state and connections of the endpoints.
     pub(crate) fn configure(&self, endpoints: &[Endpoint], ejection: Ejection, anew: bool) {
         self.ejection.store(Arc::new(ejection));
+        let mut lists = self.lists.lock().unwrap_or_else(PoisonError::into_inner);
+        lists.configured = endpoints.to_vec();
+        self.use_list(&lists, anew);
+    }
+
+    /// Makes the targets of the list in force.
+    fn use_list(&self, lists: &Lists, anew: bool) {
+        let endpoints = lists.discovered.as_ref().unwrap_or(&lists.configured);
+        // Whoever lists them checks their health.
+        let is_checked = lists.discovered.is_none();
         let mut absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
         absent.retain(|(target, _)| !anew && endpoints.contains(&target.endpoint));
         drop(absent);
@@ -244,13 +262,14 @@ impl Addresses {
                 if known.is_empty() {
                     let address = endpoint.host.parse().ok();
                     let address = address.map(|ip| SocketAddr::new(ip, endpoint.port));
-                    let newcomer = self.newcomer(has_siblings, now);
+                    let newcomer = self.newcomer(has_siblings, is_checked, now);
                     known.push(TargetAddress::new(endpoint.clone(), address, newcomer));
                 }
                 known
             });
             targets.collect::<Vec<_>>()
         });
+        self.is_empty.store(endpoints.is_empty(), Relaxed);
         self.changed();
     }
 

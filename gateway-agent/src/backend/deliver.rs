@@ -45,7 +45,13 @@ pub(crate) fn deliver(
         if matches!(verdict.class, OutcomeClass::Failure(_)) && call.runs_out() {
             exchange.met_deadline(waited);
         }
-        let worth_it = |retry| retry::is_worth_it(retry, grpc, status, fields);
+        let worth_it = |retry| match &*call.trip.destination.retry_statuses {
+            listed @ [_, ..] if !grpc => {
+                listed.contains(&status.as_u16())
+                    && classify::refusal(grpc, status, fields).is_none()
+            }
+            _ => retry::is_worth_it(retry, grpc, status, fields),
+        };
         let hopeful = |spare: &RetryCopy| {
             let twice = grpc || spare.method().is_idempotent();
             // A 503 alone does not promise that nothing was done.
@@ -150,7 +156,7 @@ fn mend_length(parts: &mut http::response::Parts, body: &Incoming) {
 /// (JSON lines, a watch).
 fn patience(headers: &HeaderMap, sized: bool, left: Option<Duration>, call: Call<'_>) -> Patience {
     let streams = call.grpc || is_event_stream(headers);
-    let limits = call.trip.limits;
+    let limits = call.trip.limits();
     let may_pause = streams || !(sized || limits.body_idle_ends_streams);
     let (idle, pause) = match may_pause {
         true => (limits.stream_idle_timeout, "limits.stream_idle_timeout"),

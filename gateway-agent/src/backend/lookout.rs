@@ -36,7 +36,7 @@ impl<'a> Lookout<'a> {
         call: &'a Call<'a>,
         spare: Option<&'a RetryCopy>,
     ) -> Self {
-        let may_leave = call.may_move && call.trip.service.regions.len() > 1;
+        let may_leave = call.may_move && call.trip.service().regions.len() > 1;
         Self {
             sending,
             connection,

@@ -7,6 +7,7 @@ pub(crate) mod connection;
 pub(crate) mod connections;
 pub(crate) mod deliver;
 pub(crate) mod dial;
+pub(crate) mod discovery;
 pub(crate) mod endpoints;
 pub(crate) mod exchange;
 pub(crate) mod failure;

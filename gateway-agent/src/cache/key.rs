@@ -4,9 +4,10 @@
 
 use std::{borrow::Cow, sync::Arc};
 
+use fleet_config::paths;
 use http::{HeaderMap, HeaderName, Uri, header};
 
-use crate::{cache::directives::members, request::path};
+use crate::cache::directives::members;
 
 /// The service and the URL.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -72,7 +73,7 @@ impl BaseUrl {
         let same_scheme = uri.scheme_str().is_none_or(|scheme| scheme == self.scheme);
         let authority = uri.authority().map(http::uri::Authority::as_str);
         let same_host = authority.is_none_or(|host| host.eq_ignore_ascii_case(&self.authority));
-        let path = path::normalise(uri.path()).ok()?;
+        let path = paths::normalise(uri.path()).ok()?;
         let key = || Key::new(service, self.scheme, &self.authority, &path, uri.query());
         (same_scheme && same_host).then(key)
     }

@@ -15,7 +15,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use fleet_config::{HostConfig, HostLimits, Scheme};
+use fleet_config::{HostConfig, HostLimits, HostOptions, Scheme};
 use identity::expiry::{Expiry, check_replacement};
 use tokio::{
     sync::{Notify, watch},
@@ -44,6 +44,8 @@ pub struct Host {
     pub limits: HostLimits,
     /// The parsed file.
     pub config: HostConfig,
+    /// The settings that `config` has no field for.
+    pub(crate) options: HostOptions,
     /// Of its certificates.
     pub(crate) expiries: Vec<Expiry>,
 }
@@ -80,7 +82,12 @@ impl Host {
         trusted.any(|range| range.contains(client))
     }
 
-    fn load(path: &Path, config: HostConfig, files: &Files) -> Result<Self, String> {
+    fn load(
+        path: &Path,
+        config: HostConfig,
+        options: HostOptions,
+        files: &Files,
+    ) -> Result<Self, String> {
         let listener = |listener: &fleet_config::Listener| {
             let address = listener.address;
             let tls = listener.tls.as_ref();
@@ -102,6 +109,7 @@ impl Host {
             tracing::error!("{why}: clients refuse it");
         }
         Ok(Self {
+            options,
             expiries,
             listeners: listeners?,
             limits: config.limits.clone(),
@@ -133,7 +141,7 @@ impl HostFile {
             return Ok(Self::default());
         };
         let files = Files::read(&path, &HostConfig::default());
-        let host = Host::load(&path, files.config(&path)?, &files)?;
+        let host = Host::load(&path, files.config(&path)?, files.options(&path), &files)?;
         let hasher = RandomState::new();
         Ok(Self {
             seen: hasher.hash_one((&files, files.validity(&path))),
@@ -170,7 +178,7 @@ impl HostFile {
         let config = config.and_then(|config| {
             check_replacement(&running.expiries, &files.expiries(&config)).map(|()| config)
         });
-        match config.and_then(|config| Host::load(path, config, &files)) {
+        match config.and_then(|config| Host::load(path, config, files.options(path), &files)) {
             Ok(next) => {
                 self.host.store(Arc::new(next));
                 self.in_use = files;
@@ -180,7 +188,12 @@ impl HostFile {
                 }
             }
             Err(error) => {
-                if let Ok(renewed) = Host::load(path, running.config.clone(), &files) {
+                if let Ok(renewed) = Host::load(
+                    path,
+                    running.config.clone(),
+                    running.options.clone(),
+                    &files,
+                ) {
                     self.host.store(Arc::new(renewed));
                     self.in_use = files;
                 }

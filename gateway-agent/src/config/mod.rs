@@ -2,6 +2,7 @@
 //! without the control plane.
 
 pub mod configuration;
+pub(crate) mod external;
 pub mod host;
 pub mod local_file;
 pub mod persist;

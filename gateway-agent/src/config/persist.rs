@@ -21,6 +21,9 @@ pub const CONFIG: &str = "config";
 /// The file with the last decisions.
 pub const DECISIONS: &str = "decisions";
 
+/// The file with the fleet's rollbacks of splits, once there was one. It is written with the decisions.
+pub(crate) const ROLLBACKS: &str = "rollbacks";
+
 /// Least time between writes. A ramp changes often, and a decision that is a second old will do
 /// after a restart.
 const EVERY: Duration = Duration::from_secs(1);
@@ -73,6 +76,7 @@ struct Changed {
     config: Option<v1::Config>,
     /// An encoded [`v1::Decisions`].
     decisions: Option<Vec<u8>>,
+    rollbacks: Option<v1::RolledBackSplits>,
 }
 
 fn take(control: &mut Control) -> Changed {
@@ -88,6 +92,10 @@ fn take(control: &mut Control) -> Changed {
         name: unsaved.name.then(|| control.identity.agent.clone()),
         config,
         decisions,
+        rollbacks: unsaved
+            .decisions
+            .then(|| control.splits.of_fleet.clone())
+            .flatten(),
     }
 }
 
@@ -126,7 +134,13 @@ impl Changed {
         let name = self.name.as_ref().map(|name| dir.keep_name(name));
         let config = self.config.as_ref().map(|config| dir.save(CONFIG, config));
         let decisions = self.decisions.as_ref();
-        let decisions = decisions.map(|decisions| dir.save_encoded(DECISIONS, decisions));
+        let decisions = decisions.map(|decisions| {
+            let rollbacks = self
+                .rollbacks
+                .as_ref()
+                .map_or(Ok(()), |list| dir.save(ROLLBACKS, list));
+            dir.save_encoded(DECISIONS, decisions).and(rollbacks)
+        });
         let [name, config, decisions] =
             [name, config, decisions].map(|written| written.and_then(Result::err));
         let failed = Unsaved {

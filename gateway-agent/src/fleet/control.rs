@@ -28,12 +28,14 @@ use crate::{
     fleet::{
         apply::Decisions,
         backend_state::{BackendState, Context},
+        discovery::Discovery,
         endpoint_drains::EndpointDrains,
         link::{Connected, Due, Link, LinkStatus, Sources},
         local::Identity,
         regions::has_own_callers,
         report::Pace,
         service_state::ServiceState,
+        splits::Splits,
         usage::Usage,
     },
     probe::findings::Findings,
@@ -96,6 +98,9 @@ pub struct Control {
     pub(crate) telemetry: Telemetry,
     pub(super) usage: Usage,
     pub(super) endpoint_drains: EndpointDrains,
+    pub(crate) splits: Splits,
+    /// Of the backends whose endpoints this agent discovers.
+    pub(crate) discovery: BTreeMap<BackendName, Discovery>,
     pace: Pace,
     /// Backends, and services, to look at in each turn: with requests, failures, a decision that
     /// time changes, or something to report.
@@ -166,6 +171,8 @@ impl Control {
             probing: Findings::new(clock.now()),
             usage: Usage::default(),
             endpoint_drains: EndpointDrains::default(),
+            splits: Splits::default(),
+            discovery: BTreeMap::new(),
             pace: Pace::default(),
             awake: BTreeSet::new(),
             awake_services: BTreeSet::new(),
@@ -302,11 +309,16 @@ impl Control {
         }
         self.install_services(&next, now);
         self.usage.configure(&next);
+        self.splits.configure(&next);
         self.refresh_all(now);
         self.table.store(Arc::new(next));
         self.source = source;
         self.configure_probes(now);
         self.apply_endpoint_drains(now);
+        // A backend that returns to the file may have its list of then.
+        for name in Vec::from_iter(self.backends.keys().cloned()) {
+            self.apply_list(&name);
+        }
         tracing::info!(
             revision,
             source = source.as_str(),
@@ -426,6 +438,7 @@ impl Control {
         }
         self.flush(now);
         self.report_usage(now);
+        self.watch_splits(now);
     }
 
     /// Adds backends with requests since the last turn, and some others.

@@ -5,6 +5,7 @@ pub mod apply;
 pub mod backend_state;
 pub mod control;
 pub mod credentials;
+pub(crate) mod discovery;
 mod diversions;
 pub mod drive;
 mod endpoint_drains;
@@ -17,6 +18,7 @@ mod regions;
 pub mod report;
 pub mod service_state;
 mod session;
+mod splits;
 pub mod stream;
 mod usage;
 

@@ -89,7 +89,7 @@ async fn connects(endpoints: &[Endpoint], within: Duration) -> bool {
 
 impl Control {
     /// Whether a control plane answers and can decide.
-    fn is_guided(&self) -> bool {
+    pub(super) fn is_guided(&self) -> bool {
         !self.is_silent() && !self.status.store_unavailable
     }
 
@@ -106,12 +106,21 @@ impl Control {
             let used = self.backends.get(&first.name)?.last_wanted()?;
             let configured = |backend: &Backend| table.config.as_ref()?.backend(&backend.name);
             let (service, own) = configured(first)?;
+            let discovered = self
+                .discovery
+                .get(&first.name)
+                .and_then(|found| found.list.as_ref());
             let others = others
                 .iter()
                 .filter_map(|other| configured(other)?.1.endpoints.first());
             let check = Check {
                 backend: first.clone(),
-                own: own.endpoints.iter().take(ENDPOINTS).cloned().collect(),
+                own: discovered
+                    .unwrap_or(&own.endpoints)
+                    .iter()
+                    .take(ENDPOINTS)
+                    .cloned()
+                    .collect(),
                 others: others.take(ENDPOINTS).cloned().collect(),
                 within: service.timeouts.connect,
             };

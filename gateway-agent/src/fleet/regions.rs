@@ -27,7 +27,13 @@ pub(super) fn has_own_callers(table: &Snapshot, name: &BackendName, pop: &PopId)
     };
     let prefers = |pop: &PopId| {
         let first = config.region_order(pop, &service.name).next();
-        first.is_some_and(|first| first.name == *name && first.capacity_rps.is_none())
+        let per_endpoint = table
+            .options
+            .of_backend(name)
+            .and_then(|options| options.capacity_rps_per_endpoint);
+        first.is_some_and(|first| {
+            first.name == *name && first.capacity_rps.or(per_endpoint).is_none()
+        })
     };
     !prefers(pop) && config.pops.keys().any(prefers)
 }

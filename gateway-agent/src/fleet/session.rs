@@ -28,6 +28,9 @@ use crate::{
     },
 };
 
+/// Most problems that a host's report names; `/state` has all.
+const PROBLEMS_REPORTED: usize = 5;
+
 /// The longest silence that Welcome may allow: decisions are stale after half a minute.
 const HEARD_LATELY_MOST: Duration = Duration::from_secs(15);
 
@@ -62,7 +65,7 @@ pub(crate) struct Session<'a> {
     /// It was granted a quota, which lasts two seconds from its last message.
     has_quota: bool,
     /// The host file's error as last reported; `None` before the first report.
-    host_reported: Option<Option<String>>,
+    host_reported: Option<v1::HostReport>,
 }
 
 /// The queue is full: the control plane does not read.
@@ -192,21 +195,20 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Names this machine, and says why its host file is refused: at first, and when that changes.
+    /// Names this machine, and says what is wrong on it: at first, and when that changes.
     fn report_host(&mut self) {
-        let error = self.control.lock().host_error.clone();
-        if self.host_reported.as_ref() == Some(&error) {
-            return;
-        }
         let (mut message, mut report) = (AgentMessage::default(), v1::HostReport::default());
         report.name = rustix::system::uname()
             .nodename()
             .to_string_lossy()
             .into_owned();
-        report.file_error = error.clone().unwrap_or_default();
-        message.host = Some(report);
-        if self.up.try_send(message).is_ok() {
-            self.host_reported = Some(error);
+        let control = self.control.lock();
+        report.file_error = control.host_error.clone().unwrap_or_default();
+        report.problems = control.problems();
+        report.problems.truncate(PROBLEMS_REPORTED);
+        message.host = Some(report.clone());
+        if self.host_reported != message.host && self.up.try_send(message).is_ok() {
+            self.host_reported = Some(report);
         }
     }
 
@@ -226,6 +228,10 @@ impl<'a> Session<'a> {
             let mut control = self.control.lock();
             let now = control.clock.now();
             control.take_drained_endpoints(list, now);
+        }
+        if let Some(list) = message.rolled_back_splits {
+            let mut control = self.control.lock();
+            control.unsaved.decisions |= control.splits.take_rollbacks(list);
         }
         // Unknown messages of a newer control plane are ignored.
         let said = match message.message? {

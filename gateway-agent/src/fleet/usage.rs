@@ -8,7 +8,7 @@ use rampmeter_api::v1;
 
 use crate::{
     admit::{backend::Backend, recorder::Tally, service::Service, snapshot::Snapshot},
-    fleet::control::Control,
+    fleet::{control::Control, link::Link},
 };
 
 /// Least time between two reports of a backend's slots.
@@ -148,17 +148,21 @@ impl Control {
 
     /// Sends what is due, if the stream's queue has room.
     pub(super) fn report_usage(&mut self, now: Timestamp) {
-        let usage = &mut self.usage;
         for Limited {
             backend, wanted, ..
-        } in &mut usage.limited
+        } in &mut self.usage.limited
         {
             *wanted = backend
                 .in_flight()
                 .saturating_add(backend.shared.queue.len())
                 .max(*wanted);
         }
-        let Some(link) = self.link.as_ref().filter(|link| link.has_room()) else {
+        if !self.link.as_ref().is_some_and(Link::has_room) {
+            return;
+        }
+        let mut report = v1::UsageReport::default();
+        report.endpoints = self.endpoint_reports(now);
+        let (usage, Some(link)) = (&mut self.usage, &self.link) else {
             return;
         };
         let intervals = [
@@ -173,7 +177,6 @@ impl Control {
                 since
             })
         });
-        let mut report = v1::UsageReport::default();
         if slots.is_some() {
             report.slots = usage.slots();
         }

@@ -128,9 +128,11 @@ impl Control {
         }
         let targets = shared.addresses.undrained();
         let mut endpoints = targets.iter().map(|target| target.endpoint.to_string());
-        let all = !unhealthy.is_empty() && endpoints.all(|endpoint| unhealthy.contains(&endpoint));
+        let all = targets.is_empty()
+            || (!unhealthy.is_empty() && endpoints.all(|endpoint| unhealthy.contains(&endpoint)));
         if shared.avoid.set_unhealthy(all) {
             match all {
+                true if targets.is_empty() => tracing::warn!(%backend, "it has no ready endpoint"),
                 true => tracing::warn!(%backend, "every endpoint is unhealthy"),
                 false => tracing::info!(%backend, "an endpoint is healthy again"),
             }

@@ -1,7 +1,8 @@
 //! Sends a client's requests to the same endpoint, for services that keep sessions in memory.
 
 use breaker_core::shed::ShedKey;
-use http::{HeaderMap, HeaderName};
+use fleet_config::{Service, ServiceOptions};
+use http::{HeaderMap, HeaderName, header};
 
 use crate::request::{
     client_request::Client,
@@ -13,13 +14,18 @@ use crate::request::{
 pub(crate) enum Affinity {
     Address,
     Field(HeaderName),
+    Cookie(Box<str>),
 }
 
 impl Affinity {
-    pub(crate) fn new(configured: &fleet_config::Affinity) -> Option<Self> {
-        match configured {
-            fleet_config::Affinity::ClientAddress => Some(Self::Address),
-            fleet_config::Affinity::Header(name) => field(name).map(Self::Field),
+    pub(crate) fn new(service: &Service, options: &ServiceOptions) -> Option<Self> {
+        match &service.affinity {
+            Some(fleet_config::Affinity::ClientAddress) => Some(Self::Address),
+            Some(fleet_config::Affinity::Header(name)) => field(name).map(Self::Field),
+            None => options
+                .affinity_cookie
+                .as_deref()
+                .map(|name| Self::Cookie(name.into())),
         }
     }
 
@@ -28,6 +34,19 @@ impl Affinity {
         match self {
             Self::Address => Some(address(client, headers)),
             Self::Field(name) => hashed(Some(name), headers),
+            Self::Cookie(name) => cookie(headers, name).map(ShedKey::of),
         }
     }
+}
+
+/// The value of a request's first cookie of this name that has one.
+pub(super) fn cookie<'h>(headers: &'h HeaderMap, name: &str) -> Option<&'h [u8]> {
+    let fields = headers.get_all(header::COOKIE).into_iter();
+    let pairs = fields.flat_map(|field| field.as_bytes().split(|byte| *byte == b';'));
+    let mut values = pairs.filter_map(|pair| {
+        pair.trim_ascii()
+            .strip_prefix(name.as_bytes())?
+            .strip_prefix(b"=")
+    });
+    values.find(|value| !value.is_empty())
 }

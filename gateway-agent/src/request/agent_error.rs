@@ -28,6 +28,16 @@ pub(crate) enum AgentError {
     Unconfigured,
     /// The POP's region order has none of the service's regions.
     NoRegion,
+    /// `access` does not admit its client.
+    Forbidden,
+    /// `access` wants other credentials; with the reason.
+    Unauthenticated(&'static str),
+    /// The authenticating service, or the keys of tokens, cannot be had.
+    AuthUnavailable,
+    /// A file with the value of a header field has never been read.
+    UnreadableFile,
+    /// Discovery finds no endpoint of its backend, and no other region takes it.
+    NoEndpoints,
     /// The body is longer than the route allows.
     BodyTooLarge,
     /// The client stopped sending its body.
@@ -124,10 +134,12 @@ pub(super) const fn closing(face: Face) -> Face {
 /// gRPC's codes.
 pub(super) mod code {
     pub(in crate::request) const DEADLINE_EXCEEDED: u8 = 4;
+    pub(in crate::request) const PERMISSION_DENIED: u8 = 7;
     pub(in crate::request) const RESOURCE_EXHAUSTED: u8 = 8;
     pub(in crate::request) const UNIMPLEMENTED: u8 = 12;
     pub(in crate::request) const INTERNAL: u8 = 13;
     pub(in crate::request) const UNAVAILABLE: u8 = 14;
+    pub(in crate::request) const UNAUTHENTICATED: u8 = 16;
 }
 
 impl AgentError {
@@ -139,7 +151,9 @@ impl AgentError {
     /// The cause, for reasons that have several.
     pub(crate) const fn cause(self) -> Option<Detail> {
         match self {
-            Self::Invalid(_) | Self::Oversized(_) => Some(self.face().detail),
+            Self::Invalid(_) | Self::Oversized(_) | Self::Unauthenticated(_) => {
+                Some(self.face().detail)
+            }
             _ => None,
         }
     }
@@ -210,6 +224,33 @@ impl AgentError {
                 UNAVAILABLE,
                 "no_region",
                 "none of the service's regions is in the region order of this POP",
+            ),
+            Self::Forbidden => face(
+                S::FORBIDDEN,
+                PERMISSION_DENIED,
+                "forbidden",
+                "this client may not use the route",
+            ),
+            Self::Unauthenticated(why) => {
+                face(S::UNAUTHORIZED, UNAUTHENTICATED, "unauthenticated", why)
+            }
+            Self::AuthUnavailable => face(
+                S::SERVICE_UNAVAILABLE,
+                UNAVAILABLE,
+                "auth_unavailable",
+                "the gateway cannot check credentials now",
+            ),
+            Self::UnreadableFile => face(
+                S::SERVICE_UNAVAILABLE,
+                UNAVAILABLE,
+                "unreadable_file",
+                "the gateway cannot read a file that the route needs",
+            ),
+            Self::NoEndpoints => face(
+                S::SERVICE_UNAVAILABLE,
+                UNAVAILABLE,
+                "no_endpoints",
+                "the backend has no ready endpoint, and no other region has room",
             ),
             Self::BodyTooLarge => closing(face(
                 S::PAYLOAD_TOO_LARGE,

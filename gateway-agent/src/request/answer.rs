@@ -121,7 +121,12 @@ pub(crate) fn fault(fault: AgentError, at: Option<(&str, Version)>, grpc: bool) 
     // These resolve themselves soon.
     let wait = matches!(
         fault,
-        AgentError::Limit | AgentError::Full | AgentError::NoRegion | AgentError::Unconfigured
+        AgentError::Limit
+            | AgentError::Full
+            | AgentError::NoRegion
+            | AgentError::Unconfigured
+            | AgentError::NoEndpoints
+            | AgentError::AuthUnavailable
     )
     .then_some(Duration::from_secs(1));
     let (backend, version) = at.unzip();
@@ -153,6 +158,9 @@ fn answer(
     }
     if face.status == StatusCode::METHOD_NOT_ALLOWED {
         headers.insert(header::ALLOW, METHODS);
+    }
+    if face.status == StatusCode::UNAUTHORIZED && !grpc {
+        headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
     response
 }

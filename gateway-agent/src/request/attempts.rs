@@ -1,7 +1,7 @@
 //! From a routed request to a backend's response: admits it, picks an endpoint, forwards it,
 //! and retries where that is safe.
 
-use std::{cell::Cell, rc::Rc};
+use std::rc::Rc;
 
 use breaker_core::Version;
 use fleet_config::{Scheme, Timeouts};
@@ -10,109 +10,67 @@ use http::{HeaderValue, Request, Uri, header, request::Parts};
 use hyper::{ext::Protocol, upgrade::OnUpgrade};
 
 use crate::{
-    admit::{
-        permit::Permit,
-        refusal::{Denied, RefusalReason},
-        repeats::Fingerprint,
-    },
+    admit::{permit::Permit, refusal::RefusalReason},
     backend::{
-        forward::{Attempt, Call, forward, may_be_sent_twice},
+        forward::{self, Attempt, Call, may_be_sent_twice},
         load_report,
         pool::Pool,
         upload::{BodyPace, Upload},
     },
     clock,
-    core::{Core, Table, Upstream},
+    core::Upstream,
     in_place::in_place,
     request::{
         agent_error::AgentError,
         body::BoxedResponse,
-        client_request::{Client, ClientRequest},
+        client_request::ClientRequest,
+        context::Context,
         deadline::Deadline,
-        drill, framed,
-        headers::{self, Via},
-        hints,
+        drill,
+        filter::split,
+        framed, headers, hints,
         redirect_port::ClientOrigin,
         rejection::Rejection,
         retries::Attempts,
         rewrite::{self, Renamed},
-        router::Destination,
         trip::Trip,
         upgrade::Upgrade,
         validate::Invalid,
     },
+    serve::client_body::ClientBody,
     telemetry::request_record::RequestRecord,
 };
 
 /// Gets a service's answer to a request.
 pub(crate) async fn run(
-    core: &Core,
-    table: &Table,
-    destination: &Destination,
-    client: &Client,
-    mut asked: Box<ClientRequest>,
+    context: &Context,
+    asked: Box<ClientRequest>,
     record: &mut RequestRecord,
 ) -> Result<BoxedResponse, Rejection> {
-    // A request to switch protocols is not a gRPC call.
-    asked.grpc &= asked.upgrade.is_none();
-    let grpc = asked.grpc;
-    // Classify priority, shed key and caller.
-    let idempotent = asked.parts.method.is_idempotent() && !grpc;
-    let info = destination.ranking.info(&asked, client, idempotent);
-    // Few have one, so it is boxed: every request's future would have to be larger.
-    let deadline = grpc.then(|| Deadline::of(&asked.parts).map(Box::new));
-    let deadline = deadline.flatten();
-    // Admit, within the quota, to the region that the plan picks.
-    let make_room = |backend| {
-        let upstream = table.upstream(backend);
-        upstream.is_some_and(|upstream| upstream.endpoints.make_room())
-    };
-    let time = (clock::instant(), deadline.as_ref().map(|d| d.left()));
-    let until = deadline.as_ref().map(|d| d.at);
-    let admitted = match core
+    if context.destination.is_split {
+        return Box::pin(split::run(context, asked, record)).await;
+    }
+    let deadline = Deadline::of_request(&asked);
+    let trip = Trip::new(context, &asked, deadline.as_deref());
+    let now = clock::instant();
+    context
+        .core
         .gate
-        .admit_within(&destination.service, &info, time, &make_room)
-    {
-        // Its first region is open, and the others are full.
-        Err(Denied::Full(open))
-            if !matches!(open.reason, RefusalReason::Throttle | RefusalReason::Limit) =>
-        {
-            let request = (&*destination.service, &info);
-            let hold = core
-                .gate
-                .hold_for_failover(request, open, until, &make_room);
-            Box::pin(hold).await
-        }
-        admitted => admitted,
-    };
-    let permit = match admitted {
+        .pay_quota(context.service(), &trip.info, now)?;
+    let permit = match trip.admit(now) {
         Ok(permit) => permit,
-        Err(Denied::Full(refusal)) if refusal.reason == RefusalReason::Throttle => {
-            let fingerprint = Fingerprint::of(info.client, &asked.parts);
-            let request = (&*destination.service, &info, fingerprint);
-            Box::pin(core.gate.hold(request, refusal, until, &make_room)).await?
-        }
-        // Wait for a place: also rare.
-        Err(Denied::Full(full)) => {
-            let wait = core
-                .gate
-                .wait(&destination.service, &info, full, &make_room);
-            Box::pin(wait).await?
-        }
-        Err(denied) => return Err(denied.into()),
+        Err(denied) => trip.wait_or_refuse(denied, &asked).await?,
     };
-    let trip = Trip {
-        core,
-        table,
-        service: &destination.service,
-        info,
-        grpc,
-        limits: &client.host.limits,
-        deadline: deadline.as_deref(),
-        tie: client.ties.of(&asked.parts.headers),
-        moved: Cell::new(None),
-        connected: Cell::new(None),
-    };
+    forward(&trip, permit, asked, record).await
+}
+
+/// Gets the answer to an admitted request.
+pub(crate) async fn forward(
+    trip: &Trip<'_>,
+    permit: Permit,
+    asked: Box<ClientRequest>,
+    record: &mut RequestRecord,
+) -> Result<BoxedResponse, Rejection> {
     let Begun {
         attempt,
         upstream,
@@ -120,23 +78,23 @@ pub(crate) async fn run(
         decision,
         renamed,
         origin,
-    } = begin(&trip, (destination, client), permit, asked, record)?;
+    } = begin(trip, permit, asked, record)?;
     let mut attempt = attempt.await;
     if let Some(renamed) = &renamed {
         renamed.answered(&mut attempt.answer, (upstream, &pool));
     }
     record.attempted(&attempt.answer);
-    upstream.note_answer((core, &destination.service), (&pool, grpc), &attempt.answer);
+    upstream.note_answer(trip, &pool, &attempt.answer);
     let mut answer = match attempt.again.is_some() {
         // Retry: the rare case, so its future is boxed.
         true => {
-            let attempts = Attempts::new(&trip, upstream, pool);
+            let attempts = Attempts::new(trip, upstream, pool);
             Box::pin(attempts.go_on(attempt, decision, renamed.as_deref(), record)).await?
         }
         false => conclude(attempt.answer, upstream, decision)?,
     };
     if answer.status().is_redirection() {
-        origin.correct(answer.headers_mut(), &destination.service);
+        origin.correct(answer.headers_mut(), trip.service());
     }
     Ok(answer)
 }
@@ -156,61 +114,133 @@ struct Begun<'a> {
 /// for a moment would be part of every request's future, which hyper moves.
 fn begin<'a>(
     trip: &'a Trip<'a>,
-    (destination, client): (&Destination, &Client),
     permit: Permit,
-    asked: Box<ClientRequest>,
+    mut asked: Box<ClientRequest>,
     record: &mut RequestRecord,
 ) -> Result<Begun<'a>, Rejection> {
-    let Trip {
-        core,
-        table,
-        limits,
-        deadline,
-        tie,
-        ..
-    } = *trip;
-    let ClientRequest {
-        parts,
-        body,
-        path,
-        grpc,
-        upgrade,
-        hints,
-    } = *asked;
     if let Some(moved) = permit.moved_from
-        && let Some(from) = table.upstream(moved.backend)
+        && let Some(from) = trip.table.upstream(moved.backend)
     {
         record.moved(&from.name, moved.reason);
     }
-    // Pick.
-    let upstream = table
-        .upstream(permit.backend())
-        .ok_or(AgentError::Internal)?;
-    let pool = tie.and_then(|tie| upstream.endpoints.pick_own(tie));
-    let pool = pool.or_else(|| {
-        let key = destination.affinity.as_ref()?.key(client, &parts.headers)?;
-        upstream.endpoints.pick_for(key)
-    });
-    let pool = pool.or_else(|| upstream.endpoints.pick(core.dice.roll()));
-    let pool = pool.ok_or(AgentError::Internal)?;
+    let upstream = trip.table.upstream(permit.backend());
+    let (upstream, decision) = (upstream.ok_or(AgentError::Internal)?, permit.version());
+    let Some(pool) = pick_endpoint(trip, upstream, &asked.parts) else {
+        permit.withdraw(RefusalReason::Limit);
+        return Err(Rejection::ErrorAt(
+            AgentError::NoEndpoints,
+            upstream.name.clone(),
+            decision,
+        ));
+    };
     // A request to switch protocols is never retried, as the backend may have acted on it.
-    let retries = upstream.retries.as_deref();
-    let retries = retries.filter(|_| upgrade.is_none());
+    let upgrade = asked.upgrade.take();
+    let retries = upstream.retries.as_deref().filter(|_| upgrade.is_none());
     if let Some(retries) = retries {
-        retries.request(core.second());
+        retries.request(trip.core.second());
     }
     let call = trip.call((upstream, &pool), retries, 0, &[]);
-    // Forward and classify.
-    let (host, is_sent) = client_host(&parts, &pool);
-    let rewrite = destination.rewrite.as_ref();
-    let path = match rewrite {
-        Some(rewrite) => Some(rewrite.apply(path.as_deref().unwrap_or(parts.uri.path()))),
-        None => path,
+    let http2 = trip.grpc || (upstream.http2 && upgrade.is_none());
+    let http2 = http2.then(|| pool.endpoint().scheme);
+    let (mut request, origin) = build_request(call, upstream, &pool, http2, asked)?;
+    record.uploads(request.body().progress());
+    let (destination, mut renamed) = (&trip.destination, None);
+    if let Some(filters) = &destination.filters {
+        filters.on_attempt(&mut request)?;
+    }
+    if destination.renames {
+        let rewrite = destination.filters.as_ref().and_then(|all| all.rewrite());
+        renamed = Renamed::new(&request, origin.clone(), rewrite.cloned());
+    }
+    if let Some(renamed) = &renamed {
+        renamed.ask(&mut request, (upstream, &pool))?;
+    }
+    let timeouts = timeouts(trip, &permit, &mut request);
+    let at = (upstream, pool.clone());
+    Ok(Begun {
+        attempt: send(permit, at, timeouts, (request, upgrade), call, record),
+        upstream,
+        pool,
+        decision,
+        renamed,
+        origin,
+    })
+}
+
+/// The endpoint that has the client's own connection, else that of its affinity, else the cheaper of two.
+#[inline]
+fn pick_endpoint(trip: &Trip<'_>, upstream: &Upstream, request: &Parts) -> Option<Rc<Pool>> {
+    let endpoints = &upstream.endpoints;
+    let by_affinity = || {
+        let affinity = trip.destination.affinity.as_ref()?;
+        endpoints.pick_for(affinity.key(&trip.client, &request.headers)?)
     };
-    let origin = ClientOrigin::new(client, &parts.headers, host.clone());
-    let named = destination.renames.then(|| host.clone());
+    let own = trip.tie.and_then(|tie| endpoints.pick_own(tie));
+    own.or_else(by_affinity)
+        .or_else(|| endpoints.pick(trip.core.dice.roll()))
+}
+
+/// The request for a backend, with the routed path and a cleaned header, and the origin that its client asked for.
+/// `http2`: the endpoint's scheme, if it gets HTTP/2.
+#[inline]
+fn build_request(
+    call: Call<'_>,
+    upstream: &Upstream,
+    pool: &Pool,
+    http2: Option<Scheme>,
+    asked: Box<ClientRequest>,
+) -> Result<(Box<Request<Upload>>, ClientOrigin), AgentError> {
+    let ClientRequest {
+        mut parts,
+        body,
+        path,
+        hints,
+        ..
+    } = *asked;
+    let trip = call.trip;
+    let keeps_body =
+        call.retry.is_some() && may_be_sent_twice(&parts.method, http2.is_some(), call);
+    let body = upload(trip, body, keeps_body);
+    let (host, is_sent) = client_host(&parts, pool);
+    let scheme = trip.client.scheme_of(&parts.headers);
+    let is_cleaned = headers::prepare_request(&mut parts.headers, &trip.client, &host);
+    trip.core.via.add_to(&mut parts.headers, parts.version);
+    match upstream.keeps_case {
+        // hyper keeps the case of names there, in a type of its own.
+        true => {
+            parts.extensions.remove::<OnUpgrade>();
+            parts.extensions.remove::<Protocol>();
+        }
+        false => parts.extensions.clear(),
+    }
+    if path.is_some() || http2.is_some() || parts.uri.authority().is_some() {
+        let uri = upstream_uri(
+            &parts.uri,
+            path.as_deref(),
+            http2.map(|scheme| (scheme, &host)),
+        );
+        parts.uri = uri.ok_or(AgentError::Internal)?;
+    }
+    match http2 {
+        Some(_) => as_http2(&mut parts)?,
+        None => as_http1(&mut parts, &body, (is_cleaned || !is_sent).then_some(&host)),
+    }
+    if upstream.reports_load {
+        load_report::ask(&mut parts.headers);
+    }
+    let mut request = Box::new(Request::from_parts(parts, body));
+    if let Some(client) = hints.filter(|_| http2.is_none()) {
+        hints::pass_on(&mut request, client);
+    }
+    Ok((request, ClientOrigin { host, scheme }))
+}
+
+/// The body for backends. `is_kept`: for a retry.
+#[inline]
+fn upload(trip: &Trip<'_>, body: ClientBody, is_kept: bool) -> Upload {
+    let (limits, most) = (trip.limits(), trip.destination.max_request_bytes);
     // gRPC streams pause on both sides.
-    let pace = match grpc {
+    let pace = match trip.grpc {
         true => BodyPace {
             idle: limits.stream_idle_timeout,
             trickle: None,
@@ -220,52 +250,22 @@ fn begin<'a>(
             trickle: Some(limits.body_idle_timeout),
         },
     };
-    let http2 = grpc || (upstream.http2 && upgrade.is_none());
-    let keep = call.retry.is_some() && may_be_sent_twice(&parts.method, http2, call);
-    let body = match keep {
-        true => Upload::kept(body, destination.max_request_bytes, pace),
-        false => Upload::new(body, destination.max_request_bytes, pace),
+    match is_kept {
+        true => Upload::kept(body, most, pace),
+        false => Upload::new(body, most, pace),
+    }
+}
+
+/// The time-outs of the first attempt. The backend is told of its caller's deadline.
+#[inline]
+fn timeouts(trip: &Trip<'_>, permit: &Permit, request: &mut Request<Upload>) -> Timeouts {
+    let timeouts = patience(trip.destination.timeouts, trip.grpc, permit);
+    let Some(deadline) = trip.deadline else {
+        return timeouts;
     };
-    record.uploads(body.progress());
-    let http2 = http2.then(|| pool.endpoint().scheme);
-    let mut request = outgoing(
-        parts,
-        path.as_deref(),
-        (host, is_sent),
-        (client, &core.via),
-        (http2, upstream.keeps_case),
-        body,
-    )?;
-    if upstream.reports_load {
-        load_report::ask(request.headers_mut());
-    }
-    if let Some(client) = hints.filter(|_| http2.is_none()) {
-        hints::pass_on(&mut request, client);
-    }
-    let renamed = named.and_then(|host| {
-        let rewrite = destination.rewrite.clone();
-        Renamed::new(&mut request, host, rewrite)
-    });
-    if let Some(renamed) = &renamed {
-        renamed.ask(&mut request, (upstream, &pool))?;
-    }
-    let mut timeouts = patience(upstream.timeouts, grpc, &permit);
-    if let Some(deadline) = deadline {
-        permit.shard.waits.deadline(deadline.left());
-        deadline.pass_on(request.headers_mut());
-        timeouts = deadline.bound(timeouts);
-    }
-    let decision = permit.version();
-    let at = (upstream, pool.clone());
-    let attempt = send(permit, at, timeouts, (request, upgrade), call, record);
-    Ok(Begun {
-        attempt,
-        upstream,
-        pool,
-        decision,
-        renamed,
-        origin,
-    })
+    permit.shard.waits.deadline(deadline.left());
+    deadline.pass_on(request.headers_mut());
+    deadline.bound(timeouts)
 }
 
 /// Time-outs of an attempt: longer for gRPC streams, and within the lease for trials.
@@ -289,7 +289,7 @@ pub(crate) fn send<'a>(
     let at = (&upstream.name, pool.endpoint());
     record.attempt(at, permit.version(), &mut request);
     match (permit.fault(), upgrade) {
-        (None, None) => in_place(|| forward(permit, pool, timeouts, request, call)),
+        (None, None) => in_place(|| forward::forward(permit, pool, timeouts, request, call)),
         (None, Some(upgrade)) => Box::pin(upgrade.forward(permit, pool, timeouts, request, call)),
         (Some(fault), upgrade) => {
             let sent = (request, upgrade);
@@ -320,47 +320,28 @@ fn client_host(parts: &Parts, pool: &Pool) -> (HeaderValue, bool) {
     }
 }
 
-/// The request for a backend: HTTP/2 for gRPC and where configured, else HTTP/1.1, with the
-/// routed path and a cleaned header.
-fn outgoing(
-    mut parts: Parts,
-    path: Option<&str>,
-    (host, is_sent): (HeaderValue, bool),
-    (client, via): (&Client, &Via),
-    (http2, keeps_case): (Option<Scheme>, bool),
-    body: Upload,
-) -> Result<Box<Request<Upload>>, AgentError> {
-    let is_cleaned = headers::prepare_request(&mut parts.headers, client, &host);
-    via.add_to(&mut parts.headers, parts.version);
-    match keeps_case {
-        // hyper keeps the case of names there, in a type of its own.
-        true => {
-            parts.extensions.remove::<OnUpgrade>();
-            parts.extensions.remove::<Protocol>();
-        }
-        false => parts.extensions.clear(),
+fn as_http2(parts: &mut Parts) -> Result<(), AgentError> {
+    if parts.headers.contains_key(header::TRANSFER_ENCODING) {
+        let why = "HTTP/2, which this backend speaks, has no transfer codings";
+        return Err(AgentError::Invalid(Invalid::Ambiguous(why)));
     }
-    parts.uri = upstream_uri(&parts.uri, path, http2.map(|scheme| (scheme, &host)))
-        .ok_or(AgentError::Internal)?;
-    if http2.is_some() {
-        if parts.headers.contains_key(header::TRANSFER_ENCODING) {
-            let why = "HTTP/2, which this backend speaks, has no transfer codings";
-            return Err(AgentError::Invalid(Invalid::Ambiguous(why)));
-        }
-        parts.version = http::Version::HTTP_2;
-        parts.headers.remove(header::HOST);
-        parts.headers.remove(header::CONNECTION);
-    } else {
-        if parts.version == http::Version::HTTP_2 {
-            headers::join_cookies(&mut parts.headers);
-        }
-        parts.version = http::Version::HTTP_11;
-        if is_cleaned || !is_sent {
-            parts.headers.insert(header::HOST, host);
-        }
-        framed::say_length(&parts.method, &mut parts.headers, &body);
+    parts.version = http::Version::HTTP_2;
+    parts.headers.remove(header::HOST);
+    parts.headers.remove(header::CONNECTION);
+    Ok(())
+}
+
+/// `host`: set if the header may lack it.
+#[inline]
+fn as_http1(parts: &mut Parts, body: &Upload, host: Option<&HeaderValue>) {
+    if parts.version == http::Version::HTTP_2 {
+        headers::join_cookies(&mut parts.headers);
     }
-    Ok(Box::new(Request::from_parts(parts, body)))
+    parts.version = http::Version::HTTP_11;
+    if let Some(host) = host {
+        parts.headers.insert(header::HOST, host.clone());
+    }
+    framed::say_length(&parts.method, &mut parts.headers, body);
 }
 
 /// The path that was routed, with the query as it came; absolute for HTTP/2.
@@ -370,7 +351,6 @@ fn upstream_uri(
     authority: Option<(Scheme, &HeaderValue)>,
 ) -> Option<Uri> {
     let path = match (path, uri.query()) {
-        (None, _) if uri.authority().is_none() && authority.is_none() => return Some(uri.clone()),
         (None, _) => uri.path_and_query()?.clone(),
         (Some(path), None) => path.try_into().ok()?,
         (Some(path), Some(query)) => format!("{path}?{query}").try_into().ok()?,

@@ -12,6 +12,7 @@ use http_body::{Frame, SizeHint};
 use crate::{
     backend::relay::{self, Broken},
     cache::fill::Tee,
+    request::{filter::Gzip, read_ahead::ReadAhead},
     serve::tunnel::Tunnel,
     telemetry::recorded_body::RecordedBody,
 };
@@ -32,6 +33,10 @@ pub(crate) enum Body {
     Recorded(Box<RecordedBody>),
     /// A backend's, copied as it comes.
     Tee(Box<Tee>),
+    /// Any body of which the start was read.
+    ReadAhead(Box<ReadAhead>),
+    /// Any body, compressed.
+    Gzip(Box<Gzip>),
     /// None, but a backend that has switched protocols, to be joined to the client.
     Tunnel(Box<Tunnel>),
 }
@@ -71,13 +76,13 @@ impl http_body::Body for Body {
             Self::Relay(relay) => return relay::poll(relay, cx),
             Self::Recorded(body) => return body.poll_frame(cx),
             Self::Tee(tee) => return tee.poll_frame(cx),
+            Self::ReadAhead(body) => return body.poll_frame(cx),
+            Self::Gzip(body) => return body.poll_frame(cx),
             Self::Empty | Self::Full(_) | Self::Tunnel(_) => {}
         }
         match std::mem::replace(&mut *self, Self::Empty) {
             Self::Full(bytes) => Poll::Ready(Some(Ok(Frame::data(bytes)))),
-            Self::Empty | Self::Relay(_) | Self::Tee(_) | Self::Recorded(_) | Self::Tunnel(_) => {
-                Poll::Ready(None)
-            }
+            _ => Poll::Ready(None),
         }
     }
 
@@ -88,6 +93,8 @@ impl http_body::Body for Body {
             Self::Relay(relay) => relay.borrow().is_end_stream(),
             Self::Recorded(body) => body.is_end_stream(),
             Self::Tee(tee) => tee.is_end_stream(),
+            Self::ReadAhead(body) => body.is_end_stream(),
+            Self::Gzip(body) => body.is_end_stream(),
         }
     }
 
@@ -98,6 +105,7 @@ impl http_body::Body for Body {
             Self::Relay(relay) => relay.borrow().size_hint(),
             Self::Recorded(body) => body.size_hint(),
             Self::Tee(tee) => tee.size_hint(),
+            Self::ReadAhead(_) | Self::Gzip(_) => SizeHint::default(),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! What a request needs from the cache.
 
-use http::{HeaderMap, Method, header};
+use fleet_config::Scheme;
+use http::{HeaderMap, HeaderValue, Method, header};
 use http_body::Body as _;
 
 use crate::{
@@ -9,10 +10,7 @@ use crate::{
         freshness::Terms,
         key::{BaseUrl, Key},
     },
-    request::{
-        client_request::{Client, ClientRequest},
-        headers::FORWARDED_PROTO,
-    },
+    request::{client_request::ClientRequest, context::Context},
 };
 
 /// A request's relation to the cache.
@@ -39,8 +37,12 @@ pub(crate) struct Get {
 
 impl Question {
     /// Reads a request to a service.
-    pub(crate) fn of(service: &str, client: &Client, asked: &ClientRequest) -> Self {
-        let scheme = scheme(client, &asked.parts.headers);
+    pub(crate) fn of(context: &Context, asked: &ClientRequest) -> Self {
+        let service = context.service().name.as_str();
+        let scheme = match context.client.scheme_of(&asked.parts.headers) {
+            Scheme::Https => "https",
+            Scheme::Http => "http",
+        };
         let (parts, authority) = (&asked.parts, asked.authority());
         let get = parts.method == Method::GET || parts.method == Method::HEAD;
         if authority.is_empty() || asked.grpc {
@@ -62,23 +64,19 @@ impl Question {
         if said.no_store {
             return Self::Other;
         }
-        let query = parts.uri.query();
+        let (query, mut headers) = (parts.uri.query(), parts.headers.clone());
+        if context.destination.authenticates {
+            // Whichever field had the credentials, the answer is this caller's unless it is public.
+            headers
+                .entry(header::AUTHORIZATION)
+                .or_insert(HeaderValue::from_static("access"));
+        }
         Self::Get(Box::new(Get {
             key: Key::new(service, scheme, authority, asked.path(), query),
-            headers: parts.headers.clone(),
+            headers,
             said,
             head: parts.method == Method::HEAD,
         }))
-    }
-}
-
-/// The scheme of the client's connection, or as a trusted proxy states it.
-fn scheme(client: &Client, headers: &HeaderMap) -> &'static str {
-    let forwarded = headers.get(FORWARDED_PROTO).filter(|_| client.trusted);
-    let scheme = forwarded.unwrap_or(&client.scheme).as_bytes();
-    match scheme.eq_ignore_ascii_case(b"https") {
-        true => "https",
-        false => "http",
     }
 }
 

@@ -3,7 +3,7 @@
 
 mod answer;
 
-use std::{rc::Rc, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use futures_util::TryFutureExt;
 use http::{HeaderMap, Response, StatusCode, header};
@@ -25,16 +25,15 @@ use crate::{
         store::{Charge, Generation},
         stored::{Head, Stored, Times},
     },
-    core::{Core, Table},
     request::{
         agent_error::{AgentError, OURS},
         attempts,
         body::Body,
         cacheable::{Get, Question},
-        client_request::{Client, ClientRequest},
+        client_request::ClientRequest,
+        context::Context,
         outage::{finish, is_failure, is_forwarded, is_outage},
         rejection::Rejection,
-        router::Destination,
     },
     telemetry::request_record::RequestRecord,
 };
@@ -42,32 +41,35 @@ use crate::{
 /// Least age at which an answer stored for outages is replaced.
 const REPLACE_AFTER: Duration = Duration::from_secs(1);
 
-/// The context for forwarding a request.
+/// A request's context with its service's cache.
 #[derive(Debug, Clone)]
-pub(crate) struct ForwardContext {
-    pub(crate) core: Rc<Core>,
-    pub(crate) table: Rc<Table>,
-    pub(crate) destination: Rc<Destination>,
-    pub(crate) client: Rc<Client>,
-    pub(crate) kept: Arc<ServiceCache>,
+struct Cache {
+    context: Context,
+    kept: Arc<ServiceCache>,
 }
 
 /// Answers a request to a service with a cache.
 pub(crate) async fn run(
-    way: ForwardContext,
+    context: &Context,
+    kept: &Arc<ServiceCache>,
     asked: Box<ClientRequest>,
     record: &mut RequestRecord,
 ) -> Result<Response<Body>, Rejection> {
-    let service = way.destination.service.name.as_str();
-    match Question::of(service, &way.client, &asked) {
-        Question::Get(get) if way.kept.purpose().serve_fresh => way.look(get, asked, record).await,
+    let cache = Cache {
+        context: context.clone(),
+        kept: kept.clone(),
+    };
+    match Question::of(context, &asked) {
+        Question::Get(get) if cache.kept.purpose().serve_fresh => {
+            cache.look(get, asked, record).await
+        }
         Question::Get(get) => {
             let forward = Forward::because("bypass");
-            way.ask(get, asked, forward, record).await
+            cache.ask(get, asked, forward, record).await
         }
-        Question::Change(place) => way.change(&place, asked, record).await,
+        Question::Change(place) => cache.change(&place, asked, record).await,
         Question::Other => {
-            let mut response = way.forward(asked, record).await?;
+            let mut response = cache.forward(asked, record).await?;
             answer::forwarded(response.headers_mut(), "bypass", false);
             Ok(response)
         }
@@ -94,21 +96,13 @@ impl Forward {
     }
 }
 
-impl ForwardContext {
+impl Cache {
     fn forward(
         &self,
         asked: Box<ClientRequest>,
         record: &mut RequestRecord,
     ) -> impl Future<Output = Result<Response<Body>, Rejection>> {
-        let answered = attempts::run(
-            &self.core,
-            &self.table,
-            &self.destination,
-            &self.client,
-            asked,
-            record,
-        );
-        answered.map_ok(|answer| *answer)
+        attempts::run(&self.context, asked, record).map_ok(|answer| *answer)
     }
 
     /// Serves fresh answers and forwards other requests.
@@ -154,7 +148,7 @@ impl ForwardContext {
             None => "miss",
         });
         if get.is_plain() && !get.said.no_cache {
-            match self.core.flights.join(&get.key) {
+            match self.context.core.flights.join(&get.key) {
                 Role::Alone => {}
                 Role::Lead(leading) => forward.leading = Some(leading),
                 Role::Follow(done) => {
@@ -176,7 +170,7 @@ impl ForwardContext {
 
     /// Revalidates in the background. One request for each key at a time.
     fn ask_beside(&self, get: Box<Get>, mut asked: Box<ClientRequest>, stored: Arc<Stored>) {
-        let Role::Lead(leading) = self.core.flights.join(&get.key) else {
+        let Role::Lead(leading) = self.context.core.flights.join(&get.key) else {
             return;
         };
         let forward = Forward {
@@ -184,9 +178,9 @@ impl ForwardContext {
             validating: validate(Some(stored), &get, &mut asked),
             leading: Some(leading),
         };
-        let way = self.clone();
+        let cache = self.clone();
         tokio::task::spawn_local(async move {
-            if let Ok(response) = way
+            if let Ok(response) = cache
                 .ask(get, asked, forward, &mut RequestRecord::nothing())
                 .await
             {
@@ -332,7 +326,7 @@ impl ForwardContext {
         let fill =
             head.and_then(|head| Fill::new(&self.kept, key, generation, head, promised, leading));
         if fill.is_none() && self.kept.purpose().serve_fresh {
-            self.core.flights.pass(&get.key);
+            self.context.core.flights.pass(&get.key);
         }
         fill
     }
@@ -394,7 +388,7 @@ impl ForwardContext {
         asked: Box<ClientRequest>,
         record: &mut RequestRecord,
     ) -> Result<Response<Body>, Rejection> {
-        let service = self.destination.service.name.clone();
+        let service = self.context.service().name.clone();
         let query = asked.parts.uri.query().map(str::to_owned);
         let mut response = self.forward(asked, record).await?;
         if response.status().is_success() || response.status().is_redirection() {

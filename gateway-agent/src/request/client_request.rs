@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use breaker_core::shed::ShedKey;
+use fleet_config::Scheme;
 use http::{HeaderMap, HeaderValue, Request, request::Parts};
 use hyper::body::Incoming;
 
 use crate::{
     backend::{classify, pinned::Ties},
     config::host::Host,
-    request::{client_address, upgrade::Upgrade, validate},
+    request::{client_address, headers::FORWARDED_PROTO, upgrade::Upgrade, validate},
     serve::{client_body::ClientBody, interim::Voice},
 };
 
@@ -30,6 +31,21 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    /// The scheme of its connection, or as a trusted proxy states it.
+    pub(crate) fn scheme_of(&self, headers: &HeaderMap) -> Scheme {
+        let forwarded = self.trusted.then(|| headers.get(FORWARDED_PROTO));
+        let stated = forwarded.flatten().unwrap_or(&self.scheme).as_bytes();
+        // Of a list, the first is the client's.
+        let first = stated
+            .split(|byte| *byte == b',')
+            .next()
+            .unwrap_or_default();
+        match first.trim_ascii().eq_ignore_ascii_case(b"https") {
+            true => Scheme::Https,
+            false => Scheme::Http,
+        }
+    }
+
     /// If it is a trusted proxy, the address for which it forwards a request.
     pub(crate) fn forwards_for<'h>(&self, headers: &'h HeaderMap) -> Option<&'h [u8]> {
         self.trusted
@@ -69,6 +85,11 @@ impl ClientRequest {
             upgrade: None,
             hints: None,
         })
+    }
+
+    /// Whether it is a gRPC call. A request to switch protocols is none.
+    pub(crate) fn is_call(&self) -> bool {
+        self.grpc && self.upgrade.is_none()
     }
 
     /// Normalised path, without query.

@@ -8,6 +8,8 @@ use fleet_config::Timeouts;
 use http::{HeaderMap, HeaderName, HeaderValue, Version, request::Parts};
 use tokio::time::Instant;
 
+use crate::request::client_request::ClientRequest;
+
 use crate::request::agent_error::{GRPC_MESSAGE, GRPC_STATUS, OURS};
 
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -38,6 +40,14 @@ impl Deadline {
             at,
             trailers: call.version == Version::HTTP_2,
         })
+    }
+
+    /// That of a request, if it is a gRPC call. Boxed, as few have one: every request's future would be larger.
+    #[inline]
+    pub(crate) fn of_request(asked: &ClientRequest) -> Option<Box<Self>> {
+        asked
+            .is_call()
+            .then(|| Self::of(&asked.parts).map(Box::new))?
     }
 
     /// Time left.

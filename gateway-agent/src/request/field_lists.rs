@@ -104,18 +104,8 @@ impl HopByHop {
 
     /// Removes them, and the fields that `Connection` names.
     pub(crate) fn strip(self, headers: &mut HeaderMap) {
-        let named: Vec<HeaderName> = match self.has(OfConnection::Connection) {
-            true => {
-                let values = headers.get_all(header::CONNECTION).iter();
-                // Mostly, the whole value is one of these words.
-                let values = values.map(HeaderValue::as_bytes);
-                let values = values.filter(|value| !is_about_connection(value));
-                let tokens = values.flat_map(|value| value.split(|byte| *byte == b','));
-                let tokens = tokens.map(<[u8]>::trim_ascii);
-                let tokens = tokens.filter(|token| !is_about_connection(token));
-                let names = tokens.filter_map(|token| HeaderName::from_bytes(token).ok());
-                names.collect()
-            }
+        let named = match self.has(OfConnection::Connection) {
+            true => connection_options(headers),
             false => Vec::new(),
         };
         let present = HOP_BY_HOP.iter().filter(|(field, _)| self.has(*field));
@@ -128,6 +118,31 @@ impl HopByHop {
 /// Removes the fields of one connection, and those that `Connection` names.
 pub(crate) fn strip_hop_by_hop(headers: &mut HeaderMap) {
     HopByHop::of(headers).strip(headers);
+}
+
+/// Removes `Connection` and the end-to-end fields that it names. For use before a field is written that backends must
+/// get: a client could have it removed by naming it there.
+pub(crate) fn remove_connection_options(headers: &mut HeaderMap) {
+    // The request is still read by these.
+    let is_end_to_end =
+        |name: &&HeaderName| !matches!(group(name), Group::HopByHop(_)) && **name != header::HOST;
+    for name in connection_options(headers).iter().filter(is_end_to_end) {
+        headers.remove(name);
+    }
+    headers.remove(header::CONNECTION);
+}
+
+/// The fields that `Connection` names.
+fn connection_options(headers: &HeaderMap) -> Vec<HeaderName> {
+    let values = headers.get_all(header::CONNECTION).iter();
+    // Mostly, the whole value is one of these words.
+    let values = values.map(HeaderValue::as_bytes);
+    let values = values.filter(|value| !is_about_connection(value));
+    let tokens = values.flat_map(|value| value.split(|byte| *byte == b','));
+    let tokens = tokens.map(<[u8]>::trim_ascii);
+    let tokens = tokens.filter(|token| !is_about_connection(token));
+    let names = tokens.filter_map(|token| HeaderName::from_bytes(token).ok());
+    names.collect()
 }
 
 /// `close` and `keep-alive` name no other field.

@@ -48,16 +48,16 @@ impl Trip<'_> {
         refused: &[BackendIndex],
         watch: &mut ShutWatch,
     ) -> Option<Permit> {
-        let regions = self.service.regions.iter();
+        let regions = self.service().regions.iter();
         let out =
             regions.filter(|b| refused.contains(&b.index) || b.shared.stance.load().is_shut());
         let out: Vec<_> = out.map(|backend| backend.index).collect();
-        if out.len() == self.service.regions.len() {
+        if out.len() == self.service().regions.len() {
             return None;
         }
         *watch = ShutWatch::Stays;
         let gate = &self.core.gate;
-        gate.readmit(self.service, &self.info, permit.backend(), &out)
+        gate.readmit(self.service(), &self.info, permit.backend(), &out)
     }
 
     /// The same within the retry budget, for a request that a backend may be working on.

@@ -46,7 +46,27 @@ pub(crate) fn is_disguised(name: &HeaderName) -> bool {
     OWNED.iter().any(passes_for) && name.iter().any(odd)
 }
 
-/// Removes all such fields.
+/// Removes the fields that may be confused with one of `names`, and are not that one.
+pub(crate) fn strip_aliases<'n>(
+    headers: &mut HeaderMap,
+    names: impl Iterator<Item = &'n HeaderName> + Clone,
+) {
+    let is_alias = |sent: &HeaderName, name: &HeaderName| {
+        let (sent, name) = (sent.as_str().as_bytes(), name.as_str().as_bytes());
+        let same = |(a, b): (&u8, &u8)| {
+            a == b || !(a.is_ascii_alphanumeric() || b.is_ascii_alphanumeric())
+        };
+        sent.len() == name.len() && sent.iter().zip(name).all(same) && sent != name
+    };
+    let aliases = headers
+        .keys()
+        .filter(|sent| names.clone().any(|name| is_alias(sent, name)));
+    for name in aliases.cloned().collect::<Vec<_>>() {
+        headers.remove(name);
+    }
+}
+
+/// Removes all fields that may be confused with one of [`OWNED`].
 pub(crate) fn strip_disguised(headers: &mut HeaderMap) {
     let disguised = headers.keys().filter(|name| is_disguised(name));
     for name in disguised.cloned().collect::<Vec<_>>() {

@@ -73,7 +73,7 @@ impl Via {
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 /// The client's scheme, `http` or `https`.
 pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
-const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
+pub(crate) const FORWARDED_HOST: HeaderName = HeaderName::from_static("x-forwarded-host");
 /// Removes spaces around values, which HTTP/2 clients treat as malformed (RFC 9113 §8.2.1).
 pub(crate) fn trim_values(headers: &mut HeaderMap) {
     for value in headers.values_mut() {

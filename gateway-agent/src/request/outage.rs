@@ -23,6 +23,7 @@ pub(crate) fn is_outage(rejection: &Rejection) -> bool {
         Rejection::Error(fault) | Rejection::ErrorAt(fault, ..) => matches!(
             fault,
             AgentError::NoRegion
+                | AgentError::NoEndpoints
                 | AgentError::Limit
                 | AgentError::Connect
                 | AgentError::ConnectTimeout
@@ -38,7 +39,7 @@ pub(crate) fn is_outage(rejection: &Rejection) -> bool {
 
 /// Whether the request was forwarded, or would have been to a reachable backend.
 pub(crate) fn is_forwarded(rejection: &Rejection) -> bool {
-    matches!(rejection, Rejection::ErrorAt(fault, ..) if *fault != AgentError::Limit)
+    matches!(rejection, Rejection::ErrorAt(fault, ..) if !matches!(fault, AgentError::Limit | AgentError::NoEndpoints))
 }
 
 /// Reads the received part of a failed answer's body, so that its connection can be reused.

@@ -1,7 +1,9 @@
-//! The steps of one request, from its header to the answer's.
+//! The steps of one request, from its header to the answer's: route it, run its filters, get an answer from the cache
+//! or a backend, and run the filters on that.
 
 use std::{borrow::Cow, panic::AssertUnwindSafe, rc::Rc};
 
+use fleet_config::{RouteRequest, paths};
 use futures_util::FutureExt;
 use http::{Method, StatusCode, Version, header, request::Parts};
 use http_body::Body as _;
@@ -15,10 +17,11 @@ use crate::{
         body::{self, BoxedResponse},
         cached,
         client_request::{Client, ClientRequest},
-        cors::Reader,
-        max_forwards, path,
+        context::Context,
+        destination::Destination,
+        filter::{Notes, Stop},
+        max_forwards,
         rejection::Rejection,
-        router::Destination,
         upgrade::{self, Offer},
         validate::{self, Invalid},
     },
@@ -35,15 +38,9 @@ pub(crate) async fn serve(
     let (version, grpc) = (asked.parts.version, asked.grpc);
     let head = asked.parts.method == Method::HEAD;
     let mut record = RequestRecord::begin(core.telemetry.view(), &client, &asked.parts);
-    let mut reader = None;
-    let handled = handle(&core, &client, asked, (&mut record, &mut reader));
-    let count_panic = || {
-        core.telemetry
-            .count_error(AgentError::Internal.reason(), "");
-    };
-    let mut response = match guarded(handled, count_panic).await {
-        Ok(response) => record.respond(false, response),
-        Err(rejection) => reject(record, &rejection, grpc, reader),
+    let mut response = match guarded(handle(&core, client, asked, &mut record)).await {
+        Ok(response) => response,
+        Err(fault) => reject(&core, None, &fault.into(), grpc, &mut record),
     };
     if version == Version::HTTP_2 {
         // HTTP/2 has no such field; hyper ends the stream.
@@ -55,7 +52,7 @@ pub(crate) async fn serve(
             body::take_off(&mut response);
         }
     }
-    response
+    record.respond(response)
 }
 
 /// Answers a request that its connection refused; `refused` describes it if it was not parsed.
@@ -70,32 +67,18 @@ pub(crate) fn refuse(
     if let Some(refused) = refused {
         record.refused(refused);
     }
-    let rejection = Rejection::Error(fault);
-    count(core, None, &mut record, &rejection);
-    reject(record, &rejection, asked.grpc, None)
+    let response = reject(core, None, &fault.into(), asked.grpc, &mut record);
+    record.respond(response)
 }
 
-/// Makes the agent's own answer, readable for `reader`.
+/// Makes the agent's own answer, counts it, by service if that is known, and records its cause.
 fn reject(
-    record: RequestRecord,
-    rejection: &Rejection,
-    grpc: bool,
-    reader: Option<Box<Reader>>,
-) -> BoxedResponse {
-    let mut answer = Box::new(rejection.answer(grpc));
-    if let Some(reader) = reader {
-        reader.may_read(&mut answer);
-    }
-    record.respond(true, answer)
-}
-
-/// Counts the agent's own answer, by service if it is known, and logs its cause.
-fn count(
     core: &Core,
     service: Option<&Service>,
-    record: &mut RequestRecord,
     rejection: &Rejection,
-) {
+    grpc: bool,
+    record: &mut RequestRecord,
+) -> BoxedResponse {
     let detail = rejection.fault().and_then(AgentError::cause);
     let text = detail.map_or("", |detail| detail.text);
     match service {
@@ -103,121 +86,155 @@ fn count(
         None => core.telemetry.count_error(rejection.reason(), text),
     }
     record.detail(detail);
+    record.ours();
+    Box::new(rejection.answer(grpc))
 }
 
 fn guarded<T>(
-    work: impl Future<Output = Result<T, Rejection>>,
-    count_panic: impl FnOnce(),
-) -> impl Future<Output = Result<T, Rejection>> {
+    work: impl Future<Output = Result<T, AgentError>>,
+) -> impl Future<Output = Result<T, AgentError>> {
     let ended = AssertUnwindSafe(work).catch_unwind();
     ended.map(|ended| {
         ended.unwrap_or_else(|_| {
             tracing::error!("a request panicked");
-            count_panic();
-            Err(Rejection::Error(AgentError::Internal))
+            Err(AgentError::Internal)
         })
     })
 }
 
-/// The steps of a request. Outcomes are recorded by the exchange, as that must also happen when
-/// the client is gone and this future was dropped.
+/// The steps of a request; an error if it has no route. Outcomes are recorded by the exchange, as that must also
+/// happen when the client is gone and this future was dropped.
 async fn handle(
     core: &Rc<Core>,
-    client: &Rc<Client>,
+    client: Rc<Client>,
     mut asked: Box<ClientRequest>,
-    (record, reader): (&mut RequestRecord, &mut Option<Box<Reader>>),
-) -> Result<BoxedResponse, Rejection> {
-    let table = core.table();
-    let grpc = asked.grpc;
-    let placed = place((core, &table), client, &mut asked, (record, reader));
-    let (destination, last) = placed.map_err(|(destination, fault)| {
-        let service = destination.map(|destination| &*destination.service);
-        let rejection = Rejection::Error(fault);
-        count(core, service, record, &rejection);
-        rejection
-    })?;
-    if let Some(answer) = max_forwards::count_down(&mut asked.parts) {
-        record.ours();
-        return Ok(answer);
-    }
-    // Use the cache if the service has one. Boxed, as few services do.
-    let kept = destination.service.kept.as_ref();
-    let mut answered = if let Some(kept) = kept.filter(|_| asked.upgrade.is_none()) {
-        let way = cached::ForwardContext {
-            core: core.clone(),
-            table: table.clone(),
-            destination: destination.clone(),
-            client: client.clone(),
-            kept: kept.clone(),
-        };
-        let answered = Box::pin(cached::run(way, asked, record)).await;
-        answered.map(Box::new)
-    } else {
-        // Admit, pick, forward, retry.
-        attempts::run(core, &table, destination, client, asked, record).await
+    record: &mut RequestRecord,
+) -> Result<BoxedResponse, AgentError> {
+    let (table, grpc) = (core.table(), asked.grpc);
+    let (destination, checked) = route(core, &table, &client, &mut asked)?;
+    record.routed(&destination.service.name, &destination.route);
+    let is_last = checked == Ok(true);
+    let mut context = Context {
+        core: core.clone(),
+        table,
+        client,
+        destination,
+        split_from: None,
     };
-    if let Ok(response) = &mut answered {
-        let version = response.version();
-        core.via.add_to(response.headers_mut(), version);
-        // The version is each hop's own (RFC 9112 §2.3); hyper knows the client's.
-        if version == Version::HTTP_10 {
-            *response.version_mut() = Version::HTTP_11;
+    let (checked, mut notes) = (checked.map(drop), Notes::default());
+    let mut passed = checked.map_err(Stop::Refuse);
+    if let Some(filters) = &context.destination.filters {
+        passed = filters
+            .on_request(&context, &mut asked, &mut notes, checked)
+            .await;
+        record.request_id(notes.request_id());
+        if passed.is_ok()
+            && let Some(chosen) = filters.choose_service(&context, &asked)
+        {
+            record.routed(&chosen.service.name, &chosen.route);
+            context.split_from = Some(std::mem::replace(&mut context.destination, chosen));
         }
     }
-    if let Err(rejection) = &answered {
-        count(core, Some(&destination.service), record, rejection);
+    if passed.is_ok()
+        && let Some(answer) = max_forwards::count_down(&mut asked.parts)
+    {
+        passed = Err(Stop::Answer(answer));
     }
-    match last {
-        false => answered,
-        true => Ok(upgrade::close_after(answered, grpc, record)),
+    let mut is_ours = passed.is_err();
+    let answered = match passed {
+        Ok(()) => match context
+            .service()
+            .kept
+            .as_ref()
+            .filter(|_| asked.upgrade.is_none())
+        {
+            // Boxed, as few services have a cache.
+            Some(kept) => Box::pin(cached::run(&context, kept, asked, record))
+                .await
+                .map(Box::new),
+            None => attempts::run(&context, asked, record).await,
+        },
+        Err(Stop::Answer(answer)) => Ok(answer),
+        Err(Stop::Refuse(fault)) => Err(fault.into()),
+    };
+    is_ours |= answered.is_err();
+    let mut response = answered.unwrap_or_else(|rejection| {
+        reject(core, Some(context.service()), &rejection, grpc, record)
+    });
+    match is_ours {
+        true => record.ours(),
+        false => mark_as_passed_on(core, &mut response),
+    }
+    if let Some(filters) = &context.destination.filters {
+        filters.on_response(&mut response, notes, is_ours).await;
+    }
+    if is_last {
+        upgrade::close_after(&mut response);
+    }
+    Ok(response)
+}
+
+#[inline]
+fn mark_as_passed_on(core: &Core, response: &mut BoxedResponse) {
+    let version = response.version();
+    core.via.add_to(response.headers_mut(), version);
+    // The version is each hop's own (RFC 9112 §2.3); hyper knows the client's.
+    if version == Version::HTTP_10 {
+        *response.version_mut() = Version::HTTP_11;
     }
 }
 
-/// Where a request would have gone, if that was found, and why it does not.
-type Misplaced<'t> = (Option<&'t Rc<Destination>>, AgentError);
-
-/// Normalises a request and finds its route, or refuses it. Also returns whether it is the last
-/// on its connection. Not an `async fn`, whose locals would enlarge every request's future.
-fn place<'t>(
-    (core, table): (&Core, &'t Table),
+/// Normalises a request and finds its route. Also returns whether it fits that route, and if so whether it is the
+/// last on its connection. Not an `async fn`, whose locals would enlarge every request's future.
+fn route(
+    core: &Core,
+    table: &Table,
     client: &Client,
     asked: &mut ClientRequest,
-    (record, reader): (&mut RequestRecord, &mut Option<Box<Reader>>),
-) -> Result<(&'t Rc<Destination>, bool), Misplaced<'t>> {
+) -> Result<(Rc<Destination>, Result<bool, AgentError>), AgentError> {
     let ClientRequest { parts, body, .. } = asked;
     upgrade::translate(parts);
-    // Normalise and refuse.
-    let target = validate::inspect(parts, &client.host.limits);
-    let target = target.map_err(|unfit| (None, AgentError::Invalid(unfit)))?;
+    let target = validate::inspect(parts, &client.host.limits).map_err(AgentError::Invalid)?;
     if core.via.is_in(&parts.headers) {
-        return Err((None, AgentError::Loop));
+        return Err(AgentError::Loop);
     }
-    // Route.
-    let merged = path::merged(&target.path);
-    let route = |path: &str| {
-        let router = &table.router;
-        router.route(&target.host, path, &parts.method, &parts.headers)
+    let has_header =
+        |name: &str, value: &str| parts.headers.get_all(name).iter().any(|sent| sent == value);
+    let query = parts.uri.query().unwrap_or_default();
+    let request = RouteRequest::new(&target.host, parts.method.as_str(), query, &has_header);
+    let (router, merged) = (&table.router, paths::merged(&target.path));
+    let destination =
+        router
+            .route(&request, &merged)
+            .ok_or_else(|| match table.is_configured() {
+                true => AgentError::NoRoute,
+                false => AgentError::Unconfigured,
+            })?;
+    let mut checked = Ok(());
+    let sent = if destination.as_it_came {
+        parts.uri.path()
+    } else {
+        &target.path
     };
-    let destination = route(&merged);
-    let none = match table.is_configured() {
-        true => AgentError::NoRoute,
-        false => AgentError::Unconfigured,
-    };
-    let destination = destination.ok_or((None, none))?;
-    record.routed(&destination.service.name, &destination.route);
-    let cors = destination.cors.as_deref();
-    *reader = cors.and_then(|cors| Reader::of(cors, parts));
-    if destination.as_it_came && merged != parts.uri.path() {
-        let leads_here = |path: &str| route(path).is_some_and(|to| Rc::ptr_eq(to, destination));
-        check_as_it_came(parts.uri.path(), leads_here)
-            .map_err(|fault| (Some(destination), fault))?;
+    if destination.as_it_came && merged != sent {
+        let leads_here = |path: &str| {
+            router
+                .route(&request, path)
+                .is_some_and(|to| Rc::ptr_eq(to, destination))
+        };
+        checked = check_as_it_came(sent, leads_here);
     }
-    let fits = fit(destination, parts, body, target.path);
-    let (path, offer) = fits.map_err(|fault| (Some(destination), fault))?;
-    asked.path = path;
-    let last = offer.is_last_on_its_connection();
-    asked.upgrade = offer.accepted();
-    Ok((destination, last))
+    if router.evades_guard(&request, &merged, sent) {
+        let why = "some servers read this path as that of a route with other access";
+        checked = Err(AgentError::Invalid(Invalid::Ambiguous(why)));
+    }
+    let fits = checked.and_then(|()| fit(destination, parts, body, target.path));
+    let is_last = fits.map(|(path, offer)| {
+        let is_last = offer.is_last_on_its_connection();
+        (asked.path, asked.upgrade) = (path, offer.accepted());
+        is_last
+    });
+    Ok((destination.clone(), is_last))
 }
 
 /// Checks the service's limits. Returns the backend's path if it differs, and the accepted
@@ -241,9 +258,9 @@ fn fit(
 /// slashes.
 fn check_as_it_came(path: &str, leads_here: impl Fn(&str) -> bool) -> Result<(), AgentError> {
     let stays = |path: String| {
-        leads_here(&path) && path::normalise(&path).is_ok_and(|resolved| leads_here(&resolved))
+        leads_here(&path) && paths::normalise(&path).is_ok_and(|resolved| leads_here(&resolved))
     };
-    match path::unresolved(path).is_ok_and(stays) {
+    match paths::unresolved(path).is_ok_and(stays) {
         true => Ok(()),
         false => {
             let why = "the path may lead out of its route, which passes it as it came";
@@ -269,13 +286,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_panic_is_an_internal_error_for_that_request_only() {
-        async fn bug() -> Result<BoxedResponse, Rejection> {
+        async fn bug() -> Result<BoxedResponse, AgentError> {
             Ok("a bug"
                 .parse::<u8>()
                 .map(|_| Box::new(Response::new(Body::Empty)))
                 .expect("a number"))
         }
-        let rejection = guarded(bug(), || {}).await.expect_err("it panicked");
+        let rejection = Rejection::from(guarded(bug()).await.expect_err("it panicked"));
         let response = rejection.answer(false);
         assert_eq!(response.status(), http::StatusCode::INTERNAL_SERVER_ERROR);
         assert_eq!(response.headers()["x-rampmeter"], "reason=internal");

@@ -1,27 +1,19 @@
 //! Redirects that name the backend's own port. nginx answers `/docs` with `http://HOST:PORT/docs/`: the host that
 //! the client asked for, but its own scheme and port, which the client cannot reach.
 
+use fleet_config::Scheme;
 use http::{HeaderMap, HeaderValue, Uri, header, uri::Authority};
 
-use crate::{
-    admit::service::Service,
-    request::{client_request::Client, headers::FORWARDED_PROTO},
-};
+use crate::admit::service::Service;
 
 /// The scheme and host that a client asked for.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct ClientOrigin {
-    host: HeaderValue,
-    is_https: bool,
+    pub(crate) host: HeaderValue,
+    pub(crate) scheme: Scheme,
 }
 
 impl ClientOrigin {
-    pub(crate) fn new(client: &Client, headers: &HeaderMap, host: HeaderValue) -> Self {
-        let forwarded = client.trusted.then(|| headers.get(FORWARDED_PROTO));
-        let is_https = forwarded.flatten().unwrap_or(&client.scheme) == "https";
-        Self { host, is_https }
-    }
-
     /// Points a redirect at the client's origin if it has that host with the port of one of the service's endpoints.
     #[cold]
     pub(crate) fn correct(&self, headers: &mut HeaderMap, service: &Service) {
@@ -51,7 +43,7 @@ impl ClientOrigin {
             .host()
             .eq_ignore_ascii_case(authority.host());
         // A redirect from `http` to `https` is meant.
-        let is_upgrade = scheme == "https" && !self.is_https;
+        let is_upgrade = scheme == "https" && self.scheme == Scheme::Http;
         if !is_same_name || is_upgrade || !is_endpoint(scheme, authority.port_u16()?) {
             return None;
         }
@@ -59,10 +51,7 @@ impl ClientOrigin {
             .split_once("://")?
             .1
             .get(authority.as_str().len()..)?;
-        Some(format!(
-            "{}://{asked}{rest}",
-            if self.is_https { "https" } else { "http" }
-        ))
+        Some(format!("{}://{asked}{rest}", self.scheme))
     }
 }
 
@@ -74,7 +63,7 @@ mod tests {
     fn only_the_clients_host_with_an_endpoints_port_is_corrected() {
         let origin = ClientOrigin {
             host: HeaderValue::from_static("shop.example"),
-            is_https: true,
+            scheme: Scheme::Https,
         };
         for (location, expected) in [
             (

@@ -28,7 +28,7 @@ use crate::{
         rejection::Rejection,
         rewrite::Renamed,
         trip::Trip,
-        waiting::{Waited, may_wait},
+        waiting::Waited,
     },
     telemetry::request_record::RequestRecord,
 };
@@ -131,10 +131,10 @@ impl<'a> Attempts<'a> {
             {
                 return conclude(Err(fault), upstream, decision);
             }
-            upstream.count(trip.core, Tally::Retry);
+            upstream.count(&trip.core, Tally::Retry);
             self.here += 1;
             self.tried.push(pool.clone());
-            let timeouts = upstream.timeouts.within(self.spent);
+            let timeouts = trip.destination.timeouts.within(self.spent);
             let mut timeouts = patience(timeouts, trip.grpc, &permit);
             if let Some(deadline) = trip.deadline {
                 timeouts = deadline.bound(timeouts);
@@ -154,7 +154,7 @@ impl<'a> Attempts<'a> {
                 renamed.answered(&mut last.answer, (upstream, &pool));
             }
             record.attempted(&last.answer);
-            upstream.note_answer((trip.core, trip.service), (&pool, trip.grpc), &last.answer);
+            upstream.note_answer(trip, &pool, &last.answer);
         }
         conclude(last.answer, self.upstream, decision)
     }
@@ -256,7 +256,7 @@ impl<'a> Attempts<'a> {
         let may_recover =
             |permit: &Permit| permit.shard.shared.may_recover(self.trip.core.gate.now());
         cause == Cause::Unsent(AgentError::ConnectTimeout)
-            && !self.upstream.fixed_connect
+            && !self.trip.destination.fixed_connect
             && !self.another_region_serves()
             && owed.permit().is_some_and(may_recover)
     }
@@ -285,7 +285,7 @@ impl<'a> Attempts<'a> {
         let next = self.place(cause, owed);
         match &next {
             None => {
-                upstream.count(self.trip.core, Tally::RetryRefused);
+                upstream.count(&self.trip.core, Tally::RetryRefused);
                 paid.inspect(|second| retries.give_back(*second));
             }
             Some(NextTry::Here(pool)) if cause == Cause::Reset && self.has_tried(pool) => {
@@ -304,7 +304,7 @@ impl<'a> Attempts<'a> {
             false => retry::backoff(&retries.settings, self.retries + 1, roll),
         };
         let given_up = self.trip.deadline.is_some_and(|d| d.left() <= wait);
-        (!given_up && self.spent + wait < self.upstream.timeouts.total).then_some(wait)
+        (!given_up && self.spent + wait < self.trip.destination.timeouts.total).then_some(wait)
     }
 
     /// Takes a retry out of the budget. Returns the second that has paid.
@@ -312,7 +312,7 @@ impl<'a> Attempts<'a> {
         let second = self.trip.core.second();
         let affordable = retries.take(second);
         if !affordable {
-            self.upstream.count(self.trip.core, Tally::RetryBudget);
+            self.upstream.count(&self.trip.core, Tally::RetryBudget);
         }
         affordable.then_some(second)
     }
@@ -322,7 +322,7 @@ impl<'a> Attempts<'a> {
     fn counts_at_once(&self, cause: Cause) -> bool {
         let (endpoints, only) = (
             &self.upstream.endpoints,
-            self.trip.service.regions.len() < 2,
+            self.trip.service().regions.len() < 2,
         );
         let stays = endpoints.has_other(&self.tried, !only);
         match cause {
@@ -335,7 +335,7 @@ impl<'a> Attempts<'a> {
     /// Whether a region that it has not been to takes requests.
     fn another_region_serves(&self) -> bool {
         let is_new = |index| index != self.upstream.index() && !self.left.contains(&index);
-        let mut regions = self.trip.service.regions.iter();
+        let mut regions = self.trip.service().regions.iter();
         regions.any(|other| is_new(other.index) && other.serves(self.trip.core.gate.now()))
     }
 
@@ -355,7 +355,7 @@ impl<'a> Attempts<'a> {
             Cause::OverQuota => None,
             Cause::Busy => endpoints.pick_serving(self.trip.core.dice.roll(), &self.tried),
             // Waiting tries them again, and sooner.
-            Cause::Unsent(error) if may_wait(self.upstream, error).is_some() => not(&self.tried),
+            Cause::Unsent(error) if self.trip.may_wait(error).is_some() => not(&self.tried),
             Cause::Unsent(_) | Cause::Reset | Cause::Failed => {
                 let once_more = || self.is_configured().then(|| not(&self.busy))?;
                 not(&self.tried).or_else(once_more)
@@ -366,12 +366,7 @@ impl<'a> Attempts<'a> {
     /// The next target: a second endpoint of the same backend, else another region, else any
     /// other [endpoint](Self::endpoint).
     fn place(&self, cause: Cause, owed: &PendingOutcome) -> Option<NextTry> {
-        let Trip {
-            core,
-            service,
-            info,
-            ..
-        } = self.trip;
+        let (core, service, info) = (&self.trip.core, self.trip.service(), &self.trip.info);
         let here = || {
             let pool = self.endpoint(cause)?;
             let goes_on = core.gate.may_go_on(service, owed.permit()?);
@@ -394,7 +389,12 @@ impl<'a> Attempts<'a> {
             let upstream = self.trip.table.upstream(*index);
             cause.is_refusal() && upstream.is_some_and(|other| other.endpoints.keep_refusing())
         };
-        let regions = self.trip.service.regions.iter().map(|region| region.index);
+        let regions = self
+            .trip
+            .service()
+            .regions
+            .iter()
+            .map(|region| region.index);
         let full = regions.filter(keeps_refusing);
         full.chain(self.refused.iter().copied()).collect()
     }
@@ -411,7 +411,7 @@ impl<'a> Attempts<'a> {
             NextTry::Here(pool) => return Some((owed.go_on()?, pool)),
             NextTry::Elsewhere(permit) => permit,
         };
-        let (core, from) = (self.trip.core, self.upstream);
+        let (core, from) = (&*self.trip.core, self.upstream);
         let to = self.trip.table.upstream(permit.backend())?;
         let shunned = match to.endpoints.has_other(&self.tried, false) {
             true => &self.tried,

@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use fleet_config::{Backend, Endpoint, HostHeader, PathMatch, Route, Scheme, Service};
+use fleet_config::{Backend, Endpoint, HostHeader, PathMatch, Scheme, Service};
 use http::{
     HeaderValue, Request, Uri, header,
     uri::{Authority, PathAndQuery},
@@ -13,8 +13,8 @@ use crate::{
     backend::{pool::Pool, upload::Upload},
     core::Upstream,
     request::{
-        agent_error::AgentError, body::BoxedResponse, field_lists::FORWARDED_PREFIX,
-        headers::FORWARDED_PROTO, validate::is_same_host,
+        agent_error::AgentError, body::BoxedResponse, filter::rewrite::Rewrite,
+        redirect_port::ClientOrigin, validate::is_same_host,
     },
 };
 
@@ -67,63 +67,13 @@ impl Naming {
     }
 }
 
-/// A route's rewriting of path prefixes.
-#[derive(Debug)]
-pub(crate) struct Rewrite {
-    from: PathMatch,
-    to: String,
-}
-
-impl Rewrite {
-    /// `None`: the route leaves paths as they are.
-    pub(crate) fn new(route: &Route) -> Option<Rc<Self>> {
-        let to = route.prefix_rewrite.clone()?;
-        let from = route.path.clone();
-        Some(Rc::new(Self { from, to }))
-    }
-
-    /// Rewrites a normalised path. Routes treat repeated slashes as one.
-    pub(crate) fn apply(&self, path: &str) -> String {
-        match self.from.matches(path) {
-            // `*` stands for the server as a whole.
-            _ if path == "*" => path.to_owned(),
-            true => self.from.rewrite(path, &self.to),
-            false => self.from.rewrite(&super::path::merged(path), &self.to),
-        }
-    }
-
-    /// The client's path for the backend's `path`; `None`: unchanged, or not reachable through
-    /// this route.
-    fn undo(&self, path: &str) -> Option<String> {
-        let (PathMatch::Prefix(from) | PathMatch::Exact(from)) = &self.from;
-        // Backends that know `X-Forwarded-Prefix` have added the prefix.
-        let known = from != "/" && PathMatch::Prefix(from.clone()).matches(path);
-        if known {
-            return None;
-        }
-        if let PathMatch::Exact(from) = &self.from {
-            return (path == self.to).then(|| from.clone());
-        }
-        let to = PathMatch::Prefix(self.to.clone());
-        to.matches(path).then(|| to.rewrite(path, from))
-    }
-
-    /// The prefix that is removed, if nothing replaces it.
-    fn stripped(&self) -> Option<&str> {
-        match &self.from {
-            PathMatch::Prefix(from) if self.to == "/" && from != "/" => Some(from),
-            _ => None,
-        }
-    }
-}
-
 /// A request's original host and path, for backends with other names.
 #[derive(Debug)]
 pub(crate) struct Renamed {
     /// The host as the client named it.
     host: HeaderValue,
     /// The scheme that the client speaks.
-    scheme: HeaderValue,
+    scheme: Scheme,
     /// Path and query after the route's rewriting.
     target: PathAndQuery,
     rewrite: Option<Rc<Rewrite>>,
@@ -132,24 +82,14 @@ pub(crate) struct Renamed {
 impl Renamed {
     /// Reads them from a request that is ready for a backend without own names.
     pub(crate) fn new(
-        request: &mut Request<Upload>,
-        host: HeaderValue,
+        request: &Request<Upload>,
+        ClientOrigin { host, scheme }: ClientOrigin,
         rewrite: Option<Rc<Rewrite>>,
     ) -> Option<Box<Self>> {
-        let target = request.uri().path_and_query()?.clone();
-        let headers = request.headers_mut();
-        let scheme = headers.get(FORWARDED_PROTO)?.clone();
-        if let Some(prefix) = rewrite.as_ref().and_then(|rewrite| rewrite.stripped()) {
-            // A trusted proxy's prefix; others were removed.
-            let before = headers.get(FORWARDED_PREFIX);
-            let before = before.and_then(|before| before.to_str().ok());
-            let all = format!("{}{prefix}", before.unwrap_or_default());
-            headers.insert(FORWARDED_PREFIX, HeaderValue::try_from(all).ok()?);
-        }
         Some(Box::new(Self {
             host,
             scheme,
-            target,
+            target: request.uri().path_and_query()?.clone(),
             rewrite,
         }))
     }
@@ -250,9 +190,9 @@ impl Renamed {
     /// The client's scheme and host. A redirect from `http` to `https` is kept and drops the
     /// port.
     fn origin(&self, redirected: &str, spoken: Scheme) -> Option<String> {
-        let (host, scheme) = (self.host.to_str().ok()?, self.scheme.to_str().ok()?);
+        let (host, scheme) = (self.host.to_str().ok()?, self.scheme.to_string());
         let same = |other: &str| redirected.eq_ignore_ascii_case(other);
-        Some(match same(scheme) || same(&spoken.to_string()) {
+        Some(match same(&scheme) || same(&spoken.to_string()) {
             true => format!("{scheme}://{host}"),
             false => {
                 let authority: Authority = host.parse().ok()?;
@@ -283,15 +223,22 @@ mod tests {
     use super::*;
 
     fn renamed(rewrite: Option<(&str, &str)>) -> Renamed {
-        let rewrite = rewrite.map(|(from, to)| {
-            Rc::new(Rewrite {
-                from: PathMatch::Prefix(from.to_owned()),
-                to: to.to_owned(),
-            })
+        let rewrite = rewrite.and_then(|(from, to)| {
+            let route = fleet_config::Route {
+                hosts: Vec::new(),
+                path: PathMatch::Prefix(from.to_owned()),
+                methods: Vec::new(),
+                headers: Vec::new(),
+                prefix_rewrite: Some(to.to_owned()),
+                priority: None,
+                max_request_bytes: None,
+                normalize_path: false,
+            };
+            Rewrite::new(&route, None)
         });
         Renamed {
             host: HeaderValue::from_static("shop.example:8080"),
-            scheme: HeaderValue::from_static("http"),
+            scheme: Scheme::Http,
             target: PathAndQuery::from_static("/"),
             rewrite,
         }
@@ -353,24 +300,6 @@ mod tests {
                 expected,
                 "{location} {rewrite:?} {front:?}"
             );
-        }
-    }
-
-    #[test]
-    fn a_route_counts_slashes_in_a_row_as_one() {
-        let rewrite = Rewrite {
-            from: PathMatch::Prefix("/alerts".to_owned()),
-            to: "/".to_owned(),
-        };
-        assert_eq!(rewrite.apply("/alerts/a//b"), "/a//b");
-        assert_eq!(rewrite.apply("//alerts/a"), "/a");
-    }
-
-    #[test]
-    fn the_server_as_a_whole_has_no_path_to_replace() {
-        for to in ["/", "/v2"] {
-            let (from, to) = (PathMatch::Prefix("/".to_owned()), to.to_owned());
-            assert_eq!(Rewrite { from, to }.apply("*"), "*");
         }
     }
 }

@@ -1,29 +1,28 @@
 //! What all attempts of one request share.
 
-use std::{cell::Cell, fmt, rc::Rc, slice};
-
-use fleet_config::HostLimits;
+use std::{cell::Cell, fmt, ops::Deref, rc::Rc, slice, time::Instant};
 
 use crate::{
     admit::{
         backend::BackendIndex,
         permit::Permit,
-        service::{RequestInfo, Service},
+        refusal::{Denied, RefusalReason},
+        repeats::Fingerprint,
+        service::RequestInfo,
     },
     backend::{connection::Connection, forward::Call, pinned::Tie, pool::Pool},
-    core::{Core, Retries, Table, Upstream},
-    request::deadline::Deadline,
+    core::{Retries, Upstream},
+    request::{
+        agent_error::AgentError, client_request::ClientRequest, context::Context,
+        deadline::Deadline, rejection::Rejection,
+    },
 };
 
-/// Context of all attempts of a request.
+/// A request's context, with what its attempts at one service share.
 pub(crate) struct Trip<'a> {
-    pub(crate) core: &'a Core,
-    pub(crate) table: &'a Table,
-    pub(crate) service: &'a Service,
+    context: &'a Context,
     pub(crate) info: RequestInfo,
     pub(crate) grpc: bool,
-    /// Limits of the client's connection.
-    pub(crate) limits: &'a HostLimits,
     /// When a gRPC caller gives it up.
     pub(crate) deadline: Option<&'a Deadline>,
     /// Its client's connection, for NTLM and Negotiate.
@@ -34,7 +33,114 @@ pub(crate) struct Trip<'a> {
     pub(crate) connected: Cell<Option<Box<Connection>>>,
 }
 
+impl Deref for Trip<'_> {
+    type Target = Context;
+
+    fn deref(&self) -> &Context {
+        self.context
+    }
+}
+
+impl<'a> Trip<'a> {
+    /// Classifies a request: its priority, shed key and caller.
+    #[inline]
+    pub(crate) fn new(
+        context: &'a Context,
+        asked: &ClientRequest,
+        deadline: Option<&'a Deadline>,
+    ) -> Self {
+        let (client, grpc) = (&*context.client, asked.is_call());
+        let idempotent = asked.parts.method.is_idempotent() && !grpc;
+        Self {
+            context,
+            info: context.destination.ranking.info(asked, client, idempotent),
+            grpc,
+            deadline,
+            tie: client.ties.of(&asked.parts.headers),
+            moved: Cell::new(None),
+            connected: Cell::new(None),
+        }
+    }
+}
+
 impl Trip<'_> {
+    /// Admits a request whose quota is paid to the region that the plan picks.
+    #[inline]
+    pub(crate) fn admit(&self, now: Instant) -> Result<Permit, Denied> {
+        let left = self.deadline.map(|deadline| deadline.left());
+        let make_room = |backend| self.make_room(backend);
+        self.core
+            .gate
+            .admit_paid(self.service(), &self.info, (now, left), &make_room)
+    }
+
+    /// Lets a request that was not admitted wait, where it may. Waiting is rare, so its futures are boxed.
+    pub(crate) async fn wait_or_refuse(
+        &self,
+        denied: Denied,
+        asked: &ClientRequest,
+    ) -> Result<Permit, Rejection> {
+        let permit = match denied {
+            Denied::Full(_) => Box::pin(self.wait(denied, asked)).await,
+            denied => Err(denied),
+        };
+        permit.map_err(|denied| self.rejection(denied))
+    }
+
+    async fn wait(&self, denied: Denied, asked: &ClientRequest) -> Result<Permit, Denied> {
+        let (gate, service, info) = (&self.core.gate, self.service(), &self.info);
+        let (until, make_room) = (self.deadline.map(|deadline| deadline.at), |backend| {
+            self.make_room(backend)
+        });
+        let denied = match denied {
+            // Its first region is open, and the others are full.
+            Denied::Full(open)
+                if !matches!(open.reason, RefusalReason::Throttle | RefusalReason::Limit) =>
+            {
+                match gate
+                    .hold_for_failover((service, info), open, until, &make_room)
+                    .await
+                {
+                    Ok(permit) => return Ok(permit),
+                    Err(denied) => denied,
+                }
+            }
+            denied => denied,
+        };
+        match denied {
+            Denied::Full(refusal) if refusal.reason == RefusalReason::Throttle => {
+                let fingerprint = Fingerprint::of(info.client, &asked.parts);
+                gate.hold((service, info, fingerprint), refusal, until, &make_room)
+                    .await
+            }
+            Denied::Full(full) => gate.wait(service, info, full, &make_room).await,
+            denied => Err(denied),
+        }
+    }
+
+    /// The gate takes a backend without endpoints for one without a free slot.
+    fn rejection(&self, denied: Denied) -> Rejection {
+        match denied {
+            Denied::Refused(refusal) | Denied::Full(refusal)
+                if matches!(
+                    refusal.reason,
+                    RefusalReason::Limit | RefusalReason::QueueTimeout
+                ) && self
+                    .service()
+                    .region(&refusal.backend)
+                    .is_some_and(|backend| backend.shared.addresses.is_empty()) =>
+            {
+                Rejection::ErrorAt(AgentError::NoEndpoints, refusal.backend, refusal.version)
+            }
+            denied => denied.into(),
+        }
+    }
+
+    fn make_room(&self, backend: BackendIndex) -> bool {
+        let upstream = self.table.upstream(backend);
+        upstream.is_some_and(|upstream| upstream.endpoints.make_room())
+    }
+
     /// The context of an attempt at `pool` after `nth` retries.
     pub(crate) fn call<'a>(
         &'a self,

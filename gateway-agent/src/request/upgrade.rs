@@ -36,11 +36,9 @@ use crate::{
         agent_error::AgentError,
         body::{Body, BoxedResponse},
         field_lists::strip_hop_by_hop,
-        rejection::Rejection,
         validate::Invalid,
     },
     serve::tunnel::Tunnel,
-    telemetry::request_record::RequestRecord,
 };
 
 const WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
@@ -138,15 +136,7 @@ fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = String>
 }
 
 /// Marks the connection to be closed, unless the answer switches protocols.
-pub(crate) fn close_after(
-    answered: Result<BoxedResponse, Rejection>,
-    grpc: bool,
-    record: &mut RequestRecord,
-) -> BoxedResponse {
-    let mut response = answered.unwrap_or_else(|rejection| {
-        record.ours();
-        Box::new(rejection.answer(grpc))
-    });
+pub(crate) fn close_after(response: &mut BoxedResponse) {
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         // Of a 426, which says what to switch to.
         let close = match response.headers().contains_key(header::UPGRADE) {
@@ -155,7 +145,6 @@ pub(crate) fn close_after(
         };
         response.headers_mut().insert(header::CONNECTION, close);
     }
-    response
 }
 
 /// A request that may switch protocols.

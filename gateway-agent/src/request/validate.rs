@@ -5,11 +5,10 @@ use std::borrow::Cow;
 
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Version, header, request::Parts};
 
-use fleet_config::HostLimits;
+use fleet_config::{HostLimits, paths};
 
 use crate::{
     limits::{Excess, HeaderLimits, LimitedPart},
-    request::path,
     serve::framing::CHUNKED,
 };
 
@@ -55,7 +54,7 @@ pub(crate) fn inspect<'r>(
         check_framing(&request.headers)?;
     }
     let authority = authority(request)?;
-    let path = path::normalise(request.uri.path())
+    let path = paths::normalise(request.uri.path())
         .map_err(|_| Invalid::Ambiguous("the path has a malformed escape"))?;
     if !path.starts_with('/') && path != "*" {
         return Err(Invalid::Ambiguous("the path must start with a slash"));

@@ -38,16 +38,19 @@ pub(crate) enum Waited {
     InVain(AgentError),
 }
 
-/// How long after its start a request may wait for a connection after this error.
-pub(crate) fn may_wait(upstream: &Upstream, error: AgentError) -> Option<Duration> {
-    match error {
-        AgentError::ConnectTimeout if !upstream.fixed_connect => Some(upstream.timeouts.total),
-        AgentError::ConnectTimeout | AgentError::Connect => upstream.wait_for_endpoint,
-        _ => None,
-    }
-}
-
 impl Trip<'_> {
+    /// How long after its start the request may wait for a connection after this error.
+    pub(crate) fn may_wait(&self, error: AgentError) -> Option<Duration> {
+        let destination = &self.destination;
+        match error {
+            AgentError::ConnectTimeout if !destination.fixed_connect => {
+                Some(destination.timeouts.total)
+            }
+            AgentError::ConnectTimeout | AgentError::Connect => destination.wait_for_endpoint,
+            _ => None,
+        }
+    }
+
     /// Tries the backend's endpoints in turn. `spent`: of its total so far. `refused`: regions
     /// that it must not go to; `None`: all.
     pub(crate) async fn wait_for_connection(
@@ -59,16 +62,16 @@ impl Trip<'_> {
     ) -> Waited {
         let (started, endpoints) = (Instant::now(), &upstream.endpoints);
         let (mut tried, mut shut) = (Vec::new(), ShutWatch::default());
-        let first_try = upstream.timeouts.connect;
+        let first_try = self.destination.timeouts.connect;
         let (mut limit, mut timed_out) = (first_try, error == AgentError::ConnectTimeout);
-        while let Some(longest) = may_wait(upstream, error) {
+        while let Some(longest) = self.may_wait(error) {
             let end = started + longest.saturating_sub(spent);
             let end = self.deadline.map_or(end, |deadline| deadline.at.min(end));
             let pause = PAUSE.mul_f64(1.0 + unit(self.core.dice.roll()));
             if Instant::now() + pause >= end {
                 break;
             }
-            match timed_out && !upstream.fixed_connect {
+            match timed_out && !self.destination.fixed_connect {
                 true => limit = LONGEST_TRY.min(limit * 2),
                 false => sleep(pause).await,
             }

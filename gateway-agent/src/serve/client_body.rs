@@ -7,7 +7,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use http::Version;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
@@ -24,6 +24,8 @@ pub(crate) struct ClientBody {
     /// `None`: it was moved to the task that discards it.
     body: Option<Incoming>,
     http2: bool,
+    /// Read already, and still to be passed on. Boxed, as few have it.
+    ahead: Option<Box<Bytes>>,
 }
 
 impl ClientBody {
@@ -32,17 +34,31 @@ impl ClientBody {
         Self {
             body: Some(body),
             http2: version == Version::HTTP_2,
+            ahead: None,
         }
     }
-}
 
-#[cfg(feature = "simulation")]
-impl ClientBody {
-    /// No body.
-    pub(crate) const NONE: Self = Self {
-        body: None,
-        http2: false,
-    };
+    /// One that is all there.
+    pub(crate) fn whole(bytes: Bytes) -> Self {
+        Self {
+            body: None,
+            http2: false,
+            ahead: (!bytes.is_empty()).then(|| Box::new(bytes)),
+        }
+    }
+
+    /// Reads a body of known length, and returns it. It is passed on all the same.
+    pub(crate) async fn read_ahead(&mut self) -> Result<Bytes, hyper::Error> {
+        let mut all = BytesMut::new();
+        while self.size_hint().lower() > 0
+            && let Some(frame) = self.frame().await
+        {
+            all.extend_from_slice(&frame?.into_data().unwrap_or_default());
+        }
+        let all = all.freeze();
+        self.ahead = (!all.is_empty()).then(|| Box::new(all.clone()));
+        Ok(all)
+    }
 }
 
 impl Drop for ClientBody {
@@ -68,6 +84,9 @@ impl Body for ClientBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        if let Some(ahead) = self.ahead.take() {
+            return Poll::Ready(Some(Ok(Frame::data(*ahead))));
+        }
         match &mut self.body {
             Some(body) => Pin::new(body).poll_frame(cx),
             None => Poll::Ready(None),
@@ -75,11 +94,14 @@ impl Body for ClientBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.as_ref().is_none_or(Incoming::is_end_stream)
+        self.ahead.is_none() && self.body.as_ref().is_none_or(Incoming::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        let none = || SizeHint::with_exact(0);
-        self.body.as_ref().map_or_else(none, Incoming::size_hint)
+        match (&self.ahead, &self.body) {
+            (Some(ahead), _) => SizeHint::with_exact(ahead.len() as u64),
+            (None, Some(body)) => body.size_hint(),
+            (None, None) => SizeHint::with_exact(0),
+        }
     }
 }

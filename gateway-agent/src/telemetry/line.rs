@@ -52,6 +52,8 @@ struct Line<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     trace_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    request_id: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     user_agent: Option<&'a str>,
     #[serde(skip_serializing_if = "is_zero")]
     suppressed: u64,
@@ -92,6 +94,7 @@ pub(crate) fn write(record: &Record, into: &mut Vec<u8>) {
         request_bytes: record.request_bytes,
         response_bytes: record.response_bytes,
         trace_id: record.trace.as_ref().map(|trace| trace.id.to_string()),
+        request_id: record.request_id.as_ref().and_then(|id| id.to_str().ok()),
         user_agent: record.user_agent.as_deref(),
         suppressed: record.suppressed,
     };

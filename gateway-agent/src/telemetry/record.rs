@@ -53,6 +53,7 @@ pub(crate) struct Record {
     /// As the client sent it, without the query: that is where secrets are.
     pub(crate) path: Box<str>,
     pub(crate) user_agent: Option<Box<str>>,
+    pub(crate) request_id: Option<HeaderValue>,
     pub(crate) version: http::Version,
     pub(crate) client: HeaderValue,
     /// `http` or `https`.

@@ -75,7 +75,7 @@ impl RequestRecord {
         Self(None)
     }
 
-    /// Marks an answer as the agent's own that looks like a backend's.
+    /// Marks the answer as the agent's own.
     pub(crate) fn ours(&mut self) {
         if let Some(running) = &mut self.0 {
             running.ours = true;
@@ -104,6 +104,13 @@ impl RequestRecord {
         if let Some(running) = &mut self.0 {
             running.record.service = Some(service.clone());
             running.record.route = running.record.trace.as_ref().map(|_| route.clone());
+        }
+    }
+
+    /// Sets the request's id.
+    pub(crate) fn request_id(&mut self, id: Option<&http::HeaderValue>) {
+        if let Some(running) = &mut self.0 {
+            running.record.request_id = id.cloned();
         }
     }
 
@@ -169,8 +176,8 @@ impl RequestRecord {
         }
     }
 
-    /// Records the response and wraps its body; `ours`: the agent made it.
-    pub(crate) fn respond(mut self, ours: bool, mut response: BoxedResponse) -> BoxedResponse {
+    /// Records the response and wraps its body.
+    pub(crate) fn respond(mut self, mut response: BoxedResponse) -> BoxedResponse {
         let Some(running) = &mut self.0 else {
             return response;
         };
@@ -179,7 +186,7 @@ impl RequestRecord {
         record.first_byte = Some(running.started.elapsed());
         record.status = Some(response.status());
         record.grpc_status = grpc_status(headers);
-        if ours || running.ours {
+        if running.ours {
             record.answer = headers.get(OURS).and_then(Ours::read);
         }
         // hyper does not poll an empty body.
@@ -255,6 +262,7 @@ fn record(client: &Client, request: &Parts, trace: Option<Trace>, recorded: bool
         host: if recorded { host() } else { Box::default() },
         path: cut(if recorded { uri.path() } else { "" }, MAX_PATH).into(),
         user_agent: user_agent.map(|agent| cut_bytes(agent.as_bytes(), MAX_USER_AGENT)),
+        request_id: None,
         version: request.version,
         client: forwarded.unwrap_or_else(|| client.address.clone()),
         scheme: match client.scheme.as_bytes() {

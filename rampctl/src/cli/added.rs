@@ -1,6 +1,6 @@
 //! Commands that came after the release. The released [`Command`](super::Command) cannot gain variants.
 
-use std::time::Duration;
+use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 
@@ -38,6 +38,70 @@ pub(crate) enum Added {
     /// Take one endpoint out of traffic for a deploy, and put it back
     #[command(subcommand, display_order = 14)]
     Endpoint(Endpoint),
+    /// Which route, filters, service and region a request meets
+    #[command(
+        display_order = 3,
+        after_help = "Examples:
+  rampctl route 'GET https://shop.example.com/admin' --client 203.0.113.9
+  rampctl route 'POST https://shop.example.com/pay' -H 'x-canary: true' --file fleet.yaml"
+    )]
+    Route(Route),
+    /// Canaries and other splits: how they do; roll one back or resume it
+    #[command(subcommand, display_order = 14)]
+    Split(Split),
+}
+
+/// `route`.
+#[derive(Debug, Args)]
+pub(crate) struct Route {
+    /// A URL, with a method before it unless that is GET
+    #[arg(value_name = "REQUEST", required = true, num_args = 1..=2)]
+    pub(crate) request: Vec<String>,
+    /// A header field of the request, 'NAME: VALUE'; may be repeated
+    #[arg(
+        short = 'H',
+        long = "header",
+        env = "RAMPMETER_CTL_HEADER",
+        hide_env_values = true,
+        value_name = "FIELD"
+    )]
+    pub(crate) headers: Vec<String>,
+    /// The client's address, for the lists of `access`
+    #[arg(long, env = "RAMPMETER_CTL_CLIENT", value_name = "IP")]
+    pub(crate) client: Option<IpAddr>,
+    /// Only the regions of this POP
+    #[arg(long, env = "RAMPMETER_CTL_POP", value_name = "NAME")]
+    pub(crate) pop: Option<String>,
+    /// By this fleet file and without a control plane; else by the one in force
+    #[arg(short, long, env = "RAMPMETER_CTL_ROUTE_FILE", value_name = "FILE")]
+    pub(crate) file: Option<PathBuf>,
+}
+
+/// `split`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Split {
+    /// All splits, with how each target does beside its service
+    List,
+    /// Send the target no more requests, until it is resumed
+    #[command(
+        after_help = "Example:\n  rampctl split rollback payments-v2 --reason 'wrong totals'"
+    )]
+    Rollback {
+        /// The target, or a service for all its targets
+        name: String,
+        #[command(flatten)]
+        why: Why,
+    },
+    /// Give a target that was rolled back its share again
+    #[command(
+        after_help = "Example:\n  rampctl split resume payments-v2 --reason 'v2.1 is deployed'"
+    )]
+    Resume {
+        /// The target, or a service for all its targets
+        name: String,
+        #[command(flatten)]
+        why: Why,
+    },
 }
 
 /// `endpoint`.

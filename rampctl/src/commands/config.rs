@@ -1,13 +1,17 @@
 //! Fleet files: the one in force, and the one beside it.
 
 use std::{
+    collections::BTreeSet,
     io::{self, IsTerminal, Read},
     path::{Path, PathBuf},
 };
 
 use breaker_core::text::{escape, escape_json, escape_lines};
 use fleet_config::{ConfigErrors, FleetConfig, FleetFile, HostConfig};
-use identity::expiry::Expiry;
+use identity::{
+    expiry::Expiry,
+    jwt::{KeySource, Keys},
+};
 use rampmeter_api::v1::{
     ApplyConfigRequest, ApplyConfigResponse, DropCandidateRequest, GetCandidateRequest,
     GetConfigRequest, GetConfigResponse,
@@ -72,8 +76,13 @@ pub(super) fn validate(io: &mut Io<'_>, files: &[PathBuf]) -> Result<(), Failure
 
 /// The file's kind, and its warnings.
 fn check(text: &str, name: &str) -> Result<(&'static str, Vec<String>), ConfigErrors> {
-    let of_fleet = match FleetConfig::parse(text, name) {
-        Ok(config) => return Ok(("fleet", config.warnings)),
+    let of_fleet = match FleetFile::parse(text, name) {
+        Ok(file) => {
+            return Ok((
+                "fleet",
+                [unreadable_files(&file), file.config.warnings].concat(),
+            ));
+        }
         Err(errors) => errors,
     };
     match HostConfig::parse(text, name) {
@@ -87,6 +96,22 @@ fn check(text: &str, name: &str) -> Result<(&'static str, Vec<String>), ConfigEr
             false => Err(of_host),
         },
     }
+}
+
+/// Files that agents need and this machine cannot read.
+fn unreadable_files(file: &FleetFile) -> Vec<String> {
+    let values = file.options.value_files().into_iter();
+    let values = values.filter_map(|path| fleet_config::read_value(path).err());
+    let checks = file.options.filters().flat_map(|filters| &filters.access);
+    let keys =
+        BTreeSet::from_iter(checks.filter_map(|access| access.jwt.as_ref()?.jwks_file.clone()));
+    let keys = keys
+        .into_iter()
+        .filter_map(|path| Keys::new(KeySource::File(path)).problem());
+    let warning = |why| {
+        format!("on this machine, {why}; an agent that lacks it answers 503 where it is needed")
+    };
+    values.chain(keys).map(warning).collect()
 }
 
 /// Listeners' certificates that are not valid now, as far as their files are on this machine.

@@ -30,6 +30,8 @@ fn every_command_in_the_docs_is_one_that_rampctl_takes() {
         include_str!("../../../docs/endpoints.md"),
         include_str!("../../../docs/fleet-file.md"),
         include_str!("../../../docs/gateway.md"),
+        include_str!("../../../docs/routes.md"),
+        include_str!("../../../docs/splits.md"),
         include_str!("../../../docs/on-call.md"),
         include_str!("../../../docs/keys.md"),
         include_str!("../../../docs/operations.md"),

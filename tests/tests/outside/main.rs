@@ -2,6 +2,7 @@
 //! Redis, DNS and Kubernetes.
 
 mod certificates;
+mod discovery;
 mod files;
 mod issuer;
 mod kubernetes;

@@ -83,7 +83,7 @@ async fn a_providers_token_has_the_highest_role_that_its_claims_allow() {
     let oidc = Oidc::new(&provider.url, "rampmeter", rules.to_vec()).expect("local");
     let early = oidc.check(&provider.token(json!({})));
     assert!(early.expect_err("no keys").contains("has not answered yet"));
-    oidc.keys.update(&provider.url).await;
+    oidc.keys.update().await;
 
     let known = oidc.check(&provider.token(json!({}))).expect("ana");
     assert_eq!(known.holder.to_string(), "/role/operator/ana@example.com");
@@ -177,7 +177,7 @@ async fn claims_count_in_the_shapes_that_providers_have() {
     ] {
         let rules = RoleRule::parse_list(&format!("{rule}=admin")).unwrap();
         let oidc = Oidc::new(&provider.url, "rampmeter", rules).unwrap();
-        oidc.keys.update(&provider.url).await;
+        oidc.keys.update().await;
         let known = oidc.check(&provider.token(claims.clone()));
         assert_eq!(
             known.is_ok_and(|known| known.until > SystemTime::now()),

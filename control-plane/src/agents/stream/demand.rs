@@ -20,7 +20,7 @@ pub(super) fn known(
     let mut capacity = 0.0;
     for (region, backend) in &service.backends {
         let by_load = || Some(plane.usage.load_limit(&backend.name)?.rate);
-        let of_region = backend.capacity_rps.or_else(by_load)?;
+        let of_region = plane.usage.capacity(backend).or_else(by_load)?;
         let breaker = plane.board.get(&backend.name);
         let availability = breaker.map_or(Availability::admitting(1.0), |seen| {
             Availability::for_plan(&seen.breaker, None, &service.breaker, now)

@@ -44,6 +44,8 @@ pub(super) enum Trigger {
     Allowances,
     /// The list of drained endpoints is known, or has changed.
     DrainedEndpoints,
+    /// The same of the splits that are rolled back.
+    Rollbacks,
     /// Reports are wanted.
     Ask,
     /// A heartbeat is due.
@@ -81,8 +83,11 @@ pub(super) fn all(
         Some((Trigger::Ask, session))
     });
     let probes = WatchStream::new(session.probes.subscribe());
-    let drained = WatchStream::new(plane.journal.drains_changed.subscribe());
-    let drained = drained.filter(|changes| std::future::ready(*changes > 0));
+    let once_known = |changes: &watch::Sender<u64>| {
+        WatchStream::new(changes.subscribe()).filter(|changes| std::future::ready(*changes > 0))
+    };
+    let drained = once_known(&plane.journal.drains_changed);
+    let rollbacks = once_known(&plane.journal.splits_changed);
     let end = refused.map(|status| Trigger::End(status.ok().map(Box::new)));
     let mut all = Triggers::from_iter([
         state(&plane.fleet),
@@ -96,6 +101,7 @@ pub(super) fn all(
         quotas.boxed(),
         allowances.boxed(),
         drained.map(|_| Trigger::DrainedEndpoints).boxed(),
+        rollbacks.map(|_| Trigger::Rollbacks).boxed(),
         asks.boxed(),
         timer(plane.clone(), session.clone()),
         end.into_stream().boxed(),

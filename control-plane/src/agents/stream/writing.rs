@@ -11,7 +11,7 @@ use std::{
 
 use breaker_core::asking::pace;
 use bytes::Bytes;
-use fleet_config::features::{self, ENDPOINT_DRAIN};
+use fleet_config::features::{self, ENDPOINT_DRAIN, SPLIT};
 use futures_util::{Stream, StreamExt};
 use prost::Message as _;
 use rampmeter_api::{
@@ -37,6 +37,7 @@ use crate::{
     config::Fleet,
     endpoint_drains,
     plane::Plane,
+    splits,
 };
 
 /// Numbers of our heartbeats start here, so that an agent's own never look like
@@ -146,6 +147,7 @@ impl Writer {
             Trigger::Quotas => self.session.quotas.take(now).map(Message::QuotaGrant),
             Trigger::Allowances => return self.send_allowances(),
             Trigger::DrainedEndpoints => return self.send_drained_endpoints(),
+            Trigger::Rollbacks => return self.send_rollbacks(),
             Trigger::Ask => self.session.asking.take().map(Message::ReportNow),
             Trigger::Pong(nonce) => Some(Message::Heartbeat(v1::Heartbeat { nonce })),
             Trigger::Ping => {
@@ -257,15 +259,25 @@ impl Writer {
     }
 
     fn send_drained_endpoints(&mut self) {
-        if features::lacks(
-            features::level_of(&self.session.who.version),
-            ENDPOINT_DRAIN,
-        ) {
+        if self.agent_lacks(ENDPOINT_DRAIN) {
             return;
         }
         let mut message = PlaneMessage::default();
         message.drained_endpoints = Some(endpoint_drains::for_agents(&self.plane));
         self.waiting.push_back(message.encode_to_vec().into());
+    }
+
+    fn send_rollbacks(&mut self) {
+        if self.agent_lacks(SPLIT) {
+            return;
+        }
+        let mut message = PlaneMessage::default();
+        message.rolled_back_splits = Some(splits::for_agents(&self.plane));
+        self.waiting.push_back(message.encode_to_vec().into());
+    }
+
+    fn agent_lacks(&self, feature: &str) -> bool {
+        features::lacks(features::level_of(&self.session.who.version), feature)
     }
 
     fn go_away(&mut self, reason: &str) {

@@ -29,7 +29,10 @@ pub fn room(plane: &Plane, fleet: &Fleet, name: &BackendName, now: Timestamp) ->
         });
         let load = seen.map_or(0.0, |seen| seen.figures.demand_milli as f64 / 1000.0);
         let utilization = service.failover.unwrap_or_default().target_utilization;
-        let fills = other.capacity_rps.map(|capacity| capacity * utilization);
+        let fills = plane
+            .usage
+            .capacity(other)
+            .map(|capacity| capacity * utilization);
         room_in(fills, admission, load)
     });
     rooms.sum()

@@ -46,7 +46,7 @@ impl Coordinator {
         let room = others
             .clone()
             .filter(replaces)
-            .map(|other| room(service, other));
+            .map(|other| self.room(service, other));
         let room: f64 = room.sum();
         let seen = board.services.get(name.service());
         let demand = seen.map_or(0.0, |seen| seen.figures.demand().total());
@@ -93,7 +93,8 @@ impl Coordinator {
             if other.name != *name && takes && orders.iter().all(|order| order.contains(region)) {
                 let queue = self.queue(&other.name);
                 let used = (queue.wanted - moved).max(0.0);
-                elsewhere.room += (room(Some(service), other).min(queue.room()) - used).max(0.0);
+                elsewhere.room +=
+                    (self.room(Some(service), other).min(queue.room()) - used).max(0.0);
                 least = least.min(queue.queued());
             }
         }
@@ -119,13 +120,12 @@ impl Coordinator {
             .drained(drained)
             .unhealthy(is_all_unhealthy(fleet, name, health, None))
     }
-}
 
-/// Requests a second that a region may get with other regions' callers.
-fn room(service: Option<&Service>, backend: &Backend) -> f64 {
-    let failover = service.and_then(|service| service.failover);
-    let utilization = failover.unwrap_or_default().target_utilization;
-    backend
-        .capacity_rps
-        .map_or(f64::INFINITY, |all| utilization * all)
+    /// Requests a second that a region may get with other regions' callers.
+    fn room(&self, service: Option<&Service>, backend: &Backend) -> f64 {
+        let failover = service.and_then(|service| service.failover);
+        let utilization = failover.unwrap_or_default().target_utilization;
+        let capacity = self.plane.usage.capacity(backend);
+        capacity.map_or(f64::INFINITY, |all| utilization * all)
+    }
 }

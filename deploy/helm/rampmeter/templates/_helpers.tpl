@@ -23,7 +23,6 @@ securityContext:
 {{- with .Values.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
-serviceAccountName: {{ include "rampmeter.serviceAccount" . }}
 # Their variables would look like settings: RAMPMETER_….
 enableServiceLinks: false
 securityContext:

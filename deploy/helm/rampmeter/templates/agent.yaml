@@ -1,7 +1,11 @@
 {{- if .Values.agent.enabled }}
 {{- $name := printf "%s-agent" .Release.Name }}
 {{- $values := .Values.agent }}
-{{- $host := toYaml $values.host }}
+{{- $region := ($values.kubernetes).region }}
+{{- $host := deepCopy $values.host }}
+{{- with $region }}
+{{- $host = merge $host (dict "kubernetes" (dict "region" .)) }}
+{{- end }}
 {{- $ports := list }}
 {{- range $values.host.listeners }}
 {{- $ports = regexFind "[0-9]+$" .address | append $ports }}
@@ -16,7 +20,7 @@ metadata:
   labels: {{- include "rampmeter.labels" . | nindent 4 }}
 data:
   host.yaml: |
-    {{- $host | nindent 4 }}
+    {{- toYaml $host | nindent 4 }}
 ---
 apiVersion: v1
 kind: Service
@@ -88,7 +92,8 @@ spec:
     spec:
       {{- include "rampmeter.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: {{ $values.terminationGracePeriodSeconds }}
-      automountServiceAccountToken: false
+      serviceAccountName: {{ if $region }}{{ $name }}{{ else }}{{ include "rampmeter.serviceAccount" . }}{{ end }}
+      automountServiceAccountToken: {{ not (empty $region) }}
       {{- include "rampmeter.placement" (list . $values "agent") | nindent 6 }}
       containers:
         - name: agent

@@ -60,6 +60,7 @@ spec:
       annotations: {{- include "rampmeter.annotations" (list . $values "7780") | nindent 8 }}
     spec:
       {{- include "rampmeter.pod" . | nindent 6 }}
+      serviceAccountName: {{ include "rampmeter.serviceAccount" . }}
       automountServiceAccountToken: {{ $values.mountServiceAccountToken | default false }}
       {{- include "rampmeter.placement" (list . $values "control-plane") | nindent 6 }}
       containers:

@@ -185,6 +185,14 @@ impl Addresses {
         self.changed();
     }
 
+    /// Whether every address is ejected, or failed its last request.
+    pub(crate) fn all_fail(&self, now: Instant) -> bool {
+        let fails = |target: &TargetAddress| {
+            target.ejections.failures.load(Relaxed) > 0 || self.ejected_for(target, now).is_some()
+        };
+        self.targets.load().iter().all(|target| fails(target))
+    }
+
     /// Endpoints with an address that is ejected.
     pub(crate) fn ejected(&self, now: Instant) -> Vec<String> {
         self.those(|target| self.ejected_for(target, now).is_some())

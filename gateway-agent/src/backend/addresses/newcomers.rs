@@ -80,10 +80,10 @@ impl Addresses {
         self.those(TargetAddress::is_unchecked)
     }
 
-    /// For an endpoint that a configuration adds. Without siblings from before, it must serve at
+    /// For an endpoint that a configuration or discovery adds. Without siblings from before, it must serve at
     /// once.
-    pub(super) fn newcomer(&self, has_siblings: bool, now: Instant) -> Newcomer {
-        let unchecked = self.has_health_check.load(Relaxed);
+    pub(super) fn newcomer(&self, has_siblings: bool, is_checked: bool, now: Instant) -> Newcomer {
+        let unchecked = is_checked && self.has_health_check.load(Relaxed);
         match has_siblings {
             true => Newcomer::new(unchecked, warm_ms(self.since_start(now))),
             false => Newcomer::default(),

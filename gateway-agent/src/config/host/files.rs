@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fleet_config::HostConfig;
+use fleet_config::{HostConfig, HostOptions};
 use identity::expiry::{Expiry, check_replacement};
 
 /// Largest file that is read.
@@ -110,10 +110,19 @@ impl Files {
     }
 
     pub(super) fn config(&self, path: &Path) -> Result<HostConfig, String> {
+        self.parse(path).map(|(config, _)| config)
+    }
+
+    /// The other settings of a valid host file.
+    pub(super) fn options(&self, path: &Path) -> HostOptions {
+        self.parse(path).unwrap_or_default().1
+    }
+
+    fn parse(&self, path: &Path) -> Result<(HostConfig, HostOptions), String> {
         let named = path.display().to_string();
         let text = fleet_config::decode(self.bytes(path)?.to_vec());
         let text = text.map_err(|error| format!("{named}: {error}"))?;
-        HostConfig::parse(&text, &named).map_err(|errors| errors.to_string())
+        HostConfig::parse_with_options(&text, &named).map_err(|errors| errors.to_string())
     }
 }
 

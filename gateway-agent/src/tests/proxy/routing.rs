@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use breaker_core::PopId;
-use http::{HeaderMap, HeaderValue, Method};
+use http::Method;
 
 use super::rig::Rig;
-use crate::{admit::snapshot::Snapshot, request::router::Router};
-use fleet_config::FleetConfig;
+use crate::{admit::snapshot::Snapshot, request::destination::router};
+use fleet_config::{FleetConfig, RouteRequest};
 
 /// Services by what they say of themselves.
 const FLEET: &str = "
@@ -28,12 +28,10 @@ fn service(host: &str, path: &str, method: Method, canary: Option<&'static str>)
     let config = Arc::new(config);
     let pop = PopId::new("p").expect("a name");
     let snapshot = Snapshot::empty().next(1, config.clone(), &pop, 1, &Arc::default());
-    let router = Router::new(&config, &snapshot.services, &[]);
-    let mut headers = HeaderMap::new();
-    if let Some(value) = canary {
-        headers.insert("x-canary", HeaderValue::from_static(value));
-    }
-    let found = router.route(host, path, &method, &headers)?;
+    let router = router(&snapshot, &config);
+    let has_header = |name: &str, value: &str| name == "x-canary" && Some(value) == canary;
+    let request = RouteRequest::new(host, method.as_str(), "", &has_header);
+    let found = router.route(&request, path)?;
     Some(found.service.name.to_string())
 }
 

@@ -1,5 +1,7 @@
 //! Problems that an operator should look at, each with the command that shows more.
 
+use std::collections::BTreeMap;
+
 use breaker_core::explain;
 use rampmeter_api::v1;
 
@@ -8,6 +10,7 @@ use crate::{
     config::{Fleet, requires},
     outages,
     plane::Plane,
+    splits,
 };
 
 /// Problems of one kind that are named.
@@ -37,6 +40,11 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
             "features are lacking",
         );
     }
+    add(
+        splits::sentences(plane, None),
+        "splits are rolled back: `rampctl split list`",
+    );
+    add(of_agents(plane, agents), "problems of agents");
     add(missing(plane), "");
     add(slow(plane), "backends are slow");
     add(foreign(plane), "control planes have another authority");
@@ -139,6 +147,25 @@ fn host_files(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
     let said = refusing.map(|v1::Host { agent, name, .. }| {
         format!("agent {agent} on {name} refuses its host file or a certificate: `rampctl agents`")
     });
+    said.collect()
+}
+
+/// What agents lack for the fleet file, each thing once.
+fn of_agents(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
+    let hosts = &plane.journal.lock().hosts;
+    let connected = agents.iter().filter(|agent| !agent.lost);
+    let mut problems = BTreeMap::<_, (&str, usize)>::new();
+    for host in connected.filter_map(|agent| hosts.get(&agent.name)) {
+        for problem in &host.problems {
+            problems.entry(problem).or_insert((&host.agent, 0)).1 += 1;
+        }
+    }
+    let said = problems
+        .into_iter()
+        .map(|(problem, (first, count))| match count {
+            1 => format!("agent {first}: {problem}"),
+            _ => format!("agent {first} and {} more: {problem}", count - 1),
+        });
     said.collect()
 }
 

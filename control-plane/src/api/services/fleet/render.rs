@@ -32,7 +32,7 @@ pub(super) fn backend(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Optio
     if backend.state_time.is_none_or(|t| t.seconds == 0) {
         backend.state_time = Some(timestamp(fleet.since(name)));
     }
-    backend.capacity_per_second = services::capacity(plane, name, configured.capacity_rps);
+    backend.capacity_per_second = services::capacity(plane, name, plane.usage.capacity(configured));
     backend.drain = services::drain_of(plane, name);
     backend.mix = seen.as_ref().map(|s| s.figures.directed.into());
     let figures = seen.as_ref().map(|s| &s.figures);
@@ -65,21 +65,7 @@ pub(super) fn service(
     service: &fleet_config::Service,
     figures: &ServiceView,
 ) -> v1::Service {
-    let routes = service.routes.iter().map(|route| {
-        let hosts: Vec<_> = route.hosts.iter().map(ToString::to_string).collect();
-        let mut parts = vec![route.path.to_string()];
-        if !hosts.is_empty() {
-            parts.push(format!("hosts {}", hosts.join(", ")));
-        }
-        if !route.methods.is_empty() {
-            parts.push(format!("methods {}", route.methods.join(", ")));
-        }
-        for (header, value) in &route.headers {
-            let value = fleet_config::secrets::shown(header, value);
-            parts.push(format!("header {header}: {value}"));
-        }
-        parts.join("; ")
-    });
+    let routes = service.routes.iter().map(fleet_config::Route::conditions);
     v1::Service {
         name: name.as_str().to_owned(),
         backends: service

@@ -12,7 +12,9 @@ use rampmeter_api::{
 };
 
 use super::{diversions, render};
-use crate::{api::board, config::Fleet, decide::drills, plane::Plane, quota, usage::LoadLimit};
+use crate::{
+    api::board, config::Fleet, decide::drills, plane::Plane, quota, splits, usage::LoadLimit,
+};
 
 /// One configured service, with its backends.
 pub(super) fn service(
@@ -44,6 +46,8 @@ pub(super) fn service(
         .values()
         .map(|b| usage(plane, &b.name, steering));
     let summary = summary + &of_backends.collect::<String>();
+    let rollbacks = splits::sentences(plane, Some(name.as_str())).into_iter();
+    let summary = rollbacks.fold(summary, |text, one| format!("{text} T{}.", &one[1..]));
     let drains = steering.drains.iter();
     v1::GetServiceResponse {
         service: Some(render::service(name, configured, &seen.figures)),

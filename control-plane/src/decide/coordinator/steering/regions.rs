@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use breaker_core::{
     BreakerPolicy, Timestamp, Version, health::Availability, ids::RegionName, plan::RegionInput,
 };
-use fleet_config::Service;
+use fleet_config::{Backend, Service};
 
 use crate::{api::board::Seen, plane::Plane};
 
@@ -32,18 +32,21 @@ struct Region {
 impl Regions {
     pub(super) fn read(plane: &Plane, service: &Service) -> Self {
         let now = plane.clock.now();
+        let is_empty = |backend: &Backend| plane.usage.capacity(backend) == Some(0.0);
+        // Then the plan sheds nothing, so that the first endpoint to come gets requests at once.
+        let are_all_empty = service.backends.values().all(is_empty);
         let regions = service.backends.iter().map(|(region, backend)| {
             let seen = plane.board.get(&backend.name);
             let by_load = plane
                 .usage
                 .load_limit(&backend.name)
                 .map(|limit| limit.rate);
-            let capacity = backend
-                .capacity_rps
-                .into_iter()
-                .chain(by_load)
-                .reduce(f64::min);
-            let read = Region::read(seen, capacity, &service.breaker, now);
+            let capacity = plane.usage.capacity(backend).filter(|_| !is_empty(backend));
+            let capacity = capacity.into_iter().chain(by_load).reduce(f64::min);
+            let mut read = Region::read(seen, capacity, &service.breaker, now);
+            if is_empty(backend) && !are_all_empty {
+                (read.input.admission, read.shows_capacity) = (0.0, false);
+            }
             (region.clone(), read)
         });
         Self {

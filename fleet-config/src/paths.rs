@@ -11,34 +11,97 @@
 use std::borrow::Cow;
 
 /// An invalid escape or an encoded NUL.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the path has a malformed escape: '%' must be followed by two hex digits, and not 00")]
-pub(crate) struct BadEscape;
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BadEscape;
 
 /// The normal form of `path`, which starts with a slash. `*` is left alone.
-pub(crate) fn normalise(path: &str) -> Result<Cow<'_, str>, BadEscape> {
+///
+/// # Errors
+/// A `%` is not followed by two hex digits, or by `00`.
+#[inline]
+pub fn normalise(path: &str) -> Result<Cow<'_, str>, BadEscape> {
     if is_normal(path) {
         return Ok(Cow::Borrowed(path));
     }
     let path = decode_unreserved(path)?;
-    let dots = path.split('/').any(|segment| matches!(segment, "." | ".."));
-    Ok(Cow::Owned(match dots {
+    Ok(Cow::Owned(match has_dot_segment(&path) {
         true => resolve_dots(&path),
         false => path,
     }))
 }
 
 /// The path for routing if dot segments were ordinary names.
-pub(crate) fn unresolved(path: &str) -> Result<String, BadEscape> {
+///
+/// # Errors
+/// As [`normalise`].
+pub fn unresolved(path: &str) -> Result<String, BadEscape> {
     Ok(merged(&decode_unreserved(path)?).into_owned())
 }
 
 /// A normal path as routes see it: slashes in a row count as one.
-pub(crate) fn merged(path: &str) -> Cow<'_, str> {
+#[inline]
+pub fn merged(path: &str) -> Cow<'_, str> {
     match path.as_bytes().windows(2).any(|pair| pair == b"//") {
         true => Cow::Owned(merge_slashes(path)),
         false => Cow::Borrowed(path),
     }
+}
+
+/// Whether it has a segment `.` or `..`.
+pub fn has_dot_segment(path: &str) -> bool {
+    path.split('/').any(|segment| matches!(segment, "." | ".."))
+}
+
+/// Whether `holds` for any way in which servers read a path. Each reading is [folded](fold).
+///
+/// Servers differ in whether they decode `%2F` and `%5C`, decode twice, take `\` for `/`, cut `;parameters` before
+/// or after decoding, resolve dot segments, and ignore case, a trailing slash, or trailing dots and spaces.
+pub(crate) fn any_reading(path: &str, holds: impl Fn(&str) -> bool) -> bool {
+    let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'/' | b'-' | b'_');
+    if path.bytes().all(is_plain) && !path.ends_with('/') {
+        return holds(&merged(path));
+    }
+    let cut = without_parameters(path);
+    let (once, cut_first) = (decode(path), decode(&cut));
+    let twice = decode(&once);
+    let cut_last = [&once, &twice].map(|path| without_parameters(path));
+    let decoded = [cut, once, twice, cut_first].into_iter().chain(cut_last);
+    let mut readings = Vec::from_iter(
+        decoded.flat_map(|path| [resolve_dots(&path), resolve_dots(&merged(&path)), path]),
+    );
+    readings.sort_unstable();
+    readings.dedup();
+    readings.iter().any(|path| holds(&fold(path)))
+}
+
+/// A path without the differences that some servers ignore: escapes, case, repeated and trailing slashes, and dots and
+/// spaces at the end of a name.
+pub(crate) fn fold(path: &str) -> String {
+    let mut out = String::new();
+    for segment in decode(path)
+        .split('/')
+        .filter(|segment| !segment.is_empty())
+    {
+        let name = segment.trim_end_matches(|char: char| char == '.' || char <= ' ');
+        out.push('/');
+        out.push_str(&if name.is_empty() { segment } else { name }.to_lowercase());
+    }
+    if out.is_empty() { "/".to_owned() } else { out }
+}
+
+fn without_parameters(path: &str) -> String {
+    let names = path
+        .split('/')
+        .map(|segment| segment.split(';').next().unwrap_or_default());
+    Vec::from_iter(names).join("/")
+}
+
+/// Decodes every escape, and writes `/` for `\`.
+fn decode(path: &str) -> String {
+    percent_encoding::percent_decode_str(path)
+        .decode_utf8_lossy()
+        .replace('\\', "/")
 }
 
 fn merge_slashes(path: &str) -> String {
@@ -52,6 +115,7 @@ fn merge_slashes(path: &str) -> String {
 }
 
 /// A quick check that is true for nearly all paths that need no change.
+#[inline]
 fn is_normal(path: &str) -> bool {
     let mut previous = 0;
     path.bytes().all(|byte| {

@@ -1,0 +1,296 @@
+//! Whether the target of a split does clearly worse than the service whose requests it takes.
+//!
+//! Both versions are compared over the same time, so a trouble that they share, such as a failing database, rolls
+//! nothing back. The test is a likelihood ratio (G-test) over fading counts, at four time scales: a short one for a
+//! target that breaks, and long ones for few requests or small differences.
+
+use std::{collections::BTreeMap, fmt, time::Duration};
+
+use crate::{AgentId, Timestamp};
+
+/// Counts fade with these time constants, in seconds.
+const SCALES: [f64; 4] = [1.0, 10.0, 100.0, 1000.0];
+
+/// The logarithm of the likelihood ratio that rules out chance: one in 65 million. It is so high because the test
+/// is repeated for as long as the split runs.
+const CERTAIN: f64 = 18.0;
+
+/// A target is clearly worse with this many times the other version's share of bad requests,
+const WORSE_BY_FACTOR: f64 = 2.0;
+/// and with this much more of its requests failed, or slow.
+const MORE_FAILED: f64 = 0.02;
+const MORE_SLOW: f64 = 0.25;
+
+/// An agent with this share of a target's requests needs no other one to confirm what it sees.
+const ONLY_WITNESS: f64 = 0.75;
+
+/// A request is slow after this many times the median of the route's own version, and never before the least time.
+const SLOW_FACTOR: u32 = 3;
+const SLOW_FROM_AT_LEAST: Duration = Duration::from_millis(100);
+
+/// The same until there is a median.
+const SLOW_FROM_AT_FIRST: Duration = Duration::from_secs(1);
+
+/// Outcomes of one version's requests.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+#[non_exhaustive]
+pub struct Outcomes {
+    /// All of them.
+    pub requests: f64,
+    /// Those that failed or were refused.
+    pub failed: f64,
+    /// Those that were [slow](UsualLatency::slow_from).
+    pub slow: f64,
+}
+
+impl Outcomes {
+    /// Figures that are negative or no numbers count as 0.
+    pub fn new([requests, failed, slow]: [f64; 3]) -> Self {
+        let sane = |count: f64| {
+            if count.is_finite() {
+                count.clamp(0.0, 1e12)
+            } else {
+                0.0
+            }
+        };
+        Self {
+            requests: sane(requests),
+            failed: sane(failed),
+            slow: sane(slow),
+        }
+    }
+
+    fn figures(self) -> [f64; 3] {
+        [self.requests, self.failed, self.slow]
+    }
+
+    /// `self` times `own_weight`, plus `other` times `weight`.
+    fn combined(self, own_weight: f64, other: Self, weight: f64) -> Self {
+        let (own, other) = (self.figures(), other.figures());
+        Self::new([0, 1, 2].map(|at| own[at] * own_weight + other[at] * weight))
+    }
+}
+
+/// The outcomes of the route's own version and of the target, at each time scale.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct Comparison {
+    scales: [[Outcomes; 2]; SCALES.len()],
+    faded: Timestamp,
+}
+
+impl Comparison {
+    /// Adds new outcomes: those of the route's own version, and those of the target.
+    pub fn add(&mut self, new: [Outcomes; 2], now: Timestamp) {
+        let scales = [new; SCALES.len()];
+        *self = self.plus(&Self { scales, faded: now }, 1.0, now);
+    }
+
+    /// The sum with another one's outcomes, as of `now`.
+    #[must_use]
+    pub fn merged(&self, other: &Self, now: Timestamp) -> Self {
+        self.plus(other, 1.0, now)
+    }
+
+    /// The outcomes of about the last 100 s.
+    pub fn recent(&self) -> [Outcomes; 2] {
+        self.scales[2]
+    }
+
+    /// Its counts as of `now`, for other replicas.
+    pub fn figures(&self, now: Timestamp) -> Vec<f64> {
+        let scales = self.merged(&Self::default(), now).scales;
+        scales
+            .as_flattened()
+            .iter()
+            .flat_map(|outcomes| outcomes.figures())
+            .collect()
+    }
+
+    /// The reverse of [`figures`](Self::figures).
+    pub fn from_figures(figures: &[f64], now: Timestamp) -> Self {
+        let mut scales = Self::default().scales;
+        for (outcomes, figures) in scales
+            .as_flattened_mut()
+            .iter_mut()
+            .zip(figures.as_chunks().0)
+        {
+            *outcomes = Outcomes::new(*figures);
+        }
+        Self { scales, faded: now }
+    }
+
+    /// Grows with the target's bad requests, the latest most.
+    pub fn blame(&self, now: Timestamp) -> f64 {
+        let scales = self.merged(&Self::default(), now).scales;
+        scales
+            .iter()
+            .map(|[_, target]| target.failed + target.slow)
+            .sum()
+    }
+
+    /// Why the target should be rolled back, if it should. `worst`: the part of the agent that blames it most, whose
+    /// path to the target may be the cause; the others must confirm it.
+    pub fn verdict(&self, worst: &Self, now: Timestamp) -> Option<Verdict> {
+        let (all, others) = (
+            self.merged(&Self::default(), now),
+            self.plus(worst, -1.0, now),
+        );
+        let mut scales = all.scales.into_iter().zip(others.scales);
+        scales.find_map(|(all, others)| {
+            let is_alone = others[1].requests < (1.0 - ONLY_WITNESS) * all[1].requests;
+            [Trouble::Fails, Trouble::Slow]
+                .into_iter()
+                .find_map(|trouble| {
+                    let is_confirmed = is_alone || trouble.evidence(others) >= CERTAIN / 3.0;
+                    (trouble.evidence(all) >= CERTAIN && is_confirmed).then_some(Verdict {
+                        trouble,
+                        outcomes: all,
+                    })
+                })
+        })
+    }
+
+    fn plus(&self, other: &Self, weight: f64, now: Timestamp) -> Self {
+        let scales = std::array::from_fn(|at| {
+            let left = |of: &Self| (-now.since(of.faded).as_secs_f64() / SCALES[at]).exp();
+            let (own_weight, weight) = (left(self), weight * left(other));
+            [0, 1].map(|version| {
+                self.scales[at][version].combined(own_weight, other.scales[at][version], weight)
+            })
+        });
+        Self { scales, faded: now }
+    }
+}
+
+/// What one replica's agents report about one split.
+#[derive(Debug, Clone, Default)]
+pub struct Witnesses {
+    all: Comparison,
+    agents: BTreeMap<AgentId, Comparison>,
+    worst: Option<AgentId>,
+    swept: Timestamp,
+}
+
+impl Witnesses {
+    /// Adds an agent's new outcomes.
+    pub fn add(&mut self, agent: &AgentId, new: [Outcomes; 2], now: Timestamp) {
+        let longest = Duration::from_secs_f64(SCALES[SCALES.len() - 1]);
+        if now.since(self.swept) > longest {
+            self.agents
+                .retain(|_, own| now.since(own.faded) < 5 * longest);
+            self.swept = now;
+        }
+        self.all.add(new, now);
+        let to_beat = self.worst().blame(now);
+        let own = self.agents.entry(agent.clone()).or_default();
+        own.add(new, now);
+        if own.blame(now) > to_beat {
+            self.worst = Some(agent.clone());
+        }
+    }
+
+    /// The outcomes of all agents.
+    pub fn all(&self) -> Comparison {
+        self.all
+    }
+
+    /// Those of the agent that blames the target most.
+    pub fn worst(&self) -> Comparison {
+        let worst = self.worst.as_ref().and_then(|agent| self.agents.get(agent));
+        worst.copied().unwrap_or_default()
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Trouble {
+    Fails,
+    Slow,
+}
+
+impl Trouble {
+    fn bad(self, outcomes: Outcomes) -> f64 {
+        let bad = match self {
+            Self::Fails => outcomes.failed,
+            Self::Slow => outcomes.slow,
+        };
+        bad.min(outcomes.requests)
+    }
+
+    /// The logarithm of how much better two rates explain the outcomes than one; 0 unless the target is clearly worse.
+    fn evidence(self, [own, target]: [Outcomes; 2]) -> f64 {
+        let rate = |outcomes: Outcomes| self.bad(outcomes) / outcomes.requests;
+        let margin = if self == Self::Fails {
+            MORE_FAILED
+        } else {
+            MORE_SLOW
+        };
+        let is_worse = rate(target) >= (WORSE_BY_FACTOR * rate(own)).max(rate(own) + margin);
+        if own.requests <= 0.0 || !is_worse {
+            return 0.0;
+        }
+        let likelihood = |bad: f64, all: f64| {
+            let part = |count: f64| {
+                if count > 0.0 {
+                    count * (count / all).ln()
+                } else {
+                    0.0
+                }
+            };
+            part(bad) + part(all - bad)
+        };
+        likelihood(self.bad(own), own.requests) + likelihood(self.bad(target), target.requests)
+            - likelihood(
+                self.bad(own) + self.bad(target),
+                own.requests + target.requests,
+            )
+    }
+}
+
+/// Why a target is rolled back.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Verdict {
+    trouble: Trouble,
+    outcomes: [Outcomes; 2],
+}
+
+/// `7 of its last 9 requests failed, against 0 of 180 at the other version`.
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [own, target] = self.outcomes;
+        let what = match self.trouble {
+            Trouble::Fails => "failed",
+            Trouble::Slow => "took over three times as long as usual",
+        };
+        write!(
+            f,
+            "{:.0} of its last {:.0} requests {what}, against {:.0} of {:.0} at the other version",
+            self.trouble.bad(target),
+            target.requests,
+            self.trouble.bad(own),
+            own.requests
+        )
+    }
+}
+
+/// The median latency of a route's own version at one gateway. Both versions are judged by it, so the comparison is
+/// fair even where it is wrong.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct UsualLatency(Option<Duration>);
+
+impl UsualLatency {
+    /// A step towards a latency: the steps cancel out at the median.
+    #[must_use]
+    pub fn with(self, took: Duration) -> Self {
+        Self(Some(match self.0 {
+            None => took.max(Duration::from_micros(100)),
+            Some(median) if took > median => median + median / 8,
+            Some(median) => (median - median / 9).max(Duration::from_micros(100)),
+        }))
+    }
+
+    /// A request without an answer's header after this time is slow.
+    pub fn slow_from(self) -> Duration {
+        let from = |median: Duration| SLOW_FROM_AT_LEAST.max(median * SLOW_FACTOR);
+        self.0.map_or(SLOW_FROM_AT_FIRST, from)
+    }
+}

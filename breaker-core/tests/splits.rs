@@ -1,0 +1,76 @@
+//! When a split's target is rolled back, over seeded traffic of twenty agents.
+
+use breaker_core::{
+    AgentId, Timestamp,
+    split::{Outcomes, Witnesses},
+};
+
+#[expect(dead_code, unreachable_pub, reason = "the simulator uses the rest")]
+#[path = "sim/rng.rs"]
+mod rng;
+
+/// Requests a second, of which the target gets 5 %.
+const RATE: u64 = 400;
+
+/// Runs so many seconds. `fails` has the share of failures by agent, second and version: own, target. Returns the second
+/// of the rollback, and the target's failures until then.
+fn rollback(seed: u64, seconds: u64, fails: impl Fn(usize, u64) -> [f64; 2]) -> Option<(f64, u32)> {
+    let mut dice = rng::Rng::new(seed);
+    let agents =
+        Vec::from_iter((0..20).map(|nth| AgentId::new(&format!("a{nth}")).expect("a name")));
+    let (mut witnesses, mut failures) = (Witnesses::default(), 0);
+    for nth in 0..seconds * RATE {
+        let (agent, version) = (dice.between(0, 19) as usize, usize::from(dice.chance(0.05)));
+        let has_failed = dice.chance(fails(agent, nth / RATE)[version]);
+        failures += u32::from(has_failed && version == 1);
+        let mut new = [Outcomes::default(); 2];
+        new[version] = Outcomes::new([1.0, f64::from(u8::from(has_failed)), 0.0]);
+        let now = Timestamp::from_millis(nth * 1000 / RATE);
+        witnesses.add(&agents[agent], new, now);
+        if has_failed && witnesses.all().verdict(&witnesses.worst(), now).is_some() {
+            return Some((nth as f64 / RATE as f64, failures));
+        }
+    }
+    None
+}
+
+#[test]
+fn a_target_that_breaks_is_rolled_back_within_two_seconds_and_twenty_failures() {
+    for seed in 0..50 {
+        for (onset, usual) in [(0, 0.0), (20, 0.0), (20, 0.01)] {
+            let fails = |_, second| [usual, if second < onset { usual } else { 1.0 }];
+            let (at, failures) = rollback(seed, 30, fails).expect("it is rolled back");
+            assert!(
+                at < onset as f64 + 2.0 && failures <= 20,
+                "seed {seed}: {at} s, {failures}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_target_that_fails_a_tenth_is_rolled_back_in_minutes() {
+    for seed in 0..20 {
+        assert!(
+            rollback(seed, 180, |_, _| [0.01, 0.1]).is_some(),
+            "seed {seed}"
+        );
+    }
+}
+
+#[test]
+fn a_target_that_fails_like_its_sibling_stays_for_an_hour() {
+    for seed in 0..2 {
+        assert_eq!(rollback(seed, 3600, |_, _| [0.01; 2]), None, "seed {seed}");
+        let shared_outages = |_, second| [if second % 60 < 5 { 0.9 } else { 0.01 }; 2];
+        assert_eq!(rollback(seed, 600, shared_outages), None, "seed {seed}");
+    }
+}
+
+#[test]
+fn one_agent_with_a_broken_path_to_the_target_rolls_nothing_back() {
+    for seed in 0..3 {
+        let fails = |agent, _| [0.0, if agent == 0 { 1.0 } else { 0.0 }];
+        assert_eq!(rollback(seed, 600, fails), None, "seed {seed}");
+    }
+}

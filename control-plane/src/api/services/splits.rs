@@ -1,0 +1,107 @@
+//! `SplitService`: lists splits, rolls them back and resumes them.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use rampmeter_api::v1::{self, split_service_server::SplitService};
+use tonic::{Request, Response, Status};
+
+use super::{operator::fields, status};
+use crate::{events::Caller, journal, plane::Plane, splits};
+
+/// The service.
+pub(super) struct Splits(pub(super) Arc<Plane>);
+
+#[tonic::async_trait]
+impl SplitService for Splits {
+    async fn list_splits(
+        &self,
+        _: Request<v1::ListSplitsRequest>,
+    ) -> Result<Response<v1::ListSplitsResponse>, Status> {
+        let mut response = v1::ListSplitsResponse::default();
+        for (name, mut split) in splits::all(&self.0) {
+            let outcomes = self.0.usage.split_outcomes(&name, self.0.clock.now());
+            [split.service_outcomes, split.target_outcomes] = outcomes.map(|outcomes| {
+                let mut wire = v1::SplitOutcomes::default();
+                (wire.requests, wire.failed, wire.slow) = (
+                    outcomes.requests.round(),
+                    outcomes.failed.round(),
+                    outcomes.slow.round(),
+                );
+                (!split.rolled_back).then_some(wire)
+            });
+            response.splits.push(split);
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn roll_back_split(
+        &self,
+        request: Request<v1::RollBackSplitRequest>,
+    ) -> Result<Response<v1::RollBackSplitResponse>, Status> {
+        let (from, asked) = (fields::origin(&request), request.into_inner());
+        let caller = fields::caller(&asked.actor, &asked.reason, from)?;
+        let mut response = v1::RollBackSplitResponse::default();
+        response.splits = self.change(&asked.name, true, &caller).await?;
+        Ok(Response::new(response))
+    }
+
+    async fn resume_split(
+        &self,
+        request: Request<v1::ResumeSplitRequest>,
+    ) -> Result<Response<v1::ResumeSplitResponse>, Status> {
+        let (from, asked) = (fields::origin(&request), request.into_inner());
+        let caller = fields::caller(&asked.actor, &asked.reason, from)?;
+        let mut response = v1::ResumeSplitResponse::default();
+        response.splits = self.change(&asked.name, false, &caller).await?;
+        Ok(Response::new(response))
+    }
+}
+
+impl Splits {
+    /// Changes the splits that have this service or target. Those that are in that state already stay as they are.
+    async fn change(
+        &self,
+        name: &str,
+        rolled_back: bool,
+        caller: &Caller,
+    ) -> Result<Vec<v1::Split>, Status> {
+        let plane = &self.0;
+        journal::exchange(plane)
+            .await
+            .map_err(|error| status::of_store(&error))?;
+        let (mut meant, others): (Vec<_>, Vec<_>) = splits::all(plane)
+            .into_iter()
+            .partition(|(_, split)| split.service == name || split.target == name);
+        if meant.is_empty() {
+            let known = BTreeSet::from_iter(others.iter().map(|(_, split)| split.target.as_str()));
+            return Err(match known.is_empty() {
+                true => status::precondition("NO_SPLIT", "the fleet file has no split".to_owned()),
+                false => status::not_among("split", name, known.iter().copied()),
+            });
+        }
+        for (name, split) in meant
+            .iter_mut()
+            .filter(|(_, split)| split.rolled_back != rolled_back)
+        {
+            let share = split.share;
+            *split = splits::change(
+                plane,
+                name,
+                rolled_back,
+                caller.reason.clone(),
+                Some(caller),
+            );
+            split.share = share;
+            let call = if rolled_back {
+                "RollBackSplit"
+            } else {
+                "ResumeSplit"
+            };
+            fields::audit(call, &format!("{} to {}", name.0, name.1), caller);
+            splits::report(plane, name, split, Some(caller)).await;
+        }
+        // If this fails, the next exchange stores them.
+        let _ = journal::exchange(plane).await;
+        Ok(meant.into_iter().map(|(_, split)| split).collect())
+    }
+}

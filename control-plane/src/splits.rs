@@ -1,0 +1,209 @@
+//! Rollbacks of splits. One lasts until somebody resumes the split, or it leaves the fleet file. Agents get the whole
+//! list; `usage/splits.rs` has the evidence.
+
+use std::time::Duration;
+
+use breaker_core::{Timestamp, ids::ServiceName};
+use prost::Message;
+use rampmeter_api::{convert::timestamp, v1};
+
+use crate::{
+    events::{self, Caller},
+    journal::{self, Record, time},
+    plane::Plane,
+};
+
+/// A service, and a target of its splits.
+pub(crate) type SplitName = (ServiceName, ServiceName);
+
+/// For so long a change is also shared with the replica's usage, which others read sooner than the journal.
+const URGENT_FOR: Duration = Duration::from_secs(3);
+
+/// A replica may have a fleet file later than another one, so a new rollback of an unknown split is kept this long.
+const CONFIG_LAG: Duration = Duration::from_secs(5);
+
+impl Record for v1::Split {
+    const KIND: &'static str = "split";
+    const MOST: usize = 20_000;
+    const KEPT_FOR: Duration = Duration::from_hours(10 * 365 * 24);
+
+    fn key(&self) -> String {
+        format!("{} {}", self.service, self.target)
+    }
+
+    fn time(&self) -> Timestamp {
+        time(self.update_time)
+    }
+}
+
+/// The record of a split; a blank one if it was never rolled back.
+pub(crate) fn get(plane: &Plane, (service, target): &SplitName) -> v1::Split {
+    let mut blank = v1::Split::default();
+    (blank.service, blank.target) = (service.to_string(), target.to_string());
+    let stored = plane.journal.lock().splits.get(&blank.key()).cloned();
+    stored.unwrap_or(blank)
+}
+
+/// The splits of the fleet file, with their shares.
+pub(crate) fn all(plane: &Plane) -> Vec<(SplitName, v1::Split)> {
+    let configured = plane.in_force().map(|fleet| fleet.options.splits());
+    let with_share = |(name, share)| {
+        let mut split = get(plane, &name);
+        split.share = share;
+        (name, split)
+    };
+    configured.into_iter().flatten().map(with_share).collect()
+}
+
+/// The message for agents.
+pub(crate) fn for_agents(plane: &Plane) -> v1::RolledBackSplits {
+    let mut message = v1::RolledBackSplits::default();
+    for stored in plane
+        .journal
+        .lock()
+        .splits
+        .all()
+        .filter(|split| split.rolled_back)
+    {
+        let mut split = v1::Split::default();
+        (split.service, split.target) = (stored.service.clone(), stored.target.clone());
+        message.splits.push(split);
+    }
+    message
+}
+
+/// A sentence for each split that is rolled back; with `about`, only those that involve this service.
+pub(crate) fn sentences(plane: &Plane, about: Option<&str>) -> Vec<String> {
+    let tables = plane.journal.lock();
+    let involves =
+        |split: &v1::Split| about.is_none_or(|name| name == split.service || name == split.target);
+    let rolled_back = tables
+        .splits
+        .all()
+        .filter(|split| split.rolled_back && involves(split));
+    let sentence = |v1::Split {
+                        service,
+                        target,
+                        reason,
+                        ..
+                    }: &v1::Split| {
+        format!(
+            "the split of {service} to {target} is rolled back ({reason}): `rampctl split resume {target}`"
+        )
+    };
+    rolled_back.map(sentence).collect()
+}
+
+/// Rolls a split back or resumes it, and tells this replica's agents. Without a caller, the replica has decided.
+pub(crate) fn change(
+    plane: &Plane,
+    name: &SplitName,
+    rolled_back: bool,
+    reason: String,
+    caller: Option<&Caller>,
+) -> v1::Split {
+    let mut split = get(plane, name);
+    // Later than the copy that it replaces, whatever the clocks say.
+    let at = plane
+        .clock
+        .now()
+        .max(split.time() + Duration::from_millis(1));
+    (split.rolled_back, split.reason, split.update_time) =
+        (rolled_back, reason, Some(timestamp(at)));
+    split.actor = caller.map_or_else(|| plane.name.to_string(), |caller| caller.actor.clone());
+    plane.journal.lock().splits.put(split.clone());
+    journal::announce(plane);
+    plane.usage.hurry();
+    split
+}
+
+/// Writes the event about a change. Released clients know no kind for it, and a drain's is the nearest.
+pub(crate) async fn report(
+    plane: &Plane,
+    name: &SplitName,
+    split: &v1::Split,
+    caller: Option<&Caller>,
+) {
+    let ((service, target), reason) = (name, &split.reason);
+    let by = caller
+        .map(|caller| format!(" by {}", caller.actor))
+        .unwrap_or_default();
+    let (kind, what) = match split.rolled_back {
+        true => (v1::EventKind::DrainSet, "rolled back"),
+        false => (v1::EventKind::DrainCleared, "resumed"),
+    };
+    let summary = format!("the split of {service} to {target} is {what}{by}: {reason}");
+    tracing::warn!(%service, %target, "{summary}");
+    let mut event = events::stamp(plane, None, None).event(kind, summary);
+    event.service = service.to_string();
+    if let Some(caller) = caller {
+        caller.sign(&mut event);
+    }
+    plane
+        .append(service.clone(), vec![event.encode_to_vec().into()])
+        .await;
+}
+
+/// The latest changes, encoded for other replicas.
+pub(crate) fn urgent_changes(plane: &Plane) -> Vec<Vec<u8>> {
+    let (now, tables) = (plane.clock.now(), plane.journal.lock());
+    let recent = tables
+        .splits
+        .all()
+        .filter(|split| now.since(split.time()) < URGENT_FOR);
+    recent.map(Message::encode_to_vec).collect()
+}
+
+/// Takes in the latest changes of another replica.
+pub(crate) fn learn(plane: &Plane, changes: &[Vec<u8>]) {
+    for split in changes
+        .iter()
+        .filter_map(|bytes| v1::Split::decode(&bytes[..]).ok())
+    {
+        let splits = &mut plane.journal.lock().splits;
+        if splits
+            .get(&split.key())
+            .is_none_or(|own| own.time() < split.time())
+        {
+            splits.put_here(split);
+        }
+    }
+    journal::announce(plane);
+}
+
+/// Ends the rollbacks of splits that have left the fleet file: the next canary may have the same name. One replica
+/// does that.
+pub(crate) fn forget_removed(plane: &Plane) {
+    let now = plane.clock.now();
+    let is_due = |split: &&v1::Split| split.rolled_back && now.since(split.time()) > CONFIG_LAG;
+    let name = |split: &v1::Split| {
+        ServiceName::new(&split.service)
+            .ok()
+            .zip(ServiceName::new(&split.target).ok())
+    };
+    let names = Vec::from_iter(
+        plane
+            .journal
+            .lock()
+            .splits
+            .all()
+            .filter(is_due)
+            .filter_map(name),
+    );
+    let Some(fleet) = plane
+        .in_force()
+        .filter(|_| !names.is_empty() && plane.peers.is_first(&plane.name))
+    else {
+        return;
+    };
+    let configured = fleet.options.splits();
+    for name in names.iter().filter(|name| !configured.contains_key(name)) {
+        change(
+            plane,
+            name,
+            false,
+            "it left the fleet file".to_owned(),
+            None,
+        );
+    }
+}

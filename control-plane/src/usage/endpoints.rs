@@ -1,0 +1,110 @@
+//! How many endpoints of each backend are ready, as agents have discovered them. `capacity_rps_per_endpoint` makes a
+//! capacity of that.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use breaker_core::{AgentId, BackendName, Timestamp};
+use rampmeter_api::store::EndpointsRegister;
+
+use super::Others;
+
+/// Agents repeat a count every 2 s.
+const VALID: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+pub(super) struct Endpoints(BTreeMap<BackendName, Ready>);
+
+#[derive(Debug, Default)]
+struct Ready {
+    agents: BTreeMap<AgentId, (u32, Timestamp)>,
+    /// The median over all replicas. It stays while nobody reports.
+    last: Option<u32>,
+}
+
+impl Endpoints {
+    /// Returns whether the count is news.
+    pub(super) fn record(
+        &mut self,
+        name: BackendName,
+        agent: &AgentId,
+        ready: u32,
+        now: Timestamp,
+    ) -> bool {
+        let agents = &mut self.0.entry(name).or_default().agents;
+        let before = agents.insert(agent.clone(), (ready, now));
+        before.is_none_or(|(before, _)| before != ready)
+    }
+
+    /// Forgets old counts and backends that are not `wanted`, and returns the others.
+    pub(super) fn register(
+        &mut self,
+        wanted: impl Fn(&BackendName) -> bool,
+        now: Timestamp,
+    ) -> Vec<EndpointsRegister> {
+        self.0.retain(|name, _| wanted(name));
+        let registers = self.0.iter_mut().filter_map(|(name, ready)| {
+            ready.agents.retain(|_, (_, at)| now.since(*at) < VALID);
+            let mut register = EndpointsRegister::default();
+            register.backend = name.to_string();
+            register.agents = u32::try_from(ready.agents.len()).unwrap_or(u32::MAX);
+            register.ready = median(ready.counts()).or(ready.last)?;
+            Some(register)
+        });
+        registers.collect()
+    }
+
+    /// The count over all replicas; `None` if no agent has ever had one.
+    pub(super) fn ready(&mut self, name: &BackendName, others: &Others) -> Option<u32> {
+        let registers = others.iter().flat_map(|(_, usage)| &usage.endpoints);
+        let theirs = Vec::from_iter(registers.filter(|register| register.backend == name.as_str()));
+        let own = self.0.entry(name.clone()).or_default();
+        let fresh = own.counts().chain(
+            theirs
+                .iter()
+                .map(|register| (register.ready, register.agents)),
+        );
+        own.last = median(fresh)
+            .or(own.last)
+            .or(theirs.first().map(|register| register.ready));
+        own.last
+    }
+}
+
+impl Ready {
+    fn counts(&self) -> impl Iterator<Item = (u32, u32)> {
+        self.agents.values().map(|(ready, _)| (*ready, 1))
+    }
+}
+
+/// Of counts, each with its number of agents. Of two in the middle the higher, so that one agent of two cannot take a
+/// region out.
+fn median(counts: impl Iterator<Item = (u32, u32)>) -> Option<u32> {
+    let mut counts = Vec::from_iter(counts);
+    counts.sort_unstable();
+    let all: u64 = counts.iter().map(|(_, agents)| u64::from(*agents)).sum();
+    let mut seen = 0;
+    let middle = counts.into_iter().find(|(_, agents)| {
+        seen += u64::from(*agents);
+        2 * seen > all
+    });
+    middle.map(|(ready, _)| ready)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_agent_cannot_move_the_count_and_the_last_count_outlasts_its_reports() {
+        let (name, start) = (BackendName::parse("s/r").unwrap(), Timestamp::default());
+        let mut endpoints = Endpoints::default();
+        assert_eq!(endpoints.ready(&name, &[]), None);
+        for (agent, ready) in [("a", 20), ("b", 0), ("c", 20), ("d", 9000), ("e", 20)] {
+            endpoints.record(name.clone(), &AgentId::new(agent).unwrap(), ready, start);
+        }
+        assert_eq!(endpoints.ready(&name, &[]), Some(20));
+        let register = endpoints.register(|_| true, start + 100 * VALID);
+        assert_eq!((register[0].ready, register[0].agents), (20, 0));
+        assert_eq!(endpoints.ready(&name, &[]), Some(20));
+    }
+}

@@ -1,0 +1,280 @@
+//! `access`: who may use a service or a route.
+
+use std::{net::IpAddr, path::PathBuf, time::Duration};
+
+use crate::{
+    diff::{Shown, branch, given, leaf, list},
+    headers::changeable_name,
+    host::AddressRange,
+    read::At,
+    routes::{host_and_port, is_host},
+    sections::{ms, secs},
+    tree::Value,
+    units::show_duration,
+    values::{self, address_range, boolean, duration, file, is_word},
+};
+
+/// Most ranges of a list: a request is compared with each.
+const MAX_RANGES: usize = 1000;
+
+/// Most claims that become fields.
+const MAX_CLAIMS: usize = 100;
+
+/// The checks that a request must pass, all of them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Access {
+    /// Only clients in these ranges; empty: all.
+    pub allow: Vec<AddressRange>,
+    /// But none in these.
+    pub deny: Vec<AddressRange>,
+    /// A bearer token.
+    pub jwt: Option<Jwt>,
+    /// The word of another service.
+    pub forward_auth: Option<ForwardAuth>,
+}
+
+/// A service that is asked about each request.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ForwardAuth {
+    /// It gets a GET with the request's fields.
+    pub url: String,
+    /// Fields of its answer that backends get.
+    pub copy_headers: Vec<String>,
+    /// Where a browser is sent after a 401.
+    pub login_url: Option<String>,
+    /// For its whole answer.
+    pub timeout: Duration,
+    /// Requests pass while it fails.
+    pub fail_open: bool,
+    /// Authorities to trust beside the host's.
+    pub ca_file: Option<PathBuf>,
+}
+
+/// The JSON Web Tokens that count.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Jwt {
+    /// Their `iss`.
+    pub issuer: String,
+    /// Among their `aud`.
+    pub audience: String,
+    /// The file with the issuer's public keys.
+    pub jwks_file: Option<PathBuf>,
+    /// Or their URL. Without both, the issuer is asked by OpenID Connect.
+    pub jwks_url: Option<String>,
+    /// Authorities to trust beside the host's.
+    pub ca_file: Option<PathBuf>,
+    /// Claims, each with the field in which backends get it.
+    pub claims_to_headers: Vec<(String, String)>,
+}
+
+impl Access {
+    /// Whether the lists admit a client. One whose address is not known passes no list.
+    pub fn admits(&self, client: Option<IpAddr>) -> bool {
+        let Some(client) = client else {
+            return self.allow.is_empty() && self.deny.is_empty();
+        };
+        let is_in = |ranges: &[AddressRange]| ranges.iter().any(|range| range.contains(client));
+        (self.allow.is_empty() || is_in(&self.allow)) && !is_in(&self.deny)
+    }
+
+    /// The fields in which it tells backends who calls.
+    pub fn identity_headers(&self) -> impl Iterator<Item = &String> {
+        let claims = self.jwt.iter().flat_map(|jwt| &jwt.claims_to_headers);
+        let copied = self.forward_auth.iter().flat_map(|auth| &auth.copy_headers);
+        claims.map(|(_, name)| name).chain(copied)
+    }
+
+    pub(crate) fn show(&self) -> Shown {
+        let ranges = |ranges: &[AddressRange]| {
+            let texts =
+                Vec::from_iter(ranges.iter().map(|r| format!("{}/{}", r.address, r.prefix)));
+            (!texts.is_empty()).then(|| leaf(list(&texts)))
+        };
+        let path = |path: &Option<PathBuf>| path.as_ref().map(|path| leaf(path.display()));
+        let jwt = self.jwt.as_ref().map(|jwt| {
+            let claims = jwt.claims_to_headers.iter();
+            let claims = branch(claims.map(|(claim, name)| (claim, leaf(name))));
+            given([
+                ("issuer", Some(leaf(&jwt.issuer))),
+                ("audience", Some(leaf(&jwt.audience))),
+                ("jwks_file", path(&jwt.jwks_file)),
+                ("jwks_url", jwt.jwks_url.as_ref().map(leaf)),
+                ("ca_file", path(&jwt.ca_file)),
+                ("claims_to_headers", Some(claims)),
+            ])
+        });
+        let forward_auth = self.forward_auth.as_ref().map(|auth| {
+            given([
+                ("url", Some(leaf(&auth.url))),
+                ("copy_headers", Some(leaf(list(&auth.copy_headers)))),
+                ("login_url", auth.login_url.as_ref().map(leaf)),
+                ("timeout", Some(leaf(show_duration(auth.timeout)))),
+                ("fail_open", Some(leaf(auth.fail_open))),
+                ("ca_file", path(&auth.ca_file)),
+            ])
+        });
+        given([
+            ("allow", ranges(&self.allow)),
+            ("deny", ranges(&self.deny)),
+            ("jwt", jwt),
+            ("forward_auth", forward_auth),
+        ])
+    }
+}
+
+/// Reads the checks on top of the inherited ones, so that adding one never removes another. `none` removes
+/// one, or all.
+pub(crate) fn read(at: &At<'_>, inherited: Option<&Access>) -> Option<Access> {
+    if is_none(at.value) {
+        return Some(Access::default());
+    }
+    let (mut fields, mut access) = (at.fields()?, inherited.cloned().unwrap_or_default());
+    let written = [
+        fields.read("allow", &mut access.allow, or_none(ranges)),
+        fields.read("deny", &mut access.deny, or_none(ranges)),
+        fields.read("jwt", &mut access.jwt, or_none(|at| jwt(at).map(Some))),
+        fields.read(
+            "forward_auth",
+            &mut access.forward_auth,
+            or_none(|at| forward_auth(at).map(Some)),
+        ),
+    ];
+    fields.finish();
+    if !written.contains(&true) {
+        at.error("it has no check: give allow, deny, jwt or forward_auth, or write access: none");
+    }
+    Some(access)
+}
+
+pub(crate) fn is_none(value: &Value) -> bool {
+    matches!(value, Value::Text(text) if is_word(text, "none"))
+}
+
+fn or_none<T: Default>(read: impl Fn(&At<'_>) -> Option<T>) -> impl Fn(&At<'_>) -> Option<T> {
+    move |at| match is_none(at.value) {
+        true => Some(T::default()),
+        false => read(at),
+    }
+}
+
+fn ranges(at: &At<'_>) -> Option<Vec<AddressRange>> {
+    let items = at.items()?;
+    if !(1..=MAX_RANGES).contains(&items.len()) {
+        at.error(format_args!(
+            "{} ranges: use 1 to {MAX_RANGES}, or write none",
+            items.len()
+        ));
+    }
+    Some(items.iter().filter_map(address_range).collect())
+}
+
+fn forward_auth(at: &At<'_>) -> Option<ForwardAuth> {
+    let mut fields = at.fields()?;
+    let url = fields.required("url", "url: http://auth:4180/check", http_url);
+    let copy_headers = fields.optional("copy_headers", |at| values::list(at, changeable_name));
+    let login_url = fields.optional("login_url", |at| match at.text()? {
+        path if path.starts_with('/') && is_url_text(path) => Some(path.to_owned()),
+        _ => http_url(at),
+    });
+    let timeout = fields.optional("timeout", duration(ms(1)..=secs(60)));
+    let fail_open = fields.optional("fail_open", boolean);
+    let ca_file = fields.optional("ca_file", file);
+    fields.finish();
+    Some(ForwardAuth {
+        url: url?,
+        copy_headers: copy_headers.unwrap_or_default(),
+        login_url,
+        timeout: timeout.unwrap_or(secs(5)),
+        fail_open: fail_open.unwrap_or_default(),
+        ca_file,
+    })
+}
+
+fn jwt(at: &At<'_>) -> Option<Jwt> {
+    let mut fields = at.fields()?;
+    let text = |at: &At<'_>| at.text().map(str::to_owned);
+    let (errors, jwks_file) = (at.report.count(), fields.optional("jwks_file", file));
+    let jwks_url = fields.optional("jwks_url", url_of_keys);
+    let is_discovered = jwks_file.is_none() && jwks_url.is_none() && at.report.count() == errors;
+    let issuer =
+        fields.required(
+            "issuer",
+            "issuer: https://id.example.com",
+            |at| match is_discovered {
+                true => url_of_keys(at),
+                false => text(at),
+            },
+        );
+    let audience = fields.required("audience", "audience: payments", text);
+    let ca_file = fields.optional("ca_file", file);
+    let claims_to_headers = fields.optional("claims_to_headers", claims);
+    fields.finish();
+    if jwks_file.is_some() && jwks_url.is_some() {
+        at.error("jwks_file and jwks_url are both given: use one of them");
+    }
+    Some(Jwt {
+        issuer: issuer?,
+        audience: audience?,
+        jwks_file,
+        jwks_url,
+        ca_file,
+        claims_to_headers: claims_to_headers.unwrap_or_default(),
+    })
+}
+
+fn claims(at: &At<'_>) -> Option<Vec<(String, String)>> {
+    let claim = |(claim, at): (&str, At<'_>)| Some((claim.to_owned(), changeable_name(&at)?));
+    let claims = Vec::from_iter(at.fields()?.named().filter_map(claim));
+    if claims.len() > MAX_CLAIMS {
+        at.error(format_args!("use {MAX_CLAIMS} claims at most"));
+    }
+    Some(claims)
+}
+
+/// Whoever can change keys on their way can make tokens.
+fn url_of_keys(at: &At<'_>) -> Option<String> {
+    let url = http_url(at)?;
+    match is_private(&url) {
+        true => Some(url),
+        false => at.refuse(
+            "a URL to read keys from",
+            "use https://, or jwks_file; http:// is for localhost only",
+        ),
+    }
+}
+
+/// Whether others cannot read or change what is sent to a URL: it has TLS, or is on this machine.
+pub(crate) fn is_private(url: &str) -> bool {
+    let is_local = |host: &str| {
+        let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        host == "localhost" || address.is_ok_and(|address| address.is_loopback())
+    };
+    url.starts_with("https://") || host_of(url).is_some_and(is_local)
+}
+
+pub(crate) fn http_url(at: &At<'_>) -> Option<String> {
+    let text = at.text()?;
+    match is_url_text(text) && host_of(text).is_some_and(is_host) {
+        true => Some(text.to_owned()),
+        false => at.refuse(
+            "a URL",
+            "use http://HOST:PORT/PATH or https://HOST/PATH, without a user or a password",
+        ),
+    }
+}
+
+fn is_url_text(text: &str) -> bool {
+    text.len() <= 2048 && text.bytes().all(|b| b.is_ascii_graphic() && b != b'#')
+}
+
+fn host_of(url: &str) -> Option<&str> {
+    let rest = url.strip_prefix("https://");
+    let authority = rest
+        .or(url.strip_prefix("http://"))?
+        .split(['/', '?'])
+        .next()?;
+    host_and_port(authority).map(|(host, _)| host)
+}

@@ -1,0 +1,153 @@
+//! Where a backend's endpoints come from besides the fleet file.
+
+use std::fmt;
+
+use crate::{
+    diff::{Shown, given, leaf},
+    model::{Endpoint, Scheme},
+    read::{At, Fields},
+    routes::is_host,
+    tree::Value,
+    values::{count, one_of, positive_number},
+};
+
+/// A backend's settings beside its [`Backend`](crate::Backend).
+#[derive(Debug, Clone, Default, PartialEq)]
+#[non_exhaustive]
+pub struct BackendOptions {
+    /// `kubernetes`: for agents in the cluster of its region.
+    pub kubernetes: Option<KubernetesService>,
+    /// `srv`: the name of SRV records.
+    pub srv: Option<String>,
+    /// Requests a second that each ready endpoint takes.
+    pub capacity_rps_per_endpoint: Option<f64>,
+}
+
+/// A Service of Kubernetes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KubernetesService {
+    /// Its namespace.
+    pub namespace: String,
+    /// Its name.
+    pub name: String,
+    /// The name of a port, or its number at the pods; `None`: the only one.
+    pub port: Option<String>,
+    /// How to speak to its pods.
+    pub scheme: Scheme,
+}
+
+impl fmt::Display for KubernetesService {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.namespace, self.name)
+    }
+}
+
+impl BackendOptions {
+    /// How to speak to the targets of its SRV records.
+    pub fn srv_scheme(&self) -> Scheme {
+        match self
+            .srv
+            .as_ref()
+            .is_some_and(|name| name.starts_with("_https."))
+        {
+            true => Scheme::Https,
+            false => Scheme::Http,
+        }
+    }
+
+    /// Whether its endpoints come and go.
+    pub fn is_discovered(&self) -> bool {
+        self.kubernetes.is_some() || self.srv.is_some()
+    }
+
+    pub(crate) fn read(fields: &mut Fields<'_>, endpoints: Option<&[Endpoint]>) -> Self {
+        let options = Self {
+            capacity_rps_per_endpoint: fields
+                .optional("capacity_rps_per_endpoint", positive_number(1e9)),
+            kubernetes: fields.optional("kubernetes", kubernetes),
+            srv: fields.optional("srv", srv),
+        };
+        let at = &fields.at;
+        if options.kubernetes.is_some() && options.srv.is_some() {
+            at.error("kubernetes and srv are both given: use one of them");
+        }
+        let scheme = options.kubernetes.as_ref().map(|service| service.scheme);
+        let is_plain = |all: &[Endpoint]| all.iter().all(|one| one.scheme == Scheme::Http);
+        if scheme.unwrap_or(options.srv_scheme()) == Scheme::Https
+            && endpoints.is_some_and(is_plain)
+        {
+            at.error(
+                "discovered endpoints speak TLS, but `endpoints` do not: give one with https://",
+            );
+        }
+        options
+    }
+
+    pub(crate) fn show(&self) -> [(&'static str, Option<Shown>); 3] {
+        let kubernetes = self.kubernetes.as_ref().map(|service| {
+            given([
+                ("service", Some(leaf(service))),
+                ("port", service.port.as_ref().map(leaf)),
+                ("scheme", Some(leaf(service.scheme))),
+            ])
+        });
+        [
+            ("kubernetes", kubernetes),
+            ("srv", self.srv.as_ref().map(leaf)),
+            (
+                "capacity_rps_per_endpoint",
+                self.capacity_rps_per_endpoint.map(leaf),
+            ),
+        ]
+    }
+}
+
+fn kubernetes(at: &At<'_>) -> Option<KubernetesService> {
+    let mut fields = at.fields()?;
+    let service = fields.required("service", "service: shop/payments", |at| {
+        match at.text()?.split_once('/') {
+            Some((namespace, name)) if is_label(namespace) && is_label(name) => {
+                Some((namespace.to_owned(), name.to_owned()))
+            }
+            _ => at.refuse(
+                "a Service",
+                "use NAMESPACE/NAME in lower case, for example shop/payments",
+            ),
+        }
+    });
+    let port = fields.optional("port", |at| match at.value {
+        Value::Text(name) if is_label(name) => Some(name.clone()),
+        Value::Text(_) => at.refuse(
+            "a port",
+            "use its name in the Service, or its number at the pods",
+        ),
+        _ => count(1..=65_535)(at).map(|number| number.to_string()),
+    });
+    let schemes = [("http", Scheme::Http), ("https", Scheme::Https)];
+    let scheme = fields.optional("scheme", one_of(&schemes));
+    fields.finish();
+    let (namespace, name) = service?;
+    Some(KubernetesService {
+        namespace,
+        name,
+        port,
+        scheme: scheme.unwrap_or(Scheme::Http),
+    })
+}
+
+fn is_label(text: &str) -> bool {
+    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+    (1..=63).contains(&text.len()) && text.bytes().all(is_allowed)
+}
+
+fn srv(at: &At<'_>) -> Option<String> {
+    let name = at.text()?.to_ascii_lowercase();
+    match is_host(&name) {
+        true => Some(name),
+        false => at.refuse(
+            "a DNS name",
+            "use one such as _http._tcp.payments.service.consul",
+        ),
+    }
+}

@@ -1,0 +1,138 @@
+//! The fleet file for older agents: one that they can read, and in which they serve nothing that they would get
+//! wrong.
+
+use std::collections::BTreeSet;
+
+use super::{EDGE_LEVEL, has_cookie_affinity, has_origin_pattern, implied, lacks};
+use crate::{rewrite, tree::Value};
+
+/// The name of a region that no agent uses, and of its POP.
+const NOWHERE: &str = "needs-newer-agent";
+
+/// The backend of services that must not be served.
+const NO_BACKEND: &str = "{endpoints: ['http://127.0.0.1:1']}";
+
+/// A file without any of these needs no change, and is not read twice. A key may be spelled with escapes.
+const SIGNS: [&str; 13] = [
+    "requires",
+    "client_address",
+    "\\",
+    "access",
+    "cookie:",
+    "cors",
+    "mirror",
+    "path_re",
+    "query",
+    "redirect",
+    "request_headers",
+    "respond",
+    "split",
+];
+
+/// The keys that say which requests a route has; the last two are those of [`EDGE_LEVEL`].
+const CONDITIONS: [&str; 7] = [
+    "hosts",
+    "path",
+    "path_prefix",
+    "methods",
+    "headers",
+    "path_regex",
+    "query",
+];
+
+/// The fleet file for agents of a level. `None`: they can use it as it is, or it is no fleet file.
+pub fn file_for(level: usize, text: &str) -> Option<String> {
+    if !SIGNS.iter().any(|sign| text.contains(sign)) {
+        return None;
+    }
+    let whole = rewrite::read(text)?;
+    let (mut file, mut closed) = (whole.clone(), 0);
+    for (nth, entry) in file
+        .get_mut("services")?
+        .entries_mut()
+        .iter_mut()
+        .enumerate()
+    {
+        let service = &mut entry.node.value;
+        let lacks = |feature: &str| lacks(level, feature);
+        if service
+            .get("requires")
+            .is_some_and(|all| all.texts().any(lacks))
+            || implied(service, whole.get("defaults")).any(lacks)
+        {
+            closed += 1;
+            // Under another name it has no cached answers.
+            let name: String = entry.key.chars().take(36).collect();
+            entry.key = format!("{name}-{NOWHERE}-{closed}");
+            *service = unserved(readable_routes(service, level, nth)?, [NOWHERE].into())?;
+        } else if level < EDGE_LEVEL && service.get("routes").is_none_or(Value::is_null) {
+            service.remove("routes");
+            service.push("routes", unused_routes(nth)?);
+        }
+    }
+    if let Some(defaults) = file.get_mut("defaults").filter(|_| level < EDGE_LEVEL) {
+        make_readable(defaults)?;
+    }
+    if closed > 0 {
+        add_references(&mut file)?;
+    }
+    (file != whole).then(|| rewrite::write(&file))?
+}
+
+/// The conditions of a service's routes. A route that the agents could not match is left out, as a wider one would
+/// take the requests of other services.
+fn readable_routes(service: &Value, level: usize, nth: usize) -> Option<Value> {
+    let mut routes = service.get("routes").map_or(&[][..], Value::items).to_vec();
+    let is_newer = |route: &Value| CONDITIONS[5..].iter().any(|key| route.get(key).is_some());
+    routes.retain(|route| level >= EDGE_LEVEL || !is_newer(&route.value));
+    for route in &mut routes {
+        if let Value::Map(entries) = &mut route.value {
+            entries.retain(|entry| CONDITIONS.contains(&entry.key.as_str()));
+        }
+    }
+    match routes.is_empty() {
+        true => unused_routes(nth),
+        false => Some(Value::List(routes)),
+    }
+}
+
+/// Older agents refuse a service without routes.
+fn unused_routes(nth: usize) -> Option<Value> {
+    rewrite::read(&format!("[{{hosts: [n{nth}.{NOWHERE}.invalid], path: /}}]"))
+}
+
+/// Replaces values that older agents would refuse the whole file for. Services that inherit them are closed.
+fn make_readable(defaults: &mut Value) -> Option<()> {
+    if defaults.get("affinity").is_some_and(has_cookie_affinity) {
+        defaults.remove("affinity");
+    }
+    let origins = defaults
+        .get_mut("cors")
+        .and_then(|cors| cors.get_mut("origins"));
+    if let Some(origins) = origins.filter(|origins| has_origin_pattern(origins)) {
+        *origins = rewrite::read(&format!("['https://{NOWHERE}.invalid']"))?;
+    }
+    Some(())
+}
+
+fn unserved(routes: Value, regions: BTreeSet<&str>) -> Option<Value> {
+    let (mut service, mut backends) = (Value::Map(Vec::new()), Value::Map(Vec::new()));
+    for region in regions {
+        backends.push(region, rewrite::read(NO_BACKEND)?);
+    }
+    service.push("routes", routes);
+    service.push("backends", backends);
+    Some(service)
+}
+
+/// Agents refuse a file unless each region has a POP, and each POP a backend.
+fn add_references(file: &mut Value) -> Option<()> {
+    let pops = file.get("pops")?.entries().iter();
+    let regions = pops.filter_map(|pop| pop.node.value.get("region_order")?.texts().next());
+    let routes = rewrite::read(&format!("[{{hosts: [{NOWHERE}.invalid], path: /}}]"))?;
+    let service = unserved(routes, regions.collect())?;
+    file.get_mut("services")?.push(NOWHERE, service);
+    let pop = rewrite::read(&format!("region_order: [{NOWHERE}]"))?;
+    file.get_mut("pops")?.push(NOWHERE, pop);
+    Some(())
+}

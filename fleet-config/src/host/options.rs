@@ -1,0 +1,113 @@
+//! Settings of a host that [`HostConfig`](super::HostConfig) has no field for: it is released, and cannot gain one.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+};
+
+use breaker_core::ids::RegionName;
+
+use crate::{
+    access::{http_url, is_private},
+    diff::{branch, given, leaf, list, list_settings},
+    read::{At, Fields},
+    sections::section,
+    values::{file, items},
+};
+
+/// Where Kubernetes mounts a pod's credentials.
+const SERVICE_ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+
+/// How an agent finds endpoints.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct HostOptions {
+    /// The cluster that it runs in.
+    pub kubernetes: Option<Cluster>,
+    /// DNS servers for the names of endpoints; empty: the system's.
+    pub dns_servers: Vec<SocketAddr>,
+}
+
+/// A cluster of Kubernetes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Cluster {
+    /// The region of the fleet file that it is.
+    pub region: RegionName,
+    /// The URL of its API server; `None`: the one that a pod's environment names.
+    pub api_server: Option<String>,
+    /// The authority of that server.
+    pub ca_file: PathBuf,
+    /// The bearer token, read again for each call.
+    pub token_file: PathBuf,
+}
+
+impl HostOptions {
+    /// As [`HostConfig::settings`](super::HostConfig::settings).
+    pub fn settings(&self) -> Vec<(String, String)> {
+        let kubernetes = self.kubernetes.as_ref().map(|cluster| {
+            given([
+                ("region", Some(leaf(&cluster.region))),
+                ("api_server", cluster.api_server.as_ref().map(leaf)),
+                ("ca_file", Some(leaf(cluster.ca_file.display()))),
+                ("token_file", Some(leaf(cluster.token_file.display()))),
+            ])
+        });
+        let servers = &self.dns_servers;
+        let dns = (!servers.is_empty()).then(|| branch([("servers", leaf(list(servers)))]));
+        list_settings(&given([("kubernetes", kubernetes), ("dns", dns)]))
+    }
+
+    pub(super) fn read(fields: &mut Fields<'_>) -> Self {
+        let mut options = Self {
+            kubernetes: fields.optional("kubernetes", cluster),
+            ..Self::default()
+        };
+        section(fields, "dns", |dns| {
+            dns.read("servers", &mut options.dns_servers, |at| items(at, server));
+        });
+        options
+    }
+}
+
+fn cluster(at: &At<'_>) -> Option<Cluster> {
+    let mut fields = at.fields()?;
+    let region = fields.required("region", "region: us-east", |at| {
+        RegionName::new(at.text()?)
+            .inspect_err(|error| at.error(error))
+            .ok()
+    });
+    let api_server = fields.optional("api_server", |at| match http_url(at)? {
+        url if is_private(&url) => Some(url.trim_end_matches('/').to_owned()),
+        _ => at.refuse(
+            "an API server's URL",
+            "use https://; http:// is for localhost only",
+        ),
+    });
+    let mounted = |name: &str| PathBuf::from(SERVICE_ACCOUNT).join(name);
+    let ca_file = fields
+        .optional("ca_file", file)
+        .unwrap_or(mounted("ca.crt"));
+    let token_file = fields
+        .optional("token_file", file)
+        .unwrap_or(mounted("token"));
+    fields.finish();
+    Some(Cluster {
+        region: region?,
+        api_server,
+        ca_file,
+        token_file,
+    })
+}
+
+fn server(at: &At<'_>) -> Option<SocketAddr> {
+    let text = at.text()?;
+    let without_port = || Some(SocketAddr::new(text.parse::<IpAddr>().ok()?, 53));
+    let address = text.parse().ok().or_else(without_port);
+    address.or_else(|| {
+        at.refuse(
+            "a DNS server",
+            "use IP or IP:PORT, for example 127.0.0.1:8600",
+        )
+    })
+}

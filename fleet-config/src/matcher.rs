@@ -1,0 +1,138 @@
+//! A route's condition on the path, compiled, and the replacement of what it matches.
+
+use regex_lite::{Regex, RegexBuilder};
+
+use crate::{
+    model::{PathMatch, Route},
+    paths,
+    read::At,
+    tree::Value,
+};
+
+/// Longest regular expression, and its largest compiled size. Matching takes at most the time of that size times
+/// the path's length.
+const MAX_REGEX_BYTES: usize = 1024;
+const MAX_COMPILED_BYTES: usize = 64 << 10;
+
+/// Matches normalised paths.
+#[derive(Debug, Clone)]
+pub struct PathMatcher {
+    path: PathMatch,
+    regex: Option<Regex>,
+}
+
+impl PathMatcher {
+    /// That of a route.
+    pub fn new(route: &Route) -> Self {
+        Self {
+            path: route.path.clone(),
+            regex: route.regex().and_then(|regex| whole(regex).ok()),
+        }
+    }
+
+    /// For paths in lower case without a trailing slash: it ignores those differences.
+    pub(crate) fn loose(route: &Route) -> Self {
+        let path = match &route.path {
+            PathMatch::Exact(path) => PathMatch::Exact(paths::fold(path)),
+            PathMatch::Prefix(path) => PathMatch::Prefix(paths::fold(path)),
+        };
+        let regex = route.regex().and_then(|regex| {
+            let mut builder = RegexBuilder::new(&format!("^(?:{regex})$"));
+            builder.case_insensitive(true).build().ok()
+        });
+        Self { path, regex }
+    }
+
+    /// Whether it matches a path without repeated slashes.
+    #[inline]
+    pub fn matches(&self, path: &str) -> bool {
+        match &self.regex {
+            None => self.path.matches(path),
+            Some(regex) => regex.is_match(path),
+        }
+    }
+
+    pub(crate) fn matches_loosely(&self, path: &str) -> bool {
+        self.matches(path) || (self.regex.is_some() && self.matches(&format!("{path}/")))
+    }
+
+    /// The path that `template` gives, with the groups of a regular expression for `$1` to `$9`.
+    pub fn replace(&self, path: &str, template: &str) -> String {
+        let merged = paths::merged(path);
+        let groups = self
+            .regex
+            .as_ref()
+            .and_then(|regex| regex.captures(&merged));
+        let mut parts = template.split('$');
+        let mut out = parts.next().unwrap_or_default().to_owned();
+        for (number, rest) in parts.filter_map(group_number) {
+            let group = groups.as_ref().and_then(|groups| groups.get(number));
+            out.extend([group.map_or("", |group| group.as_str()), rest]);
+        }
+        // `//host` names another host if a backend returns it in a redirect.
+        format!("/{}", out.trim_start_matches('/'))
+    }
+
+    /// The path with its matching part replaced. Repeated slashes behind that part stay.
+    pub fn replace_prefix(&self, path: &str, to: &str) -> String {
+        match self.path.matches(path) {
+            true => self.path.rewrite(path, to),
+            false => self.path.rewrite(&paths::merged(path), to),
+        }
+    }
+}
+
+fn whole(regex: &str) -> Result<Regex, regex_lite::Error> {
+    let mut builder = RegexBuilder::new(&format!("^(?:{regex})$"));
+    builder.size_limit(MAX_COMPILED_BYTES).build()
+}
+
+/// The digit at the start of what follows a `$`, and the rest.
+fn group_number(part: &str) -> Option<(usize, &str)> {
+    let (digit, rest) = part.split_at_checked(1)?;
+    Some((digit.parse().ok().filter(|number| *number > 0)?, rest))
+}
+
+/// Reads `path_regex`.
+pub(crate) fn regex(at: &At<'_>) -> Option<String> {
+    let text = at.text()?;
+    // By itself first: `a)|(b` is valid between parentheses.
+    let compiled = Regex::new(text).and_then(|_| whole(text));
+    let error = compiled.err().map(|error| error.to_string());
+    if text.len() > MAX_REGEX_BYTES || error.as_ref().is_some_and(|why| why.contains("size limit"))
+    {
+        at.error("the regular expression is too large: use at most 1024 characters, and + or * instead of large counts");
+        return None;
+    }
+    match error {
+        Some(why) => at.refuse("a regular expression", why),
+        None => Some(text.to_owned()),
+    }
+}
+
+/// Reads a whole path that replaces a route's.
+pub(crate) fn template(at: &At<'_>, route: &Route) -> Option<String> {
+    let is_allowed = |byte: u8| byte.is_ascii_graphic() && !b"?#\\\"<>`{}".contains(&byte);
+    let text = match at.value {
+        Value::Text(text) if text.starts_with('/') && text.bytes().all(is_allowed) => text,
+        _ => {
+            return at.refuse(
+                "a path",
+                "start with a slash; no query or space; $1 to $9 for groups",
+            );
+        }
+    };
+    let groups = PathMatcher::new(route).regex;
+    let groups = groups.map_or(0, |regex| regex.captures_len() - 1);
+    let is_group = |part| group_number(part).is_some_and(|(number, _)| number <= groups);
+    if text.len() > MAX_REGEX_BYTES || paths::has_dot_segment(text) {
+        at.refuse("a path", "use at most 1024 characters, and no dot segment")
+    } else if !text.split('$').skip(1).all(is_group) {
+        let why = format_args!(
+            "$ must be followed by the number of a group of path_regex, which has {groups}"
+        );
+        at.refuse("a path", why)
+    } else {
+        Some(text.clone())
+    }
+}

@@ -1,0 +1,108 @@
+//! Finds redirects that never end, by following a request of each through the file's routes.
+
+use std::collections::BTreeMap;
+
+use breaker_core::ids::ServiceName;
+
+use super::{Location, Redirect};
+use crate::{
+    matcher::PathMatcher,
+    model::{HostPattern, PathMatch, Route, Scheme},
+    options::FleetFile,
+    read::At,
+    references::or_any,
+    router::{RouteEntry, RouteRequest, Router},
+};
+
+/// Browsers give up after about so many redirects.
+const MAX_HOPS: usize = 20;
+
+/// Stands for the hosts of a route that has none.
+const ANY_HOST: &str = "any.invalid";
+
+/// Reports each redirect that is part of a loop. `places`: of each service's routes.
+pub(crate) fn check(file: &FleetFile, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
+    let entries = RouteEntry::all(&file.config, &file.options);
+    let redirects = Vec::from_iter(entries.filter(|entry| entry.options.redirect.is_some()));
+    if redirects.is_empty() {
+        return;
+    }
+    let router = Router::new(&file.config, &file.options, |entry| {
+        Some((entry, PathMatcher::new(entry.route)))
+    });
+    for entry in redirects {
+        let Some(redirect) = &entry.options.redirect else {
+            continue;
+        };
+        let at = &places[entry.name][entry.index];
+        if changes_nothing(redirect, entry.route) {
+            at.error("redirect loop: it leads to the URL that was asked for; give another scheme, host, port or path");
+        } else if let Some(urls) = starts(entry.route, redirect)
+            .into_iter()
+            .find_map(|start| follow(&router, entry.route, start))
+        {
+            at.error(format_args!(
+                "redirect loop: {} → …; add a route that serves the target",
+                urls.join(" → ").replace(ANY_HOST, "HOST")
+            ));
+        }
+    }
+}
+
+fn changes_nothing(redirect: &Redirect, route: &Route) -> bool {
+    let is_own = |host: &String| route.hosts == [HostPattern::Exact(host.clone())];
+    (redirect.scheme, redirect.port) == (None, None)
+        && !redirect.changes_path()
+        && redirect.host.as_ref().is_none_or(is_own)
+}
+
+/// URLs that the route may match. For a regular expression that is its own target.
+fn starts(route: &Route, redirect: &Redirect) -> Vec<Location> {
+    let (PathMatch::Exact(path) | PathMatch::Prefix(path)) = &route.path;
+    let path = match route.regex() {
+        None => path.clone(),
+        Some(_) => redirect.path.as_deref().unwrap_or("/").replace('$', ""),
+    };
+    let hosts = or_any(&route.hosts).into_iter().map(|host| match host {
+        Some(HostPattern::Exact(host)) => host.clone(),
+        Some(HostPattern::Suffix(suffix)) => format!("a{suffix}"),
+        None => ANY_HOST.to_owned(),
+    });
+    let both = |host: String| [Scheme::Https, Scheme::Http].map(|s| Location::new(s, &host, &path));
+    hosts.flat_map(both).collect()
+}
+
+/// The first URLs of a loop, if a request like those of `route` gets into one.
+fn follow(
+    router: &Router<(RouteEntry<'_>, PathMatcher)>,
+    route: &Route,
+    start: Location,
+) -> Option<Vec<String>> {
+    let has_header =
+        |name: &str, value: &str| route.header_fields().any(|own| own == (name, value));
+    let mut query = form_urlencoded::Serializer::new(String::new());
+    let query = query.extend_pairs(route.query()).finish();
+    let mut method = route.methods.first().map_or("GET", String::as_str);
+    let mut urls = vec![start];
+    while urls.len() <= MAX_HOPS {
+        let (start, url) = (urls.first()?, urls.last()?);
+        let request = RouteRequest::new(&url.host, method, &query, &has_header);
+        let (entry, matcher) = router.route(&request, &url.path)?;
+        // Another port, or a host that no route names, may be another server.
+        if url.port.is_some() || (url.host != start.host && entry.route.hosts.is_empty()) {
+            return None;
+        }
+        let to_https = entry.options.filters.https_redirect.as_ref();
+        let to_https = to_https.filter(|_| url.scheme == Scheme::Http);
+        let redirect = to_https.or(entry.options.redirect.as_ref())?;
+        let next = redirect.target(url, matcher)?;
+        if next.path.len() > 1 << 16 {
+            break;
+        }
+        if redirect.status <= 303 {
+            method = "GET";
+        }
+        urls.push(next);
+    }
+    Some(urls.iter().take(3).map(Location::to_string).collect())
+}

@@ -1,0 +1,60 @@
+//! `respond`: a route's fixed answer.
+
+use crate::{
+    diff::{Shown, branch, leaf},
+    headers::text_value,
+    read::At,
+    tree::Value,
+    values::count,
+};
+
+/// Largest body.
+const MAX_BODY_BYTES: usize = 64 << 10;
+
+/// An answer that needs no backend.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Respond {
+    /// 200 to 599.
+    pub status: u16,
+    /// May be empty.
+    pub body: String,
+    /// Of the body.
+    pub content_type: String,
+}
+
+impl Respond {
+    pub(crate) fn show(&self) -> Shown {
+        branch([
+            ("status", leaf(self.status)),
+            ("body", leaf(format_args!("{:?}", self.body))),
+            ("content_type", leaf(&self.content_type)),
+        ])
+    }
+}
+
+pub(crate) fn read(at: &At<'_>) -> Option<Respond> {
+    let mut fields = at.fields()?;
+    let status = fields.optional("status", count(200..=599)).unwrap_or(200) as u16;
+    let body = fields.optional("body", |at| match at.value {
+        Value::Text(text) => Some(text.clone()),
+        _ => at.refuse("text", "put it in quotation marks"),
+    });
+    let body = body.unwrap_or_default();
+    let content_type = fields.optional("content_type", text_value);
+    fields.finish();
+    if body.len() > MAX_BODY_BYTES {
+        at.error(format_args!(
+            "the body has {} bytes: use 64 KiB at most",
+            body.len()
+        ));
+    }
+    if matches!(status, 204 | 205 | 304) && !body.is_empty() {
+        at.error(format_args!("status {status} has no body: leave body out"));
+    }
+    Some(Respond {
+        status,
+        body,
+        content_type: content_type.unwrap_or_else(|| "text/plain; charset=utf-8".to_owned()),
+    })
+}

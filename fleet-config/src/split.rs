@@ -1,0 +1,123 @@
+//! `split` and `mirror`: shares of a route's requests for other services.
+
+use breaker_core::ids::ServiceName;
+
+use crate::{
+    diff::{Shown, branch, leaf},
+    fleet::Services,
+    options::RouteOptions,
+    read::At,
+    units::show_share,
+    values::share,
+};
+
+/// Most services of one split or mirror.
+const MAX_TARGETS: usize = 16;
+
+/// Services by name, each with its share of requests.
+pub type Shares = Vec<(ServiceName, f64)>;
+
+/// Reads `mirror`.
+pub(crate) fn shares(at: &At<'_>) -> Option<Shares> {
+    let entries = Vec::from_iter(at.fields()?.named());
+    if !(1..=MAX_TARGETS).contains(&entries.len()) {
+        at.error(format_args!(
+            "{} services: use 1 to {MAX_TARGETS}, for example {{payments-v2: 5%}}",
+            entries.len()
+        ));
+    }
+    let target = |(name, at): &(&str, At<'_>)| {
+        let name = ServiceName::new(name).inspect_err(|error| at.error(error));
+        name.ok().zip(share(at))
+    };
+    let mut shares = Vec::from_iter(entries.iter().filter_map(target));
+    shares.sort_by(|a, b| a.0.cmp(&b.0));
+    Some(shares)
+}
+
+/// Reads `split`.
+pub(crate) fn read(at: &At<'_>) -> Option<Shares> {
+    let shares = shares(at)?;
+    let sum: f64 = shares.iter().map(|(_, share)| share).sum();
+    if sum > 1.0 + 1e-9 {
+        at.error(format_args!(
+            "the shares add up to {}: use 100% at most; the route's own service gets the rest",
+            show_share(sum)
+        ));
+    }
+    Some(shares)
+}
+
+pub(crate) fn show(shares: &Shares) -> Option<Shown> {
+    let each = shares
+        .iter()
+        .map(|(name, of)| (name, leaf(show_share(*of))));
+    (!shares.is_empty()).then(|| branch(each))
+}
+
+/// Every target is another service whose `access` is not bypassed, and every service gets requests somehow.
+pub(crate) fn check(services: &Services<'_>) {
+    let mut targets = std::collections::BTreeSet::new();
+    for (name, service) in services {
+        for ((at, _), options) in service.routes.iter().zip(&service.route_options) {
+            let splits = options.split.iter().map(|(target, _)| ("split", target));
+            let mirrors = options.mirror.iter().map(|(target, _)| ("mirror", target));
+            for (key, target) in splits.chain(mirrors) {
+                targets.insert(target);
+                check_target(at, key, [name, target], options, services);
+            }
+            let settings = &service.settings;
+            let knows_users = settings.priority.shed_key.is_some()
+                || settings.affinity.is_some()
+                || settings.options.affinity_cookie.is_some();
+            if !options.split.is_empty() && !knows_users {
+                at.warn("split draws each request anew, as the service does not say who a user is: set priority.shed_key or affinity to keep users on one version");
+            }
+        }
+    }
+    let has_errors = services.values().any(|service| service.has_wrong_route());
+    for (name, service) in services {
+        if service
+            .at
+            .value
+            .get("routes")
+            .is_none_or(|routes| routes.is_null())
+            && !targets.contains(name)
+            && !has_errors
+        {
+            service.at.error(
+                "routes is missing: give at least one route, for example [{path_prefix: /}]",
+            );
+        }
+    }
+}
+
+fn check_target(
+    at: &At<'_>,
+    key: &str,
+    [name, target]: [&ServiceName; 2],
+    options: &RouteOptions,
+    services: &Services<'_>,
+) {
+    let access_of = |name| &services[name].settings.options.filters.access;
+    match services.get(target) {
+        // The target may need a newer agent.
+        None if at.report.lenient => at.warn(format_args!("{key} leaves out {target}")),
+        None => at.error(format_args!(
+            "{key} names {target}, which is no service of this file"
+        )),
+        Some(_) if target == name => {
+            at.error(format_args!(
+                "{key} names the route's own service: name another one"
+            ));
+        }
+        Some(_)
+            if ![&None, access_of(name), &options.filters.access].contains(&access_of(target)) =>
+        {
+            at.error(format_args!(
+                "{key} would bypass the access of {target}: give both services the same"
+            ));
+        }
+        Some(_) => {}
+    }
+}

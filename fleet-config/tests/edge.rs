@@ -1,0 +1,124 @@
+//! The keys of routes, filters, splits and discovery: mistakes, secrets, and what older agents get.
+
+use fleet_config::{FleetFile, diff_with_options, features, secrets};
+
+fn file(keys: &str) -> String {
+    format!(
+        "pops: {{p: {{region_order: [r]}}}}
+services:
+  a: {{backends: &b {{r: {{endpoints: ['http://10.0.0.1']}}}}, {keys}}}
+  b: {{backends: *b, routes: [{{hosts: [b.test], path_prefix: /}}]}}
+  c: {{backends: *b, routes: [{{hosts: [c.test], path_prefix: /}}], access: {{allow: [10.0.0.0/8]}}}}
+"
+    )
+}
+
+fn errors(routes: &str) -> String {
+    let text = file(&format!("routes: [{routes}]"));
+    FleetFile::parse(&text, "f").expect_err(routes).to_string()
+}
+
+#[test]
+fn each_mistake_is_named_with_its_cause() {
+    let mistakes = [
+        "{path: /a, redirect: {path: /b}}, {path: /b, redirect: {path: /a}}",
+        "{path_prefix: /, redirect: {path_prefix: /app}}",
+        "{path_prefix: /, https_redirect: true, redirect: {scheme: http}}",
+        "{path: /, redirect: {host: 'https://a.test', status: 200}}",
+        "{path: /, redirect: {host: a.test}, respond: {}}",
+        "{path_regex: '/(a{1000}){1000}'}",
+        "{path_regex: '/(a'}",
+        "{path_regex: '/(a)', path_rewrite: /$2}",
+        "{path: /, response_headers: {set: {x-a: \"b\\r\\nx-c: d\"}}}",
+        "{path: /, request_headers: {set: {x-a: \"hush\\nhush\"}}}",
+        "{path: /, request_headers: {set: {host: a, Content-Length: '1', x-a: b}, remove: [X-A]}}",
+        "{path: /, split: {b: 101%}}",
+        "{path: /, split: {b: 60%, c: 60%}, access: {allow: [10.0.0.0/8]}}",
+        "{path: /, split: {a: 1%, c: 1%, d: 1%}}",
+        "{path: /, access: {}}",
+        "{path: /, access: {allow: []}}",
+        "{path: /, access: {jwt: {issuer: 'http://id.test', audience: a}}}",
+        "{path: /, access: {forward_auth: {url: 'http://ana:hush@auth/'}}}",
+    ];
+    let said =
+        mistakes.map(|routes| format!("{routes}\n  {}\n", errors(routes).replace('\n', "\n  ")));
+    assert!(
+        !said
+            .iter()
+            .any(|said| said.split_once('\n').unwrap().1.contains("hush")),
+        "{said:#?}"
+    );
+    insta::assert_snapshot!(said.concat());
+}
+
+#[test]
+fn redirects_that_end_are_no_loop() {
+    for routes in [
+        "{path_prefix: /, redirect: {host: a.test}}",
+        "{path: /, redirect: {path: /app}}, {path_prefix: /app}",
+        "{path_prefix: /, redirect: {path_prefix: /app}}, {path_prefix: /app}",
+        "{hosts: [old.test], path_prefix: /, redirect: {host: b.test, path_prefix: /old}}",
+    ] {
+        FleetFile::parse(&file(&format!("routes: [{routes}]")), "f").expect(routes);
+    }
+}
+
+#[test]
+fn viewers_and_diffs_get_no_value_of_request_headers() {
+    let with = |value: &str| {
+        let changes = format!("request_headers: {{set: {{x-a: {value}}}, add: {{x-b: {value}}}}}");
+        file(&format!(
+            "{changes}, routes: [{{path: /, query: {{token: {value}}}, {changes}}}]"
+        ))
+    };
+    let hidden = secrets::hide_in_file(&with("hush"));
+    assert!(
+        hidden.contains("x-a") && !hidden.contains("hush"),
+        "{hidden}"
+    );
+    FleetFile::parse(&hidden, "f").expect_err("hidden values cannot be applied");
+    let [old, new] = ["hush", "hushed"].map(|value| FleetFile::parse(&with(value), "f").unwrap());
+    let changes =
+        diff_with_options((&old.config, &old.options), (&new.config, &new.options)).concat();
+    assert!(
+        changes.contains("x-a") && !changes.contains("hush"),
+        "{changes}"
+    );
+}
+
+#[test]
+fn an_older_agent_serves_nothing_that_it_cannot_guard_and_goes_without_what_is_optional() {
+    let regions_for_older_agents = |keys: &str| {
+        let text = file(keys);
+        let older = features::file_for(3, &text).unwrap_or(text);
+        let config = FleetFile::parse_lenient(&older, "f").expect(&older).config;
+        let pop = config.pops.keys().find(|pop| pop.as_str() == "p").unwrap();
+        let name = config
+            .services
+            .keys()
+            .find(|name| name.as_str().starts_with('a'))
+            .unwrap();
+        config.region_order(pop, name).count()
+    };
+    for (keys, regions) in [
+        (
+            "routes: [{path: /}, {path: /admin, access: {allow: [10.0.0.0/8]}}]",
+            0,
+        ),
+        ("routes: [{path: /}], https_redirect: true", 0),
+        (
+            "routes: [{path: /}], request_headers: {remove: [x-debug]}",
+            0,
+        ),
+        (
+            "routes: [{path: /}, {path: /metrics, respond: {status: 404}}]",
+            0,
+        ),
+        (
+            "routes: [{path: /, split: {b: 5%}, timeouts: {total: 1s}}], gzip: true",
+            1,
+        ),
+    ] {
+        assert_eq!(regions_for_older_agents(keys), regions, "{keys}");
+    }
+}

@@ -1,0 +1,88 @@
+//! Splits, discovery and what the agent lacks for its fleet file, on `/state` and `/metrics`.
+
+use breaker_core::{BackendName, Timestamp};
+use program::metrics::{Families, Labels};
+use serde_json::{Value, json};
+
+use super::metrics::{BACKEND, of_backend};
+use crate::fleet::{control::Control, discovery::Discovery};
+
+const VERSIONS: [&str; 2] = ["service", "target"];
+
+pub(super) fn splits(control: &Control) -> Vec<Value> {
+    let all = control.splits.all.iter().map(|split| {
+        let counts = split.state.counts();
+        let [own, target] = counts.map(|[requests, failed, slow]| json!({"requests": requests, "failed": failed, "slow": slow}));
+        json!({
+            "service": split.service.as_str(),
+            "target": split.target.as_str(),
+            "rolled_back": split.state.is_rolled_back(),
+            "local_rollback": split.local_rollback,
+            "service_outcomes": own,
+            "target_outcomes": target,
+        })
+    });
+    all.collect()
+}
+
+/// Null for a backend that this agent does not discover.
+pub(super) fn discovery(control: &Control, name: &BackendName, now: Timestamp) -> Option<Value> {
+    let discovery = control.discovery.get(name)?;
+    Some(json!({
+        "source": discovery.source,
+        "endpoints": discovery.list.as_ref().map(Vec::len),
+        "stale_for_ms": discovery.stale_since.map(|since| now.since(since).as_millis() as u64),
+        "problem": discovery.problem,
+    }))
+}
+
+pub(super) fn add_metrics(control: &Control, all: &mut Families) {
+    let help = "Files, keys of tokens and lists of endpoints that the fleet file names and this agent cannot read.";
+    all.gauge("rampmeter_agent_problems", help)
+        .set(control.problems().len());
+    let (now, each) = (control.clock.now(), || {
+        control
+            .discovery
+            .iter()
+            .map(|(name, one)| (of_backend(name), one))
+    });
+    let listed = each().filter_map(|(labels, one)| Some((labels, one.list.as_ref()?.len())));
+    let help = "Endpoints from Kubernetes or SRV records; absent: the fleet file's are used.";
+    all.gauge("rampmeter_agent_discovered_endpoints", help)
+        .by(&BACKEND, listed);
+    let stale = |one: &Discovery| {
+        one.stale_since
+            .map_or(0.0, |since| now.since(since).as_secs_f64())
+    };
+    let help = "For how long the source of a backend's endpoints has not answered.";
+    all.gauge("rampmeter_agent_discovery_stale_seconds", help)
+        .by(&BACKEND, each().map(|(labels, one)| (labels, stale(one))));
+    let splits = || {
+        let all = control.splits.all.iter();
+        all.map(|split| {
+            (
+                Labels::of([split.service.as_str(), split.target.as_str()]),
+                &split.state,
+            )
+        })
+    };
+    all.gauge(
+        "rampmeter_agent_split_rolled_back",
+        "The target of a split gets no requests here.",
+    )
+    .by(
+        &VERSIONS,
+        splits().map(|(labels, state)| (labels, state.is_rolled_back())),
+    );
+    let counts = splits().flat_map(|(labels, state)| {
+        let versions = VERSIONS.into_iter().zip(state.counts());
+        let versions = versions.map(move |(version, counts)| (labels.and(version), counts));
+        versions.flat_map(|(labels, counts)| {
+            let kinds = ["all", "failed", "slow"].into_iter().zip(counts);
+            kinds.map(move |(kind, count)| (labels.and(kind), count))
+        })
+    });
+    let help = "Requests of routes with a split, by the version that was to serve them.";
+    all.counter("rampmeter_agent_split_requests_total", help)
+        .by(&["service", "target", "version", "kind"], counts);
+}

@@ -1,0 +1,196 @@
+//! Endpoints from the EndpointSlices of a Service in the agent's own cluster: lists them, then watches from that
+//! version. That is two GETs and lines of JSON, so no client library is used.
+
+mod slices;
+
+use std::{env, time::Duration};
+
+use fleet_config::{Cluster, KubernetesService};
+use http::StatusCode;
+use network::fetch::{self, Authorities};
+use reqwest::Response;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use self::slices::{Event, Slices};
+use super::Finding;
+use crate::dice::uniform;
+
+/// The server ends a watch after this time, plus up to half of it at random. That shows that it is alive.
+const WATCH_FOR: Duration = Duration::from_secs(20);
+
+/// Time for an answer's header, for a whole list, and for the end of a watch that is due.
+const PATIENCE: Duration = Duration::from_secs(5);
+const LIST_WITHIN: Duration = Duration::from_secs(30);
+
+/// The pause after a failure doubles from the first to the second.
+const PAUSES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(4)];
+
+/// Largest list, and largest event: about 30,000 pods.
+const MAX_BYTES: usize = 16 << 20;
+
+/// Follows a Service for ever.
+pub(crate) async fn watch(cluster: &Cluster, service: &KubernetesService, found: impl Fn(Finding)) {
+    let mut pause = PAUSES[0];
+    loop {
+        let started = Instant::now();
+        if let Err(finding) = follow(cluster, service, &found).await {
+            found(finding);
+        }
+        if started.elapsed() > WATCH_FOR {
+            pause = PAUSES[0];
+        }
+        sleep(pause.mul_f64(0.5 + uniform())).await;
+        pause = PAUSES[1].min(2 * pause);
+    }
+}
+
+/// Lists, and watches until the version has expired or something fails.
+async fn follow(
+    cluster: &Cluster,
+    service: &KubernetesService,
+    found: &impl Fn(Finding),
+) -> Result<(), Finding> {
+    let api = Api::new(cluster, service)
+        .await
+        .map_err(Finding::Unreachable)?;
+    let listed = timeout(LIST_WITHIN, api.list()).await;
+    let mut slices = listed.map_err(|_| hangs())??;
+    found(slices.finding(service));
+    loop {
+        let (started, lasts) = (Instant::now(), WATCH_FOR.mul_f64(1.0 + uniform() / 2.0));
+        let query = format!(
+            "&watch=true&allowWatchBookmarks=true&timeoutSeconds={}&resourceVersion={}",
+            lasts.as_secs(),
+            String::from_iter(form_urlencoded::byte_serialize(slices.version().as_bytes()))
+        );
+        let Some(mut events) = api.get(&query).await? else {
+            return Ok(());
+        };
+        let mut buffer = Vec::new();
+        while timeout_at(started + lasts + PATIENCE, read(&mut events, &mut buffer))
+            .await
+            .map_err(|_| hangs())??
+        {
+            let whole = buffer
+                .iter()
+                .rposition(|byte| *byte == b'\n')
+                .map_or(0, |end| end + 1);
+            for event in serde_json::Deserializer::from_slice(&buffer[..whole]).into_iter() {
+                match event.map_err(malformed)? {
+                    // Mostly 410: the version has expired.
+                    Event::Error(_) => return Ok(()),
+                    event => slices.apply(event),
+                }
+            }
+            buffer.drain(..whole);
+            found(slices.finding(service));
+        }
+        // A server that ends watches at once is asked no more often than one that fails.
+        if started.elapsed() < PAUSES[1] {
+            return Ok(());
+        }
+    }
+}
+
+/// The slices of one Service at the API server.
+struct Api<'a> {
+    client: reqwest::Client,
+    cluster: &'a Cluster,
+    url: String,
+}
+
+impl<'a> Api<'a> {
+    async fn new(cluster: &'a Cluster, service: &KubernetesService) -> Result<Self, String> {
+        let server = cluster.api_server.clone().or_else(of_environment);
+        let server = server.ok_or("KUBERNETES_SERVICE_HOST is not set: outside a pod, give kubernetes.api_server in the host file")?;
+        let ca_file = server
+            .starts_with("https:")
+            .then(|| cluster.ca_file.clone());
+        let authorities = tokio::task::spawn_blocking(move || {
+            ca_file.map_or(Ok(Authorities::NONE), |file| Authorities::read(Some(&file)))
+        });
+        let KubernetesService {
+            namespace, name, ..
+        } = service;
+        Ok(Self {
+            client: fetch::direct(&authorities.await.map_err(|error| error.to_string())??)?,
+            cluster,
+            url: format!(
+                "{server}/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices?labelSelector=kubernetes.io%2Fservice-name%3D{name}"
+            ),
+        })
+    }
+
+    async fn list(&self) -> Result<Slices, Finding> {
+        let mut response = self.get("").await?.ok_or_else(|| malformed("410 Gone"))?;
+        let mut body = Vec::new();
+        while read(&mut response, &mut body).await? {}
+        Slices::from_list(&body).map_err(malformed)
+    }
+
+    /// `None`: the version has expired.
+    async fn get(&self, query: &str) -> Result<Option<Response>, Finding> {
+        let (mut request, file) = (
+            self.client.get(format!("{}{query}", self.url)),
+            &self.cluster.token_file,
+        );
+        match tokio::fs::read_to_string(file).await {
+            Ok(token) => request = request.bearer_auth(token.trim()),
+            // `kubectl proxy` needs none.
+            Err(_) if self.url.starts_with("http:") => {}
+            Err(error) => {
+                return Err(Finding::Unreachable(format!(
+                    "{} cannot be read: {error}",
+                    file.display()
+                )));
+            }
+        }
+        let response = timeout(PATIENCE, request.send())
+            .await
+            .map_err(|_| hangs())?
+            .map_err(fails)?;
+        match response.status() {
+            StatusCode::OK => Ok(Some(response)),
+            StatusCode::GONE => Ok(None),
+            StatusCode::FORBIDDEN => Err(Finding::Unusable(
+                "the API server answers 403: the agent's service account needs list and watch on endpointslices in that namespace".to_owned(),
+            )),
+            status => Err(Finding::Unreachable(format!("the API server answers {status}"))),
+        }
+    }
+}
+
+/// Appends the next part of a body. Returns whether there was one.
+async fn read(response: &mut Response, buffer: &mut Vec<u8>) -> Result<bool, Finding> {
+    let part = response.chunk().await.map_err(fails)?;
+    buffer.extend_from_slice(part.as_deref().unwrap_or_default());
+    match buffer.len() <= MAX_BYTES {
+        true => Ok(part.is_some()),
+        false => Err(malformed("it has more than 16 MiB")),
+    }
+}
+
+/// The API server's URL in a pod.
+fn of_environment() -> Option<String> {
+    let host = env::var("KUBERNETES_SERVICE_HOST").ok()?;
+    let port = env::var("KUBERNETES_SERVICE_PORT").unwrap_or_else(|_| "443".to_owned());
+    Some(match host.contains(':') {
+        true => format!("https://[{host}]:{port}"),
+        false => format!("https://{host}:{port}"),
+    })
+}
+
+fn hangs() -> Finding {
+    Finding::Unreachable("the API server does not answer in time".to_owned())
+}
+
+fn fails(error: reqwest::Error) -> Finding {
+    Finding::Unreachable(format!(
+        "the API server cannot be reached: {}",
+        fetch::causes(error)
+    ))
+}
+
+fn malformed(why: impl std::fmt::Display) -> Finding {
+    Finding::Unreachable(format!("the API server's answer cannot be read: {why}"))
+}

@@ -1,0 +1,183 @@
+//! What the fleet file names and does not have itself: values of header fields, keys of tokens, and authorities.
+//! All cores share them. A host that lacks one refuses only the requests that need it, and says so.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use arc_swap::ArcSwapOption;
+use fleet_config::{FleetOptions, ForwardAuth, Jwt};
+use http::HeaderValue;
+use identity::jwt::{KeySource, Keys};
+use network::fetch::Authorities;
+
+/// Those of one configuration.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct External {
+    values: BTreeMap<PathBuf, Arc<FileValue<HeaderValue>>>,
+    /// By `ca_file`; `None`: the host's.
+    authorities: BTreeMap<Option<PathBuf>, Arc<FileValue<Authorities>>>,
+    /// By their source and `ca_file`.
+    keys: BTreeMap<(KeySource, Option<PathBuf>), Arc<Keys>>,
+}
+
+impl External {
+    /// Those that `options` name. What `self` has is kept, and new files are read.
+    pub(crate) fn next(&self, options: &FleetOptions) -> Self {
+        let mut next = Self::default();
+        for path in options.value_files() {
+            let file = path.clone();
+            let new = || FileValue::new(move || header_value(&file));
+            next.values
+                .insert(path.clone(), self.value(path).unwrap_or_else(new));
+        }
+        for access in options.filters().flat_map(|filters| &filters.access) {
+            if let Some(auth) = access.forward_auth.as_ref().filter(|auth| speaks_tls(auth)) {
+                let file = auth.ca_file.clone();
+                let new = || FileValue::new(move || Authorities::read(file.as_deref()));
+                let entry = next.authorities.entry(auth.ca_file.clone());
+                entry.or_insert_with(|| self.authorities(auth).unwrap_or_else(new));
+            }
+            if let Some(jwt) = &access.jwt {
+                let entry = next.keys.entry(key_source(jwt));
+                entry.or_insert_with(|| self.keys(jwt).unwrap_or_else(|| new_keys(jwt)));
+            }
+        }
+        next
+    }
+
+    pub(crate) fn value(&self, path: &Path) -> Option<Arc<FileValue<HeaderValue>>> {
+        self.values.get(path).cloned()
+    }
+
+    /// `None` for plain text.
+    pub(crate) fn authorities(&self, auth: &ForwardAuth) -> Option<Arc<FileValue<Authorities>>> {
+        self.authorities
+            .get(&auth.ca_file)
+            .filter(|_| speaks_tls(auth))
+            .cloned()
+    }
+
+    pub(crate) fn keys(&self, jwt: &Jwt) -> Option<Arc<Keys>> {
+        self.keys.get(&key_source(jwt)).cloned()
+    }
+
+    pub(crate) fn all_keys(&self) -> impl Iterator<Item = &Arc<Keys>> {
+        self.keys.values()
+    }
+
+    /// Reads values and `ca_file`s again. It blocks.
+    pub(crate) fn reread(&self) {
+        self.values.values().for_each(|file| file.read());
+        let of_files = self.authorities.iter().filter(|(file, _)| file.is_some());
+        of_files.for_each(|(_, file)| file.read());
+    }
+
+    /// What cannot be read now.
+    pub(crate) fn problems(&self) -> impl Iterator<Item = String> {
+        let values = self.values.values().filter_map(|file| file.problem());
+        let authorities = self.authorities.values().filter_map(|file| file.problem());
+        values
+            .chain(authorities)
+            .chain(self.all_keys().filter_map(|keys| keys.problem()))
+    }
+}
+
+fn header_value(path: &Path) -> Result<HeaderValue, String> {
+    let value = HeaderValue::try_from(fleet_config::read_value(path)?);
+    let mut value = value.map_err(|error| format!("{}: {error}", path.display()))?;
+    value.set_sensitive(true);
+    Ok(value)
+}
+
+fn speaks_tls(auth: &ForwardAuth) -> bool {
+    auth.url.starts_with("https:")
+}
+
+fn key_source(jwt: &Jwt) -> (KeySource, Option<PathBuf>) {
+    let source = match (&jwt.jwks_file, &jwt.jwks_url) {
+        (Some(file), _) => KeySource::File(file.clone()),
+        (None, Some(url)) => KeySource::Url(url.clone()),
+        (None, None) => KeySource::Issuer(jwt.issuer.clone()),
+    };
+    (source, jwt.ca_file.clone())
+}
+
+fn new_keys(jwt: &Jwt) -> Arc<Keys> {
+    let (source, ca_file) = key_source(jwt);
+    let mut keys = Keys::new(source);
+    keys.ca_file = ca_file;
+    keys.hint = |error| match error.contains("UnknownIssuer") {
+        true => "; name its authority with access.jwt.ca_file",
+        false => "",
+    };
+    Arc::new(keys)
+}
+
+/// The last good content of a file.
+pub(crate) struct FileValue<T> {
+    load: Box<dyn Fn() -> Result<T, String> + Send + Sync>,
+    value: ArcSwapOption<T>,
+    /// Why the last read failed. Requests do not take this lock.
+    problem: Mutex<Option<String>>,
+}
+
+/// The content may be a secret.
+impl<T> fmt::Debug for FileValue<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileValue").finish_non_exhaustive()
+    }
+}
+
+impl<T: PartialEq> FileValue<T> {
+    fn new(load: impl Fn() -> Result<T, String> + Send + Sync + 'static) -> Arc<Self> {
+        let file = Self {
+            load: Box::new(load),
+            value: ArcSwapOption::empty(),
+            problem: Mutex::default(),
+        };
+        file.read();
+        Arc::new(file)
+    }
+
+    pub(crate) fn is_read(&self) -> bool {
+        self.value.load().is_some()
+    }
+
+    pub(crate) fn get(&self) -> Option<Arc<T>> {
+        self.value.load_full()
+    }
+
+    pub(crate) fn with<R>(&self, read: impl FnOnce(&T) -> R) -> Option<R> {
+        self.value.load().as_deref().map(read)
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.problem
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    fn read(&self) {
+        let problem = (self.load)().map(|new| {
+            if self.with(|old| *old == new) != Some(true) {
+                self.value.store(Some(Arc::new(new)));
+            }
+        });
+        let (problem, mut known) = (
+            problem.err(),
+            self.problem.lock().unwrap_or_else(PoisonError::into_inner),
+        );
+        if let Some(why) = problem.as_ref().filter(|_| *known != problem) {
+            match self.is_read() {
+                true => tracing::error!("{why}; its previous content stays in use"),
+                false => tracing::error!("{why}; requests that need it get 503"),
+            }
+        }
+        *known = problem;
+    }
+}

@@ -1,0 +1,44 @@
+//! What every step of a routed request needs.
+
+use std::rc::Rc;
+
+use fleet_config::HostLimits;
+
+use crate::{
+    admit::service::Service,
+    core::{Core, Table},
+    request::{client_request::Client, destination::Destination},
+};
+
+/// The context of one request. Clones are cheap, for work that outlives it.
+#[derive(Debug, Clone)]
+pub(crate) struct Context {
+    pub(crate) core: Rc<Core>,
+    /// The configuration that it was routed by.
+    pub(crate) table: Rc<Table>,
+    pub(crate) client: Rc<Client>,
+    pub(crate) destination: Rc<Destination>,
+    /// The route's own destination, if a split has chosen another.
+    pub(crate) split_from: Option<Rc<Destination>>,
+}
+
+impl Context {
+    /// The service that it goes to.
+    pub(crate) fn service(&self) -> &Service {
+        &self.destination.service
+    }
+
+    /// Limits of the client's connection.
+    pub(crate) fn limits(&self) -> &HostLimits {
+        &self.client.host.limits
+    }
+
+    /// The same for another destination.
+    pub(crate) fn towards(&self, destination: &Rc<Destination>) -> Self {
+        Self {
+            destination: destination.clone(),
+            split_from: None,
+            ..self.clone()
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! A route's requests at one service: all that they need of the configuration, prepared for one core.
+
+use std::{rc::Rc, sync::Arc, time::Duration};
+
+use breaker_core::ids::ServiceName;
+use fleet_config::{FleetConfig, HostHeader, PathMatch, Route, RouteEntry, Router, Timeouts};
+
+use crate::{
+    admit::{service::Service, snapshot::Snapshot},
+    request::{
+        affinity::Affinity,
+        filter::{Filters, Parts, mirror::Mirror, split::Split},
+        ranking::Ranking,
+    },
+};
+
+/// The target of one route.
+#[derive(Debug)]
+pub(crate) struct Destination {
+    /// The service, with its regions in the order the POP prefers them.
+    pub(crate) service: Arc<Service>,
+    /// The route's path, for spans: `/login`, or `/api/*` for a prefix.
+    pub(crate) route: Arc<str>,
+    /// `None`: it has none.
+    pub(crate) filters: Option<Filters>,
+    /// Its requests are compared with those of another version.
+    pub(crate) is_split: bool,
+    /// How its requests are ranked.
+    pub(crate) ranking: Ranking,
+    /// Set if clients keep to one endpoint.
+    pub(crate) affinity: Option<Affinity>,
+    pub(crate) timeouts: Timeouts,
+    /// The file limits the time for a connection: by `timeouts.connect` or `timeouts.per_try`.
+    pub(crate) fixed_connect: bool,
+    /// How long a request may wait while no endpoint takes a connection.
+    pub(crate) wait_for_endpoint: Option<Duration>,
+    /// The statuses that are retried; empty: the default ones.
+    pub(crate) retry_statuses: Box<[u16]>,
+    /// Largest request body in bytes.
+    pub(crate) max_request_bytes: Option<u64>,
+    /// Protocols that its requests may switch to, in lower case.
+    pub(crate) upgrades: Box<[String]>,
+    /// Some backend gets another host or path than the client sent.
+    pub(crate) renames: bool,
+    /// Paths are passed on unchanged.
+    pub(crate) as_it_came: bool,
+    /// `access` tells backends who calls, so answers are as private as with `Authorization`.
+    pub(crate) authenticates: bool,
+}
+
+/// The routes of a configuration.
+pub(crate) fn router(snapshot: &Snapshot, config: &FleetConfig) -> Router<Rc<Destination>> {
+    let mut builder = Builder {
+        snapshot,
+        config,
+        parts: Parts::new(&snapshot.external),
+    };
+    Router::new(config, &snapshot.options, |entry| builder.of_route(entry))
+}
+
+struct Builder<'a> {
+    snapshot: &'a Snapshot,
+    config: &'a FleetConfig,
+    parts: Parts<'a>,
+}
+
+impl Builder<'_> {
+    fn of_route(&mut self, entry: RouteEntry<'_>) -> Option<Rc<Destination>> {
+        let mut targets = |shares: &[(ServiceName, f64)], is_split| {
+            let target = |(name, share): &(ServiceName, f64)| {
+                let filters = self
+                    .parts
+                    .of_target(entry, self.snapshot.options.of(name.as_str()));
+                let destination = self.destination(entry, name, filters, is_split)?;
+                Some((Rc::new(destination), *share))
+            };
+            Vec::from_iter(shares.iter().filter_map(target))
+        };
+        let (splits, mirrors) = (
+            targets(&entry.options.split, true),
+            targets(&entry.options.mirror, false),
+        );
+        let split = Split::new(entry, splits, &self.snapshot.splits);
+        let is_split = split.is_some();
+        let filters = self.parts.of_route(entry, split, Mirror::new(mirrors));
+        self.destination(entry, entry.name, filters, is_split)
+            .map(Rc::new)
+    }
+
+    /// For the requests of a route that go to the service of this name.
+    fn destination(
+        &self,
+        entry: RouteEntry<'_>,
+        name: &ServiceName,
+        filters: Option<Filters>,
+        is_split: bool,
+    ) -> Option<Destination> {
+        let (route, settings) = (entry.route, self.config.services.get(name)?);
+        let options = self.snapshot.options.of(name.as_str());
+        let timeouts = entry.options.timeouts.unwrap_or(settings.timeouts);
+        let named = |backend| settings.host_header_of(backend) != HostHeader::Client;
+        let mut backends = settings.backends.values();
+        let renames = backends.any(|backend| backend.path.is_some() || named(backend));
+        let access = entry.options.filters.access.as_deref();
+        Some(Destination {
+            service: self.snapshot.services.get(name)?.clone(),
+            route: span_name(route),
+            renames: renames || filters.as_ref().is_some_and(|all| all.rewrite().is_some()),
+            filters,
+            is_split,
+            ranking: Ranking::new(route, settings),
+            affinity: Affinity::new(settings, options)
+                .or_else(|| Affinity::new(entry.service, entry.service_options)),
+            timeouts,
+            fixed_connect: options.fixed_connect || timeouts.per_try.is_some(),
+            wait_for_endpoint: options
+                .wait_for_endpoint
+                .map(|wait| wait.min(timeouts.total)),
+            retry_statuses: options.retry_statuses.as_slice().into(),
+            max_request_bytes: route.max_request_bytes,
+            upgrades: entry.service.upgrades.as_slice().into(),
+            as_it_came: !route.normalize_path,
+            authenticates: access
+                .is_some_and(|access| access.jwt.is_some() || access.forward_auth.is_some()),
+        })
+    }
+}
+
+fn span_name(route: &Route) -> Arc<str> {
+    match (&route.path, route.regex()) {
+        (_, Some(regex)) => regex.into(),
+        (PathMatch::Exact(path), None) => path.as_str().into(),
+        (PathMatch::Prefix(path), None) => format!("{}/*", path.trim_end_matches('/')).into(),
+    }
+}

@@ -1,0 +1,107 @@
+//! `access.jwt`: checks a bearer token, and passes its claims on as fields.
+
+use std::{sync::Arc, time::Duration};
+
+use http::{HeaderMap, HeaderName, HeaderValue, header};
+use identity::jwt::{Keys, TokenFault};
+use serde_json::Value;
+
+use crate::{
+    config::external::External,
+    request::{agent_error::AgentError, ranking::field},
+};
+
+/// The issuer's clock may be off by so much.
+const LEEWAY: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(super) struct Jwt {
+    issuer: String,
+    audience: String,
+    keys: Option<Arc<Keys>>,
+    /// Each claim with its field.
+    claims: Vec<(String, HeaderName)>,
+}
+
+impl Jwt {
+    pub(super) fn new(settings: &fleet_config::Jwt, external: &External) -> Self {
+        let claims = settings.claims_to_headers.iter();
+        Self {
+            issuer: settings.issuer.clone(),
+            audience: settings.audience.clone(),
+            keys: external.keys(settings),
+            claims: claims
+                .filter_map(|(claim, name)| Some((claim.clone(), field(name)?)))
+                .collect(),
+        }
+    }
+
+    pub(super) async fn check(&self, headers: &mut HeaderMap) -> Result<(), AgentError> {
+        let keys = self.keys.as_ref().ok_or(AgentError::AuthUnavailable)?;
+        let token = bearer(headers).ok_or(AgentError::Unauthenticated(
+            "the request has not exactly one bearer token",
+        ))?;
+        let verify = || keys.verify(token, &self.issuer, &self.audience, LEEWAY);
+        let mut verdict = verify();
+        if verdict == Err(TokenFault::UnknownKey) {
+            // Issuers use a new key at once.
+            keys.refresh().await;
+            verdict = verify();
+        }
+        let claims = verdict.map_err(|fault| match fault {
+            TokenFault::UnknownKey if keys.is_empty() => AgentError::AuthUnavailable,
+            fault => AgentError::Unauthenticated(why(&fault)),
+        })?;
+        for (claim, name) in &self.claims {
+            match find(&claims, claim).and_then(as_field) {
+                Some(value) => headers.insert(name, value),
+                None => headers.remove(name),
+            };
+        }
+        Ok(())
+    }
+}
+
+/// The token of the only `Authorization`: a backend might read another one than we have checked.
+fn bearer(headers: &HeaderMap) -> Option<&str> {
+    let mut values = headers.get_all(header::AUTHORIZATION).iter();
+    let (scheme, token) = values.next()?.to_str().ok()?.split_once(' ')?;
+    (scheme.eq_ignore_ascii_case("bearer") && values.next().is_none()).then(|| token.trim())
+}
+
+fn why(fault: &TokenFault) -> &'static str {
+    match fault {
+        TokenFault::UnknownKey | TokenFault::WrongSignature => {
+            "no key of the issuer has signed the token"
+        }
+        TokenFault::Expired => "the token has expired",
+        TokenFault::WrongIssuer => "the token is of another issuer",
+        TokenFault::WrongAudience => "the token is for another audience",
+        _ => "the token is malformed, is not valid yet, or lacks exp, iss or aud",
+    }
+}
+
+/// The claim of this name, or else the one that its dots lead to: `org.id`.
+fn find<'v>(claims: &'v Value, name: &str) -> Option<&'v Value> {
+    let nested = || {
+        name.split('.')
+            .try_fold(claims, |within, key| within.get(key))
+    };
+    claims.get(name).or_else(nested)
+}
+
+/// Text as it is, a list joined by commas, anything else as JSON. `None` for what no field can hold unchanged.
+fn as_field(claim: &Value) -> Option<HeaderValue> {
+    let text = |value: &Value| {
+        value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned)
+    };
+    let text = match claim {
+        Value::Null => return None,
+        Value::Array(items) => Vec::from_iter(items.iter().map(text)).join(","),
+        other => text(other),
+    };
+    // Backends would read `admin ` as `admin`.
+    (text.trim_ascii() == text).then(|| HeaderValue::try_from(text).ok())?
+}

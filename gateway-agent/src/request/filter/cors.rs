@@ -1,0 +1,172 @@
+//! `cors`: lets pages of other origins read the agent's own answers, or all answers. Without it, browsers only report
+//! that the request failed.
+
+use std::rc::Rc;
+
+use fleet_config::CorsOptions;
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header, request::Parts,
+};
+
+use super::{Notes, Stop, respond::own_answer};
+use crate::request::body::Body;
+
+/// Fields of our own answers that a page may read.
+const EXPOSED: HeaderValue =
+    HeaderValue::from_static("retry-after, x-rampmeter, ratelimit, ratelimit-policy");
+const YES: HeaderValue = HeaderValue::from_static("true");
+
+#[derive(Debug)]
+pub(super) struct Cors {
+    settings: fleet_config::Cors,
+    /// Set if backends have no say.
+    all: Option<All>,
+}
+
+#[derive(Debug)]
+struct All {
+    methods: Allowed,
+    headers: Allowed,
+    exposed: Allowed,
+    max_age: HeaderValue,
+}
+
+#[derive(Debug)]
+enum Allowed {
+    None,
+    These(HeaderValue),
+    /// Written out for each request, as browsers take `*` literally where there are credentials.
+    Any,
+}
+
+/// A request of a page that may read the answer.
+#[derive(Debug)]
+pub(super) struct Reader {
+    origin: HeaderValue,
+    /// Set for a preflight request, with the fields that allow what it asks for.
+    preflight: Option<Vec<(HeaderName, HeaderValue)>>,
+}
+
+impl Cors {
+    pub(super) fn new(settings: &fleet_config::Cors, options: Option<&CorsOptions>) -> Rc<Self> {
+        let all = options.map(|options| All {
+            methods: Allowed::new(&options.methods),
+            headers: Allowed::new(&options.headers),
+            exposed: Allowed::new(&options.expose_headers),
+            max_age: options.max_age.as_secs().into(),
+        });
+        let settings = settings.clone();
+        Rc::new(Self { settings, all })
+    }
+
+    /// With `answers: all` it answers a preflight, which has no credentials for `access` to check.
+    pub(super) fn on_request(&self, request: &Parts, notes: &mut Notes) -> Result<(), Stop> {
+        let headers = &request.headers;
+        let Some(origin) = headers.get(header::ORIGIN) else {
+            return Ok(());
+        };
+        let is_preflight = request.method == Method::OPTIONS
+            && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
+        if origin
+            .to_str()
+            .is_ok_and(|origin| self.settings.allows(origin))
+        {
+            notes.more().reader = Some(Reader {
+                origin: origin.clone(),
+                preflight: is_preflight.then(|| self.preflight(headers)),
+            });
+        }
+        match is_preflight && self.all.is_some() {
+            true => Err(Stop::Answer(own_answer(
+                StatusCode::NO_CONTENT,
+                HeaderValue::from_static("reason=preflight"),
+            ))),
+            false => Ok(()),
+        }
+    }
+
+    /// Lets the page read this answer. A preflight that the agent would refuse is allowed, so that the page can then
+    /// read the refusal of its actual request.
+    pub(super) fn on_response(
+        &self,
+        response: &mut Response<Body>,
+        reader: Option<Box<Reader>>,
+        is_ours: bool,
+    ) {
+        let headers = response.headers_mut();
+        if self.all.is_some() {
+            let is_of_cors = |name: &&HeaderName| name.as_str().starts_with("access-control-");
+            for name in Vec::from_iter(headers.keys().filter(is_of_cors).cloned()) {
+                headers.remove(name);
+            }
+        }
+        let reader = reader.filter(|_| is_ours || self.all.is_some());
+        if reader.is_some() || self.all.is_some() {
+            headers.append(header::VARY, HeaderValue::from_static("origin"));
+        }
+        let Some(reader) = reader else { return };
+        let every_field = || {
+            let names = headers.keys().filter(|name| **name != header::SET_COOKIE);
+            HeaderValue::try_from(Vec::from_iter(names.map(HeaderName::as_str)).join(", ")).ok()
+        };
+        let exposed = self
+            .all
+            .as_ref()
+            .and_then(|all| all.exposed.value(every_field));
+        let exposed = exposed.into_iter().chain(is_ours.then_some(EXPOSED));
+        headers.extend(exposed.map(|names| (header::ACCESS_CONTROL_EXPOSE_HEADERS, names)));
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, reader.origin);
+        if self.settings.credentials {
+            headers.insert(header::ACCESS_CONTROL_ALLOW_CREDENTIALS, YES);
+        }
+        if let Some(allowed) = reader.preflight {
+            headers.extend(allowed);
+            headers.remove(header::CONTENT_TYPE);
+            *response.status_mut() = StatusCode::NO_CONTENT;
+            *response.body_mut() = Body::Empty;
+        }
+    }
+
+    /// The fields that answer a preflight.
+    fn preflight(&self, request: &HeaderMap) -> Vec<(HeaderName, HeaderValue)> {
+        let (methods, headers, max_age) = match &self.all {
+            Some(all) => (&all.methods, &all.headers, all.max_age.clone()),
+            // Not cached, as the backend may answer the next one.
+            None => (&Allowed::Any, &Allowed::Any, HeaderValue::from_static("0")),
+        };
+        let asked = |name| move || request.get(name).cloned();
+        let fields = [
+            (
+                header::ACCESS_CONTROL_ALLOW_METHODS,
+                methods.value(asked(header::ACCESS_CONTROL_REQUEST_METHOD)),
+            ),
+            (
+                header::ACCESS_CONTROL_ALLOW_HEADERS,
+                headers.value(asked(header::ACCESS_CONTROL_REQUEST_HEADERS)),
+            ),
+            (header::ACCESS_CONTROL_MAX_AGE, Some(max_age)),
+        ];
+        fields
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value?)))
+            .collect()
+    }
+}
+
+impl Allowed {
+    fn new(names: &[String]) -> Self {
+        match names {
+            [] => Self::None,
+            _ if names.iter().any(|name| name == "*") => Self::Any,
+            _ => HeaderValue::try_from(names.join(", ")).map_or(Self::None, Self::These),
+        }
+    }
+
+    fn value(&self, any: impl FnOnce() -> Option<HeaderValue>) -> Option<HeaderValue> {
+        match self {
+            Self::None => None,
+            Self::These(names) => Some(names.clone()),
+            Self::Any => any(),
+        }
+    }
+}

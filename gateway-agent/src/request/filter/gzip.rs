@@ -1,0 +1,223 @@
+//! `gzip`: compresses text that the backend has not. A stream is never compressed: one of its type, or a body without
+//! a length that does not come at once.
+
+use std::{
+    io::Write,
+    pin::Pin,
+    rc::Rc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use flate2::{Compression, write::GzEncoder};
+use http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header, request::Parts,
+};
+use http_body::{Body as _, Frame};
+
+use crate::{
+    backend::relay::Broken,
+    request::{body::Body, read_ahead::ReadAhead},
+};
+
+/// Smaller bodies fit into one packet anyway.
+const MIN_BYTES: u64 = 1024;
+
+/// A body without a length is no stream if it ends, or has so many bytes, within this time.
+const AT_ONCE: Duration = Duration::from_millis(20);
+const AT_ONCE_BYTES: usize = 256 << 10;
+
+/// Bytes that are compressed before the core's other connections have a turn.
+const SLICE_BYTES: usize = 32 << 10;
+
+/// Most bodies that a core compresses at a time, with about 300 KiB each. Further ones stay as they are.
+const MOST_AT_A_TIME: usize = 128;
+
+thread_local! {
+    /// Has one further reference for each of them.
+    static RUNNING: Rc<()> = Rc::new(());
+}
+
+/// Whether the client takes gzip.
+pub(super) fn is_accepted(request: &Parts) -> bool {
+    let weight = |wanted: &str| {
+        tokens(&request.headers, header::ACCEPT_ENCODING).find_map(|token| {
+            let (coding, weight) = token.split_once(';').unwrap_or((token, "q=1"));
+            let weight = weight
+                .trim()
+                .trim_start_matches(['q', 'Q', '='])
+                .parse::<f32>();
+            coding
+                .trim()
+                .eq_ignore_ascii_case(wanted)
+                .then(|| weight.unwrap_or_default())
+        })
+    };
+    request.method != Method::HEAD
+        && weight("gzip")
+            .or_else(|| weight("*"))
+            .is_some_and(|weight| weight > 0.0)
+}
+
+/// Whether an answer may be compressed. If so, it is marked for caches, whatever this client takes.
+pub(super) fn prepare(response: &mut Response<Body>) -> bool {
+    let (headers, length) = (response.headers(), response.body().size_hint().exact());
+    let has = |name, token: &str| tokens(headers, name).any(|own| own.eq_ignore_ascii_case(token));
+    let may = response.status() != StatusCode::PARTIAL_CONTENT
+        && length.is_none_or(|length| length >= MIN_BYTES)
+        && !headers.contains_key(header::CONTENT_ENCODING)
+        && tokens(headers, header::CONTENT_TYPE)
+            .next()
+            .is_some_and(is_text)
+        && !has(header::CACHE_CONTROL, "no-transform")
+        && !has(HeaderName::from_static("x-accel-buffering"), "no");
+    if may && !has(header::VARY, "accept-encoding") {
+        response
+            .headers_mut()
+            .append(header::VARY, HeaderValue::from_static("accept-encoding"));
+    }
+    may
+}
+
+/// Compresses an answer that [`prepare`] allows, unless it turns out to be a stream or small.
+pub(super) async fn compress(response: &mut Response<Body>) {
+    let running = RUNNING.with(Rc::clone);
+    if Rc::strong_count(&running) > MOST_AT_A_TIME + 1 {
+        return;
+    }
+    let mut body = std::mem::replace(response.body_mut(), Body::Empty);
+    if body.size_hint().exact().is_none() {
+        let ahead = ReadAhead::read(body, AT_ONCE_BYTES, AT_ONCE).await;
+        let is_worth_it = ahead.bytes()
+            >= if ahead.is_whole() {
+                MIN_BYTES as usize
+            } else {
+                AT_ONCE_BYTES
+            };
+        body = Body::ReadAhead(ahead);
+        if !is_worth_it {
+            *response.body_mut() = body;
+            return;
+        }
+    }
+    *response.body_mut() = Body::Gzip(Box::new(Gzip {
+        body,
+        encoder: Some(GzEncoder::new(Vec::new(), Compression::fast())),
+        input: Bytes::new(),
+        trailers: None,
+        is_flushed: true,
+        must_yield: false,
+        _running: running,
+    }));
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
+    for name in [
+        "content-length",
+        "accept-ranges",
+        "content-digest",
+        "repr-digest",
+        "content-md5",
+    ] {
+        headers.remove(name);
+    }
+    // These are other bytes than the tag promises.
+    let strong = headers
+        .get(header::ETAG)
+        .filter(|tag| !tag.as_bytes().starts_with(b"W/"));
+    if let Some(Ok(weak)) =
+        strong.map(|tag| HeaderValue::try_from([b"W/", tag.as_bytes()].concat()))
+    {
+        headers.insert(header::ETAG, weak);
+    }
+}
+
+fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {
+    let texts = headers
+        .get_all(name)
+        .into_iter()
+        .filter_map(|value| value.to_str().ok());
+    texts.flat_map(|text| text.split(',')).map(str::trim)
+}
+
+fn is_text(content_type: &str) -> bool {
+    let content_type = content_type.to_ascii_lowercase();
+    let essence = content_type.split(';').next().unwrap_or_default().trim();
+    let is_stream = content_type.contains("stream") || essence.starts_with("application/grpc");
+    let ends = [
+        "/json",
+        "+json",
+        "/xml",
+        "+xml",
+        "/javascript",
+        "/x-javascript",
+        "/wasm",
+        "/yaml",
+    ];
+    !is_stream && (essence.starts_with("text/") || ends.iter().any(|end| essence.ends_with(end)))
+}
+
+/// A body that is compressed as it comes.
+#[derive(Debug)]
+pub(crate) struct Gzip {
+    body: Body,
+    /// `None`: it is finished.
+    encoder: Option<GzEncoder<Vec<u8>>>,
+    /// Read, and not compressed yet.
+    input: Bytes,
+    trailers: Option<Frame<Bytes>>,
+    /// The client has all that was compressed.
+    is_flushed: bool,
+    must_yield: bool,
+    _running: Rc<()>,
+}
+
+impl Gzip {
+    pub(crate) fn poll_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Broken>>> {
+        let data = |bytes: Vec<u8>| Poll::Ready(Some(Ok(Frame::data(bytes.into()))));
+        // Writes to memory do not fail.
+        while let Some(encoder) = &mut self.encoder {
+            if !encoder.get_ref().is_empty() && !self.is_flushed {
+                return data(std::mem::take(encoder.get_mut()));
+            }
+            if !self.input.is_empty() {
+                if std::mem::take(&mut self.must_yield) {
+                    cx.waker().wake_by_ref();
+                    return Poll::Pending;
+                }
+                let _ = encoder.write_all(&self.input.split_to(self.input.len().min(SLICE_BYTES)));
+                (self.is_flushed, self.must_yield) = (false, true);
+                continue;
+            }
+            match Pin::new(&mut self.body).poll_frame(cx) {
+                Poll::Pending if self.is_flushed => return Poll::Pending,
+                // The client need not wait for what the backend has sent.
+                Poll::Pending => {
+                    let _ = encoder.flush();
+                    self.is_flushed = true;
+                    return data(std::mem::take(encoder.get_mut()));
+                }
+                Poll::Ready(Some(Err(broken))) => return Poll::Ready(Some(Err(broken))),
+                Poll::Ready(Some(Ok(frame))) if frame.is_data() => {
+                    self.input = frame.into_data().unwrap_or_default();
+                }
+                Poll::Ready(end) => {
+                    self.trailers = end.and_then(Result::ok);
+                    let rest = self
+                        .encoder
+                        .take()
+                        .and_then(|encoder| encoder.finish().ok());
+                    return data(rest.unwrap_or_default());
+                }
+            }
+        }
+        Poll::Ready(self.trailers.take().map(Ok))
+    }
+
+    pub(crate) fn is_end_stream(&self) -> bool {
+        self.encoder.is_none() && self.trailers.is_none()
+    }
+}

@@ -1,0 +1,98 @@
+//! `request_headers` and `response_headers`.
+
+use std::sync::Arc;
+
+use fleet_config::{FieldValue, HeaderChanges};
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+use super::Stop;
+use crate::{
+    config::external::{External, FileValue},
+    request::{agent_error::AgentError, header_aliases::strip_aliases, ranking::field},
+};
+
+#[derive(Debug)]
+pub(super) struct Changes {
+    set: Vec<(HeaderName, Value)>,
+    add: Vec<(HeaderName, Value)>,
+    remove: Vec<HeaderName>,
+    /// The files of its values.
+    files: Vec<Arc<FileValue<HeaderValue>>>,
+}
+
+#[derive(Debug)]
+enum Value {
+    Text(HeaderValue),
+    /// A place in [`Changes::files`].
+    File(usize),
+}
+
+impl Changes {
+    pub(super) fn new(settings: &HeaderChanges, external: &External) -> Self {
+        let mut files = Vec::new();
+        let mut fields = |fields: &[(String, FieldValue)]| {
+            let with_value = |(name, value): &(String, FieldValue)| {
+                let value = match value {
+                    FieldValue::Text(text) => Value::Text(HeaderValue::from_str(text).ok()?),
+                    FieldValue::File(path) => {
+                        files.push(external.value(path)?);
+                        Value::File(files.len() - 1)
+                    }
+                    _ => return None,
+                };
+                Some((field(name)?, value))
+            };
+            fields.iter().filter_map(with_value).collect()
+        };
+        Self {
+            set: fields(&settings.set),
+            add: fields(&settings.add),
+            remove: settings
+                .remove
+                .iter()
+                .filter_map(|name| field(name))
+                .collect(),
+            files,
+        }
+    }
+
+    /// Refuses a request while a value has never been read.
+    #[inline]
+    pub(super) fn check_files(&self) -> Result<(), Stop> {
+        match self.files.iter().all(|file| file.is_read()) {
+            true => Ok(()),
+            false => Err(AgentError::UnreadableFile.into()),
+        }
+    }
+
+    /// Changes a request's header. A client cannot keep a replaced field by spelling it with `_`.
+    pub(super) fn on_attempt(&self, headers: &mut HeaderMap) {
+        let replaced = self.set.iter().map(|(name, _)| name).chain(&self.remove);
+        strip_aliases(headers, replaced);
+        self.apply(headers);
+    }
+
+    pub(super) fn apply(&self, headers: &mut HeaderMap) {
+        for name in &self.remove {
+            headers.remove(name);
+        }
+        for (name, value) in &self.set {
+            match self.value(value) {
+                Some(value) => headers.insert(name, value),
+                None => headers.remove(name),
+            };
+        }
+        for (name, value) in &self.add {
+            if let Some(value) = self.value(value) {
+                headers.append(name, value);
+            }
+        }
+    }
+
+    fn value(&self, value: &Value) -> Option<HeaderValue> {
+        match value {
+            Value::Text(text) => Some(text.clone()),
+            Value::File(at) => self.files[*at].with(HeaderValue::clone),
+        }
+    }
+}

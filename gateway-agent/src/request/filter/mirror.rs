@@ -1,0 +1,102 @@
+//! `mirror`: other services get a copy of a share of the requests. Nobody waits for it, and its answer is dropped.
+
+use std::{rc::Rc, time::Duration};
+
+use bytes::Bytes;
+use http_body::Body as _;
+use http_body_util::BodyExt;
+use tokio::time::timeout;
+
+use super::{Step, Stop};
+use crate::{
+    admit::shed_order::Places,
+    request::{
+        agent_error::AgentError, attempts, client_request::ClientRequest, context::Context,
+        destination::Destination, validate::Invalid,
+    },
+    serve::client_body::ClientBody,
+    telemetry::request_record::RequestRecord,
+};
+
+/// A request with a larger body, or with one of unknown length, is not copied.
+const MAX_BODY_BYTES: u64 = 64 << 10;
+
+/// Most copies of one route and core in flight to one service, so that a hung one holds few connections.
+const MOST_IN_FLIGHT: usize = 128;
+
+/// A copy is given up after this time, as its answer may be a stream.
+const LONGEST: Duration = Duration::from_secs(60);
+
+#[derive(Debug)]
+pub(crate) struct Mirror(Box<[Target]>);
+
+#[derive(Debug)]
+struct Target {
+    /// Has one further reference for each copy in flight.
+    destination: Rc<Destination>,
+    share: f64,
+    places: Places,
+}
+
+impl Mirror {
+    pub(crate) fn new(targets: Vec<(Rc<Destination>, f64)>) -> Option<Self> {
+        let target = |(destination, share)| Target {
+            destination,
+            share,
+            places: Places::default(),
+        };
+        (!targets.is_empty()).then(|| Self(targets.into_iter().map(target).collect()))
+    }
+
+    pub(super) fn on_request<'a>(
+        &'a self,
+        context: &'a Context,
+        asked: &'a mut ClientRequest,
+    ) -> Step<'a> {
+        let length = asked
+            .body
+            .size_hint()
+            .exact()
+            .filter(|length| *length <= MAX_BODY_BYTES);
+        let is_copied = length.is_some() && asked.upgrade.is_none() && !asked.grpc;
+        let is_drawn = |target: &&Target| {
+            is_copied
+                && target.places.next() < target.share
+                && Rc::strong_count(&target.destination) <= MOST_IN_FLIGHT
+        };
+        let drawn = Vec::from_iter(self.0.iter().filter(is_drawn));
+        if drawn.is_empty() {
+            return Step::Done(Ok(()));
+        }
+        Step::Waits(Box::pin(async move {
+            let body = read_body(context, asked).await?;
+            for target in drawn {
+                let mut copy =
+                    ClientRequest::of_parts(asked.parts.clone(), ClientBody::whole(body.clone()));
+                copy.path.clone_from(&asked.path);
+                tokio::task::spawn_local(timeout(
+                    LONGEST,
+                    send(context.towards(&target.destination), copy),
+                ));
+            }
+            Ok(())
+        }))
+    }
+}
+
+async fn read_body(context: &Context, asked: &mut ClientRequest) -> Result<Bytes, Stop> {
+    match timeout(context.limits().body_idle_timeout, asked.body.read_ahead()).await {
+        Ok(Ok(body)) => Ok(body),
+        Ok(Err(_)) => {
+            Err(AgentError::Invalid(Invalid::Ambiguous("the request body broke off")).into())
+        }
+        Err(_) => Err(AgentError::BodyStalled.into()),
+    }
+}
+
+async fn send(context: Context, copy: Box<ClientRequest>) {
+    if let Ok(response) = attempts::run(&context, copy, &mut RequestRecord::nothing()).await {
+        let mut body = response.into_body();
+        while let Some(Ok(_)) = body.frame().await {}
+    }
+}

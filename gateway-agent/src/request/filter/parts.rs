@@ -1,0 +1,143 @@
+//! Builds the filters of routes. What several routes have in common is built once.
+
+use std::{collections::HashMap, rc::Rc, sync::Arc};
+
+use breaker_core::ids::ServiceName;
+use fleet_config::{HeaderChanges, RouteEntry, ServiceOptions};
+
+use super::{
+    Filter, Filters,
+    access::{Access, AuthClients},
+    affinity_cookie::AffinityCookie,
+    cors::Cors,
+    headers::Changes,
+    identity_headers::IdentityHeaders,
+    mirror::Mirror,
+    redirect::Redirect,
+    respond::Respond,
+    rewrite::Rewrite,
+    split::Split,
+};
+use crate::config::external::External;
+
+/// The shared parts of one configuration's filters.
+pub(crate) struct Parts<'a> {
+    external: &'a External,
+    clients: AuthClients,
+    /// By address, as routes that inherit changes share them. The `Arc` keeps the address taken.
+    changes: HashMap<*const HeaderChanges, (Arc<HeaderChanges>, Rc<Changes>)>,
+    identity_headers: HashMap<ServiceName, Option<Rc<IdentityHeaders>>>,
+}
+
+impl<'a> Parts<'a> {
+    pub(crate) fn new(external: &'a External) -> Self {
+        Self {
+            external,
+            clients: AuthClients::default(),
+            changes: HashMap::new(),
+            identity_headers: HashMap::new(),
+        }
+    }
+
+    /// The filters of a route.
+    pub(crate) fn of_route(
+        &mut self,
+        entry: RouteEntry<'_>,
+        split: Option<Split>,
+        mirror: Option<Mirror>,
+    ) -> Option<Filters> {
+        let (options, filters) = (entry.options, &entry.options.filters);
+        let redirect = |settings| Box::new(Redirect::new(settings, entry.route));
+        let access = filters.access.as_ref();
+        let access = access
+            .map(|settings| Box::new(Access::new(settings, self.external, &mut self.clients)));
+        let identity_headers = self.identity_headers.entry(entry.name.clone());
+        let identity_headers = identity_headers
+            .or_insert_with(|| IdentityHeaders::new(entry.service_options))
+            .clone();
+        let cookie = entry.service_options.affinity_cookie.as_deref();
+        let [cors, rewrite, request_headers, response_headers, gzip] =
+            self.for_any_service(entry, filters);
+        all([
+            filters.request_id.then_some(Filter::RequestId),
+            cors,
+            filters
+                .https_redirect
+                .as_ref()
+                .map(redirect)
+                .map(Filter::HttpsRedirect),
+            identity_headers.map(Filter::IdentityHeaders),
+            access.map(Filter::Access),
+            options
+                .redirect
+                .as_ref()
+                .map(redirect)
+                .map(Filter::Redirect),
+            options
+                .respond
+                .as_ref()
+                .map(Respond::new)
+                .map(Filter::Respond),
+            cookie.map(AffinityCookie::new).map(Filter::AffinityCookie),
+            split.map(Box::new).map(Filter::Split),
+            rewrite,
+            request_headers,
+            response_headers,
+            mirror.map(Filter::Mirror),
+            gzip,
+        ])
+    }
+
+    /// The filters for a route's requests once a split or mirror has sent them to `target`.
+    pub(crate) fn of_target(
+        &mut self,
+        entry: RouteEntry<'_>,
+        target: &ServiceOptions,
+    ) -> Option<Filters> {
+        let mut filters = entry.options.filters.clone();
+        filters.change_headers(&target.own_headers);
+        all(self.for_any_service(entry, &filters))
+    }
+
+    /// Those that act after a service is chosen.
+    fn for_any_service(
+        &mut self,
+        entry: RouteEntry<'_>,
+        filters: &fleet_config::Filters,
+    ) -> [Option<Filter>; 5] {
+        let cors = entry.service.cors.as_ref();
+        [
+            cors.map(|cors| Filter::Cors(Cors::new(cors, entry.service_options.cors.as_ref()))),
+            Rewrite::new(entry.route, entry.options.path_rewrite.as_deref()).map(Filter::Rewrite),
+            self.changes(&filters.request_headers)
+                .map(Filter::RequestHeaders),
+            self.changes(&filters.response_headers)
+                .map(Filter::ResponseHeaders),
+            filters.gzip.then_some(Filter::Gzip),
+        ]
+    }
+
+    fn changes(&mut self, settings: &Arc<HeaderChanges>) -> Option<Rc<Changes>> {
+        if settings.is_empty() {
+            return None;
+        }
+        let new = || {
+            (
+                settings.clone(),
+                Rc::new(Changes::new(settings, self.external)),
+            )
+        };
+        Some(
+            self.changes
+                .entry(Arc::as_ptr(settings))
+                .or_insert_with(new)
+                .1
+                .clone(),
+        )
+    }
+}
+
+fn all<const N: usize>(filters: [Option<Filter>; N]) -> Option<Filters> {
+    let filters: Box<[Filter]> = filters.into_iter().flatten().collect();
+    (!filters.is_empty()).then_some(Filters(filters))
+}

@@ -1,0 +1,94 @@
+//! `strip_prefix`, `prefix_rewrite` and `path_rewrite`: the path that backends get.
+
+use std::rc::Rc;
+
+use fleet_config::{PathMatch, PathMatcher, Route, paths};
+use http::{HeaderValue, Request, Uri};
+
+use crate::{
+    backend::upload::Upload,
+    request::{agent_error::AgentError, field_lists::FORWARDED_PREFIX, validate::Invalid},
+};
+
+/// A route's rewriting of paths.
+#[derive(Debug)]
+pub(crate) struct Rewrite {
+    from: PathMatch,
+    matcher: PathMatcher,
+    to: String,
+    /// `to` replaces the whole path, and not the part that the route matches.
+    is_whole: bool,
+}
+
+impl Rewrite {
+    /// `None`: the route leaves paths as they are.
+    pub(crate) fn new(route: &Route, path_rewrite: Option<&str>) -> Option<Rc<Self>> {
+        Some(Rc::new(Self {
+            to: path_rewrite.or(route.prefix_rewrite.as_deref())?.to_owned(),
+            from: route.path.clone(),
+            matcher: PathMatcher::new(route),
+            is_whole: path_rewrite.is_some(),
+        }))
+    }
+
+    pub(super) fn on_attempt(&self, request: &mut Request<Upload>) -> Result<(), AgentError> {
+        let mut target = match request.uri().path() {
+            // It stands for the server as a whole.
+            "*" => return Ok(()),
+            path if self.is_whole => self.matcher.replace(path, &self.to),
+            path => self.matcher.replace_prefix(path, &self.to),
+        };
+        // `/files(.*)` → `/public/$1` would make `/public/../secret` of `/files../secret`.
+        if self.is_whole && paths::has_dot_segment(&target) {
+            return Err(AgentError::Invalid(Invalid::Ambiguous(
+                "the rewritten path has a dot segment",
+            )));
+        }
+        target.extend(
+            request
+                .uri()
+                .query()
+                .into_iter()
+                .flat_map(|query| ["?", query]),
+        );
+        let mut uri = std::mem::take(request.uri_mut()).into_parts();
+        uri.path_and_query = Some(target.try_into().map_err(|_| AgentError::Internal)?);
+        *request.uri_mut() = Uri::from_parts(uri).map_err(|_| AgentError::Internal)?;
+        if let Some(prefix) = self.stripped() {
+            let headers = request.headers_mut();
+            // A trusted proxy's prefix; others were removed.
+            let before = headers
+                .get(FORWARDED_PREFIX)
+                .and_then(|before| before.to_str().ok());
+            let all = HeaderValue::try_from(format!("{}{prefix}", before.unwrap_or_default()));
+            headers.insert(FORWARDED_PREFIX, all.map_err(|_| AgentError::Internal)?);
+        }
+        Ok(())
+    }
+
+    /// The client's path for the backend's `path`; `None`: unchanged, or not reachable through
+    /// this route.
+    pub(crate) fn undo(&self, path: &str) -> Option<String> {
+        let (PathMatch::Prefix(from) | PathMatch::Exact(from)) = &self.from;
+        // Backends that know `X-Forwarded-Prefix` have added the prefix.
+        let known = from != "/" && PathMatch::Prefix(from.clone()).matches(path);
+        if known || self.is_whole {
+            return None;
+        }
+        if let PathMatch::Exact(from) = &self.from {
+            return (path == self.to).then(|| from.clone());
+        }
+        let to = PathMatch::Prefix(self.to.clone());
+        to.matches(path).then(|| to.rewrite(path, from))
+    }
+
+    /// The prefix that is removed, if nothing replaces it.
+    fn stripped(&self) -> Option<&str> {
+        match &self.from {
+            PathMatch::Prefix(from) if !self.is_whole && self.to == "/" && from != "/" => {
+                Some(from)
+            }
+            _ => None,
+        }
+    }
+}

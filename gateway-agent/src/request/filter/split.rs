@@ -1,0 +1,205 @@
+//! `split`: sends a share of a route's users to other services, and counts how both versions do.
+//!
+//! A user's place depends only on their key and the service's name, so it is the same at every agent, and a larger
+//! share keeps the users of a smaller one. A request that the target does not admit goes to the route's own service.
+
+use std::{cell::Cell, pin::pin, rc::Rc, sync::Arc};
+
+use breaker_core::{OutcomeClass, shed::ShedKey, split::UsualLatency};
+use fleet_config::{RequestKey, RouteEntry};
+use http::HeaderName;
+use tokio::time::{Instant, timeout};
+
+use crate::{
+    admit::{
+        refusal::Denied,
+        shed_order::Places,
+        split::{Count, SplitState, SplitStates, Version},
+    },
+    backend::classify,
+    clock,
+    request::{
+        attempts,
+        body::BoxedResponse,
+        client_request::ClientRequest,
+        context::Context,
+        deadline::Deadline,
+        destination::Destination,
+        outage::is_outage,
+        ranking::{field, hashed},
+        rejection::Rejection,
+        trip::Trip,
+    },
+    telemetry::request_record::RequestRecord,
+};
+
+type Answered = Result<BoxedResponse, Rejection>;
+
+/// One route's split, at one core.
+#[derive(Debug)]
+pub(crate) struct Split {
+    targets: Vec<Target>,
+    /// The field that tells users apart; without it, the service's affinity does.
+    key: Option<HeaderName>,
+    /// Makes it independent of shedding.
+    salt: ShedKey,
+    /// For requests of no known user.
+    places: Places,
+    usual: Cell<UsualLatency>,
+}
+
+#[derive(Debug)]
+struct Target {
+    destination: Rc<Destination>,
+    /// It has the places from those of the target before it up to this.
+    end: f64,
+    state: Arc<SplitState>,
+}
+
+impl Split {
+    pub(crate) fn new(
+        entry: RouteEntry<'_>,
+        targets: Vec<(Rc<Destination>, f64)>,
+        states: &SplitStates,
+    ) -> Option<Self> {
+        let mut end = 0.0;
+        let targets = targets
+            .into_iter()
+            .filter(|(_, share)| *share > 0.0)
+            .filter_map(|(destination, share)| {
+                end += share;
+                let state = states
+                    .get(&(entry.name.clone(), destination.service.name.clone()))?
+                    .clone();
+                Some(Target {
+                    destination,
+                    end,
+                    state,
+                })
+            });
+        let (targets, key) = (
+            Vec::from_iter(targets),
+            entry.service.priority.shed_key.as_ref(),
+        );
+        (!targets.is_empty()).then(|| Self {
+            targets,
+            key: key.and_then(|RequestKey::Header(name)| field(name)),
+            salt: ShedKey::of(format!("split of {}", entry.name).as_bytes()),
+            places: Places::default(),
+            usual: Cell::default(),
+        })
+    }
+
+    pub(super) fn choose(
+        &self,
+        context: &Context,
+        asked: &ClientRequest,
+    ) -> Option<&Rc<Destination>> {
+        let headers = &asked.parts.headers;
+        let by_affinity = || {
+            context
+                .destination
+                .affinity
+                .as_ref()?
+                .key(&context.client, headers)
+        };
+        let user = hashed(self.key.as_ref(), headers).or_else(by_affinity);
+        let place = user.map_or_else(|| self.places.next(), |user| user.place(self.salt, 0));
+        let target = self.targets.iter().find(|target| place < target.end)?;
+        (!target.state.is_rolled_back()).then_some(&target.destination)
+    }
+
+    /// Waits for an answer, and counts it: for `target`, or without one for the route's own version.
+    async fn watch(
+        &self,
+        context: &Context,
+        target: Option<&Target>,
+        grpc: bool,
+        answer: impl Future<Output = Answered>,
+    ) -> Answered {
+        let count = |count| match target {
+            Some(target) => target
+                .state
+                .count(context.core.gate.core(), Version::Target, count),
+            None => self.targets.iter().for_each(|each| {
+                each.state
+                    .count(context.core.gate.core(), Version::Own, count);
+            }),
+        };
+        let (started, mut answer) = (Instant::now(), pin!(answer));
+        let in_time = timeout(self.usual.get().slow_from(), &mut answer).await;
+        count(Count::Request);
+        let answered = match in_time {
+            Ok(answered) => answered,
+            // Counted now, as a request that hangs may never end.
+            Err(_) => {
+                count(Count::Slow);
+                answer.await
+            }
+        };
+        if has_failed(&answered, grpc) {
+            count(Count::Failed);
+        } else if target.is_none() && answered.is_ok() {
+            self.usual.set(self.usual.get().with(started.elapsed()));
+        }
+        answered
+    }
+}
+
+/// Gets the answer to a request of a route with a split, from the version that was chosen if that admits it.
+pub(crate) async fn run(
+    context: &Context,
+    asked: Box<ClientRequest>,
+    record: &mut RequestRecord,
+) -> Answered {
+    let own = context.towards(context.split_from.as_ref().unwrap_or(&context.destination));
+    let split = own
+        .destination
+        .filters
+        .as_ref()
+        .and_then(super::Filters::split);
+    let split = split.ok_or(crate::request::agent_error::AgentError::Internal)?;
+    let deadline = Deadline::of_request(&asked);
+    let own_trip = Trip::new(&own, &asked, deadline.as_deref());
+    let (gate, grpc) = (&context.core.gate, own_trip.grpc);
+    // The route's quota is for all its users.
+    gate.pay_quota(own.service(), &own_trip.info, clock::instant())?;
+    let chosen = |target: &&Target| Rc::ptr_eq(&target.destination, &context.destination);
+    if let Some(target) = split.targets.iter().find(chosen) {
+        let trip = Trip::new(context, &asked, deadline.as_deref());
+        let paid = gate.pay_quota(context.service(), &trip.info, clock::instant());
+        match paid.and_then(|()| trip.admit(clock::instant())) {
+            Ok(permit) => {
+                let answer = attempts::forward(&trip, permit, asked, record);
+                return split.watch(context, Some(target), grpc, answer).await;
+            }
+            Err(Denied::OverQuota(_) | Denied::NoRegion) => {}
+            Err(Denied::Refused(_) | Denied::Full(_) | Denied::Shed(_)) => {
+                for count in [Count::Request, Count::Failed] {
+                    target.state.count(gate.core(), Version::Target, count);
+                }
+            }
+        }
+        record.routed(&own.service().name, &own.destination.route);
+    }
+    let answer = async {
+        let permit = match own_trip.admit(clock::instant()) {
+            Ok(permit) => permit,
+            Err(denied) => own_trip.wait_or_refuse(denied, &asked).await?,
+        };
+        attempts::forward(&own_trip, permit, asked, record).await
+    };
+    split.watch(context, None, grpc, answer).await
+}
+
+/// By its header. A caller's own fault or quota is no failure of either version.
+fn has_failed(answered: &Answered, grpc: bool) -> bool {
+    let response = match answered {
+        Ok(response) => response,
+        Err(rejection) => return is_outage(rejection),
+    };
+    let (status, fields) = (response.status(), response.headers());
+    let verdict = classify::at_header(grpc, status, fields);
+    verdict.is_some_and(|verdict| verdict.class != OutcomeClass::Success)
+        && !classify::is_over_quota(grpc, status, fields)
+}

@@ -1,0 +1,123 @@
+//! Public keys as JWKS or PEM, and the check of a token by them.
+
+use std::time::Duration;
+
+use jsonwebtoken::{
+    DecodingKey, Validation, decode, decode_header,
+    errors::{Error, ErrorKind},
+    jwk::{Jwk, PublicKeyUse},
+};
+use rustls::pki_types::{SubjectPublicKeyInfoDer, pem::PemObject};
+use serde_json::Value;
+use x509_parser::{prelude::FromDer, public_key::PublicKey, x509::SubjectPublicKeyInfo};
+
+/// Why a token does not count.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum TokenFault {
+    /// No known key has its key id.
+    UnknownKey,
+    /// No known key has signed it.
+    WrongSignature,
+    /// Its `exp` has passed.
+    Expired,
+    /// Another `iss`.
+    WrongIssuer,
+    /// Another `aud`.
+    WrongAudience,
+    /// Anything else.
+    Invalid(String),
+}
+
+/// One public key.
+pub(super) struct Key {
+    /// `None`: it is tried for every token.
+    id: Option<String>,
+    key: DecodingKey,
+}
+
+/// The signing keys of a JWKS document. Shared secrets are left out.
+pub(super) fn from_jwks(set: &Value) -> Result<Vec<Key>, String> {
+    let keys = set["keys"].as_array().ok_or("it has no keys")?;
+    let public = keys.iter().filter(|key| key["kty"] != "oct");
+    let keys = public.filter_map(|key| {
+        let jwk = serde_json::from_value::<Jwk>(key.clone()).ok()?;
+        let signs = jwk.common.public_key_use != Some(PublicKeyUse::Encryption);
+        let key = DecodingKey::from_jwk(&jwk).ok().filter(|_| signs)?;
+        let id = jwk.common.key_id;
+        Some(Key { id, key })
+    });
+    Ok(keys.collect())
+}
+
+/// The keys of a file: a JWKS document, or `PUBLIC KEY` blocks of PEM.
+pub(super) fn from_file(bytes: &[u8]) -> Result<Vec<Key>, String> {
+    let keys = match serde_json::from_slice(bytes) {
+        Ok(set) => from_jwks(&set)?,
+        Err(_) => {
+            let blocks = SubjectPublicKeyInfoDer::pem_slice_iter(bytes).flatten();
+            blocks.filter_map(|der| from_der(&der)).collect()
+        }
+    };
+    match keys.is_empty() {
+        true => Err("it has no public key, neither as JWKS nor in PEM".to_owned()),
+        false => Ok(keys),
+    }
+}
+
+fn from_der(der: &[u8]) -> Option<Key> {
+    /// DER puts a zero in front of a number whose first bit is set.
+    fn unsigned(number: &[u8]) -> &[u8] {
+        number.strip_prefix(&[0]).unwrap_or(number)
+    }
+    let (_, info) = SubjectPublicKeyInfo::from_der(der).ok()?;
+    let bits = &info.subject_public_key.data;
+    let key = match info.parsed() {
+        Ok(PublicKey::RSA(rsa)) => {
+            DecodingKey::from_rsa_raw_components(unsigned(rsa.modulus), unsigned(rsa.exponent))
+        }
+        Ok(PublicKey::EC(_)) => DecodingKey::from_ec_der(bits),
+        _ if bits.len() == 32 => DecodingKey::from_ed_der(bits),
+        _ => return None,
+    };
+    Some(Key { id: None, key })
+}
+
+/// The claims of a token that one of `keys` has signed.
+pub(super) fn verify(
+    keys: &[Key],
+    token: &str,
+    [issuer, audience]: [&str; 2],
+    leeway: Duration,
+) -> Result<Value, TokenFault> {
+    let header = decode_header(token).map_err(fault)?;
+    let mut validation = Validation::new(header.alg);
+    validation.set_issuer(&[issuer]);
+    validation.set_audience(&[audience]);
+    validation.set_required_spec_claims(&["exp", "iss", "aud"]);
+    (validation.validate_nbf, validation.leeway) = (true, leeway.as_secs());
+    let may_have_signed =
+        |key: &&Key| header.kid.is_none() || key.id.is_none() || key.id == header.kid;
+    let mut verdict = Err(TokenFault::UnknownKey);
+    for key in keys.iter().filter(may_have_signed) {
+        verdict = decode(token, &key.key, &validation)
+            .map(|data| data.claims)
+            .map_err(fault);
+        if verdict != Err(TokenFault::WrongSignature) {
+            break;
+        }
+    }
+    verdict
+}
+
+fn fault(error: Error) -> TokenFault {
+    match error.kind() {
+        ErrorKind::InvalidSignature | ErrorKind::InvalidAlgorithm | ErrorKind::InvalidKeyFormat => {
+            TokenFault::WrongSignature
+        }
+        ErrorKind::ExpiredSignature => TokenFault::Expired,
+        ErrorKind::InvalidIssuer => TokenFault::WrongIssuer,
+        ErrorKind::InvalidAudience => TokenFault::WrongAudience,
+        _ => TokenFault::Invalid(error.to_string()),
+    }
+}

@@ -1,0 +1,162 @@
+//! What the system's resolver does not tell: SRV records, TTLs, and the answers of servers that a host names.
+
+use std::{net::SocketAddr, time::Duration};
+
+use futures_util::{StreamExt, stream};
+use hickory_resolver::{
+    TokioResolver,
+    config::{ConnectionConfig, LookupIpStrategy, NameServerConfig, ResolverConfig, ResolverOpts},
+    lookup::Lookup,
+    net::{NetError, runtime::TokioRuntimeProvider},
+    proto::rr::RData,
+    system_conf::read_system_conf,
+};
+
+use crate::LookupError;
+
+/// Targets of SRV records that are looked up at a time.
+const AT_A_TIME: usize = 16;
+
+/// A client of DNS servers.
+#[derive(Debug, Clone)]
+pub struct Resolver {
+    names: TokioResolver,
+    /// Over TCP only: Consul cuts answers over UDP without marking them.
+    records: Box<(ResolverConfig, ResolverOpts)>,
+}
+
+/// Addresses, and how long they are valid.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Answer {
+    /// In no order.
+    pub addresses: Vec<SocketAddr>,
+    /// The shortest TTL of their records.
+    pub ttl: Duration,
+}
+
+impl Resolver {
+    /// Asks these servers, or without any those of `/etc/resolv.conf`.
+    ///
+    /// # Errors
+    /// That file cannot be read.
+    pub fn new(servers: &[SocketAddr]) -> Result<Self, String> {
+        let (config, mut options) = match servers {
+            [] => read_system_conf().map_err(|error| format!("/etc/resolv.conf: {error}"))?,
+            _ => (
+                ResolverConfig::from_name_servers(Vec::new()),
+                ResolverOpts::default(),
+            ),
+        };
+        // Callers keep answers themselves.
+        options.cache_size = 0;
+        options.negative_max_ttl = Some(Duration::ZERO);
+        options.ip_strategy = LookupIpStrategy::Ipv4AndIpv6;
+        options.preserve_intermediates = true;
+        let of_system = config
+            .name_servers()
+            .iter()
+            .map(|server| SocketAddr::new(server.ip, 53));
+        let servers = Vec::from_iter(of_system.chain(servers.iter().copied()));
+        let over = |protocols: &[ConnectionConfig]| {
+            let mut config = config.clone();
+            config.name_servers = servers.iter().map(|at| server(*at, protocols)).collect();
+            (config, options.clone())
+        };
+        let names = build(over(&[ConnectionConfig::udp(), ConnectionConfig::tcp()]));
+        Ok(Self {
+            names: names.map_err(|error| error.to_string())?,
+            records: Box::new(over(&[ConnectionConfig::tcp()])),
+        })
+    }
+
+    /// The addresses of a host.
+    ///
+    /// # Errors
+    /// It has none, or no server answers.
+    pub async fn addresses(&self, host: &str, port: u16) -> Result<Answer, LookupError> {
+        let found = self.names.lookup_ip(host).await.map_err(error)?;
+        Ok(Answer {
+            addresses: found.iter().map(|ip| SocketAddr::new(ip, port)).collect(),
+            ttl: ttl(found.as_lookup()),
+        })
+    }
+
+    /// The addresses of the SRV records of the lowest priority that has any; IPv4 if there is a choice. None at all:
+    /// the records say that the service is not there (RFC 2782).
+    ///
+    /// # Errors
+    /// The name has no records, or a server fails.
+    pub async fn service(&self, name: &str) -> Result<Answer, LookupError> {
+        // A connection for each question: dnsmasq serves few at a time, each from the data that it had at their start.
+        let asked = build((*self.records).clone()).map_err(error)?;
+        let found = asked.srv_lookup(name).await.map_err(error)?;
+        drop(asked);
+        let records = found
+            .answers()
+            .iter()
+            .filter_map(|record| match &record.data {
+                RData::SRV(srv) if !srv.target.is_root() => Some(srv.clone()),
+                _ => None,
+            });
+        let mut records = Vec::from_iter(records);
+        records.sort_by_key(|srv| srv.priority);
+        let mut answer = Answer {
+            addresses: Vec::new(),
+            ttl: ttl(&found),
+        };
+        let mut missing = None;
+        for group in records.chunk_by(|a, b| a.priority == b.priority) {
+            let targets = group.iter().map(|srv| (srv.target.to_ascii(), srv.port));
+            let lookups =
+                stream::iter(targets).map(async |(host, port)| self.addresses(&host, port).await);
+            for looked_up in lookups.buffered(AT_A_TIME).collect::<Vec<_>>().await {
+                match looked_up {
+                    Ok(target) => answer.add(target),
+                    Err(why @ LookupError::NoSuchName(_)) => missing = Some(why),
+                    Err(why) => return Err(why),
+                }
+            }
+            if !answer.addresses.is_empty() {
+                return Ok(answer);
+            }
+        }
+        missing.map_or(Ok(answer), Err)
+    }
+}
+
+impl Answer {
+    /// Adds a target's addresses of one family, so that no instance counts twice.
+    fn add(&mut self, target: Self) {
+        let has_ipv4 = target.addresses.iter().any(SocketAddr::is_ipv4);
+        let addresses = target.addresses.into_iter();
+        self.addresses
+            .extend(addresses.filter(|address| address.is_ipv4() == has_ipv4));
+        self.ttl = self.ttl.min(target.ttl);
+    }
+}
+
+fn build((config, options): (ResolverConfig, ResolverOpts)) -> Result<TokioResolver, NetError> {
+    let builder = TokioResolver::builder_with_config(config, TokioRuntimeProvider::default());
+    builder.with_options(options).build()
+}
+
+fn server(at: SocketAddr, protocols: &[ConnectionConfig]) -> NameServerConfig {
+    let mut connections = protocols.to_vec();
+    connections
+        .iter_mut()
+        .for_each(|connection| connection.port = at.port());
+    NameServerConfig::new(at.ip(), true, connections)
+}
+
+fn ttl(found: &Lookup) -> Duration {
+    let least = found.answers().iter().map(|record| record.ttl).min();
+    Duration::from_secs(least.unwrap_or_default().into())
+}
+
+fn error(error: NetError) -> LookupError {
+    match error.is_no_records_found() {
+        true => LookupError::NoSuchName(std::io::Error::other("DNS has no such record")),
+        false => LookupError::Failed(std::io::Error::other(error.to_string())),
+    }
+}

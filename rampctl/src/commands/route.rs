@@ -1,0 +1,310 @@
+//! `rampctl route`: which route, filters, service and region a request meets. It uses the agents' own router.
+
+use breaker_core::text::escape_json;
+use fleet_config::{
+    FleetFile, Location, PathMatcher, RouteEntry, RouteRequest, Router, Scheme, paths,
+};
+use rampmeter_api::v1::{GetConfigRequest, GetServiceRequest};
+use serde_json::{Map, Value, json};
+use tonic::codegen::http::Uri;
+
+use super::{Io, config::read_file};
+use crate::{
+    cli::{Output, Route},
+    client::Client,
+    failure::Failure,
+    style::Word,
+    table::Table,
+};
+
+/// The request, as it was typed.
+struct Request {
+    method: String,
+    scheme: Scheme,
+    uri: Uri,
+    headers: Vec<(String, String)>,
+}
+
+/// What a request meets.
+#[derive(Default)]
+struct Found {
+    service: String,
+    route: String,
+    filters: Vec<(String, String)>,
+    /// The gateway's own answer, if no backend gets it.
+    answer: Option<String>,
+    /// Else the path that backends get,
+    path: Option<String>,
+    /// and the regions in the order of each POP.
+    regions: Vec<(String, Vec<String>)>,
+    /// Where the service's requests go now.
+    now: Option<String>,
+}
+
+/// By the fleet file in force, or without a client by `--file`.
+pub(super) async fn run(
+    client: Option<&Client>,
+    output: Output,
+    io: &mut Io<'_>,
+    route: Route,
+) -> Result<(), Failure> {
+    let request = Request::read(&route).map_err(Failure::Refused)?;
+    let file = match (client, &route.file) {
+        (Some(client), _) => {
+            let asked = client.request(GetConfigRequest::default());
+            let found = client.answer(client.operator().get_config(asked).await)?;
+            FleetFile::parse_lenient(&found.yaml, &format!("revision {}", found.revision))
+        }
+        (None, path) => {
+            let path = path.clone().unwrap_or_default();
+            FleetFile::parse(&read_file(&path)?, &path.to_string_lossy())
+        }
+    };
+    let file = file.map_err(|errors| Failure::Refused(format!("the file is wrong\n{errors}")))?;
+    if let Some(pop) = route
+        .pop
+        .as_ref()
+        .filter(|pop| !file.config.pops.contains_key(pop.as_str()))
+    {
+        let known = Vec::from_iter(file.config.pops.keys().map(|pop| pop.as_str())).join(", ");
+        return Err(Failure::NotFound(format!(
+            "there is no POP {pop:?}: the fleet file has {known}"
+        )));
+    }
+    let mut found = find(&file, &request, &route)?;
+    if let Some(client) = client.filter(|_| found.answer.is_none()) {
+        let name = found.service.clone();
+        let service = client
+            .fleet()
+            .get_service(client.request(GetServiceRequest { name }))
+            .await;
+        found.now = Some(client.answer(service)?.summary);
+    }
+    match output {
+        Output::Table => io.print(&found.table(io.colour)),
+        Output::Json => io.print(&escape_json(&format!("{:#}\n", found.json()))),
+    }
+}
+
+impl Request {
+    fn read(route: &Route) -> Result<Self, String> {
+        let (method, url) = match Vec::from_iter(
+            route
+                .request
+                .iter()
+                .flat_map(|words| words.split_whitespace()),
+        )[..]
+        {
+            [url] => ("GET", url),
+            [method, url] => (method, url),
+            _ => ("", ""),
+        };
+        let wrong = || {
+            "the request must be a method and a URL, such as 'GET https://shop.example.com/cart'"
+                .to_owned()
+        };
+        let uri: Uri = url.parse().map_err(|_| wrong())?;
+        let scheme = match uri.scheme_str() {
+            Some("http") => Scheme::Http,
+            Some("https") => Scheme::Https,
+            _ => return Err(wrong()),
+        };
+        let headers = route.headers.iter().map(|field| {
+            let (name, value) = field
+                .split_once(':')
+                .ok_or("--header must be 'NAME: VALUE'")?;
+            Ok::<_, String>((name.trim().to_ascii_lowercase(), value.trim().to_owned()))
+        });
+        Ok(Self {
+            method: method.to_ascii_uppercase(),
+            scheme,
+            uri,
+            headers: headers.collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+fn find(file: &FleetFile, request: &Request, asked: &Route) -> Result<Found, Failure> {
+    let uri = &request.uri;
+    let path = paths::normalise(uri.path());
+    let path = path.map_err(|_| Failure::Refused("the path has a malformed escape".to_owned()))?;
+    let host = uri
+        .host()
+        .unwrap_or_default()
+        .trim_end_matches('.')
+        .to_ascii_lowercase();
+    let has_header = |name: &str, value: &str| {
+        request
+            .headers
+            .iter()
+            .any(|own| own.0 == name && own.1 == value)
+    };
+    let routed = RouteRequest::new(
+        &host,
+        &request.method,
+        uri.query().unwrap_or_default(),
+        &has_header,
+    );
+    let (router, merged) = (
+        Router::new(&file.config, &file.options, Some),
+        paths::merged(&path),
+    );
+    let entry = router.route(&routed, &merged);
+    let entry = entry
+        .ok_or_else(|| Failure::NotFound("no route matches: gateways answer 404".to_owned()))?;
+    let sent = if entry.route.normalize_path {
+        &path
+    } else {
+        uri.path()
+    };
+    let mut found = Found {
+        service: entry.name.to_string(),
+        route: format!("routes[{}]: {}", entry.index, entry.route.conditions()),
+        filters: filters(entry),
+        answer: match router.evades_guard(&routed, &merged, sent) {
+            true => Some(
+                "400: some servers read this path as that of a route with other access".to_owned(),
+            ),
+            false => own_answer(entry, request, &path, asked),
+        },
+        ..Found::default()
+    };
+    if found.answer.is_none() {
+        let matcher = PathMatcher::new(entry.route);
+        found.path = Some(
+            match (&entry.options.path_rewrite, &entry.route.prefix_rewrite) {
+                (Some(template), _) => matcher.replace(sent, template),
+                (None, Some(prefix)) => matcher.replace_prefix(sent, prefix),
+                (None, None) => sent.to_owned(),
+            },
+        );
+        let pops = file.config.pops.keys();
+        for pop in pops.filter(|pop| asked.pop.as_ref().is_none_or(|name| name == pop.as_str())) {
+            let regions = file.config.region_order(pop, entry.name);
+            found.regions.push((
+                pop.to_string(),
+                regions.map(|of| of.name.region().to_owned()).collect(),
+            ));
+        }
+    }
+    Ok(found)
+}
+
+fn filters(entry: &RouteEntry<'_>) -> Vec<(String, String)> {
+    let cors = entry
+        .service
+        .cors
+        .as_ref()
+        .map(|cors| ("cors.origins", cors.origins.join(", ")));
+    let cookie = entry
+        .service_options
+        .affinity_cookie
+        .as_ref()
+        .map(|name| ("affinity", format!("cookie:{name}")));
+    let prefix = entry
+        .route
+        .prefix_rewrite
+        .clone()
+        .map(|prefix| ("prefix_rewrite", prefix));
+    let others = [cors, cookie, prefix]
+        .into_iter()
+        .flatten()
+        .map(|(key, value)| (key.to_owned(), value));
+    let mut all = Vec::from_iter(
+        fleet_config::route_settings(entry.options)
+            .into_iter()
+            .chain(others),
+    );
+    all.sort();
+    all
+}
+
+/// The answer of the first filter that has one, in their order at agents.
+fn own_answer(
+    entry: &RouteEntry<'_>,
+    request: &Request,
+    path: &str,
+    asked: &Route,
+) -> Option<String> {
+    let (options, uri) = (entry.options, &request.uri);
+    let from = Location::new(request.scheme, uri.authority()?.as_str(), path);
+    let redirect = |redirect: &fleet_config::Redirect| {
+        let to = redirect.target(&from, &PathMatcher::new(entry.route))?;
+        let query = uri
+            .query()
+            .map(|query| format!("?{query}"))
+            .unwrap_or_default();
+        Some(format!("{} to {to}{query}", redirect.status))
+    };
+    let to_https = options
+        .filters
+        .https_redirect
+        .as_ref()
+        .filter(|_| request.scheme == Scheme::Http);
+    let refused = options
+        .filters
+        .access
+        .as_ref()
+        .zip(asked.client)
+        .filter(|(access, client)| !access.admits(Some(*client)));
+    to_https
+        .and_then(redirect)
+        .or(refused.map(|(_, client)| format!("403: access does not admit {client}")))
+        .or(options.redirect.as_ref().and_then(redirect))
+        .or(options
+            .respond
+            .as_ref()
+            .map(|respond| format!("{}, by respond", respond.status)))
+}
+
+impl Found {
+    fn table(&self, colour: bool) -> String {
+        let mut table = Table::plain();
+        let mut rows = |title: &str, texts: Vec<String>| {
+            for (nth, text) in texts.into_iter().enumerate() {
+                table.row([Word::plain(if nth == 0 { title } else { "" }), text.into()]);
+            }
+        };
+        let regions = self
+            .regions
+            .iter()
+            .map(|(pop, regions)| match regions.is_empty() {
+                true => format!("{pop}: none, so 503"),
+                false => format!("{pop}: {}", regions.join(", then ")),
+            });
+        rows("service", vec![self.service.clone()]);
+        rows("route", vec![self.route.clone()]);
+        rows(
+            "filters",
+            self.filters
+                .iter()
+                .map(|(key, value)| format!("{key}: {value}"))
+                .collect(),
+        );
+        rows("answer", Vec::from_iter(self.answer.clone()));
+        rows("path", Vec::from_iter(self.path.clone()));
+        rows("regions", regions.collect());
+        rows("now", Vec::from_iter(self.now.clone()));
+        table.render(colour)
+    }
+
+    fn json(&self) -> Value {
+        let filters = self
+            .filters
+            .iter()
+            .map(|(key, value)| (key.clone(), json!(value)));
+        let regions = self
+            .regions
+            .iter()
+            .map(|(pop, regions)| (pop.clone(), json!(regions)));
+        json!({
+            "service": self.service,
+            "route": self.route,
+            "filters": Map::from_iter(filters),
+            "answer": self.answer,
+            "path": self.path,
+            "regions": Map::from_iter(regions),
+            "now": self.now,
+        })
+    }
+}

@@ -1,0 +1,52 @@
+//! Splits: how they do, rolling them back, and resuming them.
+
+use rampmeter_api::v1::{ListSplitsRequest, ResumeSplitRequest, RollBackSplitRequest};
+
+use super::Io;
+use crate::{
+    cli::{Output, Split},
+    client::Client,
+    failure::Failure,
+    view::splits,
+};
+
+pub(super) async fn run(
+    client: &Client,
+    output: Output,
+    io: &mut Io<'_>,
+    command: Split,
+) -> Result<(), Failure> {
+    match command {
+        Split::List => {
+            let request = client.request(ListSplitsRequest::default());
+            let answer = client.newer(client.splits().list_splits(request).await)?;
+            io.answer(output, &answer, |answer, eye| {
+                splits::list(&answer.splits, eye)
+            })
+        }
+        Split::Rollback { name, why } => {
+            let mut request = RollBackSplitRequest::default();
+            (request.name, request.reason, request.actor) =
+                (name, why.reason, client.actor(why.actor));
+            let answer = client.newer(
+                client
+                    .splits()
+                    .roll_back_split(client.request(request))
+                    .await,
+            )?;
+            io.answer(output, &answer, |answer, eye| {
+                splits::changed(&answer.splits, eye)
+            })
+        }
+        Split::Resume { name, why } => {
+            let mut request = ResumeSplitRequest::default();
+            (request.name, request.reason, request.actor) =
+                (name, why.reason, client.actor(why.actor));
+            let answer =
+                client.newer(client.splits().resume_split(client.request(request)).await)?;
+            io.answer(output, &answer, |answer, eye| {
+                splits::changed(&answer.splits, eye)
+            })
+        }
+    }
+}

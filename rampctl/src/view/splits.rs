@@ -1,0 +1,62 @@
+//! Splits.
+
+use rampmeter_api::v1::{Split, SplitOutcomes};
+
+use crate::{style::Word, table::Table, view::Eye, words};
+
+pub(crate) fn list(splits: &[Split], eye: Eye) -> String {
+    let mut table = Table::new(&[
+        "SERVICE", "TARGET", "SHARE", "STATE", "FAILED", "SLOW", "NOTE",
+    ]);
+    for split in splits {
+        // The target's share beside its service's.
+        let compared = |count: fn(&SplitOutcomes) -> f64| {
+            let [target, own] = [split.target_outcomes, split.service_outcomes].map(|outcomes| {
+                let outcomes = outcomes.filter(|outcomes| outcomes.requests > 0.0);
+                outcomes.map(|of| words::percent((count(&of) / of.requests).min(1.0)))
+            });
+            target.map_or_else(String::new, |target| {
+                format!("{target} (service {})", own.as_deref().unwrap_or("idle"))
+            })
+        };
+        let (state, change) = match split.rolled_back {
+            true => ("ROLLED_BACK", "rolled back"),
+            false => ("RUNNING", "resumed"),
+        };
+        let note = split.update_time.map(|at| {
+            format!(
+                "{change} {} by {}: {}",
+                words::ago(Some(at), eye.now),
+                split.actor,
+                split.reason
+            )
+        });
+        table.row([
+            Word::plain(&split.service),
+            Word::plain(&split.target),
+            words::percent(split.share).into(),
+            Word::plain(state),
+            compared(|outcomes| outcomes.failed).into(),
+            compared(|outcomes| outcomes.slow).into(),
+            note.unwrap_or_default().into(),
+        ]);
+    }
+    table.render(eye.colour)
+}
+
+/// One line for each split that was just rolled back or resumed.
+pub(crate) fn changed(splits: &[Split], eye: Eye) -> String {
+    let mut table = Table::plain();
+    for split in splits {
+        let share = match split.rolled_back {
+            true => "none".to_owned(),
+            false => words::percent(split.share),
+        };
+        table.row([format!(
+            "{} gets {share} of the split of {}",
+            split.target, split.service
+        )
+        .into()]);
+    }
+    table.render(eye.colour)
+}

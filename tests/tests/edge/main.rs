@@ -1,0 +1,7 @@
+//! The agent as the only proxy in front of an application: routes, filters, access and splits.
+
+mod access;
+mod fields;
+mod gateway;
+mod routes;
+mod splits;
