@@ -31,7 +31,7 @@ fi
 measures=()
 if ! (ulimit -Sn 16384) 2>/dev/null; then
     echo "bench/pgo.sh leaves idle connections and TLS out of the profile: they need 16384 open files (ulimit -Hn)" >&2
-    measures=(small large refusal http2 steady)
+    measures=(small filters large refusal http2 steady)
 fi
 [ "${1:-}" != --check ] || exit 0
 dir=$PWD/target/pgo

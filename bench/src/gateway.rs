@@ -25,6 +25,8 @@ use crate::{
 /// Enough failures in a row for the local breaker to open, many times over.
 const MAX_FAILURES: u32 = 1000;
 
+const HSTS: &str = "strict-transport-security";
+
 /// A gateway's make.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -56,6 +58,8 @@ pub struct Duty {
     pub identity: Option<PathBuf>,
     /// One address makes more connections than the agent's default allows.
     pub crowd: bool,
+    /// It has a redirect rule, sets and removes a field of requests, and adds one to answers.
+    pub filters: bool,
 }
 
 /// A running gateway. Dropping it ends all its processes.
@@ -144,7 +148,11 @@ impl Gateway {
         // Gateways for HTTP/2 or TLS are not checked here; the load checks their answers.
         if !duty.http2 && duty.identity.is_none() {
             let expected = if duty.backend.is_some() { 200 } else { 503 };
-            let Reply { status, body, .. } = gateway.get().await?;
+            let Reply {
+                status,
+                body,
+                headers,
+            } = gateway.get().await?;
             ensure!(status == expected, "{kind} answers {status}");
             // All gateways must add the client's address, so that they do the same work.
             let received = body.to_ascii_lowercase();
@@ -154,6 +162,12 @@ impl Gateway {
                 has_client || status != 200,
                 "{kind} hides its clients: {body}"
             );
+            if duty.filters {
+                let has_changed = received.contains("\r\nx-env: lab") && headers.contains_key(HSTS);
+                ensure!(has_changed, "{kind} changes no fields");
+                let redirect = get(gateway.address, "/old").await?.status;
+                ensure!(redirect == 301, "{kind} does not redirect");
+            }
         }
         Ok(gateway)
     }
@@ -227,6 +241,22 @@ async fn start_agent(kind: Kind, duty: &Duty, dir: &Path) -> anyhow::Result<Gate
         file = file
             .breaker("open_duration", "1h")
             .breaker("max_open_duration", "1h");
+    }
+    if duty.filters {
+        let redirect = json!({ "path": "/old", "redirect": { "path": "/lab", "status": 301 } });
+        let request = json!({ "set": { "x-env": "lab" }, "remove": ["x-debug"] });
+        file = file
+            .of_service(
+                "lab",
+                "routes",
+                json!([redirect, { "path_prefix": "/lab" }]),
+            )
+            .of_service("lab", "request_headers", request)
+            .of_service(
+                "lab",
+                "response_headers",
+                json!({ "add": { HSTS: "max-age=31536000" } }),
+            );
     }
     let config = dir.join("fleet.json");
     file.write(&config)?;

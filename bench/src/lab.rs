@@ -109,7 +109,12 @@ impl Lab {
         load: &Load,
     ) -> anyhow::Result<Vec<(Kind, Vec<Sample>)>> {
         let mut gateways = Vec::new();
-        for kind in &self.kinds {
+        // Envoy has no configuration for that duty.
+        for kind in self
+            .kinds
+            .iter()
+            .filter(|kind| !duty.filters || **kind != Kind::Envoy)
+        {
             let gateway = Gateway::start(*kind, duty, self.dir()).await?;
             load.run(gateway.address, WARM_UP_SECS, self.dir()).await?;
             gateways.push((gateway, Vec::new()));

@@ -80,6 +80,15 @@ fn nginx_config(listen: SocketAddr, duty: &Duty) -> String {
         }
         None => ("", String::new()),
     };
+    let (redirect, fields) = match duty.filters {
+        true => (
+            "location = /old { return 301 /lab; }",
+            "proxy_set_header X-Env lab;
+            proxy_set_header X-Debug \"\";
+            add_header Strict-Transport-Security max-age=31536000 always;",
+        ),
+        false => ("", ""),
+    };
     let temporary: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|module| format!("{module}_temp_path {module};\n    "))
         .concat();
@@ -97,7 +106,9 @@ http {{
     server {{
         listen {listen}{ssl}{http2} backlog=4096;
         {identity}
+        {redirect}
         location / {{
+            {fields}
             {answer}
         }}
     }}
@@ -120,6 +131,15 @@ fn haproxy_config(listen: SocketAddr, duty: &Duty) -> String {
         ),
         None => ("http-request return status 503", String::new()),
     };
+    let filters = match duty.filters {
+        true => {
+            "http-request redirect location /lab code 301 if { path /old }
+    http-request set-header X-Env lab
+    http-request del-header X-Debug
+    http-after-response add-header Strict-Transport-Security max-age=31536000"
+        }
+        false => "",
+    };
     format!(
         "global
     nbthread 1
@@ -135,6 +155,7 @@ defaults
 frontend front
     bind {listen}{identity}{protocol} backlog 4096
     http-request add-header Via \"1.1 lab\"
+    {filters}
     {answer}
 {backend}",
         front = MAX_CONNECTIONS / 2,

@@ -68,6 +68,8 @@ impl Args {
 enum Measure {
     /// 1 KiB, HTTP/1.1, 64 connections, as fast as it goes
     Small,
+    /// The same with changes of header fields and a redirect rule
+    Filters,
     /// 100 KiB, the same
     Large,
     /// 503 by the gateway itself, the same
@@ -132,6 +134,7 @@ async fn run(args: &Args) -> anyhow::Result<()> {
         if args.includes(*measure) {
             match measure {
                 Measure::Small => small(&lab).await?,
+                Measure::Filters => filters(&lab).await?,
                 Measure::Large => large(&lab).await?,
                 Measure::Refusal => refusal(&lab).await?,
                 Measure::Http2 => http2(&lab).await?,
@@ -156,8 +159,19 @@ async fn small(lab: &Lab) -> anyhow::Result<()> {
     println!("\n### 1 KiB, HTTP/1.1, 64 connections\n");
     let load = flat_out(SMALL);
     let rows = lab.side_by_side(&lab.forward(), &load).await?;
-    print_cost(rows, &[(Kind::Nginx, 1.15), (Kind::Envoy, 0.45)]);
+    print_cost(rows, &[(Kind::Nginx, 1.0), (Kind::Envoy, 0.45)]);
     print_without(lab, &load).await
+}
+
+async fn filters(lab: &Lab) -> anyhow::Result<()> {
+    println!("\n### 1 KiB with changes of header fields and a redirect rule\n");
+    let duty = Duty {
+        filters: true,
+        ..lab.forward()
+    };
+    let rows = lab.side_by_side(&duty, &flat_out(SMALL)).await?;
+    print_cost(rows, &[(Kind::Nginx, 1.1)]);
+    Ok(())
 }
 
 async fn large(lab: &Lab) -> anyhow::Result<()> {
@@ -171,7 +185,7 @@ async fn large(lab: &Lab) -> anyhow::Result<()> {
 async fn refusal(lab: &Lab) -> anyhow::Result<()> {
     println!("\n### 503 by the gateway itself, HTTP/1.1, 64 connections\n");
     let rows = lab.side_by_side(&Duty::default(), &flat_out(SMALL)).await?;
-    print_cost(rows, &[(Kind::Nginx, 1.1)]);
+    print_cost(rows, &[(Kind::Nginx, 1.0)]);
     Ok(())
 }
 
@@ -187,7 +201,7 @@ async fn http2(lab: &Lab) -> anyhow::Result<()> {
         path: SMALL,
     };
     let rows = lab.side_by_side(&duty, &load).await?;
-    print_cost(rows, &[(Kind::Nginx, 1.0)]);
+    print_cost(rows, &[(Kind::Nginx, 1.0), (Kind::Haproxy, 1.25)]);
     Ok(())
 }
 
