@@ -48,6 +48,9 @@ pub const H2_BACKEND_WINDOW: u32 = 32 << 20;
 /// Unsent data of one HTTP/2 stream.
 pub const H2_SEND_BUFFER: usize = 64 << 10;
 
+/// Most bytes of one HTTP/2 connection that are sent together: two whole frames and some.
+pub(crate) const H2_BATCH_BYTES: usize = 40 << 10;
+
 /// Pending reset streams; more close the connection (rapid reset, CVE-2023-44487).
 pub const H2_PENDING_RESETS: usize = 20;
 

@@ -8,8 +8,8 @@ use crate::{
     admin::port,
     config::host::Host,
     limits::{
-        H2_CONNECTION_WINDOW, H2_SEND_BUFFER, MAX_BUFFER_BYTES, REQUESTS_PER_CONNECTION,
-        header_buffer_bytes, response_buffer_bytes,
+        H2_BATCH_BYTES, H2_CONNECTION_WINDOW, H2_SEND_BUFFER, MAX_BUFFER_BYTES,
+        REQUESTS_PER_CONNECTION, header_buffer_bytes, response_buffer_bytes,
     },
     probe::prober,
 };
@@ -58,7 +58,7 @@ impl Memory {
         let upstream = 2 * response.max(MAX_BUFFER_BYTES) as u64;
         Self {
             connections,
-            per_connection: buffer + u64::from(H2_CONNECTION_WINDOW),
+            per_connection: buffer + u64::from(H2_CONNECTION_WINDOW) + H2_BATCH_BYTES as u64,
             requests: connections * u64::from(REQUESTS_PER_CONNECTION),
             per_request: 2 * headers + response as u64 + H2_SEND_BUFFER as u64 + upstream,
             cache: host.config.cache_bytes.0,

@@ -53,6 +53,7 @@ use crate::{
     },
     serve::{
         activity::{Activity, RunningRequest},
+        batched::Batched,
         client_body::{LINGER, LINGER_IDLE},
         client_socket::ClientSocket,
         connection_limit::AddressSlot,
@@ -215,8 +216,9 @@ async fn serve_http2(session: Rc<ConnectionState>, io: Box<ClientSocket>) {
     let builder = http2_builder(streams, activity.limits());
     let in_request = activity.clone();
     let service = service_fn(move |request| in_place(|| session.answer(&in_request, request)));
-    let mut connection = pin!(builder.serve_connection(io, service));
-    drive(connection.as_mut(), &activity, &drain).await;
+    let io = Batched::new(io);
+    let mut connection = pin!(builder.serve_connection(io.clone(), service));
+    drive(connection.as_mut(), &activity, &drain, Some(&io)).await;
 }
 
 /// Serves requests until the connection idles for a while, and returns it with the time since
@@ -237,7 +239,7 @@ async fn serve_http1(
         builder.preserve_header_case(true).title_case_headers(true);
     }
     let mut connection = builder.serve_connection(io, service);
-    let ended = drive(Pin::new(&mut connection), &activity, drain).await;
+    let ended = drive(Pin::new(&mut connection), &activity, drain, None).await;
     let tunnel = activity.take_tunnel();
     match ended {
         // Everything was answered and sent.

@@ -1,6 +1,7 @@
 //! Clients: taking their connections, and holding each to its time limits.
 
 pub(crate) mod activity;
+mod batched;
 pub(crate) mod capacity;
 pub(crate) mod client_body;
 pub(crate) mod client_socket;

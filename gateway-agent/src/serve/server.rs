@@ -28,6 +28,10 @@ use crate::{
     },
 };
 
+/// Most polls of tasks between two looks at sockets and timers. With tokio's 61 a busy core mixes the steps of its
+/// requests; with this it does each step for many of them in a row, which takes less CPU.
+const EVENT_INTERVAL: u32 = 255;
+
 /// How often it is logged that there are too many connections.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
@@ -105,6 +109,7 @@ fn run_core(
     prepare: impl FnOnce(),
 ) -> io::Result<()> {
     let runtime = Builder::new_current_thread()
+        .event_interval(EVENT_INTERVAL)
         .enable_all()
         .build_local(LocalOptions::default())?;
     runtime.block_on(async {

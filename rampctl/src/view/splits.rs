@@ -25,7 +25,7 @@ pub(crate) fn list(splits: &[Split], eye: Eye) -> String {
         };
         let note = split.update_time.map(|at| {
             format!(
-                "{change} {} by {}: {}",
+                "{change} {} ago by {}: {}",
                 words::ago(Some(at), eye.now),
                 split.actor,
                 split.reason

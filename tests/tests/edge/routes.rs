@@ -87,6 +87,65 @@ async fn a_wildcard_covers_several_labels_but_not_its_domain_and_ports_do_not_co
     );
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn over_https_the_host_decides_whatever_name_the_handshake_had_and_nothing_is_misdirected() {
+    let own = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+    let pem = own.cert.pem() + &own.signing_key.serialize_pem();
+    let host = "listeners: [{address: '127.0.0.1:0', tls: {certificates: [{cert_file: DIR/pem, key_file: DIR/pem}]}}]";
+    let services = [
+        (
+            "a",
+            "routes: [{hosts: [a.test], path_prefix: /}], https_redirect: true",
+        ),
+        (
+            "b",
+            "routes: [{hosts: [b.test], path_prefix: /}], access: {allow: [10.0.0.0/8]}",
+        ),
+    ];
+    let gateway = Gateway::with_files(&services, &[("pem", &pem), ("host.yaml", host)])
+        .await
+        .unwrap();
+    for (host, status) in [("a.test", "200"), ("b.test", "403"), ("c.test", "404")] {
+        let flags = format!(
+            "-sk --noproxy * --connect-to ::{} -H host:{host}",
+            gateway.agent.address
+        );
+        let mut curl = Command::new("curl");
+        curl.args(flags.split(' ')).args([
+            "-o",
+            "/dev/null",
+            "-w",
+            "%{http_code}",
+            "https://a.test/",
+        ]);
+        assert_eq!(
+            String::from_utf8(curl.output().unwrap().stdout).unwrap(),
+            status,
+            "{host}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_websocket_meets_the_filters_of_its_route() {
+    let service = "upgrades: [websocket], gzip: true, response_headers: {set: {x-edge: 'yes'}},
+        routes: [{path: /chat, path_rewrite: /ws}, {path: /staff, access: {allow: [10.0.0.0/8]}}]";
+    let gateway = Gateway::start(&[("s", service)]).await;
+    let upgrade = "connection: upgrade | upgrade: websocket | accept-encoding: gzip";
+    let agrees = "x-status: 101 | answer-connection: upgrade | answer-upgrade: websocket";
+    for (path, expected) in [("/chat", (101, "/ws", "yes")), ("/staff", (403, "", "yes"))] {
+        let reply = gateway.ask(&format!("{path} | {upgrade} | {agrees}")).await;
+        assert_eq!(
+            (
+                reply.status,
+                reply.header("x-target"),
+                reply.header("x-edge")
+            ),
+            expected
+        );
+    }
+}
+
 #[tokio::test]
 async fn a_redirect_replaces_what_it_names_and_leaves_out_default_ports() {
     let routes = "routes: [

@@ -3,7 +3,7 @@
 
 use std::{
     io::Write,
-    pin::Pin,
+    pin::{Pin, pin},
     rc::Rc,
     task::{Context, Poll},
     time::Duration,
@@ -15,6 +15,7 @@ use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Response, StatusCode, header, request::Parts,
 };
 use http_body::{Body as _, Frame};
+use tokio::task::yield_now;
 
 use crate::{
     backend::relay::Broken,
@@ -184,8 +185,8 @@ impl Gzip {
                 return data(std::mem::take(encoder.get_mut()));
             }
             if !self.input.is_empty() {
-                if std::mem::take(&mut self.must_yield) {
-                    cx.waker().wake_by_ref();
+                // One poll of `yield_now` wakes this task again after the core has looked at its sockets.
+                if std::mem::take(&mut self.must_yield) && pin!(yield_now()).poll(cx).is_pending() {
                     return Poll::Pending;
                 }
                 let _ = encoder.write_all(&self.input.split_to(self.input.len().min(SLICE_BYTES)));

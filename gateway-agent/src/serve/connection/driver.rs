@@ -18,6 +18,8 @@ use tokio::{
 use super::GOODBYE;
 use crate::serve::{
     activity::{Activity, Health},
+    batched::Batched,
+    client_socket::ClientSocket,
     drain::Drain,
     idle::LAST_REQUEST,
 };
@@ -51,6 +53,7 @@ pub(super) async fn drive<C: GracefulConnection>(
     mut connection: Pin<&mut C>,
     activity: &Activity,
     drain: &Drain,
+    batched: Option<&Batched<Box<ClientSocket>>>,
 ) -> Ended {
     let mut bell = pin!(drain.bell());
     let mut look = pin!(sleep_until(Instant::now()));
@@ -69,6 +72,9 @@ pub(super) async fn drive<C: GracefulConnection>(
             if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
                 // Errors are ignored, as its requests have recorded their outcomes.
                 return Poll::Ready(AfterPoll::Over(ended.map_or(Ended::Cut, |()| Ended::Whole)));
+            }
+            if let Some(Poll::Ready(Err(_))) = batched.map(|socket| socket.poll_send(cx)) {
+                return Poll::Ready(AfterPoll::Over(Ended::Cut));
             }
             // Not HTTP/1: hyper would also close after an answer whose header promised keep-alive.
             if last_call.is_some() && activity.is_http2() && !activity.rests() {
