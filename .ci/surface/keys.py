@@ -35,8 +35,13 @@ def _add(found: Surface, key: str, schema: Any, root: Any) -> None:
         for step in reference.split("/")[1:]:
             target = target[step]
         _add(found, key, target, root)
-    for choice in schema.get("oneOf", []) + schema.get("anyOf", []):
-        _add(found, key, choice, root)
+    choices = schema.get("oneOf", []) + schema.get("anyOf", [])
+    for choice in choices:
+        # A key is needed only if every choice needs it.
+        own = choice.get("required", [])
+        needed = [name for name in own if all(name in other.get("required", []) for other in choices)]
+        facts.update(f"takes a choice with the key {name}" for name in own)
+        _add(found, key, choice | {"required": needed}, root)
     kinds = schema.get("type", [])
     facts.update(f"takes {kind}" for kind in ([kinds] if isinstance(kinds, str) else kinds))
     if "takes number" in facts:

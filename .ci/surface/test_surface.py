@@ -171,6 +171,8 @@ class Comparison(unittest.TestCase):
             ('"most"', '"max"', "fleet.retry.most is gone"),
             ('"reset", ', "", 'lost `takes "reset"`'),
             ("[]", '["on"]', "now needs the key on"),
+            ('"required": []', '"oneOf": [{"required": ["on"]}, {"required": ["most"]}]', None),
+            ('"required": []', '"oneOf": [{"required": ["on"]}, {"required": ["on", "most"]}]', "now needs the key on"),
             (": 5}", ": 4}", "now needs at most 4"),
             (": 5}", ': 5, "minimum": 1}', "now needs at least 1"),
             (": 5}", ": 6}", None),
