@@ -33,6 +33,8 @@ pub(crate) type SplitCounts = [[u64; 3]; 2];
 #[derive(Debug)]
 pub(crate) struct SplitState {
     rolled_back: AtomicBool,
+    /// The target's latest answer since it was resumed was a failure.
+    fails: AtomicBool,
     cores: Box<[OfCore]>,
 }
 
@@ -45,6 +47,7 @@ impl SplitState {
     pub(crate) fn new(cores: usize) -> Self {
         Self {
             rolled_back: AtomicBool::new(false),
+            fails: AtomicBool::new(false),
             cores: (0..cores).map(|_| OfCore::default()).collect(),
         }
     }
@@ -55,7 +58,22 @@ impl SplitState {
 
     /// Returns whether that is a change.
     pub(crate) fn set_rolled_back(&self, rolled_back: bool) -> bool {
-        self.rolled_back.swap(rolled_back, Relaxed) != rolled_back
+        let has_changed = self.rolled_back.swap(rolled_back, Relaxed) != rolled_back;
+        if has_changed {
+            self.set_fails(false);
+        }
+        has_changed
+    }
+
+    pub(crate) fn fails(&self) -> bool {
+        self.fails.load(Relaxed)
+    }
+
+    /// Writes only a change, as all cores read it.
+    pub(crate) fn set_fails(&self, fails: bool) {
+        if self.fails() != fails {
+            self.fails.store(fails, Relaxed);
+        }
     }
 
     pub(crate) fn count(&self, core: usize, version: Version, count: Count) {

@@ -33,6 +33,7 @@ impl Canary {
             .service("pay", &[("r", old.address())])
             .service("pay-v2", &[("r", new.address())])
             .of_service("pay", "routes", routes)
+            .breaker("ramp_duration", "3s")
             .setting("priority", "shed_key", "header:x-user");
         let redis = RedisServer::start(&[]);
         let fleet = Fleet::start_with(&file, agents_per_pop, 2, &redis.url()).await;
@@ -136,6 +137,7 @@ async fn twenty_gateways_take_a_failing_canary_back_until_somebody_resumes_it() 
         canary.rampctl("split list").contains("ROLLED_BACK")
     })
     .await;
+    // The target's breaker has opened too. Its refusals must not roll the split back again.
     canary.rampctl("split resume pay-v2 --reason fixed");
     canary.until_rolled_back(false).await;
     soon("its users return", async || {
@@ -171,7 +173,7 @@ async fn a_canary_that_fails_like_its_sibling_stays_and_a_slow_one_goes() {
 
 #[tokio::test]
 async fn an_agent_without_a_control_plane_takes_a_failing_canary_back_by_itself() {
-    let new = "request_headers: {set: {x-status: '500'}}, breaker: {mode: DISABLED}";
+    let new = "request_headers: {set: {x-status: '500'}}";
     let gateway = Gateway::start(&[
         ("old", "routes: [{path_prefix: /, split: {new: 10%}}]"),
         ("new", new),

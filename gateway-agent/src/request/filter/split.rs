@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     admit::{
-        refusal::Denied,
+        refusal::{Denied, RefusalReason},
         shed_order::Places,
         split::{Count, SplitState, SplitStates, Version},
     },
@@ -137,7 +137,11 @@ impl Split {
                 answer.await
             }
         };
-        if has_failed(&answered, grpc) {
+        let has_failed = has_failed(&answered, grpc);
+        if let Some(target) = target {
+            target.state.set_fails(has_failed);
+        }
+        if has_failed {
             count(Count::Failed);
         } else if target.is_none() && answered.is_ok() {
             self.usual.set(self.usual.get().with(started.elapsed()));
@@ -173,12 +177,14 @@ pub(crate) async fn run(
                 let answer = attempts::forward(&trip, permit, asked, record);
                 return split.watch(context, Some(target), grpc, answer).await;
             }
-            Err(Denied::OverQuota(_) | Denied::NoRegion) => {}
-            Err(Denied::Refused(_) | Denied::Full(_) | Denied::Shed(_)) => {
+            // Its breaker may open before the verdict is certain, and then hides further failures.
+            Err(denied) if target.state.fails() && is_by_breaker(&denied) => {
                 for count in [Count::Request, Count::Failed] {
                     target.state.count(gate.core(), Version::Target, count);
                 }
             }
+            // That says nothing of the version that runs now: after a resume its breaker still ramps up.
+            Err(_) => {}
         }
         record.routed(&own.service().name, &own.destination.route);
     }
@@ -190,6 +196,11 @@ pub(crate) async fn run(
         attempts::forward(&own_trip, permit, asked, record).await
     };
     split.watch(context, None, grpc, answer).await
+}
+
+fn is_by_breaker(denied: &Denied) -> bool {
+    use RefusalReason::{HalfOpen, Local, Open};
+    matches!(denied, Denied::Refused(refusal) if matches!(refusal.reason, Open | HalfOpen | Local))
 }
 
 /// By its header. A caller's own fault or quota is no failure of either version.
