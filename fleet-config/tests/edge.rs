@@ -52,6 +52,12 @@ fn each_mistake_is_named_with_its_cause() {
 }
 
 #[test]
+fn a_service_without_routes_must_be_a_target() {
+    let error = FleetFile::parse(&file("gzip: true"), "f").expect_err("nothing leads to it");
+    assert!(error.to_string().contains("routes is missing"), "{error}");
+}
+
+#[test]
 fn redirects_that_end_are_no_loop() {
     for routes in [
         "{path_prefix: /, redirect: {host: a.test}}",

@@ -135,12 +135,9 @@ fn clients_keep_to_an_endpoint_by_address_or_field() {
         let config = parse("", PLAIN, &format!("affinity: {written}"));
         assert_eq!(service(&config).affinity, Some(expected));
     }
-    let cookie = FleetConfig::parse(&fleet("", PLAIN, "affinity: cookie:io"), "f");
-    let error = cookie.expect_err("it is refused").to_string();
-    assert!(
-        error.contains("use client_address, or header:NAME"),
-        "{error}"
-    );
+    let query = FleetConfig::parse(&fleet("", PLAIN, "affinity: query:io"), "f");
+    let error = query.expect_err("it is refused").to_string();
+    assert!(error.contains("cookie:NAME"), "{error}");
 }
 
 #[test]

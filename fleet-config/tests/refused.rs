@@ -89,7 +89,6 @@ services:
     fleet.yaml:30: services.payments.throttle: rate is missing: give the requests a second, for example rate: 500
     fleet.yaml:31: services.payments.health_check.path: "healthz" is not a path: start with a slash; no query, wildcard, space, empty or dot segment; at most 1024 characters
     fleet.yaml:31: services.payments.health_check.timeout: 9s is longer than health_check.interval (5s): probes would overlap
-    fleet.yaml:32: services.empty: routes is missing: give at least one route, for example [{path_prefix: /}]
     fleet.yaml:32: services.empty: backends is missing: give at least one region with its endpoints
     "#);
 }

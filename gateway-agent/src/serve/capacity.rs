@@ -112,7 +112,7 @@ mod tests {
         let memory = Memory::of(&Host::default(), 1_000);
         assert_eq!(
             memory.to_string(),
-            "at most 4920 MiB: 1000 connections x 4168 KiB + 2000 requests x 402 KiB + cache 64 MiB"
+            "at most 4959 MiB: 1000 connections x 4208 KiB + 2000 requests x 402 KiB + cache 64 MiB"
         );
     }
 }
