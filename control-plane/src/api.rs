@@ -1,9 +1,11 @@
 //! Interfaces for operators, their browsers and Prometheus.
 
-pub mod board;
 pub mod dashboard;
 pub mod families;
 pub mod health;
 pub mod http;
-pub mod metrics;
 pub mod services;
+
+// Where these were at the last release.
+#[doc(hidden)]
+pub use crate::{board, metrics};

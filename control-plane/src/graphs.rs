@@ -11,7 +11,8 @@ use breaker_core::{BackendName, BreakerPolicy, Timestamp};
 use rampmeter_api::{convert::timestamp, v1};
 
 use crate::{
-    api::board::{self, Seen},
+    board,
+    board::Seen,
     figures::SPAN,
     plane::{Plane, pause},
 };

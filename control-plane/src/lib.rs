@@ -16,12 +16,14 @@
 //! | `quota` | rate limits over the fleet |
 //! | `journal` | records that replicas share and that decide no breaker: outages, hosts, drained endpoints, tokens |
 //! | `outages`, `graphs` | what happened to each backend, for people |
+//! | `board`, `metrics`, `status` | the state for readers, counters, and errors of calls |
 //! | `api` | gRPC services for people, the dashboard, `/metrics`, `/healthz`, `/readyz` |
 //! | `simulation` | with that feature: a replica without sockets |
 
 pub mod access;
 pub mod agents;
 pub mod api;
+pub mod board;
 pub mod cli;
 pub mod clock;
 pub mod config;
@@ -31,6 +33,7 @@ pub mod events;
 pub mod figures;
 mod graphs;
 mod journal;
+pub mod metrics;
 mod outages;
 pub mod peers;
 pub mod plane;
@@ -40,6 +43,7 @@ pub mod serve;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 mod splits;
+pub mod status;
 pub mod store;
 mod usage;
 

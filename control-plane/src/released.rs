@@ -1,12 +1,11 @@
 //! Where items were at the first release, for programs written against it.
 
-use breaker_core::{BackendName, Load, Timestamp, evidence::Suspect};
+use breaker_core::{BackendName, Timestamp};
 use bytes::Bytes;
 
-use crate::store::ReplicaView;
 pub use crate::{
     agents::{accept, adoption, stream, table, wire},
-    api::{health, http, metrics, services},
+    api::{health, http, services},
     decide::{candidate, commit, coordinator, drills, probes, settle},
 };
 
@@ -19,48 +18,10 @@ impl table::Table {
     }
 }
 
-/// Now [`crate::api::board`].
-pub mod board {
-    use super::*;
-    pub use crate::api::board::*;
-
-    /// Now `views.into_iter().sum()`.
-    pub fn merge(views: impl IntoIterator<Item = ReplicaView>) -> ReplicaView {
-        views.into_iter().sum()
-    }
-
-    /// Now [`ReplicaView::load`].
-    pub fn load(
-        figures: &ReplicaView,
-        suspects: &[Suspect],
-        since: Timestamp,
-        now: Timestamp,
-    ) -> Load {
-        figures.load(suspects, since, now)
-    }
-
-    /// Now [`crate::api::board::services`].
-    pub mod services {
-        use breaker_core::ByPriority;
-
-        pub use crate::api::board::services::*;
-        use crate::store::ServiceView;
-
-        /// Now `views.into_iter().sum()`.
-        pub fn merge(views: impl IntoIterator<Item = ServiceView>) -> ServiceView {
-            views.into_iter().sum()
-        }
-
-        /// Now [`ServiceView::demand`].
-        pub fn demand(figures: &ServiceView) -> ByPriority {
-            figures.demand()
-        }
-    }
-}
-
-/// Now [`crate::api::board::Board`].
+/// Now [`crate::board::Board`].
 pub mod budget {
     use super::*;
+    use crate::board;
 
     /// Now [`board::Board::may_open`].
     pub fn may_open(board: &board::Board, name: &BackendName, now: Timestamp) -> bool {

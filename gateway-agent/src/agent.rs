@@ -10,6 +10,23 @@ use std::{
 };
 
 use breaker_core::{AgentId, PopId};
+use fleet_client::{
+    clock::unix_ms,
+    config::{
+        configuration::{ConfigSource, FleetText},
+        persist,
+        state_dir::{Saved, StateDir},
+    },
+    dice::random,
+    fleet::{
+        control::Control,
+        credentials::Credentials,
+        drive,
+        drive::{Shared, stopped},
+        local::Identity,
+        stream::{ControlPlane, Dialer},
+    },
+};
 use fleet_config::HostLimits;
 use program::collector::{Collector, Sender};
 use rampmeter_api::v1;
@@ -20,38 +37,22 @@ use tokio::{
     time::sleep,
 };
 
+pub use crate::sockets::{Handover, Sockets};
 use crate::{
-    admin::port::{self, HostInForce},
-    clock::unix_ms,
-    config::{
-        configuration::{ConfigSource, FleetText},
-        host::{self, HostFile},
-        local_file, persist,
-        state_dir::{Saved, StateDir},
-    },
+    admin::{port, port::HostInForce},
+    attached::{Proxy, Serving},
+    backend::discovery,
+    config::{host, host::HostFile, local_file},
     core::Edge,
-    dice::random,
-    fleet::{
-        control::Control,
-        credentials::Credentials,
-        discovery,
-        drive::{self, Shared, stopped},
-        local::Identity,
-        stream::{ControlPlane, Dialer},
-    },
     probe::prober,
     serve::{
-        capacity::{self, Memory},
+        capacity,
+        capacity::Memory,
         handover::{Copies, Successor, Waiting},
         server::Server,
     },
-    telemetry::{
-        outputs::{self, Outputs},
-        setup::Telemetry,
-    },
+    telemetry::{outputs, outputs::Outputs, setup::Telemetry},
 };
-
-pub use crate::sockets::{Handover, Sockets};
 
 /// An agent's settings at its start.
 #[derive(Debug)]
@@ -155,6 +156,7 @@ impl Agent {
             pop: settings.pop,
         };
         let mut control = Control::new(identity, settings.cores);
+        control.extend(&Proxy);
         control.unsaved.name = fresh;
         control.keep_answers(settings.host.host().load().config.cache_bytes);
         let link = prepare(&mut control, settings.source, state_dir.as_ref())?;
@@ -180,7 +182,7 @@ impl Agent {
             admin: sockets.admin.local_addr()?,
             stop,
             reload: reload.clone(),
-            telemetry: control.telemetry.clone(),
+            telemetry: Serving::of(&control).telemetry.clone(),
             ended,
         };
         let gates = control.gates();
@@ -189,11 +191,11 @@ impl Agent {
             host: settings.host.host().clone(),
             agent: Some(agent.id.clone()),
             connections: Some(connections),
-            places: control.places.clone(),
-            telemetry: control.telemetry.clone(),
+            places: Serving::of(&control).places.clone(),
+            telemetry: Serving::of(&control).telemetry.clone(),
             renew: reload.upstream.clone(),
         };
-        let mut outputs = Outputs::new(&control.telemetry, agent.id.as_str());
+        let mut outputs = Outputs::new(&Serving::of(&control).telemetry, agent.id.as_str());
         outputs.follow(&settings.host.host().load().config);
         let server = Server::start(sockets.listen, gates, &edge, &draining)?;
         let beside = ControlParts {
@@ -337,29 +339,12 @@ fn prepare(
                 return Err(StartError::Config("no control plane is named".to_owned()));
             }
             match state_dir {
-                Some(dir) => remember(control, dir),
+                Some(dir) => persist::restore(control, dir),
                 None => tracing::info!(
                     "without --state-dir: after a restart, this agent waits for the control plane"
                 ),
             }
             Ok(ConfigFeed::Stream(addresses))
-        }
-    }
-}
-
-/// Loads the state of an earlier run.
-fn remember(control: &mut Control, dir: &StateDir) {
-    let now = control.clock.now();
-    if let Some(saved) = dir.load::<v1::Decisions>(persist::DECISIONS) {
-        control.restore(&saved, unix_ms(), now);
-    }
-    if let Some(Saved { message, .. }) = dir.load(persist::ROLLBACKS) {
-        control.splits.take_rollbacks(message);
-    }
-    if let Some(Saved { message, .. }) = dir.load::<v1::Config>(persist::CONFIG) {
-        let text = FleetText::read(message.revision, message.yaml);
-        if let Err(error) = control.install_text(ConfigSource::Disk, text, now) {
-            tracing::warn!("the configuration of the last run is of no use: {error}");
         }
     }
 }

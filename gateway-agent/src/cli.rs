@@ -12,13 +12,13 @@ use breaker_core::{AgentId, PopId};
 use clap::{
     ArgGroup, ArgMatches, Args, CommandFactory, FromArgMatches, Parser, parser::ValueSource,
 };
+use fleet_client::fleet::{credentials::Credentials, stream::ControlPlane};
 use identity::{Claims, JoinToken};
 use program::collector::Collector;
 
 use crate::{
     agent::{Settings, Source},
     config::host::{Host, HostFile},
-    fleet::{credentials::Credentials, stream::ControlPlane},
 };
 
 /// What `--help` says last.

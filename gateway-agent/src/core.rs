@@ -14,10 +14,7 @@ use breaker_core::{
     endpoints::resets::Resets,
     ids::{BackendName, ServiceName},
 };
-use fleet_config::{FleetConfig, HostLimits, Retry, Router, Service, UpstreamProtocol};
-use tokio::{sync::Notify, time::Instant};
-
-use crate::{
+use fleet_client::{
     admit::{
         backend::{Backend, BackendIndex},
         diversion::DiversionReason,
@@ -26,24 +23,25 @@ use crate::{
         recorder::Tally,
         snapshot::Snapshot,
     },
+    dice::Dice,
+};
+use fleet_config::{FleetConfig, HostLimits, Retry, Router, Service, UpstreamProtocol};
+use response_cache::flight::Flights;
+use tokio::{sync::Notify, time::Instant};
+
+use crate::{
+    attached::Proxy,
     backend::{
-        classify::{self, OverloadAnswer},
         connections::Connections,
         endpoints::{Endpoints, Share},
         pool::Pool,
         retry::Budget,
     },
-    cache::flight::Flights,
     config::host::SharedHost,
-    dice::Dice,
     limits::{LEAST_REQUESTS, REQUESTS_PER_CONNECTION},
     request::{
-        agent_error::AgentError,
-        body::BoxedResponse,
-        destination::{self, Destination},
-        headers::Via,
-        rewrite::Naming,
-        trip::Trip,
+        agent_error::AgentError, body::BoxedResponse, destination, destination::Destination,
+        headers::Via, rewrite::Naming, trip::Trip,
     },
     serve::{activity::RequestLimit, connection_limit::ConnectionLimit, drain::Drain},
     telemetry::setup::{CoreTelemetry, Telemetry},
@@ -162,6 +160,7 @@ impl Retries {
 
 impl Core {
     pub(crate) fn new(gate: CoreGate, cores: usize, edge: Edge) -> Rc<Self> {
+        gate.extend(&Proxy);
         let share = Share {
             core: gate.core(),
             cores,
@@ -338,17 +337,8 @@ impl Upstream {
             Err(_) => return,
         };
         pool.resets().update(Resets::answered);
-        let avoid = &self.shared.shared.avoid;
-        match classify::refusal(grpc, answer.status(), answer.headers()) {
-            Some(OverloadAnswer { wait }) => {
-                if avoid.refused(core.gate.now(), wait) {
-                    let backend = &self.name;
-                    tracing::info!(%backend, ?wait, "it refuses: other regions are asked first");
-                }
-            }
-            None if answer.status().is_server_error() => {}
-            None => avoid.served(),
-        }
+        self.shared
+            .note_answer(grpc, answer.status(), answer.headers(), || core.gate.now());
     }
 
     fn note_reset(&self, core: &Core, pool: &Pool) {

@@ -3,9 +3,9 @@
 
 use fleet_config::HostLimits;
 use http::{HeaderName, HeaderValue, Request};
+use response_cache::directives::Directives;
 
 use crate::{
-    cache::directives::Directives,
     request::{field_lists, validate},
     serve::{
         framing::{Framing, Next},

@@ -1,17 +1,14 @@
 //! The gateway agent: a reverse proxy that obeys the fleet's decisions.
 //!
-//! Requests read an atomically swapped table and write counters of their own
-//! core. Everything that talks to the control plane runs beside them.
+//! The gate and the link to the control plane are in the crate `fleet-client`, cached answers in `response-cache`.
 //!
 //! | folder | what |
 //! |---|---|
 //! | `serve` | clients' connections |
 //! | `core` | what one core holds: its configuration, routes and connections |
 //! | `request` | one request's way, and our own answers |
-//! | `cache` | stored answers: for emergencies, and fresh |
 //! | `backend` | upstream connections, one exchange, its outcome |
-//! | `admit` | the gate, and what requests share with the control side |
-//! | `fleet` | decisions, reports, leases, the local breaker, the stream |
+//! | `attached` | what the proxy keeps with the state of `fleet-client` |
 //! | `probe` | active health checks |
 //! | `config` | where configuration comes from and is kept |
 //! | `telemetry` | single requests: traces, spans, the access log |
@@ -21,17 +18,13 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod admin;
-pub mod admit;
 pub mod agent;
+mod attached;
 mod backend;
-pub mod cache;
 pub mod cli;
-pub mod clock;
 mod coalesce;
 pub mod config;
 mod core;
-mod dice;
-pub mod fleet;
 #[cfg(fuzzing)]
 pub mod fuzzing;
 mod in_place;
@@ -47,6 +40,9 @@ mod sockets;
 mod stream;
 #[allow(clippy::disallowed_methods, reason = "it decides nothing")]
 mod telemetry;
+
+pub use fleet_client::{admit, clock, fleet};
+pub use response_cache as cache;
 
 #[cfg(test)]
 mod tests;

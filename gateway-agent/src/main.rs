@@ -41,7 +41,8 @@ async fn run(flags: Flags) -> anyhow::Result<ExitCode> {
         anyhow::anyhow!("--log {log:?}: {why}; for example: info, or warn,gateway_agent=debug")
     };
     let filter = log_filter(&cli.log).map_err(invalid)?;
-    let filter = EnvFilter::try_new(&filter).map_err(|error| invalid(error.to_string()))?;
+    let filter = EnvFilter::try_new(with_fleet_client(&filter))
+        .map_err(|error| invalid(error.to_string()))?;
     match flags.logs_json() {
         true => logging::start_json(filter),
         false => logging::start(filter),
@@ -100,4 +101,16 @@ async fn run(flags: Flags) -> anyhow::Result<ExitCode> {
     }
     eprintln!("gateway-agent: told twice to stop; requests in flight are cut");
     Ok(ExitCode::FAILURE)
+}
+
+/// A level for `gateway_agent` holds for the crate `fleet-client` too, whose modules it exports.
+fn with_fleet_client(filter: &str) -> String {
+    let twins = filter
+        .split(',')
+        .filter_map(|part| part.trim().strip_prefix("gateway_agent"));
+    // A level that names the crate itself comes later, and wins.
+    twins
+        .map(|rest| format!("fleet_client{rest},"))
+        .collect::<String>()
+        + filter
 }

@@ -3,55 +3,31 @@
 
 use std::{io, net::IpAddr, rc::Rc};
 
-use fleet_config::Endpoint;
-use futures_util::{future::LocalBoxFuture, stream::BoxStream};
-use http::{Request, Response};
-use http_body_util::BodyExt;
-use rampmeter_api::{AgentMessage, PlaneMessage};
-use tokio::{
-    io::DuplexStream,
-    sync::watch,
-    task::{JoinHandle, LocalSet},
-};
-use tonic::Status;
-
-use crate::{
+pub use fleet_client::simulation::Network;
+use fleet_client::{
     config::configuration::{ConfigSource, FleetText},
-    core::{Core, Edge},
     fleet::{
         control::Control,
-        drive::{self, Shared},
+        drive,
+        drive::Shared,
         local::Identity,
         stream::{ControlPlane, Dialer},
     },
+    simulation::NETWORK,
+};
+use http::{Request, Response};
+use http_body_util::BodyExt;
+use tokio::{
+    sync::watch,
+    task::{JoinHandle, LocalSet},
+};
+
+use crate::{
+    core::{Core, Edge},
     probe::prober,
     request::{client_request::ClientRequest, proxy},
     serve::{client_body::ClientBody, opening, server},
 };
-
-/// What one agent reaches.
-pub trait Network {
-    /// Connects to an endpoint, which speaks plain HTTP.
-    fn connect(&self, endpoint: &Endpoint) -> LocalBoxFuture<'_, io::Result<DuplexStream>>;
-
-    /// Starts a stream to the control plane: sends `up`, and returns the answers.
-    fn call(
-        &self,
-        up: BoxStream<'static, AgentMessage>,
-    ) -> BoxStream<'static, Result<PlaneMessage, Status>>;
-
-    /// The time of day, in Unix milliseconds.
-    fn unix_ms(&self) -> u64;
-}
-
-tokio::task_local! {
-    static NETWORK: Rc<dyn Network>;
-}
-
-/// The network of the simulated agent whose task runs; `None` in any other agent.
-pub(crate) fn network() -> Option<Rc<dyn Network>> {
-    NETWORK.try_with(Rc::clone).ok()
-}
 
 /// One agent with one core. It does nothing until [`run`](Self::run) is polled.
 pub struct Agent {

@@ -7,7 +7,7 @@ use std::{
 };
 
 use super::Peer;
-use crate::api::metrics::Counter;
+use crate::metrics::Counter;
 
 /// Refused agents that are listed: the latest.
 const LISTED: usize = 100;

@@ -13,8 +13,8 @@ use tonic::Status;
 
 use super::{Oidc, makers};
 use crate::{
-    api::services::status,
     plane::{Plane, pause, until_set},
+    status,
     store::{AccessRecord, Revocation, codec},
 };
 

@@ -4,8 +4,7 @@ mod services;
 
 use program::metrics::{Families, Labels};
 
-use super::metrics::STATES;
-use crate::{endpoint_drains, outages, plane::Plane, quota, splits};
+use crate::{endpoint_drains, metrics::STATES, outages, plane::Plane, quota, splits};
 
 /// The labels of a backend. `region` and `backend_name` are the agents', too, whose `backend` is the whole name.
 const BACKEND: [&str; 4] = ["service", "backend", "region", "backend_name"];

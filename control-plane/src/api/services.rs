@@ -8,8 +8,9 @@ pub mod identity;
 pub mod operator;
 mod paging;
 mod splits;
-pub mod status;
 
+#[doc(hidden)]
+pub use crate::status;
 use std::sync::Arc;
 
 use rampmeter_api::v1::{

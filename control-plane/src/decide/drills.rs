@@ -12,7 +12,7 @@ use breaker_core::{
 use rampmeter_api::convert::histogram::{self, Buckets};
 
 use crate::{
-    api::board::services::SeenService,
+    board::services::SeenService,
     config::Fleet,
     plane::Plane,
     store::{CallerView, ServiceView},

@@ -8,7 +8,7 @@ use rampmeter_api::{
     v1::{OutageCause, OutageState},
 };
 
-use crate::{api::board::Seen, config::Fleet, decide::probes, figures::SPAN, plane::Plane};
+use crate::{board::Seen, config::Fleet, decide::probes, figures::SPAN, plane::Plane};
 
 /// After a drill, its breaker is closed within this time. What is open for longer is a real outage.
 const AFTER_DRILL: Duration = Duration::from_secs(10);

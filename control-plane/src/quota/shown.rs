@@ -11,8 +11,8 @@ use program::metrics::{Families, Labels};
 use rampmeter_api::v1;
 
 use crate::{
-    api::metrics::Page,
     config::Fleet,
+    metrics::Page,
     plane::Plane,
     store::{QuotaView, ReplicaId},
 };

@@ -1,12 +1,11 @@
 //! The parts of `/state` that say why requests are moved away from a backend.
 
 use breaker_core::Timestamp;
-use serde_json::{Value, json};
-
-use crate::admit::{
+use fleet_client::admit::{
     backend::Backend,
     diversion::{DiversionCounts, DiversionReason},
 };
+use serde_json::{Value, json};
 
 /// The reasons for which other regions are asked first now, and how long each lasts unless it is
 /// renewed; null where health checks end it.

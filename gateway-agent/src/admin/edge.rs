@@ -1,11 +1,11 @@
 //! Splits, discovery and what the agent lacks for its fleet file, on `/state` and `/metrics`.
 
 use breaker_core::{BackendName, Timestamp};
+use fleet_client::fleet::{control::Control, discovery::Discovery};
 use program::metrics::{Families, Labels};
 use serde_json::{Value, json};
 
 use super::metrics::{BACKEND, of_backend};
-use crate::fleet::{control::Control, discovery::Discovery};
 
 const VERSIONS: [&str; 2] = ["service", "target"];
 

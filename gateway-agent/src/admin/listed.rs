@@ -1,7 +1,7 @@
 //! What `/metrics` lists: every backend and service of a usual fleet. Of a very large one, those
 //! that this agent has something to say about: the page would have tens of MiB otherwise.
 
-use crate::{
+use fleet_client::{
     admit::{diversion::DiversionCounts, recorder::Counters},
     fleet::{backend_state::BackendState, control::Control, service_state::ServiceState},
 };

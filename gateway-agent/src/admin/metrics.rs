@@ -5,13 +5,14 @@ mod backends;
 mod services;
 
 use breaker_core::BackendName;
+use fleet_client::{
+    admit::errors::What,
+    fleet::{control::Control, drive::Shared},
+};
 use identity::Certificate;
 use program::metrics::{Families, Labels};
 
-use crate::{
-    fleet::{control::Control, drive::Shared},
-    telemetry::errors::What,
-};
+use crate::attached::Serving;
 
 /// The labels of a backend. `region` and `backend_name` are the control plane's, too, whose `backend` is the region.
 pub(super) const BACKEND: [&str; 4] = ["service", "backend", "region", "backend_name"];
@@ -108,8 +109,8 @@ fn agent(control: &Control, all: &mut Families) {
 /// Clients' connections, the agent's own errors, the access log and tracing.
 fn telemetry(control: &Control, all: &mut Families) {
     all.gauge("rampmeter_agent_connections", "Connections from clients.")
-        .set(control.places.taken());
-    let counts = &control.telemetry.counts;
+        .set(Serving::of(control).places.taken());
+    let counts = &Serving::of(control).telemetry.counts;
     let labels = |service: &str, (reason, detail): What| Labels::of([service, reason, detail]);
     let unrouted = counts.errors.read();
     let unrouted = unrouted.map(|(what, count)| (labels("", what), count));

@@ -7,6 +7,10 @@ use std::{
 };
 
 use bytes::Bytes;
+use fleet_client::fleet::{
+    credentials::Credentials,
+    drive::{Shared, stopped},
+};
 use fleet_config::Listener;
 use http::{
     HeaderValue, Method, Request, Response, StatusCode,
@@ -26,11 +30,8 @@ use tokio::{
 
 use crate::{
     admin::{metrics, state},
+    attached::Dialing,
     config::host::SharedHost,
-    fleet::{
-        credentials::Credentials,
-        drive::{Shared, stopped},
-    },
     serve::listener,
 };
 
@@ -216,15 +217,8 @@ pub(crate) fn families(
     let mut files = credentials.map(Credentials::expiries).unwrap_or_default();
     files.extend(host.iter().flat_map(|host| host.load().expiries.clone()));
     for watched in control.lock().backends.values() {
-        files.extend(
-            watched
-                .backend
-                .shared
-                .tls
-                .load()
-                .iter()
-                .flat_map(|tls| tls.expiries.clone()),
-        );
+        let tls = Dialing::of(&watched.backend.shared).tls.load();
+        files.extend(tls.iter().flat_map(|tls| tls.expiries.clone()));
     }
     all.certificate_files("rampmeter_agent", &identity::expiry::by_file(files));
     program::usage::add_metrics(&mut all);

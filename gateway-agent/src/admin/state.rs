@@ -6,29 +6,33 @@ use std::{collections::BTreeMap, sync::Arc};
 use breaker_core::{
     Circuit, Mode, Timestamp, admission::Shares, breaker::StateName, steering::Fault,
 };
-use fleet_config::RequestKey;
-use rampmeter_api::convert::decision::Decision;
-use serde_json::{Value, json};
-
-use crate::{
-    admin::{diversions, edge},
+use fleet_client::{
+    addresses::TargetAddress,
     admit::{
+        errors::What,
         outliers::counts::{Accused, By},
         recorder::{Counters, OUTCOMES, REFUSALS, RETRIES, SERVED, Tally},
         refusal::RefusalReason,
         routing::{Injection, RegionRouting, Strategy},
         rule::{AdmissionRule, Rule, ruling},
     },
-    backend::addresses::TargetAddress,
-    cache::kept::COUNTED,
-    clock::{self, nanos},
+    clock,
+    clock::nanos,
     fleet::{
         apply::Held,
         backend_state::{BackendState, Change},
         control::Control,
         service_state::ServiceState,
     },
-    telemetry::errors::What,
+};
+use fleet_config::RequestKey;
+use rampmeter_api::convert::decision::Decision;
+use response_cache::kept::COUNTED;
+use serde_json::{Value, json};
+
+use crate::{
+    admin::{diversions, edge},
+    attached::Serving,
 };
 
 /// The whole page.
@@ -68,7 +72,14 @@ pub fn state(control: &Control) -> Value {
 fn errors(control: &Control) -> Value {
     let services = control.services.values();
     let of_services = services.flat_map(|steered| steered.service.errors());
-    sums(control.telemetry.counts.errors.read().chain(of_services))
+    sums(
+        Serving::of(control)
+            .telemetry
+            .counts
+            .errors
+            .read()
+            .chain(of_services),
+    )
 }
 
 fn sums(errors: impl Iterator<Item = (What, u64)>) -> Value {

@@ -6,6 +6,7 @@
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
+use fleet_client::admit::overdue::NOTICED;
 use fleet_config::UpstreamLimits;
 use futures_util::{FutureExt, future::Either};
 use http::{Request, Response};
@@ -15,7 +16,6 @@ use hyper::{
 };
 use tokio::time::Instant;
 
-use crate::admit::overdue::NOTICED;
 use crate::backend::{
     header_timeout::Alarm,
     http2_state::{Http2State, Received},

@@ -3,13 +3,13 @@
 use std::{cell::RefCell, rc::Rc, time::Duration};
 
 use breaker_core::OutcomeClass;
+use fleet_client::classify;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body::Body as _;
 use hyper::body::Incoming;
 
 use crate::{
     backend::{
-        classify,
         exchange::Exchange,
         forward::{Again, Attempt, Call},
         relay::{Patience, Relay},

@@ -2,6 +2,7 @@
 
 use std::{io, net::SocketAddr, rc::Rc, time::Duration};
 
+use fleet_client::admit::round_trip::RoundTrip;
 use fleet_config::{Endpoint, Scheme};
 use rustix::io::Errno;
 use socket2::{SockRef, TcpKeepalive};
@@ -11,7 +12,6 @@ use tokio::{
 };
 
 use crate::{
-    admit::round_trip::RoundTrip,
     backend::tls::{Tls, TlsError},
     stream::Stream,
 };
@@ -58,7 +58,7 @@ pub(crate) async fn dial(
     let started = Instant::now();
     let refused = |error| DialError::Refused(Rc::new(error));
     #[cfg(feature = "simulation")]
-    if let Some(network) = crate::simulation::network() {
+    if let Some(network) = fleet_client::simulation::network() {
         let stream = network.connect(endpoint).await.map_err(refused)?;
         round_trip.record(started.elapsed());
         return Ok(Stream::Simulated(stream));

@@ -1,35 +1,117 @@
-//! Sources of a backend's endpoints besides the fleet file's list. Each yields whole lists; `fleet/discovery.rs`
-//! decides which list is used. The addresses of names are looked up for any list.
+//! Runs the sources of a backend's endpoints besides the fleet file's list. Each yields whole lists, and
+//! [`fleet_client::fleet::discovery`] decides which list is used. The addresses of names are looked up for any list.
 
-pub(crate) mod kubernetes;
+mod kubernetes;
 pub(crate) mod names;
-pub(crate) mod srv;
+mod srv;
 
-use std::net::SocketAddr;
+use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc, time::Duration};
 
-use fleet_config::{Endpoint, Scheme};
+use breaker_core::BackendName;
+use fleet_client::{
+    admit::snapshot::Snapshot,
+    fleet::{
+        discovery::{Discovery, Finding},
+        drive::{Shared, stopped},
+    },
+};
+use fleet_config::{Cluster, HostOptions, KubernetesService, Scheme};
+use tokio::{
+    sync::watch,
+    task::{AbortHandle, JoinSet},
+    time::sleep,
+};
 
-/// What a source has found out.
+use crate::config::host::SharedHost;
+
+/// Interval of checks for another configuration, and of stale lists.
+const LOOK: Duration = Duration::from_millis(200);
+
+/// Where one backend's endpoints are looked for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Finding {
-    /// The endpoints to send requests to, sorted; there may be none.
-    Listed(Vec<Endpoint>),
-    /// It answers, and has no list that can be used; with the reason.
-    Unusable(String),
-    /// It does not answer, which says nothing about the endpoints; with the reason.
-    Unreachable(String),
+enum Source {
+    Kubernetes(Cluster, KubernetesService),
+    /// The name, the scheme of its targets, and the DNS servers.
+    Srv(String, Scheme, Vec<SocketAddr>),
 }
 
-impl Finding {
-    fn of(scheme: Scheme, addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
-        let endpoints = addresses.into_iter().map(|address| Endpoint {
-            scheme,
-            host: address.ip().to_string(),
-            port: address.port(),
-        });
-        let mut endpoints = Vec::from_iter(endpoints);
-        endpoints.sort_unstable();
-        endpoints.dedup();
-        Self::Listed(endpoints)
+impl fmt::Display for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Kubernetes(_, service) => write!(f, "Service {service}"),
+            Self::Srv(name, ..) => write!(f, "SRV {name}"),
+        }
+    }
+}
+
+/// Follows the sources until stopped.
+pub(crate) async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bool>) {
+    let (mut tasks, mut running) = (
+        JoinSet::new(),
+        BTreeMap::<BackendName, (Source, AbortHandle)>::new(),
+    );
+    let mut seen = None;
+    loop {
+        let (table, host) = (control.lock().table.load_full(), host.load_full());
+        let is_known = |(known_table, known_host): &(_, _)| {
+            Arc::ptr_eq(known_table, &table) && Arc::ptr_eq(known_host, &host)
+        };
+        if !seen.as_ref().is_some_and(is_known) {
+            let wanted = sources(&table, &host.options);
+            for (name, (_, task)) in
+                running.extract_if(.., |name, (source, _)| wanted.get(name) != Some(source))
+            {
+                task.abort();
+                control.lock().set_discovery(&name, None);
+            }
+            for (name, source) in wanted {
+                running.entry(name.clone()).or_insert_with(|| {
+                    control
+                        .lock()
+                        .set_discovery(&name, Some(Discovery::new(source.to_string())));
+                    (
+                        source.clone(),
+                        tasks.spawn_local(follow(control.clone(), name, source)),
+                    )
+                });
+            }
+            seen = Some((table, host));
+        }
+        control.lock().expire_lists();
+        while tasks.try_join_next().is_some() {}
+        tokio::select! {
+            biased;
+            () = stopped(&mut stop) => return,
+            () = sleep(LOOK) => {}
+        }
+    }
+}
+
+/// Pods' addresses are of use only inside their own cluster.
+fn sources(table: &Snapshot, host: &HostOptions) -> BTreeMap<BackendName, Source> {
+    let sources = table.backends().filter_map(|backend| {
+        let (name, options) = (&backend.name, table.options.of_backend(&backend.name)?);
+        let source = match (&options.kubernetes, &options.srv) {
+            (Some(service), _) => {
+                let cluster = host
+                    .kubernetes
+                    .as_ref()
+                    .filter(|own| own.region.as_str() == name.region())?;
+                Source::Kubernetes(cluster.clone(), service.clone())
+            }
+            (None, srv) => {
+                Source::Srv(srv.clone()?, options.srv_scheme(), host.dns_servers.clone())
+            }
+        };
+        Some((name.clone(), source))
+    });
+    sources.collect()
+}
+
+async fn follow(control: Shared, name: BackendName, source: Source) {
+    let found = |finding| control.lock().discovered(&name, finding);
+    match &source {
+        Source::Kubernetes(cluster, service) => kubernetes::watch(cluster, service, found).await,
+        Source::Srv(records, scheme, servers) => srv::watch(records, *scheme, servers, found).await,
     }
 }

@@ -15,17 +15,17 @@ use breaker_core::{
     },
     shed::ShedKey,
 };
-
-use crate::{
+use fleet_client::{
+    addresses::{REMEMBERED, TargetAddress},
     admit::backend::SharedState,
-    backend::{
-        addresses::{REMEMBERED, TargetAddress},
-        connections::Connections,
-        pinned::Tie,
-        pool::{Pool, Siblings},
-        stalled::{Search, Wanted},
-    },
     clock,
+};
+
+use crate::backend::{
+    connections::Connections,
+    pinned::Tie,
+    pool::{Pool, Siblings},
+    stalled::{Search, Wanted},
 };
 
 /// Most stalled clients that a core evicts at a time for requests of other cores.
@@ -302,18 +302,15 @@ mod tests {
     use std::time::Duration;
 
     use breaker_core::ids::BackendName;
+    use fleet_client::admit::{
+        backend::{Backend, BackendIndex},
+        dirty_set::Mark,
+    };
     use fleet_config::{Ejection, Endpoint, Scheme};
     use tokio::time::Instant;
 
     use super::*;
-    use crate::{
-        admit::{
-            backend::{Backend, BackendIndex},
-            dirty_set::Mark,
-        },
-        backend::stalled::Stands,
-        config::host::SharedHost,
-    };
+    use crate::{backend::stalled::Stands, config::host::SharedHost};
 
     /// A request whose client has stalled since then, until it is evicted.
     struct StalledRequest(Instant, Cell<bool>);

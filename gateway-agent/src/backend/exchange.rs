@@ -9,20 +9,20 @@ use std::{
 };
 
 use breaker_core::FailureKind;
-use tokio::time::Instant;
-
-use crate::{
+use fleet_client::{
     admit::{
         backend::SharedState,
         permit::{PendingOutcome, Permit},
     },
-    backend::{
-        classify::Verdict,
-        connection::Connection,
-        pool::Load,
-        stalled::{Stands, Wanted},
-        upload::{Progress, UploadFault},
-    },
+    classify::Verdict,
+};
+use tokio::time::Instant;
+
+use crate::backend::{
+    connection::Connection,
+    pool::Load,
+    stalled::{Stands, Wanted},
+    upload::{Progress, UploadFault},
 };
 
 /// One request at one endpoint. Dropping it frees everything and closes the connection, as its

@@ -8,6 +8,14 @@
 use std::{rc::Rc, time::Duration};
 
 use breaker_core::outcome::{FailureKind, OutcomeClass};
+use fleet_client::{
+    admit::{
+        backend::BackendIndex,
+        permit::{PendingOutcome, Permit},
+        refusal::RefusalReason,
+    },
+    classify,
+};
 use fleet_config::{Retry, Timeouts};
 use futures_util::FutureExt;
 use http::{Method, Request, Response, StatusCode};
@@ -16,13 +24,7 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    admit::{
-        backend::BackendIndex,
-        permit::{PendingOutcome, Permit},
-        refusal::RefusalReason,
-    },
     backend::{
-        classify,
         connection::{Connection, Unsent},
         deliver::deliver,
         exchange::{Exchange, SendingPermit},

@@ -8,11 +8,11 @@ use std::{
     time::Duration,
 };
 
+use fleet_client::admit::overdue::NOTICED;
 use fleet_config::Timeouts;
 use pin_project_lite::pin_project;
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::admit::overdue::NOTICED;
 use crate::backend::{exchange::SendingPermit, lookout::Lookout, upload::Progress};
 
 /// A timer that fires this late means that the process was suspended or its core busy.
@@ -173,8 +173,9 @@ impl<F: Future> Future for HeaderWithin<'_, F> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use std::{future::pending, pin::pin};
+
+    use super::*;
 
     const LIMIT: Duration = Duration::from_secs(10);
 

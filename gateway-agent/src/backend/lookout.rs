@@ -3,10 +3,10 @@
 use std::{ops::ControlFlow, time::Duration};
 
 use breaker_core::outcome::{FailureKind, OutcomeClass};
+use fleet_client::admit::overdue::NOTICED;
 use tokio::time::Instant;
 
 use crate::{
-    admit::overdue::NOTICED,
     backend::{
         connection::Connection, exchange::SendingPermit, forward::Call, pool::Load,
         retry_copy::RetryCopy, upload::Progress,

@@ -1,8 +1,6 @@
 //! The other side: connections to endpoints, one request's exchange with one of
 //! them, and what its outcome says about the backend.
 
-pub(crate) mod addresses;
-pub(crate) mod classify;
 pub(crate) mod connection;
 pub(crate) mod connections;
 pub(crate) mod deliver;
@@ -15,7 +13,6 @@ pub(crate) mod forward;
 pub(crate) mod frame_limited;
 pub(crate) mod header_timeout;
 pub(crate) mod http2_state;
-pub(crate) mod load_report;
 pub(crate) mod lookout;
 pub(crate) mod pinned;
 pub(crate) mod pool;

@@ -9,20 +9,17 @@ use std::{
     time::Duration,
 };
 
+use fleet_client::{addresses::TargetAddress, admit::backend::SharedState};
 use fleet_config::Endpoint;
 use http::HeaderValue;
 use tokio::time::{Instant, timeout};
 
-use crate::{
-    admit::backend::SharedState,
-    backend::{
-        addresses::TargetAddress,
-        connection::{Connection, IdleHttp1, Multiplexed},
-        connections::Connections,
-        header_timeout::Alarm,
-        pinned::{Owner, Tie},
-        stalled::{Clients, Search},
-    },
+use crate::backend::{
+    connection::{Connection, IdleHttp1, Multiplexed},
+    connections::Connections,
+    header_timeout::Alarm,
+    pinned::{Owner, Tie},
+    stalled::{Clients, Search},
 };
 
 mod connecting;

@@ -11,6 +11,7 @@ use std::{
 
 use breaker_core::outcome::FailureKind;
 use bytes::Bytes;
+use fleet_client::{admit::departure, classify};
 use futures_util::{FutureExt, future::LocalBoxFuture};
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use http_body::{Body as _, Frame, SizeHint};
@@ -18,9 +19,7 @@ use hyper::body::Incoming;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::{
-    admit::departure,
     backend::{
-        classify,
         exchange::Exchange,
         stalled::{Stands, Wanted},
         watchdog::Watchdog,

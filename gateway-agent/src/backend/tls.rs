@@ -9,6 +9,7 @@ use std::{
     time::{Duration, Instant, SystemTime},
 };
 
+use fleet_client::clock;
 use fleet_config::{Endpoint, KeyPair, UpstreamTls};
 use identity::expiry::{Expiry, check_replacement};
 use rustls::{
@@ -19,7 +20,7 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use crate::{clock, serve::tls::KEYS_THAT_WORK};
+use crate::serve::tls::KEYS_THAT_WORK;
 
 /// How often the system's authorities are read.
 const SYSTEM_EVERY: Duration = Duration::from_mins(1);

@@ -15,6 +15,10 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
+use fleet_client::{
+    config::configuration::cut,
+    fleet::drive::{Shared, stopped},
+};
 use fleet_config::{HostConfig, HostLimits, HostOptions, Scheme};
 use identity::expiry::{Expiry, check_replacement};
 use tokio::{
@@ -23,11 +27,7 @@ use tokio::{
 };
 
 use self::files::Files;
-use crate::{
-    config::configuration::cut,
-    fleet::drive::{Shared, stopped},
-    serve::tls::{self, ServerTls},
-};
+use crate::serve::{tls, tls::ServerTls};
 
 /// Interval of checks for changed files.
 const LOOK: Duration = Duration::from_secs(5);
@@ -262,11 +262,10 @@ mod tests {
     use std::fs;
 
     use breaker_core::{AgentId, PopId};
-
+    use fleet_client::fleet::{control::Control, local::Identity};
     use test_support::until;
 
     use super::*;
-    use crate::fleet::{control::Control, local::Identity};
 
     fn file(text: &str) -> (tempfile::TempDir, PathBuf) {
         let dir = tempfile::tempdir().expect("a directory");

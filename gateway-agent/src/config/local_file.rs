@@ -7,15 +7,14 @@ use std::{
     time::Duration,
 };
 
+use fleet_client::{
+    config::configuration::{ConfigSource, cut},
+    fleet::drive::{Shared, stopped},
+};
 use fleet_config::{FleetConfig, FleetFile};
 use tokio::{
     sync::{Notify, watch},
     time::interval,
-};
-
-use crate::{
-    config::configuration::{ConfigSource, cut},
-    fleet::drive::{Shared, stopped},
 };
 
 /// Interval of checks for a changed file.

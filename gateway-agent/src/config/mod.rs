@@ -1,12 +1,11 @@
 //! Where an agent's configuration comes from, and what it keeps on disk to start
 //! without the control plane.
 
-pub mod configuration;
 pub(crate) mod external;
 pub mod host;
 pub mod local_file;
-pub mod persist;
-pub mod state_dir;
+
+pub use fleet_client::config::{configuration, persist, state_dir};
 
 // Where these were at the first release.
 #[doc(hidden)]

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use breaker_core::probing::{Health, RiseFall, SOME_ADDRESSES_FAIL};
+use fleet_client::{addresses::TargetAddress, admit::backend::SharedState, clock};
 
 use super::ask::CANNOT_CONNECT;
-use crate::{admit::backend::SharedState, backend::addresses::TargetAddress, clock};
 
 /// One probe of an address.
 pub(super) type Probed = (Arc<TargetAddress>, Result<(), String>);

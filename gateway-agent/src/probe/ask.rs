@@ -4,6 +4,7 @@
 use std::{convert::Infallible, net::SocketAddr};
 
 use bytes::Bytes;
+use fleet_client::{admit::round_trip::RoundTrip, classify::is_grpc, health::findings::Job};
 use fleet_config::{HealthCheck, Probe, UpstreamLimits};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode,
@@ -17,10 +18,8 @@ use prost::Message;
 use tokio::{task::JoinSet, time::timeout};
 
 use crate::{
-    admit::round_trip::RoundTrip,
-    backend::{classify::is_grpc, dial::dial, pool::http1_builder, tls::Tls},
+    backend::{dial::dial, pool::http1_builder, tls::Tls},
     limits::response_list_bytes,
-    probe::findings::Job,
     serve::executor::LocalExecutor,
     stream::Stream,
 };

@@ -4,12 +4,4 @@
 
 mod addresses;
 pub mod ask;
-pub(crate) mod control;
-pub(crate) mod findings;
 pub mod prober;
-
-use std::collections::BTreeSet;
-
-/// Unhealthy endpoints of one backend, as in the fleet file. Swapped as a whole.
-#[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Unhealthy(pub(crate) BTreeSet<String>);

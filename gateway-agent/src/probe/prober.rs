@@ -8,6 +8,12 @@ use std::{
     time::Duration,
 };
 
+use fleet_client::{
+    clock,
+    dice::uniform,
+    fleet::drive::{Shared, stopped},
+    health::findings::{Job, ProbeTarget},
+};
 use futures_util::{StreamExt, stream};
 use tokio::{
     sync::{Notify, Semaphore, watch},
@@ -15,16 +21,10 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use super::{
-    addresses::AddressHealth,
-    ask::ask,
-    findings::{Job, ProbeTarget},
-};
+use super::{addresses::AddressHealth, ask::ask};
 use crate::{
-    clock,
+    attached::{Dialing, Proxy},
     config::host::SharedHost,
-    dice::uniform,
-    fleet::drive::{Shared, stopped},
 };
 
 /// Most concurrent probes, to leave descriptors for requests when many endpoints do not answer.
@@ -50,6 +50,7 @@ struct ProbeTask {
 
 /// Probes until stopped.
 pub async fn run(control: Shared, host: SharedHost, mut stop: watch::Receiver<bool>) {
+    control.lock().extend(&Proxy);
     let changed = control.lock().probing.changed.clone();
     let places = Rc::new(Semaphore::new(AT_A_TIME));
     let mut tasks = JoinSet::new();
@@ -114,7 +115,10 @@ async fn watch(
         // Never closed.
         let _place = places.acquire().await;
         // Probes use the TLS settings of requests.
-        let (tls, limits) = (shared.tls.load_full(), host.load().config.upstream);
+        let (tls, limits) = (
+            Dialing::of(&shared).tls.load_full(),
+            host.load().config.upstream,
+        );
         ask(&job, address, tls.as_deref(), &limits).await
     };
     let (mut health, limits) = (AddressHealth::new(shared.clone()), job.check.rise_fall());

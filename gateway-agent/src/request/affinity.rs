@@ -1,13 +1,11 @@
 //! Sends a client's requests to the same endpoint, for services that keep sessions in memory.
 
 use breaker_core::shed::ShedKey;
+use fleet_client::admit::ranking::{field, hashed};
 use fleet_config::{Service, ServiceOptions};
 use http::{HeaderMap, HeaderName, header};
 
-use crate::request::{
-    client_request::Client,
-    ranking::{address, field, hashed},
-};
+use crate::request::client_request::Client;
 
 /// What identifies a client.
 #[derive(Debug)]
@@ -32,7 +30,7 @@ impl Affinity {
     /// `None`: any endpoint will do.
     pub(crate) fn key(&self, client: &Client, headers: &HeaderMap) -> Option<ShedKey> {
         match self {
-            Self::Address => Some(address(client, headers)),
+            Self::Address => Some(client.address_key(headers)),
             Self::Field(name) => hashed(Some(name), headers),
             Self::Cookie(name) => cookie(headers, name).map(ShedKey::of),
         }

@@ -9,15 +9,13 @@ use std::time::Duration;
 
 use breaker_core::breaker::Version;
 use bytes::Bytes;
+use fleet_client::admit::refusal::{OverQuota, Refusal, Shed};
 use http::{HeaderName, HeaderValue, Response, StatusCode, header};
 
 use self::words::{Subject, words};
-use crate::{
-    admit::refusal::{OverQuota, Refusal, Shed},
-    request::{
-        agent_error::{AgentError, Face, GRPC_MESSAGE, GRPC_STATUS, OURS, code, face},
-        body::Body,
-    },
+use crate::request::{
+    agent_error::{AgentError, Face, GRPC_MESSAGE, GRPC_STATUS, OURS, code, face},
+    body::Body,
 };
 
 const GRPC_PUSHBACK: HeaderName = HeaderName::from_static("grpc-retry-pushback-ms");

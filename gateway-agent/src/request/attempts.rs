@@ -4,38 +4,29 @@
 use std::rc::Rc;
 
 use breaker_core::Version;
+use fleet_client::{
+    admit::{permit::Permit, refusal::RefusalReason},
+    clock, load_report,
+};
 use fleet_config::{Scheme, Timeouts};
 use futures_util::future::LocalBoxFuture;
 use http::{HeaderValue, Request, Uri, header, request::Parts};
 use hyper::{ext::Protocol, upgrade::OnUpgrade};
 
 use crate::{
-    admit::{permit::Permit, refusal::RefusalReason},
     backend::{
-        forward::{self, Attempt, Call, may_be_sent_twice},
-        load_report,
+        forward,
+        forward::{Attempt, Call, may_be_sent_twice},
         pool::Pool,
         upload::{BodyPace, Upload},
     },
-    clock,
     core::Upstream,
     in_place::in_place,
     request::{
-        agent_error::AgentError,
-        body::BoxedResponse,
-        client_request::ClientRequest,
-        context::Context,
-        deadline::Deadline,
-        drill,
-        filter::split,
-        framed, headers, hints,
-        redirect_port::ClientOrigin,
-        rejection::Rejection,
-        retries::Attempts,
-        rewrite::{self, Renamed},
-        trip::Trip,
-        upgrade::Upgrade,
-        validate::Invalid,
+        agent_error::AgentError, body::BoxedResponse, client_request::ClientRequest,
+        context::Context, deadline::Deadline, drill, filter::split, framed, headers, hints,
+        redirect_port::ClientOrigin, rejection::Rejection, retries::Attempts, rewrite,
+        rewrite::Renamed, trip::Trip, upgrade::Upgrade, validate::Invalid,
     },
     serve::client_body::ClientBody,
     telemetry::request_record::RequestRecord,

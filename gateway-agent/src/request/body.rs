@@ -10,9 +10,8 @@ use http::{Response, header};
 use http_body::{Frame, SizeHint};
 
 use crate::{
-    backend::relay::{self, Broken},
-    cache::fill::Tee,
-    request::{filter::Gzip, read_ahead::ReadAhead},
+    backend::{relay, relay::Broken},
+    request::{cached::fill::Tee, filter::Gzip, read_ahead::ReadAhead},
     serve::tunnel::Tunnel,
     telemetry::recorded_body::RecordedBody,
 };

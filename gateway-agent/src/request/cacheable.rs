@@ -3,15 +3,13 @@
 use fleet_config::Scheme;
 use http::{HeaderMap, HeaderValue, Method, header};
 use http_body::Body as _;
-
-use crate::{
-    cache::{
-        directives::Directives,
-        freshness::Terms,
-        key::{BaseUrl, Key},
-    },
-    request::{client_request::ClientRequest, context::Context},
+use response_cache::{
+    directives::Directives,
+    freshness::Terms,
+    key::{BaseUrl, Key},
 };
+
+use crate::request::{client_request::ClientRequest, context::Context};
 
 /// A request's relation to the cache.
 #[derive(Debug)]

@@ -2,6 +2,7 @@
 //! forward it, store the answer, and fall back to a stale one if that fails.
 
 mod answer;
+pub(crate) mod fill;
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,27 +10,28 @@ use futures_util::TryFutureExt;
 use http::{HeaderMap, Response, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::BodyExt;
+use response_cache::{
+    conditional, flight,
+    flight::{Leading, Role},
+    freshness,
+    freshness::Use,
+    keeping,
+    kept::ServiceCache,
+    key::BaseUrl,
+    store::{Charge, Generation},
+    stored::{Head, Stored, Times},
+};
 use tokio::time::Instant;
 
 use self::answer::Why;
 use crate::{
     backend::deliver::UntilClose,
-    cache::{
-        conditional,
-        fill::{Fill, Tee},
-        flight::{self, Leading, Role},
-        freshness::{self, Use},
-        keeping,
-        kept::ServiceCache,
-        key::BaseUrl,
-        store::{Charge, Generation},
-        stored::{Head, Stored, Times},
-    },
     request::{
         agent_error::{AgentError, OURS},
         attempts,
         body::Body,
         cacheable::{Get, Question},
+        cached::fill::{Fill, Tee},
         client_request::ClientRequest,
         context::Context,
         outage::{finish, is_failure, is_forwarded, is_outage},

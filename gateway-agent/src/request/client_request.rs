@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use breaker_core::shed::ShedKey;
+use fleet_client::{admit::request_class::RequestClass, classify};
 use fleet_config::Scheme;
 use http::{HeaderMap, HeaderValue, Request, request::Parts};
 use hyper::body::Incoming;
 
 use crate::{
-    backend::{classify, pinned::Ties},
+    backend::pinned::Ties,
     config::host::Host,
     request::{client_address, headers::FORWARDED_PROTO, upgrade::Upgrade, validate},
     serve::{client_body::ClientBody, interim::Voice},
@@ -31,6 +32,11 @@ pub(crate) struct Client {
 }
 
 impl Client {
+    /// Its address, hashed; also behind a trusted proxy.
+    pub(crate) fn address_key(&self, headers: &http::HeaderMap) -> ShedKey {
+        self.forwards_for(headers).map_or(self.key, ShedKey::of)
+    }
+
     /// The scheme of its connection, or as a trusted proxy states it.
     pub(crate) fn scheme_of(&self, headers: &HeaderMap) -> Scheme {
         let forwarded = self.trusted.then(|| headers.get(FORWARDED_PROTO));
@@ -68,6 +74,16 @@ pub(crate) struct ClientRequest {
 }
 
 impl ClientRequest {
+    /// Its kind, for learned latencies.
+    pub(crate) fn class(&self) -> RequestClass {
+        // gRPC messages have no length and are small.
+        let body = match self.grpc {
+            true => Some(0),
+            false => http_body::Body::size_hint(&self.body).exact(),
+        };
+        RequestClass::of(self.parts.method.as_str(), self.path(), body)
+    }
+
     /// Wraps a request as it came.
     pub(crate) fn new(request: Request<Incoming>) -> Box<Self> {
         let (parts, body) = request.into_parts();

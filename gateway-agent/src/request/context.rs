@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
+use fleet_client::admit::service::Service;
 use fleet_config::HostLimits;
 
 use crate::{
-    admit::service::Service,
     core::{Core, Table},
     request::{client_request::Client, destination::Destination},
 };

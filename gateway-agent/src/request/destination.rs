@@ -3,14 +3,14 @@
 use std::{rc::Rc, sync::Arc, time::Duration};
 
 use breaker_core::ids::ServiceName;
+use fleet_client::admit::{ranking::Ranking, service::Service, snapshot::Snapshot};
 use fleet_config::{FleetConfig, HostHeader, PathMatch, Route, RouteEntry, Router, Timeouts};
 
 use crate::{
-    admit::{service::Service, snapshot::Snapshot},
+    config::external::External,
     request::{
         affinity::Affinity,
         filter::{Filters, Parts, mirror::Mirror, split::Split},
-        ranking::Ranking,
     },
 };
 
@@ -53,7 +53,7 @@ pub(crate) fn router(snapshot: &Snapshot, config: &FleetConfig) -> Router<Rc<Des
     let mut builder = Builder {
         snapshot,
         config,
-        parts: Parts::new(&snapshot.external),
+        parts: Parts::new(External::of(snapshot)),
     };
     Router::new(config, &snapshot.options, |entry| builder.of_route(entry))
 }
@@ -108,7 +108,7 @@ impl Builder<'_> {
             renames: renames || filters.as_ref().is_some_and(|all| all.rewrite().is_some()),
             filters,
             is_split,
-            ranking: Ranking::new(route, settings),
+            ranking: Ranking::new(route.priority, settings),
             affinity: Affinity::new(settings, options)
                 .or_else(|| Affinity::new(entry.service, entry.service_options)),
             timeouts,

@@ -7,12 +7,12 @@ use breaker_core::{
     outcome::{FailureKind, OutcomeClass},
     steering,
 };
+use fleet_client::admit::permit::Permit;
 use fleet_config::{Retry, Timeouts};
 use http::Request;
 use tokio::time::sleep;
 
 use crate::{
-    admit::permit::Permit,
     backend::{
         forward::{Again, Attempt, Call, forward},
         pool::Pool,

@@ -4,11 +4,9 @@
 use std::time::Duration;
 
 use breaker_core::Timestamp;
+use fleet_client::admit::{backend::BackendIndex, permit::Permit};
 
-use crate::{
-    admit::{backend::BackendIndex, permit::Permit},
-    request::trip::Trip,
-};
+use crate::request::trip::Trip;
 
 /// How long the region must have been shut. The fleet closes it again within this time if other
 /// regions are too small.

@@ -25,7 +25,6 @@ pub(crate) mod hints;
 mod max_forwards;
 mod outage;
 pub(crate) mod proxy;
-pub(crate) mod ranking;
 mod read_ahead;
 mod redirect_port;
 pub(crate) mod rejection;

@@ -3,18 +3,18 @@
 
 use std::{borrow::Cow, panic::AssertUnwindSafe, rc::Rc};
 
+use fleet_client::admit::service::Service;
 use fleet_config::{RouteRequest, paths};
 use futures_util::FutureExt;
 use http::{Method, StatusCode, Version, header, request::Parts};
 use http_body::Body as _;
 
 use crate::{
-    admit::service::Service,
     core::{Core, Table},
     request::{
         agent_error::AgentError,
-        attempts,
-        body::{self, BoxedResponse},
+        attempts, body,
+        body::BoxedResponse,
         cached,
         client_request::{Client, ClientRequest},
         context::Context,
@@ -22,8 +22,10 @@ use crate::{
         filter::{Notes, Stop},
         max_forwards,
         rejection::Rejection,
-        upgrade::{self, Offer},
-        validate::{self, Invalid},
+        upgrade,
+        upgrade::Offer,
+        validate,
+        validate::Invalid,
     },
     serve::{client_body::ClientBody, refused::Refused},
     telemetry::request_record::RequestRecord,
@@ -280,9 +282,10 @@ fn check_declared_length(destination: &Destination, body: &ClientBody) -> Result
 
 #[cfg(test)]
 mod tests {
+    use http::Response;
+
     use super::*;
     use crate::request::body::Body;
-    use http::Response;
 
     #[tokio::test]
     async fn a_panic_is_an_internal_error_for_that_request_only() {

@@ -1,10 +1,9 @@
 //! Redirects that name the backend's own port. nginx answers `/docs` with `http://HOST:PORT/docs/`: the host that
 //! the client asked for, but its own scheme and port, which the client cannot reach.
 
+use fleet_client::admit::service::Service;
 use fleet_config::Scheme;
 use http::{HeaderMap, HeaderValue, Uri, header, uri::Authority};
-
-use crate::admit::service::Service;
 
 /// The scheme and host that a client asked for.
 #[derive(Debug, Clone)]

@@ -1,12 +1,10 @@
 //! Why the agent answers a request itself, and how.
 
 use breaker_core::ids::BackendName;
+use fleet_client::admit::refusal::{Denied, OverQuota, Refusal, Shed};
 use http::Response;
 
-use crate::{
-    admit::refusal::{Denied, OverQuota, Refusal, Shed},
-    request::{agent_error::AgentError, answer, body::Body},
-};
+use crate::request::{agent_error::AgentError, answer, body::Body};
 
 /// Why the agent answers a request itself.
 #[derive(Debug)]

@@ -3,24 +3,26 @@
 use std::{rc::Rc, time::Duration};
 
 use breaker_core::Version;
-use http::StatusCode;
-use tokio::time::{Instant, sleep};
-
-use crate::{
+use fleet_client::{
     admit::{
         backend::BackendIndex,
         diversion::DiversionReason,
         permit::{PendingOutcome, Permit},
         recorder::Tally,
     },
+    classify,
+    dice::unit,
+};
+use http::StatusCode;
+use tokio::time::{Instant, sleep};
+
+use crate::{
     backend::{
-        classify,
         forward::{Again, Attempt, protocol_of},
         pool::Pool,
         retry,
     },
     core::{Retries, Upstream},
-    dice::unit,
     request::{
         agent_error::AgentError,
         attempts::{conclude, patience, send},

@@ -2,14 +2,15 @@
 
 use std::{cell::Cell, fmt, ops::Deref, rc::Rc, slice, time::Instant};
 
+use fleet_client::admit::{
+    backend::BackendIndex,
+    permit::Permit,
+    refusal::{Denied, RefusalReason},
+    repeats::Fingerprint,
+    service::RequestInfo,
+};
+
 use crate::{
-    admit::{
-        backend::BackendIndex,
-        permit::Permit,
-        refusal::{Denied, RefusalReason},
-        repeats::Fingerprint,
-        service::RequestInfo,
-    },
     backend::{connection::Connection, forward::Call, pinned::Tie, pool::Pool},
     core::{Retries, Upstream},
     request::{
@@ -50,10 +51,16 @@ impl<'a> Trip<'a> {
         deadline: Option<&'a Deadline>,
     ) -> Self {
         let (client, grpc) = (&*context.client, asked.is_call());
+        let headers = &asked.parts.headers;
         let idempotent = asked.parts.method.is_idempotent() && !grpc;
         Self {
             context,
-            info: context.destination.ranking.info(asked, client, idempotent),
+            info: context
+                .destination
+                .ranking
+                .info(headers, asked.class(), idempotent, || {
+                    client.address_key(headers)
+                }),
             grpc,
             deadline,
             tie: client.ties.of(&asked.parts.headers),
@@ -92,30 +99,9 @@ impl Trip<'_> {
         let (until, make_room) = (self.deadline.map(|deadline| deadline.at), |backend| {
             self.make_room(backend)
         });
-        let denied = match denied {
-            // Its first region is open, and the others are full.
-            Denied::Full(open)
-                if !matches!(open.reason, RefusalReason::Throttle | RefusalReason::Limit) =>
-            {
-                match gate
-                    .hold_for_failover((service, info), open, until, &make_room)
-                    .await
-                {
-                    Ok(permit) => return Ok(permit),
-                    Err(denied) => denied,
-                }
-            }
-            denied => denied,
-        };
-        match denied {
-            Denied::Full(refusal) if refusal.reason == RefusalReason::Throttle => {
-                let fingerprint = Fingerprint::of(info.client, &asked.parts);
-                gate.hold((service, info, fingerprint), refusal, until, &make_room)
-                    .await
-            }
-            Denied::Full(full) => gate.wait(service, info, full, &make_room).await,
-            denied => Err(denied),
-        }
+        let request = (service, info, Fingerprint::of(info.client, &asked.parts));
+        gate.wait_for_permit(request, denied, until, &make_room)
+            .await
     }
 
     /// The gate takes a backend without endpoints for one without a free slot.

@@ -10,6 +10,7 @@ use std::rc::Rc;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use breaker_core::OutcomeClass;
+use fleet_client::{admit::permit::Permit, dice::random};
 use fleet_config::Timeouts;
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header,
@@ -20,7 +21,6 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use tokio::time::{Duration, Instant};
 
 use crate::{
-    admit::permit::Permit,
     backend::{
         connection::Connection,
         deliver::deliver,
@@ -31,7 +31,6 @@ use crate::{
         pool::{Pool, Switched},
         upload::{Progress, Upload},
     },
-    dice::random,
     request::{
         agent_error::AgentError,
         body::{Body, BoxedResponse},

@@ -7,17 +7,19 @@
 
 use std::{rc::Rc, time::Duration};
 
+use fleet_client::{
+    admit::{backend::BackendIndex, permit::Permit},
+    dice::unit,
+};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::{
-    admit::{backend::BackendIndex, permit::Permit},
     backend::{
         connection::Connection,
         failure::Failure,
         pool::{ConnectError, Pool, Protocol, wait_for_turn},
     },
     core::Upstream,
-    dice::unit,
     request::{agent_error::AgentError, hanging::ShutWatch, trip::Trip},
 };
 

@@ -10,13 +10,13 @@ use std::{
     time::Duration,
 };
 
+use fleet_client::dice::unit;
 use fleet_config::HostLimits;
 use http::Method;
 use tokio::time::Instant;
 
 use crate::{
     config::host::Host,
-    dice::unit,
     serve::{
         client_socket::REFUSED, idle::LAST_REQUEST, interim::Interim, refused::Refused,
         tunnel::Tunnel,

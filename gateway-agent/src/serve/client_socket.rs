@@ -13,6 +13,7 @@ use std::{
 };
 
 use bytes::{Buf, BytesMut};
+use fleet_client::admit::overdue::NOTICED;
 use hyper::rt::{Read, ReadBufCursor, Write};
 use hyper_util::rt::TokioIo;
 use socket2::SockRef;
@@ -23,7 +24,6 @@ use tokio::{
 };
 
 use crate::{
-    admit::overdue::NOTICED,
     serve::{
         activity::Activity,
         frame_limit::FrameLimit,

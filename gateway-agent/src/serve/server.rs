@@ -3,6 +3,7 @@
 
 use std::{cell::Cell, io, net::SocketAddr, rc::Rc, sync::Arc, thread};
 
+use fleet_client::admit::gate::CoreGate;
 use futures_util::FutureExt;
 use socket2::SockRef;
 use tokio::{
@@ -15,14 +16,14 @@ use tokio::{
 
 pub use crate::core::Edge;
 use crate::{
-    admit::gate::CoreGate,
     config::host::Host,
     core::Core,
     limits::{BACKLOG, LOOK_FOR_IDLE, MAX_UNSENT_BYTES},
     serve::{
         connection,
         connection_limit::{AddressSlot, ConnectionLimit, ConnectionSlot},
-        listener::{self, Listeners},
+        listener,
+        listener::Listeners,
         opening::Arrived,
         upkeep,
     },

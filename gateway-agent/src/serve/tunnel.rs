@@ -12,6 +12,10 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
+use fleet_client::{
+    admit::{departure, permit::Stay},
+    dice::{random, uniform},
+};
 use fleet_config::HostLimits;
 use hyper::upgrade::OnUpgrade;
 use tokio::{
@@ -20,14 +24,8 @@ use tokio::{
 };
 
 use crate::{
-    admit::{departure, permit::Stay},
     backend::pool::{Load, Open},
-    dice::{random, uniform},
-    serve::{
-        activity::RunningRequest,
-        drain::Drain,
-        websocket::{self, Frames},
-    },
+    serve::{activity::RunningRequest, drain::Drain, websocket, websocket::Frames},
 };
 
 /// Most bytes read at once, and buffered for one direction.

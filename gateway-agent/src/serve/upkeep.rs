@@ -3,6 +3,7 @@
 
 use std::{rc::Rc, sync::Arc, time::Duration};
 
+use fleet_client::{admit::snapshot::Snapshot, dice::uniform};
 use identity::jwt::Keys;
 use tokio::{
     task::{AbortHandle, JoinSet},
@@ -10,7 +11,7 @@ use tokio::{
 };
 
 use crate::{
-    admit::snapshot::Snapshot, backend::discovery::names::Names, core::Core, dice::uniform,
+    attached::Dialing, backend::discovery::names::Names, config::external::External, core::Core,
 };
 
 /// Interval of checks for a new configuration, for failed connections and for expired TTLs. So a name is looked up
@@ -57,7 +58,7 @@ async fn refresh(core: &Core) {
 async fn keep_keys(core: &Core) {
     let (mut tasks, mut running) = (JoinSet::new(), Vec::<(Arc<Keys>, AbortHandle)>::new());
     loop {
-        let wanted = Vec::from_iter(core.gate.snapshot().external.all_keys().cloned());
+        let wanted = Vec::from_iter(External::of(&core.gate.snapshot()).all_keys().cloned());
         let is_gone =
             |(keys, _): &mut (Arc<Keys>, _)| !wanted.iter().any(|one| Arc::ptr_eq(one, keys));
         running
@@ -79,22 +80,22 @@ async fn keep_keys(core: &Core) {
 
 /// Reads files again that changed, away from this core's requests.
 async fn reread(snapshot: &Snapshot) {
-    let external = snapshot.external.clone();
+    let external = External::of(snapshot).clone();
     // A read that panicked is tried again in its turn.
     let _ = tokio::task::spawn_blocking(move || external.reread()).await;
     for backend in snapshot.backends() {
-        let shared = backend.shared.clone();
-        let Some(tls) = shared.tls.load_full() else {
+        let dialing = Dialing::of(&backend.shared);
+        let Some(tls) = dialing.tls.load_full() else {
             continue;
         };
         let before = tls.clone();
         let next = tokio::task::spawn_blocking(move || tls.reload()).await;
         let Ok(Some(next)) = next else { continue };
         // Unless another configuration came meanwhile.
-        let still = shared.tls.load();
+        let still = dialing.tls.load();
         if still.as_ref().is_some_and(|now| Arc::ptr_eq(now, &before)) {
             tracing::info!(backend = %backend.name, "TLS files were read again");
-            shared.tls.store(Some(Arc::new(next)));
+            dialing.tls.store(Some(Arc::new(next)));
         }
     }
 }

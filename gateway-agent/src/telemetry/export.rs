@@ -4,6 +4,7 @@
 
 use std::time::{Duration, Instant};
 
+use fleet_client::dice::uniform;
 use fleet_config::Tracing;
 use http::uri::PathAndQuery;
 use tokio::time::{interval, sleep, timeout};
@@ -16,7 +17,6 @@ use tonic_prost::ProstCodec;
 use tonic_types::StatusExt;
 
 use crate::{
-    dice::uniform,
     limits::MAX_RETRY_AFTER,
     telemetry::{
         otlp::{

@@ -3,10 +3,9 @@
 
 use std::cell::Cell;
 
-use crate::{
-    dice,
-    telemetry::context::{SpanId, TraceId},
-};
+use fleet_client::dice;
+
+use crate::telemetry::context::{SpanId, TraceId};
 
 /// xoshiro256++ (Blackman and Vigna, <https://prng.di.unimi.it/>): cores and
 /// agents that are seeded by the system do not meet within any number of ids

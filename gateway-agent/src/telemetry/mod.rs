@@ -21,7 +21,6 @@
 
 pub(crate) mod context;
 pub(crate) mod counts;
-pub(crate) mod errors;
 pub(crate) mod export;
 pub(crate) mod failure_limit;
 mod ids;

@@ -7,6 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use fleet_client::fleet::drive::stopped;
 use fleet_config::{AccessLog, HostConfig, Tracing};
 use tokio::{
     runtime::Builder,
@@ -16,7 +17,6 @@ use tokio::{
 
 use crate::{
     config::host::SharedHost,
-    fleet::drive::stopped,
     telemetry::{
         export::{Exporter, PACE, Schedule, collector},
         setup::{Output, Queues, Setup, Telemetry, queues},

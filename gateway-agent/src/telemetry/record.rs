@@ -10,11 +10,11 @@ use breaker_core::{
     breaker::Version,
     ids::{BackendName, ServiceName},
 };
+use fleet_client::admit::diversion::DiversionReason;
 use fleet_config::Endpoint;
 use http::{HeaderValue, StatusCode};
 
 use crate::{
-    admit::diversion::DiversionReason,
     request::agent_error::Detail,
     telemetry::context::{Flags, SpanId, TraceId},
 };

@@ -11,12 +11,12 @@ use breaker_core::{
     breaker::Version,
     ids::{BackendName, ServiceName},
 };
+use fleet_client::admit::diversion::DiversionReason;
 use fleet_config::Endpoint;
 use http::{HeaderMap, Method, Request, header, request::Parts};
 use http_body::Body as _;
 
 use crate::{
-    admit::diversion::DiversionReason,
     backend::upload::Progress,
     request::{
         agent_error::{AgentError, Detail, GRPC_STATUS, OURS},
@@ -25,7 +25,8 @@ use crate::{
     },
     serve::refused::Refused,
     telemetry::{
-        context::{self, Flags, Parent, SpanId, TRACEPARENT, TRACESTATE},
+        context,
+        context::{Flags, Parent, SpanId, TRACEPARENT, TRACESTATE},
         record::{
             AttemptRecord, CLIENT_GONE, MAX_ATTEMPTS, MAX_HOST, MAX_METHOD, MAX_PATH, MAX_STATE,
             MAX_USER_AGENT, Ours, Record, Trace, cut, cut_bytes,

@@ -8,6 +8,10 @@ use std::{
 };
 
 use breaker_core::{AgentId, PopId};
+use fleet_client::{
+    config::{persist, state_dir::StateDir},
+    fleet::stream::ControlPlane,
+};
 use rampmeter_api::v1;
 use serde_json::Value;
 use tokio::{
@@ -17,8 +21,7 @@ use tokio::{
 
 use crate::{
     agent::{Agent, Settings, Sockets, Source, StartError},
-    config::{host::HostFile, persist, state_dir::StateDir},
-    fleet::stream::ControlPlane,
+    config::host::HostFile,
     serve::listener::Listeners,
     tests::control::{decision, fleet, open},
 };

@@ -9,13 +9,13 @@ use std::{
 };
 
 use breaker_core::{AgentId, PopId};
+use fleet_client::fleet::stream::ControlPlane;
 use tokio::{io::AsyncWriteExt, net::UnixStream, time::timeout};
 
 use crate::{
     agent::{Agent, End, Settings, Sockets, Source, StartError},
     config::host::HostFile,
-    fleet::stream::ControlPlane,
-    serve::handover::{self, take},
+    serve::{handover, handover::take},
     tests::{
         agent::{get, local},
         control::fleet,

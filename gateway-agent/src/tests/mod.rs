@@ -1,7 +1,6 @@
 //! Tests of several parts at once, through their doors.
 
 pub(crate) mod agent;
-mod apply;
 pub(crate) mod control;
 mod handover;
 mod logging;

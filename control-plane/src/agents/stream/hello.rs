@@ -20,13 +20,13 @@ use tonic::Status;
 use crate::{
     access::Known,
     agents::{
-        Duplicate, Grant, Identity, SILENCE, Session, Told,
-        adoption::{self, gathering::Brought},
+        Duplicate, Grant, Identity, SILENCE, Session, Told, adoption,
+        adoption::gathering::Brought,
         wire::{HeldDecisions, Inbound},
     },
-    api::services::status,
     config::Fleet,
     plane::Plane,
+    status,
 };
 
 /// Longest free text of a hello: instance, version, address.

@@ -10,7 +10,7 @@ use breaker_core::AgentId;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::{api::services::status, clock::jitter};
+use crate::{clock::jitter, status};
 
 /// Hellos let in a second where there are no backends.
 const HELLOS_PER_SECOND: f64 = 1000.0;

@@ -20,10 +20,10 @@ use crate::{
         SILENCE, Session, hosts,
         wire::{Inbound, REPORT_LIMIT},
     },
-    api::services::status,
     config::Fleet,
     figures::Noted,
     plane::{Plane, TrialAnswer},
+    status,
 };
 
 /// Unknown names of one agent that are logged by name.

@@ -18,11 +18,9 @@ use tonic::{Status, body::Body};
 use super::picture::Picture;
 use crate::{
     access::{Known, until_ended},
-    api::{
-        http::Lease,
-        services::{fleet::AGENTS_FIRST, status},
-    },
+    api::{http::Lease, services::fleet::AGENTS_FIRST},
     plane::{Plane, until_set},
+    status,
 };
 
 /// Open dashboards at a time.

@@ -3,7 +3,7 @@
 use program::metrics::{Families, Labels};
 
 use super::{BACKEND, of_region};
-use crate::{api::board::services::SeenService, plane::Plane};
+use crate::{board::services::SeenService, plane::Plane};
 
 pub(super) fn add(plane: &Plane, all: &mut Families) {
     let services = plane.board.services.all();

@@ -9,8 +9,8 @@ use rampmeter_api::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{operator::fields, status};
-use crate::{config::Fleet, endpoint_drains, events::Caller, journal, plane::Plane};
+use super::operator::fields;
+use crate::{config::Fleet, endpoint_drains, events::Caller, journal, plane::Plane, status};
 
 /// Most drains in force: every agent gets all of them with each change.
 const MOST: usize = 2000;

@@ -22,11 +22,12 @@ use tokio_stream::Stream;
 use tonic::{Request, Response, Status};
 
 pub(in crate::api) use self::{overview::Overview, watching::AGENTS_FIRST};
-use super::{paging, status};
+use super::paging;
 use crate::{
     config::Fleet,
     decide::drills,
     plane::Plane,
+    status,
     store::{EventCursor, EventQuery},
 };
 

@@ -10,12 +10,13 @@ use rampmeter_api::{
 };
 use tonic::{Request, Response, Status};
 
-use super::{fleet::decode, paging, status};
+use super::{fleet::decode, paging};
 use crate::{
     graphs,
     journal::{Record, time},
     outages::{self, words},
     plane::Plane,
+    status,
     store::{EVENTS_PAGE, EventQuery},
 };
 

@@ -17,11 +17,12 @@ use rampmeter_api::v1::{self, identity_service_server::IdentityService};
 use tonic::{Request, Response, Status};
 
 use self::joining::Joined;
-use super::{operator::fields, status};
+use super::operator::fields;
 use crate::{
     access::{self, Known, Peer, Who, makers},
     events::{self, Caller},
     plane::Plane,
+    status,
     store::{About, AccessRecord},
 };
 

@@ -3,7 +3,7 @@
 
 use tonic::Status;
 
-use super::status;
+use crate::status;
 
 /// Page size when none is asked for.
 const DEFAULT: usize = 100;

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, sync::Arc};
 use rampmeter_api::v1::{self, split_service_server::SplitService};
 use tonic::{Request, Response, Status};
 
-use super::{operator::fields, status};
-use crate::{events::Caller, journal, plane::Plane, splits};
+use super::operator::fields;
+use crate::{events::Caller, journal, plane::Plane, splits, status};
 
 /// The service.
 pub(super) struct Splits(pub(super) Arc<Plane>);

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use super::{Coordinator, HOT, memory::RecentEvents, policy, surroundings::BackendSurroundings};
 use crate::{
     agents::{Grant, stream::asking},
-    api::board::Seen,
+    board::Seen,
     clock::jitter,
     config::Fleet,
     decide::commit::{Attempt, BackendRecord},

@@ -3,11 +3,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use breaker_core::{breaker::StateName, histogram};
-use program::metrics::{Families, Family, Histogram, Labels, Value};
-
-use super::{BACKEND, of_backend};
-use crate::{
-    admin::{listed, state::state_name},
+use fleet_client::{
     admit::{
         avoid::AVOID_REASONS,
         diversion::DiversionCounts,
@@ -16,6 +12,10 @@ use crate::{
     clock,
     fleet::{backend_state::BackendState, control::Control},
 };
+use program::metrics::{Families, Family, Histogram, Labels, Value};
+
+use super::{BACKEND, of_backend};
+use crate::admin::{listed, state::state_name};
 
 /// Upper bounds of the latency histogram, in microseconds.
 const BOUNDS_US: [u64; 14] = [

@@ -1,16 +1,16 @@
 //! The metrics of services: what callers want and get, plans, quotas and the cache.
 
 use breaker_core::Priority;
-use program::metrics::{Families, Family, Labels, Value};
-
-use super::{BACKEND, of_backend};
-use crate::{
-    admin::listed,
+use fleet_client::{
     admit::recorder::SERVED,
-    cache::kept::COUNTED,
     clock::nanos,
     fleet::{control::Control, service_state::ServiceState},
 };
+use program::metrics::{Families, Family, Labels, Value};
+use response_cache::kept::COUNTED;
+
+use super::{BACKEND, of_backend};
+use crate::admin::listed;
 
 /// The services that are listed, each with its labels.
 struct Listed<'a>(Vec<(Labels, &'a ServiceState)>);

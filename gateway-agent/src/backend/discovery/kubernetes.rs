@@ -5,6 +5,7 @@ mod slices;
 
 use std::{env, time::Duration};
 
+use fleet_client::dice::uniform;
 use fleet_config::{Cluster, KubernetesService};
 use http::StatusCode;
 use network::fetch::{self, Authorities};
@@ -13,7 +14,6 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::slices::{Event, Slices};
 use super::Finding;
-use crate::dice::uniform;
 
 /// The server ends a watch after this time, plus up to half of it at random. That shows that it is alive.
 const WATCH_FOR: Duration = Duration::from_secs(20);

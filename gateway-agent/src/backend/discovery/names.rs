@@ -12,17 +12,16 @@ use std::{
     time::Duration,
 };
 
+use fleet_client::{
+    admit::{backend::Backend, snapshot::Snapshot},
+    clock,
+};
 use fleet_config::Endpoint;
 use futures_util::{StreamExt, stream};
 use network::{LookupError, dns::Resolver};
 use tokio::{
     task::JoinSet,
     time::{Instant, timeout},
-};
-
-use crate::{
-    admit::{backend::Backend, snapshot::Snapshot},
-    clock,
 };
 
 /// Time-out for one name. The previous addresses stay in use.

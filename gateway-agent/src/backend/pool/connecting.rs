@@ -9,6 +9,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use fleet_client::addresses::{TargetAddress, TargetConnection};
 use fleet_config::UpstreamLimits;
 use futures_util::{
     FutureExt,
@@ -28,8 +29,8 @@ use tokio::{
 
 use super::{Pool, Protocol};
 use crate::{
+    attached::Dialing,
     backend::{
-        addresses::{TargetAddress, TargetConnection},
         connection::{Connection, IdleHttp1, Multiplexed},
         connections::Counted,
         dial::{DialError, dial},
@@ -167,7 +168,7 @@ impl Pool {
 
     fn http1_builder(&self, limits: &UpstreamLimits) -> http1::Builder {
         let mut builder = http1_builder(limits);
-        if self.shared.keeps_case.load(Relaxed) {
+        if Dialing::of(&self.shared).keeps_case.load(Relaxed) {
             // Names of ours are written in title case, as usual.
             builder.preserve_header_case(true).title_case_headers(true);
         }
@@ -272,7 +273,7 @@ impl Pool {
         limit: Duration,
     ) -> Result<(Stream, Open), ConnectError> {
         let counted = self.count().await?;
-        let all = self.shared.max_connections.load(Relaxed);
+        let all = Dialing::of(&self.shared).max_connections.load(Relaxed);
         let part = self.connections.share.of(all);
         let mut place = self.target.count(self.open.get(), part, all);
         if place.is_none() && self.evict_one() {
@@ -294,7 +295,7 @@ impl Pool {
     /// Connects to its address. Others of the same name join in while that does not answer.
     async fn race(&self, http2: bool, limit: Duration) -> Result<Stream, ConnectError> {
         let targets = self.shared.addresses.candidates(&self.target);
-        let tls = self.shared.tls.load_full();
+        let tls = Dialing::of(&self.shared).tls.load_full();
         let under_way = vec![Cell::new(false); targets.len()];
         let attempts = (0..targets.len()).map(async |nth| {
             let target = &targets[nth];

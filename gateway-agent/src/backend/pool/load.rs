@@ -8,11 +8,11 @@ use std::{
 };
 
 use breaker_core::{FailureKind, OutcomeClass, endpoints::Ending};
+use fleet_client::admit::backend::SharedState;
 use fleet_config::Endpoint;
 use tokio::time::Instant;
 
 use super::{Pool, record::Caller};
-use crate::admit::backend::SharedState;
 use crate::backend::stalled::Stands;
 
 /// One request in an endpoint's load. Dropped before a header came, it counts as abandoned.

@@ -20,9 +20,9 @@ use breaker_core::{
     },
     shed::ShedKey,
 };
+use fleet_client::{addresses::TargetAddress, clock};
 
 use super::Pool;
-use crate::{backend::addresses::TargetAddress, clock};
 
 /// An endpoint's refusals keep refused requests away for this long: a standby gets no others.
 const REFUSALS_COUNT_FOR: Duration = Duration::from_secs(3);

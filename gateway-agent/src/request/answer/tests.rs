@@ -1,10 +1,11 @@
+use breaker_core::{FailureKind, ids::BackendName};
+use fleet_client::admit::refusal::RefusalReason;
+
 use super::*;
-use crate::admit::refusal::RefusalReason;
 use crate::{
     limits::{Excess, LimitedPart},
     request::validate::Invalid,
 };
-use breaker_core::{FailureKind, ids::BackendName};
 
 const fn excess(part: LimitedPart) -> Excess {
     Excess {

@@ -4,15 +4,10 @@ use std::{fmt::Write, time::Duration};
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
+use response_cache::{conditional, conditional::RangeWanted, stored::Stored};
 use tokio::time::Instant;
 
-use crate::{
-    cache::{
-        conditional::{self, RangeWanted},
-        stored::Stored,
-    },
-    request::{agent_error::OURS, body::Body, cacheable::Get},
-};
+use crate::request::{agent_error::OURS, body::Body, cacheable::Get};
 
 const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 

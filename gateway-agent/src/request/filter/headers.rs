@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use fleet_client::admit::ranking::field;
 use fleet_config::{FieldValue, HeaderChanges};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use super::Stop;
 use crate::{
     config::external::{External, FileValue},
-    request::{agent_error::AgentError, header_aliases::strip_aliases, ranking::field},
+    request::{agent_error::AgentError, header_aliases::strip_aliases},
 };
 
 #[derive(Debug)]

@@ -3,12 +3,11 @@
 
 use std::rc::Rc;
 
+use fleet_client::admit::ranking::field;
 use fleet_config::ServiceOptions;
 use http::{HeaderMap, HeaderName, header};
 
-use crate::request::{
-    field_lists::remove_connection_options, header_aliases::strip_aliases, ranking::field,
-};
+use crate::request::{field_lists::remove_connection_options, header_aliases::strip_aliases};
 
 #[derive(Debug)]
 pub(super) struct IdentityHeaders(Vec<HeaderName>);

@@ -3,13 +3,13 @@
 use std::{rc::Rc, time::Duration};
 
 use bytes::Bytes;
+use fleet_client::admit::shed_order::Places;
 use http_body::Body as _;
 use http_body_util::BodyExt;
 use tokio::time::timeout;
 
 use super::{Step, Stop};
 use crate::{
-    admit::shed_order::Places,
     request::{
         agent_error::AgentError, attempts, client_request::ClientRequest, context::Context,
         destination::Destination, validate::Invalid,

@@ -6,28 +6,23 @@
 use std::{cell::Cell, pin::pin, rc::Rc, sync::Arc};
 
 use breaker_core::{OutcomeClass, shed::ShedKey, split::UsualLatency};
+use fleet_client::{
+    admit::{
+        ranking::{field, hashed},
+        refusal::{Denied, RefusalReason},
+        shed_order::Places,
+        split::{Count, SplitState, SplitStates, Version},
+    },
+    classify, clock,
+};
 use fleet_config::{RequestKey, RouteEntry};
 use http::HeaderName;
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    admit::{
-        refusal::{Denied, RefusalReason},
-        shed_order::Places,
-        split::{Count, SplitState, SplitStates, Version},
-    },
-    backend::classify,
-    clock,
     request::{
-        attempts,
-        body::BoxedResponse,
-        client_request::ClientRequest,
-        context::Context,
-        deadline::Deadline,
-        destination::Destination,
-        outage::is_outage,
-        ranking::{field, hashed},
-        rejection::Rejection,
+        attempts, body::BoxedResponse, client_request::ClientRequest, context::Context,
+        deadline::Deadline, destination::Destination, outage::is_outage, rejection::Rejection,
         trip::Trip,
     },
     telemetry::request_record::RequestRecord,

@@ -1,22 +1,22 @@
-use super::*;
-use crate::{
-    admit::{gate::CoreGate, snapshot::Snapshot},
-    clock::Clock,
-    config::host::{Host, HostFile, Listener},
-    core::Edge,
-    limits::{BODY_IDLE, HEADER_READ_TIMEOUT, KEEP_ALIVE_IDLE},
-    serve::connection_limit::ConnectionLimit,
-    tests::pki::Authority,
-};
-use arc_swap::ArcSwap;
-use http_body_util::{BodyExt, Empty};
 use std::{future::poll_fn, sync::Arc};
+
+use fleet_client::fleet::control::Control;
+use http_body_util::{BodyExt, Empty};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite},
     net::{TcpListener, TcpStream},
     task::{consume_budget, yield_now},
 };
 use tokio_rustls::TlsConnector;
+
+use super::*;
+use crate::{
+    config::host::{Host, HostFile, Listener},
+    core::Edge,
+    limits::{BODY_IDLE, HEADER_READ_TIMEOUT, KEEP_ALIVE_IDLE},
+    serve::connection_limit::ConnectionLimit,
+    tests::{control::identity, pki::Authority},
+};
 
 /// A connection served without any configuration, so that all answers are ours.
 async fn connected() -> (TcpStream, Rc<Drain>, impl Future<Output = ()>) {
@@ -29,8 +29,7 @@ async fn connected_to(host: Arc<Host>) -> (TcpStream, Rc<Drain>, impl Future<Out
     let address = listener.local_addr().expect("an address");
     let client = TcpStream::connect(address).await.expect("it listens");
     let (stream, peer) = listener.accept().await.expect("a connection");
-    let table = Arc::new(ArcSwap::from_pointee(Snapshot::empty()));
-    let gate = CoreGate::new(0, table, Clock::new(), Arc::default());
+    let gate = Control::new(identity(), 1).gates().remove(0);
     let core = Core::new(gate, 1, Edge::default());
     let arrived = Arrived {
         stream,

@@ -1,14 +1,12 @@
 //! Requests that the agent moves or refuses by itself: each reason shows in `/state`, in
 //! `/metrics` and in reports.
 
+use fleet_client::admit::{backend::SharedState, diversion::DiversionReason};
 use rampmeter_api::v1::DiversionReason as Reason;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::{
-    admin::{metrics, state::state},
-    admit::{backend::SharedState, diversion::DiversionReason},
-};
+use crate::admin::{metrics, state::state};
 
 /// Agents without a plan, and with one that has room in the second region.
 fn rigs(settings: &str) -> [Rig; 2] {

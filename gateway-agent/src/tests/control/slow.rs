@@ -2,16 +2,14 @@
 
 use std::rc::Rc;
 
+use fleet_client::admit::request_class::RequestClass;
 use tokio::time::Instant as Tick;
 
 use super::*;
-use crate::{
-    admit::request_class::RequestClass,
-    backend::{
-        exchange::SendingPermit,
-        header_timeout::{Alarm, Wait},
-        upload::Progress,
-    },
+use crate::backend::{
+    exchange::SendingPermit,
+    header_timeout::{Alarm, Wait},
+    upload::Progress,
 };
 
 /// A backend where 50 requests took 100 ms each.

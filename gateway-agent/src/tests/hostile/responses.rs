@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use fleet_client::admit::recorder::Tally;
 use fleet_config::UpstreamLimits;
 use http::Response;
 use tokio::{sync::Barrier, time::Duration};
@@ -12,7 +13,6 @@ use super::super::{
     http2::{self, full},
     rig::{Rig, Scripted, field, fleet, within},
 };
-use crate::admit::recorder::Tally;
 
 /// What hyper adds to an answer over HTTP/2: `content-length: 2` and `date`.
 const OWN_BYTES: usize = 15 + 33;

@@ -3,13 +3,11 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use breaker_core::{BackendName, Timestamp, ids::PopId};
+use fleet_client::health::findings::{Findings, ProbeTarget};
 use fleet_config::{FleetConfig, HealthCheck};
 use rampmeter_api::v1;
 
-use crate::{
-    probe::findings::{Findings, ProbeTarget},
-    tests::{control::secs, probing::fleet},
-};
+use crate::tests::{control::secs, probing::fleet};
 
 const START: Timestamp = Timestamp::from_millis(100_000);
 const CALM: Duration = Duration::from_secs(1);

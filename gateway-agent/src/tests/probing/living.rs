@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use fleet_client::health::findings::Job;
 use fleet_config::{Endpoint, HealthCheck, Probe, Scheme, UpstreamLimits};
 use http::{Method, Response};
 use rampmeter_api::v1::{connect_request::Message as Up, connect_response::Message as Down};
@@ -12,7 +13,7 @@ use tonic_health::ServingStatus;
 use super::{Checked, fleet};
 use crate::{
     config::host::SharedHost,
-    probe::{ask::ask, findings::Job, prober},
+    probe::{ask::ask, prober},
     tests::{
         agent::{alone, eventually, get},
         stream::{Client, plane::Plane},

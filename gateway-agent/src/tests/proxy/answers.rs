@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use fleet_client::admit::{recorder::Tally, refusal::RefusalReason};
+
 use super::{
     GET, OK,
     rig::{Rig, Scripted, field, fleet},
 };
-use crate::admit::{recorder::Tally, refusal::RefusalReason};
 
 /// An endpoint on a closed port: port 1 is reserved and unused.
 const NOBODY: std::net::SocketAddr =

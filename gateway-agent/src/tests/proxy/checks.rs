@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 
+use fleet_client::health::findings::Job;
 use fleet_config::{FleetConfig, UpstreamLimits};
 use http::{Request, Response, Version};
 use hyper::body::Incoming;
@@ -11,7 +12,7 @@ use super::{
     http2::{self, Sent, full},
     rig::{Scripted, field},
 };
-use crate::probe::{ask::ask, findings::Job};
+use crate::probe::ask::ask;
 
 /// The probe of the first endpoint of a service with these settings.
 fn job(address: SocketAddr, settings: &str) -> Job {

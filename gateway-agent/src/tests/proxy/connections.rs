@@ -1,11 +1,12 @@
 //! Which upstream connections are used again, and what happens when one that
 //! idled is closed at the wrong moment.
 
+use fleet_client::admit::recorder::Tally;
+
 use super::{
     GET, OK,
     rig::{Rig, Scripted, Wire},
 };
-use crate::admit::recorder::Tally;
 
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
 

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use fleet_client::admit::refusal::RefusalReason;
+
 use super::rig::{Rig, Scripted, field};
-use crate::admit::refusal::RefusalReason;
 
 const CORS: &str = "cors: {origins: [\"https://app.example.com\"], credentials: true}";
 

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use fleet_client::admit::recorder::Tally;
 use http::{Request, Response};
 use hyper::{body::Incoming, client::conn::http2::SendRequest};
 
@@ -9,7 +10,6 @@ use super::{
     http2::{Sent, backend, client, full, grpc},
     rig::{Rig, within},
 };
-use crate::admit::recorder::Tally;
 
 /// Before a backend that answers after `x-takes` milliseconds, with `x-status`.
 async fn start() -> (Rig, SendRequest<Sent>) {

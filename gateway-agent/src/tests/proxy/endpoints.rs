@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use fleet_client::admit::recorder::Tally;
 use http::StatusCode;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -19,7 +20,6 @@ use super::{
     GET, OK,
     rig::{Rig, Scripted, within},
 };
-use crate::admit::recorder::Tally;
 
 /// An endpoint that answers everything alike.
 pub(super) struct Same {

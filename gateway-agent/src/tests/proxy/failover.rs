@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use fleet_client::admit::{recorder::Tally, refusal::RefusalReason};
 use tokio::time::sleep;
 
 use super::{
@@ -9,7 +10,6 @@ use super::{
     rig::{Rig, Scripted, Wire, fleet, within},
     stall::meter,
 };
-use crate::admit::{recorder::Tally, refusal::RefusalReason};
 
 /// Region `r` is open, and `far` has no room.
 async fn full(settings: &str) -> (Rig, Scripted, Scripted) {

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use fleet_client::admit::refusal::RefusalReason;
+
 use super::{
     GET, OK,
     rig::{Rig, Scripted, Wire, field},
 };
-use crate::admit::refusal::RefusalReason;
 
 const ANSWERS: &str = "fallback: {}";
 

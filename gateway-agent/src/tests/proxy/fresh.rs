@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use fleet_client::admit::refusal::RefusalReason;
+
 use super::{
     GET,
     rig::{Rig, Scripted, Wire, field},
 };
-use crate::admit::refusal::RefusalReason;
 
 /// Later than any test.
 const LONG: Duration = Duration::from_secs(7 * 24 * 3600);

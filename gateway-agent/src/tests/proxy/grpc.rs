@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use fleet_client::admit::recorder::Tally;
 use futures_util::stream;
 use http::{HeaderValue, Request, Response};
 use http_body::Frame;
@@ -23,7 +24,6 @@ use super::{
     http2::{Sent, backend, client, full, grpc, with_trailers},
     rig::{Rig, Scripted, within},
 };
-use crate::admit::recorder::Tally;
 
 #[tokio::test]
 async fn a_caller_s_deadline_bounds_the_call_and_is_passed_on_less_what_went_by() {

@@ -2,11 +2,14 @@
 
 use std::time::{Duration, Instant};
 
+use fleet_client::admit::{
+    recorder::Tally, refusal::RefusalReason, routing::Strategy, steer::Bands,
+};
+
 use super::{
     GET, OK,
     rig::{Rig, Scripted, Wire, fleet},
 };
-use crate::admit::{recorder::Tally, refusal::RefusalReason, routing::Strategy, steer::Bands};
 
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";
 

@@ -3,6 +3,7 @@
 use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use fleet_client::admit::{recorder::Tally, refusal::RefusalReason};
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
 use http_body::Frame;
@@ -18,7 +19,6 @@ use super::{
     OK,
     rig::{Rig, Scripted, within},
 };
-use crate::admit::{recorder::Tally, refusal::RefusalReason};
 
 pub(super) type Sent = BoxBody<Bytes, Infallible>;
 
@@ -167,7 +167,7 @@ async fn resource_exhausted_does_not_end_a_stall() {
             response.expect("an answer").headers()["grpc-status"],
             status
         );
-        let now = crate::clock::Clock::new().now();
+        let now = fleet_client::clock::Clock::new().now();
         assert_eq!(rig.backend("r").shared.may_recover(now), ends, "{status}");
     }
 }

@@ -2,14 +2,13 @@
 
 use std::{io, net::SocketAddr};
 
+use fleet_client::admit::recorder::Tally;
+
 use super::{
     GET, OK,
     rig::{Rig, Scripted, Wire, field, within},
 };
-use crate::{
-    admit::recorder::Tally,
-    serve::listener::{self, Listeners},
-};
+use crate::serve::{listener, listener::Listeners};
 
 #[tokio::test]
 async fn a_drain_finishes_what_runs_and_takes_nothing_new() {

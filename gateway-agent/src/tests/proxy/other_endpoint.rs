@@ -1,5 +1,6 @@
 //! A request that one endpoint refuses or resets goes to another one of the same backend.
 
+use fleet_client::admit::recorder::Tally;
 use http::StatusCode;
 
 use super::{
@@ -9,7 +10,6 @@ use super::{
     rig::{Rig, Scripted},
     siblings::endpoint,
 };
-use crate::admit::recorder::Tally;
 
 const BUSY: StatusCode = StatusCode::SERVICE_UNAVAILABLE;
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use fleet_client::admit::recorder::Tally;
+
 use super::{
     GET,
     rig::{Rig, Scripted, fleet},
 };
-use crate::admit::recorder::Tally;
 
 const CHUNKED: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n";
 

@@ -1,10 +1,11 @@
 //! Fields and bytes that pass between client and backend, and those that do not.
 
+use fleet_client::admit::recorder::Tally;
+
 use super::{
     GET, OK,
     rig::{Rig, Scripted},
 };
-use crate::admit::recorder::Tally;
 
 #[tokio::test]
 async fn a_client_that_ends_its_side_with_its_request_has_the_answer() {

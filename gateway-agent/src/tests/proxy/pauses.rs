@@ -3,13 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
+use fleet_client::admit::recorder::Tally;
 use fleet_config::HostLimits;
 
 use super::{
     GET,
     rig::{Rig, Scripted, fleet, local},
 };
-use crate::{admit::recorder::Tally, config::host::Host, core::Edge};
+use crate::{config::host::Host, core::Edge};
 
 const CHUNKED: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nok\r\n";
 const SIZED: &str = "HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nok";

@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
+use fleet_client::admit::recorder::Tally;
+
 use super::{
     GET, OK,
     rig::{Rig, Scripted, Wire, field},
 };
-use crate::admit::recorder::Tally;
 
 const LOW: &str = "GET /low HTTP/1.1\r\nhost: a\r\nx-priority: LOW\r\n\r\n";
 const CRITICAL: &str = "GET /critical HTTP/1.1\r\nhost: a\r\nx-priority: CRITICAL\r\n\r\n";

@@ -2,17 +2,17 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use fleet_client::admit::{
+    recorder::Tally,
+    routing::{RegionRouting, Strategy},
+    steer::Bands,
+};
 use http::Response;
 
 use super::{
     GET, OK,
     http2::{backend, client, full, grpc},
     rig::{Rig, Scripted, Wire, fleet, within},
-};
-use crate::admit::{
-    recorder::Tally,
-    routing::{RegionRouting, Strategy},
-    steer::Bands,
 };
 
 const RETRY: &str = "retry: {}";

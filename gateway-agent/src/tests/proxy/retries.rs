@@ -10,6 +10,12 @@ use std::{
 };
 
 use breaker_core::{Timestamp, steering::Fault};
+use fleet_client::admit::{
+    recorder::Tally,
+    refusal::RefusalReason,
+    routing::{Injection, Strategy},
+    steer::Bands,
+};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream},
@@ -18,12 +24,6 @@ use tokio::{
 use super::{
     GET, OK,
     rig::{Rig, Scripted, fleet, within},
-};
-use crate::admit::{
-    recorder::Tally,
-    refusal::RefusalReason,
-    routing::{Injection, Strategy},
-    steer::Bands,
 };
 
 const RETRY: &str = "retry: {}";

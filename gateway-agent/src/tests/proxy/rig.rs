@@ -8,18 +8,10 @@ use std::{
 
 use arc_swap::ArcSwap;
 use breaker_core::{Mix, breaker::Version, ids::PopId, time::Timestamp};
-use fleet_config::{FleetFile, HostConfig, UpstreamLimits};
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpListener, TcpStream},
-    sync::{Notify, oneshot, watch},
-};
-
-use crate::{
+use fleet_client::{
     admit::{
         backend::Backend,
         diversion::{DiversionCounts, DiversionReason, Diverted},
-        gate::CoreGate,
         lease::Lease,
         recorder::Tally,
         refusal::RefusalReason,
@@ -28,8 +20,19 @@ use crate::{
         service::Service,
         snapshot::Snapshot,
     },
-    backend::tls::Tls,
     clock::Clock,
+    config::configuration::ConfigSource,
+    fleet::{control::Control, local::Identity},
+};
+use fleet_config::{FleetFile, HostConfig, UpstreamLimits};
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    sync::{Notify, oneshot, watch},
+};
+
+use crate::{
+    backend::tls::Tls,
     config::host::Host,
     core::Edge,
     serve::{listener::Listeners, server::Server},
@@ -68,7 +71,7 @@ fn hold_clock(tick: Arc<Notify>) {
 pub(super) struct Rig {
     pub(super) address: SocketAddr,
     table: Arc<ArcSwap<Snapshot>>,
-    wake: Arc<Notify>,
+    control: std::sync::Mutex<Control>,
     drain: watch::Sender<bool>,
     server: Server,
     pub(super) telemetry: Telemetry,
@@ -116,12 +119,20 @@ impl Rig {
     }
 
     fn launch(listeners: &[SocketAddr], edge: &Edge, tick: Option<Arc<Notify>>) -> Self {
-        let table = Arc::new(ArcSwap::from_pointee(Snapshot::empty()));
-        let wake = Arc::new(Notify::new());
+        let pop = PopId::new("p").expect("a name");
+        let control = Control::new(
+            Identity {
+                pop,
+                ..crate::tests::control::identity()
+            },
+            1,
+        );
+        control.extend(&crate::attached::Proxy);
+        let table = control.table.clone();
         // One of several: each logs its part of the failures, so a test need not make a
         // thousand a second.
         let telemetry = Telemetry::new(8);
-        let gate = CoreGate::new(0, table.clone(), Clock::new(), Arc::default());
+        let gate = control.gates().remove(0);
         let listeners = Listeners::bind_all(listeners, 1).expect("free ports");
         let (drain, draining) = watch::channel(false);
         let edge = Edge {
@@ -135,7 +146,7 @@ impl Rig {
         Self {
             address: server.addresses()[0],
             table,
-            wake,
+            control: control.into(),
             drain,
             server,
             telemetry,
@@ -186,15 +197,18 @@ impl Rig {
 
     pub(super) fn configure(&self, fleet: &str) {
         let file = FleetFile::parse(fleet, "test").expect("a good fleet file");
-        let pop = PopId::new("p").expect("a name");
-        let old = self.table.load();
-        let next = old.next(old.revision + 1, Arc::new(file.config), &pop, 1, &self.wake);
-        self.table.store(Arc::new(next.with_options(file.options)));
+        let mut control = self.control.lock().expect("no test has panicked");
+        let (revision, now) = (control.config_revision() + 1, control.clock.now());
+        control
+            .install_file(ConfigSource::File, revision, file, now)
+            .expect("it has the POP");
     }
 
     /// The servers that region `r` trusts.
     pub(super) fn trust(&self) -> Arc<Tls> {
-        let tls = self.backend("r").shared.tls.load_full();
+        let tls = crate::attached::Dialing::of(&self.backend("r").shared)
+            .tls
+            .load_full();
         tls.expect("its endpoints speak TLS")
     }
 

@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use breaker_core::PopId;
+use fleet_client::admit::snapshot::Snapshot;
+use fleet_config::{FleetConfig, RouteRequest};
 use http::Method;
 
 use super::rig::Rig;
-use crate::{admit::snapshot::Snapshot, request::destination::router};
-use fleet_config::{FleetConfig, RouteRequest};
+use crate::request::destination::router;
 
 /// Services by what they say of themselves.
 const FLEET: &str = "

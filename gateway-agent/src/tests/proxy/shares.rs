@@ -39,7 +39,7 @@ async fn a_stream_of_events_ends_cleanly_when_its_region_is_drained() {
 
 #[tokio::test(start_paused = true)]
 async fn connections_leave_in_the_last_two_thirds_of_the_time_unless_the_drain_ends() {
-    use crate::admit::{
+    use fleet_client::admit::{
         backend::{Backend, BackendIndex},
         departure::due,
     };

@@ -8,6 +8,7 @@ use std::sync::{
 use breaker_core::endpoints::ejection::EjectionReason::{
     self, FailsMoreOften, FailuresInARow, RefusesMoreOften,
 };
+use fleet_client::clock;
 use http::StatusCode;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -19,7 +20,6 @@ use super::{
     endpoints::{Same, ask, fleet, url},
     rig::{Rig, Scripted, local},
 };
-use crate::clock;
 
 /// An endpoint that answers with the status that `status` gives for a request's number and text.
 pub(super) async fn endpoint(

@@ -3,18 +3,18 @@
 use std::{sync::Arc, time::Duration};
 
 use breaker_core::admission::Shares;
-use tokio::time::sleep;
-
-use super::{
-    GET, OK,
-    rig::{Rig, Scripted, Wire, within},
-};
-use crate::{
+use fleet_client::{
     admit::{
         recorder::Tally,
         rule::{AdmissionRule, Rule},
     },
     clock::Clock,
+};
+use tokio::time::sleep;
+
+use super::{
+    GET, OK,
+    rig::{Rig, Scripted, Wire, within},
 };
 
 /// Sets the throttle; `None` ends it.

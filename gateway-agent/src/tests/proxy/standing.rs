@@ -4,6 +4,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
+use fleet_client::admit::recorder::Tally;
 use futures_util::stream;
 use http::{Request, Response};
 use http_body::Frame;
@@ -20,7 +21,6 @@ use super::{
     http2::{self, Sent, full},
     rig::{Rig, Scripted, Wire, within},
 };
-use crate::admit::recorder::Tally;
 
 const LONG: &str = "HTTP/1.1 200 OK\r\ncontent-length: 1000000000\r\n\r\n";
 

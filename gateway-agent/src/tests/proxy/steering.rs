@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use breaker_core::{Mix, Timestamp, shed::ByPriority, steering::Fault};
+use fleet_client::admit::{
+    recorder::Tally,
+    routing::{Injection, RegionRouting, Strategy},
+    steer::Bands,
+};
 
 use super::{
     GET, OK,
     rig::{Rig, Scripted, field, fleet},
-};
-use crate::admit::{
-    recorder::Tally,
-    routing::{Injection, RegionRouting, Strategy},
-    steer::Bands,
 };
 
 /// As a call of gRPC, over HTTP/1: what decides is the content type.

@@ -1,6 +1,8 @@
 //! HTTP/2 as ordinary peers speak it, frame by frame: they measure their links, allow few
 //! streams, break off in the middle, and wait for 100 Continue.
 
+use fleet_client::admit::recorder::Tally;
+
 use super::{
     GET,
     hostile::raw_h2::{
@@ -9,7 +11,6 @@ use super::{
     },
     rig::{Rig, Scripted, Wire},
 };
-use crate::admit::recorder::Tally;
 
 /// More than a connection has points for, if each message took one.
 const MESSAGES: usize = 5_000;

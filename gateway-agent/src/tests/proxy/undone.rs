@@ -6,10 +6,10 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use fleet_client::admit::recorder::Tally;
 use tokio::net::TcpListener;
 
 use super::rig::{Rig, Wire};
-use crate::admit::recorder::Tally;
 
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
 

@@ -1,14 +1,16 @@
 //! `Upgrade`: which clients may switch protocols, and when the two sides are joined.
 
+use std::time::Duration;
+
+use breaker_core::steering::Fault;
+use fleet_client::admit::{recorder::Tally, refusal::RefusalReason};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
 use super::{
     GET, OK,
     rig::{Rig, Scripted, Wire, field, within},
     steering::drill,
 };
-use crate::admit::{recorder::Tally, refusal::RefusalReason};
-use breaker_core::steering::Fault;
-use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// An offer to speak `chat`, with more fields.
 fn offer(fields: &str) -> String {

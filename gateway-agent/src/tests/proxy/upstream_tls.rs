@@ -3,6 +3,7 @@
 use std::{convert::Infallible, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use fleet_client::{admit::recorder::Tally, health::findings::Job};
 use fleet_config::{Endpoint, HealthCheck, Scheme, UpstreamLimits, UpstreamTls};
 use http::{HeaderMap, HeaderValue, Request, Response, Version};
 use http_body::Frame;
@@ -26,12 +27,7 @@ use super::{
     GET,
     rig::{Rig, local},
 };
-use crate::{
-    admit::recorder::Tally,
-    backend::tls::Tls,
-    core::Edge,
-    probe::{ask::ask, findings::Job},
-};
+use crate::{backend::tls::Tls, core::Edge, probe::ask::ask};
 
 /// An authority, and what it signed.
 struct Authority(CertifiedIssuer<'static, KeyPair>);

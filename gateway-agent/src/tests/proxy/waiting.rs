@@ -2,13 +2,13 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use fleet_client::admit::{recorder::Tally, refusal::RefusalReason};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::{
     GET, OK,
     rig::{Rig, Wire, local, within},
 };
-use crate::admit::{recorder::Tally, refusal::RefusalReason};
 
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
 

@@ -1,6 +1,9 @@
 //! WebSocket on real sockets: what is sent comes back whole, and a drain says
 //! goodbye between two frames.
 
+use std::net::SocketAddr;
+
+use fleet_client::admit::recorder::Tally;
 use http::{Method, StatusCode, Version};
 use http_body_util::{BodyExt, Empty};
 use hyper::{client::conn::http2, ext::Protocol};
@@ -15,8 +18,7 @@ use super::{
     rig::{Rig, Scripted, Wire, field, fleet, within},
     tls,
 };
-use crate::{admit::recorder::Tally, request::upgrade::accept, tests::pki::Authority};
-use std::net::SocketAddr;
+use crate::{request::upgrade::accept, tests::pki::Authority};
 
 const SETTINGS: &str = "upgrades: [websocket]";
 

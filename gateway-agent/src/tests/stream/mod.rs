@@ -5,26 +5,27 @@ pub(super) mod plane;
 use std::{net::SocketAddr, time::Duration};
 
 use breaker_core::breaker::StateName;
-use rampmeter_api::{
-    convert::duration,
-    v1::{self, connect_request::Message as Up, connect_response::Message as Down},
-};
-use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
-use tonic::Status;
-
-use self::plane::{Plane, decisions};
-use crate::{
+use fleet_client::{
     admit::{gate::CoreGate, service::RequestInfo},
     clock::nanos,
     config::configuration::ConfigSource,
     fleet::{
         control::Control,
-        drive::{self, Shared},
+        drive,
+        drive::Shared,
         stream::{ControlPlane, Dialer},
     },
-    tests::control::{closed, decision, fleet, identity, open, prost},
+};
+use rampmeter_api::{
+    convert::duration,
+    v1::{self, connect_request::Message as Up, connect_response::Message as Down},
 };
 use test_support::{until, within};
+use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
+use tonic::Status;
+
+use self::plane::{Plane, decisions};
+use crate::tests::control::{closed, decision, fleet, identity, open, prost};
 
 /// An agent without a data plane.
 pub(super) struct Client {

@@ -14,11 +14,12 @@ use tonic::Status;
 
 use super::{decode, diversions, render, services};
 use crate::{
-    api::{board::Seen, services::status},
+    board::Seen,
     config::Fleet,
     decide::probes,
     endpoint_drains, outages,
     plane::Plane,
+    status,
     store::{EventQuery, ReplicaView},
 };
 

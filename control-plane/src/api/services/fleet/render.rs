@@ -12,7 +12,8 @@ use rampmeter_api::{
 use super::{problems, services};
 use crate::{
     agents::hosts,
-    api::board::{self, Seen},
+    board,
+    board::Seen,
     config::Fleet,
     decide::probes,
     outages, peers,

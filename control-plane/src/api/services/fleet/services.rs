@@ -12,9 +12,7 @@ use rampmeter_api::{
 };
 
 use super::{diversions, render};
-use crate::{
-    api::board, config::Fleet, decide::drills, plane::Plane, quota, splits, usage::LoadLimit,
-};
+use crate::{board, config::Fleet, decide::drills, plane::Plane, quota, splits, usage::LoadLimit};
 
 /// One configured service, with its backends.
 pub(super) fn service(

@@ -18,8 +18,8 @@ use tonic::Status;
 
 use super::{Streamed, decode, render};
 use crate::{
-    api::services::status,
     plane::{Plane, until_set},
+    status,
     store::{EventQuery, StoreError},
 };
 

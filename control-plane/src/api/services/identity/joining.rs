@@ -13,8 +13,9 @@ use tonic::Status;
 
 use super::{Identities, cannot_sign};
 use crate::{
-    access::{self, Subject},
-    api::services::status,
+    access,
+    access::Subject,
+    status,
     store::{AccessRecord, JoinTokenUse},
 };
 

@@ -8,8 +8,10 @@ use tonic::{Request, Response, Status};
 
 use super::Identities;
 use crate::{
-    access::{self, MAX_NAME, REVOKED_FOR, Subject, makers, until_lifted},
-    api::services::{operator::fields, status},
+    access,
+    access::{MAX_NAME, REVOKED_FOR, Subject, makers, until_lifted},
+    api::services::operator::fields,
+    status,
     store::Revocation,
 };
 

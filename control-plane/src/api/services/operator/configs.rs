@@ -9,10 +9,11 @@ use tonic_types::{ErrorDetails, FieldViolation};
 use super::fields;
 use crate::{
     access::{Peer, Who},
-    api::services::status,
-    config::{self, ApplyError, Fleet},
+    config,
+    config::{ApplyError, Fleet},
     events::Caller,
     plane::Plane,
+    status,
     store::{ConfigChange, ConfigRecord},
 };
 

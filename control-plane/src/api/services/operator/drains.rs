@@ -11,11 +11,12 @@ use tonic::{Code, Request, Status};
 
 use super::{fields, standing::ServiceStanding};
 use crate::{
-    api::services::status,
-    config::{self, Fleet},
+    config,
+    config::Fleet,
     decide::commit::{ATTEMPTS, Attempt, KnownService},
     events::Caller,
     plane::Plane,
+    status,
 };
 
 /// Reasons named in one refusal.

@@ -12,14 +12,16 @@ use tonic::{Request, Status};
 
 use super::{fields, standing::ServiceStanding};
 use crate::{
-    api::services::status,
-    config::{self, Fleet},
+    config,
+    config::Fleet,
     decide::{
         commit::{ATTEMPTS, Attempt},
         drills,
     },
-    events::{self, Caller},
+    events,
+    events::Caller,
     plane::Plane,
+    status,
 };
 
 /// Shorter, nothing would be noticed in time; longer, it would be forgotten.

@@ -7,8 +7,8 @@ use tonic::{Request, Status};
 
 use crate::{
     access::{Peer, Who},
-    api::services::status,
     events::Caller,
+    status,
 };
 
 /// Shortest and longest override or drain: long enough to act, short enough that

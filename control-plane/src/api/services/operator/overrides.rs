@@ -9,10 +9,10 @@ use tonic::{Request, Status};
 
 use super::{fields, standing::ServiceStanding};
 use crate::{
-    api::services::status,
     decide::commit::{ATTEMPTS, Attempt, BackendRecord},
     events::Caller,
     plane::Plane,
+    status,
 };
 
 pub(super) async fn set(

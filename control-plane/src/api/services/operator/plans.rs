@@ -9,10 +9,10 @@ use tonic::{Request, Status};
 
 use super::{fields, standing::ServiceStanding};
 use crate::{
-    api::services::status,
     config,
     decide::commit::{ATTEMPTS, Attempt, KnownService},
     plane::Plane,
+    status,
 };
 
 pub(super) async fn approve(

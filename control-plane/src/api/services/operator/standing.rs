@@ -11,10 +11,10 @@ use breaker_core::{
 use tonic::Status;
 
 use crate::{
-    api::services::status,
     config::Fleet,
     decide::commit::{BackendRecord, KnownService},
     plane::Plane,
+    status,
     store::SyncRequest,
 };
 

@@ -7,7 +7,7 @@ use breaker_core::{
 };
 use fleet_config::{Backend, Service};
 
-use crate::{api::board::Seen, plane::Plane};
+use crate::{board::Seen, plane::Plane};
 
 /// Age of the second that served requests are read from, as reports arrive up to two seconds
 /// late.

@@ -5,10 +5,9 @@ use std::{
     net::SocketAddr,
 };
 
+use fleet_client::fleet::discovery::Finding;
 use fleet_config::KubernetesService;
 use serde::{Deserialize, de::IgnoredAny};
-
-use crate::backend::discovery::Finding;
 
 /// Most slices of one Service; each has 100 pods by default.
 const MAX_SLICES: usize = 10_000;

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
+use fleet_client::admit::ranking::field;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
 use network::fetch::{self, Authorities};
 use reqwest::Url;
@@ -26,7 +27,6 @@ use crate::{
         field_lists::strip_hop_by_hop,
         filter::{Notes, Stop, redirect, respond::own_answer},
         headers::{self, FORWARDED_HOST},
-        ranking::field,
     },
 };
 

@@ -2,14 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
+use fleet_client::admit::ranking::field;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 use identity::jwt::{Keys, TokenFault};
 use serde_json::Value;
 
-use crate::{
-    config::external::External,
-    request::{agent_error::AgentError, ranking::field},
-};
+use crate::{config::external::External, request::agent_error::AgentError};
 
 /// The issuer's clock may be off by so much.
 const LEEWAY: Duration = Duration::from_secs(5);

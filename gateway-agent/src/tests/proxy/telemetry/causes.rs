@@ -1,13 +1,13 @@
 //! What is wrong with a request, or with a response, is in the answer, in the access
 //! log and in a metric.
 
+use fleet_client::admit::recorder::Tally;
 use serde_json::Value;
 
 use super::{
     super::rig::{Rig, Scripted, Wire, field},
     log::Logged,
 };
-use crate::admit::recorder::Tally;
 
 /// The log's only line is about this, and the metric has the same.
 async fn logged_as(logged: &Logged, reason: &str, detail: &str) -> Value {

@@ -3,12 +3,14 @@
 use std::{fs, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
+use fleet_client::admit::{recorder::Tally, refusal::RefusalReason};
 use futures_util::{StreamExt, stream};
 use http::{Request, Response, StatusCode};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
 use serde_json::Value;
 use tempfile::TempDir;
+use test_support::until;
 
 use super::{
     super::{
@@ -18,11 +20,7 @@ use super::{
     },
     outputs, to_file,
 };
-use crate::{
-    admit::{recorder::Tally, refusal::RefusalReason},
-    telemetry::outputs::Outputs,
-};
-use test_support::until;
+use crate::telemetry::outputs::Outputs;
 
 /// A rig that writes a log.
 pub(super) struct Logged {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use fleet_client::admit::{diversion::DiversionReason, refusal::RefusalReason};
 use serde_json::Value;
 
 use super::{
@@ -11,7 +12,6 @@ use super::{
     },
     log::Logged,
 };
-use crate::admit::{diversion::DiversionReason, refusal::RefusalReason};
 
 /// The line of a request that the region `far` serves, after `at_near` has dealt with it.
 async fn line_after(

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use fleet_client::admit::refusal::RefusalReason;
 use opentelemetry_proto::tonic::{
     collector::trace::v1::{
         ExportTraceServiceRequest, ExportTraceServiceResponse,
@@ -15,6 +16,7 @@ use opentelemetry_proto::tonic::{
     common::v1::{KeyValue, any_value::Value},
     trace::v1::{Span, span::SpanKind, status::StatusCode},
 };
+use test_support::until;
 use tokio::sync::Semaphore;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::{Code, Request, Response, Status, transport::Server};
@@ -27,8 +29,7 @@ use super::{
     },
     outputs, tracing,
 };
-use crate::{admit::refusal::RefusalReason, telemetry::setup::QUEUE};
-use test_support::until;
+use crate::telemetry::setup::QUEUE;
 
 /// A collector: the calls it received, and its answers.
 #[derive(Clone)]

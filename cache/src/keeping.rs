@@ -1,0 +1,230 @@
+//! Which answers are stored: RFC 9111 §3, and stricter for answers that may belong to one user.
+
+use std::time::Duration;
+
+use http::{HeaderMap, HeaderName, StatusCode, header};
+
+use crate::{
+    conditional,
+    directives::{Directives, members},
+    freshness::{Terms, understood_as_lasting},
+};
+
+/// Request fields that the gateway writes, except scheme and host, which are in every key.
+const OURS: [HeaderName; 6] = [
+    header::FORWARDED,
+    header::VIA,
+    HeaderName::from_static("x-forwarded-for"),
+    HeaderName::from_static("x-forwarded-port"),
+    HeaderName::from_static("x-forwarded-server"),
+    HeaderName::from_static("x-real-ip"),
+];
+
+/// Facts about the request that decide whether its answer is stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Asker {
+    /// It had an `Authorization` field.
+    pub(crate) authorized: bool,
+    /// It had a `Cookie` field.
+    pub(crate) cookies: bool,
+}
+
+/// A service's cache settings.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Purpose {
+    /// Fresh answers are served without forwarding.
+    pub serve_fresh: bool,
+    /// How stale an answer may be in an outage, unless it states less itself.
+    pub stale_if_error: Duration,
+}
+
+/// Whether to store a complete answer to a GET. `age` is its age on arrival.
+pub(crate) fn keeps(
+    asker: Asker,
+    purpose: Purpose,
+    (status, headers): (StatusCode, &HeaderMap),
+    said: &Directives,
+    terms: &Terms,
+    age: Duration,
+) -> bool {
+    let whole = !status.is_informational()
+        && status != StatusCode::PARTIAL_CONTENT
+        && status != StatusCode::NOT_MODIFIED;
+    let known = understood_as_lasting(status) || known(status);
+    let forbidden = match said.must_understand {
+        true => !known,
+        false => said.no_store,
+    };
+    let allowed = understood_as_lasting(status) || terms.explicit;
+    let every_variant = varies_without_end(headers);
+    let mine_alone = said.private
+        || (asker.authorized && !terms.everybodys)
+        || (is_personal(asker, purpose, headers) && !is_marked(said));
+    let good = purpose.serve_fresh || status.as_u16() < 500;
+    let whole = whole && allowed && good && !forbidden;
+    whole && !every_variant && !mine_alone && is_of_use(purpose, headers, terms, age)
+}
+
+/// Whether an answer may be personal although nothing says so. RFC 9111 ignores cookies, but an
+/// answer that sets one mostly starts a session and must not be shared; nginx and Varnish do
+/// not store it either. Cookies of the request count only where answers are stored without
+/// being marked as cacheable, as browsers send them with everything.
+fn is_personal(asker: Asker, purpose: Purpose, headers: &HeaderMap) -> bool {
+    headers.contains_key(header::SET_COOKIE) || (asker.cookies && !purpose.serve_fresh)
+}
+
+/// The backend marks the answer as public.
+pub fn is_marked(said: &Directives) -> bool {
+    said.public || said.s_maxage.is_some()
+}
+
+/// Whether it could ever be used.
+fn is_of_use(purpose: Purpose, headers: &HeaderMap, terms: &Terms, age: Duration) -> bool {
+    let validates = purpose.serve_fresh && conditional::has_validator(headers);
+    let helps = terms.helps(&Directives::default(), age, purpose.stale_if_error);
+    validates || helps
+}
+
+/// Statuses whose meaning for caches is known beyond those that last.
+fn known(status: StatusCode) -> bool {
+    matches!(
+        status.as_u16(),
+        201 | 202 | 302 | 303 | 307 | 400..=403 | 406..=409 | 411..=413 | 415..=417 | 421 | 422
+            | 426 | 429 | 500 | 502..=505
+    )
+}
+
+/// Whether no other request could match: `Vary: *`, an invalid name, or a field that the
+/// gateway writes, such as the client's address.
+fn varies_without_end(headers: &HeaderMap) -> bool {
+    let values = headers.get_all(header::VARY).iter();
+    let mut names = values.flat_map(|value| members(value.as_bytes()));
+    names.any(|name| {
+        let name = HeaderName::from_bytes(name);
+        name.is_err() || name.is_ok_and(|name| name == "*" || OURS.contains(&name))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use super::*;
+    use crate::freshness;
+
+    const NOBODY: Asker = Asker {
+        authorized: false,
+        cookies: false,
+    };
+    const WITH_COOKIES: Asker = Asker {
+        cookies: true,
+        ..NOBODY
+    };
+    const WITH_PASSWORD: Asker = Asker {
+        authorized: true,
+        ..NOBODY
+    };
+
+    fn kept(serve_fresh: bool, asker: Asker, status: u16, fields: &[(&'static str, &str)]) -> bool {
+        let mut headers = HeaderMap::new();
+        for (name, value) in fields {
+            headers.append(*name, value.parse().expect("a value"));
+        }
+        let status = StatusCode::from_u16(status).expect("a status");
+        let said = freshness::directives(&headers);
+        let terms = freshness::terms(status, &headers, &said, SystemTime::now());
+        let purpose = Purpose {
+            serve_fresh,
+            stale_if_error: Duration::from_secs(300),
+        };
+        keeps(
+            asker,
+            purpose,
+            (status, &headers),
+            &said,
+            &terms,
+            Duration::ZERO,
+        )
+    }
+
+    #[test]
+    fn for_an_emergency_good_answers_are_kept_unless_they_may_be_one_user_s() {
+        const CC: &str = "cache-control";
+        for (asker, status, fields, expected) in [
+            (NOBODY, 200, &[][..], true),
+            (NOBODY, 404, &[], true),
+            (NOBODY, 201, &[], false),
+            (NOBODY, 201, &[(CC, "max-age=1")], true),
+            (NOBODY, 206, &[(CC, "max-age=1")], false),
+            (NOBODY, 304, &[(CC, "max-age=1")], false),
+            (NOBODY, 500, &[(CC, "max-age=1")], false),
+            (NOBODY, 200, &[(CC, "no-store")], false),
+            (NOBODY, 200, &[(CC, "private")], false),
+            (NOBODY, 200, &[(CC, "no-cache")], false),
+            (NOBODY, 200, &[(CC, "max-age=0, must-revalidate")], false),
+            (NOBODY, 200, &[(CC, "stale-if-error=0")], false),
+            (NOBODY, 200, &[("vary", "a"), ("vary", ", *")], false),
+            (NOBODY, 200, &[("vary", "a b")], false),
+            (NOBODY, 200, &[("vary", "X-Forwarded-For")], false),
+            (NOBODY, 200, &[("vary", "accept, x-forwarded-proto")], true),
+            (NOBODY, 200, &[("set-cookie", "id=1")], false),
+            (NOBODY, 200, &[("set-cookie", "id=1"), (CC, "public")], true),
+            (WITH_COOKIES, 200, &[], false),
+            (WITH_COOKIES, 200, &[(CC, "max-age=9")], false),
+            (WITH_COOKIES, 200, &[(CC, "public")], true),
+            (WITH_COOKIES, 200, &[(CC, "s-maxage=9")], true),
+            (WITH_PASSWORD, 200, &[(CC, "max-age=9")], false),
+            (WITH_PASSWORD, 200, &[(CC, "public")], true),
+        ] {
+            assert_eq!(
+                kept(false, asker, status, fields),
+                expected,
+                "{asker:?} {status} {fields:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn to_serve_it_fresh_an_answer_is_kept_as_the_rfc_has_it_but_for_cookies() {
+        const CC: &str = "cache-control";
+        for (asker, status, fields, expected) in [
+            (NOBODY, 503, &[(CC, "max-age=9")][..], true),
+            (NOBODY, 599, &[(CC, "max-age=9")], true),
+            (NOBODY, 599, &[(CC, "max-age=9, must-understand")], false),
+            (
+                NOBODY,
+                200,
+                &[(CC, "max-age=9, must-understand, no-store")],
+                true,
+            ),
+            (NOBODY, 200, &[(CC, "no-cache"), ("etag", "\"1\"")], true),
+            (NOBODY, 200, &[(CC, "no-cache")], false),
+            (
+                NOBODY,
+                200,
+                &[(CC, "max-age=9"), ("set-cookie", "id=1")],
+                false,
+            ),
+            (
+                NOBODY,
+                200,
+                &[(CC, "max-age=9, public"), ("set-cookie", "lang=de")],
+                true,
+            ),
+            (WITH_COOKIES, 200, &[(CC, "max-age=9")], true),
+            (WITH_PASSWORD, 200, &[(CC, "max-age=9")], false),
+            (
+                WITH_PASSWORD,
+                200,
+                &[(CC, "max-age=9, must-revalidate")],
+                true,
+            ),
+        ] {
+            assert_eq!(
+                kept(true, asker, status, fields),
+                expected,
+                "{asker:?} {status} {fields:?}"
+            );
+        }
+    }
+}

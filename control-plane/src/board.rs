@@ -1,0 +1,242 @@
+//! The state of each backend and service for readers, as the coordinator last saw it, over all
+//! replicas. Readers never query the store.
+
+pub mod services;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, PoisonError, RwLock},
+    time::Duration,
+};
+
+use breaker_core::{
+    AgentId, BackendName, Breaker, Evidence, Timestamp, blast, breaker::StateName,
+    queue::QueueState,
+};
+use bytes::Bytes;
+use rampmeter_api::{
+    convert::{
+        duration,
+        histogram::{self, Buckets},
+    },
+    v1,
+};
+
+use crate::{figures::SPAN, store::ReplicaView};
+
+/// A backend is shown as slow if most calls of this time were, and at least so many.
+const SLOW_SPAN: Duration = Duration::from_secs(5);
+const SLOW_CALLS: u64 = 3;
+
+/// All backends, and services.
+#[derive(Debug, Default)]
+pub struct Board {
+    backends: RwLock<BTreeMap<BackendName, Arc<Seen>>>,
+    queues: RwLock<BTreeMap<BackendName, QueueState>>,
+    /// All services.
+    pub services: services::Services,
+}
+
+/// One backend as last seen.
+#[derive(Debug, Clone)]
+pub struct Seen {
+    /// Its committed breaker.
+    pub breaker: Breaker,
+    /// The encoded event that brought it where it is; may be empty.
+    pub last_transition: Bytes,
+    /// The evidence as of then; `None` before the first look.
+    pub evidence: Option<Evidence>,
+    /// Figures of all replicas.
+    pub figures: ReplicaView,
+    /// When the coordinator looks again because something is due.
+    pub wake_at: Option<Timestamp>,
+}
+
+impl Board {
+    /// One backend.
+    pub fn get(&self, name: &BackendName) -> Option<Arc<Seen>> {
+        self.read().get(name).cloned()
+    }
+
+    /// All backends, by name.
+    pub fn all(&self) -> Vec<(BackendName, Arc<Seen>)> {
+        let board = self.read();
+        board
+            .iter()
+            .map(|(n, seen)| (n.clone(), seen.clone()))
+            .collect()
+    }
+
+    /// Updates a backend, unless the decision is older than the current one.
+    pub fn show(&self, name: &BackendName, seen: Seen) {
+        let mut board = self
+            .backends
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        let newer = |held: &Arc<Seen>| held.breaker.version > seen.breaker.version;
+        if !board.get(name).is_some_and(newer) {
+            board.insert(name.clone(), Arc::new(seen));
+        }
+    }
+
+    /// Shows a new decision, with everything else as it was.
+    pub fn show_breaker(&self, name: &BackendName, breaker: &Breaker, last_transition: &Bytes) {
+        let held = self.get(name);
+        self.show(
+            name,
+            Seen {
+                breaker: breaker.clone(),
+                last_transition: last_transition.clone(),
+                evidence: held.as_ref().and_then(|h| h.evidence.clone()),
+                figures: held.as_ref().map(|h| h.figures.clone()).unwrap_or_default(),
+                wake_at: held.and_then(|h| h.wake_at),
+            },
+        );
+    }
+
+    /// A backend's queue.
+    pub(crate) fn queue(&self, name: &BackendName) -> QueueState {
+        let queues = self.queues.read().unwrap_or_else(PoisonError::into_inner);
+        queues.get(name).copied().unwrap_or_default()
+    }
+
+    /// Whether a backend's requests take much longer than usual, whatever is done about it.
+    pub(crate) fn is_slow(&self, name: &BackendName, seen: &Seen, now: Timestamp) -> bool {
+        let counts = seen.figures.seen_since(now - SLOW_SPAN).as_slow();
+        let queue = self.queue(name);
+        queue.is_slow()
+            || queue.held >= 1.0
+            || (counts.slow >= SLOW_CALLS && 2 * counts.slow > counts.requests)
+    }
+
+    pub(crate) fn show_queue(&self, name: &BackendName, queue: QueueState) {
+        let mut queues = self.queues.write().unwrap_or_else(PoisonError::into_inner);
+        queues.insert(name.clone(), queue);
+    }
+
+    /// Shows new figures of a backend that is shown already.
+    pub fn show_figures(&self, name: &BackendName, figures: &ReplicaView) {
+        let mut board = self
+            .backends
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        if let Some(seen) = board.get_mut(name) {
+            Arc::make_mut(seen).figures = figures.clone();
+        }
+    }
+
+    /// Keeps only these backends.
+    pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
+        let mut board = self
+            .backends
+            .write()
+            .unwrap_or_else(PoisonError::into_inner);
+        board.retain(|name, _| keep(name));
+        let mut queues = self.queues.write().unwrap_or_else(PoisonError::into_inner);
+        queues.retain(|name, _| keep(name));
+    }
+
+    /// Backends for which an agent's evidence stands alone.
+    pub fn suspect_for(&self, agent: &AgentId) -> Vec<String> {
+        self.suspects().remove(agent).unwrap_or_default()
+    }
+
+    /// The same of all agents.
+    pub(crate) fn suspects(&self) -> BTreeMap<AgentId, Vec<String>> {
+        let mut all = BTreeMap::<_, Vec<_>>::new();
+        for (name, seen) in self.read().iter() {
+            for suspect in seen.evidence.iter().flat_map(|e| &e.suspects) {
+                all.entry(suspect.agent.clone())
+                    .or_default()
+                    .push(name.as_str().to_owned());
+            }
+        }
+        all
+    }
+
+    /// Whether one more backend may open now, by the blast-radius limit.
+    pub fn may_open(&self, name: &BackendName, now: Timestamp) -> bool {
+        let board = self.read();
+        let others = board.iter().filter(|(other, _)| *other != name);
+        blast::may_open(others.map(|(_, seen)| &seen.breaker), now)
+    }
+
+    /// Backends whose fleet circuit is in a state.
+    pub fn count(&self, state: StateName) -> usize {
+        let board = self.read();
+        board
+            .values()
+            .filter(|s| s.breaker.fleet.state() == state)
+            .count()
+    }
+
+    fn read(&self) -> std::sync::RwLockReadGuard<'_, BTreeMap<BackendName, Arc<Seen>>> {
+        self.backends.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Requests of the last ten seconds by the POP that sent them.
+pub fn by_pop(figures: &ReplicaView, now: Timestamp) -> Vec<v1::PopTraffic> {
+    let pops = figures.fleet.pops.iter().map(|pop| {
+        let counts = pop.total.seen_since(now - SPAN).counts;
+        let bad = counts.failures + counts.overloads;
+        v1::PopTraffic {
+            pop: pop.pop.as_str().to_owned(),
+            requests_per_second: counts.requests as f64 / SPAN.as_secs_f64(),
+            failure_rate: bad as f64 / counts.requests.max(1) as f64,
+        }
+    });
+    pops.filter(|pop| pop.requests_per_second > 0.0).collect()
+}
+
+/// The last ten seconds, for people.
+pub fn traffic(figures: &ReplicaView, now: Timestamp) -> v1::Traffic {
+    let all = figures.seen_since(now - SPAN);
+    let counts = all.counts;
+    let buckets: Buckets = figures
+        .latency
+        .iter()
+        .map(|(b, n)| (*b, u64::from(*n)))
+        .collect();
+    let latency = |share| {
+        let micros = histogram::quantile(&buckets, share)?;
+        Some(duration(Duration::from_micros(micros)))
+    };
+    let seconds = SPAN.as_secs_f64();
+    let share = |n: u64| n as f64 / counts.requests as f64;
+    v1::Traffic {
+        outcomes: Some(v1::OutcomeCounts {
+            requests: Some(counts.requests),
+            failures: Some(counts.failures),
+            overloads: Some(counts.overloads),
+            slow_calls: Some(all.as_slow().slow),
+        }),
+        requests_per_second: counts.requests as f64 / seconds,
+        demand_per_second: figures.demand_milli as f64 / 1000.0,
+        rejected_per_second: figures.rejected_milli as f64 / 1000.0,
+        failure_rate: (counts.requests > 0).then(|| share(counts.failures + counts.overloads)),
+        latency_p50: latency(0.5),
+        latency_p99: latency(0.99),
+        in_flight: figures.in_flight,
+        queued: figures.queued,
+        retries_per_second: figures.retries_milli as f64 / 1000.0,
+        client_gone_per_second: figures.client_gone_milli as f64 / 1000.0,
+    }
+}
+
+/// Now `views.into_iter().sum()`.
+#[doc(hidden)]
+pub fn merge(views: impl IntoIterator<Item = ReplicaView>) -> ReplicaView {
+    views.into_iter().sum()
+}
+
+/// Now [`ReplicaView::load`].
+#[doc(hidden)]
+pub fn load(
+    figures: &ReplicaView,
+    suspects: &[breaker_core::evidence::Suspect],
+    since: Timestamp,
+    now: Timestamp,
+) -> breaker_core::Load {
+    figures.load(suspects, since, now)
+}

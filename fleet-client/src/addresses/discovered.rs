@@ -1,0 +1,50 @@
+//! A discovered list of endpoints, which replaces the fleet file's while there is one.
+
+use std::sync::{LazyLock, PoisonError, atomic::Ordering::Relaxed};
+
+use breaker_core::shed::ShedKey;
+use fleet_config::Endpoint;
+
+use super::{Addresses, MAX_ADDRESSES};
+
+#[derive(Debug, Default)]
+pub(super) struct Lists {
+    pub(super) configured: Vec<Endpoint>,
+    pub(super) discovered: Option<Vec<Endpoint>>,
+}
+
+impl Addresses {
+    /// Whether discovery has found no endpoint.
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.is_empty.load(Relaxed)
+    }
+
+    /// Sets the discovered list. Endpoints that leave finish their requests. Returns whether anything changed.
+    pub(crate) fn set_discovered(&self, list: Option<&[Endpoint]>) -> bool {
+        let list = list.map(own_part);
+        let mut lists = self.lists.lock().unwrap_or_else(PoisonError::into_inner);
+        let differs = lists.discovered != list;
+        if differs {
+            lists.discovered = list;
+            self.use_list(&lists, false);
+        }
+        differs
+    }
+}
+
+/// Of too many endpoints, each agent uses other ones, and keeps to them.
+fn own_part(list: &[Endpoint]) -> Vec<Endpoint> {
+    static SALT: LazyLock<ShedKey> =
+        LazyLock::new(|| ShedKey::of(&crate::dice::random().to_le_bytes()));
+    let mut list = list.to_vec();
+    if list.len() > MAX_ADDRESSES {
+        list.sort_by_cached_key(|one| {
+            ShedKey::of(one.to_string().as_bytes())
+                .place(*SALT, 0)
+                .to_bits()
+        });
+        list.truncate(MAX_ADDRESSES);
+    }
+    list
+}

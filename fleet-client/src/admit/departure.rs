@@ -1,0 +1,84 @@
+//! When long connections leave a backend whose region is drained. Each has its own moment, so that clients do
+//! not all reconnect at once.
+
+use std::{
+    pin::pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep, sleep_until},
+};
+
+use crate::{admit::backend::SharedState, dice::uniform};
+
+/// Nothing is ended in this first part of `timeouts.drain`: short streams end by themselves.
+const GRACE: f64 = 1.0 / 3.0;
+
+/// A connection looks at its backend only after this time, so that short calls share no lock.
+const LONG: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub struct Departure {
+    state: Mutex<State>,
+    changed: Notify,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+struct State {
+    drained_since: Option<Instant>,
+    /// Zero: connections stay.
+    within: Duration,
+}
+
+impl Departure {
+    pub fn configure(&self, within: Duration) {
+        self.change(|state| state.within = within);
+    }
+
+    pub fn set_drained(&self, is_drained: bool) {
+        self.change(|state| {
+            let since = state.drained_since;
+            state.drained_since = is_drained.then(|| since.unwrap_or_else(Instant::now));
+        });
+    }
+
+    pub(crate) fn is_drained(&self) -> bool {
+        self.lock().drained_since.is_some()
+    }
+
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.lock();
+        let before = *state;
+        change(&mut state);
+        if *state != before {
+            self.changed.notify_waiters();
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Waits until a connection to this backend that begins now must end.
+pub async fn due(shared: Arc<SharedState>) {
+    sleep(LONG).await;
+    let part = GRACE + (1.0 - GRACE) * uniform();
+    loop {
+        let mut changed = pin!(shared.departure.changed.notified());
+        changed.as_mut().enable();
+        let state = *shared.departure.lock();
+        let Some(since) = state.drained_since.filter(|_| !state.within.is_zero()) else {
+            changed.await;
+            continue;
+        };
+        tokio::select! {
+            biased;
+            () = changed => {}
+            () = sleep_until(since + state.within.mul_f64(part)) => return,
+        }
+    }
+}

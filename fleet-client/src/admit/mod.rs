@@ -1,0 +1,44 @@
+//! What requests and the control side share, without a lock: the admission rule and
+//! the routing that are read, the leases that are claimed, the counts that are written.
+
+pub mod avoid;
+pub mod backend;
+pub(crate) mod callers;
+mod deadline;
+pub mod departure;
+pub mod dirty_set;
+pub mod diversion;
+pub mod errors;
+pub(crate) mod failover;
+pub mod gate;
+mod latency_baseline;
+pub mod lease;
+pub mod outliers;
+pub mod overdue;
+mod pending_outcome;
+pub mod permit;
+pub(crate) mod queue;
+pub mod quota;
+pub mod ranking;
+mod readmit;
+pub mod recorder;
+pub mod refusal;
+mod regions;
+mod released;
+pub mod repeats;
+pub mod request_class;
+pub mod round_trip;
+pub mod routing;
+pub mod rule;
+pub mod service;
+pub mod shed_order;
+pub(crate) mod slots;
+pub mod snapshot;
+pub(crate) mod spill;
+pub mod split;
+pub(crate) mod stall;
+mod waiting;
+pub(crate) mod waits;
+
+#[doc(hidden)]
+pub use released::*;

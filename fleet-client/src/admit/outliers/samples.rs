@@ -1,0 +1,276 @@
+//! One broken URL or one caller must not open a backend for all others. While a backend fails
+//! some requests, every outcome is recorded with its URL and caller for the control side
+//! ([`blame`](crate::admit::blame)); otherwise this costs a request one read. A URL that fails
+//! at this backend only is served by the next region.
+
+use std::{
+    sync::{
+        Mutex, OnceLock, PoisonError,
+        atomic::{
+            AtomicBool, AtomicU64, AtomicUsize,
+            Ordering::{AcqRel, Acquire, Relaxed, Release},
+        },
+    },
+    time::Duration,
+};
+
+use breaker_core::{Seen, Timestamp};
+
+use crate::admit::{
+    outliers::counts::{By, Part},
+    service::RequestInfo,
+};
+
+/// Outcomes that a core can record between two runs of the control side, 20 ms apart: more than
+/// one core serves in that time.
+const MAX_NOTES: usize = 2048;
+
+/// URLs of one backend that may be served elsewhere at a time. If more fail, the backend is the
+/// cause.
+const MAX_MOVED: usize = 8;
+
+/// The outcome of one request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Note {
+    /// Its URL's [`RequestClass::url`](crate::admit::request_class::RequestClass::url).
+    pub url: u64,
+    /// Its caller's hash.
+    pub caller: u64,
+    /// The outcome as the breaker counts it.
+    pub seen: Seen,
+}
+
+/// Outcomes recorded by one core. The control side takes the lock only to swap two pointers,
+/// and the core never waits for it.
+#[derive(Debug, Default)]
+pub(crate) struct Notes(Mutex<Vec<Note>>);
+
+impl Notes {
+    pub(crate) fn add(&self, info: &RequestInfo, seen: Seen) {
+        let Ok(mut notes) = self.0.try_lock() else {
+            return;
+        };
+        if notes.len() < MAX_NOTES {
+            notes.push(Note {
+                url: info.kind.url,
+                caller: info.client,
+                seen,
+            });
+        }
+    }
+
+    /// Takes all, and leaves `empty` to be filled.
+    pub(crate) fn swap(&self, empty: &mut Vec<Note>) {
+        std::mem::swap(
+            &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner),
+            empty,
+        );
+    }
+}
+
+/// Requests that a core remembers: enough to distinguish a tenth from a majority.
+const LATELY: usize = 64;
+
+/// URLs and callers of one core's last requests. They give the share of the traffic of a URL or
+/// caller that begins to fail.
+#[derive(Debug, Default)]
+pub(crate) struct RecentRequests {
+    /// Halves of the hashes of URL and caller. Made for the first request, as a fleet may have
+    /// thousands of backends that this agent never uses.
+    requests: OnceLock<Box<[AtomicU64; LATELY]>>,
+    next: AtomicUsize,
+}
+
+const fn halves(url: u64, caller: u64) -> u64 {
+    (url << 32) | (caller & 0xffff_ffff)
+}
+
+impl RecentRequests {
+    /// Only its core writes it.
+    pub(crate) fn add(&self, info: &RequestInfo) {
+        let next = self.next.load(Relaxed);
+        let none = || Box::new([const { AtomicU64::new(0) }; LATELY]);
+        let requests = self.requests.get_or_init(none);
+        requests[next % LATELY].store(halves(info.kind.url, info.client), Relaxed);
+        self.next.store(next.wrapping_add(1), Relaxed);
+    }
+
+    /// Recent requests for this URL or of this caller, and all recent requests.
+    pub(crate) fn part(&self, by: By, hash: u64) -> Part {
+        let mask = match by {
+            By::Url => halves(u64::MAX, 0),
+            By::Caller => halves(0, u64::MAX),
+        };
+        let own = halves(hash, hash) & mask;
+        let requests = self.requests.get().into_iter().flat_map(|all| all.iter());
+        let all = requests.take(self.next.load(Relaxed));
+        all.fold((0, 0), |(part, all), request| {
+            let is_own = request.load(Relaxed) & mask == own;
+            (part + u64::from(is_own), all + 1)
+        })
+    }
+}
+
+/// URLs that fail at this backend alone, and are served by the next region with room.
+#[derive(Debug, Default)]
+pub struct Moved {
+    /// There are some.
+    any: AtomicBool,
+    /// Made for the first one.
+    urls: OnceLock<Box<[MovedUrl; MAX_MOVED]>>,
+}
+
+#[derive(Debug, Default)]
+struct MovedUrl {
+    /// 0: none.
+    url: AtomicU64,
+    /// When one request may try again, in milliseconds of the agent's clock.
+    until_ms: AtomicU64,
+    /// Pause until the next one may.
+    pause_ms: AtomicU64,
+}
+
+impl Moved {
+    /// Whether a request for this URL should go elsewhere. After each pause one request may
+    /// try; [`Self::sent`] ends its turn.
+    pub(crate) fn is_on(&self, url: u64, now: Timestamp) -> bool {
+        let moved = self.any.load(Relaxed).then(|| self.find(url)).flatten();
+        moved.is_some_and(|moved| now.as_millis() < moved.until_ms.load(Acquire))
+    }
+
+    /// A request for this URL is sent to this backend. If it is the one that tries, the next
+    /// pause begins.
+    pub(crate) fn sent(&self, url: u64, now: Timestamp) {
+        let moved = self.any.load(Relaxed).then(|| self.find(url)).flatten();
+        let Some(moved) = moved else { return };
+        let until = moved.until_ms.load(Acquire);
+        if now.as_millis() >= until {
+            let next = now.as_millis() + moved.pause_ms.load(Relaxed);
+            // If this fails, another core sent one at the same moment.
+            let _ = moved
+                .until_ms
+                .compare_exchange(until, next, AcqRel, Relaxed);
+        }
+    }
+
+    /// A request for this URL succeeded. Ignored if it was sent before the URL was moved.
+    pub(crate) fn served(&self, url: u64, admitted: Timestamp) {
+        if let Some(moved) = self.find(url) {
+            let pause = moved.pause_ms.load(Relaxed);
+            let since = moved.until_ms.load(Acquire).saturating_sub(pause);
+            if admitted.as_millis() >= since {
+                moved.url.store(0, Release);
+            }
+        }
+    }
+
+    /// Moves a URL, if there is room for it. Called by the control side only.
+    pub fn add(&self, url: u64, now: Timestamp, pause: Duration) -> bool {
+        let known = self.find(url).is_some() || url == 0;
+        let urls = self.urls.get_or_init(Box::default);
+        let free = urls.iter().find(|moved| moved.url.load(Relaxed) == 0);
+        let Some(moved) = free.filter(|_| !known) else {
+            return false;
+        };
+        let pause_ms = pause.as_millis() as u64;
+        moved.pause_ms.store(pause_ms, Relaxed);
+        moved.until_ms.store(now.as_millis() + pause_ms, Relaxed);
+        moved.url.store(url, Release);
+        self.any.store(true, Relaxed);
+        true
+    }
+
+    /// Removes URLs without requests for a whole pause after one could have tried. Returns how
+    /// many are left. Called by the control side only.
+    pub(crate) fn sweep(&self, now: Timestamp) -> usize {
+        for moved in self.urls() {
+            let (until, pause) = (moved.until_ms.load(Relaxed), moved.pause_ms.load(Relaxed));
+            if now.as_millis() >= until + pause {
+                moved.url.store(0, Relaxed);
+            }
+        }
+        let left = self.count();
+        if left == 0 && self.any.load(Relaxed) {
+            self.any.store(false, Relaxed);
+        }
+        left
+    }
+
+    /// How many there are.
+    pub fn count(&self) -> usize {
+        let urls = self.urls().iter();
+        urls.filter(|moved| moved.url.load(Relaxed) != 0).count()
+    }
+
+    fn urls(&self) -> &[MovedUrl] {
+        self.urls.get().map_or(&[], |urls| &urls[..])
+    }
+
+    fn find(&self, url: u64) -> Option<&MovedUrl> {
+        let is_it = |moved: &&MovedUrl| moved.url.load(Acquire) == url;
+        self.urls().iter().find(is_it).filter(|_| url != 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_core_knows_whose_part_of_the_last_requests_was_how_large() {
+        let lately = RecentRequests::default();
+        assert_eq!(lately.part(By::Url, 7), (0, 0));
+        for nth in 0..200_u64 {
+            let mut info = RequestInfo::default();
+            info.kind.url = if nth % 4 == 0 { 7 } else { 8 };
+            info.client = 5;
+            lately.add(&info);
+        }
+        assert_eq!(lately.part(By::Url, 7), (16, 64));
+        assert_eq!(lately.part(By::Caller, 5), (64, 64));
+        assert_eq!(lately.part(By::Caller, 7), (0, 64));
+    }
+
+    const PAUSE: Duration = Duration::from_secs(30);
+
+    fn at(seconds: u64) -> Timestamp {
+        Timestamp::from_millis(seconds * 1000)
+    }
+
+    #[test]
+    fn a_moved_url_is_tried_by_one_request_after_each_pause_and_comes_back_with_a_success() {
+        let moved = Moved::default();
+        assert!(!moved.is_on(7, at(0)));
+        assert!(moved.add(7, at(0), PAUSE));
+        assert!(moved.is_on(7, at(29)) && !moved.is_on(8, at(29)));
+        moved.sent(7, at(29));
+        assert!(!moved.is_on(7, at(30)) && !moved.is_on(7, at(30)));
+        moved.sent(7, at(30));
+        assert!(
+            moved.is_on(7, at(30)) && moved.is_on(7, at(59)),
+            "one tries"
+        );
+        assert!(!moved.is_on(7, at(60)));
+        moved.sent(7, at(60));
+        // Sent before, answered only now.
+        moved.served(7, at(0));
+        assert!(moved.is_on(7, at(61)));
+        moved.served(7, at(60));
+        assert!(!moved.is_on(7, at(61)));
+        assert_eq!(moved.sweep(at(61)), 0);
+    }
+
+    #[test]
+    fn there_are_only_so_many_and_those_that_nobody_asks_for_are_forgotten() {
+        let moved = Moved::default();
+        for url in 0..20 {
+            let fits = (1..=MAX_MOVED as u64).contains(&url);
+            assert_eq!(moved.add(url, at(0), PAUSE), fits, "{url}");
+        }
+        assert!(!moved.add(1, at(0), PAUSE), "it is there");
+        // Asked about, but not sent here.
+        assert!(!moved.is_on(1, at(59)));
+        assert_eq!(moved.sweep(at(59)), MAX_MOVED);
+        assert_eq!(moved.sweep(at(60)), 0);
+    }
+}

@@ -1,0 +1,158 @@
+//! A request's priority, shed key, quota key and kind.
+
+use breaker_core::{Priority, shed::ShedKey};
+use fleet_config::{RequestKey, Service};
+use http::{HeaderMap, HeaderName, HeaderValue};
+
+use crate::admit::{request_class::RequestClass, service::RequestInfo};
+
+/// A route's way to rank its requests.
+#[derive(Debug)]
+pub struct Ranking {
+    route: Option<Priority>,
+    header: Option<HeaderName>,
+    default: Priority,
+    shed_key: Option<HeaderName>,
+    /// The field that identifies callers with separate quotas.
+    caller: Option<HeaderName>,
+    /// Or their address does.
+    by_address: bool,
+}
+
+impl Ranking {
+    /// For a route with this priority of its own.
+    pub fn new(route: Option<Priority>, service: &Service) -> Self {
+        let rule = &service.priority;
+        let throttle = service.throttle.as_ref();
+        let caller = throttle.and_then(|throttle| throttle.key.as_ref());
+        Self {
+            route,
+            header: rule.header.as_deref().and_then(field),
+            default: rule.default,
+            shed_key: rule.shed_key.as_ref().and_then(key_field),
+            caller: caller.and_then(key_field),
+            by_address: caller.is_some_and(RequestKey::is_client_address),
+        }
+    }
+
+    /// The inputs of admission. `address` is the client's, hashed.
+    #[inline]
+    pub fn info(
+        &self,
+        headers: &HeaderMap,
+        kind: RequestClass,
+        idempotent: bool,
+        address: impl FnOnce() -> ShedKey,
+    ) -> RequestInfo {
+        let info = self.of_headers(headers, idempotent);
+        let caller = info.caller.unwrap_or_else(address);
+        RequestInfo {
+            kind,
+            client: caller.bits(),
+            caller: info.caller.or(self.by_address.then_some(caller)),
+            ..info
+        }
+    }
+
+    fn of_headers(&self, headers: &HeaderMap, idempotent: bool) -> RequestInfo {
+        RequestInfo {
+            priority: self.priority(headers),
+            key: hashed(self.shed_key.as_ref(), headers),
+            caller: hashed(self.caller.as_ref(), headers),
+            idempotent,
+            ..RequestInfo::default()
+        }
+    }
+
+    /// The request's priority. Its header can lower the route's priority but not raise it, as
+    /// any client can write it.
+    fn priority(&self, headers: &HeaderMap) -> Priority {
+        let named = self.header.as_ref().and_then(|name| headers.get(name));
+        let named = named.map(|value| word(value).unwrap_or(self.default));
+        match (self.route, named) {
+            (Some(route), Some(named)) => route.max(named),
+            (Some(only), None) | (None, Some(only)) => only,
+            (None, None) => self.default,
+        }
+    }
+}
+
+/// The hash of a field's value; `None` for a request without one.
+pub fn hashed(name: Option<&HeaderName>, headers: &HeaderMap) -> Option<ShedKey> {
+    let value = headers.get(name?)?;
+    Some(ShedKey::of(value.as_bytes()))
+}
+
+/// The field that a key is in.
+fn key_field(key: &RequestKey) -> Option<HeaderName> {
+    let RequestKey::Header(name) = key;
+    field(name)
+}
+
+/// Names are valid since the configuration was read.
+pub fn field(name: &str) -> Option<HeaderName> {
+    HeaderName::from_bytes(name.as_bytes()).ok()
+}
+
+fn word(value: &HeaderValue) -> Option<Priority> {
+    let given = value.as_bytes().trim_ascii();
+    let is_given = |p: &Priority| p.as_str().as_bytes().eq_ignore_ascii_case(given);
+    Priority::ALL.into_iter().find(is_given)
+}
+
+#[cfg(test)]
+mod tests {
+    use Priority::{Critical, High, Low, Normal};
+
+    use super::*;
+
+    fn ranking(route: Option<Priority>, default: Priority) -> Ranking {
+        Ranking {
+            route,
+            header: field("x-priority"),
+            default,
+            shed_key: field("x-user-id"),
+            caller: None,
+            by_address: false,
+        }
+    }
+
+    fn headers(name: &'static str, value: Option<&'static str>) -> HeaderMap {
+        let field = |value| {
+            (
+                HeaderName::from_static(name),
+                HeaderValue::from_static(value),
+            )
+        };
+        value.map(field).into_iter().collect()
+    }
+
+    #[test]
+    fn of_route_and_header_the_lower_wins_and_unknown_words_are_the_default() {
+        for (route, header, default, expected) in [
+            (None, None, Normal, Normal),
+            (None, None, Low, Low),
+            (None, Some("CRITICAL"), Normal, Critical),
+            (None, Some(" low "), Normal, Low),
+            (None, Some("urgent"), High, High),
+            (Some(Critical), None, Normal, Critical),
+            (Some(Critical), Some("LOW"), Normal, Low),
+            (Some(Low), Some("CRITICAL"), Normal, Low),
+            (Some(High), Some("high"), Normal, High),
+            (Some(Critical), Some("urgent"), Normal, Normal),
+            (Some(Low), Some("urgent"), Normal, Low),
+        ] {
+            let found = ranking(route, default).priority(&headers("x-priority", header));
+            assert_eq!(found, expected, "{route:?} {header:?} {default:?}");
+        }
+    }
+
+    #[test]
+    fn requests_of_one_key_are_kept_together_and_those_without_are_not() {
+        let ranking = ranking(None, Normal);
+        let key = |value| ranking.of_headers(&headers("x-user-id", value), true).key;
+        assert_eq!(key(Some("ann")), key(Some("ann")));
+        assert_ne!(key(Some("ann")), key(Some("bob")));
+        assert_eq!(key(None), None);
+    }
+}

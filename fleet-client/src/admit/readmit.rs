@@ -1,0 +1,115 @@
+//! Requests that pass the gate again: retries, and requests from the queue.
+
+use std::sync::Arc;
+
+use breaker_core::plan::bands::Placed;
+
+use crate::{
+    admit::{
+        backend::{Backend, BackendIndex},
+        gate::{Admission, CoreGate, MakeRoom, refusal},
+        permit::Permit,
+        refusal::Refusal,
+        routing::Strategy,
+        rule::Answer,
+        service::{RequestInfo, Service},
+    },
+    clock,
+};
+
+impl CoreGate {
+    /// Admits a retry to another region than `failed` and all of `refused`. It was counted as
+    /// demand and used its quota before.
+    pub fn readmit(
+        &self,
+        service: &Service,
+        info: &RequestInfo,
+        failed: BackendIndex,
+        refused: &[BackendIndex],
+    ) -> Option<Permit> {
+        let at = service.regions.iter().position(|b| b.index == failed)?;
+        let way = service.way.load();
+        let request = self.asking(service, &way, info, clock::instant());
+        request.elsewhere(at, refused, service)
+    }
+
+    /// Whether a failed request may be retried at the same backend. It still has its slot, and
+    /// its lease if it is a trial, but a backend that sheds load gets no retries.
+    pub fn may_go_on(&self, service: &Service, permit: &Permit) -> bool {
+        let way = service.way.load();
+        let request = self.asking(service, &way, &permit.info, clock::instant());
+        let stance = permit.shard.shared.stance.load();
+        let planned = matches!(way.course, Strategy::Planned(_));
+        match stance.answer(request.now, planned) {
+            _ if stance.shadow || permit.is_trial() => true,
+            Answer::Pass => true,
+            Answer::Share(share, _) => request.rank(&permit.shard, &stance) < share,
+            Answer::Trial(..) | Answer::Refuse(_) => false,
+        }
+    }
+
+    /// Admits a request that has waited for a slot at one backend. It was counted as demand
+    /// when it arrived.
+    pub(crate) fn admit_waiting(
+        &self,
+        service: &Service,
+        info: &RequestInfo,
+        backend: &Arc<Backend>,
+        make_room: MakeRoom<'_>,
+    ) -> Result<Permit, Refusal> {
+        let way = service.way.load();
+        let request = Admission {
+            waited: true,
+            make_room,
+            ..self.asking(service, &way, info, clock::instant())
+        };
+        let planned = matches!(way.course, Strategy::Planned(_));
+        let asked = request.ask(backend, planned);
+        asked.map_err(|turned| refusal(backend, turned))
+    }
+}
+
+impl Admission<'_> {
+    /// Another region than the failed one, with headroom by the plan and no known trouble; a busier
+    /// standby last.
+    fn elsewhere(
+        &self,
+        failed: usize,
+        refused: &[BackendIndex],
+        service: &Service,
+    ) -> Option<Permit> {
+        let is_out = |at: usize| {
+            at == failed || refused.contains(&self.regions[at].index) || self.avoids(at)
+        };
+        let (bands, planned) = match &self.way.course {
+            Strategy::InOrder(order) => {
+                let others = order.iter().filter(|at| !is_out(**at));
+                let best = others.clone().min_by_key(|at| self.is_busier(**at))?;
+                let mut others = std::iter::once(best).chain(others.filter(|at| *at != best));
+                return others.find_map(|at| self.ask(&self.regions[*at], false).ok());
+            }
+            Strategy::Planned(bands) => (bands, true),
+            Strategy::Stale { bands, .. } => (bands, false),
+        };
+        let position = self.position(service);
+        // The plan sends nothing to the failed region, as it is open: the request was a trial, and
+        // the plan has a region for it.
+        let was_trial = bands.regions()[failed].share <= 0.0;
+        let home = bands.place(position).map(|placed| placed.region);
+        if let Some(home) = home.filter(|home| was_trial && !is_out(*home))
+            && let Ok(permit) = self.ask(&self.regions[home], planned)
+        {
+            return Some(permit);
+        }
+        let placed = Placed {
+            region: failed,
+            within: position,
+        };
+        let refused_by = |at: usize| match is_out(at) {
+            true => 1.0,
+            false => self.refused_share(at, planned),
+        };
+        let other = self.alternate(bands, placed, refused_by)?;
+        self.ask(&self.regions[other], planned).ok()
+    }
+}

@@ -1,0 +1,61 @@
+//! Positions for requests without a shed key.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+use breaker_core::Priority;
+
+use crate::dice::unit;
+
+/// 2⁶⁴ divided by the golden ratio: multiples of it spread more evenly than those
+/// of any other number (Knuth, TAOCP 3, 6.4, theorem S).
+const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
+
+/// A sequence of positions in [0, 1). Of any n in a row, n · a are below a, with an error of
+/// two or three. Written by one core.
+#[derive(Debug)]
+pub struct Places(AtomicU64);
+
+impl Default for Places {
+    /// Cores and agents start at different positions, so that many agents with one request each
+    /// admit their share together.
+    fn default() -> Self {
+        Self(AtomicU64::new(fastrand::u64(..)))
+    }
+}
+
+impl Places {
+    pub fn next(&self) -> f64 {
+        let next = self.0.load(Relaxed).wrapping_add(GOLDEN);
+        self.0.store(next, Relaxed);
+        unit(next)
+    }
+}
+
+/// One sequence for each priority, so that each is spread evenly.
+#[derive(Debug, Default)]
+pub(crate) struct ByPriority([Places; 4]);
+
+impl ByPriority {
+    pub(crate) fn next(&self, priority: Priority) -> f64 {
+        self.0[priority as usize].next()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn any_requests_in_a_row_split_by_their_share(
+            start in any::<u64>(), share in 0.0..1.0f64, count in 1..5000usize,
+        ) {
+            let places = Places(AtomicU64::new(start));
+            let below = (0..count).filter(|_| places.next() < share).count();
+            let off = below as f64 - share * count as f64;
+            prop_assert!(off.abs() < 4.0, "{below} of {count} at {share}");
+        }
+    }
+}

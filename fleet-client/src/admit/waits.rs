@@ -1,0 +1,138 @@
+//! One core's counts of how long its requests wait for a backend: see [`breaker_core::waits`].
+
+use std::{
+    sync::{
+        OnceLock,
+        atomic::{AtomicU16, AtomicU32, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use breaker_core::{
+    Timestamp,
+    waits::{self, Ages, BUCKETS, Waits},
+};
+
+/// Waiting requests are counted by their start, in steps of so many milliseconds.
+const STEP_MS: u64 = 64;
+
+/// Steps that are told apart: 65 s, the default time-out. An older request counts as a young one.
+const STEPS: u64 = 1024;
+
+/// Made with the first request, as many backends have none.
+#[derive(Debug, Default)]
+pub struct WaitCounts(OnceLock<Box<Counts>>);
+
+#[derive(Debug)]
+struct Counts {
+    /// By bucket, since the control side last took them.
+    answered: [AtomicU32; BUCKETS],
+    left: [AtomicU32; BUCKETS],
+    failed: [AtomicU32; BUCKETS],
+    deadlines: [AtomicU32; BUCKETS],
+    /// By the step of their start.
+    waiting: [AtomicU16; STEPS as usize],
+}
+
+impl Counts {
+    fn new() -> Box<Self> {
+        Box::new(Self {
+            answered: [const { AtomicU32::new(0) }; BUCKETS],
+            left: [const { AtomicU32::new(0) }; BUCKETS],
+            failed: [const { AtomicU32::new(0) }; BUCKETS],
+            deadlines: [const { AtomicU32::new(0) }; BUCKETS],
+            waiting: [const { AtomicU16::new(0) }; STEPS as usize],
+        })
+    }
+
+    fn waiting_since(&self, start_ms: u64) -> &AtomicU16 {
+        &self.waiting[(start_ms / STEP_MS % STEPS) as usize]
+    }
+}
+
+impl WaitCounts {
+    fn counts(&self) -> &Counts {
+        self.0.get_or_init(Counts::new)
+    }
+
+    /// A request that was admitted at this time starts to wait for a response's header.
+    pub(crate) fn start(&self, admitted: Timestamp) {
+        let waiting = self.counts().waiting_since(admitted.as_millis());
+        waiting.fetch_add(1, Relaxed);
+    }
+
+    /// It waits no longer.
+    pub(crate) fn end(&self, admitted: Timestamp) {
+        let waiting = self.counts().waiting_since(admitted.as_millis());
+        waiting.fetch_sub(1, Relaxed);
+    }
+
+    /// A request was served after this wait.
+    pub(crate) fn answered(&self, waited: Duration) {
+        self.counts().answered[waits::bucket(waited)].fetch_add(1, Relaxed);
+    }
+
+    /// A request was given up after this wait.
+    pub(crate) fn left(&self, waited: Duration) {
+        self.counts().left[waits::bucket(waited)].fetch_add(1, Relaxed);
+    }
+
+    /// A request failed or was refused after this wait.
+    pub(crate) fn failed(&self, waited: Duration) {
+        self.counts().failed[waits::bucket(waited)].fetch_add(1, Relaxed);
+    }
+
+    /// A request's caller says that it waits for this long.
+    pub fn deadline(&self, left: Duration) {
+        self.counts().deadlines[waits::bucket(left)].fetch_add(1, Relaxed);
+    }
+
+    /// Adds the requests that ended since the last call, and the ages of up to `in_flight` others.
+    pub(crate) fn take(&self, into: &mut Waits, now: Timestamp) {
+        let Some(counts) = self.0.get() else { return };
+        // Read first: most are zero, and a write would slow down the core.
+        let take = |count: &AtomicU32| match count.load(Relaxed) {
+            0 => 0,
+            _ => count.swap(0, Relaxed),
+        };
+        let taken = |all: &[AtomicU32]| Ages::from_counts(all.iter().map(take));
+        into.answered.merge(&taken(&counts.answered));
+        into.left.merge(&taken(&counts.left));
+        into.failed.merge(&taken(&counts.failed));
+        into.deadlines.merge(&taken(&counts.deadlines));
+        let mut missing = into.in_flight.saturating_sub(into.waiting.total());
+        for age_ms in (0..STEPS).map(|step| step * STEP_MS) {
+            let Some(start_ms) = now.as_millis().checked_sub(age_ms).filter(|_| missing > 0) else {
+                break;
+            };
+            let count = counts.waiting_since(start_ms).load(Relaxed);
+            into.waiting
+                .add(Duration::from_millis(age_ms), count.into());
+            missing = missing.saturating_sub(count.into());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ended_requests_are_taken_once_and_waiting_ones_each_time() {
+        let (counts, at) = (WaitCounts::default(), Timestamp::from_millis);
+        for start in [1000, 1000, 4000] {
+            counts.start(at(start));
+        }
+        counts.end(at(1000));
+        counts.left(Duration::from_secs(3));
+        let sample = |now| {
+            let mut waits = Waits::default();
+            waits.in_flight = 2;
+            counts.take(&mut waits, at(now));
+            let oldest = waits.waiting.longest().as_secs_f64().round();
+            (waits.left.total(), waits.waiting.total(), oldest)
+        };
+        assert_eq!(sample(4000), (1, 2, 3.0));
+        assert_eq!(sample(6000), (0, 2, 5.0));
+    }
+}

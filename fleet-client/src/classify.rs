@@ -1,0 +1,317 @@
+//! The outcome that a response means for its backend.
+//!
+//! Failures and overloads by status are known from the header and counted then, so that the
+//! fleet learns of them at once. Everything else is counted when the body ends, because the
+//! backend can still fail until then: a response that breaks off is a `Reset`. gRPC has its
+//! status in `grpc-status`, in the header or, mostly, in the trailers.
+
+use std::time::{Duration, SystemTime};
+
+use breaker_core::{
+    outcome::{FailureKind, OutcomeClass},
+    step::MAX_RETRY_AFTER,
+};
+use http::{HeaderMap, StatusCode, header};
+
+/// The wait in milliseconds, as APIs of language models send it.
+const RETRY_AFTER_MS: &str = "retry-after-ms";
+
+/// An outcome, and when the backend wants to be asked again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Verdict {
+    /// Its class.
+    pub class: OutcomeClass,
+    /// The backend's Retry-After or pushback.
+    pub retry_after: Option<Duration>,
+}
+
+impl Verdict {
+    /// An outcome without a Retry-After.
+    pub(crate) const fn of(class: OutcomeClass) -> Self {
+        Self {
+            class,
+            retry_after: None,
+        }
+    }
+
+    /// A failure without an answer.
+    pub const fn failure(kind: FailureKind) -> Self {
+        Self::of(OutcomeClass::Failure(kind))
+    }
+}
+
+/// Whether a content type is gRPC's; gRPC-Web has its status in the body and is
+/// plain HTTP here.
+pub fn is_grpc(headers: &HeaderMap) -> bool {
+    let value = headers.get(header::CONTENT_TYPE).map(|v| v.as_bytes());
+    let rest = value.and_then(|value| value.strip_prefix(b"application/grpc"));
+    rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
+}
+
+/// The verdict that a response's header allows; `None` if its body decides.
+pub fn at_header(grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<Verdict> {
+    if grpc && headers.contains_key("grpc-status") {
+        return Some(of_grpc(headers));
+    }
+    match OutcomeClass::of_http_status(status.as_u16()) {
+        OutcomeClass::Success => None,
+        class => Some(Verdict {
+            class,
+            retry_after: retry_after(headers, SystemTime::now),
+        }),
+    }
+}
+
+/// The verdict when a body ended as it should. gRPC owes a status: without one,
+/// clients see `UNKNOWN`.
+pub fn at_end(grpc: bool, status: StatusCode, trailers: Option<&HeaderMap>) -> Verdict {
+    match trailers {
+        _ if !grpc || status != StatusCode::OK => Verdict::of(OutcomeClass::Success),
+        Some(trailers) if trailers.contains_key("grpc-status") => of_grpc(trailers),
+        _ => Verdict::failure(FailureKind::Grpc),
+    }
+}
+
+/// The verdict of a header or trailer with `grpc-status`; a status that is no
+/// number is `UNKNOWN`, as the specification has it.
+fn of_grpc(headers: &HeaderMap) -> Verdict {
+    const UNKNOWN: u32 = 2;
+    let status = headers.get("grpc-status").and_then(|v| v.to_str().ok());
+    let status = status.and_then(|s| s.parse().ok()).unwrap_or(UNKNOWN);
+    let pushback = headers.get("grpc-retry-pushback-ms");
+    let wait = pushback.and_then(|v| v.to_str().ok()?.parse().ok());
+    Verdict {
+        class: OutcomeClass::of_grpc_status(status, pushback.is_some()),
+        // Negative means "do not retry" and gives no time.
+        retry_after: wait.map(|ms| Duration::from_millis(ms).min(MAX_RETRY_AFTER)),
+    }
+}
+
+/// `retry-after-ms`, which is more exact, or else `Retry-After` in either of its forms; invalid values are ignored. A date is compared with
+/// the answer's own `Date` if it has one, not with this host's clock.
+fn retry_after(headers: &HeaderMap, now: impl Fn() -> SystemTime) -> Option<Duration> {
+    let millis = headers
+        .get(RETRY_AFTER_MS)
+        .and_then(|v| v.to_str().ok()?.trim().parse::<f64>().ok());
+    if let Some(wait) = millis.and_then(|millis| Duration::try_from_secs_f64(millis / 1e3).ok()) {
+        return Some(wait.min(MAX_RETRY_AFTER));
+    }
+    let value = headers.get(header::RETRY_AFTER)?.to_str().ok()?.trim();
+    let wait = match value.parse() {
+        Ok(seconds) => Duration::from_secs(seconds),
+        Err(_) => {
+            let until = httpdate::parse_http_date(value).ok()?;
+            let sent = headers
+                .get(header::DATE)
+                .and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+            let sent = sent.unwrap_or_else(now);
+            until.duration_since(sent).unwrap_or_default()
+        }
+    };
+    Some(wait.min(MAX_RETRY_AFTER))
+}
+
+/// An overloaded backend's answer to a request that it did not process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OverloadAnswer {
+    /// Its Retry-After, if it sent one.
+    pub(crate) wait: Option<Duration>,
+}
+
+/// Whether an answer is a refusal: 429, 503 with Retry-After, or a gRPC status with a pushback.
+/// A pushback that forbids retries is final.
+pub fn refusal(grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<OverloadAnswer> {
+    let wait = match status {
+        StatusCode::OK if grpc && headers.contains_key("grpc-status") => {
+            let verdict = of_grpc(headers);
+            let wait = verdict.retry_after?;
+            (verdict.class == OutcomeClass::Overload).then_some(Some(wait))?
+        }
+        StatusCode::TOO_MANY_REQUESTS => retry_after(headers, SystemTime::now),
+        StatusCode::SERVICE_UNAVAILABLE
+            if headers.contains_key(header::RETRY_AFTER)
+                || headers.contains_key(RETRY_AFTER_MS) =>
+        {
+            retry_after(headers, SystemTime::now)
+        }
+        _ => return None,
+    };
+    Some(OverloadAnswer { wait })
+}
+
+/// Whether a refusal is about a quota, which another endpoint would apply as well: 429 or
+/// `RESOURCE_EXHAUSTED`.
+pub fn is_over_quota(grpc: bool, status: StatusCode, headers: &HeaderMap) -> bool {
+    let exhausted = grpc && headers.get("grpc-status").is_some_and(|code| code == "8");
+    status == StatusCode::TOO_MANY_REQUESTS || exhausted
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
+        let pair = |(name, value): &(&'static str, &str)| {
+            let value = value.parse().expect("a header value");
+            (http::HeaderName::from_static(name), value)
+        };
+        pairs.iter().map(pair).collect()
+    }
+
+    #[test]
+    fn statuses_are_settled_at_the_header_unless_good() {
+        use FailureKind::*;
+        use OutcomeClass::*;
+        for (status, expected) in [
+            (200, None),
+            (404, None),
+            (500, Some(Failure(Http5xx))),
+            (502, Some(Failure(Http5xx))),
+            (503, Some(Overload)),
+            (429, Some(Overload)),
+        ] {
+            let status = StatusCode::from_u16(status).expect("a status");
+            let verdict = at_header(false, status, &HeaderMap::new());
+            assert_eq!(verdict.map(|v| v.class), expected, "{status}");
+        }
+    }
+
+    #[test]
+    fn a_wait_in_milliseconds_comes_before_one_in_seconds() {
+        let wait =
+            |pairs: &[_]| refusal(false, StatusCode::SERVICE_UNAVAILABLE, &headers(pairs))?.wait;
+        let (exact, seconds) = (("retry-after-ms", "1500"), ("retry-after", "2"));
+        assert_eq!(wait(&[exact]), Some(Duration::from_millis(1500)));
+        assert_eq!(wait(&[exact, seconds]), Some(Duration::from_millis(1500)));
+        assert_eq!(
+            wait(&[("retry-after-ms", "-1"), seconds]),
+            Some(Duration::from_secs(2))
+        );
+    }
+
+    #[test]
+    fn grpc_is_judged_by_its_status() {
+        use FailureKind::*;
+        use OutcomeClass::*;
+        for (status, expected) in [
+            ("0", Success),
+            ("5", Success),
+            ("14", Failure(Grpc)),
+            ("8", Overload),
+            ("what", Failure(Grpc)),
+        ] {
+            let fields = headers(&[("grpc-status", status)]);
+            let verdict = at_header(true, StatusCode::OK, &fields).expect("decided");
+            assert_eq!(verdict.class, expected, "{status}");
+            let verdict = at_end(true, StatusCode::OK, Some(&fields));
+            assert_eq!(verdict.class, expected, "{status}");
+            assert_eq!(at_header(false, StatusCode::OK, &fields), None);
+        }
+        let missing = at_end(true, StatusCode::OK, None);
+        assert_eq!(missing, Verdict::failure(Grpc));
+    }
+
+    #[test]
+    fn pushback_makes_unavailable_an_overload() {
+        for (pushback, wait) in [("250", Some(Duration::from_millis(250))), ("-1", None)] {
+            let fields = headers(&[("grpc-status", "14"), ("grpc-retry-pushback-ms", pushback)]);
+            let verdict = at_end(true, StatusCode::OK, Some(&fields));
+            assert_eq!(verdict.class, OutcomeClass::Overload);
+            assert_eq!(verdict.retry_after, wait);
+        }
+    }
+
+    #[test]
+    fn retry_after_is_seconds_or_a_date_and_capped() {
+        let now = || httpdate::parse_http_date("Mon, 23 Nov 2026 10:00:00 GMT").expect("a date");
+        for (value, expected) in [
+            ("7", Some(7)),
+            ("Mon, 23 Nov 2026 10:00:12 GMT", Some(12)),
+            ("Mon, 23 Nov 2026 09:00:00 GMT", Some(0)),
+            ("86400", Some(300)),
+            ("soon", None),
+            ("-3", None),
+        ] {
+            let found = retry_after(&headers(&[("retry-after", value)]), now);
+            assert_eq!(found, expected.map(Duration::from_secs), "{value}");
+        }
+    }
+
+    #[test]
+    fn a_dated_retry_after_counts_from_the_answer_s_own_date() {
+        let now = || httpdate::parse_http_date("Mon, 23 Nov 2026 10:00:00 GMT").expect("a date");
+        for (sent, expected) in [
+            // Its clock is an hour ahead of ours, or one behind.
+            ("Mon, 23 Nov 2026 11:00:08 GMT", 4),
+            ("Mon, 23 Nov 2026 11:00:30 GMT", 0),
+            ("nonsense", 300),
+        ] {
+            let fields = [
+                ("retry-after", "Mon, 23 Nov 2026 11:00:12 GMT"),
+                ("date", sent),
+            ];
+            let found = retry_after(&headers(&fields), now);
+            assert_eq!(found, Some(Duration::from_secs(expected)), "{sent}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_says_that_there_is_too_much_to_do_and_mostly_for_how_long() {
+        let refused = |seconds: Option<u64>| {
+            let wait = seconds.map(Duration::from_secs);
+            Some(OverloadAnswer { wait })
+        };
+        for (grpc, status, fields, expected) in [
+            (false, 429, &[][..], refused(None)),
+            (false, 429, &[("retry-after", "20")], refused(Some(20))),
+            (false, 503, &[("retry-after", "20")], refused(Some(20))),
+            (false, 503, &[("retry-after", "soon")], refused(None)),
+            (false, 503, &[], None),
+            (false, 500, &[("retry-after", "20")], None),
+            (true, 429, &[], refused(None)),
+            (
+                true,
+                200,
+                &[("grpc-status", "14"), ("grpc-retry-pushback-ms", "2000")],
+                refused(Some(2)),
+            ),
+            (
+                true,
+                200,
+                &[("grpc-status", "8"), ("grpc-retry-pushback-ms", "2000")],
+                refused(Some(2)),
+            ),
+            (
+                true,
+                200,
+                &[("grpc-status", "14"), ("grpc-retry-pushback-ms", "-1")],
+                None,
+            ),
+            (
+                true,
+                200,
+                &[("grpc-status", "5"), ("grpc-retry-pushback-ms", "2000")],
+                None,
+            ),
+            (true, 200, &[("grpc-status", "8")], None),
+            (true, 200, &[], None),
+        ] {
+            let status = StatusCode::from_u16(status).expect("a status");
+            let found = refusal(grpc, status, &headers(fields));
+            assert_eq!(found, expected, "{grpc} {status} {fields:?}");
+        }
+    }
+
+    #[test]
+    fn grpc_is_known_by_its_content_type() {
+        for (value, expected) in [
+            ("application/grpc", true),
+            ("application/grpc+proto", true),
+            ("application/grpc;x=y", true),
+            ("application/grpc-web", false),
+            ("application/json", false),
+        ] {
+            assert_eq!(is_grpc(&headers(&[("content-type", value)])), expected);
+        }
+    }
+}

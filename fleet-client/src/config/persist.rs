@@ -1,0 +1,177 @@
+//! Writes the last good configuration and decisions to the state directory.
+
+use std::{io, time::Duration};
+
+use breaker_core::AgentId;
+use prost::Message as _;
+use rampmeter_api::v1;
+use tokio::{sync::watch, time::interval};
+
+use crate::{
+    clock::unix_ms,
+    config::{
+        configuration::{ConfigSource, FleetText},
+        state_dir::{Saved, StateDir},
+    },
+    fleet::{
+        control::{Control, Unsaved},
+        drive::{Shared, stopped},
+    },
+};
+
+/// The file with the last good configuration.
+pub const CONFIG: &str = "config";
+
+/// The file with the last decisions.
+pub const DECISIONS: &str = "decisions";
+
+/// The file with the fleet's rollbacks of splits, once there was one. It is written with the decisions.
+pub const ROLLBACKS: &str = "rollbacks";
+
+/// Least time between writes. A ramp changes often, and a decision that is a second old will do
+/// after a restart.
+const EVERY: Duration = Duration::from_secs(1);
+
+/// Loads what an earlier run has written.
+pub fn restore(control: &mut Control, dir: &StateDir) {
+    let now = control.clock.now();
+    if let Some(saved) = dir.load::<v1::Decisions>(DECISIONS) {
+        control.restore(&saved, unix_ms(), now);
+    }
+    if let Some(Saved { message, .. }) = dir.load(ROLLBACKS) {
+        control.splits.take_rollbacks(message);
+    }
+    if let Some(Saved { message, .. }) = dir.load::<v1::Config>(CONFIG) {
+        let text = FleetText::read(message.revision, message.yaml);
+        if let Err(error) = control.install_text(ConfigSource::Disk, text, now) {
+            tracing::warn!("the configuration of the last run is of no use: {error}");
+        }
+    }
+}
+
+/// Writes changes until stopped, and then once more. Retries failed writes, as the disk may be
+/// full for a while.
+pub async fn keep(control: Shared, dir: StateDir, mut stop: watch::Receiver<bool>) {
+    let mut tick = interval(EVERY);
+    let mut complained = false;
+    loop {
+        let stopped = tokio::select! {
+            _ = tick.tick() => false,
+            () = stopped(&mut stop) => true,
+        };
+        let changed = take(&mut control.lock());
+        let dir = dir.clone();
+        let all = changed.unsaved();
+        let written = tokio::task::spawn_blocking(move || changed.write(&dir)).await;
+        let (failed, error) = match written {
+            Ok((failed, error)) => (failed, error),
+            Err(error) => (all, Some(io::Error::other(error))),
+        };
+        control.lock().unsaved.keep(failed);
+        match error {
+            None if all == Unsaved::default() => {}
+            None if complained => {
+                complained = false;
+                tracing::info!("the state directory can be written again");
+            }
+            Some(error) if !complained => {
+                complained = true;
+                tracing::warn!(
+                    "the state directory cannot be written: {error}; this agent serves on, and \
+                     tries again every {} s",
+                    EVERY.as_secs()
+                );
+            }
+            None | Some(_) => {}
+        }
+        if stopped {
+            return;
+        }
+    }
+}
+
+/// Changes to be written.
+#[derive(Debug, Default)]
+struct Changed {
+    name: Option<AgentId>,
+    config: Option<v1::Config>,
+    /// An encoded [`v1::Decisions`].
+    decisions: Option<Vec<u8>>,
+    rollbacks: Option<v1::RolledBackSplits>,
+}
+
+fn take(control: &mut Control) -> Changed {
+    let unsaved = std::mem::take(&mut control.unsaved);
+    let config = control.yaml.as_ref().filter(|_| unsaved.config).cloned();
+    let config = config.map(|(revision, yaml)| v1::Config {
+        revision,
+        yaml,
+        ..v1::Config::default()
+    });
+    let decisions = unsaved.decisions.then(|| encode_decisions(control));
+    Changed {
+        name: unsaved.name.then(|| control.identity.agent.clone()),
+        config,
+        decisions,
+        rollbacks: unsaved
+            .decisions
+            .then(|| control.splits.of_fleet.clone())
+            .flatten(),
+    }
+}
+
+/// Encodes them one by one, as thousands take many times their bytes when they are not encoded.
+/// Messages in a row read as one with all their entries.
+fn encode_decisions(control: &Control) -> Vec<u8> {
+    let now = control.clock.now();
+    let backends = control.decisions.wire(now).map(|decision| v1::Decisions {
+        decisions: vec![decision],
+        ..v1::Decisions::default()
+    });
+    let services = control.steerings.wire(now).map(|decision| v1::Decisions {
+        services: vec![decision],
+        ..v1::Decisions::default()
+    });
+    let fleet = v1::Decisions {
+        fleet: control.fleet.clone(),
+        ..v1::Decisions::default()
+    };
+    let parts = backends.chain(services).chain([fleet]);
+    parts.flat_map(|part| part.encode_to_vec()).collect()
+}
+
+impl Changed {
+    fn unsaved(&self) -> Unsaved {
+        Unsaved {
+            name: self.name.is_some(),
+            config: self.config.is_some(),
+            decisions: self.decisions.is_some(),
+        }
+    }
+
+    /// Writes each file, and returns those that failed with the error. One failure does not
+    /// stop the others, which may be smaller.
+    fn write(&self, dir: &StateDir) -> (Unsaved, Option<io::Error>) {
+        let name = self.name.as_ref().map(|name| dir.keep_name(name));
+        let config = self.config.as_ref().map(|config| dir.save(CONFIG, config));
+        let decisions = self.decisions.as_ref();
+        let decisions = decisions.map(|decisions| {
+            let rollbacks = self
+                .rollbacks
+                .as_ref()
+                .map_or(Ok(()), |list| dir.save(ROLLBACKS, list));
+            dir.save_encoded(DECISIONS, decisions).and(rollbacks)
+        });
+        let [name, config, decisions] =
+            [name, config, decisions].map(|written| written.and_then(Result::err));
+        let failed = Unsaved {
+            name: name.is_some(),
+            config: config.is_some(),
+            decisions: decisions.is_some(),
+        };
+        (failed, name.or(config).or(decisions))
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,614 @@
+//! The control side of an agent: it turns decisions, local breakers and counts into stances and
+//! reports. Requests never take its lock. All of it is synchronous and called by `drive.rs` and
+//! `stream.rs`.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use arc_swap::ArcSwap;
+use breaker_core::{BackendName, Steering, Timestamp, breaker::TrialOutcome, ids::ServiceName};
+use fleet_config::{FleetConfig, FleetFile};
+use rampmeter_api::{
+    convert::{decision::Decision, duration_up_to},
+    v1,
+};
+use tokio::sync::Notify;
+
+use crate::{
+    admit::{backend::BackendIndex, gate::CoreGate, snapshot::Snapshot},
+    clock::{Clock, unix_ms},
+    config::configuration::{ConfigSource, FleetText},
+    extension::{Attachment, Extension, ExtensionSlot},
+    fleet::{
+        apply::Decisions,
+        backend_state::{BackendState, Context},
+        discovery::Discovery,
+        endpoint_drains::EndpointDrains,
+        link::{Connected, Due, Link, LinkStatus, Sources},
+        local::Identity,
+        regions::has_own_callers,
+        report::Pace,
+        service_state::ServiceState,
+        splits::Splits,
+        usage::Usage,
+    },
+    health::findings::Findings,
+};
+
+/// Decisions unconfirmed for this long are stale, unless Welcome sets another time.
+pub const VALID_FOR: Duration = Duration::from_secs(30);
+
+/// Turns in a second: each looks at a part of the backends without requests, so that what time
+/// alone changes is seen.
+const TURNS: usize = 50;
+
+/// Most of them that one turn looks at.
+const PATROLLED: usize = 40;
+
+/// After a longer gap between two turns, the agent or its machine was suspended, and requests have
+/// piled up.
+const STOOD_STILL: Duration = Duration::from_millis(500);
+
+/// Most trial results kept until there is a stream. A backend has a lease or two at a time, so
+/// older ones have expired.
+const MAX_RESULTS: usize = 256;
+
+/// The control side of one agent.
+#[derive(Debug)]
+pub struct Control {
+    /// This agent.
+    pub identity: Identity,
+    /// The agent's clock.
+    pub clock: Clock,
+    pub table: Arc<ArcSwap<Snapshot>>,
+    pub(crate) wake: Arc<Notify>,
+    pub cores: usize,
+    /// Unix time in hours, for requests.
+    hour: Arc<AtomicU64>,
+    pub decisions: Decisions<BackendName, Decision>,
+    /// Boxed, as a map's nodes are half empty.
+    pub backends: BTreeMap<BackendName, Box<BackendState>>,
+    pub steerings: Decisions<ServiceName, Steering>,
+    pub services: BTreeMap<ServiceName, Box<ServiceState>>,
+    pub valid_for: Duration,
+    /// Services whose callers a decision has refused since the control plane fell silent.
+    pub(super) refusing: BTreeSet<ServiceName>,
+    /// When a decision last refused callers.
+    pub(super) refused_at: Option<Timestamp>,
+    /// Until then, decisions from before the store's absence are not confirmed.
+    pub(super) unconfirmed_until: Timestamp,
+    /// A heartbeat has had no answer.
+    pub(super) is_unanswered: bool,
+    /// Name of the decisions' fleet; empty until a control plane sends it.
+    pub(crate) fleet: String,
+    pub(crate) link: Option<Link>,
+    pub status: LinkStatus,
+    pub probing: Findings,
+    pub(super) extension: ExtensionSlot,
+    /// The proxy's own state.
+    pub attachment: Attachment,
+    pub(super) usage: Usage,
+    pub(super) endpoint_drains: EndpointDrains,
+    pub splits: Splits,
+    /// Of the backends whose endpoints this agent discovers.
+    pub discovery: BTreeMap<BackendName, Discovery>,
+    pace: Pace,
+    /// Backends, and services, to look at in each turn: with requests, failures, a decision that
+    /// time changes, or something to report.
+    awake: BTreeSet<BackendName>,
+    awake_services: BTreeSet<ServiceName>,
+    /// Number of the next backend to look at without a reason.
+    patrol: usize,
+    /// The last turn.
+    turned: Timestamp,
+    /// End and start of the last suspension.
+    stood_still: Option<(Timestamp, Timestamp)>,
+    results: VecDeque<v1::TrialResult>,
+    pub source: ConfigSource,
+    pub(crate) yaml: Option<(u64, String)>,
+    /// Why the newest configuration was refused.
+    pub config_error: Option<String>,
+    /// Why the newest host file, or a certificate, was refused.
+    pub host_error: Option<String>,
+    /// State files that must be written again.
+    pub unsaved: Unsaved,
+}
+
+/// State files that must be written again.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Unsaved {
+    /// The configuration.
+    pub config: bool,
+    /// Decisions.
+    pub decisions: bool,
+    /// The agent's generated name.
+    pub name: bool,
+}
+
+impl Unsaved {
+    /// Marks failed writes to be repeated.
+    pub fn keep(&mut self, failed: Self) {
+        self.config |= failed.config;
+        self.decisions |= failed.decisions;
+        self.name |= failed.name;
+    }
+}
+
+impl Control {
+    /// Without configuration and decisions.
+    pub fn new(identity: Identity, cores: usize) -> Self {
+        let clock = Clock::new();
+        Self {
+            identity,
+            clock,
+            table: Arc::new(ArcSwap::from_pointee(Snapshot::empty())),
+            wake: Arc::new(Notify::new()),
+            cores,
+            extension: ExtensionSlot::default(),
+            attachment: Attachment::default(),
+            hour: Arc::new(AtomicU64::new(unix_hour())),
+            decisions: Decisions::default(),
+            backends: BTreeMap::new(),
+            steerings: Decisions::default(),
+            services: BTreeMap::new(),
+            valid_for: VALID_FOR,
+            refusing: BTreeSet::new(),
+            refused_at: None,
+            unconfirmed_until: Timestamp::default(),
+            is_unanswered: false,
+            fleet: String::new(),
+            link: None,
+            status: LinkStatus::default(),
+            probing: Findings::new(clock.now()),
+            usage: Usage::default(),
+            endpoint_drains: EndpointDrains::default(),
+            splits: Splits::default(),
+            discovery: BTreeMap::new(),
+            pace: Pace::default(),
+            awake: BTreeSet::new(),
+            awake_services: BTreeSet::new(),
+            patrol: 0,
+            turned: clock.now(),
+            stood_still: None,
+            results: VecDeque::new(),
+            source: ConfigSource::None,
+            yaml: None,
+            config_error: None,
+            host_error: None,
+            unsaved: Unsaved::default(),
+        }
+    }
+
+    /// Sets the size of the cache, before any configuration is installed.
+    #[cfg(feature = "cache")]
+    pub fn keep_answers(&self, within: fleet_config::CacheBytes) {
+        self.table.store(Arc::new(Snapshot::with_cache(within)));
+    }
+
+    /// Lets a proxy see the configuration in force, and each later one before requests do. Only the first call counts.
+    pub fn extend(&self, extension: &'static dyn Extension) {
+        self.extension.fill(extension, &self.table);
+    }
+
+    /// One gate for each core.
+    pub fn gates(&self) -> Vec<CoreGate> {
+        let gate = |core| {
+            let hour = self.hour.clone();
+            CoreGate::new(
+                core,
+                self.table.clone(),
+                self.clock,
+                hour,
+                self.extension.clone(),
+            )
+        };
+        (0..self.cores).map(gate).collect()
+    }
+
+    /// The kept answers of all services.
+    #[cfg(feature = "cache")]
+    pub fn store(&self) -> Arc<response_cache::store::Store> {
+        self.table.load().cache.clone()
+    }
+
+    /// A configuration is in force.
+    pub fn is_ready(&self) -> bool {
+        self.source != ConfigSource::None
+    }
+
+    /// Revision of the configuration in force; 0 for none or a local file's.
+    pub fn config_revision(&self) -> u64 {
+        self.table.load().revision
+    }
+
+    // Configuration.
+
+    /// Applies a fleet file from the control plane or the disk, or keeps the current one and
+    /// records why.
+    pub fn install_text(
+        &mut self,
+        source: ConfigSource,
+        text: FleetText,
+        now: Timestamp,
+    ) -> Result<(), String> {
+        let FleetText {
+            revision,
+            yaml,
+            parsed,
+        } = text;
+        let installed = parsed.and_then(|file| self.install_file(source, revision, file, now));
+        self.config_error = installed.clone().err();
+        if installed.is_ok() {
+            self.yaml = Some((revision, yaml));
+            self.unsaved.config |= source == ConfigSource::ControlPlane;
+        }
+        installed
+    }
+
+    /// Whether this text is the configuration in force, and if so takes over its revision. The
+    /// revision alone proves nothing, as a lost store starts again at 1.
+    pub fn keeps(&mut self, config: &v1::Config) -> bool {
+        let running = self.yaml.as_ref();
+        let same = running
+            .is_some_and(|(revision, yaml)| (*revision, yaml) == (config.revision, &config.yaml));
+        if same {
+            self.source = ConfigSource::ControlPlane;
+            self.config_error = None;
+        }
+        same
+    }
+
+    /// Puts a configuration into force, with default options.
+    pub fn install(
+        &mut self,
+        source: ConfigSource,
+        revision: u64,
+        config: FleetConfig,
+        now: Timestamp,
+    ) -> Result<(), String> {
+        self.install_file(source, revision, config.into(), now)
+    }
+
+    /// Puts a fleet file into force.
+    pub fn install_file(
+        &mut self,
+        source: ConfigSource,
+        revision: u64,
+        file: FleetFile,
+        now: Timestamp,
+    ) -> Result<(), String> {
+        let FleetFile {
+            config, options, ..
+        } = file;
+        self.check_pop(&config)?;
+        let slot = self.extension.clone();
+        let extension = slot.lock();
+        let table = self.table.load();
+        let config = Arc::new(config);
+        let next = table
+            .next_with(
+                *extension,
+                revision,
+                config.clone(),
+                &self.identity.pop,
+                self.cores,
+                &self.wake,
+            )
+            .with_options(options);
+        if let Some(proxy) = *extension {
+            proxy.configure(&next, Some(&table));
+        }
+        let mut before = std::mem::take(&mut self.backends);
+        for backend in next.backends() {
+            let Some((service, _)) = config.backend(&backend.name) else {
+                continue;
+            };
+            let mut watched = match before.remove(&backend.name) {
+                Some(mut watched) => {
+                    watched.set_policy(service);
+                    watched
+                }
+                None => Box::new(BackendState::new(backend.clone(), service, now)),
+            };
+            watched.tuning = next.options.of(backend.name.service()).tuning;
+            watched.has_own_callers = has_own_callers(&next, &backend.name, &self.identity.pop);
+            self.backends.insert(backend.name.clone(), watched);
+        }
+        for gone in before.values_mut() {
+            gone.retire();
+        }
+        self.install_services(&next, now);
+        self.usage.configure(&next);
+        self.splits.configure(&next);
+        self.refresh_all(now);
+        self.table.store(Arc::new(next));
+        self.source = source;
+        self.configure_probes(now);
+        self.apply_endpoint_drains(now);
+        // A backend that returns to the file may have its list of then.
+        for name in Vec::from_iter(self.backends.keys().cloned()) {
+            self.apply_list(&name);
+        }
+        tracing::info!(
+            revision,
+            source = source.as_str(),
+            backends = self.backends.len(),
+            "configuration in force"
+        );
+        Ok(())
+    }
+
+    fn install_services(&mut self, next: &Snapshot, now: Timestamp) {
+        let mut before = std::mem::take(&mut self.services);
+        for (name, service) in &next.services {
+            let steered = match before.remove(name) {
+                Some(mut steered) => {
+                    steered.renew(service.clone());
+                    steered
+                }
+                None => Box::new(ServiceState::new(service.clone(), now)),
+            };
+            self.services.insert(name.clone(), steered);
+        }
+        // A service that returns later with this name is a new one.
+        self.steerings
+            .retain(|name| next.services.contains_key(name));
+    }
+
+    fn check_pop(&self, config: &FleetConfig) -> Result<(), String> {
+        let pop = &self.identity.pop;
+        if config.pops.contains_key(pop.as_str()) {
+            return Ok(());
+        }
+        let known: Vec<&str> = config.pops.keys().map(|pop| pop.as_str()).collect();
+        let known = known.join(", ");
+        Err(format!(
+            "POP {pop:?} of this agent is not in the fleet file: it has {known}"
+        ))
+    }
+
+    // Decisions.
+
+    /// A stream is up: Welcome came.
+    pub fn welcome(&mut self, welcome: &v1::Welcome, link: Link, connected: Connected) {
+        let at_most = Duration::from_secs(3600);
+        let valid_for = duration_up_to("valid_for", welcome.valid_for.as_ref(), at_most);
+        self.valid_for = valid_for.ok().filter(|d| !d.is_zero()).unwrap_or(VALID_FOR);
+        self.answered();
+        self.decisions.begin_stream();
+        self.steerings.begin_stream();
+        self.enter(&welcome.fleet, self.clock.now());
+        self.link = Some(link);
+        self.status.connected = Some(connected);
+        self.status.streams += 1;
+        self.status.last_error = None;
+        for watched in self.backends.values_mut() {
+            watched.local.rejoined();
+        }
+        self.connect_probes(true, self.clock.now());
+    }
+
+    /// The stream is down, or could not be made.
+    pub fn disconnected(&mut self, why: Option<String>) {
+        self.link = None;
+        self.usage.disconnected();
+        self.status.connected = None;
+        self.status.last_error = why.or(self.status.last_error.take());
+        self.connect_probes(false, self.clock.now());
+    }
+
+    /// The control plane asks for a report on these backends now.
+    pub fn report_now(&mut self, ask: &v1::ReportNow, now: Timestamp) {
+        for name in &ask.backends {
+            if let Some(watched) = self.backends.get_mut(name.as_str()) {
+                watched.drain(now);
+                watched.pending.asked(now);
+                self.awake.insert(watched.backend.name.clone());
+            }
+        }
+        self.flush(now);
+    }
+
+    // Time.
+
+    /// One turn: reads the counts, steps local breakers, computes stances and sends due
+    /// reports.
+    pub fn turn(&mut self, now: Timestamp) {
+        self.hour.store(unix_hour(), Relaxed);
+        let turned = std::mem::replace(&mut self.turned, now);
+        if now.since(turned) > STOOD_STILL {
+            self.stood_still = Some((now, turned));
+        }
+        self.expire_endpoint_drains(now);
+        self.wake_up();
+        for name in std::mem::take(&mut self.awake) {
+            let Some(watched) = self.backends.get_mut(&name) else {
+                continue;
+            };
+            if watched.drain(now) || !watched.is_quiet() {
+                self.refresh(&name, now);
+            } else if watched.is_awake(now) {
+                self.awake.insert(name);
+            }
+        }
+        for name in std::mem::take(&mut self.awake_services) {
+            let valid_for = self.valid_for(name.as_str());
+            let Some(steered) = self.services.get_mut(&name) else {
+                continue;
+            };
+            steered.drain(now, self.stood_still);
+            let held = self.steerings.get(name.as_str());
+            let outdated = steered.is_outdated(held, valid_for, now);
+            if steered.is_awake() {
+                self.awake_services.insert(name.clone());
+            }
+            if outdated {
+                self.steer(&name, now);
+            }
+        }
+        self.flush(now);
+        self.report_usage(now);
+        self.watch_splits(now);
+    }
+
+    /// Adds backends with requests since the last turn, and some others.
+    fn wake_up(&mut self) {
+        let table = self.table.load();
+        let all = table.numbers();
+        let some = all.div_ceil(TURNS).min(PATROLLED);
+        let patrol = (0..some).map(|offset| (self.patrol + offset) % all);
+        for at in table.dirty_set.take().chain(patrol) {
+            let name = &table.backend(BackendIndex(at as u32)).name;
+            let service = self.services.get_key_value(name.service());
+            self.awake_services
+                .extend(service.map(|(name, _)| name.clone()));
+            self.awake.insert(name.clone());
+        }
+        self.patrol = (self.patrol + some) % all.max(1);
+    }
+
+    pub(crate) fn refresh_all(&mut self, now: Timestamp) {
+        let names: Vec<BackendName> = self.backends.keys().cloned().collect();
+        for name in names {
+            self.refresh(&name, now);
+        }
+        let names: Vec<ServiceName> = self.services.keys().cloned().collect();
+        for name in names {
+            self.steer(&name, now);
+        }
+    }
+
+    pub(super) fn steer(&mut self, name: &ServiceName, now: Timestamp) {
+        let valid_for = self.valid_for(name.as_str());
+        if let Some(steered) = self.services.get_mut(name) {
+            let held = self.steerings.get(name.as_str());
+            steered.refresh(held, valid_for, &self.identity.pop, now);
+        }
+    }
+
+    pub(super) fn refresh(&mut self, name: &BackendName, now: Timestamp) {
+        let steering = self.steerings.get(name.service());
+        let alone = self.is_alone(name, steering.map(|held| &held.decision), now);
+        let by_drain = alone && !self.is_alone(name, None, now);
+        let alone = alone || !self.fits_elsewhere(name, now);
+        self.note_refusing(name, alone, now);
+        let (valid_for, stay) = (self.valid_for(name.service()), self.stay_elsewhere(name));
+        let cut_off = self.cut_off(name, now);
+        let Some(watched) = self.backends.get_mut(name) else {
+            return;
+        };
+        watched.cut_off = cut_off;
+        watched.expect(stay);
+        if by_drain {
+            watched.local.left_alone_by_drain(now);
+        }
+        let context = Context {
+            identity: &self.identity,
+            held: self.decisions.get(name.as_str()),
+            valid_for,
+            alone,
+            now,
+        };
+        let ended = watched.refresh(&context);
+        if watched.is_awake(now) {
+            self.awake.insert(name.clone());
+        }
+        for (lease, outcome) in ended {
+            self.result(name.as_str(), &lease.id, outcome, lease.was_slow());
+        }
+    }
+
+    pub(super) fn result(
+        &mut self,
+        backend: &str,
+        lease_id: &str,
+        outcome: TrialOutcome,
+        slow: bool,
+    ) {
+        tracing::debug!(backend, lease_id, ?outcome, slow, "trial ended");
+        if self.results.len() == MAX_RESULTS {
+            self.results.pop_front();
+        }
+        self.results.push_back(v1::TrialResult {
+            backend: backend.to_owned(),
+            lease_id: lease_id.to_owned(),
+            outcome: v1::TrialOutcome::from(outcome).into(),
+            slow,
+        });
+    }
+
+    /// Sends trial results and reports while the stream's queue has room.
+    fn flush(&mut self, now: Timestamp) {
+        let Some(link) = &mut self.link else {
+            return;
+        };
+        while let Some(result) = self.results.front() {
+            if !link.trial_result(result) {
+                return;
+            }
+            self.results.pop_front();
+        }
+        let (backends, services) = (&mut self.backends, &mut self.services);
+        let awake = || self.awake.iter().filter_map(|name| backends.get(name));
+        let awake_services = || {
+            self.awake_services
+                .iter()
+                .filter_map(|name| services.get(name))
+        };
+        let urgent = awake().any(|watched| watched.pending.is_urgent())
+            || awake_services().any(|steered| steered.is_urgent());
+        let urgent = urgent && self.pace.allow(now);
+        let hot = link.hot;
+        // Calm ones report together, in one message.
+        let calm = match link.calm_round.due_at() <= now {
+            true => Duration::ZERO,
+            false => Duration::MAX,
+        };
+        let calm_of = |watched: &BackendState| {
+            let service = services.get(watched.backend.name.service());
+            // A region that takes another one's callers may be full any moment.
+            let fails_over = |steered: &ServiceState| {
+                let mut regions = steered.service.regions.iter();
+                regions.any(|region| region.shared.stance.load().is_shut())
+            };
+            match service.is_some_and(|steered| steered.rehearses() || fails_over(steered)) {
+                true => hot,
+                false => calm,
+            }
+        };
+        let due = awake().filter(|watched| {
+            (urgent && watched.pending.is_urgent()) || watched.is_due(now, calm_of(watched), hot)
+        });
+        let due = due.map(|watched| Due::Backend(watched.backend.name.clone()));
+        let due_services = awake_services()
+            .filter(|steered| (urgent && steered.is_urgent()) || steered.is_due(now, calm, hot));
+        let due_services = due_services.map(|steered| Due::Service(steered.service.name.clone()));
+        let due: Vec<_> = due.chain(due_services).collect();
+        if !due.is_empty() {
+            link.calm_round.told(now, link.calm);
+        }
+        let mut sources = Sources { backends, services };
+        let reported = link.report(due, &mut sources, now);
+        for sent in [reported, link.probes(&mut self.probing, now)] {
+            self.status.report_bytes += sent.bytes;
+            self.status.reports += sent.reports;
+        }
+    }
+
+    /// Whether a report was sent within this time.
+    pub(crate) fn reported_within(&self, span: Duration, now: Timestamp) -> bool {
+        let link = self.link.as_ref();
+        link.is_some_and(|link| now.since(link.told) < span)
+    }
+}
+
+/// Unix time in whole hours.
+fn unix_hour() -> u64 {
+    unix_ms() / 3_600_000
+}

@@ -1,0 +1,403 @@
+//! The agent's certificate towards control planes: got with a join token, and renewed by itself.
+//!
+//! `cert.pem` has the certificate and its key in one file, so that a crash cannot part them. A
+//! team with an authority of its own may keep the key in `key.pem`, and renews both itself.
+
+mod admin;
+mod files;
+
+use std::{
+    fmt,
+    path::Path,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::{Duration, SystemTime},
+};
+
+use breaker_core::{AgentId, PopId};
+use identity::{
+    AUTHORITY, CERTIFICATE, Certificate, Claims, Folder, Holder, JoinToken, Own, Roots,
+    SigningRequest, Trust, expiry::Expiry,
+};
+use rampmeter_api::v1::{self, identity_service_client::IdentityServiceClient};
+use tokio::{
+    sync::Notify,
+    time::{sleep, timeout},
+};
+use tokio_rustls::TlsAcceptor;
+use tonic::{
+    Code, Status,
+    transport::{Channel, Endpoint},
+};
+use tower::service_fn;
+
+use self::{
+    admin::AdminGuard,
+    files::{Files, InUse},
+};
+use crate::{
+    dice::uniform,
+    fleet::{
+        local::Identity,
+        stream::{End, PATIENCE, ended_by, with_causes},
+    },
+};
+
+/// The file about the last join: the token's id, the POP and a control plane.
+const JOINED: &str = "joined-with";
+
+/// A file that is written to see whether the folder can be.
+const PROBE: &str = "probe";
+
+/// How often a connected agent looks whether its certificate is due.
+const LOOK_EVERY: Duration = Duration::from_secs(60);
+
+/// Agents that renew because the authority has changed do so over this span.
+const SPREAD: Duration = Duration::from_secs(10);
+
+/// How long it waits after an attempt that failed.
+const AFTER_FAILURE: Duration = Duration::from_mins(10);
+
+/// What an agent shows to control planes, and what it believes of them.
+pub struct Credentials {
+    folder: Folder,
+    /// With its text.
+    token: Option<(JoinToken, String)>,
+    /// The token was refused, and there is a certificate without it.
+    refused: AtomicBool,
+    pub admin: AdminGuard,
+    in_use: Mutex<InUse>,
+    /// Other authorities are trusted now.
+    trusts_others: Notify,
+}
+
+/// The secrets stay out.
+impl fmt::Debug for Credentials {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Credentials").field(&self.folder).finish()
+    }
+}
+
+/// The last join.
+struct Joined {
+    token: String,
+    pop: String,
+    host: String,
+}
+
+impl Joined {
+    /// `None`: this agent never joined.
+    fn read(folder: &Folder) -> Option<Self> {
+        let text = folder.read(JOINED).ok()??;
+        let mut words = text.split_whitespace().map(str::to_owned);
+        Some(Self {
+            token: words.next()?,
+            pop: words.next()?,
+            host: words.next()?,
+        })
+    }
+}
+
+impl Credentials {
+    /// Those in a folder, or to be got with a token. An agent that has joined before starts in any
+    /// case, as it has requests to serve.
+    ///
+    /// # Errors
+    /// It never joined, and has neither a certificate nor a token.
+    pub fn open(dir: &Path, token: Option<&str>, guards_admin: bool) -> Result<Self, String> {
+        let read = token.map(JoinToken::unchecked).transpose();
+        let credentials = Self {
+            folder: Folder::open(dir).map_err(|error| error.to_string())?,
+            token: match (&read, token) {
+                (Ok(Some((read, _))), Some(text)) => Some((read.clone(), text.to_owned())),
+                _ => None,
+            },
+            refused: AtomicBool::new(false),
+            admin: AdminGuard::new(guards_admin),
+            in_use: Mutex::default(),
+            trusts_others: Notify::new(),
+        };
+        let problem = match (read, credentials.files()) {
+            (Ok(Some(_)), _) | (Ok(None), Ok(_)) => return Ok(credentials),
+            (Err(why), _) => format!("--join: {why}"),
+            (Ok(None), Err(why)) => format!(
+                "{why}; make a token with rampctl join create, and start with --join \
+                 TOKEN@HOST:PORT"
+            ),
+        };
+        if Joined::read(&credentials.folder).is_none() {
+            return Err(problem);
+        }
+        tracing::error!("{problem}; starting all the same, with what this agent has");
+        Ok(credentials)
+    }
+
+    /// A control plane where an agent with this folder has joined: `HOST:PORT`.
+    pub fn last_host(dir: &Path) -> Option<String> {
+        let folder = dir.is_dir().then(|| Folder::open(dir).ok())??;
+        Joined::read(&folder).map(|joined| joined.host)
+    }
+
+    /// The POP that the token or the certificate is for.
+    pub fn pop(&self) -> Option<PopId> {
+        let of_token = self.token.as_ref().map(|(token, _)| token.pop.clone());
+        let of_certificate = || match self.files().ok()?.certificate.holder {
+            Holder::Agent { pop, .. } => Some(pop),
+            _ => None,
+        };
+        let of_join = || PopId::new(&Joined::read(&self.folder)?.pop).ok();
+        of_token.or_else(of_certificate).or_else(of_join)
+    }
+
+    /// The name that the certificate is for.
+    pub fn agent(&self) -> Option<AgentId> {
+        match self.files().ok()?.certificate.holder {
+            Holder::Agent { agent, .. } => Some(agent),
+            _ => None,
+        }
+    }
+
+    fn files(&self) -> Result<Files, String> {
+        let mut in_use = self
+            .in_use
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner);
+        let read = Files::read(&self.folder);
+        // What a control plane has issued counts, also if it begins in a moment.
+        match self.token.is_some() || Joined::read(&self.folder).is_some() {
+            true => read,
+            false => in_use.replace(read),
+        }
+    }
+
+    /// Of the files in use.
+    pub fn expiries(&self) -> Vec<Expiry> {
+        self.files().map(|files| files.expiries).unwrap_or_default()
+    }
+
+    /// The agent's own certificate.
+    pub fn certificate(&self) -> Option<Certificate> {
+        self.files().ok().map(|files| files.certificate)
+    }
+
+    /// Accepts TLS at the admin port, once there is a certificate.
+    pub fn acceptor(&self) -> Option<TlsAcceptor> {
+        let files = self.files().ok()?;
+        let config = identity::server(&files.roots, &files.own, "http/1.1").ok()?;
+        Some(TlsAcceptor::from(config))
+    }
+
+    /// Connects as `who`. Joins or renews first where that is due.
+    pub(crate) async fn connect(&self, to: &Endpoint, who: &Identity) -> Result<Channel, End> {
+        let files = match self.new_token() {
+            Some((token, text)) => match self.join(to, who, token, text).await {
+                Ok(files) => files,
+                Err(end) => self.without(token, end, who)?,
+            },
+            None => self.files().map_err(End::Lost)?,
+        };
+        let files = self.check(files, who)?;
+        let channel = open(to, Trust::Roots(files.roots.clone()), Some(&files.own)).await?;
+        let now = SystemTime::now();
+        if !files.is_due(now) {
+            return Ok(channel);
+        }
+        match self.renew(channel.clone()).await {
+            Ok(new) if files.certificate.until <= now => {
+                open(to, Trust::Roots(new.roots), Some(&new.own)).await
+            }
+            Err(end) if files.certificate.until <= now => Err(end),
+            Err(end) => {
+                tracing::debug!(?end, "the certificate was not renewed, and is still valid");
+                Ok(channel)
+            }
+            Ok(_) => Ok(channel),
+        }
+    }
+
+    /// A token that was not used yet: it counts more than the files, which may be of another
+    /// fleet, or revoked.
+    fn new_token(&self) -> Option<&(JoinToken, String)> {
+        let token = self
+            .token
+            .as_ref()
+            .filter(|_| !self.refused.load(Relaxed))?;
+        let last = Joined::read(&self.folder);
+        let has_joined = last.is_some_and(|last| last.token == token.0.id) && self.files().is_ok();
+        (!has_joined).then_some(token)
+    }
+
+    /// The files instead of a token that did not help, if they are this agent's.
+    fn without(&self, token: &JoinToken, end: End, who: &Identity) -> Result<Files, End> {
+        let End::Refused(why) = &end else {
+            return Err(end);
+        };
+        let files = self
+            .files()
+            .ok()
+            .and_then(|files| self.check(files, who).ok());
+        let Some(files) = files else {
+            return Err(end);
+        };
+        // An agent of this name may be about to go.
+        if why.code() != Code::AlreadyExists {
+            self.refused.store(true, Relaxed);
+            let (token, why) = (&token.id, why.message());
+            tracing::warn!(
+                token,
+                "--join: {why}; going on with the certificate from before"
+            );
+        }
+        Ok(files)
+    }
+
+    fn check(&self, files: Files, who: &Identity) -> Result<Files, End> {
+        let wanted = Holder::Agent {
+            pop: who.pop.clone(),
+            agent: who.agent.clone(),
+        };
+        match files.certificate.holder == wanted {
+            true => Ok(files),
+            false => Err(End::Refused(Status::permission_denied(format!(
+                "{} is for {}, but this agent runs as {}: remove --id and --pop, or join with a new \
+                 join token",
+                self.folder.path(self.folder.names()[1]).display(),
+                files.certificate.holder.in_words(),
+                wanted.in_words()
+            )))),
+        }
+    }
+
+    async fn join(
+        &self,
+        to: &Endpoint,
+        who: &Identity,
+        token: &JoinToken,
+        text: &str,
+    ) -> Result<Files, End> {
+        let refused =
+            |why: &dyn fmt::Display| End::Refused(Status::unauthenticated(why.to_string()));
+        let (_, authority) = JoinToken::unchecked(text).map_err(|why| refused(&why))?;
+        // A certificate that cannot be kept would be asked for again and again.
+        let probe = self.folder.write(PROBE, "");
+        let probe = probe.and_then(|()| self.folder.remove(PROBE));
+        probe.map_err(|why| refused(&why))?;
+        // The secret goes to nobody but this authority's control planes.
+        let channel = open(to, Trust::Pinned(authority.to_owned()), None).await?;
+        let request = SigningRequest::new().map_err(|why| refused(&why))?;
+        let join = v1::JoinRequest {
+            token: text.to_owned(),
+            agent: who.agent.to_string(),
+            signing_request: request.pem.clone(),
+        };
+        let mut client = IdentityServiceClient::new(channel);
+        let answer = timeout(PATIENCE, client.join(join)).await.map_err(late)?;
+        let answer = answer.map_err(ended_by)?.into_inner();
+        let files = self.keep(&answer.certificate, &request.key, &answer.authorities)?;
+        let host = to
+            .uri()
+            .authority()
+            .map_or("", |authority| authority.as_str());
+        let joined = format!("{} {} {host}", token.id, token.pop);
+        let joined = self.folder.write(JOINED, joined);
+        joined.map_err(|why| refused(&why))?;
+        tracing::info!(
+            "joined the fleet as {}",
+            files.certificate.holder.in_words()
+        );
+        Ok(files)
+    }
+
+    async fn renew(&self, channel: Channel) -> Result<Files, End> {
+        let request = SigningRequest::new().map_err(|error| End::Lost(error.to_string()))?;
+        let renew = v1::RenewRequest {
+            signing_request: request.pem.clone(),
+        };
+        let mut client = IdentityServiceClient::new(channel);
+        let answer = timeout(PATIENCE, client.renew(renew)).await.map_err(late)?;
+        let answer = answer.map_err(ended_by)?.into_inner();
+        let files = self.keep(&answer.certificate, &request.key, &answer.authorities)?;
+        tracing::info!(
+            "renewed the certificate of {}",
+            files.certificate.holder.in_words()
+        );
+        Ok(files)
+    }
+
+    fn keep(&self, certificate: &str, key: &str, authorities: &str) -> Result<Files, End> {
+        let lost = |error: identity::FolderError| End::Lost(error.to_string());
+        self.folder.write(AUTHORITY, authorities).map_err(lost)?;
+        let both = format!("{certificate}{key}");
+        self.folder.write(CERTIFICATE, both).map_err(lost)?;
+        self.files().map_err(End::Lost)
+    }
+
+    /// Trusts these authorities from now on, as the control plane says.
+    pub(crate) fn trust(&self, authorities: &str) {
+        // Who never joined has an authority of its own, and keeps the file itself.
+        if Joined::read(&self.folder).is_none() {
+            return;
+        }
+        let kept = self.folder.read(AUTHORITY).ok().flatten();
+        if authorities.is_empty() || kept.as_deref() == Some(authorities) {
+            return;
+        }
+        match Roots::from_pem(authorities) {
+            Ok(roots) => {
+                let trusted = roots.fingerprints();
+                match self.folder.write(AUTHORITY, authorities) {
+                    Ok(()) => {
+                        tracing::info!(trusted, "the fleet's authorities have changed");
+                        self.trusts_others.notify_one();
+                    }
+                    Err(error) => tracing::warn!(%error, "cannot keep the fleet's authorities"),
+                }
+            }
+            Err(error) => tracing::warn!(%error, "the control plane named no authorities"),
+        }
+    }
+
+    /// Renews the certificate over a connection, each time it is due.
+    pub(crate) async fn keep_valid(&self, channel: Channel) -> std::convert::Infallible {
+        let _connected = self.admin.ask_over(channel.clone());
+        while Joined::read(&self.folder).is_none() {
+            // Another authority renews it. Reading the files logs a bad renewal.
+            sleep(LOOK_EVERY).await;
+            drop(self.files());
+        }
+        loop {
+            tokio::select! {
+                () = sleep(LOOK_EVERY.mul_f64(0.5 + uniform())) => {}
+                // All agents learn it at once.
+                () = self.trusts_others.notified() => sleep(SPREAD.mul_f64(uniform())).await,
+            }
+            if !self
+                .files()
+                .is_ok_and(|files| files.is_due(SystemTime::now()))
+            {
+                continue;
+            }
+            if let Err(end) = self.renew(channel.clone()).await {
+                tracing::warn!(
+                    ?end,
+                    "cannot renew the certificate; trying again in 10 minutes"
+                );
+                sleep(AFTER_FAILURE).await;
+            }
+        }
+    }
+}
+
+fn late(_: tokio::time::error::Elapsed) -> End {
+    End::Lost(format!("no answer within {PATIENCE:?}"))
+}
+
+async fn open(to: &Endpoint, trust: Trust, own: Option<&Own>) -> Result<Channel, End> {
+    let tls = identity::client(trust, own).map_err(|error| End::Lost(error.to_string()))?;
+    let connector = service_fn(move |uri| identity::connect(uri, Arc::clone(&tls)));
+    let connected = timeout(PATIENCE, to.connect_with_connector(connector)).await;
+    let connected = connected.map_err(late)?;
+    connected.map_err(|error| End::Lost(with_causes(&error)))
+}

@@ -1,0 +1,246 @@
+//! Decides which list of endpoints each discovered backend uses. The agent runs the sources.
+//!
+//! | the source | requests go to |
+//! |---|---|
+//! | has a list, also an empty one | that list |
+//! | has none yet, forbids us, or does not know the name | the fleet file's `endpoints` |
+//! | does not answer | its last list; after 5 min, or when all of that fail, the fleet file's |
+
+use std::{net::SocketAddr, time::Duration};
+
+use breaker_core::{BackendName, Timestamp};
+use fleet_config::{Endpoint, Scheme};
+use rampmeter_api::v1;
+
+use crate::{clock, fleet::control::Control};
+
+/// A list is used for so long after its source has stopped answering.
+const STALE_FOR: Duration = Duration::from_mins(5);
+
+/// Interval of reports of a count that has not changed.
+const REPORT_EVERY: Duration = Duration::from_secs(2);
+
+/// What a source has found out.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Finding {
+    /// The endpoints to send requests to, sorted; there may be none.
+    Listed(Vec<Endpoint>),
+    /// It answers, and has no list that can be used; with the reason.
+    Unusable(String),
+    /// It does not answer, which says nothing about the endpoints; with the reason.
+    Unreachable(String),
+}
+
+impl Finding {
+    /// A list of these addresses.
+    pub fn of(scheme: Scheme, addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
+        let endpoints = addresses.into_iter().map(|address| Endpoint {
+            scheme,
+            host: address.ip().to_string(),
+            port: address.port(),
+        });
+        let mut endpoints = Vec::from_iter(endpoints);
+        endpoints.sort_unstable();
+        endpoints.dedup();
+        Self::Listed(endpoints)
+    }
+}
+
+/// What is known of one backend's source.
+#[derive(Debug)]
+pub struct Discovery {
+    /// In words.
+    pub source: String,
+    /// `None`: the fleet file's endpoints are used.
+    pub list: Option<Vec<Endpoint>>,
+    /// Why there is no fresh list.
+    pub problem: Option<String>,
+    /// Since when the source has not answered.
+    pub stale_since: Option<Timestamp>,
+    /// The count that was last reported, and when.
+    reported: Option<(usize, Timestamp)>,
+}
+
+impl Discovery {
+    /// Of a source that has not answered yet.
+    pub fn new(source: String) -> Self {
+        Self {
+            source,
+            list: None,
+            problem: None,
+            stale_since: None,
+            reported: None,
+        }
+    }
+
+    fn learn(&mut self, finding: Finding, now: Timestamp) {
+        (self.list, self.problem, self.stale_since) = match finding {
+            Finding::Listed(list) => (Some(list), None, None),
+            Finding::Unusable(why) => (None, Some(why), None),
+            Finding::Unreachable(why) => {
+                (self.list.take(), Some(why), self.stale_since.or(Some(now)))
+            }
+        };
+    }
+
+    /// Drops a stale list that is too old, or whose endpoints all fail. Returns whether it did.
+    fn expire(&mut self, all_fail: impl FnOnce() -> bool, now: Timestamp) -> bool {
+        let Some(since) = self.stale_since else {
+            return false;
+        };
+        self.list
+            .take_if(|list| now.since(since) >= STALE_FOR || (!list.is_empty() && all_fail()))
+            .is_some()
+    }
+
+    /// The problem in a sentence.
+    pub(crate) fn sentence(&self, backend: &BackendName) -> Option<String> {
+        let used = if self.list.is_some() {
+            "its last list"
+        } else {
+            "the fleet file's endpoints"
+        };
+        Some(format!(
+            "{backend} uses {used}; {}: {}",
+            self.source,
+            self.problem.as_ref()?
+        ))
+    }
+}
+
+impl Control {
+    /// Begins or ends the discovery of a backend.
+    pub fn set_discovery(&mut self, name: &BackendName, discovery: Option<Discovery>) {
+        match discovery {
+            Some(discovery) => self.discovery.insert(name.clone(), discovery),
+            None => self.discovery.remove(name),
+        };
+        self.apply_list(name);
+    }
+
+    pub fn discovered(&mut self, name: &BackendName, finding: Finding) {
+        let Some(discovery) = self.discovery.get_mut(name) else {
+            return;
+        };
+        let before = discovery.sentence(name);
+        discovery.learn(finding, self.clock.now());
+        match discovery.sentence(name) {
+            after if after == before => {}
+            Some(problem) => tracing::warn!("{problem}"),
+            None => tracing::info!("{name} has a fresh list again; {}", discovery.source),
+        }
+        self.apply_list(name);
+    }
+
+    pub fn expire_lists(&mut self) {
+        let (now, mut expired) = (self.clock.now(), Vec::new());
+        for (name, discovery) in &mut self.discovery {
+            let state = self.backends.get(name);
+            let all_fail = || {
+                state.is_some_and(|state| state.backend.shared.addresses.all_fail(clock::instant()))
+            };
+            if discovery.expire(all_fail, now) {
+                tracing::warn!("{}", discovery.sentence(name).unwrap_or_default());
+                expired.push(name.clone());
+            }
+        }
+        expired.iter().for_each(|name| self.apply_list(name));
+    }
+
+    /// Tells a backend which list to use.
+    pub(super) fn apply_list(&mut self, name: &BackendName) {
+        let list = self
+            .discovery
+            .get(name)
+            .and_then(|discovery| discovery.list.as_deref());
+        let addresses = self
+            .backends
+            .get(name)
+            .map(|state| &state.backend.shared.addresses);
+        if addresses.is_some_and(|addresses| addresses.set_discovered(list)) {
+            tracing::info!(backend = %name, discovered = list.map(<[_]>::len), "its endpoints have changed");
+            self.apply_health(name);
+        }
+    }
+
+    /// The counts that are due, of backends whose capacity follows them.
+    pub(super) fn endpoint_reports(&mut self, now: Timestamp) -> Vec<v1::EndpointsReport> {
+        let table = self.table.load();
+        let due = self.discovery.iter_mut().filter_map(|(name, discovery)| {
+            table.options.of_backend(name)?.capacity_rps_per_endpoint?;
+            let count = discovery
+                .list
+                .as_ref()
+                .filter(|_| discovery.stale_since.is_none())?
+                .len();
+            if discovery
+                .reported
+                .is_some_and(|(last, at)| last == count && now.since(at) < REPORT_EVERY)
+            {
+                return None;
+            }
+            discovery.reported = Some((count, now));
+            let mut report = v1::EndpointsReport::default();
+            (report.backend, report.ready_endpoints) =
+                (name.to_string(), u32::try_from(count).ok()?);
+            Some(report)
+        });
+        due.collect()
+    }
+
+    /// What the fleet file needs and this agent lacks.
+    pub fn problems(&self) -> Vec<String> {
+        let lists = self
+            .discovery
+            .iter()
+            .filter_map(|(name, discovery)| discovery.sentence(name));
+        let proxy = *self.extension.lock();
+        let of_proxy = proxy.map(|proxy| proxy.problems(&self.table.load()));
+        of_proxy.into_iter().flatten().chain(lists).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn with_stale_list(endpoints: usize) -> Discovery {
+        let mut discovery = Discovery::new("SRV a".to_owned());
+        let endpoint = Endpoint {
+            scheme: Scheme::Http,
+            host: "192.0.2.1".to_owned(),
+            port: 80,
+        };
+        discovery.learn(
+            Finding::Listed(vec![endpoint; endpoints]),
+            Timestamp::default(),
+        );
+        assert!(
+            !discovery.expire(|| true, Timestamp::default() + 9 * STALE_FOR),
+            "it is fresh"
+        );
+        for at in [0, 200_000] {
+            discovery.learn(
+                Finding::Unreachable("away".to_owned()),
+                Timestamp::from_millis(at),
+            );
+        }
+        discovery
+    }
+
+    #[test]
+    fn a_stale_list_is_used_for_five_minutes_or_until_all_of_it_fails() {
+        let [before, after] = [299_000, 300_000].map(Timestamp::from_millis);
+        for (endpoints, all_fail, now, expires) in [
+            (1, false, before, false),
+            (1, false, after, true),
+            (1, true, before, true),
+            (0, true, before, false),
+            (0, true, after, true),
+        ] {
+            let mut discovery = with_stale_list(endpoints);
+            assert_eq!(discovery.expire(|| all_fail, now), expires);
+            assert_eq!(discovery.list.is_none(), expires);
+        }
+    }
+}

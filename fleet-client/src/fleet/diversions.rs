@@ -1,0 +1,113 @@
+//! Diversions that the control plane has not heard of. They travel in a message of their own.
+
+use std::collections::BTreeMap;
+
+use breaker_core::Timestamp;
+use rampmeter_api::v1;
+
+use crate::{
+    admit::{
+        backend::BackendIndex,
+        diversion::{DiversionCounts, DiversionReason, Diverted},
+        service::Service,
+    },
+    fleet::{control::Control, report::MAX_AGE},
+};
+
+/// Most entries in one report: 150 KiB at worst. Services without room wait for the next.
+const MAX_REPORTED: usize = 1000;
+
+impl Control {
+    /// Takes the diversions of all services for a report; `None` without any.
+    pub fn take_diversions(&mut self, now: Timestamp) -> Option<v1::DiversionsReport> {
+        let mut report = v1::DiversionsReport::default();
+        for steered in self.services.values_mut() {
+            steered.diversions.expire(&steered.service, now);
+            let Some(since) = steered.diversions.since else {
+                continue;
+            };
+            let taken = steered.diversions.take(&steered.service);
+            if !taken.is_empty() {
+                report.covers_ms = report.covers_ms.max(now.since(since).as_millis() as u32);
+                report.diversions.extend(taken);
+            }
+            if report.diversions.len() >= MAX_REPORTED {
+                break;
+            }
+        }
+        (!report.diversions.is_empty()).then_some(report)
+    }
+}
+
+/// One service's diversions since the last report.
+#[derive(Debug, Default)]
+pub(super) struct UnreportedDiversions {
+    /// The last readings, of backends that ever had a diversion.
+    read: BTreeMap<BackendIndex, DiversionCounts>,
+    /// When the service had its first request after those readings.
+    since: Option<Timestamp>,
+}
+
+impl UnreportedDiversions {
+    /// Begins now: backends keep their counts when they leave the configuration and return.
+    pub(super) fn new(service: &Service) -> Self {
+        let backends = service.regions.iter();
+        let read = backends.map(|backend| (backend.index, DiversionCounts::of(backend)));
+        Self {
+            read: read.filter(|(_, counts)| !counts.is_zero()).collect(),
+            since: None,
+        }
+    }
+
+    /// The service had requests.
+    pub(super) fn note_requests(&mut self, service: &Service, now: Timestamp) {
+        self.expire(service, now);
+        self.since.get_or_insert(now);
+    }
+
+    /// Takes the counts for a report.
+    fn take(&mut self, service: &Service) -> Vec<v1::DiversionReport> {
+        let before = std::mem::replace(self, Self::new(service)).read;
+        let mut reports = Vec::new();
+        for backend in &service.regions {
+            let Some(counts) = self.read.get(&backend.index) else {
+                continue;
+            };
+            let earlier = before.get(&backend.index).copied().unwrap_or_default();
+            let news = counts.since(&earlier).by_reason();
+            for (reason, diverted) in news.filter(|(_, count)| *count != Diverted::default()) {
+                let mut report = v1::DiversionReport::default();
+                report.backend = backend.name.as_str().to_owned();
+                report.set_reason(to_wire(reason));
+                report.moved = diverted.moved;
+                report.refused = diverted.refused;
+                reports.push(report);
+            }
+        }
+        reports
+    }
+
+    /// Drops counts that have waited too long for a control plane: it would take them for recent.
+    fn expire(&mut self, service: &Service, now: Timestamp) {
+        if self.since.is_some_and(|since| now.since(since) > MAX_AGE) {
+            *self = Self::new(service);
+        }
+    }
+}
+
+const fn to_wire(reason: DiversionReason) -> v1::DiversionReason {
+    match reason {
+        DiversionReason::RetryAfter => v1::DiversionReason::RetryAfter,
+        DiversionReason::Resets => v1::DiversionReason::Resets,
+        DiversionReason::Loaded => v1::DiversionReason::Loaded,
+        DiversionReason::Slow => v1::DiversionReason::Slow,
+        DiversionReason::Unhealthy => v1::DiversionReason::Unhealthy,
+        DiversionReason::FailingUrl => v1::DiversionReason::FailingUrl,
+        DiversionReason::LocalOpen => v1::DiversionReason::LocalOpen,
+        DiversionReason::LocalRamp => v1::DiversionReason::LocalRamp,
+        DiversionReason::Limit => v1::DiversionReason::Limit,
+        DiversionReason::AfterRefusal => v1::DiversionReason::AfterRefusal,
+        DiversionReason::AfterFailure => v1::DiversionReason::AfterFailure,
+        DiversionReason::Decision => v1::DiversionReason::Decision,
+    }
+}

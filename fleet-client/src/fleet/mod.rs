@@ -1,0 +1,35 @@
+//! The control side: receives the fleet's decisions, sends reports, and runs local breakers for
+//! when the fleet cannot act.
+
+pub mod apply;
+pub mod backend_state;
+pub mod control;
+pub mod credentials;
+pub mod discovery;
+mod diversions;
+pub mod drive;
+mod endpoint_drains;
+pub mod link;
+pub mod local;
+mod messages;
+mod queue;
+mod reachability;
+mod regions;
+pub mod report;
+pub mod service_state;
+mod session;
+mod splits;
+pub mod stream;
+mod usage;
+
+/// Now [`service_state`].
+#[doc(hidden)]
+pub mod steered {
+    pub use super::service_state::ServiceState as Steered;
+}
+
+/// Now [`backend_state`].
+#[doc(hidden)]
+pub mod watched {
+    pub use super::backend_state::{BackendState as Watched, Change, Context};
+}

@@ -1,0 +1,171 @@
+//! Splits on the control side: reports how both versions do, and obeys the fleet's rollbacks. Without a control plane
+//! the agent judges by its own requests.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use breaker_core::{
+    Timestamp,
+    ids::ServiceName,
+    split::{Comparison, Outcomes},
+};
+use rampmeter_api::v1;
+
+use crate::{
+    admit::{
+        snapshot::Snapshot,
+        split::{SplitCounts, SplitState},
+    },
+    fleet::control::Control,
+};
+
+/// Interval of reports while both versions do well.
+const CALM: Duration = Duration::from_secs(1);
+
+#[derive(Debug, Default)]
+pub struct Splits {
+    pub all: Vec<WatchedSplit>,
+    /// The fleet's rollbacks; `None` until there is one. One may come before its configuration.
+    pub(crate) of_fleet: Option<v1::RolledBackSplits>,
+}
+
+#[derive(Debug)]
+pub struct WatchedSplit {
+    pub service: ServiceName,
+    pub target: ServiceName,
+    pub state: Arc<SplitState>,
+    /// The counts that are reported or judged, and when that was.
+    taken: (SplitCounts, Timestamp),
+    /// Of the time without a control plane.
+    alone: Comparison,
+    /// Why this agent has rolled it back by itself.
+    pub local_rollback: Option<String>,
+}
+
+impl Splits {
+    /// A new fleet file ends this agent's own rollbacks.
+    pub(super) fn configure(&mut self, table: &Snapshot) {
+        let watched = table
+            .splits
+            .iter()
+            .map(|((service, target), state)| WatchedSplit {
+                service: service.clone(),
+                target: target.clone(),
+                state: state.clone(),
+                taken: (state.counts(), Timestamp::default()),
+                alone: Comparison::default(),
+                local_rollback: None,
+            });
+        self.all = watched.collect();
+        self.apply();
+    }
+
+    /// Replaces the fleet's rollbacks. Returns whether they have changed.
+    pub fn take_rollbacks(&mut self, list: v1::RolledBackSplits) -> bool {
+        if self
+            .of_fleet
+            .as_ref()
+            .map_or(&[][..], |known| &known.splits)
+            == list.splits
+        {
+            return false;
+        }
+        self.of_fleet = Some(list);
+        self.apply();
+        true
+    }
+
+    fn apply(&self) {
+        let listed = self.of_fleet.iter().flat_map(|list| &list.splits);
+        let of_fleet = BTreeSet::from_iter(listed.map(|split| (&*split.service, &*split.target)));
+        for WatchedSplit {
+            service,
+            target,
+            state,
+            local_rollback,
+            ..
+        } in &self.all
+        {
+            let by_fleet = of_fleet.contains(&(service.as_str(), target.as_str()));
+            let rolled_back = by_fleet || local_rollback.is_some();
+            match (state.set_rolled_back(rolled_back), rolled_back) {
+                (true, true) => {
+                    tracing::warn!(%service, %target, by_fleet, why = local_rollback, "a split is rolled back");
+                }
+                (true, false) => tracing::info!(%service, %target, "a split is resumed"),
+                (false, _) => {}
+            }
+        }
+    }
+}
+
+impl WatchedSplit {
+    /// The new outcomes, if they are due. Trouble of either version is due at once: were only the target's, a
+    /// trouble that both share would look like the target's own.
+    fn take(&mut self, least_interval: Duration, now: Timestamp) -> Option<[Outcomes; 2]> {
+        let (counts, (before, at)) = (self.state.counts(), self.taken);
+        let new = [0, 1].map(|version| {
+            Outcomes::new(
+                [0, 1, 2].map(|count| (counts[version][count] - before[version][count]) as f64),
+            )
+        });
+        let has_trouble = new
+            .iter()
+            .any(|outcomes| outcomes.failed + outcomes.slow > 0.0);
+        if counts == before || now.since(at) < if has_trouble { least_interval } else { CALM } {
+            return None;
+        }
+        self.taken = (counts, now);
+        Some(new).filter(|_| !self.state.is_rolled_back())
+    }
+
+    /// Returns whether this agent rolls it back now.
+    fn judge_alone(&mut self, now: Timestamp) -> bool {
+        let Some(new) = self.take(Duration::ZERO, now) else {
+            return false;
+        };
+        self.alone.add(new, now);
+        self.local_rollback = self
+            .alone
+            .verdict(&self.alone, now)
+            .map(|verdict| verdict.to_string());
+        self.local_rollback.is_some()
+    }
+
+    fn report(&mut self, least_interval: Duration, now: Timestamp) -> Option<v1::SplitReport> {
+        let mut report = v1::SplitReport::default();
+        [report.service_outcomes, report.target_outcomes] =
+            self.take(least_interval, now)?.map(|outcomes| {
+                let mut wire = v1::SplitOutcomes::default();
+                (wire.requests, wire.failed, wire.slow) =
+                    (outcomes.requests, outcomes.failed, outcomes.slow);
+                Some(wire)
+            });
+        (report.service, report.target) = (self.service.to_string(), self.target.to_string());
+        Some(report)
+    }
+}
+
+impl Control {
+    /// Reports the outcomes that are due, or judges them if no control plane can.
+    pub(super) fn watch_splits(&mut self, now: Timestamp) {
+        let link = self.link.as_ref().filter(|_| self.is_guided());
+        let (mut report, mut has_changed) = (v1::UsageReport::default(), false);
+        for split in &mut self.splits.all {
+            match link {
+                None => has_changed |= split.judge_alone(now),
+                Some(link) if link.has_room() => {
+                    has_changed |= split.local_rollback.take().is_some();
+                    split.alone = Comparison::default();
+                    report.splits.extend(split.report(link.hot, now));
+                }
+                Some(_) => {}
+            }
+        }
+        if let Some(link) = link.filter(|_| !report.splits.is_empty()) {
+            link.usage(report);
+        }
+        if has_changed {
+            self.splits.apply();
+        }
+    }
+}

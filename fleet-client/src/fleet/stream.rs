@@ -1,0 +1,465 @@
+//! Connects to the control plane and reconnects. `session.rs` has the conversation.
+
+mod replicas;
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+pub(crate) use breaker_core::session::PATIENCE;
+use breaker_core::{
+    session::{SLOWLY, wait_after_go_away, wait_after_loss, wait_after_refusal},
+    shed::ShedKey,
+};
+use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
+use rampmeter_api::{
+    AgentMessage, PlaneMessage,
+    v1::{self, connect_request::Message as Up, connect_response::Message as Down},
+};
+use tokio::{
+    sync::{mpsc, watch},
+    time::{Instant, sleep, timeout},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{
+    Code, Status,
+    transport::{Channel, Endpoint},
+};
+use tonic_types::StatusExt;
+
+use crate::{
+    dice::uniform,
+    fleet::{
+        credentials::Credentials,
+        drive::{Shared, stopped},
+        link::{QUEUE, wrap},
+        local::Identity,
+        reachability,
+        session::Session,
+    },
+};
+
+/// HTTP/2 keepalive: ping after this long, give up after that.
+const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(10));
+
+/// Interval of log lines while there is no control plane.
+const LOG_EVERY: Duration = Duration::from_mins(1);
+
+/// Largest message from the control plane: the largest fleet file, and some.
+const MAX_MESSAGE_BYTES: usize = fleet_config::MAX_FILE_BYTES + (4 << 20);
+
+/// A control plane's address.
+#[derive(Debug, Clone)]
+pub struct ControlPlane {
+    address: String,
+    endpoint: Endpoint,
+    /// For `https://`.
+    credentials: Option<Arc<Credentials>>,
+}
+
+impl ControlPlane {
+    /// Parses a URL, `http://HOST:PORT` or `https://HOST:PORT`. The latter needs
+    /// [`Self::with_credentials`].
+    ///
+    /// # Errors In a sentence that names what is allowed.
+    pub fn new(url: &str) -> Result<Self, String> {
+        let allowed = "allowed is http://HOST:PORT or https://HOST:PORT, for example \
+                       http://127.0.0.1:7700";
+        let uri: http::Uri = url
+            .parse()
+            .map_err(|error| format!("{url:?} is no URL ({error}): {allowed}"))?;
+        let plain = matches!(uri.path(), "" | "/") && uri.query().is_none();
+        let has_scheme = matches!(uri.scheme_str(), Some("http" | "https"));
+        let complete = has_scheme && uri.port().is_some();
+        if !(plain && complete) {
+            return Err(format!("{url:?} cannot be a control plane: {allowed}"));
+        }
+        let endpoint = Endpoint::from(uri)
+            .connect_timeout(PATIENCE)
+            .http2_keep_alive_interval(KEEPALIVE.0)
+            .keep_alive_timeout(KEEPALIVE.1)
+            .keep_alive_while_idle(true);
+        Ok(Self {
+            address: url.to_owned(),
+            endpoint,
+            credentials: None,
+        })
+    }
+
+    /// Its URL.
+    pub(crate) fn address(&self) -> &str {
+        &self.address
+    }
+
+    /// Whether it is reached over TLS.
+    pub fn is_tls(&self) -> bool {
+        self.endpoint.uri().scheme_str() == Some("https")
+    }
+
+    /// The same, with a certificate to show there.
+    #[must_use]
+    pub fn with_credentials(self, credentials: Arc<Credentials>) -> Self {
+        Self {
+            credentials: Some(credentials).filter(|_| self.is_tls()),
+            ..self
+        }
+    }
+
+    /// The certificate to show there.
+    pub fn credentials(&self) -> Option<&Arc<Credentials>> {
+        self.credentials.as_ref()
+    }
+
+    /// Trusts the authorities that it names.
+    pub(crate) fn trust(&self, authorities: &str) {
+        if let Some(credentials) = &self.credentials {
+            credentials.trust(authorities);
+        }
+    }
+
+    async fn connect(&self, who: &Identity) -> Result<Connection, End> {
+        #[cfg(feature = "simulation")]
+        if crate::simulation::network().is_some() {
+            return Ok(Connection::Simulated);
+        }
+        self.channel(who).await.map(Connection::Grpc)
+    }
+
+    async fn channel(&self, who: &Identity) -> Result<Channel, End> {
+        if let Some(credentials) = &self.credentials {
+            return credentials.connect(&self.endpoint, who).await;
+        }
+        if self.is_tls() {
+            return Err(End::Lost(
+                "https:// needs a certificate: see --join".to_owned(),
+            ));
+        }
+        // The endpoint's own time-out begins when its name is resolved.
+        let connected = timeout(
+            PATIENCE,
+            self.endpoint
+                .connect_with_connector(tower::service_fn(network::connect_plain)),
+        )
+        .await;
+        let late = |_| End::Lost(format!("no connection within {PATIENCE:?}"));
+        let connected = connected.map_err(late)?;
+        connected.map_err(|error| End::Lost(with_causes(&error)))
+    }
+
+    /// Renews the certificate while connected.
+    async fn keep_valid(&self, connection: Connection) -> std::convert::Infallible {
+        match (&self.credentials, &connection) {
+            (Some(credentials), Connection::Grpc(channel)) => {
+                credentials.keep_valid(channel.clone()).await
+            }
+            _ => std::future::pending().await,
+        }
+    }
+}
+
+/// The agent's messages on one stream.
+type Upstream = BoxStream<'static, AgentMessage>;
+
+/// The control plane's messages on one stream.
+pub(crate) type Downstream = BoxStream<'static, Result<PlaneMessage, Status>>;
+
+/// A connection to a control plane.
+enum Connection {
+    Grpc(Channel),
+    #[cfg(feature = "simulation")]
+    Simulated,
+}
+
+impl Connection {
+    /// Starts a stream that sends these messages.
+    async fn call(&self, messages: Upstream) -> Result<Downstream, Status> {
+        match self {
+            Self::Grpc(channel) => {
+                let down = AgentMessage::connect(channel.clone(), messages, MAX_MESSAGE_BYTES);
+                Ok(down.await?.boxed())
+            }
+            #[cfg(feature = "simulation")]
+            Self::Simulated => crate::simulation::network()
+                .map(|network| network.call(messages))
+                .ok_or_else(|| Status::unavailable("the simulation has ended")),
+        }
+    }
+}
+
+/// Why a stream ended.
+#[derive(Debug)]
+pub(crate) enum End {
+    /// It could not be made, or broke.
+    Lost(String),
+    /// The control plane said no.
+    Refused(Status),
+    /// It asked to reconnect after this time.
+    GoAway(Duration),
+    /// It has no store, and the control plane at this place of the list has one.
+    Move(usize),
+    /// This agent belongs at the control plane at this place of the list.
+    Spread(usize),
+    /// We stop.
+    Stopped,
+}
+
+/// Keeps a stream to one of several control planes.
+#[derive(Debug)]
+pub struct Dialer {
+    control: Shared,
+    addresses: Vec<ControlPlane>,
+    /// Unique for this start of the process.
+    instance: String,
+    /// The agent's address, for operators.
+    address: SocketAddr,
+    /// Attempts since the last Welcome.
+    attempts: u32,
+    /// It has compared all control planes since it last lost one.
+    is_settled: bool,
+    /// Time of the last Welcome, or of the start, and of the last log line about it.
+    alone: (Instant, Option<Instant>),
+}
+
+impl Dialer {
+    /// Connects to the first of `addresses` that answers; `address` is the agent's own.
+    pub fn new(control: Shared, addresses: Vec<ControlPlane>, address: SocketAddr) -> Self {
+        Self {
+            control,
+            addresses,
+            instance: uuid::Uuid::new_v4().to_string(),
+            address,
+            attempts: 0,
+            is_settled: false,
+            alone: (Instant::now(), None),
+        }
+    }
+
+    /// Runs until stopped.
+    pub async fn run(self, stop: watch::Receiver<bool>) {
+        let control = self.control.clone();
+        tokio::select! {
+            biased;
+            () = self.keep_connected(stop) => {}
+            never = reachability::run(&control) => match never {},
+        }
+    }
+
+    async fn keep_connected(mut self, mut stop: watch::Receiver<bool>) {
+        let mut next = 0;
+        loop {
+            let place = next % self.addresses.len();
+            let to = self.addresses[place].clone();
+            let end = self.call((&to, place), &mut stop).await;
+            self.is_settled &= matches!(end, End::Spread(_));
+            self.control.lock().disconnected(describe(&end));
+            if matches!(end, End::Stopped) {
+                return;
+            }
+            let wait = self.wait(&end);
+            self.log(&to, &end, wait);
+            next = match end {
+                End::Move(place) | End::Spread(place) => place,
+                _ => next + 1,
+            };
+            tokio::select! {
+                () = sleep(wait) => {}
+                () = stopped(&mut stop) => return,
+            }
+        }
+    }
+
+    /// One stream, from connecting to its end.
+    async fn call(
+        &mut self,
+        (to, place): (&ControlPlane, usize),
+        stop: &mut watch::Receiver<bool>,
+    ) -> End {
+        let (up, queue) = mpsc::channel(QUEUE);
+        let (diversions, diverted) = mpsc::channel(1);
+        let queue = ReceiverStream::new(queue);
+        let diverted = ReceiverStream::new(diverted).map(AgentMessage::from);
+        let messages = futures_util::stream::select(queue, diverted).boxed();
+        let opened = tokio::select! {
+            opened = self.open(to, &up, messages) => opened,
+            () = stopped(stop) => return End::Stopped,
+        };
+        match opened {
+            Err(end) => end,
+            Ok((down, welcome, connection)) => {
+                self.attempts = 0;
+                let session = Session::begin(&self.control, to, &welcome, up, diversions);
+                let own =
+                    replicas::own(&self.control, &self.addresses, place, &mut self.is_settled);
+                let ended = tokio::select! {
+                    ended = session.run(down, stop) => ended,
+                    never = to.keep_valid(connection) => match never {},
+                    place = replicas::with_store(&self.control, &self.addresses) => End::Move(place),
+                    place = own => End::Spread(place),
+                };
+                self.alone = (Instant::now(), None);
+                ended
+            }
+        }
+    }
+
+    /// Connects, says hello and waits for Welcome.
+    async fn open(
+        &self,
+        to: &ControlPlane,
+        up: &mpsc::Sender<AgentMessage>,
+        messages: Upstream,
+    ) -> Result<(Downstream, v1::Welcome, Connection), End> {
+        let who = self.control.lock().identity.clone();
+        let connection = to.connect(&who).await?;
+        let hello = self.hello();
+        // The queue is new, so there is room.
+        let _ = up.try_send(wrap(Up::Hello(hello)));
+        let answered = timeout(PATIENCE, async {
+            let mut down = connection.call(messages).await?;
+            let first = down.try_next().await?;
+            Ok::<_, Status>((down, first))
+        });
+        match answered.await {
+            Err(_) => Err(End::Lost(format!("no answer within {PATIENCE:?}"))),
+            Ok(Err(status)) => Err(ended_by(status)),
+            Ok(Ok((down, Some(first)))) => match first.message {
+                Some(Down::Welcome(welcome)) => Ok((down, welcome, connection)),
+                Some(Down::GoAway(go)) => Err(go_away(&go)),
+                _ => Err(End::Lost("the first message was no Welcome".to_owned())),
+            },
+            Ok(Ok((_, None))) => Err(End::Lost("the stream ended before Welcome".to_owned())),
+        }
+    }
+
+    fn hello(&self) -> v1::Hello {
+        let control = self.control.lock();
+        v1::Hello {
+            agent: control.identity.agent.as_str().to_owned(),
+            instance: self.instance.clone(),
+            pop: control.identity.pop.as_str().to_owned(),
+            version: fleet_config::features::version_with_level(env!("CARGO_PKG_VERSION")),
+            config_revision: control.config_revision(),
+            held: control.decisions.to_wire(control.clock.now()),
+            address: self.address.to_string(),
+            held_services: control.steerings.to_wire(control.clock.now()),
+            fleet: control.fleet.clone(),
+            config_hash: match &control.yaml {
+                Some((_, yaml)) => ShedKey::of(yaml.as_bytes()).bits(),
+                None => 0,
+            },
+        }
+    }
+
+    /// Wait before the next attempt.
+    fn wait(&mut self, end: &End) -> Duration {
+        match end {
+            End::Stopped | End::Move(_) | End::Spread(_) => Duration::ZERO,
+            End::GoAway(asked) => wait_after_go_away(*asked, uniform()),
+            End::Refused(status) => {
+                let asked = status.get_details_retry_info();
+                wait_after_refusal(asked.and_then(|info| info.retry_delay), uniform())
+            }
+            End::Lost(_) => {
+                let wait = wait_after_loss(self.attempts, self.addresses.len(), uniform());
+                self.attempts += 1;
+                wait
+            }
+        }
+    }
+
+    fn log(&mut self, to: &ControlPlane, end: &End, wait: Duration) {
+        let (address, again_in) = (&to.address, format!("{wait:.1?}"));
+        match end {
+            End::Refused(status) if status.code() == Code::AlreadyExists => tracing::error!(
+                address,
+                again_in,
+                "another agent of this name is connected, or was seconds ago; if this goes on, \
+                 give one of them another --id ({})",
+                status.message()
+            ),
+            End::Refused(status) => tracing::error!(
+                address,
+                again_in,
+                "the control plane refuses this agent: {}",
+                status.message()
+            ),
+            End::Lost(why) => {
+                let (since, logged) = &mut self.alone;
+                let due = logged.is_none_or(|logged| logged.elapsed() >= LOG_EVERY);
+                if due {
+                    *logged = Some(Instant::now());
+                    let seconds = since.elapsed().as_secs();
+                    tracing::warn!(address, "no control plane for {seconds} s: {why}");
+                }
+            }
+            End::GoAway(_) => {
+                tracing::info!(address, again_in, "asked to come back later or elsewhere");
+            }
+            End::Move(_) => tracing::warn!(address, "it has no store: moving to one that has"),
+            End::Spread(_) => tracing::info!(
+                address,
+                "moving to another replica, so that agents spread over the nearest ones"
+            ),
+            End::Stopped => {}
+        }
+    }
+}
+
+pub(crate) fn go_away(go: &v1::GoAway) -> End {
+    let wait = go.retry_in.and_then(|wait| Duration::try_from(wait).ok());
+    End::GoAway(wait.unwrap_or_default())
+}
+
+/// What a status at the end of a stream means for the next attempt.
+pub(crate) fn ended_by(status: Status) -> End {
+    let asked = status.get_details_retry_info();
+    match status.code() {
+        code if rampmeter_api::convert::is_refusal(code) => End::Refused(status),
+        // Overloaded: it names a time.
+        _ if asked.is_some() => {
+            End::GoAway(asked.and_then(|info| info.retry_delay).unwrap_or(SLOWLY))
+        }
+        _ => End::Lost(format!("{:?}: {}", status.code(), status.message())),
+    }
+}
+
+/// Formats the end for `/state`.
+fn describe(end: &End) -> Option<String> {
+    match end {
+        End::Lost(why) => Some(why.clone()),
+        End::Refused(status) => Some(format!("refused: {}", status.message())),
+        End::GoAway(_) => Some("asked to come back later or elsewhere".to_owned()),
+        End::Move(_) => Some("the control plane had no store".to_owned()),
+        End::Spread(_) | End::Stopped => None,
+    }
+}
+
+/// Adds the causes, since tonic's own message is only "transport error". Some repeat theirs.
+pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        let why = error.to_string();
+        if !text.ends_with(&why) {
+            text = format!("{text}: {why}");
+        }
+        cause = error.source();
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{fleet::control::Control, tests::control::identity};
+
+    #[test]
+    fn a_control_plane_that_names_no_time_is_not_called_in_a_loop() {
+        let control = Shared::new(Control::new(identity(), 1));
+        let to = ControlPlane::new("http://127.0.0.1:1").expect("an address");
+        let mut dialer = Dialer::new(control, vec![to], ([127, 0, 0, 1], 1).into());
+        let at_once = go_away(&v1::GoAway {
+            retry_in: Some(prost_types::Duration::default()),
+            ..v1::GoAway::default()
+        });
+        assert!(dialer.wait(&at_once) >= Duration::from_millis(50));
+    }
+}

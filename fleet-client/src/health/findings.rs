@@ -1,0 +1,399 @@
+//! The endpoints that this agent probes, its findings and the fleet's. Pure: time is an
+//! argument.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use breaker_core::{
+    BackendName, Timestamp,
+    ids::{PopId, ServiceName},
+    probing::{Health, RiseFall, partly_unhealthy},
+};
+use fleet_config::{
+    Backend, Endpoint, FleetConfig, HealthCheck, HostHeader, Service, UpstreamProtocol,
+};
+use rampmeter_api::v1;
+use tokio::sync::Notify;
+
+/// After this many intervals without a control plane, the agent probes all endpoints itself.
+/// Until then the fleet's findings hold.
+const ALONE_AFTER: u32 = 2;
+
+/// Findings in one report: with the longest names and reasons some 150 KiB.
+const MAX_IN_REPORT: usize = 256;
+
+/// One endpoint of one backend, as the fleet file writes it.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ProbeTarget {
+    pub backend: BackendName,
+    pub endpoint: String,
+}
+
+/// How to probe a target.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Job {
+    pub endpoint: Endpoint,
+    pub check: HealthCheck,
+    /// The host as in a `Host` field.
+    pub host: String,
+    /// The service speaks it.
+    pub http2: bool,
+}
+
+impl Job {
+    /// The job for an endpoint of this backend.
+    pub fn new(
+        endpoint: &Endpoint,
+        check: &HealthCheck,
+        (service, backend): (&Service, &Backend),
+    ) -> Self {
+        let host = check.host.clone();
+        let host = host.unwrap_or_else(|| match service.host_header_of(backend) {
+            HostHeader::Name(name) => name,
+            HostHeader::Client | HostHeader::Endpoint => endpoint.authority(),
+        });
+        Self {
+            endpoint: endpoint.clone(),
+            check: check.clone(),
+            host,
+            http2: service.protocol == UpstreamProtocol::Http2,
+        }
+    }
+}
+
+/// This agent's finding about one endpoint.
+#[derive(Debug, Clone)]
+pub struct OwnFinding {
+    pub health: Health,
+    /// The last probe's error; empty if it succeeded.
+    pub error: String,
+    /// Time of the last probe.
+    pub at: Timestamp,
+    /// Probes since the last report.
+    unreported: u32,
+    /// Some addresses of its name are unhealthy.
+    fails_in_part: bool,
+}
+
+/// Probes of one backend since the start.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ProbeCounts {
+    pub succeeded: u64,
+    pub failed: u64,
+}
+
+/// Everything about health checks at one agent.
+#[derive(Debug)]
+pub struct Findings {
+    config: Option<Arc<FleetConfig>>,
+    /// Its backends with a health check.
+    checked: Arc<[BackendName]>,
+    /// It runs without a control plane, so no other agent probes.
+    by_file: bool,
+    /// Since when there has been no stream; `None` while there is one.
+    away: Option<Timestamp>,
+    /// Services whose endpoints it probes by itself.
+    pub alone: BTreeSet<ServiceName>,
+    /// Targets assigned by the control plane.
+    assigned: BTreeSet<ProbeTarget>,
+    /// Endpoints ejected by this agent's requests. It probes them itself, also if others do.
+    ejected: BTreeSet<ProbeTarget>,
+    /// New endpoints that wait for their first health check. It probes them itself as well.
+    unchecked: BTreeSet<ProbeTarget>,
+    found: BTreeMap<ProbeTarget, OwnFinding>,
+    /// Endpoints that the fleet finds unhealthy at this agent's POP.
+    by_fleet: BTreeMap<BackendName, BTreeSet<String>>,
+    pub counts: BTreeMap<BackendName, ProbeCounts>,
+    /// A report is due at the next turn of the control side.
+    urgent: bool,
+    reported: Timestamp,
+    /// Notified when the set of targets changes.
+    pub changed: Arc<Notify>,
+}
+
+impl Findings {
+    /// Nothing configured; away since `now`.
+    pub fn new(now: Timestamp) -> Self {
+        Self {
+            config: None,
+            checked: Arc::default(),
+            by_file: false,
+            away: Some(now),
+            alone: BTreeSet::new(),
+            assigned: BTreeSet::new(),
+            ejected: BTreeSet::new(),
+            unchecked: BTreeSet::new(),
+            found: BTreeMap::new(),
+            by_fleet: BTreeMap::new(),
+            counts: BTreeMap::new(),
+            urgent: false,
+            reported: Timestamp::default(),
+            changed: Arc::default(),
+        }
+    }
+
+    /// Applies another configuration.
+    pub fn configure(&mut self, config: Arc<FleetConfig>, by_file: bool, now: Timestamp) {
+        let exists = |backend: &BackendName| config.backend(backend).is_some();
+        self.by_fleet.retain(|backend, _| exists(backend));
+        self.counts.retain(|backend, _| exists(backend));
+        let backends = config.backends();
+        let checked = backends.filter(|(_, service, _)| service.health_check.is_some());
+        self.checked = checked.map(|(name, ..)| name.clone()).collect();
+        self.config = Some(config);
+        self.by_file = by_file;
+        self.look(now);
+        self.changed.notify_one();
+    }
+
+    /// A stream is up, or ended.
+    pub fn connected(&mut self, up: bool, now: Timestamp) {
+        if up {
+            // Its own findings are newer than the fleet's old ones, and hold until the control
+            // plane sends new ones.
+            for backend in &*self.checked() {
+                let mut unhealthy = self.unhealthy(backend);
+                let in_part = self
+                    .found
+                    .iter()
+                    .filter(|(target, found)| found.fails_in_part && target.backend == *backend);
+                unhealthy.extend(in_part.map(|(target, _)| partly_unhealthy(&target.endpoint)));
+                self.by_fleet.insert(backend.clone(), unhealthy);
+            }
+        }
+        self.away = match up {
+            true => None,
+            false => self.away.or(Some(now)),
+        };
+        self.look(now);
+    }
+
+    /// Updates for which services it probes alone, as intervals differ. Returns whether that
+    /// changed.
+    pub fn look(&mut self, now: Timestamp) -> bool {
+        let Some(config) = &self.config else {
+            return false;
+        };
+        let alone = |check: &HealthCheck| {
+            let away = self.away.map(|since| now.since(since));
+            self.by_file || away.is_some_and(|away| away >= check.interval * ALONE_AFTER)
+        };
+        let services = config.services.iter();
+        let alone = services
+            .filter(|(_, service)| service.health_check.as_ref().is_some_and(alone))
+            .map(|(name, _)| name.clone())
+            .collect();
+        let changed = alone != self.alone;
+        if changed {
+            self.alone = alone;
+            self.changed.notify_one();
+        }
+        changed
+    }
+
+    /// Applies an assignment. Known findings are reported at once, as this replica may not have
+    /// them.
+    pub fn assign(&mut self, assignment: &v1::ProbeAssignment) {
+        let targets = assignment.targets.iter().filter_map(|target| {
+            let backend = BackendName::parse(&target.backend).ok()?;
+            let endpoint = target.endpoint.clone();
+            Some(ProbeTarget { backend, endpoint })
+        });
+        self.assigned = targets.collect();
+        self.urgent = true;
+        self.changed.notify_one();
+    }
+
+    /// Sets the endpoints ejected by this agent's requests.
+    pub fn eject(&mut self, ejected: BTreeSet<ProbeTarget>) {
+        if self.ejected != ejected {
+            self.ejected = ejected;
+            self.changed.notify_one();
+        }
+    }
+
+    /// Sets the new endpoints that wait for their first health check.
+    pub fn set_unchecked(&mut self, unchecked: BTreeSet<ProbeTarget>) {
+        if self.unchecked != unchecked {
+            self.unchecked = unchecked;
+            self.changed.notify_one();
+        }
+    }
+
+    /// Whether the endpoint waits for its first health check.
+    pub fn is_unchecked(&self, target: &ProbeTarget) -> bool {
+        self.unchecked.contains(target)
+    }
+
+    /// Whether this agent is the endpoint's prober.
+    pub fn is_ours(&self, target: &ProbeTarget) -> bool {
+        self.alone.contains(target.backend.service()) || self.assigned.contains(target)
+    }
+
+    /// Whether it probes all addresses of the endpoint: as its prober, or as others find that some
+    /// fail.
+    pub fn checks_all_addresses(&self, target: &ProbeTarget) -> bool {
+        let by_fleet = self.by_fleet.get(&target.backend);
+        self.is_ours(target)
+            || by_fleet
+                .is_some_and(|by_fleet| by_fleet.contains(&partly_unhealthy(&target.endpoint)))
+    }
+
+    /// Adds to a probe that succeeded which other addresses of its endpoint fail.
+    pub fn set_failing_addresses(&mut self, target: &ProbeTarget, error: String) {
+        if let Some(found) = self
+            .found
+            .get_mut(target)
+            .filter(|found| found.error.is_empty())
+        {
+            self.urgent |= found.fails_in_part == error.is_empty();
+            found.fails_in_part = !error.is_empty();
+            found.error = error;
+        }
+    }
+
+    /// Applies the fleet's findings about one backend.
+    pub fn take_fleet(&mut self, health: &v1::BackendHealth, pop: &PopId) -> Option<BackendName> {
+        let backend = BackendName::parse(&health.backend).ok()?;
+        let here = |pops: &[String]| pops.is_empty() || pops.iter().any(|p| p == pop.as_str());
+        let unhealthy = health.unhealthy.iter().filter(|e| here(&e.pops));
+        let unhealthy = unhealthy.map(|e| e.endpoint.clone()).collect();
+        self.by_fleet.insert(backend.clone(), unhealthy);
+        self.changed.notify_one();
+        Some(backend)
+    }
+
+    /// The probes to run. Findings about other endpoints are dropped.
+    pub fn jobs(&mut self) -> BTreeMap<ProbeTarget, Job> {
+        let mut jobs = BTreeMap::new();
+        for (name, service, backend) in self.config.iter().flat_map(|config| config.backends()) {
+            let Some(check) = &service.health_check else {
+                continue;
+            };
+            for endpoint in &backend.endpoints {
+                let target = ProbeTarget {
+                    backend: name.clone(),
+                    endpoint: endpoint.to_string(),
+                };
+                let is_awaited = self.ejected.contains(&target) || self.is_unchecked(&target);
+                if self.checks_all_addresses(&target) || is_awaited {
+                    let job = Job::new(endpoint, check, (service, backend));
+                    jobs.insert(target, job);
+                }
+            }
+        }
+        self.found.retain(|target, _| jobs.contains_key(target));
+        jobs
+    }
+
+    /// A probe ended. Returns whether the endpoint's health changed.
+    pub fn probed(
+        &mut self,
+        target: &ProbeTarget,
+        limits: RiseFall,
+        answer: Result<(), String>,
+        now: Timestamp,
+    ) -> bool {
+        let counts = self.counts.entry(target.backend.clone()).or_default();
+        match answer {
+            Ok(()) => counts.succeeded += 1,
+            Err(_) => counts.failed += 1,
+        }
+        let by_fleet = self.by_fleet.get(&target.backend);
+        let healthy = by_fleet.is_none_or(|by_fleet| !by_fleet.contains(&target.endpoint));
+        let found = self
+            .found
+            .entry(target.clone())
+            .or_insert_with(|| OwnFinding {
+                health: Health::new(healthy),
+                error: String::new(),
+                at: now,
+                unreported: 0,
+                fails_in_part: false,
+            });
+        let before = found.health.is_healthy();
+        found.health = found.health.after(answer.is_ok(), limits);
+        found.error = answer.err().unwrap_or_default();
+        found.at = now;
+        found.unreported += 1;
+        let changed = found.health.is_healthy() != before;
+        self.urgent |= changed;
+        changed
+    }
+
+    /// Backends with a health check.
+    pub(crate) fn checked(&self) -> Arc<[BackendName]> {
+        self.checked.clone()
+    }
+
+    /// Endpoints that this agent does not use: by the fleet's findings, or by its own if it
+    /// probes alone.
+    pub fn unhealthy(&self, backend: &BackendName) -> BTreeSet<String> {
+        let config = self
+            .config
+            .as_ref()
+            .and_then(|config| config.backend(backend));
+        let Some((_, configured)) = config.filter(|(service, _)| service.health_check.is_some())
+        else {
+            return BTreeSet::new();
+        };
+        let by_fleet = self.by_fleet.get(backend);
+        let alone = self.alone.contains(backend.service());
+        let unhealthy = |endpoint: &String| {
+            let target = || ProbeTarget {
+                backend: backend.clone(),
+                endpoint: endpoint.clone(),
+            };
+            let own = alone.then(|| self.found.get(&target())).flatten();
+            match own {
+                Some(found) => !found.health.is_healthy(),
+                None => by_fleet.is_some_and(|by_fleet| by_fleet.contains(endpoint)),
+            }
+        };
+        let endpoints = configured.endpoints.iter().map(ToString::to_string);
+        endpoints.filter(unhealthy).collect()
+    }
+
+    /// The findings by endpoint.
+    pub fn found(&self) -> impl Iterator<Item = (&ProbeTarget, &OwnFinding)> {
+        self.found.iter()
+    }
+
+    /// Due reports: everything after a change of health or a new stream, else new findings once
+    /// a calm interval.
+    pub fn reports(&mut self, now: Timestamp, calm: Duration) -> Vec<v1::Report> {
+        if !self.urgent && now.since(self.reported) < calm {
+            return Vec::new();
+        }
+        let all = std::mem::take(&mut self.urgent);
+        self.reported = now;
+        let assigned = &self.assigned;
+        let due = self
+            .found
+            .iter_mut()
+            .filter(|(target, found)| assigned.contains(target) && (all || found.unreported > 0));
+        let probes: Vec<_> = due
+            .map(|(target, found)| report(target, found, now))
+            .collect();
+        let reports = probes.chunks(MAX_IN_REPORT).map(|probes| v1::Report {
+            probes: probes.to_vec(),
+            ..v1::Report::default()
+        });
+        reports.collect()
+    }
+}
+
+fn report(target: &ProbeTarget, found: &mut OwnFinding, now: Timestamp) -> v1::ProbeReport {
+    let age = now.since(found.at).as_millis();
+    v1::ProbeReport {
+        backend: target.backend.as_str().to_owned(),
+        endpoint: target.endpoint.clone(),
+        healthy: found.health.is_healthy(),
+        age_ms: u32::try_from(age).unwrap_or(u32::MAX),
+        error: found.error.clone(),
+        probes: std::mem::take(&mut found.unreported),
+    }
+}

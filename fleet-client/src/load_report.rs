@@ -1,0 +1,187 @@
+//! Reads the load that a backend reports in its responses (ORCA, `xds.data.orca.v3.OrcaLoadReport`), and
+//! removes it: clients must not see it.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use arc_swap::ArcSwapOption;
+use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD};
+use http::{HeaderMap, HeaderName, HeaderValue};
+use prost::Message;
+
+const METRICS: HeaderName = HeaderName::from_static("endpoint-load-metrics");
+const METRICS_BIN: HeaderName = HeaderName::from_static("endpoint-load-metrics-bin");
+const METRICS_JSON: HeaderName = HeaderName::from_static("endpoint-load-metrics-json");
+const FORMAT: HeaderName = HeaderName::from_static("endpoint-load-metrics-format");
+
+/// Loads are added up in millionths, and cut to this.
+const MICRO: f64 = 1e6;
+const MOST: f64 = 1e6;
+
+/// Asks for a report: vLLM and Triton send none otherwise.
+pub fn ask(request: &mut HeaderMap) {
+    request.insert(FORMAT, HeaderValue::from_static("TEXT"));
+}
+
+/// One backend's load reports since the control side last took them.
+#[derive(Debug, Default)]
+pub struct ReportedLoad {
+    /// `None`: its service has no `load_report`.
+    metric: ArcSwapOption<String>,
+    sum_micro: AtomicU64,
+    samples: AtomicU64,
+}
+
+impl ReportedLoad {
+    pub(crate) fn configure(&self, metric: Option<&str>) {
+        self.metric
+            .store(metric.map(|name| Arc::new(name.to_owned())));
+    }
+
+    /// Takes the report out of a response's header or trailers.
+    pub fn read(&self, fields: &mut HeaderMap) {
+        let Some(metric) = &*self.metric.load() else {
+            return;
+        };
+        let mut take = |name, format: Option<&str>| {
+            let value = fields.remove(name)?;
+            let text = value.to_str().ok()?;
+            let (format, text) = format.map(|f| (f, text)).or_else(|| text.split_once(' '))?;
+            parse(format, text.trim(), metric)
+        };
+        let found = [
+            take(METRICS, None),
+            take(METRICS_BIN, Some("BIN")),
+            take(METRICS_JSON, Some("JSON")),
+        ];
+        if let Some(load) = found.into_iter().flatten().find(|load| *load >= 0.0) {
+            self.sum_micro
+                .fetch_add((load.min(MOST) * MICRO) as u64, Relaxed);
+            self.samples.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// The mean since the last call; `None` without a report.
+    pub fn take(&self) -> Option<f64> {
+        let samples = self.samples.swap(0, Relaxed);
+        (samples > 0).then(|| self.sum_micro.swap(0, Relaxed) as f64 / MICRO / samples as f64)
+    }
+}
+
+/// The fields of the message that can be a load.
+#[derive(Clone, PartialEq, Message)]
+struct Report {
+    #[prost(double, tag = "1")]
+    cpu_utilization: f64,
+    #[prost(double, tag = "2")]
+    mem_utilization: f64,
+    #[prost(map = "string, double", tag = "5")]
+    utilization: HashMap<String, f64>,
+    #[prost(map = "string, double", tag = "8")]
+    named_metrics: HashMap<String, f64>,
+    #[prost(double, tag = "9")]
+    application_utilization: f64,
+}
+
+/// A metric's value in one of the three formats.
+fn parse(format: &str, text: &str, metric: &str) -> Option<f64> {
+    let (field, name) = metric.split_once('.').unwrap_or((metric, ""));
+    match format {
+        "TEXT" => text.split(',').find_map(|pair| {
+            let (key, value) = pair.rsplit_once(['=', ':'])?;
+            (key.trim() == metric).then(|| value.trim().parse().ok())?
+        }),
+        "JSON" => {
+            let report: serde_json::Map<String, serde_json::Value> =
+                serde_json::from_str(text).ok()?;
+            // Protobuf's JSON may have lowerCamelCase names.
+            let is_field = |key: &str| {
+                key.replace('_', "")
+                    .eq_ignore_ascii_case(&field.replace('_', ""))
+            };
+            let (_, value) = report.iter().find(|(key, _)| is_field(key))?;
+            value.get(name).unwrap_or(value).as_f64()
+        }
+        "BIN" => {
+            let bytes = BASE64_STANDARD_NO_PAD
+                .decode(text.trim_end_matches('='))
+                .ok()?;
+            let report = Report::decode(&bytes[..]).ok()?;
+            match field {
+                "cpu_utilization" => Some(report.cpu_utilization),
+                "mem_utilization" => Some(report.mem_utilization),
+                "application_utilization" => Some(report.application_utilization),
+                "utilization" => report.utilization.get(name).copied(),
+                _ => report.named_metrics.get(name).copied(),
+            }
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn load(metric: Option<&str>, name: HeaderName, value: &str) -> (Option<f64>, usize) {
+        let reported = ReportedLoad::default();
+        reported.configure(metric);
+        let mut fields = HeaderMap::from_iter([(name, value.parse().unwrap())]);
+        reported.read(&mut fields);
+        (reported.take(), fields.len())
+    }
+
+    #[test]
+    fn every_format_is_read_and_removed() {
+        let report = Report {
+            cpu_utilization: 0.5,
+            named_metrics: [("waiting".to_owned(), 8.0)].into(),
+            ..Report::default()
+        };
+        let binary = base64::prelude::BASE64_STANDARD.encode(report.encode_to_vec());
+        let json = r#"{"cpuUtilization": 0.5, "named_metrics": {"waiting": 8}}"#;
+        for (name, value) in [
+            (
+                METRICS,
+                "TEXT named_metrics.waiting=8.0, cpu_utilization=0.5",
+            ),
+            (METRICS, "TEXT cpu_utilization:0.5,named_metrics.waiting:8"),
+            (METRICS, &format!("JSON {json}")),
+            (METRICS, &format!("BIN {binary}")),
+            (METRICS_JSON, json),
+            (METRICS_BIN, &binary),
+        ] {
+            let read = |metric| load(Some(metric), name.clone(), value);
+            assert_eq!(read("cpu_utilization"), (Some(0.5), 0), "{value}");
+            assert_eq!(read("named_metrics.waiting"), (Some(8.0), 0), "{value}");
+            assert_eq!(read("named_metrics.other"), (None, 0), "{value}");
+        }
+    }
+
+    #[test]
+    fn a_value_that_is_no_load_is_removed_and_ignored() {
+        for value in [
+            "TEXT cpu_utilization=NaN",
+            "TEXT cpu_utilization=-1",
+            "JSON {",
+            "BIN !",
+            "busy",
+        ] {
+            assert_eq!(
+                load(Some("cpu_utilization"), METRICS, value),
+                (None, 0),
+                "{value}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_field_passes_where_no_report_is_configured() {
+        assert_eq!(load(None, METRICS, "TEXT cpu_utilization=0.5"), (None, 1));
+    }
+}

@@ -1,0 +1,15 @@
+//! The control side in virtual time.
+
+mod alone;
+mod avoided;
+mod cut_off;
+mod fleets;
+mod gate;
+mod leases;
+mod obeying;
+mod once;
+mod plans;
+mod reporting;
+mod serving;
+
+include!("rig.rs");

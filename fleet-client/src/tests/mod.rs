@@ -1,0 +1,4 @@
+//! Tests of several parts at once.
+
+mod apply;
+pub(crate) mod control;

@@ -1,0 +1,102 @@
+//! What the proxy keeps with the fleet client's backends, configurations and control side.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU32, Ordering::Relaxed},
+};
+
+use arc_swap::ArcSwapOption;
+use fleet_client::{
+    admit::{backend::SharedState, snapshot::Snapshot},
+    extension::Extension,
+    fleet::control::Control,
+};
+use fleet_config::{Backend, Scheme, Service};
+
+use crate::{
+    backend::tls::Tls, config::external::External, serve::connection_limit::ConnectionLimit,
+    telemetry::setup::Telemetry,
+};
+
+/// How connections to one backend are made.
+#[derive(Debug, Default)]
+pub(crate) struct Dialing {
+    /// `None`: no endpoint is an https one.
+    pub(crate) tls: ArcSwapOption<Tls>,
+    /// They keep the case of fields' names.
+    pub(crate) keeps_case: AtomicBool,
+    /// To each endpoint, all cores together.
+    pub(crate) max_connections: AtomicU32,
+}
+
+impl Dialing {
+    pub(crate) fn of(backend: &SharedState) -> &Self {
+        backend.attachment.get_or_init(Self::default)
+    }
+}
+
+/// What all cores share, and the admin port shows.
+#[derive(Debug)]
+pub(crate) struct Serving {
+    /// Clients' connections.
+    pub(crate) places: ConnectionLimit,
+    /// The access log and tracing.
+    pub(crate) telemetry: Telemetry,
+}
+
+impl Serving {
+    pub(crate) fn of(control: &Control) -> &Self {
+        control.attachment.get_or_init(|| Self {
+            places: ConnectionLimit::default(),
+            telemetry: Telemetry::new(control.cores),
+        })
+    }
+}
+
+impl External {
+    pub(crate) fn of(table: &Snapshot) -> &Self {
+        table.attachment.get_or_init(Self::default)
+    }
+}
+
+/// Reads the files that a configuration names, so that requests need not.
+#[derive(Debug)]
+pub(crate) struct Proxy;
+
+impl Extension for Proxy {
+    fn configure_backend(
+        &self,
+        shared: &SharedState,
+        service: &Service,
+        backend: &Backend,
+    ) -> bool {
+        let dialing = Dialing::of(shared);
+        dialing
+            .max_connections
+            .store(service.limits.max_connections, Relaxed);
+        let https = backend.endpoints.iter().any(|e| e.scheme == Scheme::Https);
+        let before = dialing.tls.load();
+        let settings = https.then(|| service.tls_of(backend));
+        let same_tls = before.as_ref().map(|tls| &tls.settings) == settings.as_ref();
+        if !same_tls {
+            let tls =
+                settings.map(|settings| Arc::new(Tls::load_after(before.as_deref(), &settings)));
+            if let Some(why) = tls.as_ref().and_then(|tls| tls.error()) {
+                tracing::warn!("no TLS connection can be made to {}: {why}", shared.name);
+            }
+            dialing.tls.store(tls);
+        }
+        let keeps_case = service.preserve_header_case;
+        let same_case = dialing.keeps_case.swap(keeps_case, Relaxed) == keeps_case;
+        !same_tls || !same_case
+    }
+
+    fn configure(&self, next: &Snapshot, before: Option<&Snapshot>) {
+        let before = before.map(External::of).cloned().unwrap_or_default();
+        next.attachment.get_or_init(|| before.next(&next.options));
+    }
+
+    fn problems(&self, table: &Snapshot) -> Vec<String> {
+        External::of(table).problems().collect()
+    }
+}
