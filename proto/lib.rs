@@ -15,6 +15,7 @@ pub mod store {
 
 mod agent_message;
 pub mod convert;
+pub mod envoy;
 mod fold;
 #[cfg(feature = "json")]
 pub mod json;

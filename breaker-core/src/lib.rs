@@ -43,6 +43,7 @@ pub mod time;
 pub mod trial;
 pub mod vantage;
 pub mod waits;
+pub mod weights;
 pub mod window;
 
 pub use accused::{Accused, AccusedKind};

@@ -23,6 +23,7 @@ pub mod bands;
 mod change;
 mod headroom;
 mod priorities;
+pub mod strategy;
 mod waterfall;
 
 use std::{collections::BTreeMap, time::Duration};

@@ -87,7 +87,7 @@ impl Flights {
     }
 }
 
-/// Waits for the first request, at most [`PATIENCE`].
+/// Waits for the first request, at most `PATIENCE`.
 pub async fn follow(done: Rc<Notify>) {
     // The caller looks into the cache next in both cases.
     let _ = timeout(PATIENCE, done.notified()).await;

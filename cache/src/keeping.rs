@@ -31,6 +31,7 @@ pub(crate) struct Asker {
 
 /// A service's cache settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Purpose {
     /// Fresh answers are served without forwarding.
     pub serve_fresh: bool,

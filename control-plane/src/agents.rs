@@ -17,6 +17,7 @@ use std::{
 };
 
 use breaker_core::{AgentId, BackendName, PopId, Timestamp};
+use fleet_config::Kind;
 use rampmeter_api::{convert::duration, v1};
 use tokio::{
     sync::{Notify, mpsc, watch},
@@ -57,6 +58,8 @@ pub struct Session {
     pub number: u64,
     /// Its identity, from the hello.
     pub who: Identity,
+    /// What it is, by its version.
+    pub(crate) kind: Kind,
     /// Since when, by the store's clock.
     pub connected: Timestamp,
     /// Time of its last message, in milliseconds of the store's clock.
@@ -197,6 +200,7 @@ impl Agents {
         let (grants, granted) = mpsc::channel(GRANTS_WAITING);
         let session = Arc::new(Session {
             number: self.next.fetch_add(1, Ordering::Relaxed),
+            kind: Kind::of(&who.version),
             connected: now,
             last_message: AtomicU64::new(now.as_millis()),
             gone: AtomicBool::new(false),

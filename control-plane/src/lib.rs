@@ -9,7 +9,8 @@
 //! |---|---|
 //! | `access` | who may call what: TLS, certificates, tokens, roles |
 //! | `agents` | agents' connections, streams, and the table of decisions that they are sent |
-//! | `figures` | what agents report, added up |
+//! | `adapters` | Envoys and HAProxys as agents |
+//! | `ingest`, `figures` | what agents of any kind report: taken in, and added up |
 //! | `decide` | backends, services, drills, the candidate, and the health checks of each agent |
 //! | `store` | what replicas share: in memory or in Redis |
 //! | `config` | the fleet file, its revisions and its candidate |
@@ -21,6 +22,7 @@
 //! | `simulation` | with that feature: a replica without sockets |
 
 pub mod access;
+pub mod adapters;
 pub mod agents;
 pub mod api;
 pub mod board;
@@ -32,6 +34,7 @@ mod endpoint_drains;
 pub mod events;
 pub mod figures;
 mod graphs;
+mod ingest;
 mod journal;
 pub mod metrics;
 mod outages;
@@ -49,4 +52,4 @@ mod usage;
 
 #[doc(hidden)]
 pub use released::*;
-pub use serve::{Beside, Listeners, Options, serve, serve_beside, serve_with};
+pub use serve::{Beside, Listeners, Options, serve, serve_adapters, serve_beside, serve_with};

@@ -6,7 +6,7 @@ use control_plane::{
     Beside, Listeners, Options,
     cli::{Flags, StartError},
     config::ConfigFile,
-    serve_beside,
+    serve_adapters,
     store::ReplicaId,
 };
 use fleet_config::log_filter;
@@ -69,6 +69,7 @@ async fn run(flags: Flags) -> Result<(), (u8, String)> {
         grpc: bind("--listen", args.listen).await?,
         http: bind("--http", args.http).await?,
     };
+    let adapters = flags.adapters().await.map_err(with_code)?;
     let name = ReplicaId::new(&replica);
     let store = flags
         .store(&access, name.clone())
@@ -92,7 +93,7 @@ async fn run(flags: Flags) -> Result<(), (u8, String)> {
         links: flags.args.dashboard_link,
         collector: flags.args.otlp_metrics,
     };
-    serve_beside(options, access, beside, listeners, ended())
+    serve_adapters(options, (access, beside, adapters), listeners, ended())
         .await
         .map_err(|e| (1, format!("{e:#}")))
 }

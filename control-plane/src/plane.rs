@@ -16,6 +16,7 @@ use tokio::{
 
 use crate::{
     access::Access,
+    adapters::Adapters,
     agents::{
         Agents,
         adoption::Held,
@@ -72,6 +73,8 @@ pub struct Plane {
     pub table: Table,
     /// This replica's agents.
     pub agents: Agents,
+    /// Envoys and HAProxys among them.
+    pub(crate) adapters: Adapters,
     /// Figures from their reports.
     pub figures: Figures,
     /// What they want of quotas, and what other replicas' agents do.
@@ -136,6 +139,7 @@ impl Plane {
             fleet: watch::Sender::new(None),
             table: Table::new(),
             agents: Agents::default(),
+            adapters: Adapters::default(),
             figures: Figures::default(),
             quotas: Quotas::default(),
             usage: Usage::default(),
@@ -316,6 +320,18 @@ impl Plane {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         *self.store_up.borrow() && lasted >= LONG_ABSENCE && changed.elapsed() < JUST_RETURNED
+    }
+
+    /// For how long the store has been away, if it is.
+    pub(crate) fn store_away_for(&self) -> Option<Duration> {
+        let changed = || {
+            self.store_changed
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .0
+        };
+        let is_up = *self.store_up.borrow();
+        (!is_up).then(|| changed().elapsed())
     }
 
     fn set_store_up(&self, error: Option<&StoreError>) {

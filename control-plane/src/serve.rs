@@ -11,6 +11,7 @@ use tonic_health::{pb::health_server::HealthServer, server::HealthReporter};
 
 use crate::{
     access::{self, Access, Guard, LearnKeys},
+    adapters::{AdapterOptions, envoy::EnvoyServer, haproxy},
     agents::{accept, wire::AgentServer},
     api::{
         dashboard::Link,
@@ -107,9 +108,29 @@ pub async fn serve_beside(
     listeners: Listeners,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
+    serve_adapters(
+        options,
+        (access, beside, AdapterOptions::default()),
+        listeners,
+        shutdown,
+    )
+    .await
+}
+
+/// [`serve_beside`], with settings for Envoys and HAProxys.
+///
+/// # Errors
+/// The reflection service cannot be built, or the server fails.
+pub async fn serve_adapters(
+    options: Options,
+    (access, beside, adapters): (Access, Beside, AdapterOptions),
+    listeners: Listeners,
+    shutdown: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
     let plane = Plane::new(options.name, options.store, options.store_name);
     let mut plane = plane.with(access);
     plane.links = beside.links;
+    plane.adapters.envoys.report_interval = adapters.envoy_report_interval;
     let plane = Arc::new(plane);
     let mut tasks = JoinSet::new();
     spawn(&mut tasks, &plane, options.config);
@@ -118,6 +139,7 @@ pub async fn serve_beside(
     tasks.spawn(outages::run(plane.clone()));
     tasks.spawn(graphs::run(plane.clone()));
     tasks.spawn(http::serve(plane.clone(), listeners.http));
+    tasks.spawn(haproxy::run(plane.clone(), adapters.haproxy));
     let mut exports = JoinSet::new();
     if let Some(collector) = beside.collector {
         let sender = Sender {
@@ -203,7 +225,9 @@ fn grpc(
         .add_service(HealthServer::new(health_service))
         .add_service(reflection().build_v1()?)
         .add_service(reflection().build_v1alpha()?)
-        .add_service(AgentServer(plane.clone()));
+        .add_service(AgentServer(plane.clone()))
+        .add_service(EnvoyServer::<false>(plane.clone()))
+        .add_service(EnvoyServer::<true>(plane.clone()));
     let incoming = accept::accept(plane.clone(), listener);
     Ok(
         router

@@ -1,16 +1,18 @@
 //! A whole replica with an in-process store, without sockets. With tokio's clock paused it runs in
 //! virtual time, and with `fastrand` seeded a run repeats.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use breaker_core::Timestamp;
-use futures_util::{Stream, StreamExt};
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt, stream::BoxStream};
 use prost::Message;
 use rampmeter_api::{AgentMessage, PlaneMessage};
 use tokio::task::JoinSet;
 use tonic::{Extensions, Status};
 
 use crate::{
+    adapters::{Sender, envoy, haproxy::HaProxys},
     agents::{stream, wire::Inbound},
     api::services::fleet::Reader,
     config::{self, Fleet},
@@ -55,6 +57,27 @@ impl Replica {
         Reader::new(self.plane.clone())
     }
 
+    /// Answers an Envoy's stream of load reports, or that for its runtime layer.
+    pub fn envoy(
+        &self,
+        is_runtime: bool,
+        up: BoxStream<'static, Bytes>,
+    ) -> impl Stream<Item = Result<Bytes, Status>> + use<> {
+        let (plane, up) = (self.plane.clone(), up.map(Ok));
+        match is_runtime {
+            true => envoy::runtime::serve(plane, envoy::Caller::default(), up),
+            false => envoy::load_stats::serve(plane, envoy::Caller::default(), up),
+        }
+    }
+
+    /// Starts to serve these HAProxys.
+    pub fn haproxys(&self, senders: Vec<Sender>) -> HaProxyPorts {
+        let all = Arc::new(HaProxys::new(self.plane.clone(), senders));
+        let ports = HaProxyPorts(all.clone());
+        tokio::spawn(async move { all.report().await });
+        ports
+    }
+
     /// Answers one `Connect` of an agent. Messages are encoded and decoded as on the wire.
     ///
     /// # Errors
@@ -74,5 +97,21 @@ impl Replica {
         Ok(down.map(|sent| {
             PlaneMessage::decode(sent?).map_err(|error| Status::internal(error.to_string()))
         }))
+    }
+}
+
+/// A replica's ports for HAProxys.
+#[derive(Clone)]
+pub struct HaProxyPorts(Arc<HaProxys>);
+
+impl HaProxyPorts {
+    /// Takes a log line.
+    pub fn log(&self, from: IpAddr, line: &str) {
+        self.0.log(from, line.as_bytes());
+    }
+
+    /// Answers an agent check, or not.
+    pub fn check(&self, from: IpAddr, line: &str) -> Option<String> {
+        self.0.answer(from, line.as_bytes())
     }
 }

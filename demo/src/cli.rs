@@ -22,6 +22,16 @@ pub struct Cli {
     pub demo: Demo,
 }
 
+/// The flags that came after the release: [`Cli`] gains no field.
+#[derive(Debug, Args)]
+#[command(about = None, long_about = None)]
+#[non_exhaustive]
+pub struct Newer {
+    /// Tell the story with eight real Envoys as the agents; needs `envoy` in PATH, or its path in ENVOY.
+    #[arg(long)]
+    pub envoy: bool,
+}
+
 /// Options of the demonstration.
 #[derive(Debug, Args)]
 pub struct Demo {

@@ -56,26 +56,7 @@ impl Fleet {
     /// # Errors
     /// One does not start.
     pub async fn start(fleet_file: &str) -> anyhow::Result<Self> {
-        let dir = TempDir::with_prefix("rampmeter-demo-")?;
-        let path = dir.path().join("fleet.yaml");
-        std::fs::write(&path, fleet_file)?;
-        let name = ReplicaId::new("demo");
-        let listeners = ControlPlaneListeners {
-            grpc: tokio::net::TcpListener::bind(ANY).await?,
-            http: tokio::net::TcpListener::bind(ANY).await?,
-        };
-        let (control_plane, http) = (listeners.grpc.local_addr()?, listeners.http.local_addr()?);
-        let options = Options {
-            config: Some(ConfigFile::read(&path).map_err(anyhow::Error::msg)?),
-            store: store::open(STORE, name.clone()).await?,
-            store_name: STORE.to_owned(),
-            name,
-        };
-        tokio::spawn(async move {
-            if let Err(error) = serve(options, listeners, std::future::pending()).await {
-                tracing::error!("the control plane ended: {error:#}");
-            }
-        });
+        let (control_plane, http, dir) = start_control_plane(fleet_file).await?;
         let agents = Agents::of(control_plane)?;
         agents.ready().await?;
         Ok(Self {
@@ -85,6 +66,33 @@ impl Fleet {
             _dir: dir,
         })
     }
+}
+
+/// Returns its gRPC port, its HTTP port, and the folder with its fleet file.
+pub(crate) async fn start_control_plane(
+    fleet_file: &str,
+) -> anyhow::Result<(SocketAddr, SocketAddr, TempDir)> {
+    let dir = TempDir::with_prefix("rampmeter-demo-")?;
+    let path = dir.path().join("fleet.yaml");
+    std::fs::write(&path, fleet_file)?;
+    let name = ReplicaId::new("demo");
+    let listeners = ControlPlaneListeners {
+        grpc: tokio::net::TcpListener::bind(ANY).await?,
+        http: tokio::net::TcpListener::bind(ANY).await?,
+    };
+    let (control_plane, http) = (listeners.grpc.local_addr()?, listeners.http.local_addr()?);
+    let options = Options {
+        config: Some(ConfigFile::read(&path).map_err(anyhow::Error::msg)?),
+        store: store::open(STORE, name.clone()).await?,
+        store_name: STORE.to_owned(),
+        name,
+    };
+    tokio::spawn(async move {
+        if let Err(error) = serve(options, listeners, std::future::pending()).await {
+            tracing::error!("the control plane ended: {error:#}");
+        }
+    });
+    Ok((control_plane, http, dir))
 }
 
 /// The demonstration's agents; they stop when dropped.

@@ -3,6 +3,7 @@
 
 pub mod backend;
 pub mod cli;
+pub mod envoy;
 pub mod fleet;
 pub mod http;
 pub mod load;

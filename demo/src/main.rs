@@ -2,8 +2,11 @@
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches};
-use rampmeter_demo::{cli::Cli, run};
+use clap::{Args, FromArgMatches};
+use rampmeter_demo::{
+    cli::{Cli, Newer},
+    run,
+};
 use tracing_subscriber::EnvFilter;
 
 #[tokio::main]
@@ -13,9 +16,16 @@ async fn main() -> ExitCode {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .init();
-    let matches = program::arguments(Cli::command());
+    let matches = program::arguments(Cli::augment_args(Newer::augment_args(clap::Command::new(
+        "rampmeter-demo",
+    ))));
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    match run::run(cli).await {
+    let newer = Newer::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
+    let ended = match newer.envoy {
+        true => run::with_envoys(&cli.demo).await,
+        false => run::run(cli).await,
+    };
+    match ended {
         Ok(code) => code,
         Err(error) => {
             eprintln!("rampmeter-demo: {error:#}");

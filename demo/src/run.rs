@@ -8,6 +8,8 @@ use serde_json::{Value, json};
 use crate::{
     backend::ScriptedBackend,
     cli::{Backend, Cli, Command, Demo, Output},
+    envoy,
+    fleet::start_control_plane,
     local::{self, Cost},
     scene::{self, PAYMENTS_RATE, SEARCH_RATE, VICTIM},
     stage::Stage,
@@ -15,6 +17,9 @@ use crate::{
     verdict::{self, Check},
     view::{View, human},
 };
+
+/// Of each POP, with `--envoy`.
+const ENVOYS_PER_POP: usize = 2;
 
 /// Runs it.
 ///
@@ -44,11 +49,7 @@ async fn backend(options: Backend) -> anyhow::Result<ExitCode> {
 
 async fn demo(options: &Demo) -> anyhow::Result<ExitCode> {
     let start = Instant::now();
-    let view = match options.output {
-        Output::Text => View::on_stdout(),
-        Output::Json => View::silent(),
-    };
-    let mut stage = Stage::set(view).await?;
+    let mut stage = Stage::set(view(options.output)).await?;
     let figures = story::play(&mut stage).await?;
     stage.view.end_status();
     stage
@@ -71,18 +72,74 @@ async fn demo(options: &Demo) -> anyhow::Result<ExitCode> {
     })
 }
 
+/// The story with real Envoys as the agents.
+///
+/// # Errors
+/// There is no Envoy, something could not be started, or an act never ended.
+pub async fn with_envoys(options: &Demo) -> anyhow::Result<ExitCode> {
+    let (start, mut view) = (Instant::now(), view(options.output));
+    let backends = scene::Backends::start().await?;
+    let (control_plane, http, _dir) =
+        start_control_plane(&envoy::story::fleet_file(&backends)).await?;
+    let envoys = envoy::story::start(control_plane, &backends, ENVOYS_PER_POP).await?;
+    let checks = envoy::story::play(&mut view, &backends, &envoys).await?;
+    let passed = checks.iter().all(|check| check.passed);
+    match options.output {
+        Output::Text => println!("\n{}", conclusion(&checks, start)),
+        Output::Json => {
+            let checks = Value::from_iter(checks.iter().map(Check::json));
+            println!(
+                "{:#}",
+                json!({ "passed": passed, "checks": checks, "timeline": timeline(&view) })
+            );
+        }
+    }
+    if options.keep {
+        eprintln!(
+            "\n  Everything keeps running, with its traffic, until Ctrl-C. Open http://{http}, and try:\n\n  \
+             rampctl --control-plane http://{control_plane} agents\n  curl -X POST http://{}/_script/503\n  curl http://{}/runtime",
+            backends.east.address(),
+            envoys[0].admin
+        );
+        let traffic = async {
+            loop {
+                envoy::story::load(&envoys).start().finish().await;
+            }
+        };
+        tokio::select! {
+            stopped = stopped() => stopped?,
+            () = traffic => {}
+        }
+    }
+    Ok(ExitCode::from(u8::from(!passed)))
+}
+
+fn view(output: Output) -> View {
+    match output {
+        Output::Text => View::on_stdout(),
+        Output::Json => View::silent(),
+    }
+}
+
 fn show(figures: &Figures, alone: &Cost, checks: &[Check], start: Instant) {
+    println!(
+        "\n{}\n\n{}",
+        comparison(figures, alone),
+        conclusion(checks, start)
+    );
+}
+
+fn conclusion(checks: &[Check], start: Instant) -> String {
     let broken = checks.iter().filter(|check| !check.passed).count();
     let verdict = match broken {
         0 => "the fleet kept every promise".to_owned(),
         broken => format!("{broken} of {} promises were broken", checks.len()),
     };
-    println!(
-        "\n{}\n\n{}\n\n  {verdict}; {} in all",
-        comparison(figures, alone),
+    format!(
+        "{}\n\n  {verdict}; {} in all",
         verdict::checks(checks),
         human(start.elapsed())
-    );
+    )
 }
 
 fn comparison(figures: &Figures, alone: &Cost) -> String {
@@ -122,13 +179,18 @@ fn comparison(figures: &Figures, alone: &Cost) -> String {
     ])
 }
 
-fn json(stage: &Stage, figures: &Figures, alone: &Cost, checks: &[Check]) -> Value {
-    let ms = |duration: std::time::Duration| (duration.as_secs_f64() * 1e6).round() / 1e3;
-    let timeline = stage
-        .view
-        .told()
+fn ms(duration: std::time::Duration) -> f64 {
+    (duration.as_secs_f64() * 1e6).round() / 1e3
+}
+
+fn timeline(view: &View) -> Value {
+    view.told()
         .iter()
-        .map(|(at, line)| json!({ "at_ms": ms(*at), "line": line }));
+        .map(|(at, line)| json!({ "at_ms": ms(*at), "line": line }))
+        .collect()
+}
+
+fn json(stage: &Stage, figures: &Figures, alone: &Cost, checks: &[Check]) -> Value {
     json!({
         "passed": checks.iter().all(|check| check.passed),
         "checks": checks.iter().map(Check::json).collect::<Vec<_>>(),
@@ -149,7 +211,7 @@ fn json(stage: &Stage, figures: &Figures, alone: &Cost, checks: &[Check]) -> Val
             "all_open_after_ms": ms(alone.open_after),
             "trials": alone.trials,
         },
-        "timeline": timeline.collect::<Vec<_>>(),
+        "timeline": timeline(&stage.view),
     })
 }
 

@@ -18,6 +18,7 @@ const RETRY_AFTER_MS: &str = "retry-after-ms";
 
 /// An outcome, and when the backend wants to be asked again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Verdict {
     /// Its class.
     pub class: OutcomeClass,

@@ -9,6 +9,7 @@ pub struct Dice(AtomicU64);
 
 impl Dice {
     /// Starts at random.
+    #[allow(clippy::new_without_default)]
     pub fn new() -> Self {
         // It would stay at 0.
         Self(AtomicU64::new(fastrand::u64(..) | 1))

@@ -1,4 +1,4 @@
-//! Where a backend's endpoints come from besides the fleet file.
+//! Where a backend's endpoints come from besides the fleet file, and what Envoys call it.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use crate::{
     read::{At, Fields},
     routes::is_host,
     tree::Value,
-    values::{count, one_of, positive_number},
+    values::{count, list, one_of, positive_number},
 };
 
 /// A backend's settings beside its [`Backend`](crate::Backend).
@@ -21,6 +21,8 @@ pub struct BackendOptions {
     pub srv: Option<String>,
     /// Requests a second that each ready endpoint takes.
     pub capacity_rps_per_endpoint: Option<f64>,
+    /// Its names at Envoys, besides `SERVICE-REGION`.
+    pub envoy_clusters: Vec<String>,
 }
 
 /// A Service of Kubernetes.
@@ -67,6 +69,11 @@ impl BackendOptions {
                 .optional("capacity_rps_per_endpoint", positive_number(1e9)),
             kubernetes: fields.optional("kubernetes", kubernetes),
             srv: fields.optional("srv", srv),
+            envoy_clusters: fields
+                .optional("envoy_clusters", |at| {
+                    list(at, |item: &At<'_>| item.text().map(str::to_owned))
+                })
+                .unwrap_or_default(),
         };
         let at = &fields.at;
         if options.kubernetes.is_some() && options.srv.is_some() {
@@ -84,7 +91,7 @@ impl BackendOptions {
         options
     }
 
-    pub(crate) fn show(&self) -> [(&'static str, Option<Shown>); 3] {
+    pub(crate) fn show(&self) -> [(&'static str, Option<Shown>); 4] {
         let kubernetes = self.kubernetes.as_ref().map(|service| {
             given([
                 ("service", Some(leaf(service))),
@@ -94,6 +101,10 @@ impl BackendOptions {
         });
         [
             ("kubernetes", kubernetes),
+            (
+                "envoy_clusters",
+                (!self.envoy_clusters.is_empty()).then(|| leaf(self.envoy_clusters.join(", "))),
+            ),
             ("srv", self.srv.as_ref().map(leaf)),
             (
                 "capacity_rps_per_endpoint",

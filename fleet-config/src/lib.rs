@@ -20,6 +20,7 @@ mod filters;
 mod fleet;
 mod headers;
 mod host;
+mod kind;
 mod log;
 mod matcher;
 mod model;
@@ -57,6 +58,7 @@ pub use host::{
     AccessLog, AddressRange, CacheBytes, ClientAuth, Cluster, HostConfig, HostLimits, HostOptions,
     Listener, ListenerTls, Tracing, UpstreamLimits,
 };
+pub use kind::{Capabilities, Kind};
 pub use log::log_filter;
 pub use matcher::PathMatcher;
 pub use model::{

@@ -1,12 +1,7 @@
 //! Values with their ranges. Each function returns a reader for one range, to be
 //! passed to `Fields::read`; the reader reports what is wrong and gives `None`.
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    ops::RangeInclusive,
-    path::PathBuf,
-    time::Duration,
-};
+use std::{net::SocketAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
 
 use crate::{
     host::AddressRange,
@@ -415,17 +410,7 @@ pub(crate) fn address(at: &At<'_>) -> Option<SocketAddr> {
 
 /// Addresses in CIDR notation, or one address.
 pub(crate) fn address_range(at: &At<'_>) -> Option<AddressRange> {
-    let text = at.text()?;
-    let (address, prefix) = match text.split_once('/') {
-        Some((address, prefix)) => (address, Some(prefix)),
-        None => (text, None),
-    };
-    let range = address.parse::<IpAddr>().ok().and_then(|address| {
-        let bits = if address.is_ipv4() { 32 } else { 128 };
-        let prefix = prefix.map_or(Some(bits), |prefix| prefix.parse().ok())?;
-        (prefix <= bits).then_some(AddressRange { address, prefix })
-    });
-    match range {
+    match AddressRange::parse(at.text()?) {
         Some(range) => Some(range),
         None => at.refuse(
             "a range of addresses",

@@ -11,13 +11,7 @@ use std::{
 
 use breaker_core::{AgentId, PopId};
 use fleet_client::{
-    clock::unix_ms,
-    config::{
-        configuration::{ConfigSource, FleetText},
-        persist,
-        state_dir::{Saved, StateDir},
-    },
-    dice::random,
+    config::{configuration::ConfigSource, persist, state_dir::StateDir},
     fleet::{
         control::Control,
         credentials::Credentials,
@@ -29,7 +23,6 @@ use fleet_client::{
 };
 use fleet_config::HostLimits;
 use program::collector::{Collector, Sender};
-use rampmeter_api::v1;
 use tokio::{
     runtime::{Builder, LocalOptions},
     sync::{Notify, oneshot, watch},
@@ -150,11 +143,9 @@ impl Agent {
             })
         });
         let state_dir = state_dir.transpose()?;
-        let (id, fresh) = name(&settings, state_dir.as_ref())?;
-        let identity = Identity {
-            agent: id.clone(),
-            pop: settings.pop,
-        };
+        let named = Identity::named(settings.id, settings.pop, state_dir.as_ref());
+        let (identity, fresh) = named.map_err(|error| StartError::Config(error.to_string()))?;
+        let id = identity.agent.clone();
         let mut control = Control::new(identity, settings.cores);
         control.extend(&Proxy);
         control.unsaved.name = fresh;
@@ -273,23 +264,6 @@ fn capacity(host: &HostFile, cores: usize, listeners: usize) -> usize {
          allows: {memory}"
     );
     connections
-}
-
-/// Its name: given, stored, or generated and then unique in the fleet. And whether it still has
-/// to be stored, as the disk may be full.
-fn name(settings: &Settings, dir: Option<&StateDir>) -> Result<(AgentId, bool), StartError> {
-    if let Some(id) = &settings.id {
-        return Ok((id.clone(), false));
-    }
-    // 63 characters at most: a POP's name may take them all.
-    let pop: String = settings.pop.as_str().chars().take(40).collect();
-    let fresh = AgentId::new(&format!("{pop}-{:016x}", random()));
-    let fresh = fresh.map_err(|error| StartError::Config(error.to_string()))?;
-    let Some(dir) = dir else {
-        return Ok((fresh, false));
-    };
-    let kept = dir.agent_id(fresh.clone());
-    Ok(kept.map_or((fresh, true), |id| (id, false)))
 }
 
 /// Wakes the tasks that read files again.

@@ -8,6 +8,6 @@ mod race;
 
 pub use self::{
     connect::{LookupError, connect, connect_plain, connect_then, host_of, lookup},
-    local::{is_forwarded, is_loopback_host, is_this_machine},
+    local::{is_forwarded, is_forwarded_for_this_machine, is_loopback_host, is_this_machine},
     race::{ATTEMPT_DELAY, alternate_families, race},
 };

@@ -1,6 +1,6 @@
 //! Which callers are on this machine.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use http::HeaderMap;
 
@@ -27,6 +27,32 @@ pub fn is_forwarded(headers: &HeaderMap) -> bool {
     OF_PROXIES.iter().any(|name| headers.contains_key(*name))
 }
 
+/// Whether a request's only sign of a proxy is an `X-Forwarded-For` with one address of this machine. Envoy adds that to
+/// its own calls.
+pub fn is_forwarded_for_this_machine(headers: &HeaderMap) -> bool {
+    let mut signs = OF_PROXIES.iter().flat_map(|name| headers.get_all(*name));
+    let only = signs
+        .next()
+        .filter(|_| signs.next().is_none())
+        .and(headers.get("x-forwarded-for"));
+    only.and_then(|value| value.to_str().ok()?.parse().ok())
+        .is_some_and(is_own_address)
+}
+
+/// The route to an address of this machine starts at that address. Nothing is sent.
+fn is_own_address(address: IpAddr) -> bool {
+    let any = match address {
+        IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let route = UdpSocket::bind((any, 0)).and_then(|socket| {
+        socket
+            .connect((address, 9))
+            .and_then(|()| socket.local_addr())
+    });
+    route.is_ok_and(|start| start.ip() == address)
+}
+
 /// Whether what is sent to this host of a URL stays on this machine.
 pub fn is_loopback_host(host: &str) -> bool {
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
@@ -36,6 +62,25 @@ pub fn is_loopback_host(host: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_one_address_of_this_machine_is_no_sign_of_a_proxy() {
+        for (fields, expected) in [
+            (&[("x-forwarded-for", "127.0.0.1")][..], true),
+            (&[("x-forwarded-for", "127.0.0.6")], false),
+            (&[("x-forwarded-for", "127.0.0.1, 127.0.0.1")], false),
+            (
+                &[("x-forwarded-for", "127.0.0.1"), ("via", "1.1 edge")],
+                false,
+            ),
+            (&[("x-real-ip", "127.0.0.1")], false),
+        ] {
+            let fields = fields
+                .iter()
+                .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
+            assert_eq!(is_forwarded_for_this_machine(&fields.collect()), expected);
+        }
+    }
 
     #[test]
     fn a_sidecars_address_is_not_this_machine() {

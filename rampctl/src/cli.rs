@@ -23,7 +23,7 @@ use clap_complete::Shell;
 use rampmeter_api::v1::Version;
 
 use crate::login::Login;
-pub(crate) use added::{Added, Endpoint, Route, Split, Target};
+pub(crate) use added::{Added, Endpoint, Envoy, Route, Split, Target};
 pub(crate) use config::{Apply, Candidate};
 pub(crate) use drill::{Drill, Failover, Fault};
 pub use identity::Proof;

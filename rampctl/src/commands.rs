@@ -106,6 +106,9 @@ impl Invocation {
             Some(Added::Route(asked)) if asked.file.is_some() => {
                 return route::run(None, cli.output, io, asked).await;
             }
+            Some(Added::Envoy(command)) => {
+                return crate::envoy::run(&cli.control_plane, io, command);
+            }
             Some(added) => added,
         };
         identity::use_local_pki(&mut cli.proof)?;
@@ -118,6 +121,7 @@ impl Invocation {
             Added::Endpoint(command) => endpoint::run(client, cli.output, io, command).await,
             Added::Route(asked) => route::run(Some(client), cli.output, io, asked).await,
             Added::Split(command) => split::run(client, cli.output, io, command).await,
+            Added::Envoy(command) => crate::envoy::run(&cli.control_plane, io, command),
         }
     }
 }

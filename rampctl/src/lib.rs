@@ -6,6 +6,7 @@
 mod cli;
 mod client;
 mod commands;
+mod envoy;
 mod failure;
 mod follow;
 mod json;
@@ -20,4 +21,5 @@ mod wrap;
 
 pub use cli::{Cli, Command, Invocation, Output, Proof, command_line};
 pub use commands::{Interrupt, Io, run};
+pub use envoy::Bootstrap;
 pub use failure::Failure;

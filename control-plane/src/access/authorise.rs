@@ -2,12 +2,13 @@
 
 use std::time::SystemTime;
 
+use breaker_core::AgentId;
 use http::HeaderMap;
-use identity::{Certificate, Claims, Holder, PersonToken, Role};
+use identity::{Certificate, Claims, Holder, JoinToken, PersonToken, Role};
 use tonic::Status;
 
 use super::{
-    Access, Known, Oidc, Peer, PlainText, Proof, Subject, Who, aliases, bearer,
+    Access, Known, Oidc, Peer, Pki, PlainText, Proof, Subject, Who, aliases, bearer,
     oidc::provider_of,
     revoking::lockout,
     rules::{Need, is_health_check, need},
@@ -31,6 +32,7 @@ impl Access {
         let need = need(path);
         let who = match bearer(headers) {
             // A wrong token is an error even where none is needed.
+            Some(token) if need == Need::Envoy => self.with_join_token(token, peer, now),
             Some(token) => self.with_token(token, peer, now),
             None => match self.without_token(need, headers, peer, now) {
                 Err(_) if need == Need::Nothing => Ok(Who::Anybody),
@@ -104,7 +106,8 @@ impl Access {
         Ok(())
     }
 
-    fn with_token(&self, token: &str, peer: &Peer, now: SystemTime) -> Result<Who, String> {
+    /// The certificates that tokens are checked by, if this one came in a safe way.
+    fn pki_for_token(&self, peer: &Peer) -> Result<&Pki, String> {
         let Some(pki) = &self.pki else {
             return Err("this control plane knows no tokens: it runs without --pki".to_owned());
         };
@@ -114,6 +117,33 @@ impl Access {
                        Revoke the token if others could read it on the way";
             return Err(why.to_owned());
         }
+        Ok(pki)
+    }
+
+    /// An Envoy cannot join, so it shows the token with every call. Until its node is known, the token's id names it.
+    fn with_join_token(&self, token: &str, peer: &Peer, now: SystemTime) -> Result<Who, String> {
+        let checked = JoinToken::check(token, &self.pki_for_token(peer)?.current().roots, now);
+        let token = checked.map_err(|error| error.to_string())?;
+        if token.uses.is_some() {
+            return Err(
+                "Envoys cannot be counted: make their join token without --uses".to_owned(),
+            );
+        }
+        let agent = AgentId::new(&token.id).map_err(|error| error.to_string())?;
+        let known = Known {
+            holder: Holder::Agent {
+                pop: token.pop,
+                agent,
+            },
+            made: token.made,
+            until: token.until,
+            token: Some(token.id),
+        };
+        self.still_counts(&known, now).map(|()| Who::Known(known))
+    }
+
+    fn with_token(&self, token: &str, peer: &Peer, now: SystemTime) -> Result<Who, String> {
+        let pki = self.pki_for_token(peer)?;
         if Oidc::is_token(token) && !self.providers.is_empty() {
             let known = provider_of(&self.providers, token)?.check(token)?;
             for alias in aliases(&known, Some(token)) {
@@ -204,10 +234,14 @@ impl Access {
     ) -> Result<Who, String> {
         match &peer.proof {
             Proof::Plain if self.plain_text == PlainText::Everywhere => Ok(Who::Anybody),
+            Proof::Plain if need == Need::Envoy && self.expects(peer) && network::is_forwarded_for_this_machine(headers) => Ok(Who::Anybody),
             Proof::Plain if network::is_forwarded(headers) => Err(
                 "this call came through a proxy, so it needs a token or a certificate".to_owned(),
             ),
             Proof::Plain if self.expects(peer) => Ok(Who::Anybody),
+            Proof::Plain | Proof::Nothing if need == Need::Envoy => Err(
+                "an Envoy on another machine needs TLS and a join token: see rampctl envoy bootstrap --help".to_owned(),
+            ),
             Proof::Plain => Err(
                 "plain text is accepted only on 127.0.0.1 of the control plane's machine. People: \
                  rampctl login --control-plane https://HOST:PORT. Agents: start with the command \
@@ -249,9 +283,9 @@ impl Access {
     fn may(&self, need: Need, who: &Who, peer: &Peer) -> Result<(), String> {
         match (need, who.holder()) {
             (Need::Nothing, _)
-            | (Need::Agent, None | Some(Holder::Agent { .. }))
+            | (Need::Agent | Need::Envoy, None | Some(Holder::Agent { .. }))
             | (Need::Certificate, Some(Holder::Agent { .. })) => Ok(()),
-            (Need::Agent | Need::Certificate, _) => {
+            (Need::Agent | Need::Envoy | Need::Certificate, _) => {
                 Err("this call is for agents, with their certificates".to_owned())
             }
             (Need::Role(role), None) => match self.requires_login && role > Role::Viewer {

@@ -54,8 +54,10 @@ impl Refusals {
     pub fn note(&self, peer: &Peer, path: &str, name: &str, reason: &str) {
         self.total.add(1);
         let mut noted = self.lock();
-        let is_agent =
-            path.contains("AgentService") || path.ends_with("/Join") || path.ends_with("/Renew");
+        let is_agent = path.contains("AgentService")
+            || path.starts_with("/envoy.")
+            || path.ends_with("/Join")
+            || path.ends_with("/Renew");
         if is_agent {
             noted.list(peer, name, reason);
         }

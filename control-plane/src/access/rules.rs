@@ -9,6 +9,8 @@ pub(super) enum Need {
     Nothing,
     /// An agent.
     Agent,
+    /// An Envoy: an agent that may show a join token instead.
+    Envoy,
     /// An agent, whose certificate may have expired.
     Certificate,
     /// A person or a script with at least this role.
@@ -28,6 +30,11 @@ pub(super) fn need(path: &str) -> Need {
         | ("rampmeter.v1.IdentityService", "Join" | "GetCaller") => Need::Nothing,
         ("rampmeter.v1.IdentityService", "Renew") => Need::Certificate,
         ("rampmeter.v1.AgentService", _) => Need::Agent,
+        (
+            "envoy.service.load_stats.v3.LoadReportingService"
+            | "envoy.service.runtime.v3.RuntimeDiscoveryService",
+            _,
+        ) => Need::Envoy,
         (
             "rampmeter.v1.FleetService"
             | "rampmeter.v1.HistoryService"

@@ -42,23 +42,31 @@ impl Record for v1::Host {
 }
 
 /// An agent has connected from `peer`. Its report follows, unless it is an older one.
-pub(super) fn connected(plane: &Plane, agent: &AgentId, peer: Option<IpAddr>) {
+pub(crate) fn connected(plane: &Plane, agent: &AgentId, peer: Option<IpAddr>) {
     change(plane, agent, |host| {
         host.peer_address = peer.map(|peer| peer.to_string()).unwrap_or_default();
-        (host.name, host.file_error, host.problems) = Default::default();
+        (host.name, host.file_error, host.problems, host.notes) = Default::default();
     });
 }
 
 /// Takes in an agent's report.
 pub(super) fn record(plane: &Plane, agent: &AgentId, report: &v1::HostReport) {
-    let kept =
-        |text: &str, limit| escape(&text.chars().take(limit).collect::<String>()).into_owned();
     change(plane, agent, |host| {
         host.name = kept(&report.name, NAME_LIMIT);
         host.file_error = kept(&report.file_error, ERROR_LIMIT);
         let problems = report.problems.iter().take(PROBLEMS_KEPT);
         host.problems = problems.map(|text| kept(text, ERROR_LIMIT)).collect();
     });
+}
+
+/// Sets what is to be said of an Envoy or HAProxy.
+pub(crate) fn set_notes(plane: &Plane, agent: &AgentId, notes: &[String]) {
+    let notes = notes.iter().map(|note| kept(note, ERROR_LIMIT));
+    change(plane, agent, |host| host.notes = notes.collect());
+}
+
+fn kept(text: &str, limit: usize) -> String {
+    escape(&text.chars().take(limit).collect::<String>()).into_owned()
 }
 
 /// Renews the records of this replica's agents.

@@ -3,7 +3,6 @@
 //! taken the last, so a slow agent costs no memory: what it has not read yet is merged in the table.
 
 pub mod asking;
-mod demand;
 mod hello;
 mod hello_limit;
 pub mod pace;
@@ -92,12 +91,15 @@ fn leave(plane: &Plane, session: &Session, end: &reading::End) {
     if matches!(end, reading::End::Silent) {
         session.lose();
     }
-    plane
-        .agents
-        .leave(session, matches!(end, reading::End::Goodbye));
+    forget(plane, session, matches!(end, reading::End::Goodbye));
+    tracing::info!(agent = %session.who.agent, pop = %session.who.pop, %end, "an agent left");
+}
+
+/// Removes an agent whose stream has ended, with its figures.
+pub(crate) fn forget(plane: &Plane, session: &Session, goodbye: bool) {
+    plane.agents.leave(session, goodbye);
     // Unless it has a newer stream already.
     if plane.agents.get(&session.who.agent).is_none() {
         plane.figures.forget(&session.who.agent);
     }
-    tracing::info!(agent = %session.who.agent, pop = %session.who.pop, %end, "an agent left");
 }

@@ -269,6 +269,40 @@ impl Table {
         held.is_some_and(|held| held.policy.is_alone)
     }
 
+    /// Reads a backend's decision, and the policy that it was made by.
+    pub(crate) fn read<T>(
+        &self,
+        name: &BackendName,
+        read: impl FnOnce(&Breaker, &BreakerPolicy) -> T,
+    ) -> Option<T> {
+        self.lock()
+            .entries
+            .get(name)
+            .map(|held| read(&held.breaker, &held.policy))
+    }
+
+    /// A service's decision.
+    pub(crate) fn steering(&self, name: &ServiceName) -> Option<Steering> {
+        self.lock()
+            .services
+            .get(name)
+            .map(|held| held.steering.clone())
+    }
+
+    /// The newest sequence, and the services about which a decision has changed after `since`.
+    pub(crate) fn changed_services(&self, since: u64) -> (u64, Vec<String>) {
+        let inner = self.lock();
+        let services = inner
+            .changes
+            .range(since + 1..)
+            .filter_map(|(_, changed)| match changed {
+                Changed::Backend(name) => Some(name.service().to_owned()),
+                Changed::Service(name) => Some(name.to_string()),
+                Changed::Health(_) => None,
+            });
+        (inner.sequence, services.collect())
+    }
+
     /// As [`version`](Self::version), for a service.
     pub fn service_version(&self, name: &ServiceName) -> Option<Version> {
         let inner = self.lock();

@@ -21,7 +21,7 @@ use tokio_stream::Stream;
 use tonic::{Code, Status, server::NamedService};
 
 use crate::{agents::stream, plane::Plane};
-use requests::Requests;
+pub(crate) use requests::Messages;
 
 /// Largest report: some thousand backends with a full window each second.
 pub const REPORT_LIMIT: usize = 256 << 10;
@@ -189,13 +189,27 @@ async fn connect(
         let only = "AgentService has one call: Connect";
         return Err(Status::unimplemented(only));
     }
-    let encoding = request.headers().get("grpc-encoding");
-    if encoding.is_some_and(|encoding| encoding != "identity") {
-        return Err(Status::unimplemented("compressed messages are not read"));
-    }
+    check_encoding(request.headers())?;
     let (head, body) = request.into_parts();
-    let inbound = Requests::new(body);
+    let inbound = requests::of_agent(body);
     let outbound = stream::connect_from(plane, &head.extensions, inbound).await?;
+    Ok(response(outbound))
+}
+
+pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
+    match headers
+        .get("grpc-encoding")
+        .is_some_and(|encoding| encoding != "identity")
+    {
+        true => Err(Status::unimplemented("compressed messages are not read")),
+        false => Ok(()),
+    }
+}
+
+/// The answer to a streaming call.
+pub(crate) fn response(
+    outbound: impl Stream<Item = Outbound> + Unpin + Send + 'static,
+) -> http::Response<tonic::body::Body> {
     let answer = Answer {
         outbound,
         rest: None,
@@ -204,19 +218,19 @@ async fn connect(
     let mut response = http::Response::new(tonic::body::Body::new(answer));
     let kind = HeaderValue::from_static("application/grpc");
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
-    Ok(response)
+    response
 }
 
 /// Messages as gRPC frames them, then the status. Nothing is kept between messages: tonic's own
 /// encoder keeps a buffer as large as the largest, for each agent.
-struct Answer {
-    outbound: stream::Writer,
+struct Answer<S> {
+    outbound: S,
     /// A message whose length was sent.
     rest: Option<Bytes>,
     ended: bool,
 }
 
-impl Body for Answer {
+impl<S: Stream<Item = Outbound> + Unpin> Body for Answer<S> {
     type Data = Bytes;
     type Error = Infallible;
 

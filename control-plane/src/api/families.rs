@@ -17,6 +17,7 @@ pub fn all(plane: &Plane) -> Families {
     add_outages(plane, &mut all);
     services::add(plane, &mut all);
     quota::add_metrics(plane, &mut all);
+    crate::adapters::add_metrics(plane, &mut all);
     plane.metrics.add_to(&mut all);
     plane.access.add_metrics(&mut all);
     program::usage::add_metrics(&mut all);

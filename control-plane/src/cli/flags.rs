@@ -4,7 +4,7 @@ use std::{path::Path, sync::Arc, time::Duration};
 
 use clap::{ArgMatches, Args as _, Command, CommandFactory, FromArgMatches};
 
-use super::{Args, providers::Providers};
+use super::{Args, adapters::AdapterFlags, providers::Providers};
 use crate::{
     access::{Access, Pki},
     store::{
@@ -22,6 +22,7 @@ pub struct Flags {
     pub args: Args,
     newer: Newer,
     providers: Providers,
+    adapters: AdapterFlags,
 }
 
 #[derive(clap::Args)]
@@ -84,7 +85,7 @@ pub enum StartError {
 impl Flags {
     /// For the parser.
     pub fn command() -> Command {
-        Providers::augment(Newer::augment_args(Args::command()))
+        AdapterFlags::augment_args(Providers::augment(Newer::augment_args(Args::command())))
     }
 
     /// Whether the log is JSON.
@@ -101,7 +102,16 @@ impl Flags {
             args: Args::from_arg_matches(matches)?,
             newer: Newer::from_arg_matches(matches)?,
             providers: Providers::read(matches)?,
+            adapters: AdapterFlags::from_arg_matches(matches)?,
         })
+    }
+
+    /// The settings for Envoys and HAProxys, with their ports bound.
+    ///
+    /// # Errors
+    /// A flag is wrong, or a port is in use.
+    pub async fn adapters(&self) -> Result<crate::adapters::AdapterOptions, StartError> {
+        self.adapters.open().await
     }
 
     /// Who may call the replica of this name.

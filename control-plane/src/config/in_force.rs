@@ -1,13 +1,19 @@
 //! The configuration in force together with the options of its services, which [`Fleet`] has no
 //! field for.
 
-use std::{ops::Deref, sync::Arc};
+use std::{
+    ops::Deref,
+    sync::{Arc, OnceLock},
+};
 
 use breaker_core::{BackendName, Tuning};
 use fleet_config::{FleetFile, FleetOptions, diff_with_options, features};
 
 use super::{Candidate, Fleet};
-use crate::store::{self, ConfigRecord};
+use crate::{
+    adapters::envoy::ClusterIndex,
+    store::{self, ConfigRecord},
+};
 
 /// A [`Fleet`] with its options; cheap to clone.
 #[derive(Debug, Clone)]
@@ -18,6 +24,8 @@ pub(crate) struct InForce {
     pub(crate) candidate_options: FleetOptions,
     /// By feature level, the file for agents that lack what a service requires.
     for_older_agents: Arc<[Option<String>]>,
+    /// Made for the first Envoy.
+    clusters: Arc<OnceLock<ClusterIndex>>,
 }
 
 impl Deref for InForce {
@@ -53,6 +61,7 @@ impl InForce {
                 .map(|level| features::file_for(level, &fleet.yaml))
                 .collect(),
             fleet: Arc::new(Fleet { candidate, ..fleet }),
+            clusters: Arc::default(),
             options,
             candidate_options: candidate_options.unwrap_or_default(),
         }
@@ -63,6 +72,12 @@ impl InForce {
         self.for_older_agents
             .get(features::level_of(version))?
             .as_deref()
+    }
+
+    /// Its backends by what Envoys call them.
+    pub(crate) fn clusters(&self) -> &ClusterIndex {
+        self.clusters
+            .get_or_init(|| ClusterIndex::of(&self.config, &self.options))
     }
 
     /// What tunes a backend's breaker.

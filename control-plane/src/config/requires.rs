@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fleet_config::{ConfigErrors, FleetConfig, FleetFile, FleetOptions, features};
+use fleet_config::{ConfigErrors, FleetConfig, FleetFile, FleetOptions, Kind, features};
 
 use super::InForce;
 use crate::plane::Plane;
@@ -49,6 +49,7 @@ pub(crate) fn unmet(plane: &Plane, config: &FleetConfig, options: &FleetOptions)
     let sentences = users.iter().filter_map(|(feature, services)| {
         let lacking = versions
             .iter()
+            .filter(|(_, version)| Kind::of(version).can().reads_fleet_file)
             .filter(|(_, version)| features::lacks(features::level_of(version), feature));
         let lacking = BTreeSet::from_iter(lacking.map(|(agent, _)| agent.as_str()));
         (!lacking.is_empty()).then(|| {

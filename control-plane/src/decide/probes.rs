@@ -16,7 +16,7 @@ use breaker_core::{
     AgentId, BackendName, PopId,
     probing::{Finding, Probed, Unhealthy, assign, merge},
 };
-use fleet_config::FleetConfig;
+use fleet_config::{FleetConfig, Kind};
 use rampmeter_api::v1;
 
 use crate::{
@@ -120,13 +120,16 @@ fn live(plane: &Plane) -> BTreeMap<PopId, BTreeSet<AgentId>> {
     let now = plane.clock.now();
     let mut pops = BTreeMap::<PopId, BTreeSet<AgentId>>::new();
     for session in plane.agents.connected() {
-        if now.since(session.heard()) < SILENCE {
+        if session.kind.can().probes && now.since(session.heard()) < SILENCE {
             let pop = pops.entry(session.who.pop.clone()).or_default();
             pop.insert(session.who.agent.clone());
         }
     }
     for (replica, agent) in plane.peers.agents() {
-        if replica != plane.name && now.since(agent.heard) < SILENCE {
+        if replica != plane.name
+            && Kind::of(&agent.version).can().probes
+            && now.since(agent.heard) < SILENCE
+        {
             pops.entry(agent.pop).or_default().insert(agent.agent);
         }
     }

@@ -80,15 +80,20 @@ impl Figures {
         known: impl Fn(&BackendName) -> bool,
         now: Timestamp,
     ) -> Intake {
-        self.record_with_waits((agent, pop, Duration::ZERO), (report, &[]), known, now)
+        self.record_with_waits(
+            (agent, pop, Duration::ZERO),
+            (report, Some(&[])),
+            known,
+            now,
+        )
     }
 
     /// The same with the agent's round trip, and the waits of the report's backends, which older agents do
-    /// not send.
+    /// not send. `None`: the agent times no request, so its demand says nothing about a queue.
     pub(crate) fn record_with_waits(
         &self,
         (agent, pop, round_trip): (&AgentId, &PopId, Duration),
-        (report, waits): (&v1::Report, &[v1::WaitsReport]),
+        (report, waits): (&v1::Report, Option<&[v1::WaitsReport]>),
         known: impl Fn(&BackendName) -> bool,
         now: Timestamp,
     ) -> Intake {
@@ -111,13 +116,17 @@ impl Figures {
             if of_backend.agents.is_empty() {
                 intake.woken.push(name.clone());
             }
-            let waits = waits.get(nth);
+            let (is_timed, wanted) = (waits.is_some(), of_backend.waits.wanted);
+            let waits = waits.and_then(|waits| waits.get(nth));
             let times = (now, flight(round_trip, waits));
             if of_backend.record(agent, pop, (wire, waits), times, &mut intake.cut) {
                 if of_backend.refuses(wire, now) {
                     intake.overloaded.push(name.clone());
                 }
                 intake.urgent.push(name);
+            }
+            if !is_timed {
+                of_backend.waits.wanted = wanted;
             }
         }
         intake

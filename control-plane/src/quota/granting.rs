@@ -12,6 +12,7 @@ use breaker_core::{
     quota::{Claim, alone},
 };
 use bytes::Bytes;
+use fleet_config::Kind;
 use prost::Message;
 
 use super::{
@@ -503,9 +504,15 @@ impl Crew {
     fn of(plane: &Plane) -> Self {
         let now = plane.clock.now();
         let peers = plane.peers.agents().into_iter();
-        let elsewhere = peers.filter(|(replica, _)| *replica != plane.name);
+        let elsewhere = peers.filter(|(replica, agent)| {
+            *replica != plane.name && Kind::of(&agent.version).can().reads_fleet_file
+        });
         let elsewhere: BTreeSet<_> = elsewhere.map(|(_, agent)| agent.agent).collect();
-        let own = plane.agents.may_send(now).into_iter();
+        let own = plane
+            .agents
+            .may_send(now)
+            .into_iter()
+            .filter(|s| s.kind.can().reads_fleet_file);
         // An agent that was lost here and came back elsewhere is granted there.
         let own = own.filter(|s| !s.is_gone() || !elsewhere.contains(&s.who.agent));
         let own: BTreeMap<_, _> = own.map(|s| (s.who.agent.clone(), s)).collect();

@@ -15,6 +15,7 @@ use crate::admit::{
 
 /// Why a request was diverted from a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum DiversionReason {
     /// The backend refuses request after request, with a Retry-After.
     RetryAfter,
@@ -98,6 +99,7 @@ impl DiversionReason {
 
 /// The backend that a request was moved away from, and why.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct MovedFrom {
     pub backend: BackendIndex,
     pub reason: DiversionReason,
@@ -105,6 +107,7 @@ pub struct MovedFrom {
 
 /// Diverted requests of one backend and reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Diverted {
     /// Another region got them.
     pub moved: u64,

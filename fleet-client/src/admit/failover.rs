@@ -12,8 +12,8 @@ use tokio::time::Instant;
 
 use crate::{
     admit::{
-        backend::{Backend, SharedState},
-        gate::{Admission, CoreGate, MakeRoom, refusal},
+        backend::{Backend, BackendIndex, SharedState},
+        gate::{Admission, CoreGate, refusal},
         permit::Permit,
         refusal::{Denied, Refusal},
         rule::Answer,
@@ -129,7 +129,7 @@ impl CoreGate {
         (service, info): (&Service, &RequestInfo),
         refusal: Refusal,
         until: Option<Instant>,
-        make_room: MakeRoom<'_>,
+        make_room: &impl Fn(BackendIndex) -> bool,
     ) -> Result<Permit, Denied> {
         let awaited = || {
             let way = service.way.load();

@@ -46,7 +46,7 @@ pub struct Admitted {
     pub(crate) served: Arc<ServiceShard>,
     pub(crate) started: Instant,
     /// The same on the agent's clock.
-    pub(crate) admitted: Timestamp,
+    pub admitted: Timestamp,
     /// Time until the response's header came.
     pub(crate) latency: Option<Duration>,
     /// The part of it that making a connection took, which says nothing about the backend's speed.

@@ -24,8 +24,8 @@ use tokio::{
 };
 
 use crate::admit::{
-    backend::{Backend, SharedState},
-    gate::{CoreGate, MakeRoom},
+    backend::{Backend, BackendIndex, SharedState},
+    gate::CoreGate,
     permit::Permit,
     recorder::Tally,
     refusal::{Denied, Refusal, RefusalReason},
@@ -126,7 +126,7 @@ impl CoreGate {
         service: &Service,
         info: &RequestInfo,
         full: Refusal,
-        make_room: MakeRoom<'_>,
+        make_room: &impl Fn(BackendIndex) -> bool,
     ) -> Result<Permit, Denied> {
         let Some(backend) = service.region(&full.backend) else {
             return Err(Denied::Refused(full));
@@ -167,7 +167,7 @@ impl CoreGate {
         info: &RequestInfo,
         backend: &Arc<Backend>,
         (waiting, full): (&Waiting, Refusal),
-        make_room: MakeRoom<'_>,
+        make_room: &impl Fn(BackendIndex) -> bool,
     ) -> Result<Permit, Refusal> {
         let line = waiting.shared.queue.line(waiting.priority);
         loop {

@@ -1,9 +1,10 @@
 //! How a service's requests are routed among its regions: computed when a plan arrives or
 //! becomes stale, and swapped as a whole.
 
+pub use breaker_core::plan::strategy::Strategy;
 use breaker_core::{
     Mix, PopId, Steering, Timestamp, Version,
-    plan::{OriginPlan, bands::Bands},
+    plan::bands::Bands,
     steering::{Drill, DrillState, Fault},
 };
 
@@ -22,22 +23,6 @@ pub struct RegionRouting {
     pub mix: Mix,
     /// The drill that runs here.
     pub drill: Option<Injection>,
-}
-
-/// The choice of regions for requests.
-#[derive(Debug, Clone, PartialEq)]
-pub enum Strategy {
-    /// There is no plan: the first of these that takes it.
-    InOrder(Box<[usize]>),
-    /// Regions as planned.
-    Planned(Bands),
-    /// The plan is stale: the home region first, the others within their last shares.
-    Stale {
-        /// The first region that is not drained.
-        home: usize,
-        /// The shares of all regions.
-        bands: Bands,
-    },
 }
 
 /// A drill's effect on this agent.
@@ -86,11 +71,17 @@ impl RegionRouting {
         let Some(steering) = directions.steering else {
             return Self::in_order(directions.regions.len());
         };
+        let regions = Vec::from_iter(
+            directions
+                .regions
+                .iter()
+                .map(|backend| backend.name.region()),
+        );
         Self {
-            course: directions.course(steering),
+            course: steering.strategy(&regions, directions.fresh, directions.now),
             version: steering.version,
-            mix: directions
-                .plan(steering)
+            mix: steering
+                .origin_plan(&regions)
                 .map_or(steering.mix, |plan| plan.mix),
             drill: steering
                 .drill
@@ -121,41 +112,6 @@ impl RegionRouting {
 }
 
 impl Directions<'_> {
-    fn course(&self, steering: &Steering) -> Strategy {
-        let order = self.undrained(steering);
-        let Some(plan) = self.plan(steering) else {
-            return Strategy::InOrder(order.into());
-        };
-        let parts = plan.shares.iter().zip(&plan.headrooms);
-        let bands = Bands::new(parts.map(|(share, headroom)| (*share, *headroom)));
-        match order.first() {
-            Some(home) if !self.fresh => Strategy::Stale {
-                home: *home,
-                bands: bands.stale(*home),
-            },
-            _ => Strategy::Planned(bands),
-        }
-    }
-
-    /// The plan for agents with this order of regions.
-    fn plan<'s>(&self, steering: &'s Steering) -> Option<&'s OriginPlan> {
-        let mine = || self.regions.iter().map(|backend| backend.name.region());
-        let origins = steering.plan.iter().flat_map(|plan| &plan.origins);
-        let mut origins = origins.filter(|(order, plan)| {
-            let named = order.iter().map(|region| region.as_str());
-            plan.shares.len() == order.len() && named.eq(mine())
-        });
-        origins.next().map(|(_, plan)| plan)
-    }
-
-    /// The regions that are not drained; all of them if every one is.
-    fn undrained(&self, steering: &Steering) -> Vec<usize> {
-        let drained = |at: &usize| steering.is_drained(self.regions[*at].name.region(), self.now);
-        let all = 0..self.regions.len();
-        let left: Vec<usize> = all.clone().filter(|at| !drained(at)).collect();
-        if left.is_empty() { all.collect() } else { left }
-    }
-
     fn injection(&self, drill: &Drill) -> Option<Injection> {
         let here = drill.pops.is_empty() || drill.pops.contains(self.pop);
         let runs = drill.state == DrillState::Running && self.now < drill.ends;

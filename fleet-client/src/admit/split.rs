@@ -14,6 +14,7 @@ use breaker_core::ids::ServiceName;
 pub type SplitStates = BTreeMap<(ServiceName, ServiceName), Arc<SplitState>>;
 
 #[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
 pub enum Version {
     /// The route's own service.
     Own,
@@ -21,6 +22,7 @@ pub enum Version {
 }
 
 #[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
 pub enum Count {
     Request,
     Failed,

@@ -16,8 +16,8 @@ use breaker_core::{Timestamp, queue::QueueState};
 use tokio::time::{Instant, sleep};
 
 use crate::admit::{
-    backend::{Backend, Shard, SharedState},
-    gate::{CoreGate, MakeRoom},
+    backend::{Backend, BackendIndex, Shard, SharedState},
+    gate::CoreGate,
     overdue::{ANSWERED_MS, NOTICED},
     permit::Permit,
     recorder::Tally,
@@ -184,7 +184,7 @@ impl CoreGate {
         (service, info, request): (&Service, &RequestInfo, Fingerprint),
         refusal: Refusal,
         until: Option<Instant>,
-        make_room: MakeRoom<'_>,
+        make_room: &impl Fn(BackendIndex) -> bool,
     ) -> Result<Permit, Denied> {
         let Some(backend) = service.region(&refusal.backend) else {
             return Err(Denied::Refused(refusal));

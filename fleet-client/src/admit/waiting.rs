@@ -3,7 +3,8 @@
 use tokio::time::Instant;
 
 use crate::admit::{
-    gate::{CoreGate, MakeRoom},
+    backend::BackendIndex,
+    gate::CoreGate,
     permit::Permit,
     refusal::{Denied, RefusalReason},
     repeats::Fingerprint,
@@ -20,7 +21,7 @@ impl CoreGate {
         (service, info, request): (&Service, &RequestInfo, Fingerprint),
         denied: Denied,
         until: Option<Instant>,
-        make_room: MakeRoom<'_>,
+        make_room: &impl Fn(BackendIndex) -> bool,
     ) -> Result<Permit, Denied> {
         let denied = match denied {
             // Its first region is open, and the others are full.

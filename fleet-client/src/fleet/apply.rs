@@ -140,6 +140,11 @@ impl<N: Ord + Borrow<str>, D: Versioned> Decisions<N, D> {
         before - self.held.len()
     }
 
+    /// Whether none is held.
+    pub fn is_empty(&self) -> bool {
+        self.held.is_empty()
+    }
+
     /// The held decision of this name.
     pub fn get(&self, name: &str) -> Option<&Held<D>> {
         self.held.get(name).map(Box::as_ref)

@@ -13,7 +13,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use breaker_core::{BackendName, Steering, Timestamp, breaker::TrialOutcome, ids::ServiceName};
-use fleet_config::{FleetConfig, FleetFile};
+use fleet_config::{FleetConfig, FleetFile, Kind};
 use rampmeter_api::{
     convert::{decision::Decision, duration_up_to},
     v1,
@@ -64,6 +64,8 @@ const MAX_RESULTS: usize = 256;
 pub struct Control {
     /// This agent.
     pub identity: Identity,
+    /// What it is.
+    pub kind: Kind,
     /// The agent's clock.
     pub clock: Clock,
     pub table: Arc<ArcSwap<Snapshot>>,
@@ -146,6 +148,7 @@ impl Control {
         let clock = Clock::new();
         Self {
             identity,
+            kind: Kind::Gateway,
             clock,
             table: Arc::new(ArcSwap::from_pointee(Snapshot::empty())),
             wake: Arc::new(Notify::new()),

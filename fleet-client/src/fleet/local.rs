@@ -7,11 +7,16 @@ use breaker_core::{
     Accused, AgentId, BreakerPolicy, Circuit, PopId, Seen, Timestamp, TrialLease, Tuning,
     breaker::{Happening, StateName},
     controller::TrialResult,
+    ids::NameError,
     local::{LocalBreaker, Situation},
     queue::QueueState,
 };
 
-use crate::{admit::lease::Lease, dice::uniform};
+use crate::{
+    admit::lease::Lease,
+    config::state_dir::StateDir,
+    dice::{random, uniform},
+};
 
 /// The agent and its POP.
 #[derive(Debug, Clone)]
@@ -20,6 +25,31 @@ pub struct Identity {
     pub agent: AgentId,
     /// Its POP.
     pub pop: PopId,
+}
+
+impl Identity {
+    /// With the given name, else the one of an earlier run, else a new one. Also returns whether the name is still to
+    /// be written to the state directory.
+    ///
+    /// # Errors
+    /// No name can be made of the POP's.
+    pub fn named(
+        given: Option<AgentId>,
+        pop: PopId,
+        dir: Option<&StateDir>,
+    ) -> Result<(Self, bool), NameError> {
+        if let Some(agent) = given {
+            return Ok((Self { agent, pop }, false));
+        }
+        // 63 characters at most: a POP's name may take them all.
+        let start: String = pop.as_str().chars().take(40).collect();
+        let fresh = AgentId::new(&format!("{start}-{:016x}", random()))?;
+        let (agent, is_unsaved) = match dir.map(|dir| dir.agent_id(fresh.clone())) {
+            Some(Ok(kept)) => (kept, false),
+            other => (fresh, other.is_some()),
+        };
+        Ok((Self { agent, pop }, is_unsaved))
+    }
 }
 
 /// Inputs of one evaluation.

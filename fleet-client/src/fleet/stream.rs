@@ -335,10 +335,13 @@ impl Dialer {
             agent: control.identity.agent.as_str().to_owned(),
             instance: self.instance.clone(),
             pop: control.identity.pop.as_str().to_owned(),
-            version: fleet_config::features::version_with_level(env!("CARGO_PKG_VERSION")),
+            version: control.kind.version(env!("CARGO_PKG_VERSION")),
             config_revision: control.config_revision(),
             held: control.decisions.to_wire(control.clock.now()),
-            address: self.address.to_string(),
+            address: match self.address.port() {
+                0 => String::new(),
+                _ => self.address.to_string(),
+            },
             held_services: control.steerings.to_wire(control.clock.now()),
             fleet: control.fleet.clone(),
             config_hash: match &control.yaml {

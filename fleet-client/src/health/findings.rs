@@ -80,6 +80,7 @@ pub struct OwnFinding {
 
 /// Probes of one backend since the start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ProbeCounts {
     pub succeeded: u64,
     pub failed: u64,

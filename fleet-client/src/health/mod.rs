@@ -7,4 +7,5 @@ use std::collections::BTreeSet;
 
 /// Unhealthy endpoints of one backend, as in the fleet file. Swapped as a whole.
 #[derive(Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Unhealthy(pub BTreeSet<String>);

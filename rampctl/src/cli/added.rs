@@ -49,6 +49,46 @@ pub(crate) enum Added {
     /// Canaries and other splits: how they do; roll one back or resume it
     #[command(subcommand, display_order = 14)]
     Split(Split),
+    /// Make an Envoy an agent of the fleet
+    #[command(subcommand, display_order = 20)]
+    Envoy(Envoy),
+}
+
+/// `envoy`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Envoy {
+    /// Print the lines to add to an Envoy's bootstrap, as YAML; it calls no control plane
+    #[command(after_help = "Examples:
+  rampctl envoy bootstrap --pop fra1
+  rampctl envoy bootstrap --join \"$(rampctl join create --pop fra1 --ttl 365d)\" --trusted-ca /etc/envoy/rampmeter-ca.pem
+
+The first is for an Envoy on the machine of --control-plane, or in a network that it trusts.")]
+    Bootstrap {
+        /// The Envoy's POP in the fleet file
+        #[arg(long, env = "RAMPMETER_CTL_POP", required_unless_present = "join", value_parser = pop)]
+        pop: Option<String>,
+        /// For TLS: what `rampctl join create` prints. The token decides the POP
+        #[arg(
+            long,
+            env = "RAMPMETER_CTL_JOIN",
+            hide_env_values = true,
+            value_name = "TOKEN@HOST:PORT",
+            requires = "trusted_ca"
+        )]
+        join: Option<String>,
+        /// Where the Envoy's machine has a copy of ca.pem from the control plane's --pki
+        #[arg(
+            long,
+            env = "RAMPMETER_CTL_TRUSTED_CA",
+            value_name = "FILE",
+            requires = "join"
+        )]
+        trusted_ca: Option<String>,
+    },
+}
+
+fn pop(text: &str) -> Result<String, breaker_core::ids::NameError> {
+    breaker_core::PopId::new(text).map(|pop| pop.to_string())
 }
 
 /// `route`.

@@ -119,6 +119,7 @@ fn note(agent: &Agent, host: Option<&Host>) -> Word {
             first(&host.file_error)
         ));
     }
+    notes.extend(host.iter().flat_map(|host| host.notes.clone()));
     if !agent.config_error.is_empty() {
         notes.push(format!(
             "refused the config: {}",

@@ -28,6 +28,8 @@ fn every_command_in_the_docs_is_one_that_rampctl_takes() {
     for page in [
         include_str!("../../../docs/decisions.md"),
         include_str!("../../../docs/endpoints.md"),
+        include_str!("../../../docs/envoy.md"),
+        include_str!("../../../docs/haproxy.md"),
         include_str!("../../../docs/fleet-file.md"),
         include_str!("../../../docs/gateway.md"),
         include_str!("../../../docs/routes.md"),

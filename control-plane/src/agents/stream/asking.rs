@@ -17,7 +17,7 @@ use tokio::{sync::Notify, time::Instant};
 use crate::plane::Plane;
 
 /// Asks about backends that refuse requests, so that the throttle knows what they serve.
-pub(super) fn for_throttle(plane: &Arc<Plane>, backends: &[BackendName]) {
+pub(crate) fn for_throttle(plane: &Arc<Plane>, backends: &[BackendName]) {
     for name in plane.asked.due(backends) {
         let users = plane.figures.users(&name);
         let turns = plane
@@ -53,7 +53,8 @@ fn ask_in_turns(plane: &Arc<Plane>, name: &BackendName, turns: Turns<AgentId>) {
 }
 
 fn ask(plane: &Plane, name: &BackendName, agents: &[AgentId]) {
-    for session in agents.iter().filter_map(|id| plane.agents.get(id)) {
+    let sessions = agents.iter().filter_map(|id| plane.agents.get(id));
+    for session in sessions.filter(|session| session.kind.can().reports_on_request) {
         session.asking.put(slice::from_ref(name));
     }
 }

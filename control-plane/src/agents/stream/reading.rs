@@ -1,8 +1,8 @@
 //! The reading half: takes in an agent's messages, within bounds.
 
-use std::{collections::BTreeSet, fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
-use breaker_core::{BackendName, breaker::StateName, ids::ServiceName};
+use breaker_core::BackendName;
 use futures_util::{Stream, TryStreamExt};
 use rampmeter_api::{
     convert::{duration_up_to, words},
@@ -14,20 +14,15 @@ use tokio::{
 };
 use tonic::Status;
 
-use super::{asking, demand};
 use crate::{
     agents::{
         SILENCE, Session, hosts,
         wire::{Inbound, REPORT_LIMIT},
     },
-    config::Fleet,
-    figures::Noted,
+    ingest::Ingest,
     plane::{Plane, TrialAnswer},
     status,
 };
-
-/// Unknown names of one agent that are logged by name.
-const NAMED_IN_LOG: usize = 16;
 
 /// Longest reason of a refused configuration that is kept.
 const CONFIG_ERROR_LIMIT: usize = 2000;
@@ -63,10 +58,7 @@ struct Reader<'a> {
     plane: &'a Arc<Plane>,
     session: &'a Session,
     answers: mpsc::Sender<u64>,
-    sequence: u64,
-    /// Unknown names already logged, and whether a cut was.
-    logged: BTreeSet<String>,
-    cut_logged: bool,
+    ingest: Ingest,
 }
 
 /// Reads until the stream ends.
@@ -80,9 +72,7 @@ pub(super) async fn run(
         plane,
         session,
         answers,
-        sequence: 0,
-        logged: BTreeSet::new(),
-        cut_logged: false,
+        ingest: Ingest::default(),
     };
     let mut last_message = Instant::now();
     // Set again when it fires, which is cheaper than with each message.
@@ -132,7 +122,7 @@ impl Reader<'_> {
             return Some(End::Refused(status::invalid("report", allowed)));
         }
         if let Some(report) = &inbound.diversions {
-            self.diversions(report);
+            self.ingest.diversions(self.plane, self.session, report);
         }
         if let Some(report) = &inbound.usage {
             self.plane.usage.record(self.plane, self.session, report);
@@ -141,7 +131,10 @@ impl Reader<'_> {
             hosts::record(self.plane, &self.session.who.agent, report);
         }
         match inbound.message {
-            Some(Message::Report(report)) => self.report(&report, &inbound.waits),
+            Some(Message::Report(report)) => {
+                self.ingest
+                    .report(self.plane, self.session, &report, Some(&inbound.waits));
+            }
             Some(Message::Acknowledge(ack)) => self.acknowledge(ack),
             Some(Message::TrialResult(result)) => self.trial(result),
             Some(Message::Heartbeat(beat)) => self.heartbeat(beat.nonce),
@@ -154,121 +147,6 @@ impl Reader<'_> {
             None => {}
         }
         None
-    }
-
-    fn report(&mut self, report: &v1::Report, waits: &[v1::WaitsReport]) {
-        let metrics = &self.plane.metrics;
-        if report.sequence != 0 && report.sequence <= self.sequence {
-            metrics.reports_repeated.add(1);
-            return;
-        }
-        self.sequence = report.sequence;
-        metrics.reports.add(1);
-        let Some(fleet) = self.plane.fleet() else {
-            return;
-        };
-        let identity = &self.session.who;
-        let known = |name: &BackendName| fleet.config.backend(name).is_some();
-        let now = self.plane.clock.now();
-        let figures = &self.plane.figures;
-        let mut intake = figures.record_with_waits(
-            (&identity.agent, &identity.pop, self.session.round_trip()),
-            (report, waits),
-            known,
-            now,
-        );
-        let has_quota = |name: &ServiceName| {
-            let service = fleet.config.services.get(name);
-            service.is_some_and(|s| s.throttle.is_some())
-        };
-        let quotas = figures
-            .quotas
-            .record(&identity.agent, report, has_quota, now);
-        let known = |name: &ServiceName| fleet.config.services.contains_key(name);
-        let services = &figures.services;
-        let demand_of = |name: &ServiceName| demand::known(self.plane, &fleet, name, now);
-        let taken = services.record_within(
-            &identity.agent,
-            &identity.pop,
-            report,
-            known,
-            demand_of,
-            now,
-        );
-        self.ask_others(&intake.overloaded, &fleet);
-        if !intake.woken.is_empty() {
-            self.plane.mailbox.urge(std::mem::take(&mut intake.woken));
-        }
-        if !taken.woken.is_empty() {
-            self.plane.mailbox.urge_services(taken.woken);
-        }
-        if !intake.urgent.is_empty() {
-            metrics.reports_urgent.add(1);
-            // One that is open gets trials, which have letters of their own.
-            let board = &self.plane.board;
-            intake.urgent.retain(|name| {
-                let seen = board.get(name);
-                seen.is_none_or(|seen| seen.breaker.fleet.state() == StateName::Closed)
-            });
-            self.plane.mailbox.urge(intake.urgent);
-        }
-        if let Some(assignment) = self.session.probes.borrow().clone() {
-            let probes = &figures.probes;
-            let news = probes.record(identity, &report.probes, &assignment, &fleet.config, now);
-            self.plane.mailbox.urge(news);
-        }
-        for (unknown, cut) in [(intake.unknown, intake.cut), (taken.unknown, taken.cut)] {
-            metrics.unknown_backends.add(unknown.count);
-            self.log_unknown(unknown.first);
-            self.count_cuts(&cut);
-        }
-        self.count_cuts(&quotas);
-    }
-
-    /// Asks the agents that use them what they saw of backends that refuse requests.
-    fn ask_others(&self, overloaded: &[BackendName], fleet: &Fleet) {
-        let metered = |name: &&BackendName| {
-            let policy = fleet.config.policy(name);
-            policy.is_some_and(|policy| policy.overload_throttle)
-        };
-        let metered: Vec<_> = overloaded.iter().filter(metered).cloned().collect();
-        if !metered.is_empty() {
-            asking::for_throttle(self.plane, &metered);
-        }
-    }
-
-    fn diversions(&mut self, report: &v1::DiversionsReport) {
-        let Some(fleet) = self.plane.fleet() else {
-            return;
-        };
-        let (who, now) = (&self.session.who, self.plane.clock.now());
-        let known = |name: &BackendName| fleet.config.backend(name).is_some();
-        let diversions = &self.plane.figures.diversions;
-        let intake = diversions.record(&who.agent, &who.pop, report, known, now);
-        self.log_unknown(intake.unknown.first);
-        self.count_cuts(&intake.cut);
-    }
-
-    fn count_cuts(&mut self, cut: &Noted) {
-        self.plane.metrics.figures_cut.add(cut.count);
-        if cut.count > 0 && !std::mem::replace(&mut self.cut_logged, true) {
-            tracing::warn!(
-                agent = %self.session.who.agent, count = cut.count, first = %cut.first,
-                "a report claims more than can be true; it is cut, and cuts are counted from here on"
-            );
-        }
-    }
-
-    fn log_unknown(&mut self, name: String) {
-        if name.is_empty() || self.logged.len() >= NAMED_IN_LOG || self.logged.contains(&name) {
-            return;
-        }
-        tracing::warn!(
-            agent = %self.session.who.agent, %name,
-            "a report names a backend or a service that is not in the configuration; the rest of \
-             it is kept"
-        );
-        self.logged.insert(name);
     }
 
     fn acknowledge(&self, ack: v1::Acknowledge) {

@@ -1,4 +1,4 @@
-//! Splits a request's body into an agent's messages. Nothing is kept between messages: tonic's
+//! Splits a request's body into gRPC messages. Nothing is kept between messages: tonic's
 //! decoder keeps a buffer as large as the hello, for each agent.
 
 use std::{
@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::{Buf, Bytes, BytesMut};
-use futures_util::Stream;
+use futures_util::{Stream, StreamExt};
 use http_body::Body as _;
 use tonic::{Status, body::Body};
 
@@ -17,41 +17,51 @@ use super::{Inbound, PREFIX};
 const MESSAGE_LIMIT: usize = 4 << 20;
 
 /// An agent's messages. Not to be polled after an error.
-pub(super) struct Requests {
+pub(super) fn of_agent(body: Body) -> impl Stream<Item = Result<Inbound, Status>> + Unpin {
+    let mut is_first = true;
+    Messages::new(body, MESSAGE_LIMIT).map(move |bytes| match std::mem::take(&mut is_first) {
+        true => Inbound::first(bytes?),
+        false => Inbound::later(&bytes?),
+    })
+}
+
+/// The messages of a call, still encoded. Not to be polled after an error.
+pub(crate) struct Messages {
     body: Body,
+    /// Most bytes of one.
+    limit: usize,
     /// The rest of the last frame.
     unread: Bytes,
     /// The start of a prefix or message that spans frames.
     partial: BytesMut,
     /// Length of the message whose prefix was read.
     length: Option<usize>,
-    is_first: bool,
 }
 
-impl Requests {
-    pub(super) fn new(body: Body) -> Self {
+impl Messages {
+    pub(crate) fn new(body: Body, limit: usize) -> Self {
         Self {
             body,
             unread: Bytes::new(),
             partial: BytesMut::new(),
             length: None,
-            is_first: true,
+            limit,
         }
     }
 
     /// The next message, if all of it has arrived.
-    fn message(&mut self) -> Result<Option<Inbound>, Status> {
+    fn message(&mut self) -> Result<Option<Bytes>, Status> {
         if self.length.is_none() {
-            self.length = self.read(PREFIX).map(length).transpose()?;
+            self.length = self
+                .read(PREFIX)
+                .map(|prefix| length(prefix, self.limit))
+                .transpose()?;
         }
         let Some(bytes) = self.length.and_then(|length| self.read(length)) else {
             return Ok(None);
         };
         self.length = None;
-        match std::mem::take(&mut self.is_first) {
-            true => Inbound::first(bytes).map(Some),
-            false => Inbound::later(&bytes).map(Some),
-        }
+        Ok(Some(bytes))
     }
 
     /// The next `count` bytes; `None` if the frame ends before.
@@ -70,20 +80,20 @@ impl Requests {
     }
 }
 
-fn length(mut prefix: Bytes) -> Result<usize, Status> {
+fn length(mut prefix: Bytes, limit: usize) -> Result<usize, Status> {
     if prefix.get_u8() != 0 {
         return Err(Status::internal("compressed messages are not read"));
     }
     match prefix.get_u32() as usize {
-        length @ ..=MESSAGE_LIMIT => Ok(length),
+        length if length <= limit => Ok(length),
         length => Err(Status::out_of_range(format!(
-            "a message has {length} bytes: allowed are {MESSAGE_LIMIT}"
+            "a message has {length} bytes: allowed are {limit}"
         ))),
     }
 }
 
-impl Stream for Requests {
-    type Item = Result<Inbound, Status>;
+impl Stream for Messages {
+    type Item = Result<Bytes, Status>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
@@ -110,10 +120,10 @@ mod tests {
     use super::*;
     use crate::agents::wire::framed;
 
-    fn in_frames(bytes: &[u8], size: usize) -> Requests {
+    fn in_frames(bytes: &[u8], size: usize) -> Body {
         let frame = |part| Ok::<_, Status>(Frame::data(Bytes::copy_from_slice(part)));
         let frames: Vec<_> = bytes.chunks(size).map(frame).collect();
-        Requests::new(Body::new(StreamBody::new(stream::iter(frames))))
+        Body::new(StreamBody::new(stream::iter(frames)))
     }
 
     #[tokio::test]
@@ -129,11 +139,12 @@ mod tests {
         let encode = |message| framed(v1::ConnectRequest { message }.encode_to_vec().into()).0;
         let bytes = sent.clone().map(encode).concat();
         for size in 1..=bytes.len() {
-            let mut requests = in_frames(&bytes, size);
-            let read = (&mut requests).map_ok(|inbound| inbound.message);
+            let read = of_agent(in_frames(&bytes, size)).map_ok(|inbound| inbound.message);
             let read: Vec<_> = read.try_collect().await.expect("valid");
             assert_eq!(read, sent, "frames of {size} bytes");
-            assert_eq!(requests.partial.capacity(), 0);
+            let mut messages = Messages::new(in_frames(&bytes, size), MESSAGE_LIMIT);
+            assert_eq!((&mut messages).count().await, sent.len());
+            assert_eq!(messages.partial.capacity(), 0);
         }
     }
 
@@ -144,7 +155,7 @@ mod tests {
             (&[1, 0, 0, 0, 0], Code::Internal),
             (&[0, 0, 0, 0, 1, 0xff], Code::InvalidArgument),
         ] {
-            let read = in_frames(bytes, 3).try_next().await;
+            let read = of_agent(in_frames(bytes, 3)).try_next().await;
             assert_eq!(read.expect_err("invalid").code(), code);
         }
     }

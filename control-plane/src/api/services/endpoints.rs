@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use fleet_config::features::{self, ENDPOINT_DRAIN};
+use fleet_config::{
+    Kind,
+    features::{self, ENDPOINT_DRAIN},
+};
 use rampmeter_api::{
     convert::timestamp,
     v1::{self, endpoint_service_server::EndpointService},
@@ -41,7 +44,7 @@ impl EndpointService for Endpoints {
         }
         let mut response = v1::DrainEndpointResponse::default();
         response.warnings = self.put("DrainEndpoint", &mut drains, &caller).await;
-        response.warnings.extend(too_old(plane));
+        response.warnings.extend(unable(plane));
         response.drains = drains;
         Ok(Response::new(response))
     }
@@ -193,8 +196,8 @@ fn check_others_remain(
     Err(status::precondition("LAST_ENDPOINT", message))
 }
 
-/// A warning about agents that will go on sending requests: they, or their replicas, are too old.
-fn too_old(plane: &Plane) -> Option<String> {
+/// A warning about agents that will go on sending requests: they, or their replicas, cannot drain an endpoint.
+fn unable(plane: &Plane) -> Option<String> {
     let lacks = |version: &str| features::lacks(features::level_of(version), ENDPOINT_DRAIN);
     let replicas = plane.peers.replicas().into_iter();
     let old: BTreeSet<_> = replicas
@@ -203,9 +206,23 @@ fn too_old(plane: &Plane) -> Option<String> {
         .collect();
     let agents = plane.peers.agents().into_iter();
     let agents = agents.filter(|(replica, agent)| old.contains(replica) || lacks(&agent.version));
-    let names: Vec<_> = agents.map(|(_, agent)| agent.agent).collect();
-    (!names.is_empty()).then(|| {
-        let names = status::few("", names.iter().map(|name| name.as_str()));
-        format!("these agents, or their control planes, are too old to drain an endpoint: {names}")
-    })
+    let (ours, proxies): (Vec<_>, Vec<_>) =
+        agents.partition(|(_, agent)| Kind::of(&agent.version).can().reads_fleet_file);
+    let sentences = [
+        (
+            "these agents, or their control planes, are too old to drain an endpoint",
+            ours,
+        ),
+        ("Envoys and HAProxys drain no endpoint", proxies),
+    ];
+    let sentences = sentences
+        .iter()
+        .filter(|(_, agents)| !agents.is_empty())
+        .map(|(why, agents)| {
+            format!(
+                "{why}: {}",
+                status::few("", agents.iter().map(|(_, agent)| agent.agent.as_str()))
+            )
+        });
+    Some(Vec::from_iter(sentences).join("; ")).filter(|all| !all.is_empty())
 }

@@ -39,7 +39,12 @@ impl Coordinator {
                 .is_some_and(|s| s.breaker.throttle.is_some());
             let queue = self.queue(&other.name);
             // That is a reason to return soon, but none to stay in a region that fails.
-            let is_worse = !breaker.is_steady() && queue.loses_callers_of(&own);
+            let is_worse = !breaker.is_steady()
+                && (queue.loses_callers_of(&own)
+                    || self
+                        .plane
+                        .adapters
+                        .is_full(&other.name, self.plane.clock.now()));
             let is_full = is_metered || is_worse || !queue.can_replace(&own, is_slow);
             !health::is_alone([self.availability(fleet, &other.name).full(is_full)])
         };

@@ -36,6 +36,7 @@ const describer = remember((agent) => remember((host) => {
           agent.lost && `silent for ${span(agent.lastHeard)}`,
           agent.configError,
           host.fileError,
+          host.notes?.join('; '),
           agent.suspectFor?.length > 0 && ['evidence that no other agent confirms, for ',
             agent.suspectFor.map((name) => h('a', { href: toBackend(name) }, name, ' '))],
           links({ agent: agent.name, pop: agent.pop })]],

@@ -108,6 +108,7 @@ pub(super) async fn explain(
     text.push_str(&services::by_plan(plane, name));
     text.push_str(&health.text);
     text.push_str(&endpoint_drains::sentences(plane, name));
+    text.push_str(&crate::adapters::steering::sentences(plane, fleet, name));
     Ok(v1::ExplainBackendResponse {
         summary: text,
         backend,

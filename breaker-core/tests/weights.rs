@@ -1,0 +1,280 @@
+//! Decisions as weights: what moves, and what a proxy that sees little may refuse.
+
+use std::time::Duration;
+
+use breaker_core::{
+    Breaker, BreakerPolicy, Circuit, Mode, PopId, Ramp, Timestamp,
+    plan::{bands::Bands, strategy::Strategy},
+    weights::{Ends, Recent, Region, Weights},
+};
+use proptest::prelude::*;
+
+const NOW: Timestamp = Timestamp::from_millis(100_000);
+
+fn region(circuit: Circuit, policy: &BreakerPolicy, recent: Recent) -> Region {
+    let mut breaker = Breaker::new(1, NOW);
+    breaker.fleet = circuit;
+    Region::of(
+        &breaker,
+        policy,
+        &PopId::new("p").expect("a name"),
+        recent,
+        NOW,
+    )
+}
+
+fn open() -> Circuit {
+    Circuit::Open {
+        since: NOW,
+        until: NOW + Duration::from_secs(30),
+        trips: 1,
+    }
+}
+
+fn ramp(admission: f64) -> Circuit {
+    let mut circuit = Breaker::new(1, NOW).fleet;
+    if let Circuit::Closed { ramp, .. } = &mut circuit {
+        *ramp = Some(Ramp {
+            from: admission,
+            from_at: NOW,
+            duration: Duration::from_secs(30),
+        });
+    }
+    circuit
+}
+
+fn replaceable(circuit: Circuit) -> Region {
+    region(circuit, &BreakerPolicy::default(), down())
+}
+
+fn alone(circuit: Circuit, recent: Recent) -> Region {
+    region(circuit, &BreakerPolicy::default().alone(), recent)
+}
+
+/// Requests that were served, failed and were left, each after so many milliseconds.
+fn ends(counts: [u64; 3], millis: u64) -> Ends {
+    let mut ends = Ends::default();
+    [ends.served, ends.failed, ends.gone] = counts;
+    ends.waited = Duration::from_millis(millis * counts.iter().sum::<u64>());
+    ends
+}
+
+fn down() -> Recent {
+    let mut recent = Recent::default();
+    recent.record(ends([0, 10, 0], 0), NOW - Duration::from_secs(1));
+    recent.record(ends([0, 10, 0], 0), NOW);
+    recent
+}
+
+fn in_order(regions: &[Region]) -> Option<Weights> {
+    Weights::of(
+        &Strategy::InOrder((0..regions.len()).collect()),
+        regions,
+        NOW,
+    )
+}
+
+fn planned(bands: &[(f64, f64)], regions: &[Region]) -> Option<Weights> {
+    Weights::of(
+        &Strategy::Planned(Bands::new(bands.iter().copied())),
+        regions,
+        NOW,
+    )
+}
+
+/// Each region's share and refusals, in %.
+fn percents(weights: Option<Weights>) -> Vec<(u32, u32)> {
+    let percent = |share: f64| (share * 100.0).round() as u32;
+    let weights = weights.expect("weights");
+    weights
+        .regions()
+        .iter()
+        .map(|weight| (percent(weight.share), percent(weight.refused)))
+        .collect()
+}
+
+#[test]
+fn a_proxy_is_told_nothing_while_all_is_well_or_in_shadow() {
+    let well = [Region::default(), Region::default()];
+    assert_eq!(in_order(&well), None);
+    assert_eq!(planned(&[(1.0, 0.0), (0.0, 0.5)], &well), None);
+    let shadow = BreakerPolicy {
+        mode: Mode::Shadow,
+        ..BreakerPolicy::default()
+    };
+    assert_eq!(
+        in_order(&[region(open(), &shadow, down()), Region::default()]),
+        None
+    );
+}
+
+#[test]
+fn a_region_that_another_replaces_loses_its_weight_and_refuses_nobody() {
+    assert_eq!(
+        percents(in_order(&[replaceable(open()), Region::default()])),
+        [(0, 0), (100, 0)]
+    );
+    assert_eq!(
+        percents(in_order(&[replaceable(ramp(0.3)), Region::default()])),
+        [(30, 0), (70, 0)]
+    );
+    assert_eq!(
+        percents(in_order(&[Region::default(), replaceable(open())])),
+        [(100, 0), (0, 0)]
+    );
+}
+
+#[test]
+fn a_proxy_that_lacks_the_other_region_keeps_sending() {
+    let mut missing = Region::default();
+    missing.is_missing = true;
+    for first in [open(), ramp(0.3)] {
+        let regions = [replaceable(first), missing.clone()];
+        assert_eq!(percents(in_order(&regions)), [(100, 0), (0, 0)]);
+    }
+    assert_eq!(
+        percents(planned(
+            &[(0.0, 0.0), (1.0, 0.0)],
+            &[replaceable(open()), missing]
+        )),
+        [(100, 0), (0, 0)]
+    );
+}
+
+#[test]
+fn the_only_region_refuses_once_it_has_served_nobody_for_a_second() {
+    let (mut brief, mut serving) = (Recent::default(), down());
+    brief.record(ends([0, 1000, 0], 0), NOW);
+    serving.record(ends([1, 99, 0], 0), NOW);
+    for recent in [brief, serving] {
+        assert_eq!(percents(in_order(&[alone(open(), recent)])), [(100, 0)]);
+    }
+    assert_eq!(percents(in_order(&[alone(open(), down())])), [(100, 100)]);
+    assert_eq!(percents(in_order(&[alone(ramp(0.3), down())])), [(100, 0)]);
+}
+
+#[test]
+fn a_survivor_gets_no_more_than_the_plan_has_room_for() {
+    let regions = [alone(open(), down()), Region::default()];
+    assert_eq!(
+        percents(planned(&[(0.0, 0.0), (0.4, 0.0)], &regions)),
+        [(60, 100), (40, 0)]
+    );
+    // The plan is a moment old.
+    assert_eq!(
+        percents(planned(&[(1.0, 0.0), (0.0, 0.4)], &regions)),
+        [(60, 100), (40, 0)]
+    );
+    // More is wanted than both regions' `capacity_rps`.
+    let well = [Region::default(), Region::default()];
+    assert_eq!(
+        percents(planned(&[(0.6, 0.0), (0.2, 0.0)], &well)),
+        [(80, 25), (20, 0)]
+    );
+}
+
+#[test]
+fn a_trial_gets_two_requests_a_second_and_lifts_a_refusal_for_one_at_a_time() {
+    let mut moved = in_order(&[replaceable(open()), Region::default()]).unwrap();
+    moved.offer_trial(0, 10.0);
+    assert!(!moved.regions()[0].is_one_at_a_time);
+    assert_eq!(percents(Some(moved)), [(20, 0), (80, 0)]);
+
+    let mut refused = in_order(&[alone(open(), down())]).unwrap();
+    refused.offer_trial(0, 0.0);
+    assert!(refused.regions()[0].is_one_at_a_time);
+    assert_eq!(percents(Some(refused)), [(100, 0)]);
+}
+
+/// A second of these outcomes, which ended so many seconds ago.
+fn sample(counts: [u64; 3], ago: u64) -> Recent {
+    let mut recent = Recent::default();
+    for ago in [ago + 1, ago] {
+        recent.record(ends(counts, 100), NOW - Duration::from_secs(ago));
+    }
+    recent
+}
+
+fn closed(recent: Recent) -> Region {
+    region(
+        Breaker::new(1, NOW).fleet,
+        &BreakerPolicy::default(),
+        recent,
+    )
+}
+
+#[test]
+fn a_region_that_most_callers_leave_takes_half_as_much_and_regains_its_room() {
+    let shares = |standby| percents(in_order(&[replaceable(open()), closed(standby)]));
+    assert_eq!(shares(sample([5, 0, 5], 0)), [(0, 0), (100, 0)]);
+    assert_eq!(shares(sample([4, 0, 6], 0)), [(50, 0), (50, 0)]);
+    assert_eq!(shares(sample([4, 0, 6], 4)), [(30, 0), (70, 0)]);
+    assert_eq!(shares(sample([4, 0, 6], 10)), [(0, 0), (100, 0)]);
+}
+
+#[test]
+fn the_excess_of_an_overrun_region_goes_to_the_next_one() {
+    let regions = [
+        replaceable(open()),
+        closed(sample([0, 0, 9], 0)),
+        Region::default(),
+    ];
+    assert_eq!(percents(in_order(&regions)), [(0, 0), (50, 0), (50, 0)]);
+}
+
+#[test]
+fn requests_leave_an_overrun_region_for_their_first_if_that_serves_them_and_is_not_drained() {
+    let mut home = region(open(), &BreakerPolicy::default(), sample([9, 1, 0], 0));
+    let shares =
+        |home: &Region, ago| percents(in_order(&[home.clone(), closed(sample([0, 0, 9], ago))]));
+    assert_eq!(shares(&home, 29), [(100, 0), (0, 0)]);
+    assert_eq!(shares(&home, 30), [(0, 0), (100, 0)]);
+    home.is_drained = true;
+    assert_eq!(shares(&home, 0), [(0, 0), (100, 0)]);
+}
+
+#[test]
+fn a_trial_that_has_to_wait_ends_the_refusals_until_the_next_outage() {
+    let mut recent = down();
+    recent.record_waiting_trial();
+    recent.record(ends([0, 50, 0], 0), NOW);
+    assert_eq!(percents(in_order(&[alone(open(), recent)])), [(100, 0)]);
+    recent.record(ends([1, 0, 0], 0), NOW);
+    for seconds in [1, 2] {
+        recent.record(ends([0, 10, 0], 0), NOW + Duration::from_secs(seconds));
+    }
+    assert_eq!(percents(in_order(&[alone(open(), recent)])), [(100, 100)]);
+}
+
+#[test]
+fn a_region_is_full_for_half_a_minute_once_requests_take_over_twice_as_long_as_usual() {
+    for (millis, is_full) in [(240, false), (260, true)] {
+        let mut recent = sample([10, 0, 0], 2);
+        for ago in [1, 0] {
+            recent.record(ends([10, 0, 0], millis), NOW - Duration::from_secs(ago));
+        }
+        assert_eq!(recent.is_full(NOW + Duration::from_secs(29)), is_full);
+        assert!(!recent.is_full(NOW + Duration::from_secs(30)));
+    }
+}
+
+proptest! {
+    #[test]
+    fn all_requests_go_to_regions_that_the_proxy_has(
+        drawn in prop::collection::vec((0..3, any::<[bool; 3]>(), 0.0..0.33, 0.0..1.0), 1..4),
+        has_plan: bool,
+    ) {
+        let regions = Vec::from_iter(drawn.iter().map(|(state, [is_alone, is_missing, is_drained], ..)| {
+            let circuit = [open(), ramp(0.5), ramp(1.0)][*state as usize].clone();
+            let mut region = if *is_alone { alone(circuit, down()) } else { replaceable(circuit) };
+            (region.is_missing, region.is_drained) = (*is_missing, *is_drained);
+            region
+        }));
+        let bands = Vec::from_iter(drawn.iter().map(|(.., share, headroom)| (*share, *headroom)));
+        if let Some(weights) = if has_plan { planned(&bands, &regions) } else { in_order(&regions) } {
+            let present = weights.regions().iter().zip(&regions).filter(|(_, region)| !region.is_missing);
+            prop_assert!((present.map(|(weight, _)| weight.share).sum::<f64>() - 1.0).abs() < 1e-9);
+            prop_assert!(weights.regions().iter().all(|weight| (0.0..=1.0).contains(&weight.refused)));
+        }
+    }
+}

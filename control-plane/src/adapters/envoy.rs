@@ -1,0 +1,257 @@
+//! Envoy reports by `LoadReportingService`, and obeys by `RuntimeDiscoveryService`.
+//!
+//! Only the reports name an Envoy's clusters. So the stream of reports computes the runtime layer, and hands it to the
+//! other stream of the same Envoy. Both must end at the same replica, as they do on one connection.
+
+mod clusters;
+mod layer;
+pub(crate) mod load_stats;
+mod node;
+pub(crate) mod runtime;
+
+use std::{
+    collections::HashMap,
+    convert::Infallible,
+    net::{IpAddr, SocketAddr},
+    sync::{
+        Arc, Mutex, PoisonError, Weak,
+        atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
+    },
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use fleet_config::Kind;
+use futures_util::{Stream, TryStreamExt, future::BoxFuture};
+use rampmeter_api::envoy::{STREAM_LOAD_STATS, STREAM_RUNTIME};
+use tokio::sync::{mpsc, watch};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status, body::Body, server::NamedService};
+
+pub(crate) use self::clusters::ClusterIndex;
+use self::layer::Layer;
+use super::{Message, rate_limit::RateLimit};
+use crate::{
+    access::{Known, Peer, Who},
+    agents::wire::{self, Messages, Outbound},
+    plane::{Plane, until_set},
+};
+
+/// Largest message: a report on some 10,000 clusters.
+const MESSAGE_LIMIT: usize = 1 << 20;
+
+/// Messages a second on one stream: twice what is asked for during a trial.
+const MESSAGES_A_SECOND: u32 = 200;
+
+/// Messages that wait for an Envoy to read them.
+const WAITING: usize = 8;
+
+/// The Envoys of a replica.
+#[derive(Debug, Default)]
+pub(crate) struct Envoys {
+    /// The shortest time between two reports of one; `None`: the default.
+    pub(crate) report_interval: Option<Duration>,
+    /// How many report.
+    reporting: AtomicUsize,
+    /// By their node's id and their address.
+    pairs: Mutex<HashMap<PairKey, Vec<Weak<Pair>>>>,
+}
+
+type PairKey = (String, Option<IpAddr>);
+
+/// What the two streams of one Envoy share.
+#[derive(Debug, Default)]
+struct Pair {
+    /// The connection of the first.
+    connection: Option<SocketAddr>,
+    /// By [`Role`].
+    is_open: [AtomicBool; 2],
+    /// `None`: not known, so the Envoy keeps what it has until that expires.
+    layer: watch::Sender<Option<Layer>>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Role {
+    Reports,
+    Runtime,
+}
+
+/// One stream's part of a [`Pair`].
+struct Paired(Arc<Pair>, Role);
+
+impl Envoys {
+    /// Pairs a stream with the other one of its Envoy: on the same connection, else from the same address.
+    fn pair(&self, id: &str, connection: Option<SocketAddr>, role: Role) -> Paired {
+        let mut pairs = self.pairs.lock().unwrap_or_else(PoisonError::into_inner);
+        // Before the map would grow.
+        if pairs.len() == pairs.capacity() {
+            pairs.retain(|_, known| known.iter().any(|pair| pair.strong_count() > 0));
+        }
+        let known = pairs
+            .entry((id.to_owned(), connection.map(|at| at.ip())))
+            .or_default();
+        known.retain(|pair| pair.strong_count() > 0);
+        let free = known
+            .iter()
+            .filter_map(Weak::upgrade)
+            .filter(|pair| !pair.has(role));
+        let pair = free
+            .max_by_key(|pair| pair.connection == connection)
+            .unwrap_or_else(|| {
+                let pair = Arc::new(Pair {
+                    connection,
+                    ..Pair::default()
+                });
+                known.push(Arc::downgrade(&pair));
+                pair
+            });
+        pair.is_open[role as usize].store(true, Relaxed);
+        if let Role::Reports = role {
+            self.reporting.fetch_add(1, Relaxed);
+        }
+        Paired(pair, role)
+    }
+}
+
+impl Pair {
+    fn has(&self, role: Role) -> bool {
+        self.is_open[role as usize].load(Relaxed)
+    }
+}
+
+impl Drop for Paired {
+    fn drop(&mut self) {
+        if let Role::Reports = self.1 {
+            self.0.layer.send_replace(None);
+        }
+        self.0.is_open[self.1 as usize].store(false, Relaxed);
+    }
+}
+
+/// The other end of a stream.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Caller {
+    pub(crate) peer: Option<Peer>,
+    /// By its token or certificate.
+    pub(crate) known: Option<Known>,
+}
+
+impl Caller {
+    fn connection(&self) -> Option<SocketAddr> {
+        self.peer.as_ref()?.address
+    }
+}
+
+/// An Envoy's messages, within their limits.
+struct Inbound<S> {
+    plane: Arc<Plane>,
+    messages: S,
+    limit: RateLimit,
+}
+
+impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> Inbound<S> {
+    fn new(plane: &Arc<Plane>, messages: S) -> Self {
+        Self {
+            plane: plane.clone(),
+            messages,
+            limit: RateLimit::new(MESSAGES_A_SECOND),
+        }
+    }
+
+    /// The next message, or why there is none. Cancel safe.
+    async fn next<M: prost::Message + Default>(&mut self) -> Result<M, Status> {
+        let (result, message) = match self.messages.try_next().await {
+            Ok(None) => return Err(Status::ok("")),
+            Err(status) if status.code() == Code::OutOfRange => (Message::Oversized, Err(status)),
+            Err(status) => return Err(status),
+            Ok(Some(_)) if !self.limit.allows() => {
+                let why = format!("more than {MESSAGES_A_SECOND} messages a second");
+                (Message::Flooding, Err(Status::resource_exhausted(why)))
+            }
+            Ok(Some(bytes)) => match M::decode(bytes) {
+                Ok(message) => (Message::Taken, Ok(message)),
+                Err(error) => (
+                    Message::Malformed,
+                    Err(Status::invalid_argument(error.to_string())),
+                ),
+            },
+        };
+        self.plane.adapters.count(Kind::Envoy, result);
+        message
+    }
+}
+
+/// Runs a stream in a task, until it ends, its Envoy has gone, or this replica ends.
+fn spawn<F>(
+    plane: Arc<Plane>,
+    run: impl FnOnce(mpsc::Sender<Outbound>) -> F,
+) -> ReceiverStream<Outbound>
+where
+    F: Future<Output = Result<Infallible, Status>> + Send + 'static,
+{
+    let (outbound, receiver) = mpsc::channel(WAITING);
+    let running = run(outbound.clone());
+    tokio::spawn(async move {
+        let end = tokio::select! {
+            biased;
+            () = outbound.closed() => return,
+            () = until_set(&plane.ending) => Status::unavailable("this replica shuts down"),
+            Err(status) = running => status,
+        };
+        // An Envoy that does not read needs no explanation.
+        let _ = outbound.try_send(Err(end));
+    });
+    ReceiverStream::new(receiver)
+}
+
+fn send(outbound: &mpsc::Sender<Outbound>, message: &impl prost::Message) -> Result<(), Status> {
+    let sent = outbound.try_send(Ok(message.encode_to_vec().into()));
+    sent.map_err(|_| Status::unavailable("this Envoy does not read"))
+}
+
+/// One of the two services, as tonic routes it.
+#[derive(Clone)]
+pub(crate) struct EnvoyServer<const IS_RUNTIME: bool>(pub(crate) Arc<Plane>);
+
+impl<const IS_RUNTIME: bool> NamedService for EnvoyServer<IS_RUNTIME> {
+    const NAME: &'static str = match IS_RUNTIME {
+        true => "envoy.service.runtime.v3.RuntimeDiscoveryService",
+        false => "envoy.service.load_stats.v3.LoadReportingService",
+    };
+}
+
+impl<const IS_RUNTIME: bool> tower::Service<http::Request<Body>> for EnvoyServer<IS_RUNTIME> {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let answer = answer(self.0.clone(), request).unwrap_or_else(Status::into_http);
+        Box::pin(std::future::ready(Ok(answer)))
+    }
+}
+
+fn answer(plane: Arc<Plane>, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
+    wire::check_encoding(request.headers())?;
+    let (head, body) = request.into_parts();
+    let caller = Caller {
+        peer: head.extensions.get().cloned(),
+        known: head.extensions.get().and_then(Who::known).cloned(),
+    };
+    let messages = Messages::new(body, MESSAGE_LIMIT);
+    let outbound = match head.uri.path() {
+        STREAM_LOAD_STATS => load_stats::serve(plane, caller, messages),
+        STREAM_RUNTIME => runtime::serve(plane, caller, messages),
+        _ => {
+            return Err(Status::unimplemented(
+                "only StreamLoadStats and StreamRuntime are served: use api_type GRPC",
+            ));
+        }
+    };
+    Ok(wire::response(outbound))
+}

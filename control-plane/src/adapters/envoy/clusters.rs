@@ -1,0 +1,252 @@
+//! Maps an Envoy's clusters to backends, and their counts to outcomes. Nothing is guessed: a name or an address that fits
+//! two backends maps to none.
+//!
+//! A cluster is a backend's by `envoy_clusters` of the fleet file, else by its name, `SERVICE-REGION`, else by the
+//! addresses of its endpoints. Lower priorities, and clusters that span regions, count by their localities or addresses.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, HashMap},
+    net::{IpAddr, SocketAddr},
+};
+
+use breaker_core::BackendName;
+use fleet_config::{FleetConfig, FleetOptions};
+use rampmeter_api::envoy::{ClusterStats, UpstreamEndpointStats, UpstreamLocalityStats};
+
+use crate::adapters::outcomes::Outcomes;
+
+/// Most clusters of one Envoy that are read, and the longest name of one.
+const CLUSTERS_LIMIT: usize = 10_000;
+const NAME_LIMIT: usize = 256;
+
+/// More is no count of one report; sums of such counts stay far from overflowing.
+const COUNT_LIMIT: u64 = 10_000_000;
+
+/// The cluster that leads to us, as `rampctl envoy bootstrap` names it.
+const OWN_CLUSTER: &str = "rampmeter";
+
+/// The names and addresses of one configuration's backends. `None`: of several.
+#[derive(Debug, Default)]
+pub(crate) struct ClusterIndex {
+    names: HashMap<String, Option<BackendName>>,
+    addresses: HashMap<SocketAddr, Option<BackendName>>,
+}
+
+impl ClusterIndex {
+    pub(crate) fn of(config: &FleetConfig, options: &FleetOptions) -> Self {
+        fn add<K: Eq + std::hash::Hash>(
+            map: &mut HashMap<K, Option<BackendName>>,
+            key: K,
+            name: &BackendName,
+        ) {
+            map.entry(key)
+                .or_insert_with(|| Some(name.clone()))
+                .take_if(|known| known != name);
+        }
+        let (mut index, mut by_file) = (Self::default(), HashMap::new());
+        for (name, _, backend) in config.backends() {
+            for joint in ['-', '.', '_', '/'] {
+                add(
+                    &mut index.names,
+                    format!("{}{joint}{}", name.service(), name.region()),
+                    name,
+                );
+            }
+            for cluster in options
+                .of_backend(name)
+                .iter()
+                .flat_map(|options| &options.envoy_clusters)
+            {
+                add(&mut by_file, cluster.clone(), name);
+            }
+            for endpoint in &backend.endpoints {
+                if let Ok(ip) = endpoint.host.parse() {
+                    add(
+                        &mut index.addresses,
+                        SocketAddr::new(ip, endpoint.port),
+                        name,
+                    );
+                }
+            }
+        }
+        index.names.extend(by_file);
+        index
+    }
+
+    fn by_address(&self, endpoint: &UpstreamEndpointStats) -> Option<&BackendName> {
+        let address = endpoint.address.as_ref()?.socket_address.as_ref()?;
+        let ip: IpAddr = address.address.parse().ok()?;
+        self.addresses
+            .get(&SocketAddr::new(ip, address.port_value.try_into().ok()?))?
+            .as_ref()
+    }
+}
+
+/// One Envoy's clusters.
+#[derive(Debug, Default)]
+pub(super) struct Clusters(BTreeMap<String, Cluster>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Cluster {
+    Named(BackendName),
+    /// All its endpoints that were seen are this backend's.
+    Addressed(BackendName),
+    /// Its requests count, but it takes no weight.
+    Mixed,
+    Unmapped,
+}
+
+impl Cluster {
+    fn backend(&self) -> Option<&BackendName> {
+        match self {
+            Self::Named(name) | Self::Addressed(name) => Some(name),
+            Self::Mixed | Self::Unmapped => None,
+        }
+    }
+
+    /// Learns of an endpoint of its first priority.
+    fn saw(&mut self, backend: Option<&BackendName>) {
+        *self = match (&*self, backend) {
+            (Self::Unmapped, Some(name)) => Self::Addressed(name.clone()),
+            (Self::Addressed(known), Some(name)) if known != name => Self::Mixed,
+            _ => return,
+        };
+    }
+}
+
+/// Counts of one backend in one report.
+#[derive(Debug, Default)]
+struct Counts([u64; 4]);
+
+impl Clusters {
+    /// Reads a report. Also returns whether the clusters have changed.
+    pub(super) fn read(
+        &mut self,
+        (index, config): (&ClusterIndex, &FleetConfig),
+        stats: &[ClusterStats],
+    ) -> (BTreeMap<BackendName, Outcomes>, bool) {
+        let stats = &stats[..stats.len().min(CLUSTERS_LIMIT)];
+        let stats = stats
+            .iter()
+            .filter(|one| one.cluster_name.len() <= NAME_LIMIT && one.cluster_name != OWN_CLUSTER);
+        let (mut outcomes, mut has_changed) = (BTreeMap::<BackendName, Outcomes>::new(), false);
+        for one in stats.clone() {
+            let name = &one.cluster_name;
+            if !self.0.contains_key(name) {
+                let named = index.names.get(name).cloned().flatten();
+                self.0.insert(
+                    name.clone(),
+                    named.map_or(Cluster::Unmapped, Cluster::Named),
+                );
+                has_changed = true;
+            }
+            let is_idle = one.upstream_locality_stats.is_empty() && one.total_dropped_requests == 0;
+            if let Some(cluster) = self.0.get_mut(name).filter(|_| !is_idle) {
+                let before = cluster.clone();
+                add_cluster((index, config), (cluster, one), &mut outcomes);
+                has_changed |= *cluster != before;
+            }
+        }
+        if self.0.len() > stats.clone().count() {
+            let listed = BTreeSet::from_iter(stats.map(|one| &one.cluster_name));
+            self.0.retain(|name, _| listed.contains(name));
+            has_changed = true;
+        }
+        (outcomes, has_changed)
+    }
+
+    /// The clusters that take a backend's weight.
+    pub(super) fn mapped(&self) -> impl Iterator<Item = (&String, &BackendName)> {
+        self.0
+            .iter()
+            .filter_map(|(name, cluster)| Some((name, cluster.backend()?)))
+    }
+
+    pub(super) fn unmapped(&self) -> Vec<&String> {
+        self.0
+            .iter()
+            .filter(|(_, cluster)| **cluster == Cluster::Unmapped)
+            .map(|(name, _)| name)
+            .collect()
+    }
+}
+
+fn add_cluster(
+    (index, config): (&ClusterIndex, &FleetConfig),
+    (cluster, stats): (&mut Cluster, &ClusterStats),
+    outcomes: &mut BTreeMap<BackendName, Outcomes>,
+) {
+    let mut add = |name: &BackendName, counts: Counts| {
+        counts.add_to(outcomes.entry(name.clone()).or_default());
+    };
+    for locality in &stats.upstream_locality_stats {
+        let service = cluster
+            .backend()
+            .map_or(stats.cluster_name.as_str(), BackendName::service);
+        let region = locality
+            .locality
+            .as_ref()
+            .map_or("", |locality| &locality.region);
+        let by_locality = config
+            .services
+            .get(service)
+            .and_then(|service| service.backends.get(region));
+        match (&*cluster, by_locality) {
+            (Cluster::Named(name), _) if locality.priority == 0 => {
+                add(name, Counts::of_locality(locality));
+            }
+            (_, Some(backend)) => {
+                add(&backend.name, Counts::of_locality(locality));
+                if *cluster == Cluster::Unmapped {
+                    *cluster = Cluster::Mixed;
+                }
+            }
+            (_, None) => {
+                for endpoint in &locality.upstream_endpoint_stats {
+                    let backend = index.by_address(endpoint);
+                    backend.inspect(|name| add(name, Counts::of_endpoint(endpoint)));
+                    cluster.saw(backend.filter(|_| locality.priority == 0));
+                }
+            }
+        }
+    }
+    if let Some(name) = cluster
+        .backend()
+        .filter(|_| stats.total_dropped_requests > 0)
+    {
+        outcomes.entry(name.clone()).or_default().refused +=
+            stats.total_dropped_requests.min(COUNT_LIMIT);
+    }
+}
+
+impl Counts {
+    fn of_locality(of: &UpstreamLocalityStats) -> Self {
+        Self([
+            of.total_issued_requests,
+            of.total_successful_requests,
+            of.total_error_requests,
+            of.total_requests_in_progress,
+        ])
+    }
+
+    fn of_endpoint(of: &UpstreamEndpointStats) -> Self {
+        Self([
+            of.total_issued_requests,
+            of.total_successful_requests,
+            of.total_error_requests,
+            of.total_requests_in_progress,
+        ])
+    }
+
+    /// Envoy's errors are any 5xx, reset or time-out; a 429 is a success.
+    fn add_to(self, sum: &mut Outcomes) {
+        let [sent, served, failed, in_flight] = self.0.map(|count| count.min(COUNT_LIMIT));
+        sum.sent += sent;
+        sum.served += served;
+        sum.failed += failed;
+        sum.in_flight += in_flight;
+    }
+}
+
+#[cfg(test)]
+mod tests;

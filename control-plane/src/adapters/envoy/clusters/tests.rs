@@ -1,0 +1,145 @@
+use fleet_config::FleetFile;
+
+use super::*;
+
+const FLEET: &str = "
+pops: {p: {region_order: [east, west, b-east]}}
+services:
+  pay:
+    routes: [{path_prefix: /pay}]
+    backends:
+      east: {endpoints: ['http://10.0.0.1:80', 'http://10.0.0.9:80'], envoy_clusters: ['outbound|80||pay', pay-west]}
+      west: {endpoints: ['http://10.0.0.2:80']}
+  a: {routes: [{path_prefix: /a}], backends: {b-east: {endpoints: ['http://10.0.0.9:80']}}}
+  a-b: {routes: [{path_prefix: /b}], backends: {east: {endpoints: ['http://ab:80']}}}
+";
+
+/// One served request for each (priority, region of the locality, address).
+fn cluster(name: &str, endpoints: &[(u32, &str, &str)]) -> ClusterStats {
+    let mut stats = ClusterStats::default();
+    stats.cluster_name = name.to_owned();
+    for (priority, region, ip) in endpoints {
+        let (mut locality, mut endpoint) = (
+            UpstreamLocalityStats::default(),
+            UpstreamEndpointStats::default(),
+        );
+        let address = endpoint
+            .address
+            .get_or_insert_default()
+            .socket_address
+            .get_or_insert_default();
+        (address.address, address.port_value) = ((*ip).to_owned(), 80);
+        (
+            endpoint.total_successful_requests,
+            locality.total_successful_requests,
+            locality.priority,
+        ) = (1, 1, *priority);
+        locality.locality.get_or_insert_default().region = (*region).to_owned();
+        locality.upstream_endpoint_stats.push(endpoint);
+        stats.upstream_locality_stats.push(locality);
+    }
+    stats
+}
+
+/// The backends that the requests count for, and the one whose weight the cluster takes.
+fn read(name: &str, endpoints: &[(u32, &str, &str)]) -> (String, String) {
+    let file = FleetFile::parse(FLEET, "test").unwrap();
+    let (index, mut clusters) = (
+        ClusterIndex::of(&file.config, &file.options),
+        Clusters::default(),
+    );
+    let (outcomes, _) = clusters.read((&index, &file.config), &[cluster(name, endpoints)]);
+    let counted = Vec::from_iter(
+        outcomes
+            .iter()
+            .map(|(name, counts)| format!("{name}={}", counts.served)),
+    );
+    let steered = clusters
+        .mapped()
+        .map(|(_, backend)| backend.to_string())
+        .collect();
+    assert_eq!(clusters.unmapped().len(), usize::from(counted.is_empty()));
+    (counted.join(" "), steered)
+}
+
+#[test]
+fn a_cluster_maps_by_the_file_then_by_its_name_then_by_address() {
+    let unknown = [(0, "", "10.9.9.9")];
+    for (name, endpoints, backend) in [
+        ("outbound|80||pay", unknown, "pay/east"),
+        ("pay-west", unknown, "pay/east"),
+        ("pay_west", [(0, "", "10.0.0.1")], "pay/west"),
+        ("legacy", [(0, "", "10.0.0.2")], "pay/west"),
+    ] {
+        assert_eq!(
+            read(name, &endpoints),
+            (format!("{backend}=1"), backend.to_owned()),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn a_name_or_an_address_of_two_backends_maps_to_none() {
+    for (name, ip) in [
+        ("a-b-east", "10.9.9.9"),
+        ("legacy", "10.0.0.9"),
+        ("pay", "10.9.9.9"),
+    ] {
+        assert_eq!(read(name, &[(0, "", ip)]), Default::default(), "{name}");
+    }
+}
+
+#[test]
+fn lower_priorities_count_for_their_own_regions() {
+    for standby in [(1, "west", "10.9.9.9"), (1, "", "10.0.0.2")] {
+        let read = read("pay-east", &[(0, "", "10.9.9.8"), standby]);
+        assert_eq!(
+            read,
+            ("pay/east=1 pay/west=1".to_owned(), "pay/east".to_owned())
+        );
+    }
+    assert_eq!(
+        read("pay-east", &[(0, "", "10.9.9.8"), (1, "", "10.9.9.9")]).0,
+        "pay/east=1"
+    );
+}
+
+#[test]
+fn a_cluster_over_two_regions_counts_and_takes_no_weight() {
+    let both = ("pay/east=1 pay/west=1".to_owned(), String::new());
+    assert_eq!(
+        read("pay", &[(0, "east", "10.9.9.8"), (0, "west", "10.9.9.9")]),
+        both
+    );
+    assert_eq!(
+        read("legacy", &[(0, "", "10.0.0.1"), (0, "", "10.0.0.2")]),
+        both
+    );
+}
+
+#[test]
+fn clusters_that_an_envoy_no_longer_has_are_forgotten() {
+    let file = FleetFile::parse(FLEET, "test").unwrap();
+    let (index, mut clusters) = (
+        ClusterIndex::of(&file.config, &file.options),
+        Clusters::default(),
+    );
+    let mut changes = |names: &[&str]| {
+        clusters
+            .read(
+                (&index, &file.config),
+                &Vec::from_iter(names.iter().map(|name| cluster(name, &[]))),
+            )
+            .1
+    };
+    assert_eq!(
+        [
+            changes(&["x", "y"]),
+            changes(&["x", "y"]),
+            changes(&["y", "z", OWN_CLUSTER])
+        ],
+        [true, false, true]
+    );
+    assert_eq!(clusters.unmapped(), ["y", "z"]);
+}

@@ -1,0 +1,299 @@
+//! `StreamLoadStats`: takes in an Envoy's reports, says how often they are to come, and keeps its layer up to date.
+
+use std::{
+    convert::Infallible,
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::Stream;
+use rampmeter_api::{
+    convert::duration,
+    envoy::{ClusterStats, LoadStatsRequest, LoadStatsResponse, STREAM_LOAD_STATS},
+};
+use tokio::{
+    sync::mpsc,
+    time::{Instant, sleep_until, timeout},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Status};
+
+use super::{Caller, Inbound, Paired, Role, clusters::Clusters, layer::Layer, node, send, spawn};
+use crate::{
+    access,
+    adapters::{outcomes::Span, proxy::Proxy, some},
+    agents::{SILENCE, wire::Outbound},
+    config::InForce,
+    plane::Plane,
+};
+
+/// The default of the shortest time between two reports. Half of it passes until the fleet learns of a failure.
+const REPORT_EVERY: Duration = Duration::from_millis(100);
+
+/// The time between two reports of an idle Envoy; no Envoy reports less often than every [`LONGEST`].
+const IDLE_EVERY: Duration = Duration::from_secs(1);
+const LONGEST: Duration = Duration::from_secs(2);
+
+/// While a trial is offered: the offer ends with the first report that counts it.
+const TRIAL_EVERY: Duration = Duration::from_millis(10);
+
+/// Reports a second that one replica asks of all its Envoys together: 18 MB, and a sixth of a core.
+const REPORTS_A_SECOND: u32 = 300;
+
+/// An Envoy reports no more often than so many times for each of its requests.
+const REPORTS_A_REQUEST: f64 = 4.0;
+
+/// A report on a longer time, as after an interruption, does not say when its requests failed.
+const EVIDENCE_WITHIN: Duration = Duration::from_secs(3);
+
+/// Longest pause between two looks at decisions that time changes, such as a ramp.
+const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// A runtime stream that has not come by then is missed.
+const PAIRED_WITHIN: Duration = Duration::from_secs(3);
+
+pub(crate) fn serve(
+    plane: Arc<Plane>,
+    caller: Caller,
+    messages: impl Stream<Item = Result<Bytes, Status>> + Unpin + Send + 'static,
+) -> ReceiverStream<Outbound> {
+    let mut inbound = Inbound::new(&plane, messages);
+    spawn(plane.clone(), |outbound| async move {
+        let mut id = String::new();
+        let Err(end) = match Envoy::join(&plane, &caller, &mut inbound, outbound, &mut id).await {
+            Ok(envoy) => envoy.run(&caller, inbound).await,
+            Err(status) => Err(status),
+        };
+        let is_refused = [
+            Code::InvalidArgument,
+            Code::OutOfRange,
+            Code::ResourceExhausted,
+            Code::AlreadyExists,
+        ];
+        if let Some(peer) = caller
+            .peer
+            .as_ref()
+            .filter(|_| is_refused.contains(&end.code()))
+        {
+            plane
+                .access
+                .refusals
+                .note(peer, STREAM_LOAD_STATS, &id, end.message());
+        }
+        Err(end)
+    })
+}
+
+/// One Envoy that reports.
+struct Envoy {
+    proxy: Proxy,
+    paired: Paired,
+    outbound: mpsc::Sender<Outbound>,
+    clusters: Clusters,
+    /// The revision of the configuration that `clusters` are mapped by; `None` before the first report.
+    revision: Option<u64>,
+    unmapped: Option<String>,
+    /// The interval that it was asked for.
+    interval: Duration,
+    connected: Instant,
+    /// The end of the time that its reports have covered.
+    covered: Instant,
+}
+
+impl Envoy {
+    /// Reads the first message, whose counts are of the time before.
+    async fn join(
+        plane: &Arc<Plane>,
+        caller: &Caller,
+        inbound: &mut Inbound<impl Stream<Item = Result<Bytes, Status>> + Unpin>,
+        outbound: mpsc::Sender<Outbound>,
+        id: &mut String,
+    ) -> Result<Self, Status> {
+        let first = timeout(SILENCE, inbound.next::<LoadStatsRequest>()).await;
+        let node = node::decode(plane, first.map_err(|_| silent())??.node)?;
+        *id = node.id.chars().take(80).collect();
+        let fleet = plane
+            .fleet()
+            .ok_or_else(|| Status::unavailable("there is no configuration yet"))?;
+        let mut envoy = Self {
+            proxy: node::join(plane, &fleet, &node, caller)?,
+            paired: plane
+                .adapters
+                .envoys
+                .pair(&node.id, caller.connection(), Role::Reports),
+            outbound,
+            clusters: Clusters::default(),
+            revision: None,
+            unmapped: None,
+            interval: Duration::ZERO,
+            connected: Instant::now(),
+            covered: Instant::now(),
+        };
+        // Its first report names its clusters.
+        envoy.ask(REPORT_EVERY)?;
+        Ok(envoy)
+    }
+
+    async fn run(
+        mut self,
+        caller: &Caller,
+        mut inbound: Inbound<impl Stream<Item = Result<Bytes, Status>> + Unpin>,
+    ) -> Result<Infallible, Status> {
+        let plane = self.proxy.plane.clone();
+        let proof = Vec::from_iter(node::proof(caller, &self.proxy.session.who));
+        let revoked = access::until_ended(&plane, &proof);
+        tokio::pin!(revoked);
+        let (mut decided, mut heard) = (plane.table.watch(), Instant::now());
+        loop {
+            let look = (!self.proxy.steered.is_empty()).then(|| Instant::now() + LOOK_EVERY);
+            let report = tokio::select! {
+                biased;
+                status = &mut revoked => return Err(status),
+                () = sleep_until(look.unwrap_or(heard + SILENCE)) => None,
+                report = inbound.next::<LoadStatsRequest>() => Some(report?),
+                _ = decided.changed() => None,
+            };
+            // Also if this process was stalled: what has piled up is old.
+            if heard.elapsed() >= SILENCE {
+                return Err(silent());
+            }
+            let Some(fleet) = plane.in_force() else {
+                continue;
+            };
+            if let Some(why) = self.proxy.dismissal(&fleet) {
+                return Err(Status::aborted(why));
+            }
+            if let Some(report) = report {
+                heard = Instant::now();
+                self.record(&fleet, &report.cluster_stats);
+            }
+            self.steer(&fleet)?;
+        }
+    }
+
+    fn record(&mut self, fleet: &InForce, stats: &[ClusterStats]) {
+        self.proxy.session.hear(self.proxy.plane.clock.now());
+        let is_new = self.revision.replace(fleet.revision) != Some(fleet.revision);
+        if is_new {
+            self.clusters = Clusters::default();
+        }
+        let (mut counts, has_changed) =
+            self.clusters.read((fleet.clusters(), &fleet.config), stats);
+        if has_changed || is_new {
+            self.proxy.set_steerable(
+                self.clusters
+                    .mapped()
+                    .map(|(_, backend)| backend.clone())
+                    .collect(),
+            );
+            let unmapped = Some(self.clusters.unmapped()).filter(|names| !names.is_empty());
+            self.unmapped =
+                unmapped.map(|names| format!("unmapped clusters: {}", some(names.into_iter())));
+        }
+        let lengths = stats
+            .iter()
+            .filter_map(|one| Duration::try_from(one.load_report_interval?).ok());
+        let (length, now) = (lengths.max().unwrap_or(self.interval), Instant::now());
+        for (name, outcomes) in &mut counts {
+            outcomes.waited =
+                length.saturating_mul(u32::try_from(outcomes.in_flight).unwrap_or(u32::MAX));
+            // A request that found no connection is an error, but was not issued.
+            let begun =
+                (outcomes.ended() + outcomes.in_flight).saturating_sub(self.proxy.in_flight(name));
+            // One whose client left was issued, and no more.
+            outcomes.client_gone = outcomes.sent.saturating_sub(begun);
+            outcomes.sent = outcomes.sent.max(begun);
+        }
+        if length > EVIDENCE_WITHIN {
+            self.covered = now;
+            return;
+        }
+        // Reports that were held up come together. A tenth more lets the dates catch up with a clock that is slow.
+        self.covered = (self.covered + length.mul_f64(1.1))
+            .clamp(now.checked_sub(SILENCE).unwrap_or(now), now);
+        self.proxy.report(
+            fleet,
+            counts,
+            Span {
+                length,
+                age: now - self.covered,
+            },
+        );
+    }
+
+    fn steer(&mut self, fleet: &InForce) -> Result<(), Status> {
+        if self.revision.is_none() || !*self.proxy.plane.settled.borrow() {
+            return Ok(());
+        }
+        self.proxy.refresh(fleet);
+        self.ask(self.wanted_interval())?;
+        let next = Some(Layer::of(&self.proxy, &self.clusters));
+        self.paired
+            .0
+            .layer
+            .send_if_modified(|layer| std::mem::replace(layer, next) != *layer);
+
+        let obeys = self.paired.0.has(Role::Runtime);
+        let reports_only = (!obeys && self.connected.elapsed() >= PAIRED_WITHIN)
+            .then(|| "reports only: it asks for no runtime layer".to_owned());
+        let disobeyed = self.proxy.disobeyed().next().filter(|_| obeys).map(|name| {
+            format!("a route to {name} has ignored its weight: it needs runtime_key_prefix rampmeter.{}", name.service())
+        });
+        self.proxy.set_notes(
+            [reports_only, disobeyed, self.unmapped.clone()]
+                .into_iter()
+                .flatten()
+                .collect(),
+        );
+        Ok(())
+    }
+
+    fn wanted_interval(&self) -> Duration {
+        if self.proxy.awaits_trial() && self.paired.0.has(Role::Runtime) {
+            return TRIAL_EVERY;
+        }
+        let envoys = &self.proxy.plane.adapters.envoys;
+        let reporting = u32::try_from(envoys.reporting.load(Relaxed)).unwrap_or(u32::MAX);
+        let shortest = (Duration::from_secs(1) * reporting / REPORTS_A_SECOND).min(LONGEST);
+        let shortest = shortest.max(envoys.report_interval.unwrap_or(REPORT_EVERY));
+        let often =
+            (REPORTS_A_REQUEST * self.proxy.demand(None)).max(1.0 / IDLE_EVERY.as_secs_f64());
+        let wanted = shortest.max(Duration::from_secs_f64(1.0 / often));
+        // Each change restarts Envoy's timer, so small ones are left out.
+        let is_near = self.interval >= shortest.mul_f64(0.8)
+            && (0.5..2.0).contains(&self.interval.div_duration_f64(wanted));
+        match is_near && (wanted > shortest || self.interval <= shortest.mul_f64(1.2)) {
+            true => self.interval,
+            false => wanted,
+        }
+    }
+
+    fn ask(&mut self, interval: Duration) -> Result<(), Status> {
+        if std::mem::replace(&mut self.interval, interval) == interval {
+            return Ok(());
+        }
+        let mut response = LoadStatsResponse::default();
+        (
+            response.send_all_clusters,
+            response.report_endpoint_granularity,
+        ) = (true, true);
+        response.load_reporting_interval = Some(duration(interval));
+        send(&self.outbound, &response)
+    }
+}
+
+impl Drop for Envoy {
+    fn drop(&mut self) {
+        self.proxy
+            .plane
+            .adapters
+            .envoys
+            .reporting
+            .fetch_sub(1, Relaxed);
+    }
+}
+
+fn silent() -> Status {
+    Status::deadline_exceeded(format!("no report came within {} s", SILENCE.as_secs()))
+}

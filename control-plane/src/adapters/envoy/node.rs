@@ -1,0 +1,162 @@
+//! An Envoy's name and POP, from its `node` and its token or certificate.
+
+use std::sync::Arc;
+
+use breaker_core::{AgentId, PopId, shed::ShedKey};
+use bytes::Bytes;
+use fleet_config::Kind;
+use identity::Holder;
+use prost::Message as _;
+use rampmeter_api::envoy::Node;
+use tonic::Status;
+
+use super::Caller;
+use crate::{
+    access::Known,
+    adapters::{Message, proxy::Proxy},
+    agents::Identity,
+    config::Fleet,
+    plane::Plane,
+    status,
+};
+
+/// Most characters of a node's id that are read.
+const ID_LIMIT: usize = 256;
+
+/// Most characters of a name, and of its start if a hash follows.
+const NAME_LIMITS: (usize, usize) = (63, 54);
+
+pub(super) fn decode(plane: &Plane, bytes: Bytes) -> Result<Node, Status> {
+    let mut node = Node::decode(bytes).map_err(|error| {
+        plane.adapters.count(Kind::Envoy, Message::Malformed);
+        status::invalid("node", error.to_string())
+    })?;
+    node.id = node.id.chars().take(ID_LIMIT).collect();
+    Ok(node)
+}
+
+/// Registers an Envoy. Many fleets give all their Envoys one id, or none: all but the first then get a longer name.
+pub(super) fn join(
+    plane: &Arc<Plane>,
+    fleet: &Fleet,
+    node: &Node,
+    caller: &Caller,
+) -> Result<Proxy, Status> {
+    let pop = pop(fleet, node, caller)
+        .inspect_err(|_| plane.adapters.count(Kind::Envoy, Message::Forbidden))?;
+    let instance = caller
+        .connection()
+        .map_or_else(|| node.id.clone(), |at| at.to_string());
+    let names = match &caller.known {
+        Some(Known {
+            holder: Holder::Agent { agent, .. },
+            token: None,
+            ..
+        }) => vec![agent.clone()],
+        _ => Vec::from_iter(
+            [None, Some(instance.as_str())]
+                .into_iter()
+                .filter_map(|twin| name(&node.id, twin)),
+        ),
+    };
+    let version = node
+        .user_agent_build_version
+        .as_ref()
+        .and_then(|build| build.version.as_ref());
+    let version = version.map(|v| format!("{}.{}.{}", v.major_number, v.minor_number, v.patch));
+    let ip = caller.peer.as_ref().and_then(|peer| peer.ip());
+    let join = |agent: AgentId| {
+        let who = Identity {
+            agent,
+            instance: instance.clone(),
+            pop: pop.clone(),
+            version: Kind::Envoy.version(version.as_deref().unwrap_or_default()),
+            address: ip.map(|ip| ip.to_string()).unwrap_or_default(),
+        };
+        Proxy::join(plane, who, ip).ok()
+    };
+    names
+        .into_iter()
+        .find_map(join)
+        .ok_or_else(|| Status::already_exists("another live agent has this Envoy's name"))
+}
+
+/// The caller's proof under an agent's name, so that revoking that name ends it.
+pub(super) fn proof(caller: &Caller, who: &Identity) -> Option<Known> {
+    let holder = Holder::Agent {
+        pop: who.pop.clone(),
+        agent: who.agent.clone(),
+    };
+    Some(Known {
+        holder,
+        ..caller.known.clone()?
+    })
+}
+
+/// A node's id as an agent's name. `twin` tells it from another Envoy with this id.
+fn name(id: &str, twin: Option<&str>) -> Option<AgentId> {
+    let allowed = |c: char| {
+        if c.is_ascii_alphanumeric() || "._-".contains(c) {
+            c
+        } else {
+            '-'
+        }
+    };
+    let mut name: String = if id.is_empty() { "envoy" } else { id }
+        .chars()
+        .map(allowed)
+        .collect();
+    if twin.is_some() || name.len() > NAME_LIMITS.0 {
+        let hash = ShedKey::of([id, twin.unwrap_or_default()].concat().as_bytes()).bits();
+        name.truncate(NAME_LIMITS.1);
+        name.push_str(&format!("-{:08x}", hash as u32));
+    }
+    AgentId::new(&name).ok()
+}
+
+/// A token or a certificate decides; else the first of the node's region, zone and cluster that is a POP.
+fn pop(fleet: &Fleet, node: &Node, caller: &Caller) -> Result<PopId, Status> {
+    let locality = node.locality.clone().unwrap_or_default();
+    let pops = &fleet.config.pops;
+    let named = match caller.known.as_ref().map(|known| &known.holder) {
+        Some(Holder::Agent { pop, .. }) => vec![pop.as_str()],
+        _ if pops.len() == 1 && locality.region.is_empty() => {
+            pops.keys().map(PopId::as_str).collect()
+        }
+        _ => vec![locality.region.as_str(), &locality.zone, &node.cluster],
+    };
+    let found = named.iter().find_map(|name| pops.get_key_value(*name));
+    found.map(|(pop, _)| pop.clone()).ok_or_else(|| {
+        let given: String = named[0].chars().take(NAME_LIMITS.0).collect();
+        let known = status::few(&given, pops.keys().map(PopId::as_str));
+        status::invalid(
+            "node.locality.region",
+            format!("{given:?} is no POP of the configuration: known are {known}"),
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn any_id_becomes_a_name_of_its_own() {
+        let name = |id: &str, twin| name(id, twin).unwrap().to_string();
+        assert_eq!(name("edge-7.fra1", None), "edge-7.fra1");
+        assert_eq!(name("", None), "envoy");
+        assert_eq!(
+            name("sidecar~10.0.0.1~pod ü", None),
+            "sidecar-10.0.0.1-pod--"
+        );
+        assert_ne!(
+            name("envoy", Some("10.0.0.1:1")),
+            name("envoy", Some("10.0.0.2:1"))
+        );
+        let long = "x".repeat(100);
+        assert_ne!(
+            name(&format!("{long}1"), None),
+            name(&format!("{long}2"), None)
+        );
+    }
+}

@@ -1,0 +1,438 @@
+//! HAProxy reports by log lines over UDP, and obeys by agent checks over TCP.
+//!
+//! Neither proves who sends. So the ports are off by default, and a list of addresses says who may send, and from which
+//! POP. Any replica can answer a check; an HAProxy is an agent of the one that gets its log.
+
+mod lines;
+mod ports;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    str::FromStr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use breaker_core::{AgentId, BackendName, PopId, weights::Weight};
+use fleet_config::{AddressRange, Kind};
+use tokio::{
+    net::{TcpListener, UdpSocket},
+    time::{Instant, sleep},
+};
+
+use self::lines::{LogLine, Question};
+pub(crate) use self::ports::run;
+use super::{
+    Message,
+    outcomes::{Outcomes, Span},
+    proxy::Proxy,
+    rate_limit::RateLimit,
+    some,
+    steering::{Asker, Steering},
+};
+use crate::{
+    agents::{Identity, SILENCE},
+    config::Fleet,
+    plane::Plane,
+};
+
+/// Most HAProxys of one replica.
+const HAPROXYS_LIMIT: usize = 2000;
+
+/// Log lines and checks a second of one HAProxy. More are dropped, which leaves a sample of its requests.
+const LINES_A_SECOND: u32 = 50_000;
+
+/// Most unmapped names of one that are kept.
+const UNMAPPED_KEPT: usize = 100;
+
+/// Log lines are added up over this time, and over the longer one while none is a failure.
+const REPORT_EVERY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(200));
+
+/// Interval of the looks at who has left, and at other replicas' agents.
+const SWEEP_EVERY: Duration = Duration::from_secs(1);
+
+/// An HAProxy has a backend for this long after it last asked about it.
+const ASKED_FOR: Duration = Duration::from_secs(15);
+
+/// Requests a second that are assumed of an HAProxy whose log goes elsewhere.
+const ASSUMED_DEMAND: f64 = 100.0;
+
+/// The ports for HAProxys, and who may use them.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct HaProxyOptions {
+    /// For agent checks.
+    pub checks: Option<TcpListener>,
+    /// For log lines.
+    pub log: Option<UdpSocket>,
+    /// The first that has an address decides its POP.
+    pub senders: Vec<Sender>,
+}
+
+/// The addresses of one POP's HAProxys: `POP=ADDRESS/BITS`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Sender {
+    pop: PopId,
+    range: AddressRange,
+}
+
+impl FromStr for Sender {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let shape = || "use POP=ADDRESS/BITS, for example fra1=10.1.0.0/16".to_owned();
+        let (pop, range) = text.split_once('=').ok_or_else(shape)?;
+        let pop = PopId::new(pop.trim()).map_err(|error| error.to_string())?;
+        Ok(Self {
+            pop,
+            range: AddressRange::parse(range.trim()).ok_or_else(shape)?,
+        })
+    }
+}
+
+/// The HAProxys of a replica.
+pub(crate) struct HaProxys {
+    plane: Arc<Plane>,
+    senders: Vec<Sender>,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// By their address, and the name that they give.
+    all: BTreeMap<IpAddr, BTreeMap<String, HaProxy>>,
+    count: usize,
+    /// Agents of other replicas.
+    elsewhere: BTreeSet<AgentId>,
+    /// When a refusal was last logged.
+    logged: Option<Instant>,
+}
+
+struct HaProxy {
+    who: Identity,
+    /// `None`: it is another replica's agent.
+    proxy: Option<Proxy>,
+    limit: RateLimit,
+    heard: Instant,
+    /// When it was last refused as an agent.
+    refused: Option<Instant>,
+    /// When it last asked about each backend.
+    asked: BTreeMap<BackendName, Instant>,
+    has_logged: bool,
+    unmapped: BTreeSet<String>,
+    /// Outcomes since its last report, and when that was.
+    counts: BTreeMap<BackendName, Outcomes>,
+    reported: Instant,
+}
+
+/// A line that is not used, and why.
+type Refused = (Message, String);
+
+impl HaProxys {
+    pub(crate) fn new(plane: Arc<Plane>, senders: Vec<Sender>) -> Self {
+        Self {
+            plane,
+            senders,
+            state: Mutex::default(),
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn pop_of(&self, from: IpAddr) -> Result<&PopId, Refused> {
+        let sender = self
+            .senders
+            .iter()
+            .find(|sender| sender.range.contains(from));
+        sender.map(|sender| &sender.pop).ok_or_else(|| {
+            (
+                Message::Forbidden,
+                "its address is not in --haproxy-from".to_owned(),
+            )
+        })
+    }
+
+    /// Takes in one log line.
+    pub(crate) fn log(&self, from: IpAddr, line: &[u8]) {
+        let taken = self.pop_of(from).and_then(|pop| {
+            let line = LogLine::parse(line)?;
+            self.with(from, pop, line.name, |haproxy, fleet, _| {
+                haproxy.has_logged = true;
+                haproxy.join(&self.plane, from);
+                haproxy.count(fleet, &line)
+            })
+        });
+        self.count(from, taken);
+    }
+
+    /// Answers one agent check. `None`: the server stays as it is.
+    pub(crate) fn answer(&self, from: IpAddr, line: &[u8]) -> Option<String> {
+        let answered = self.pop_of(from).and_then(|pop| {
+            let question = Question::parse(line)?;
+            self.with(from, pop, question.name, |haproxy, fleet, elsewhere| {
+                if !elsewhere.contains(&haproxy.who.agent) {
+                    haproxy.join(&self.plane, from);
+                }
+                let backend = haproxy.backend(fleet, question.server);
+                // A backend that has left the fleet file must not stay down.
+                self.count(from, backend.as_ref().map(drop).map_err(Clone::clone));
+                let weight = backend
+                    .ok()
+                    .map(|backend| haproxy.weight(&self.plane, fleet, backend));
+                Ok(weight
+                    .unwrap_or(Some(None))
+                    .map(|weight| question.answer(weight)))
+            })
+        });
+        answered.unwrap_or_else(|refused| {
+            self.count(from, Err(refused));
+            None
+        })
+    }
+
+    /// Counts a line, and logs a refusal now and then.
+    fn count(&self, from: IpAddr, result: Result<(), Refused>) {
+        let Err((message, why)) = result else {
+            return self.plane.adapters.count(Kind::HaProxy, Message::Taken);
+        };
+        self.plane.adapters.count(Kind::HaProxy, message);
+        // `rampctl agents` lists those.
+        if message == Message::Unmapped {
+            return;
+        }
+        let logged = &mut self.lock().logged;
+        if logged.is_none_or(|at| at.elapsed() >= Duration::from_secs(10)) {
+            *logged = Some(Instant::now());
+            tracing::warn!(%from, "a line of an HAProxy is refused: {why}");
+        }
+    }
+
+    fn with<T>(
+        &self,
+        from: IpAddr,
+        pop: &PopId,
+        name: &str,
+        act: impl FnOnce(&mut HaProxy, &Fleet, &BTreeSet<AgentId>) -> Result<T, Refused>,
+    ) -> Result<T, Refused> {
+        let fleet = self
+            .plane
+            .fleet()
+            .filter(|fleet| fleet.config.pops.contains_key(pop));
+        let fleet = fleet.ok_or_else(|| {
+            (
+                Message::Forbidden,
+                format!("POP {pop} of --haproxy-from is not in the configuration"),
+            )
+        })?;
+        let State {
+            all,
+            count,
+            elsewhere,
+            ..
+        } = &mut *self.lock();
+        if !all.get(&from).is_some_and(|named| named.contains_key(name)) {
+            if *count >= HAPROXYS_LIMIT {
+                return Err((
+                    Message::Flooding,
+                    format!("a replica takes {HAPROXYS_LIMIT} HAProxys"),
+                ));
+            }
+            let new = HaProxy::new(from, pop, name)?;
+            all.entry(from).or_default().insert(name.to_owned(), new);
+            *count += 1;
+        }
+        let haproxy = all.get_mut(&from).and_then(|named| named.get_mut(name));
+        let haproxy = haproxy.and_then(|one| one.limit.allows().then_some(one));
+        let haproxy = haproxy.ok_or_else(|| {
+            (
+                Message::Flooding,
+                format!("more than {LINES_A_SECOND} lines a second"),
+            )
+        })?;
+        haproxy.heard = Instant::now();
+        act(haproxy, &fleet, elsewhere)
+    }
+
+    /// Reports the outcomes of log lines, for ever.
+    pub(crate) async fn report(&self) {
+        let mut swept = Instant::now();
+        loop {
+            sleep(REPORT_EVERY.0).await;
+            let Some(fleet) = self.plane.fleet() else {
+                continue;
+            };
+            let mut state = self.lock();
+            if swept.elapsed() >= SWEEP_EVERY {
+                swept = Instant::now();
+                state.sweep(&self.plane, &fleet);
+            }
+            for haproxy in state.all.values_mut().flat_map(BTreeMap::values_mut) {
+                haproxy.report(&fleet);
+            }
+        }
+    }
+}
+
+impl State {
+    fn sweep(&mut self, plane: &Plane, fleet: &Fleet) {
+        self.all.retain(|_, named| {
+            named.retain(|_, haproxy| haproxy.sweep(fleet));
+            !named.is_empty()
+        });
+        self.count = self.all.values().map(BTreeMap::len).sum();
+        let others = plane.peers.agents().into_iter();
+        let others = others.filter(|(replica, agent)| {
+            *replica != plane.name && Kind::of(&agent.version) == Kind::HaProxy
+        });
+        self.elsewhere = others.map(|(_, agent)| agent.agent).collect();
+    }
+}
+
+impl HaProxy {
+    fn new(from: IpAddr, pop: &PopId, name: &str) -> Result<Self, Refused> {
+        let by_address = format!("haproxy-{from}").replace(':', "-");
+        let agent = AgentId::new(if name.is_empty() { &by_address } else { name });
+        Ok(Self {
+            who: Identity {
+                agent: agent.map_err(|error| (Message::Malformed, error.to_string()))?,
+                instance: by_address,
+                pop: pop.clone(),
+                version: Kind::HaProxy.version(""),
+                address: from.to_string(),
+            },
+            proxy: None,
+            limit: RateLimit::new(LINES_A_SECOND),
+            heard: Instant::now(),
+            refused: None,
+            asked: BTreeMap::new(),
+            has_logged: false,
+            unmapped: BTreeSet::new(),
+            counts: BTreeMap::new(),
+            reported: Instant::now(),
+        })
+    }
+
+    /// Makes it an agent of this replica, unless it is one or was refused lately.
+    fn join(&mut self, plane: &Arc<Plane>, from: IpAddr) {
+        if self.proxy.is_none() && self.refused.is_none_or(|at| at.elapsed() >= SILENCE) {
+            self.proxy = Proxy::join(plane, self.who.clone(), Some(from)).ok();
+            (self.refused, self.reported) =
+                (self.proxy.is_none().then(Instant::now), Instant::now());
+            if self.proxy.is_none() {
+                tracing::warn!(agent = %self.who.agent, %from, "two agents use one id: this HAProxy's log is not used");
+            }
+        }
+        if let Some(proxy) = &self.proxy {
+            proxy.session.hear(plane.clock.now());
+        }
+    }
+
+    fn backend(&mut self, fleet: &Fleet, server: &str) -> Result<BackendName, Refused> {
+        lines::backend(&fleet.config, server)
+            .cloned()
+            .ok_or_else(|| {
+                if self.unmapped.len() < UNMAPPED_KEPT && !self.unmapped.contains(server) {
+                    self.unmapped.insert(server.to_owned());
+                }
+                (Message::Unmapped, String::new())
+            })
+    }
+
+    fn count(&mut self, fleet: &Fleet, line: &LogLine<'_>) -> Result<(), Refused> {
+        if line.reached_no_server() {
+            return Ok(());
+        }
+        let backend = self.backend(fleet, line.server)?;
+        let is_new =
+            |proxy: &Proxy| !proxy.is_straggler(&backend, proxy.plane.clock.now() - line.took);
+        if self.proxy.as_ref().is_some_and(is_new) {
+            line.add_to(self.counts.entry(backend).or_default());
+        }
+        Ok(())
+    }
+
+    /// A backend's weight, if its service has weights. `None`: not known yet.
+    fn weight(
+        &mut self,
+        plane: &Plane,
+        fleet: &Fleet,
+        backend: BackendName,
+    ) -> Option<Option<Weight>> {
+        let is_new = self.asked.insert(backend.clone(), Instant::now()).is_none();
+        let service = fleet.config.services.get_key_value(backend.service())?.0;
+        let who = &self.who;
+        let has = |name: &BackendName| self.asked.contains_key(name);
+        let asker = Asker {
+            kind: Kind::HaProxy,
+            agent: Some(&who.agent),
+            pop: &who.pop,
+            has: &has,
+        };
+        let mut steering = Steering::of(plane, fleet, service, &asker);
+        // After a restart, it has not asked about its other regions yet.
+        if !*plane.settled.borrow() || (is_new && steering.is_some()) {
+            return None;
+        }
+        let demand = self
+            .proxy
+            .as_ref()
+            .filter(|_| self.has_logged)
+            .map(|proxy| proxy.demand(Some(backend.service())));
+        if let Some(steering) = &mut steering {
+            steering.offer_trials(
+                |_| true,
+                demand.unwrap_or(ASSUMED_DEMAND),
+                plane.clock.now(),
+            );
+        }
+        Some(steering.and_then(|steering| steering.weight(&backend)))
+    }
+
+    fn report(&mut self, fleet: &Fleet) {
+        let has_failures = self
+            .counts
+            .values()
+            .any(|outcomes| outcomes.failed + outcomes.overloads > 0);
+        let Some(proxy) = &mut self.proxy else { return };
+        let length = self.reported.elapsed();
+        if has_failures || proxy.awaits_trial() || length >= REPORT_EVERY.1 {
+            self.reported = Instant::now();
+            proxy.refresh(fleet);
+            proxy.report(
+                fleet,
+                std::mem::take(&mut self.counts),
+                Span {
+                    length,
+                    age: Duration::ZERO,
+                },
+            );
+        }
+    }
+
+    /// Returns whether it is still there.
+    fn sweep(&mut self, fleet: &Fleet) -> bool {
+        self.asked.retain(|_, at| at.elapsed() < ASKED_FOR);
+        self.unmapped
+            .retain(|server| lines::backend(&fleet.config, server).is_none());
+        self.proxy.take_if(|proxy| {
+            proxy.session.is_silent(proxy.plane.clock.now(), SILENCE)
+                || proxy.dismissal(fleet).is_some()
+        });
+        if let Some(proxy) = &mut self.proxy {
+            proxy.set_steerable(self.asked.keys().cloned().collect());
+            let notes = [
+                (!self.has_logged).then(|| "no log line has come".to_owned()),
+                self.asked
+                    .is_empty()
+                    .then(|| "no agent check has come".to_owned()),
+                (!self.unmapped.is_empty())
+                    .then(|| format!("unmapped servers: {}", some(self.unmapped.iter()))),
+            ];
+            proxy.set_notes(notes.into_iter().flatten().collect());
+        }
+        self.heard.elapsed() < ASKED_FOR
+    }
+}

@@ -1,0 +1,287 @@
+//! HAProxy's log lines, its agent checks, and our answers.
+
+use std::time::Duration;
+
+use breaker_core::{BackendName, FailureKind, OutcomeClass, histogram, weights::Weight};
+use fleet_config::FleetConfig;
+
+use super::Refused;
+use crate::adapters::{Message, outcomes::Outcomes};
+
+/// Longest line.
+pub(super) const LINE_LIMIT: usize = 512;
+
+/// Ends the name of a server that gets requests only while its region has a weight.
+const RAMP: &str = ".ramp";
+
+/// A request that took longer counts with this time.
+const LONGEST: Duration = Duration::from_hours(24);
+
+/// The backend of `SERVICE/REGION`, which may be followed by a dot and anything.
+pub(super) fn backend<'c>(config: &'c FleetConfig, server: &str) -> Option<&'c BackendName> {
+    let (service, mut region) = server.split_once('/')?;
+    let backends = &config.services.get(service)?.backends;
+    while !backends.contains_key(region) {
+        region = region.rsplit_once('.')?.0;
+    }
+    Some(&backends.get(region)?.name)
+}
+
+fn text(line: &[u8]) -> Result<&str, Refused> {
+    if line.len() > LINE_LIMIT {
+        return Err((
+            Message::Oversized,
+            format!("it has more than {LINE_LIMIT} bytes"),
+        ));
+    }
+    let line = line.trim_ascii();
+    let text = str::from_utf8(line)
+        .ok()
+        .filter(|_| line.iter().all(|byte| (b' '..=b'~').contains(byte)));
+    text.ok_or_else(|| (Message::Malformed, "it is no printable ASCII".to_owned()))
+}
+
+/// `%b/%s %ST %Tr %Ta %ts %rc`, and perhaps the HAProxy's name.
+#[derive(Debug, PartialEq)]
+pub(super) struct LogLine<'a> {
+    pub(super) server: &'a str,
+    /// `None`: HAProxy itself has ended the request.
+    class: Option<OutcomeClass>,
+    /// Until the response's header.
+    latency: Option<Duration>,
+    pub(super) took: Duration,
+    pub(super) name: &'a str,
+}
+
+impl<'a> LogLine<'a> {
+    pub(super) fn parse(line: &'a [u8]) -> Result<Self, Refused> {
+        let text = text(line)?;
+        Self::of_words(text).ok_or_else(|| {
+            let wanted = "use `format raw` and log-format \"%b/%s %ST %Tr %Ta %ts %rc\"";
+            (
+                Message::Malformed,
+                format!("{:?}: {wanted}", &text[..text.len().min(80)]),
+            )
+        })
+    }
+
+    fn of_words(text: &'a str) -> Option<Self> {
+        let mut words = text.split_ascii_whitespace();
+        let server = words.next().filter(|server| server.contains('/'))?;
+        // -1 stands for none.
+        let mut number = || {
+            words
+                .next()?
+                .parse::<i64>()
+                .ok()
+                .map(|number| u64::try_from(number).ok())
+        };
+        let (status, latency, took) = (number()?, number()?, number()?);
+        let state = words.next()?.as_bytes().try_into().ok()?;
+        words.next()?.parse::<u32>().ok()?;
+        let time = |millis: u64| Duration::from_millis(millis).min(LONGEST);
+        let line = Self {
+            server,
+            class: class(status.and_then(|status| status.try_into().ok()), state),
+            latency: latency.map(time),
+            took: took.map(time).unwrap_or_default(),
+            name: words.next().unwrap_or_default(),
+        };
+        words.next().is_none().then_some(line)
+    }
+
+    /// As `<NOSRV>` or `<STATS>`.
+    pub(super) fn reached_no_server(&self) -> bool {
+        self.server.ends_with('>')
+    }
+
+    pub(super) fn add_to(&self, sum: &mut Outcomes) {
+        let Some(class) = self.class else {
+            sum.refused += 1;
+            return;
+        };
+        sum.sent += 1;
+        sum.waited += self.took;
+        match class {
+            OutcomeClass::Success => sum.served += 1,
+            OutcomeClass::Overload => sum.overloads += 1,
+            OutcomeClass::ClientGone => sum.client_gone += 1,
+            OutcomeClass::Failure(kind) => {
+                sum.failed += 1;
+                *match kind {
+                    FailureKind::Connect => &mut sum.kinds.connect,
+                    FailureKind::Timeout => &mut sum.kinds.timeout,
+                    FailureKind::Reset => &mut sum.kinds.reset,
+                    FailureKind::Http5xx | FailureKind::Grpc => &mut sum.kinds.http_5xx,
+                } += 1;
+            }
+        }
+        if let Some(latency) = self.latency {
+            *sum.latency
+                .entry(histogram::bucket(latency.as_micros() as u64) as u32)
+                .or_default() += 1;
+        }
+    }
+}
+
+/// By the termination state: who ended the request, and in which phase.
+fn class(status: Option<u16>, state: [u8; 2]) -> Option<OutcomeClass> {
+    let failure = |kind| Some(OutcomeClass::Failure(kind));
+    match state {
+        [b'-', _] | [b'C' | b'c', b'D' | b'L'] => status.map(OutcomeClass::of_http_status),
+        [b'C' | b'c', _] => Some(OutcomeClass::ClientGone),
+        [b'S' | b's', b'C'] => failure(FailureKind::Connect),
+        [b's', b'H'] => failure(FailureKind::Timeout),
+        [b'S' | b's', b'D' | b'L'] | [b'S' | b'P', b'H'] => failure(FailureKind::Reset),
+        _ => None,
+    }
+}
+
+/// `SERVICE/REGION`, and perhaps the HAProxy's name.
+#[derive(Debug, PartialEq)]
+pub(super) struct Question<'a> {
+    pub(super) server: &'a str,
+    pub(super) name: &'a str,
+}
+
+impl<'a> Question<'a> {
+    pub(super) fn parse(line: &'a [u8]) -> Result<Self, Refused> {
+        match Vec::from_iter(text(line)?.split_ascii_whitespace())[..] {
+            [server] if server.contains('/') => Ok(Self { server, name: "" }),
+            [server, name] if server.contains('/') => Ok(Self { server, name }),
+            _ => Err((
+                Message::Malformed,
+                "use agent-send \"SERVICE/REGION\\n\"".to_owned(),
+            )),
+        }
+    }
+
+    /// `weight` is `None` while HAProxy's own configuration stands. Only a ramp's server is made `ready`, as that would
+    /// undo an operator's `maint`.
+    pub(super) fn answer(&self, weight: Option<Weight>) -> String {
+        let percent = |weight: Weight| (weight.share * 100.0).round().max(1.0);
+        match (weight, self.server.ends_with(RAMP)) {
+            (Some(weight), true) if weight.share > 0.0 && weight.refused < 1.0 => {
+                format!("ready up {}%\n", percent(weight))
+            }
+            (_, true) => "maint\n".to_owned(),
+            (Some(weight), false) if weight.share > 0.0 && weight.refused < 1.0 => {
+                format!("up {}%\n", percent(weight))
+            }
+            (Some(weight), false) if weight.is_out => "down #Rampmeter\n".to_owned(),
+            // A backup that is not needed stays usable.
+            _ => "up 100%\n".to_owned(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_line_counts_as_at_an_agent() {
+        use FailureKind::*;
+        use OutcomeClass::*;
+        for (end, class) in [
+            ("200 3 4 -- 0", Some(Success)),
+            ("404 3 4 -- +1 lb1", Some(Success)),
+            ("429 3 4 -- 0", Some(Overload)),
+            ("503 3 4 -- 0", Some(Overload)),
+            ("500 3 4 -- 0", Some(Failure(Http5xx))),
+            ("503 -1 3004 SC 3", Some(Failure(Connect))),
+            ("504 -1 30001 sH 0", Some(Failure(Timeout))),
+            ("502 -1 1 SH 0", Some(Failure(Reset))),
+            ("200 3 9 SD 0", Some(Failure(Reset))),
+            ("-1 -1 900 CH 0", Some(ClientGone)),
+            ("200 3 900 CD 0", Some(Success)),
+            ("503 -1 900 sQ 0", None),
+        ] {
+            let line = format!("pay/east {end}\n");
+            assert_eq!(
+                LogLine::parse(line.as_bytes()).unwrap().class,
+                class,
+                "{end}"
+            );
+        }
+    }
+
+    #[test]
+    fn other_lines_are_refused() {
+        let long = format!("pay/{} 200 3 4 -- 0", "x".repeat(LINE_LIMIT));
+        assert_eq!(
+            LogLine::parse(long.as_bytes()).unwrap_err().0,
+            Message::Oversized
+        );
+        for line in [
+            "",
+            "pay/east 200",
+            "pay 200 3 4 -- 0",
+            "pay/east ok 3 4 -- 0",
+            "pay/east 200 3 4 ---- 0",
+            "pay/east 200 3 4 -- 0 a b",
+            "pay/\u{1b}[2J 200 3 4 -- 0",
+            "<134>Dec 31 09:00:00 haproxy[7]: pay/east 200 3 4 -- 0",
+        ] {
+            assert_eq!(
+                LogLine::parse(line.as_bytes()).unwrap_err().0,
+                Message::Malformed,
+                "{line:?}"
+            );
+        }
+        assert!(
+            ["", "east", "pay/east a b"]
+                .iter()
+                .all(|line| Question::parse(line.as_bytes()).is_err())
+        );
+    }
+
+    #[test]
+    fn a_servers_name_is_a_region_with_any_end_behind_a_dot() {
+        let file = "pops: {p: {region_order: [eu, eu.west]}}\nservices: {pay: {routes: [{path_prefix: /}], backends: \
+                    {eu: {endpoints: ['http://a']}, eu.west: {endpoints: ['http://b']}}}}";
+        let config = FleetConfig::parse(file, "test").unwrap();
+        let region = |server| backend(&config, server).map(BackendName::region);
+        let servers = [
+            "pay/eu",
+            "pay/eu.2.ramp",
+            "pay/eu.west",
+            "pay/eu.west.1",
+            "pay/eu2",
+            "shop/eu",
+        ];
+        assert_eq!(
+            servers.map(region),
+            [
+                Some("eu"),
+                Some("eu"),
+                Some("eu.west"),
+                Some("eu.west"),
+                None,
+                None
+            ]
+        );
+    }
+
+    #[test]
+    fn a_server_goes_down_only_if_its_region_is_out_and_another_takes_its_requests() {
+        let answers = |weight: Option<(f64, bool)>| {
+            let weight = weight.map(|(share, is_out)| {
+                let mut weight = Weight::default();
+                (weight.share, weight.is_out) = (share, is_out);
+                weight
+            });
+            ["pay/east", "pay/east.ramp"].map(|server| {
+                Question { server, name: "" }
+                    .answer(weight)
+                    .trim()
+                    .to_owned()
+            })
+        };
+        assert_eq!(answers(None), ["up 100%", "maint"]);
+        assert_eq!(answers(Some((0.0, true))), ["down #Rampmeter", "maint"]);
+        assert_eq!(answers(Some((1.0, true))), ["up 100%", "ready up 100%"]);
+        assert_eq!(answers(Some((0.0, false))), ["up 100%", "maint"]);
+        assert_eq!(answers(Some((0.3, false))), ["up 30%", "ready up 30%"]);
+    }
+}

@@ -1,0 +1,97 @@
+//! The sockets for log lines and agent checks.
+
+use std::{future::pending, sync::Arc, time::Duration};
+
+use tokio::{
+    io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
+    net::{TcpListener, TcpStream, UdpSocket},
+    sync::Semaphore,
+    time::{sleep, timeout},
+};
+
+use super::{HaProxyOptions, HaProxys, lines::LINE_LIMIT};
+use crate::{adapters::Message, plane::Plane};
+
+/// Agent checks at a time, and how long one may take.
+const CHECKS: usize = 64;
+const CHECK_WITHIN: Duration = Duration::from_secs(1);
+
+/// A pause after a socket's error, which would repeat at once.
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// Serves for ever; returns at once if no port is open.
+pub(crate) async fn run(plane: Arc<Plane>, options: HaProxyOptions) {
+    let HaProxyOptions {
+        checks,
+        log,
+        senders,
+    } = options;
+    if checks.is_some() || log.is_some() {
+        let all = Arc::new(HaProxys::new(plane, senders));
+        tokio::join!(all.report(), receive(&all, log), accept(&all, checks));
+    }
+}
+
+async fn receive(all: &HaProxys, socket: Option<UdpSocket>) {
+    let Some(socket) = socket else {
+        return pending().await;
+    };
+    // A longer datagram is cut, and still too long.
+    let mut line = [0; LINE_LIMIT + 1];
+    loop {
+        match socket.recv_from(&mut line).await {
+            Ok((length, from)) => all.log(from.ip().to_canonical(), &line[..length]),
+            Err(_) => sleep(PAUSE).await,
+        }
+    }
+}
+
+async fn accept(all: &Arc<HaProxys>, listener: Option<TcpListener>) {
+    let Some(listener) = listener else {
+        return pending().await;
+    };
+    let places = Arc::new(Semaphore::new(CHECKS));
+    // Further checks wait in the listener's queue.
+    while let Ok(place) = places.clone().acquire_owned().await {
+        let Ok((stream, from)) = listener.accept().await else {
+            sleep(PAUSE).await;
+            continue;
+        };
+        let (all, from) = (all.clone(), from.ip().to_canonical());
+        // A stranger holds no place.
+        if let Err(refused) = all.pop_of(from) {
+            all.count(from, Err(refused));
+            continue;
+        }
+        tokio::spawn(async move {
+            if timeout(CHECK_WITHIN, check(&all, stream, from))
+                .await
+                .is_err()
+            {
+                all.count(
+                    from,
+                    Err((
+                        Message::Malformed,
+                        "no line came: end agent-send with \\n".to_owned(),
+                    )),
+                );
+            }
+            drop(place);
+        });
+    }
+}
+
+async fn check(
+    all: &HaProxys,
+    mut stream: TcpStream,
+    from: std::net::IpAddr,
+) -> std::io::Result<()> {
+    let mut line = Vec::new();
+    let mut reader =
+        BufReader::with_capacity(LINE_LIMIT, (&mut stream).take(LINE_LIMIT as u64 + 1));
+    reader.read_until(b'\n', &mut line).await?;
+    match all.answer(from, &line) {
+        Some(answer) => stream.write_all(answer.as_bytes()).await,
+        None => Ok(()),
+    }
+}

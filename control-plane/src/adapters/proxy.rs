@@ -1,0 +1,339 @@
+//! One Envoy or HAProxy as an agent: its session, its reports, its trials, and the weights that it is to get.
+
+mod report;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use breaker_core::{BackendName, Timestamp, breaker::TrialOutcome, ids::ServiceName};
+use tokio::sync::mpsc;
+
+use super::{
+    outcomes::Outcomes,
+    steering::{Asker, OFFERED_FOR, Steering},
+};
+use crate::{
+    agents::{Duplicate, Grant, Identity, Session, Told, hosts},
+    config::Fleet,
+    ingest::Ingest,
+    plane::{Plane, TrialAnswer},
+};
+
+/// A proxy that still sends to a backend after so long without a weight does not follow the weights.
+const OBEYS_WITHIN: Duration = Duration::from_secs(5);
+
+/// A trial that is not over after this time has not failed at once, if it was sent or so many requests have come.
+const TRIAL_WAITS: (Duration, f64) = (Duration::from_secs(1), 4.0);
+
+/// It leaves the fleet when this is dropped.
+pub(super) struct Proxy {
+    pub(super) plane: Arc<Plane>,
+    pub(super) session: Arc<Session>,
+    /// Unread, as the table of decisions has the leases too.
+    grants: mpsc::Receiver<Grant>,
+    ingest: Ingest,
+    /// The backends for which it takes a weight.
+    steerable: BTreeSet<BackendName>,
+    backends: BTreeMap<BackendName, BackendUse>,
+    /// Its requests a second.
+    demand: BTreeMap<ServiceName, f64>,
+    /// The services about which something is decided.
+    pub(super) steered: BTreeMap<ServiceName, Steering>,
+    /// The configuration's revision and the table's sequence that `steered` is of; `None`: all must be read.
+    read: Option<(u64, u64)>,
+    notes: Vec<String>,
+}
+
+/// What is known of a proxy's requests to one backend.
+#[derive(Debug, Default)]
+struct BackendUse {
+    /// When one last wanted it.
+    wanted: Timestamp,
+    in_flight: u64,
+    is_out: bool,
+    /// When it was last taken out.
+    out_since: Timestamp,
+    /// Requests that were in flight then, and may still be.
+    stragglers: u64,
+    trial: Option<Trial>,
+    /// Since when it has had no weight.
+    unweighted_since: Option<Timestamp>,
+    /// It got requests all the same.
+    is_disobeyed: bool,
+    /// Fractions of requests that are yet to be reported as moved, and as shadowed.
+    carried: [f64; 2],
+}
+
+#[derive(Debug)]
+struct Trial {
+    lease: String,
+    granted: Timestamp,
+    sent: Option<Timestamp>,
+    is_over: bool,
+}
+
+impl Proxy {
+    /// Registers it as an agent, unless a live one has its name.
+    pub(super) fn join(
+        plane: &Arc<Plane>,
+        who: Identity,
+        peer: Option<IpAddr>,
+    ) -> Result<Self, Duplicate> {
+        let now = plane.clock.now();
+        if let Some(other) = plane.peers.duplicate(&plane.name, &who, now) {
+            return Err(other);
+        }
+        // It acknowledges nothing, and is told of every change at once.
+        let told = Told {
+            acknowledged: u64::MAX,
+            ..Told::default()
+        };
+        let (session, grants) = plane.agents.join(who, told, now)?;
+        let who = &session.who;
+        hosts::connected(plane, &who.agent, peer);
+        tracing::info!(agent = %who.agent, pop = %who.pop, version = %who.version, "an agent connected");
+        Ok(Self {
+            plane: plane.clone(),
+            session,
+            grants,
+            ingest: Ingest::default(),
+            steerable: BTreeSet::new(),
+            backends: BTreeMap::new(),
+            demand: BTreeMap::new(),
+            steered: BTreeMap::new(),
+            read: None,
+            notes: Vec::new(),
+        })
+    }
+
+    /// Why it must go, if it must.
+    pub(super) fn dismissal(&self, fleet: &Fleet) -> Option<String> {
+        let pop = &self.session.who.pop;
+        if !fleet.config.pops.contains_key(pop) {
+            return Some(format!("POP {pop} is no longer in the configuration"));
+        }
+        Some(self.session.dismissed.borrow().clone()).filter(|why| !why.is_empty())
+    }
+
+    /// Sets the backends for which it takes a weight.
+    pub(super) fn set_steerable(&mut self, backends: BTreeSet<BackendName>) {
+        if self.steerable != backends {
+            (self.steerable, self.read) = (backends, None);
+        }
+    }
+
+    /// Sets what `rampctl agents` says of it.
+    pub(super) fn set_notes(&mut self, notes: Vec<String>) {
+        if self.notes != notes {
+            hosts::set_notes(&self.plane, &self.session.who.agent, &notes);
+            self.notes = notes;
+        }
+    }
+
+    /// Backends that it goes on using without a weight.
+    pub(super) fn disobeyed(&self) -> impl Iterator<Item = &BackendName> {
+        self.backends
+            .iter()
+            .filter(|(_, used)| used.is_disobeyed)
+            .map(|(name, _)| name)
+    }
+
+    /// Its requests a second for one service, or for all.
+    pub(super) fn demand(&self, service: Option<&str>) -> f64 {
+        match service {
+            Some(service) => self.demand.get(service).copied().unwrap_or_default(),
+            None => self.demand.values().sum(),
+        }
+    }
+
+    pub(super) fn in_flight(&self, name: &BackendName) -> u64 {
+        self.backends.get(name).map_or(0, |used| used.in_flight)
+    }
+
+    /// Whether a request that began then was sent before its backend was last taken out.
+    pub(super) fn is_straggler(&self, name: &BackendName, began: Timestamp) -> bool {
+        self.backends
+            .get(name)
+            .is_some_and(|used| began < used.out_since)
+    }
+
+    /// Whether it is offered a trial that it has not sent yet.
+    pub(super) fn awaits_trial(&self) -> bool {
+        let mut trials = self
+            .backends
+            .values()
+            .filter_map(|used| used.trial.as_ref());
+        trials.any(|trial| trial.sent.is_none() && !trial.is_over)
+    }
+
+    /// Reads the decisions that have changed, and those that time may change.
+    pub(super) fn refresh(&mut self, fleet: &Fleet) {
+        while self.grants.try_recv().is_ok() {}
+        let since = self
+            .read
+            .filter(|(revision, _)| *revision == fleet.revision);
+        let (sequence, changed) = self
+            .plane
+            .table
+            .changed_services(since.map_or(0, |(_, sequence)| sequence));
+        self.read = Some((fleet.revision, sequence));
+        if since.is_none() {
+            self.session.told().config_revision = fleet.revision;
+            self.backends
+                .retain(|name, _| fleet.config.backend(name).is_some());
+            self.demand
+                .retain(|name, _| fleet.config.services.contains_key(name));
+        }
+        let mut due = BTreeSet::from_iter(std::mem::take(&mut self.steered).into_keys());
+        due.extend(changed.iter().filter_map(|name| {
+            Some(
+                fleet
+                    .config
+                    .services
+                    .get_key_value(name.as_str())?
+                    .0
+                    .clone(),
+            )
+        }));
+        for service in due {
+            self.steer(fleet, service);
+        }
+    }
+
+    fn steer(&mut self, fleet: &Fleet, service: ServiceName) {
+        let (who, now) = (&self.session.who, self.plane.clock.now());
+        let has = |name: &BackendName| self.steerable.contains(name);
+        let asker = Asker {
+            kind: self.session.kind,
+            agent: Some(&who.agent),
+            pop: &who.pop,
+            has: &has,
+        };
+        let steering = Steering::of(&self.plane, fleet, &service, &asker);
+        let demand = self.demand(Some(service.as_str()));
+        for (at, backend) in fleet.config.region_order(&who.pop, &service).enumerate() {
+            let name = &backend.name;
+            let Some(used) = self.backends.get_mut(name) else {
+                continue;
+            };
+            let weight = steering.as_ref().and_then(|steering| steering.weight(name));
+            used.set_out(weight.is_some_and(|weight| weight.is_out), now);
+            let is_unweighted = weight.is_some_and(|weight| weight.share <= 0.0);
+            used.unweighted_since = is_unweighted.then(|| used.unweighted_since.unwrap_or(now));
+            // Of several leases, one after the other.
+            let lease = steering
+                .iter()
+                .flat_map(|steering| &steering.leases)
+                .find(|lease| lease.at == at);
+            used.trial
+                .take_if(|trial| lease.is_none_or(|lease| lease.id != trial.lease));
+            if let Some(lease) = lease {
+                let (lease, granted) = (lease.id.clone(), lease.granted);
+                let trial = used.trial.get_or_insert(Trial {
+                    lease,
+                    granted,
+                    sent: None,
+                    is_over: false,
+                });
+                if trial.waits(demand, now) {
+                    let mut recent = self.plane.adapters.recent();
+                    recent
+                        .entry(name.clone())
+                        .or_default()
+                        .record_waiting_trial();
+                }
+                if trial.sent.is_none() && now.since(trial.granted) >= OFFERED_FOR {
+                    trial.end(&self.plane, name, TrialOutcome::Returned);
+                }
+                used.unweighted_since = None;
+            }
+        }
+        let Some(mut steering) = steering else { return };
+        let trials = Vec::from_iter(
+            steering
+                .backends
+                .iter()
+                .map(|name| self.backends.get(name)?.trial.as_ref()),
+        );
+        let is_wanted = |trial: &Trial| trial.sent.is_none() && !trial.is_over;
+        steering.offer_trials(|lease| trials[lease.at].is_some_and(is_wanted), demand, now);
+        self.steered.insert(service, steering);
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        // Such a proxy says no goodbye.
+        crate::agents::stream::forget(&self.plane, &self.session, false);
+        let who = &self.session.who;
+        tracing::info!(agent = %who.agent, pop = %who.pop, "an agent left");
+    }
+}
+
+impl BackendUse {
+    fn set_out(&mut self, is_out: bool, now: Timestamp) {
+        if is_out && !self.is_out {
+            (self.out_since, self.stragglers) = (now, self.in_flight);
+        }
+        self.is_out = is_out;
+    }
+
+    /// Takes in a report. Failures of stragglers are removed from it: they must not open a backend that has recovered.
+    fn record(
+        &mut self,
+        plane: &Plane,
+        name: &BackendName,
+        outcomes: &mut Outcomes,
+        now: Timestamp,
+    ) {
+        let late = outcomes.failed.min(self.stragglers);
+        outcomes.failed -= late;
+        self.stragglers = (self.stragglers - late).min(outcomes.in_flight);
+        self.in_flight = outcomes.in_flight;
+        if self
+            .unweighted_since
+            .is_some_and(|since| now.since(since) >= OBEYS_WITHIN)
+            && outcomes.sent > 0
+        {
+            self.is_disobeyed = true;
+        }
+        let Some(trial) = &mut self.trial else { return };
+        trial.sent = trial.sent.or((outcomes.sent > 0).then_some(now));
+        let outcome = match outcomes.ended() {
+            _ if trial.sent.is_none() => return,
+            0 if outcomes.in_flight > self.stragglers => return,
+            // Its client has left.
+            0 => TrialOutcome::Returned,
+            ended if 2 * outcomes.served > ended => TrialOutcome::Succeeded,
+            _ => TrialOutcome::Failed,
+        };
+        trial.end(plane, name, outcome);
+    }
+}
+
+impl Trial {
+    /// Envoy counts no request that waits for its connection.
+    fn waits(&self, demand: f64, now: Timestamp) -> bool {
+        let waited = now.since(self.sent.unwrap_or(self.granted));
+        let is_sent = self.sent.is_some() || demand * waited.as_secs_f64() >= TRIAL_WAITS.1;
+        !self.is_over && is_sent && waited >= TRIAL_WAITS.0
+    }
+
+    fn end(&mut self, plane: &Plane, backend: &BackendName, outcome: TrialOutcome) {
+        if !self.is_over {
+            let (backend, lease) = (backend.clone(), self.lease.clone());
+            // Without room in the mailbox, the lease expires.
+            plane.mailbox.trial(TrialAnswer {
+                backend,
+                lease,
+                outcome,
+                slow: false,
+            });
+            self.is_over = true;
+        }
+    }
+}

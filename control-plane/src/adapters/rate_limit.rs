@@ -1,0 +1,50 @@
+//! A token bucket for the messages of one sender.
+
+use tokio::time::Instant;
+
+/// Seconds of messages that may come at once, as after a stall of this process.
+const BURST: f64 = 5.0;
+
+#[derive(Debug)]
+pub(super) struct RateLimit {
+    per_second: f64,
+    left: f64,
+    at: Instant,
+}
+
+impl RateLimit {
+    pub(super) fn new(per_second: u32) -> Self {
+        let per_second = f64::from(per_second);
+        Self {
+            per_second,
+            left: per_second * BURST,
+            at: Instant::now(),
+        }
+    }
+
+    /// Whether one more message is allowed.
+    pub(super) fn allows(&mut self) -> bool {
+        let now = Instant::now();
+        let earned = (now - std::mem::replace(&mut self.at, now)).as_secs_f64() * self.per_second;
+        self.left = (self.left + earned).min(self.per_second * BURST);
+        let allows = self.left >= 1.0;
+        self.left -= f64::from(u8::from(allows));
+        allows
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_is_allowed_and_then_the_rate() {
+        let mut limit = RateLimit::new(10);
+        let mut allowed = || (0..1000).filter(|_| limit.allows()).count();
+        assert_eq!(allowed(), 50);
+        tokio::time::advance(Duration::from_millis(1050)).await;
+        assert_eq!(allowed(), 10);
+    }
+}

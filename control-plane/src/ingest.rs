@@ -1,0 +1,156 @@
+//! Takes in one agent's reports, whatever its kind: adds them to the figures, and wakes the coordinator.
+
+mod demand;
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use breaker_core::{BackendName, breaker::StateName, ids::ServiceName};
+use rampmeter_api::v1;
+
+use crate::{
+    agents::{Session, stream::asking},
+    config::Fleet,
+    figures::Noted,
+    plane::Plane,
+};
+
+/// Unknown names of one agent that are logged by name.
+const NAMED_IN_LOG: usize = 16;
+
+#[derive(Debug, Default)]
+pub(crate) struct Ingest {
+    /// Of the last report.
+    sequence: u64,
+    /// Unknown names already logged, and whether a cut was.
+    logged: BTreeSet<String>,
+    cut_logged: bool,
+}
+
+impl Ingest {
+    /// `waits` is `None` for an agent that times no request.
+    pub(crate) fn report(
+        &mut self,
+        plane: &Arc<Plane>,
+        session: &Session,
+        report: &v1::Report,
+        waits: Option<&[v1::WaitsReport]>,
+    ) {
+        let metrics = &plane.metrics;
+        if report.sequence != 0 && report.sequence <= self.sequence {
+            metrics.reports_repeated.add(1);
+            return;
+        }
+        self.sequence = report.sequence;
+        metrics.reports.add(1);
+        let Some(fleet) = plane.fleet() else {
+            return;
+        };
+        let identity = &session.who;
+        let known = |name: &BackendName| fleet.config.backend(name).is_some();
+        let now = plane.clock.now();
+        let figures = &plane.figures;
+        let mut intake = figures.record_with_waits(
+            (&identity.agent, &identity.pop, session.round_trip()),
+            (report, waits),
+            known,
+            now,
+        );
+        let has_quota = |name: &ServiceName| {
+            let service = fleet.config.services.get(name);
+            service.is_some_and(|s| s.throttle.is_some())
+        };
+        let quotas = figures
+            .quotas
+            .record(&identity.agent, report, has_quota, now);
+        let known = |name: &ServiceName| fleet.config.services.contains_key(name);
+        let services = &figures.services;
+        let demand_of = |name: &ServiceName| demand::known(plane, &fleet, name, now);
+        let taken = services.record_within(
+            &identity.agent,
+            &identity.pop,
+            report,
+            known,
+            demand_of,
+            now,
+        );
+        Self::ask_others(plane, &intake.overloaded, &fleet);
+        if !intake.woken.is_empty() {
+            plane.mailbox.urge(std::mem::take(&mut intake.woken));
+        }
+        if !taken.woken.is_empty() {
+            plane.mailbox.urge_services(taken.woken);
+        }
+        if !intake.urgent.is_empty() {
+            metrics.reports_urgent.add(1);
+            // One that is open gets trials, which have letters of their own.
+            let board = &plane.board;
+            intake.urgent.retain(|name| {
+                let seen = board.get(name);
+                seen.is_none_or(|seen| seen.breaker.fleet.state() == StateName::Closed)
+            });
+            plane.mailbox.urge(intake.urgent);
+        }
+        if let Some(assignment) = session.probes.borrow().clone() {
+            let probes = &figures.probes;
+            let news = probes.record(identity, &report.probes, &assignment, &fleet.config, now);
+            plane.mailbox.urge(news);
+        }
+        for (unknown, cut) in [(intake.unknown, intake.cut), (taken.unknown, taken.cut)] {
+            metrics.unknown_backends.add(unknown.count);
+            self.log_unknown(session, unknown.first);
+            self.count_cuts(plane, session, &cut);
+        }
+        self.count_cuts(plane, session, &quotas);
+    }
+
+    /// Asks the agents that use them what they saw of backends that refuse requests.
+    fn ask_others(plane: &Arc<Plane>, overloaded: &[BackendName], fleet: &Fleet) {
+        let metered = |name: &&BackendName| {
+            let policy = fleet.config.policy(name);
+            policy.is_some_and(|policy| policy.overload_throttle)
+        };
+        let metered: Vec<_> = overloaded.iter().filter(metered).cloned().collect();
+        if !metered.is_empty() {
+            asking::for_throttle(plane, &metered);
+        }
+    }
+
+    pub(crate) fn diversions(
+        &mut self,
+        plane: &Plane,
+        session: &Session,
+        report: &v1::DiversionsReport,
+    ) {
+        let Some(fleet) = plane.fleet() else {
+            return;
+        };
+        let (who, now) = (&session.who, plane.clock.now());
+        let known = |name: &BackendName| fleet.config.backend(name).is_some();
+        let diversions = &plane.figures.diversions;
+        let intake = diversions.record(&who.agent, &who.pop, report, known, now);
+        self.log_unknown(session, intake.unknown.first);
+        self.count_cuts(plane, session, &intake.cut);
+    }
+
+    fn count_cuts(&mut self, plane: &Plane, session: &Session, cut: &Noted) {
+        plane.metrics.figures_cut.add(cut.count);
+        if cut.count > 0 && !std::mem::replace(&mut self.cut_logged, true) {
+            tracing::warn!(
+                agent = %session.who.agent, count = cut.count, first = %cut.first,
+                "a report claims more than can be true; it is cut, and cuts are counted from here on"
+            );
+        }
+    }
+
+    fn log_unknown(&mut self, session: &Session, name: String) {
+        if name.is_empty() || self.logged.len() >= NAMED_IN_LOG || self.logged.contains(&name) {
+            return;
+        }
+        tracing::warn!(
+            agent = %session.who.agent, %name,
+            "a report names a backend or a service that is not in the configuration; the rest of \
+             it is kept"
+        );
+        self.logged.insert(name);
+    }
+}

@@ -1,0 +1,9 @@
+//! Agents of other kinds: real Envoys, real HAProxys, and services with the tower layer.
+
+#![allow(clippy::unwrap_used, reason = "all of it is test code")]
+
+mod envoy;
+mod haproxy;
+mod layer;
+mod reports;
+mod site;

@@ -1,0 +1,110 @@
+//! Counts the outcome of one admitted call, exactly once. Dropping it means that its caller gave up.
+
+use std::{error::Error, io, sync::Arc, time::Instant};
+
+use breaker_core::{FailureKind, OutcomeClass, endpoints::ejection::EjectionReason};
+use fleet_client::{
+    admit::permit::Permit,
+    classify::{self, Verdict},
+    clock,
+};
+use http::{HeaderMap, StatusCode};
+
+use crate::{refusal::causes, region::NoClient, route::Endpoint};
+
+#[derive(Debug)]
+pub(crate) struct Call {
+    pub(crate) permit: Permit,
+    pub(crate) endpoint: Arc<Endpoint>,
+    pub(crate) grpc: bool,
+    pub(crate) sent: Instant,
+}
+
+impl Call {
+    /// Takes in the response's header. Returns the call if its body decides.
+    pub(crate) fn answered(mut self, status: StatusCode, headers: &HeaderMap) -> Option<Self> {
+        let (now, grpc) = (clock::instant(), self.grpc);
+        let waited = now.saturating_duration_since(self.sent);
+        if grpc && is_deadline(headers) && !self.permit.is_late(waited) {
+            return None;
+        }
+        self.permit.answered(waited);
+        if !classify::is_over_quota(grpc, status, headers) {
+            self.permit.end_stall(now);
+        }
+        if self.endpoint.has_other_region {
+            self.endpoint
+                .backend
+                .note_answer(grpc, status, headers, || self.permit.admitted + waited);
+        }
+        match classify::at_header(grpc, status, headers) {
+            Some(verdict) => self.finish(verdict),
+            None => return Some(self),
+        }
+        None
+    }
+
+    /// The body has ended as it should.
+    pub(crate) fn ended(self, status: StatusCode, trailers: Option<&HeaderMap>) {
+        let verdict = classify::at_end(self.grpc, status, trailers);
+        self.finish(verdict);
+    }
+
+    /// The client returned an error. It says nothing about the backend if the caller made it, or left too little time.
+    pub(crate) fn failed(mut self, error: &(dyn Error + 'static)) {
+        let waited = clock::elapsed(self.sent);
+        match failure(error) {
+            None => {}
+            Some(FailureKind::Timeout) if !self.permit.is_late(waited) => {}
+            Some(kind) => {
+                self.permit.waited_for(waited);
+                self.finish(Verdict::failure(kind));
+            }
+        }
+    }
+
+    pub(crate) fn finish(self, verdict: Verdict) {
+        let Endpoint {
+            backend, address, ..
+        } = &*self.endpoint;
+        let addresses = &backend.shared.addresses;
+        match verdict.class {
+            OutcomeClass::Success => addresses.succeeded(address),
+            OutcomeClass::Failure(_) if addresses.failed(address, clock::instant()) => {
+                addresses.eject(
+                    address,
+                    (EjectionReason::FailuresInARow, false),
+                    clock::instant(),
+                );
+            }
+            OutcomeClass::Failure(_) | OutcomeClass::Overload | OutcomeClass::ClientGone => {}
+        }
+        self.permit.finish(verdict.class, verdict.retry_after);
+    }
+}
+
+/// Whether the backend gave up at the caller's deadline.
+fn is_deadline(headers: &HeaderMap) -> bool {
+    headers.get("grpc-status").is_some_and(|code| code == "4")
+}
+
+/// `None`: the caller's own mistake.
+fn failure(error: &(dyn Error + 'static)) -> Option<FailureKind> {
+    use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
+    for cause in causes(error) {
+        if cause.is::<NoClient>() || cause.downcast_ref().is_some_and(hyper::Error::is_user) {
+            return None;
+        }
+        let is_timeout = cause.is::<tower::timeout::error::Elapsed>()
+            || cause.is::<tokio::time::error::Elapsed>()
+            || cause.is::<tonic::TimeoutExpired>();
+        match cause.downcast_ref().map(io::Error::kind) {
+            Some(ConnectionRefused | HostUnreachable | NetworkUnreachable | TimedOut) => {
+                return Some(FailureKind::Connect);
+            }
+            _ if is_timeout => return Some(FailureKind::Timeout),
+            _ => {}
+        }
+    }
+    Some(FailureKind::Reset)
+}

@@ -1,0 +1,117 @@
+//! Waits for a response's header, and counts a call that is overdue while it still waits.
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use fleet_client::{admit::overdue::NOTICED, clock};
+use http::Response;
+use pin_project_lite::pin_project;
+use tokio::time::{Sleep, sleep_until};
+use tower::BoxError;
+
+use crate::{Refusal, ResponseBody, call::Call};
+
+pub(crate) type Outcome<B> = Result<Response<ResponseBody<B>>, BoxError>;
+
+pin_project! {
+    /// The response of a [`FleetService`](crate::FleetService).
+    ///
+    /// Dropping it is no failure of the backend. It counts as a slow call if it had waited for a second, and much longer
+    /// than such calls usually do.
+    pub struct ResponseFuture<F, B> {
+        #[pin]
+        state: State<F, B>,
+    }
+}
+
+pin_project! {
+    #[project = Projected]
+    enum State<F, B> {
+        Sent {
+            #[pin]
+            inner: F,
+            // `None`: it passed unchanged.
+            call: Option<Call>,
+            // Runs out when the call may be overdue.
+            #[pin]
+            overdue: Option<Sleep>,
+        },
+        // It waits before it is sent, which is rare.
+        Waiting { rest: Pin<Box<dyn Future<Output = Outcome<B>> + Send>> },
+        Refused { refusal: Option<BoxError> },
+    }
+}
+
+impl<F, B> ResponseFuture<F, B> {
+    pub(crate) fn sent(inner: F, call: Option<Call>) -> Self {
+        let overdue = call
+            .as_ref()
+            .map(|call| sleep_until((call.sent + NOTICED).into()));
+        Self {
+            state: State::Sent {
+                inner,
+                call,
+                overdue,
+            },
+        }
+    }
+
+    pub(crate) fn waiting(rest: impl Future<Output = Outcome<B>> + Send + 'static) -> Self {
+        Self {
+            state: State::Waiting {
+                rest: Box::pin(rest),
+            },
+        }
+    }
+
+    pub(crate) fn refused(refusal: Refusal) -> Self {
+        Self {
+            state: State::Refused {
+                refusal: Some(refusal.into()),
+            },
+        }
+    }
+}
+
+impl<F, B, E> Future for ResponseFuture<F, B>
+where
+    F: Future<Output = Result<Response<B>, E>>,
+    E: Into<BoxError>,
+{
+    type Output = Outcome<B>;
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Outcome<B>> {
+        let (inner, call, mut overdue) = match self.project().state.project() {
+            Projected::Sent {
+                inner,
+                call,
+                overdue,
+            } => (inner, call, overdue),
+            Projected::Waiting { rest } => return rest.as_mut().poll(cx),
+            Projected::Refused { refusal } => {
+                return Poll::Ready(Err(refusal.take().expect("polled after its end")));
+            }
+        };
+        match inner.poll(cx).map_err(Into::into) {
+            Poll::Ready(Ok(response)) => {
+                return Poll::Ready(Ok(ResponseBody::around(response, call.take())));
+            }
+            Poll::Ready(Err(error)) => {
+                if let Some(call) = call.take() {
+                    call.failed(&*error);
+                }
+                return Poll::Ready(Err(error));
+            }
+            Poll::Pending => {}
+        }
+        while let Some((timer, call)) = overdue.as_mut().as_pin_mut().zip(call.as_ref())
+            && timer.poll(cx).is_ready()
+        {
+            let again = call.permit.owed_for(clock::elapsed(call.sent));
+            overdue.set(again.map(|after| sleep_until((call.sent + after).into())));
+        }
+        Poll::Pending
+    }
+}

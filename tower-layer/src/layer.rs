@@ -1,0 +1,221 @@
+//! Admits a call to a region, and sends it there.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    task::{Context, Poll},
+    time::{Duration, Instant},
+};
+
+use arc_swap::ArcSwap;
+use breaker_core::{FailureKind, OutcomeClass, shed::ShedKey, steering::Fault};
+use fleet_client::{
+    admit::{
+        gate::CoreGate, permit::Permit, refusal::Denied, repeats::Fingerprint,
+        service::RequestInfo, snapshot::Snapshot,
+    },
+    classify, clock,
+};
+use http::{Request, Response};
+use http_body::Body;
+use tower::{BoxError, Layer, Service};
+
+use crate::{
+    Fleet, Reason, Refusal, Region, ResponseBody, ResponseFuture, call::Call, future::Outcome,
+    route::Route,
+};
+
+/// Makes a client of one service obey the fleet. See [`Fleet::layer`].
+///
+/// Put time-outs inside it, so that they count as the backend's failures, and retries outside it, so that each attempt
+/// is admitted.
+#[derive(Debug, Clone)]
+pub struct FleetLayer(Arc<Shared>);
+
+/// A client that obeys the fleet. Its errors are a [`Refusal`] or those of the inner client. Calls need a tokio runtime
+/// with timers.
+#[derive(Debug, Clone)]
+pub struct FleetService<S> {
+    inner: S,
+    shared: Arc<Shared>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    fleet: Fleet,
+    service: String,
+    routed: ArcSwap<Routed>,
+}
+
+/// The service in one configuration.
+#[derive(Debug)]
+struct Routed {
+    table: Arc<Snapshot>,
+    route: Option<Arc<Route>>,
+}
+
+impl FleetLayer {
+    pub(crate) fn new(fleet: Fleet, service: String) -> Self {
+        let routed = ArcSwap::from_pointee(Routed::now(&fleet, &service));
+        Self(Arc::new(Shared {
+            fleet,
+            service,
+            routed,
+        }))
+    }
+}
+
+impl<S> Layer<S> for FleetLayer {
+    type Service = FleetService<S>;
+
+    fn layer(&self, inner: S) -> FleetService<S> {
+        FleetService {
+            inner,
+            shared: self.0.clone(),
+        }
+    }
+}
+
+impl Routed {
+    fn now(fleet: &Fleet, service: &str) -> Self {
+        let table = fleet.0.gates[0].snapshot();
+        let caller = ShedKey::of(&fastrand::u64(..).to_le_bytes());
+        let route = Route::new(&table, service, caller).map(Arc::new);
+        if route.is_none() && table.config.is_some() {
+            tracing::warn!(
+                service,
+                "the fleet file lacks this service: its calls pass unchanged"
+            );
+        }
+        Self { table, route }
+    }
+}
+
+impl Shared {
+    /// This thread's gate. Its counters are atomic, so threads may share one, and a call may end on another thread.
+    fn gate(&self) -> &CoreGate {
+        static THREADS: AtomicUsize = AtomicUsize::new(0);
+        thread_local!(static THREAD: usize = THREADS.fetch_add(1, Relaxed));
+        let gates = &self.fleet.0.gates;
+        &gates[THREAD.with(|thread| thread % gates.len())]
+    }
+}
+
+impl<S, RequestBody, B> Service<Request<RequestBody>> for FleetService<S>
+where
+    S: Service<Request<RequestBody>, Response = Response<B>, Error: Into<BoxError>, Future: Send>
+        + Clone
+        + Send
+        + 'static,
+    RequestBody: Body + Send + 'static,
+    B: 'static,
+{
+    type Response = Response<ResponseBody<B>>;
+    type Error = BoxError;
+    type Future = ResponseFuture<S::Future, B>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        self.inner.poll_ready(cx).map_err(Into::into)
+    }
+
+    fn call(&mut self, request: Request<RequestBody>) -> Self::Future {
+        let (shared, gate) = (&*self.shared, self.shared.gate());
+        let mut routed = shared.routed.load();
+        if !gate.is_current(&routed.table) {
+            shared
+                .routed
+                .store(Arc::new(Routed::now(&shared.fleet, &shared.service)));
+            routed = shared.routed.load();
+        }
+        let Some(route) = &routed.route else {
+            return ResponseFuture::sent(self.inner.call(request), None);
+        };
+        let (now, grpc) = (clock::instant(), classify::is_grpc(request.headers()));
+        let info = route.info(&request, grpc);
+        match gate.admit_at(&route.service, &info, now, &|_| false) {
+            Ok(permit) if permit.fault().is_none() => {
+                send(&mut self.inner, route, (request, grpc), permit, now)
+            }
+            admitted @ (Ok(_) | Err(Denied::Full(_))) => {
+                // The client that is ready goes with the call.
+                let clone = self.inner.clone();
+                let ready = std::mem::replace(&mut self.inner, clone);
+                ResponseFuture::waiting(wait_and_send(
+                    ready,
+                    (gate.clone(), route.clone()),
+                    (request, info),
+                    admitted,
+                ))
+            }
+            Err(denied) => ResponseFuture::refused(Refusal::of(denied, &shared.service)),
+        }
+    }
+}
+
+fn send<S: Service<Request<RequestBody>>, RequestBody, B>(
+    inner: &mut S,
+    route: &Route,
+    (mut request, grpc): (Request<RequestBody>, bool),
+    permit: Permit,
+    sent: Instant,
+) -> ResponseFuture<S::Future, B> {
+    let Some(endpoint) = route.pick(permit.backend(), sent) else {
+        return ResponseFuture::refused(Refusal::of(Denied::NoRegion, route.service.name.as_str()));
+    };
+    endpoint.point(request.uri_mut());
+    request
+        .extensions_mut()
+        .insert(Region(endpoint.backend.name.clone()));
+    ResponseFuture::sent(
+        inner.call(request),
+        Some(Call {
+            permit,
+            endpoint,
+            grpc,
+            sent,
+        }),
+    )
+}
+
+/// For a call that the gate holds, or that a drill affects.
+async fn wait_and_send<S, RequestBody, B>(
+    mut inner: S,
+    (gate, route): (CoreGate, Arc<Route>),
+    (request, info): (Request<RequestBody>, RequestInfo),
+    admitted: Result<Permit, Denied>,
+) -> Outcome<B>
+where
+    S: Service<Request<RequestBody>, Response = Response<B>, Error: Into<BoxError>>,
+{
+    let (head, body) = request.into_parts();
+    let mut permit = match admitted {
+        Ok(permit) => permit,
+        Err(full) => {
+            let waiting = (&*route.service, &info, Fingerprint::of(info.client, &head));
+            let waited = gate.wait_for_permit(waiting, full, None, &|_| false).await;
+            waited.map_err(|denied| Refusal::of(denied, route.service.name.as_str()))?
+        }
+    };
+    match permit.fault() {
+        None => {}
+        Some(Fault::Delay(by)) => {
+            tokio::time::sleep(by).await;
+            permit.delayed(by);
+        }
+        Some(fault @ (Fault::Error | Fault::Dead)) => {
+            let kind = if fault == Fault::Dead {
+                FailureKind::Connect
+            } else {
+                FailureKind::Http5xx
+            };
+            permit.finish(OutcomeClass::Failure(kind), None);
+            let why = format!("a drill fails this call to {}", route.service.name);
+            return Err(Refusal::new(Reason::Drill, Duration::from_secs(1), why).into());
+        }
+    }
+    let grpc = classify::is_grpc(&head.headers);
+    let request = (Request::from_parts(head, body), grpc);
+    send(&mut inner, &route, request, permit, clock::instant()).await
+}

@@ -1,0 +1,83 @@
+//! The region that was chosen for a call, and a client for each region.
+
+use std::{
+    fmt,
+    pin::Pin,
+    task::{Context, Poll},
+};
+
+use breaker_core::BackendName;
+use http::Request;
+use tower::{BoxError, Service, ServiceExt};
+
+/// The region that was chosen for a call. It is in the extensions of the request and of the response.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Region(pub(crate) BackendName);
+
+impl Region {
+    /// Its name in the fleet file.
+    pub fn as_str(&self) -> &str {
+        self.0.region()
+    }
+}
+
+impl fmt::Display for Region {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.as_str())
+    }
+}
+
+impl fmt::Debug for Region {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.as_str().fmt(f)
+    }
+}
+
+/// Sends each request to the client of its [`Region`], and one without a region to the first client.
+///
+/// It needs a client for each region of the POP's `region_order`: a call for another region fails, and is not reported.
+#[derive(Debug, Clone)]
+pub struct ByRegion<S>(std::sync::Arc<[(String, S)]>);
+
+/// A [`ByRegion`] lacks a client.
+#[derive(Debug, thiserror::Error)]
+#[error("ByRegion has no client for region {0:?}")]
+pub(crate) struct NoClient(String);
+
+impl<S> ByRegion<S> {
+    /// From regions' names with their clients.
+    pub fn new(clients: impl IntoIterator<Item = (impl Into<String>, S)>) -> Self {
+        Self(
+            clients
+                .into_iter()
+                .map(|(name, client)| (name.into(), client))
+                .collect(),
+        )
+    }
+}
+
+impl<S, B> Service<Request<B>> for ByRegion<S>
+where
+    S: Service<Request<B>, Error: Into<BoxError>, Future: Send> + Clone + Send + 'static,
+    B: Send + 'static,
+{
+    type Response = S::Response;
+    type Error = BoxError;
+    type Future = Pin<Box<dyn Future<Output = Result<S::Response, BoxError>> + Send>>;
+
+    /// Each call waits for its own client, so that a region that hangs holds up no other.
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        let region = request.extensions().get().map(Region::as_str);
+        let found = self
+            .0
+            .iter()
+            .find(|(name, _)| region.is_none_or(|region| region == name));
+        let client = found.map(|(_, client)| client.clone());
+        let client = client.ok_or_else(|| NoClient(region.unwrap_or_default().to_owned()));
+        Box::pin(async move { client?.oneshot(request).await.map_err(Into::into) })
+    }
+}

@@ -1,0 +1,303 @@
+//! The layer around a scripted client, in virtual time, without a control plane.
+
+use std::{io, time::Duration};
+
+use breaker_core::{AgentId, PopId};
+use bytes::Bytes;
+use fleet_client::{
+    admit::recorder::Tally,
+    config::configuration::{ConfigSource, FleetText},
+    fleet::{control::Control, drive::Shared, local::Identity},
+};
+use http::{HeaderMap, Request, Response};
+use http_body::Frame;
+use http_body_util::{BodyExt, StreamBody, combinators::BoxBody};
+use tokio::time::{sleep, timeout};
+use tower::{BoxError, Layer, ServiceExt, service_fn, util::BoxCloneService};
+
+use crate::{ByRegion, Fleet, FleetService, Reason, Refusal, Region, ResponseBody};
+
+const TWO_REGIONS: &str =
+    "east: {endpoints: ['http://east:80']}, west: {endpoints: ['https://west:8443']}";
+const ONE_REGION: &str = "east: {endpoints: ['http://east:80']}";
+
+type Body = BoxBody<Bytes, io::Error>;
+type Client = BoxCloneService<Request<String>, Response<Body>, BoxError>;
+
+/// Answers as the request's path says, and names the URI that it got.
+async fn backend(request: Request<String>) -> Result<Response<Body>, BoxError> {
+    let mut answer = Response::builder().header("uri", request.uri().to_string());
+    let mut frames = vec![Ok(Frame::data(Bytes::from("a")))];
+    let fails_here = |host| request.uri().host() == Some(host);
+    match request.uri().path().split('/').collect::<Vec<_>>()[1..] {
+        ["wait", millis] => sleep(Duration::from_millis(millis.parse()?)).await,
+        ["status", status] => answer = answer.status(status),
+        ["dead", host] if fails_here(host) => answer = answer.status(500),
+        ["unreachable"] => return Err(io::Error::from(io::ErrorKind::ConnectionRefused).into()),
+        ["broken"] => frames.push(Err(io::ErrorKind::ConnectionReset.into())),
+        ["grpc", code] => {
+            let status = ("grpc-status".parse()?, code.parse()?);
+            frames.push(Ok(Frame::trailers(HeaderMap::from_iter([status]))));
+        }
+        _ => {}
+    }
+    Ok(answer.body(StreamBody::new(futures_util::stream::iter(frames)).boxed())?)
+}
+
+struct Rig {
+    control: Shared,
+    service: FleetService<Client>,
+}
+
+impl Rig {
+    fn unconfigured(client: Client) -> Self {
+        let identity = Identity {
+            agent: AgentId::new("a").unwrap(),
+            pop: PopId::new("p").unwrap(),
+        };
+        let control = Shared::new(Control::new(identity, 2));
+        let service = Fleet::of(&control).layer("pay").layer(client);
+        Self { control, service }
+    }
+
+    fn new(backends: &str, settings: &str) -> Self {
+        let rig = Self::unconfigured(BoxCloneService::new(service_fn(backend)));
+        rig.configure(backends, settings);
+        rig
+    }
+
+    fn configure(&self, backends: &str, settings: &str) {
+        let file = format!(
+            "pops: {{p: {{region_order: [east, west]}}}}\nservices:\n  pay: {{routes: [{{path_prefix: /}}], backends: {{{backends}}}, {settings}}}\n  \
+             other: {{routes: [{{path_prefix: /other}}], backends: {{{TWO_REGIONS}}}}}"
+        );
+        let now = self.control.lock().clock.now();
+        self.control
+            .lock()
+            .install_text(ConfigSource::ControlPlane, FleetText::read(1, file), now)
+            .unwrap();
+    }
+
+    async fn call(&self, path: &str) -> Result<Response<ResponseBody<Body>>, BoxError> {
+        let mut request = Request::get(format!("http://own{path}"));
+        if path.starts_with("/grpc") {
+            request = request.header("content-type", "application/grpc");
+        }
+        self.service
+            .clone()
+            .oneshot(request.body(String::new())?)
+            .await
+    }
+
+    /// Calls with a turn of the control side after each; returns the last one's URI.
+    async fn repeat(&self, path: &str, times: usize) -> Result<String, BoxError> {
+        let mut last = Ok(String::new());
+        for _ in 0..times {
+            last = self
+                .call(path)
+                .await
+                .map(|answer| answer.headers()["uri"].to_str().unwrap().to_owned());
+            sleep(Duration::from_millis(20)).await;
+            let now = self.control.lock().clock.now();
+            self.control.lock().turn(now);
+        }
+        last
+    }
+
+    /// At `pay/east`.
+    fn count(&self, tally: Tally) -> u64 {
+        let mut control = self.control.lock();
+        let now = control.clock.now();
+        let state = control.backends.get_mut("pay/east").unwrap();
+        state.drain(now);
+        state.counters().get(tally)
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_pass_unchanged_until_the_fleet_file_names_their_endpoint() {
+    let rig = Rig::unconfigured(BoxCloneService::new(service_fn(backend)));
+    let answer = rig.call("/a?b").await.unwrap();
+    assert_eq!(answer.headers()["uri"], "http://own/a?b");
+    assert_eq!(answer.extensions().get::<Region>(), None);
+
+    rig.configure(TWO_REGIONS, "");
+    let answer = rig.call("/a?b").await.unwrap();
+    assert_eq!(answer.headers()["uri"], "http://east:80/a?b");
+    assert_eq!(answer.extensions().get().map(Region::as_str), Some("east"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_outcome_is_counted_as_an_agent_counts_it() {
+    use breaker_core::{FailureKind::*, OutcomeClass::*};
+    for (path, class) in [
+        ("/status/404", Success),
+        ("/status/500", Failure(Http5xx)),
+        ("/status/429", Overload),
+        ("/unreachable", Failure(Connect)),
+        ("/broken", Failure(Reset)),
+        ("/grpc/0", Success),
+        ("/grpc/5", Success),
+        ("/grpc/14", Failure(Grpc)),
+        ("/grpc", Failure(Grpc)),
+    ] {
+        let rig = Rig::new(TWO_REGIONS, "");
+        if let Ok(answer) = rig.call(path).await {
+            let _ = answer.into_body().collect().await;
+        }
+        assert_eq!(rig.count(Tally::of_outcome(class)), 1, "{path}");
+        assert_eq!(
+            rig.control.lock().backends["pay/east"].backend.in_flight(),
+            0,
+            "{path}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unread_body_is_a_success_unless_its_grpc_status_is_still_to_come() {
+    let rig = Rig::new(TWO_REGIONS, "");
+    drop((rig.call("/").await, rig.call("/grpc/14").await));
+    assert_eq!(
+        [Tally::Success, Tally::ClientGone].map(|tally| rig.count(tally)),
+        [1, 1]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_call_counts_against_the_backend_only_if_it_was_overdue() {
+    let rig = Rig::new(TWO_REGIONS, "");
+    rig.repeat("/wait/10", 100).await.unwrap();
+    let counted = [Tally::ClientGone, Tally::Overdue, Tally::Abandoned];
+
+    assert!(
+        timeout(Duration::from_millis(300), rig.call("/wait/9000"))
+            .await
+            .is_err()
+    );
+    assert_eq!(counted.map(|tally| rig.count(tally)), [1, 0, 0]);
+    assert!(
+        timeout(Duration::from_secs(2), rig.call("/wait/9000"))
+            .await
+            .is_err()
+    );
+    assert_eq!(counted.map(|tally| rig.count(tally)), [1, 1, 1]);
+    assert_eq!(
+        rig.control.lock().backends["pay/east"].backend.in_flight(),
+        0
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_time_out_inside_is_a_failure_unless_it_is_shorter_than_calls_usually_take() {
+    let failure = Tally::of_outcome(breaker_core::OutcomeClass::Failure(
+        breaker_core::FailureKind::Timeout,
+    ));
+    for (limit, failures) in [(20, 0), (500, 1)] {
+        let limit = Duration::from_millis(limit);
+        let client = service_fn(move |request: Request<String>| async move {
+            let hangs = request.uri().path().ends_with("9000");
+            timeout(if hangs { limit } else { Duration::MAX }, backend(request)).await?
+        });
+        let rig = Rig::unconfigured(BoxCloneService::new(client));
+        rig.configure(TWO_REGIONS, "");
+        rig.repeat("/wait/100", 100).await.unwrap();
+        assert!(rig.call("/wait/9000").await.is_err());
+        assert_eq!(rig.count(failure), failures, "{limit:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn without_a_control_plane_a_dead_region_is_left() {
+    let rig = Rig::new(TWO_REGIONS, "");
+    assert_eq!(
+        rig.repeat("/dead/east", 40).await.unwrap(),
+        "https://west:8443/dead/east"
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dead_endpoint_is_ejected_and_its_region_stays() {
+    fastrand::seed(1);
+    let rig = Rig::new(
+        "east: {endpoints: ['http://a:80', 'http://b:80', 'http://c:80']}",
+        "",
+    );
+    rig.repeat("/dead/b", 60).await.unwrap();
+    for _ in 0..20 {
+        assert_eq!(rig.call("/dead/b").await.unwrap().status(), 200);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_has_its_reason_and_a_time_also_through_tonic() {
+    let rig = Rig::new(ONE_REGION, "breaker: {open_duration: 30s}");
+    let error = rig.repeat("/status/500", 40).await.unwrap_err();
+    let status = tonic::Status::from_error(error);
+    assert_eq!(status.code(), tonic::Code::Unavailable);
+    assert_eq!(status.message(), "pay/east admits no call now: local");
+    let refusal = Refusal::find(&status).unwrap();
+    assert_eq!(refusal.reason, Reason::Open);
+    assert!(refusal.retry_after > Duration::from_secs(20), "{refusal}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_call_waits_in_the_queue_and_one_beyond_it_is_refused() {
+    let rig = Rig::new(
+        ONE_REGION,
+        "limits: {max_concurrency: 1, max_queue: 1, queue_timeout: 1s}",
+    );
+    let call = async || rig.call("/wait/100").await.map(drop);
+    let (first, second, third) = tokio::join!(call(), call(), call());
+    assert!(first.is_ok() && second.is_ok());
+    assert_eq!(
+        Refusal::find(&*third.unwrap_err()).unwrap().reason,
+        Reason::Limit
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_region_without_a_client_is_named_and_not_blamed() {
+    let clients = ByRegion::new([("west", service_fn(backend))]);
+    let rig = Rig::unconfigured(BoxCloneService::new(clients));
+    assert!(rig.call("/").await.is_ok());
+    rig.configure(TWO_REGIONS, "");
+    let error = rig.repeat("/", 40).await.unwrap_err();
+    assert_eq!(
+        error.to_string(),
+        "ByRegion has no client for region \"east\""
+    );
+    assert_eq!(rig.count(Tally::ClientGone), 40);
+}
+
+#[test]
+fn wrong_settings_are_named() {
+    let dir = tempfile::tempdir().unwrap();
+    let local = || Fleet::builder("p").control_plane("http://127.0.0.1:1");
+    for (builder, error) in [
+        (Fleet::builder("p"), "no control plane is named"),
+        (Fleet::builder("p q"), "has the character ' '"),
+        (local().name(""), "must have 1 to 63 characters"),
+        (
+            local().control_plane("localhost"),
+            "allowed is http://HOST:PORT",
+        ),
+        (
+            local().state_dir("/dev/null/state"),
+            "state directory /dev/null/state",
+        ),
+        (
+            Fleet::builder("p").join("x@127.0.0.1:1"),
+            "need a state_dir",
+        ),
+        (
+            Fleet::builder("p")
+                .join("x@127.0.0.1:1")
+                .state_dir(dir.path()),
+            "join: it is no such token",
+        ),
+    ] {
+        let said = builder.start().unwrap_err().to_string();
+        assert!(said.contains(error), "{said}");
+    }
+}
