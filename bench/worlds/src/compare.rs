@@ -12,7 +12,12 @@ use std::{
 
 use anyhow::{Context, anyhow};
 
-use crate::{gateways::Side, model::Stage, score::Score, world::World};
+use crate::{
+    gateways::Side,
+    model::Stage,
+    score::Score,
+    world::{AgentKind, World},
+};
 
 /// One world's scores.
 #[derive(Debug, Clone, PartialEq)]
@@ -33,10 +38,19 @@ impl Compared {
         Ok(Self { world, scores })
     }
 
-    /// Points by which Rampmeter is ahead of the plain proxy.
+    /// The score that is not to be fallen behind: the plain proxy's, or that of the same Envoy without Rampmeter.
+    pub(crate) fn baseline(&self) -> f64 {
+        self.scores[if self.world.kind == AgentKind::Envoy {
+            2
+        } else {
+            1
+        }]
+        .good
+    }
+
+    /// Points by which Rampmeter is ahead of that.
     pub(crate) fn lead(&self) -> f64 {
-        let [rampmeter, plain, _] = &self.scores;
-        rampmeter.good - plain.good
+        self.scores[0].good - self.baseline()
     }
 }
 

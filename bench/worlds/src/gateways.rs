@@ -5,6 +5,7 @@ mod links;
 mod plain;
 pub(crate) mod processes;
 mod rampmeter;
+mod steered;
 mod upstream;
 
 use std::{rc::Rc, sync::Arc};
@@ -18,6 +19,7 @@ use crate::{
         backends::Backends,
         callers::{self, Run},
     },
+    world::AgentKind,
 };
 
 /// Seconds from a fleet's start to the first request: a thousand agents have connected by then.
@@ -61,6 +63,20 @@ impl Side {
 
     async fn run(self, backends: Rc<Backends>, log: Option<&Log>) -> anyhow::Result<Run> {
         match self {
+            Self::Rampmeter if backends.stage.world.kind == AgentKind::Envoy => {
+                callers::run(
+                    &backends,
+                    Rc::new(steered::envoy::Envoys::start(&backends).await?),
+                )
+                .await
+            }
+            Self::Rampmeter if backends.stage.world.kind == AgentKind::Haproxy => {
+                callers::run(
+                    &backends,
+                    Rc::new(steered::haproxy::HaProxys::start(&backends).await?),
+                )
+                .await
+            }
             Self::Rampmeter => {
                 let fleet = rampmeter::Fleet::start(&backends).await?;
                 if log.is_some() {

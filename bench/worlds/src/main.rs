@@ -26,7 +26,7 @@ use crate::{
     log::Log,
     model::Stage,
     world::{
-        World,
+        AgentKind, World,
         named::{NAMED, TABLE},
     },
 };
@@ -59,6 +59,9 @@ enum Command {
         /// Skips worlds whose fleet file sets `capacity_rps`
         #[arg(long)]
         defaults: bool,
+        /// What Rampmeter's agents are
+        #[arg(long, value_enum, default_value_t = AgentKind::Gateway)]
+        kind: AgentKind,
     },
     /// Shows one world: a timeline, and the reasons of control plane and agents
     Replay(One),
@@ -116,8 +119,12 @@ impl Command {
                 first,
                 worst,
                 defaults,
+                kind,
             } => {
-                let worlds = (u64::from(first)..).map(World::draw);
+                let worlds = (u64::from(first)..).map(|seed| World {
+                    kind,
+                    ..World::draw(seed)
+                });
                 let worlds = worlds.filter(|world| !(defaults && world.tell));
                 let compared = compare(&Vec::from_iter(worlds.take(count as usize)))?;
                 report::summary(out, &compared, worst, COMMAND)?;

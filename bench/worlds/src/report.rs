@@ -5,13 +5,15 @@ use std::{
     io::{self, Write},
 };
 
+use clap::ValueEnum;
+
 use crate::{
     compare::Compared,
     gateways::Side,
     log::Line,
     model::{Stage, callers::Run},
     score::{Score, quantile},
-    world::World,
+    world::{AgentKind, World},
 };
 
 /// Seconds of one row of a timeline.
@@ -118,9 +120,16 @@ pub(crate) fn summary(
         out,
         "Good answers within the deadline, in % of the demand; then the worlds in which Rampmeter is"
     )?;
+    let baseline = match all
+        .first()
+        .is_some_and(|run| run.world.kind == AgentKind::Envoy)
+    {
+        true => "the same Envoy without it",
+        false => "the plain proxy",
+    };
     writeln!(
         out,
-        "more than {CLEARLY} or {FAR} points behind the plain proxy, or more than {CLEARLY} ahead.\n"
+        "more than {CLEARLY} or {FAR} points behind {baseline}, or more than {CLEARLY} ahead.\n"
     )?;
     writeln!(
         out,
@@ -157,13 +166,20 @@ pub(crate) fn summary(
             agents,
             regions,
             rate,
+            kind,
             ..
         } = &run.world;
-        let [rampmeter, plain, _] = run.scores.map(|score| score.good);
+        let (rampmeter, plain) = (run.scores[0].good, run.baseline());
+        let kind = kind
+            .to_possible_value()
+            .filter(|_| *kind != AgentKind::Gateway);
+        let kind = kind
+            .map(|kind| format!(" kind={}", kind.get_name()))
+            .unwrap_or_default();
         let troubles = Vec::from_iter(troubles(&run.world)).join("+");
         writeln!(
             out,
-            "\n{:+.1}: {rampmeter:.1} against {plain:.1}; {troubles}, agents={agents} regions={regions} rate={rate:.0}\n    {command} replay {seed}",
+            "\n{:+.1}: {rampmeter:.1} against {plain:.1}; {troubles}, agents={agents} regions={regions} rate={rate:.0}\n    {command} replay {seed}{kind}",
             run.lead()
         )?;
     }

@@ -2,6 +2,7 @@
 
 mod detection;
 mod distance;
+mod kinds;
 mod rules;
 
 use std::sync::Arc;

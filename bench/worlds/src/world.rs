@@ -36,6 +36,7 @@ pub(crate) struct Place {
 pub(crate) struct World {
     pub(crate) seed: u64,
     pub(crate) agents: usize,
+    pub(crate) kind: AgentKind,
     pub(crate) pops: usize,
     pub(crate) regions: usize,
     pub(crate) layout: Layout,
@@ -67,11 +68,20 @@ pub(crate) struct World {
     pub(crate) troubles: Vec<Trouble>,
 }
 
+/// What Rampmeter's agents are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum AgentKind {
+    Gateway,
+    Envoy,
+    Haproxy,
+}
+
 impl Default for World {
     fn default() -> Self {
         Self {
             seed: 1,
             agents: 4,
+            kind: AgentKind::Gateway,
             pops: 2,
             regions: 1,
             layout: Layout::Home,

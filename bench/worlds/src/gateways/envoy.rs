@@ -125,9 +125,12 @@ impl Envoy {
     }
 
     /// A region by its health, then the less busy of two of its hosts.
-    fn pick(&self, gateway: usize) -> Place {
-        let stage = &self.upstream.backends.stage;
-        let (world, order) = (&stage.world, stage.order(gateway));
+    pub(super) fn pick(&self, gateway: usize, order: &[usize]) -> Place {
+        let (backends, sweep) = (&self.upstream.backends, &self.sweeps[gateway]);
+        while sweep.get() <= backends.now() {
+            self.sweep(gateway, sweep.replace(sweep.get() + INTERVAL));
+        }
+        let world = &backends.stage.world;
         let host = |place: &Place| self.hosts.get(gateway, *place);
         let healthy = |region| {
             world
@@ -152,16 +155,9 @@ impl Envoy {
         let [one, other] = [(); 2].map(|()| usable[fastrand::usize(..usable.len())]);
         std::cmp::min_by_key(one, other, |place| host(place).in_flight.get())
     }
-}
 
-impl Gateways for Envoy {
-    async fn ask(&self, call: &Call) -> Answer {
+    pub(super) async fn send(&self, call: &Call, place: Place) -> Answer {
         let backends = &self.upstream.backends;
-        let sweep = &self.sweeps[call.agent];
-        while sweep.get() <= backends.now() {
-            self.sweep(call.agent, sweep.replace(sweep.get() + INTERVAL));
-        }
-        let place = self.pick(call.agent);
         let host = self.hosts.get(call.agent, place);
         host.in_flight.update(|count| count + 1);
         let _in_flight = InFlight(host);
@@ -169,5 +165,12 @@ impl Gateways for Envoy {
         host.record(sent.is_ok_and(|status| status < 500), backends.now());
         let region = place.region;
         sent.map_or(Answer::Broken, |status| Answer::From { region, status })
+    }
+}
+
+impl Gateways for Envoy {
+    async fn ask(&self, call: &Call) -> Answer {
+        let order = self.upstream.backends.stage.order(call.agent);
+        self.send(call, self.pick(call.agent, order)).await
     }
 }

@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use bytes::Bytes;
 use control_plane::simulation::Replica;
 use futures_util::{Stream, StreamExt, stream::BoxStream};
 use rampmeter_api::{AgentMessage, PlaneMessage};
@@ -57,6 +58,38 @@ impl Links {
         agent: usize,
         up: BoxStream<'static, AgentMessage>,
     ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
+        let replica = self.replica.clone();
+        self.stream(agent, up, |up| async move {
+            match replica.connect(up).await {
+                Ok(down) => down.boxed(),
+                Err(refusal) => futures_util::stream::iter([Err(refusal)]).boxed(),
+            }
+        })
+    }
+
+    /// Starts one of an Envoy's two streams.
+    pub(super) fn call_as_envoy(
+        &self,
+        agent: usize,
+        is_runtime: bool,
+        up: BoxStream<'static, Bytes>,
+    ) -> BoxStream<'static, Result<Bytes, Status>> {
+        let replica = self.replica.clone();
+        self.stream(agent, up, move |up| async move {
+            replica.envoy(is_runtime, up).boxed()
+        })
+    }
+
+    fn stream<
+        Up: Send + 'static,
+        Down: Send + 'static,
+        F: Future<Output = BoxStream<'static, Down>> + Send,
+    >(
+        &self,
+        agent: usize,
+        up: BoxStream<'static, Up>,
+        serve: impl FnOnce(BoxStream<'static, Up>) -> F + Send + 'static,
+    ) -> BoxStream<'static, Down> {
         let now = self.clock.now();
         if plane_is_back(&self.stage.world, now) > now {
             return futures_util::stream::pending().boxed();
@@ -66,11 +99,7 @@ impl Links {
         tokio::spawn(self.clone().carry(agent, up, to_plane));
         let this = self.clone();
         tokio::spawn(async move {
-            let up = UnboundedReceiverStream::new(at_plane);
-            let down = match this.replica.connect(up).await {
-                Ok(down) => down.boxed(),
-                Err(refusal) => futures_util::stream::iter([Err(refusal)]).boxed(),
-            };
+            let down = serve(UnboundedReceiverStream::new(at_plane).boxed()).await;
             this.carry(agent, down, to_agent).await;
         });
         UnboundedReceiverStream::new(at_agent).boxed()
@@ -91,7 +120,8 @@ impl Links {
         self.post(agent, move || drop(to));
     }
 
-    fn post(&self, agent: usize, deliver: impl FnOnce() + Send + 'static) {
+    /// Delivers a message, in either direction.
+    pub(super) fn post(&self, agent: usize, deliver: impl FnOnce() + Send + 'static) {
         let (Stage { world, map, .. }, now) = (&*self.stage, self.clock.now());
         let arrival = map.arrival_at_plane(world, world.pop_of(agent), now);
         if let Some(due) = self.clock.instant(arrival.max(now + LEAST)) {

@@ -36,9 +36,9 @@ impl Plain {
         }
     }
 
-    fn next(&self, gateway: usize, tried: &[Place]) -> Option<Place> {
+    fn next(&self, gateway: usize, order: &[usize], tried: &[Place]) -> Option<Place> {
         let (stage, now) = (&self.upstream.backends.stage, self.upstream.backends.now());
-        let (first, backups) = stage.order(gateway).split_at(1);
+        let (first, backups) = order.split_at(1);
         let endpoints = stage.world.endpoints;
         // The only endpoint is never left out.
         let is_only = backups.is_empty() && endpoints == 1;
@@ -63,12 +63,17 @@ impl Plain {
         left_out.update(|until| until.map(|_| now + LEFT_OUT));
         Some(place)
     }
-}
 
-impl Gateways for Plain {
-    async fn ask(&self, call: &Call) -> Answer {
+    /// With the regions in this order. `last` is set to each endpoint that is tried.
+    pub(super) async fn ask_in(
+        &self,
+        call: &Call,
+        order: &[usize],
+        last: &Cell<Option<Place>>,
+    ) -> Answer {
         let mut tried = Vec::new();
-        while let Some(place) = self.next(call.agent, &tried) {
+        while let Some(place) = self.next(call.agent, order, &tried) {
+            last.set(Some(place));
             let left_out = self.left_out.get(call.agent, place);
             let is_retrial = left_out.get().is_some();
             match self.upstream.send(call, place).await {
@@ -87,5 +92,12 @@ impl Gateways for Plain {
             }
         }
         Answer::Broken
+    }
+}
+
+impl Gateways for Plain {
+    async fn ask(&self, call: &Call) -> Answer {
+        let order = self.upstream.backends.stage.order(call.agent);
+        self.ask_in(call, order, &Cell::default()).await
     }
 }

@@ -51,18 +51,23 @@ pub(super) struct Fleet {
     agents: Vec<Rc<Agent>>,
 }
 
+/// Starts a control plane with the world's fleet file.
+pub(super) async fn start_replica(backends: &Backends) -> anyhow::Result<(Arc<Replica>, Links)> {
+    let (stage, clock) = (&backends.stage, backends.clock.get());
+    let address = |place| format!("127.0.0.1:{}", FIRST_PORT + stage.world.index(place));
+    let file = stage.world.fleet_file(&stage.map, address);
+    let replica =
+        Arc::new(Replica::start(&file, Timestamp::from_millis(unix_ms(clock.now()))).await?);
+    Ok((replica.clone(), Links::new(stage.clone(), clock, replica)))
+}
+
 impl Fleet {
     /// Starts a control plane, and the agents within a second, so that they report at different times.
     pub(super) async fn start(backends: &Rc<Backends>) -> anyhow::Result<Self> {
         let (stage, clock) = (&backends.stage, backends.clock.get());
-        let world = &stage.world;
-        let address = |place| format!("127.0.0.1:{}", FIRST_PORT + world.index(place));
-        let file = world.fleet_file(&stage.map, address);
-        let start = clock.now();
-        let replica = Replica::start(&file, Timestamp::from_millis(unix_ms(start))).await?;
-        let replica = Arc::new(replica);
+        let (world, start) = (&stage.world, clock.now());
+        let (replica, links) = start_replica(backends).await?;
         let config = replica.fleet().context("the fleet file is not in force")?;
-        let links = Links::new(stage.clone(), clock, replica.clone());
         let mut agents = Vec::new();
         for number in 0..world.agents {
             let identity = Identity {

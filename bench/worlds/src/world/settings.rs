@@ -23,7 +23,8 @@ impl World {
     pub(crate) const KEYS: &str = "\
 Settings (key=value; times in seconds, rates in requests a second, switches 0 or 1):
   fleet     agents, pops, regions; plane=0: no control plane; tell=1: the fleet file has the capacities;
-            yaml: one more line for the service, such as 'yaml=breaker: {mode: SHADOW}'
+            yaml: one more line for the service, such as 'yaml=breaker: {mode: SHADOW}';
+            kind (gateway, envoy, haproxy): what Rampmeter's agents are
   map       layout (home, continents, globe); far: the longest round trip; active=1: POPs prefer the
             nearest region, not the first; control: more round trip to the control plane
   backends  endpoints of a region; cap: what east serves, 0 for ample workers; west, south: their sizes
@@ -49,6 +50,7 @@ Settings (key=value; times in seconds, rates in requests a second, switches 0 or
     fn set_key(&mut self, key: &str, value: &str) -> anyhow::Result<()> {
         match key {
             "agents" => self.agents = within(value, 1..=10_000)?,
+            "kind" => self.kind = word(value)?,
             "pops" => self.pops = within(value, 1..=100)?,
             "regions" => self.regions = within(value, 1..=3)?,
             "plane" => self.plane = switch(value)?,

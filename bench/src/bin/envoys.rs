@@ -1,0 +1,144 @@
+//! The control plane's CPU for Envoys that report: simulated streams of the real size, each on its own connection.
+//!
+//! `cargo build --release && target/release/envoys`
+
+use std::{convert::Infallible, time::Duration};
+
+use anyhow::Context;
+use bench::usage::{counter, cpu_time, resident};
+use bytes::{BufMut, Bytes};
+use clap::Parser;
+use e2e::{ControlPlane, FleetFile, get};
+use http_body_util::{BodyExt, StreamBody};
+use hyper::body::Frame;
+use prost::Message;
+use rampmeter_api::envoy::{
+    ClusterStats, LoadStatsRequest, LoadStatsResponse, Node, STREAM_LOAD_STATS,
+    UpstreamLocalityStats,
+};
+use tokio::{
+    sync::mpsc,
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+use tokio_stream::wrappers::ReceiverStream;
+use tower::ServiceExt;
+
+/// Of the `node` of Envoy 1.40, nearly all in its list of extensions.
+const NODE_BYTES: usize = 61_000;
+
+const POPS: usize = 10;
+const WARM_UP: Duration = Duration::from_secs(5);
+const MEASURED: Duration = Duration::from_secs(15);
+
+/// Before each message of gRPC.
+const PREFIX: usize = 5;
+
+/// Measures the control plane's CPU for Envoys that report.
+#[derive(Parser)]
+struct Options {
+    /// How many Envoys
+    #[arg(long, default_value_t = 200)]
+    envoys: usize,
+    /// Services with two regions; each Envoy sends 100 requests a second to each
+    #[arg(long, default_value_t = 10)]
+    services: usize,
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> anyhow::Result<()> {
+    let Options { envoys, services } = Options::parse();
+    let nowhere = ([127, 0, 0, 1], 9).into();
+    let add = |file: FleetFile, nth| {
+        file.service(&format!("s{nth}"), &[("east", nowhere), ("west", nowhere)])
+    };
+    let (file, dir) = (
+        (0..services).fold(FleetFile::new(POPS, &["east", "west"]), add),
+        tempfile::tempdir()?,
+    );
+    file.write(&dir.path().join("fleet.yaml"))?;
+    let plane = ControlPlane::start(&dir.path().join("fleet.yaml"), "memory").await?;
+    sleep(Duration::from_secs(1)).await;
+    let mut streams = JoinSet::new();
+    for nth in 0..envoys {
+        streams.spawn(report(plane.url(), nth, services));
+        sleep(Duration::from_millis(3)).await;
+    }
+    let sample = async || {
+        let reports = counter(
+            &get(plane.http, "/metrics").await?.body,
+            "rampmeter_control_reports_total",
+        );
+        anyhow::Ok((cpu_time(plane.process.id())?, reports))
+    };
+    sleep(WARM_UP).await;
+    let before = sample().await?;
+    sleep(MEASURED).await;
+    let after = sample().await?;
+    if let Some(ended) = streams.try_join_next() {
+        ended?.context("a stream has ended")?;
+    }
+    let reports = (after.1 - before.1) / MEASURED.as_secs_f64();
+    println!(
+        "{envoys} Envoys, {services} services: {reports:.0} reports/s, {:.1} MB/s, {:.1} % of a core, {} MiB",
+        reports * NODE_BYTES as f64 / 1e6,
+        100.0 * (after.0 - before.0).div_duration_f64(MEASURED),
+        resident(plane.process.id())? >> 20
+    );
+    Ok(())
+}
+
+/// One Envoy, which reports as often as it is asked.
+async fn report(url: String, nth: usize, services: usize) -> anyhow::Result<()> {
+    let mut node = Node::default();
+    (node.id, node.cluster) = (format!("envoy-{nth}"), format!("pop{}", nth % POPS));
+    let mut node = node.encode_to_vec();
+    prost::encoding::bytes::encode(9, &vec![0; NODE_BYTES], &mut node);
+    let mut request = LoadStatsRequest::default();
+    request.node = node.into();
+
+    let (up, frames) = mpsc::channel(1);
+    up.send(framed(&request)).await?;
+    let call = http::Request::post(STREAM_LOAD_STATS).header("content-type", "application/grpc");
+    let call = call.body(tonic::body::Body::new(StreamBody::new(
+        ReceiverStream::new(frames),
+    )))?;
+    let channel = tonic::transport::Endpoint::from_shared(url)?
+        .connect()
+        .await?;
+    let mut down = channel.oneshot(call).await?.into_body();
+    let (mut interval, mut last) = (Duration::MAX, Instant::now());
+    loop {
+        tokio::select! {
+            frame = down.frame() => {
+                let data = frame.context("it ended")??.into_data().map_err(|end| anyhow::anyhow!("{end:?}"))?;
+                interval = LoadStatsResponse::decode(&data[PREFIX..])?.load_reporting_interval.unwrap_or_default().try_into()?;
+            }
+            () = sleep(interval) => {
+                let covered = std::mem::replace(&mut last, Instant::now()).elapsed();
+                request.cluster_stats = (0..services).flat_map(|service| clusters(service, covered)).collect();
+                up.send(framed(&request)).await?;
+            }
+        }
+    }
+}
+
+fn clusters(service: usize, covered: Duration) -> [ClusterStats; 2] {
+    let mut locality = UpstreamLocalityStats::default();
+    locality.total_issued_requests = covered.as_millis() as u64 / 10;
+    locality.total_successful_requests = locality.total_issued_requests;
+    [("east", vec![locality]), ("west", Vec::new())].map(|(region, localities)| {
+        let mut stats = ClusterStats::default();
+        (stats.cluster_name, stats.upstream_locality_stats) =
+            (format!("s{service}-{region}"), localities);
+        stats.load_report_interval = covered.try_into().ok();
+        stats
+    })
+}
+
+fn framed(message: &impl Message) -> Result<Frame<Bytes>, Infallible> {
+    let mut bytes = vec![0];
+    bytes.put_u32(message.encoded_len() as u32);
+    bytes.extend(message.encode_to_vec());
+    Ok(Frame::data(bytes.into()))
+}

@@ -1,0 +1,181 @@
+//! The plain proxy with HAProxy's log lines and agent checks, and with the servers of docs/haproxy.md: the first region,
+//! the others as backups, and a line for ramps for each of those.
+
+use std::{
+    cell::Cell,
+    net::{IpAddr, Ipv4Addr},
+    rc::Rc,
+    time::Duration,
+};
+
+use control_plane::simulation::HaProxyPorts;
+use tokio::{
+    sync::oneshot,
+    task::spawn_local,
+    time::{Instant, sleep, timeout},
+};
+
+use super::{draw, starting_with};
+use crate::{
+    gateways::{links::Links, plain::Plain, rampmeter::start_replica},
+    model::{
+        backends::Backends,
+        callers::{Answer, Gateways},
+    },
+    world::{Place, REGIONS, SERVICE, calls::Call, map::plane_is_back},
+};
+
+/// `agent-inter`.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+
+pub(in crate::gateways) struct HaProxys {
+    model: Plain,
+    all: Vec<Rc<HaProxy>>,
+}
+
+struct HaProxy {
+    backends: Rc<Backends>,
+    links: Links,
+    ports: HaProxyPorts,
+    agent: usize,
+    /// Of each region in its order: its server, and that for ramps. 0: down.
+    weights: Vec<[Cell<f64>; 2]>,
+}
+
+/// Logs a request when it ends, also if its caller leaves.
+struct Logged<'a> {
+    haproxy: &'a HaProxy,
+    began: Instant,
+    last: &'a Cell<Option<Place>>,
+    /// Its status and termination state.
+    end: (i32, &'static str),
+}
+
+impl HaProxys {
+    pub(in crate::gateways) async fn start(backends: &Rc<Backends>) -> anyhow::Result<Self> {
+        let (replica, links) = start_replica(backends).await?;
+        let world = &backends.stage.world;
+        let senders = (0..world.pops).map(|pop| format!("pop{pop}=10.{pop}.0.0/16").parse());
+        let ports = replica.haproxys(
+            senders
+                .collect::<Result<_, String>>()
+                .map_err(anyhow::Error::msg)?,
+        );
+        let start = |agent| {
+            let weights = (0..world.regions)
+                .map(|_| [100.0, 0.0].map(Cell::new))
+                .collect();
+            let haproxy = Rc::new(HaProxy {
+                backends: backends.clone(),
+                links: links.clone(),
+                ports: ports.clone(),
+                agent,
+                weights,
+            });
+            for (at, is_ramp) in (0..world.regions)
+                .flat_map(|at| [(at, false), (at, true)])
+                .filter(|line| *line != (0, true))
+            {
+                spawn_local(haproxy.clone().check(
+                    at,
+                    is_ramp,
+                    CHECK_EVERY.mul_f64(fastrand::f64()),
+                ));
+            }
+            haproxy
+        };
+        Ok(Self {
+            model: Plain::new(backends),
+            all: (0..world.agents).map(start).collect(),
+        })
+    }
+}
+
+impl HaProxy {
+    /// Its address; `None` while what it sends is lost.
+    fn sender(&self) -> Option<IpAddr> {
+        let (world, now) = (&self.backends.stage.world, self.backends.now());
+        let address =
+            Ipv4Addr::from_bits((10 << 24 | world.pop_of(self.agent) << 16 | self.agent) as u32);
+        (plane_is_back(world, now) <= now).then_some(address.into())
+    }
+
+    async fn check(self: Rc<Self>, at: usize, is_ramp: bool, first_after: Duration) {
+        let region = REGIONS[self.backends.stage.order(self.agent)[at]];
+        let question = format!("{SERVICE}/{region}{}", if is_ramp { ".ramp" } else { "" });
+        sleep(first_after).await;
+        loop {
+            let (answer, answered) = oneshot::channel();
+            if let Some(from) = self.sender() {
+                let (links, ports, agent, question) = (
+                    self.links.clone(),
+                    self.ports.clone(),
+                    self.agent,
+                    question.clone(),
+                );
+                self.links.post(agent, move || {
+                    let line = ports.check(from, &question);
+                    links.post(agent, move || drop(answer.send(line)));
+                });
+            }
+            if let Ok(Ok(Some(line))) = timeout(2 * CHECK_EVERY, answered).await {
+                let percent = line
+                    .split_whitespace()
+                    .find_map(|word| word.strip_suffix('%')?.parse().ok());
+                self.weights[at][usize::from(is_ramp)].set(percent.unwrap_or_default());
+            }
+            sleep(CHECK_EVERY).await;
+        }
+    }
+}
+
+impl Drop for Logged<'_> {
+    fn drop(&mut self) {
+        let Some((from, place)) = self.haproxy.sender().zip(self.last.get()) else {
+            return;
+        };
+        let (took, (status, state), ports) = (
+            self.began.elapsed().as_millis(),
+            self.end,
+            self.haproxy.ports.clone(),
+        );
+        let line = format!(
+            "{SERVICE}/{} {status} {took} {took} {state} 0",
+            REGIONS[place.region]
+        );
+        self.haproxy
+            .links
+            .post(self.haproxy.agent, move || ports.log(from, &line));
+    }
+}
+
+impl Gateways for HaProxys {
+    async fn ask(&self, call: &Call) -> Answer {
+        let haproxy = &*self.all[call.agent];
+        let weights = &haproxy.weights;
+        let active = weights
+            .iter()
+            .enumerate()
+            .map(|(at, lines)| lines[usize::from(at > 0)].get());
+        let backup = || weights.iter().position(|lines| lines[0].get() > 0.0);
+        let at = draw(&Vec::from_iter(active))
+            .or_else(backup)
+            .unwrap_or_default();
+        let (order, last) = (
+            starting_with(haproxy.backends.stage.order(call.agent), at),
+            Cell::new(None),
+        );
+        let mut logged = Logged {
+            haproxy,
+            began: Instant::now(),
+            last: &last,
+            end: (-1, "CH"),
+        };
+        let answer = self.model.ask_in(call, &order, &last).await;
+        logged.end = match answer {
+            Answer::From { status, .. } => (status.into(), "--"),
+            Answer::Refused | Answer::Broken | Answer::Late => (502, "SH"),
+        };
+        answer
+    }
+}

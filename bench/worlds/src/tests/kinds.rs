@@ -1,0 +1,59 @@
+//! Envoys and HAProxys as agents.
+
+use super::score;
+use crate::{
+    compare,
+    gateways::Side::{Envoy, Rampmeter},
+    world::{AgentKind, World},
+};
+
+#[test]
+fn callers_of_envoys_and_haproxys_seldom_fare_worse_than_without_us_and_never_much() {
+    let is_small = |world: &World| world.agents <= 4 && world.rate <= 25.0 && !world.tell;
+    for kind in [AgentKind::Envoy, AgentKind::Haproxy] {
+        let worlds = (200_001..)
+            .map(World::draw)
+            .filter(is_small)
+            .take(30)
+            .map(|world| World { kind, ..world });
+        let compared = compare::all(&Vec::from_iter(worlds), |_| {}).unwrap();
+        let leads = Vec::from_iter(compared.iter().map(|run| (run.world.seed, run.lead())));
+        let behind = |points: f64| leads.iter().filter(|(_, lead)| *lead < -points).count();
+        assert!(
+            behind(3.0) <= 2 && behind(12.0) == 0,
+            "{kind:?}: {leads:.1?}"
+        );
+    }
+}
+
+#[test]
+fn they_leave_a_dead_region_together() {
+    let world = "dead regions=2 endpoints=1 agents=20 pops=4 rate=200 control=0.004 requests=fixed scale=0.05 warm=4 end=7";
+    assert!(score(Envoy, world).reached_dead >= 100.0);
+    for (kind, most) in [("envoy", 40.0), ("haproxy", 120.0)] {
+        let score = score(Rampmeter, &format!("{world} kind={kind}"));
+        assert!(score.reached_dead <= most, "{kind}: {score:?}");
+    }
+}
+
+#[test]
+fn neither_refuses_the_callers_of_a_backend_that_serves_a_few() {
+    for kind in ["envoy", "haproxy"] {
+        let score = score(
+            Rampmeter,
+            &format!("errors share=0.92 rate=100 endpoints=1 warm=5 end=20 kind={kind}"),
+        );
+        assert_eq!(score.refused, 0.0, "{kind}");
+    }
+}
+
+#[test]
+fn traffic_returns_from_a_standby_that_fills_or_that_its_callers_leave() {
+    assert!(score(Rampmeter, "17000971 kind=envoy").good >= 95.0);
+    assert!(score(Rampmeter, "79 kind=haproxy").good >= 85.0);
+}
+
+#[test]
+fn envoys_stop_refusing_when_a_trial_has_to_wait() {
+    assert!(score(Rampmeter, "17000781 kind=envoy").good >= 85.0);
+}
