@@ -4,11 +4,11 @@ use std::{convert::Infallible, hint::black_box, task::Poll, time::Instant};
 
 use breaker_core::{AgentId, PopId};
 use criterion::{Criterion, criterion_group, criterion_main};
-use fleet_config::FleetConfig;
-use gateway_agent::{
+use fleet_client::{
     config::configuration::ConfigSource,
     fleet::{control::Control, drive::Shared, local::Identity},
 };
+use fleet_config::FleetConfig;
 use http::{Request, Response, Uri};
 use rampmeter_tower::Fleet;
 use tower::{Layer, Service, ServiceExt, service_fn};
