@@ -8,11 +8,12 @@ mod in_force;
 mod leaving;
 pub(crate) mod requires;
 mod steering;
+mod sync;
 mod warnings;
 
 use std::{borrow::Cow, collections::BTreeMap};
 
-use breaker_core::{Timestamp, ids::ServiceName, shed::ShedKey};
+use breaker_core::{Timestamp, shed::ShedKey};
 use bytes::Bytes;
 use fleet_config::{ConfigErrors, FleetConfig, FleetFile};
 use prost::Message;
@@ -23,6 +24,7 @@ pub use file::{ConfigFile, watch};
 pub(crate) use in_force::InForce;
 pub use leaving::InUse;
 pub use steering::settings;
+pub use sync::refresh;
 
 use crate::{
     events::{self, Caller},
@@ -281,7 +283,7 @@ pub async fn apply(
     match plane.ask("put_config", put).await? {
         PutConfig::Done => {
             let revision = next.revision;
-            put_in_force(plane, InForce::of(next, file));
+            sync::stored(plane, in_force.as_ref(), InForce::of(next, file)).await;
             Ok(done(revision, true))
         }
         PutConfig::Lost(other) => Err(ApplyError::Conflict {
@@ -381,86 +383,4 @@ fn in_words(changes: &[String]) -> String {
         n if n > NAMED => format!("{named}; and {} more", n - NAMED),
         _ => named,
     }
-}
-
-/// Takes over a configuration that another replica has put in force.
-pub async fn refresh(plane: &Plane) -> Result<(), StoreError> {
-    let Some(record) = plane.look("config", plane.store.config()).await? else {
-        return restore(plane, 0).await;
-    };
-    if let Some(fleet) = plane.fleet() {
-        if is_known(&fleet, &record) {
-            return Ok(());
-        }
-        // A failover lost the last changes.
-        if fleet.has_replaced(&record) {
-            return restore(plane, record.revision).await;
-        }
-    }
-    // Another replica, perhaps a newer one, has checked it strictly.
-    match FleetFile::parse_lenient(&record.yaml, &record.source) {
-        Ok(file) => put_in_force(plane, InForce::of(record, file)),
-        Err(errors) => {
-            let revision = record.revision;
-            tracing::error!(revision, %errors, "the store's configuration cannot be read; the one before stays");
-        }
-    }
-    Ok(())
-}
-
-fn is_known(fleet: &Fleet, record: &ConfigRecord) -> bool {
-    let candidate = match (&fleet.candidate, &record.candidate) {
-        (Some(known), Some(record)) => known.is(record),
-        (known, record) => known.is_none() && record.is_none(),
-    };
-    let newer = fleet.revision > record.revision && fleet.yaml == record.yaml;
-    let same = fleet.revision == record.revision && fleet.yaml == record.yaml && candidate;
-    newer || same
-}
-
-/// Gives a store that lost the configuration in force, and has `revision` of it or none, the
-/// newest back.
-async fn restore(plane: &Plane, revision: u64) -> Result<(), StoreError> {
-    let Some(fleet) = plane.fleet() else {
-        return Ok(());
-    };
-    let record = ConfigRecord::from(&*fleet);
-    let put = plane.store.put_config(revision, record, Vec::new());
-    // Lost: another replica gave its own back first; the next refresh takes it.
-    if plane.ask("put_config", put).await? == PutConfig::Done {
-        tracing::warn!(
-            revision = fleet.revision,
-            "the store had lost the configuration and has it back"
-        );
-    }
-    Ok(())
-}
-
-fn put_in_force(plane: &Plane, fleet: InForce) {
-    for warning in &fleet.config.warnings {
-        tracing::warn!(source = %fleet.source, "{warning}");
-    }
-    let configured = |name: &breaker_core::BackendName| fleet.config.backend(name).is_some();
-    plane.table.retain(configured);
-    plane.board.retain(configured);
-    plane.figures.retain(configured);
-    plane.metrics.retain(configured);
-    let service = |name: &ServiceName| fleet.config.services.contains_key(name);
-    plane.table.retain_services(service);
-    plane.board.services.retain(service);
-    plane.figures.services.retain(service);
-    plane.candidates.retain(configured);
-    let backends: Vec<_> = fleet
-        .config
-        .backends()
-        .map(|(name, ..)| name.clone())
-        .collect();
-    tracing::info!(
-        revision = fleet.revision, source = %fleet.source, backends = backends.len(),
-        "a configuration is in force"
-    );
-    let services: Vec<_> = fleet.config.services.keys().cloned().collect();
-    plane.set_in_force(fleet);
-    plane.mailbox.urge(backends);
-    plane.mailbox.urge_services(services);
 }

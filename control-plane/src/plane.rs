@@ -119,6 +119,8 @@ pub struct Plane {
     pub ending: watch::Sender<bool>,
     /// Links from the dashboard to others.
     pub links: Vec<Link>,
+    /// Held while `fleet` is compared and replaced.
+    pub(crate) replacing_config: Mutex<()>,
     /// `fleet` with its options.
     in_force: watch::Sender<Option<InForce>>,
     /// When `store_up` last changed, and how long it had been as before.
@@ -162,6 +164,7 @@ impl Plane {
             news: watch::Sender::new(0),
             ending: watch::Sender::new(false),
             links: Vec::new(),
+            replacing_config: Mutex::default(),
             in_force: watch::Sender::new(None),
             store_changed: Mutex::new((Instant::now(), Duration::ZERO)),
             unreadable: Mutex::default(),

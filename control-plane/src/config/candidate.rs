@@ -9,9 +9,7 @@ use fleet_config::{FleetConfig, FleetFile};
 use prost::Message;
 use rampmeter_api::v1;
 
-use super::{
-    Applied, ApplyError, InForce, InUse, Submission, history, in_words, put_in_force, refresh,
-};
+use super::{Applied, ApplyError, InForce, InUse, Submission, history, in_words, refresh, sync};
 use crate::{
     events::{self, Caller},
     plane::Plane,
@@ -105,7 +103,7 @@ async fn put(
     let put = plane.store.put_config(live.revision, record, news);
     match plane.ask("put_config", put).await? {
         PutConfig::Done => {
-            put_in_force(plane, next);
+            sync::stored(plane, Some(live), next).await;
             Ok(())
         }
         PutConfig::Lost(other) => Err(ApplyError::Conflict {
