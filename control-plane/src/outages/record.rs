@@ -187,11 +187,20 @@ fn follow(outage: &mut OutageRecord, situation: &Situation, last_look: Timestamp
         outage.pops.clone_from(&situation.pops);
     }
     if state != OutageState::Recovering && situation.cause != OutageCause::Unspecified {
-        outage.cause = situation.cause.into();
-        if outage.first_cause == i32::from(OutageCause::Unspecified) {
+        if is_named(situation.cause.into()) || !is_named(outage.cause) {
+            outage.cause = situation.cause.into();
+        }
+        if !is_named(outage.first_cause) {
             outage.first_cause = outage.cause;
         }
     }
+}
+
+/// A stored cause says how requests fail.
+fn is_named(stored: i32) -> bool {
+    ![OutageCause::Unspecified, OutageCause::Failures]
+        .map(i32::from)
+        .contains(&stored)
 }
 
 /// Whether other replicas must get `next` now.

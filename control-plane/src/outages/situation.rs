@@ -117,12 +117,12 @@ impl Situation {
 /// How most bad requests of the last seconds ended.
 fn cause(seen: &Seen, is_unhealthy: bool, now: Timestamp) -> OutageCause {
     let failures = seen.figures.failures();
-    let overloads = seen.figures.seen_since(now - SPAN).counts.overloads;
+    let lately = seen.figures.seen_since(now - SPAN).counts;
     let counts = [
         (failures.abandoned, OutageCause::Abandoned),
         (failures.grpc, OutageCause::Grpc),
         (failures.http_5xx, OutageCause::Http5xx),
-        (overloads, OutageCause::Overload),
+        (lately.overloads, OutageCause::Overload),
         (failures.reset, OutageCause::Reset),
         (failures.timeout, OutageCause::Timeout),
         (failures.connect, OutageCause::Connect),
@@ -139,6 +139,7 @@ fn cause(seen: &Seen, is_unhealthy: bool, now: Timestamp) -> OutageCause {
         _ if breaker.throttle.is_some() && breaker.is_steady() => OutageCause::Overload,
         Some(cause) => cause,
         None if is_unhealthy => OutageCause::HealthChecks,
+        None if lately.failures > 0 => OutageCause::Failures,
         None => OutageCause::Unspecified,
     }
 }

@@ -105,6 +105,16 @@ fn it_ends_when_traffic_is_back_and_continues_if_trouble_returns_at_once() {
 }
 
 #[test]
+fn failures_without_a_kind_are_the_cause_only_until_one_is_known() {
+    let mut watcher = Watcher::default();
+    watcher.watch(0..10, &down(OutageCause::Failures, 0));
+    assert!(watcher.said(10)[0].contains("): requests fail;"));
+    watcher.watch(10..20, &down(OutageCause::Timeout, 0));
+    watcher.watch(20..30, &down(OutageCause::Failures, 0));
+    assert!(watcher.said(30)[0].contains("): requests time out;"));
+}
+
+#[test]
 fn a_drill_says_so_and_a_real_outage_after_it_is_another() {
     let mut watcher = Watcher::default();
     let drill = Situation {

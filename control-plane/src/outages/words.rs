@@ -72,6 +72,7 @@ pub(crate) const fn cause(cause: OutageCause) -> &'static str {
         OutageCause::Overload => "it answers 503 or 429",
         OutageCause::Slow => "it is slow",
         OutageCause::HealthChecks => "every endpoint fails its health checks",
+        OutageCause::Failures => "requests fail",
         OutageCause::Drill => "a drill",
         _ => "the cause is unknown",
     }

@@ -70,6 +70,7 @@ async fn the_only_region_is_refused_only_while_it_serves_nobody_and_a_trial_ends
     next(&traffic, 800).await;
     let trials = site.east.receipts().count() - before;
     assert!((1..100).contains(&trials), "{trials}");
+    site.says(&["explain", EAST], ": requests fail").await;
 
     site.east.behave(Behaviour::ok());
     site.until(BreakerState::Closed).await;
