@@ -142,12 +142,12 @@ fn line(sign: char, path: &str, shown: &Shown) -> String {
 }
 
 pub(crate) fn branch<K: ToString>(entries: impl IntoIterator<Item = (K, Shown)>) -> Shown {
-    let entries = entries.into_iter();
-    Shown::Branch(
-        entries
-            .map(|(key, shown)| (key.to_string(), shown))
-            .collect(),
-    )
+    // `collect` would compile a sort for each caller.
+    let mut branch = BTreeMap::new();
+    for (key, shown) in entries {
+        branch.insert(key.to_string(), shown);
+    }
+    Shown::Branch(branch)
 }
 
 /// A branch of the entries that have a value.
