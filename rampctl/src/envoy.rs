@@ -1,109 +1,14 @@
-//! The lines that make an Envoy report and obey.
+//! `rampctl envoy bootstrap`.
 
 use std::{fmt, time::SystemTime};
 
+use fleet_config::EnvoyBootstrap;
 use identity::{Claims, JoinToken};
 
 use crate::{Failure, Io, cli::Envoy};
 
 /// A token that ends sooner was probably made for agents, which need it only once.
 const SHORT_LIVED_DAYS: u64 = 30;
-
-/// The lines to add to an Envoy's bootstrap, as YAML. They end within `static_resources.clusters`.
-#[derive(Debug, Clone)]
-pub struct Bootstrap {
-    pop: String,
-    host: String,
-    port: u16,
-    /// The join token, and the file with the fleet's authorities.
-    tls: Option<(String, String)>,
-}
-
-impl Bootstrap {
-    /// For an Envoy at this POP, and a control plane that takes plain text from it.
-    pub fn new(pop: &str, host: &str, port: u16) -> Self {
-        Self {
-            pop: pop.to_owned(),
-            host: host.trim_matches(['[', ']']).to_owned(),
-            port,
-            tls: None,
-        }
-    }
-}
-
-/// As a string of YAML.
-fn quoted(text: &str) -> String {
-    serde_json::Value::from(text).to_string()
-}
-
-impl fmt::Display for Bootstrap {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (pop, host, port) = (quoted(&self.pop), quoted(&self.host), self.port);
-        write!(
-            f,
-            "\
-# --service-node NAME gives each Envoy a name of its own.
-node: {{id: envoy, cluster: edge, locality: {{region: {pop}}}}}
-cluster_manager:
-  load_stats_config: &rampmeter
-    api_type: GRPC
-    set_node_on_first_message_only: true
-    grpc_services:
-    - envoy_grpc: {{cluster_name: rampmeter, retry_policy: {{retry_back_off: {{base_interval: 0.5s, max_interval: 2s}}}}}}
-"
-        )?;
-        if let Some((token, _)) = &self.tls {
-            let value = quoted(&format!("Bearer {token}"));
-            writeln!(
-                f,
-                "      initial_metadata: [{{key: authorization, value: {value}}}]"
-            )?;
-        }
-        write!(
-            f,
-            "\
-layered_runtime:
-  layers:
-  - {{name: rampmeter, rtds_layer: {{name: rampmeter, rtds_config: {{initial_fetch_timeout: 0.5s, api_config_source: *rampmeter}}}}}}
-  - {{name: admin, admin_layer: {{}}}}
-static_resources:
-  clusters:
-  - name: rampmeter
-    type: LOGICAL_DNS
-    dns_lookup_family: V4_PREFERRED
-    load_assignment: {{cluster_name: rampmeter, endpoints: [{{lb_endpoints: [{{endpoint: {{address: {{socket_address: {{address: {host}, port_value: {port}}}}}}}}}]}}]}}
-    typed_extension_protocol_options:
-      envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
-        \"@type\": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
-        explicit_http_config: {{http2_protocol_options: {{connection_keepalive: {{interval: 2s, timeout: 3s}}}}}}
-"
-        )?;
-        let Some((_, authorities)) = &self.tls else {
-            return Ok(());
-        };
-        // Agents have certificates of the same authority, so the name must be checked.
-        let kind = if self.host.parse::<std::net::IpAddr>().is_ok() {
-            "IP_ADDRESS"
-        } else {
-            "DNS"
-        };
-        let authorities = quoted(authorities);
-        write!(
-            f,
-            "    transport_socket:
-      name: envoy.transport_sockets.tls
-      typed_config:
-        \"@type\": type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext
-        common_tls_context:
-          alpn_protocols: [h2]
-          tls_params: {{tls_maximum_protocol_version: TLSv1_3}}
-          validation_context:
-            trusted_ca: {{filename: {authorities}}}
-            match_typed_subject_alt_names: [{{san_type: {kind}, matcher: {{exact: {host}}}}}]
-"
-        )
-    }
-}
 
 /// A join token, and the control planes that follow its `@`.
 #[derive(Clone)]
@@ -180,7 +85,7 @@ pub(crate) fn run(control_planes: &str, io: &mut Io<'_>, command: Envoy) -> Resu
     let of_token = invitation
         .as_ref()
         .map(|invitation| invitation.token.pop.to_string());
-    let mut bootstrap = Bootstrap::new(&of_token.or(pop).unwrap_or_default(), host, port);
+    let mut bootstrap = EnvoyBootstrap::new(&of_token.or(pop).unwrap_or_default(), host, port);
     if let Some((invitation, authorities)) = invitation.zip(trusted_ca) {
         let left = invitation
             .token
@@ -193,7 +98,7 @@ pub(crate) fn run(control_planes: &str, io: &mut Io<'_>, command: Envoy) -> Resu
                 left.as_secs().div_ceil(3600)
             ))?;
         }
-        bootstrap.tls = Some((invitation.text, authorities));
+        bootstrap = bootstrap.with_tls(invitation.text, authorities);
     }
     io.print(&bootstrap.to_string())
 }

@@ -21,5 +21,4 @@ mod wrap;
 
 pub use cli::{Cli, Command, Invocation, Output, Proof, command_line};
 pub use commands::{Interrupt, Io, run};
-pub use envoy::Bootstrap;
 pub use failure::Failure;

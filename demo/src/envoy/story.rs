@@ -6,8 +6,8 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
+use fleet_config::EnvoyBootstrap;
 use futures_util::future::try_join_all;
-use rampctl::Bootstrap;
 use rampmeter_api::v1::{ListAgentsRequest, fleet_service_client::FleetServiceClient};
 use serde_json::{Value, json};
 
@@ -63,7 +63,8 @@ pub async fn start(
     let mut envoys = Vec::new();
     for pop in POPS {
         let bootstrap =
-            Bootstrap::new(pop, &control_plane.ip().to_string(), control_plane.port()).to_string();
+            EnvoyBootstrap::new(pop, &control_plane.ip().to_string(), control_plane.port())
+                .to_string();
         let names = Vec::from_iter((1..=per_pop).map(|number| format!("{pop}-{number}")));
         envoys.extend(
             try_join_all(
