@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use futures_util::{StreamExt, stream};
+use futures_util::{StreamExt, future::BoxFuture, stream};
 use hickory_resolver::{
     TokioResolver,
     config::{ConnectionConfig, LookupIpStrategy, NameServerConfig, ResolverConfig, ResolverOpts},
@@ -17,7 +17,7 @@ use crate::LookupError;
 /// Targets of SRV records that are looked up at a time.
 const AT_A_TIME: usize = 16;
 
-/// A client of DNS servers.
+/// A client of DNS servers. Its futures are boxed, so that the resolver is compiled here and not in each caller.
 #[derive(Debug, Clone)]
 pub struct Resolver {
     names: TokioResolver,
@@ -74,11 +74,17 @@ impl Resolver {
     ///
     /// # Errors
     /// It has none, or no server answers.
-    pub async fn addresses(&self, host: &str, port: u16) -> Result<Answer, LookupError> {
-        let found = self.names.lookup_ip(host).await.map_err(error)?;
-        Ok(Answer {
-            addresses: found.iter().map(|ip| SocketAddr::new(ip, port)).collect(),
-            ttl: ttl(found.as_lookup()),
+    pub fn addresses<'a>(
+        &'a self,
+        host: &'a str,
+        port: u16,
+    ) -> BoxFuture<'a, Result<Answer, LookupError>> {
+        Box::pin(async move {
+            let found = self.names.lookup_ip(host).await.map_err(error)?;
+            Ok(Answer {
+                addresses: found.iter().map(|ip| SocketAddr::new(ip, port)).collect(),
+                ttl: ttl(found.as_lookup()),
+            })
         })
     }
 
@@ -87,7 +93,11 @@ impl Resolver {
     ///
     /// # Errors
     /// The name has no records, or a server fails.
-    pub async fn service(&self, name: &str) -> Result<Answer, LookupError> {
+    pub fn service<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Answer, LookupError>> {
+        Box::pin(self.srv_addresses(name))
+    }
+
+    async fn srv_addresses(&self, name: &str) -> Result<Answer, LookupError> {
         // A connection for each question: dnsmasq serves few at a time, each from the data that it had at their start.
         let asked = build((*self.records).clone()).map_err(error)?;
         let found = asked.srv_lookup(name).await.map_err(error)?;
@@ -107,10 +117,17 @@ impl Resolver {
         };
         let mut missing = None;
         for group in records.chunk_by(|a, b| a.priority == b.priority) {
-            let targets = group.iter().map(|srv| (srv.target.to_ascii(), srv.port));
-            let lookups =
-                stream::iter(targets).map(async |(host, port)| self.addresses(&host, port).await);
-            for looked_up in lookups.buffered(AT_A_TIME).collect::<Vec<_>>().await {
+            let targets = Vec::from_iter(group.iter().map(|srv| (srv.target.to_ascii(), srv.port)));
+            let lookups = Vec::from_iter(
+                targets
+                    .iter()
+                    .map(|(host, port)| self.addresses(host, *port)),
+            );
+            for looked_up in stream::iter(lookups)
+                .buffered(AT_A_TIME)
+                .collect::<Vec<_>>()
+                .await
+            {
                 match looked_up {
                     Ok(target) => answer.add(target),
                     Err(why @ LookupError::NoSuchName(_)) => missing = Some(why),
