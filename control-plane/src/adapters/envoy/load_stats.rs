@@ -38,7 +38,7 @@ const LONGEST: Duration = Duration::from_secs(2);
 /// While a trial is offered: the offer ends with the first report that counts it.
 const TRIAL_EVERY: Duration = Duration::from_millis(10);
 
-/// Reports a second that one replica asks of all its Envoys together: 18 MB, and a sixth of a core.
+/// Reports a second that one replica asks of all its Envoys together: 18 MB, and less than a fifth of a core.
 const REPORTS_A_SECOND: u32 = 300;
 
 /// An Envoy reports no more often than so many times for each of its requests.
