@@ -3,8 +3,8 @@
 //! | the source | requests go to |
 //! |---|---|
 //! | has a list, also an empty one | that list |
-//! | has none yet, forbids us, or does not know the name | the fleet file's `endpoints` |
-//! | does not answer | its last list; after 5 min, or when all of that fail, the fleet file's |
+//! | has none yet, or does not know the name | the fleet file's `endpoints` |
+//! | does not answer, or forbids us | its last list; after 5 min, or when all of that fail, the fleet file's |
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -27,7 +27,7 @@ pub enum Finding {
     Listed(Vec<Endpoint>),
     /// It answers, and has no list that can be used; with the reason.
     Unusable(String),
-    /// It does not answer, which says nothing about the endpoints; with the reason.
+    /// It does not answer or forbids us, which says nothing about the endpoints; with the reason.
     Unreachable(String),
 }
 

@@ -290,6 +290,10 @@ async fn an_agent_serves_through_whatever_its_api_server_does() {
     served_by(&["a"]).await;
 
     drop(watch);
+    Call::next(&server).await.answer(403).await;
+    let forbidden = "uses its last list; Service t/s: the API server answers 403";
+    until_problem(&agent, forbidden).await;
+    served_by(&["a"]).await;
     let _hung = Call::next(&server).await;
     until_problem(&agent, "uses its last list").await;
     served_by(&["a"]).await;

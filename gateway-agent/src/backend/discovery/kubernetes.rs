@@ -152,7 +152,8 @@ impl<'a> Api<'a> {
         match response.status() {
             StatusCode::OK => Ok(Some(response)),
             StatusCode::GONE => Ok(None),
-            StatusCode::FORBIDDEN => Err(Finding::Unusable(
+            // It says nothing about the pods: a server that has just started forbids everybody.
+            StatusCode::FORBIDDEN => Err(Finding::Unreachable(
                 "the API server answers 403: the agent's service account needs list and watch on endpointslices in that namespace".to_owned(),
             )),
             status => Err(Finding::Unreachable(format!("the API server answers {status}"))),
