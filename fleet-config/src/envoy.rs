@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// The lines to add to an Envoy's bootstrap, as YAML. They end within `static_resources.clusters`.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct EnvoyBootstrap {
     pop: String,
     host: String,
@@ -30,6 +30,17 @@ impl EnvoyBootstrap {
             tls: Some((token, authorities)),
             ..self
         }
+    }
+}
+
+/// The join token is a secret.
+impl fmt::Debug for EnvoyBootstrap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("EnvoyBootstrap")
+            .field("pop", &self.pop)
+            .field("host", &self.host)
+            .field("port", &self.port)
+            .finish_non_exhaustive()
     }
 }
 
