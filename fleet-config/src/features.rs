@@ -17,16 +17,17 @@ use crate::{
 };
 
 /// The level of this version. An agent knows all features up to its level; e8bd73a has level 0.
-pub const LEVEL: usize = 4;
+pub const LEVEL: usize = 5;
 
 /// The level that has filters, splits and discovery.
 const EDGE_LEVEL: usize = 4;
 
 /// Each feature with its level.
-const FEATURES: [(&str, usize); 17] = [
+const FEATURES: [(&str, usize); 19] = [
     ("access", EDGE_LEVEL),
     ("cookie_affinity", EDGE_LEVEL),
     ("cors", EDGE_LEVEL),
+    ("credential_headers", 5),
     ("discovery", EDGE_LEVEL),
     (ENDPOINT_DRAIN, 3),
     ("fleet_concurrency", 2),
@@ -34,6 +35,7 @@ const FEATURES: [(&str, usize); 17] = [
     ("load_report", 2),
     ("quota_by_address", 2),
     ("redirect", EDGE_LEVEL),
+    ("repeatable", 5),
     ("request_headers", EDGE_LEVEL),
     ("response_headers", EDGE_LEVEL),
     ("route_order", 1),
@@ -118,6 +120,10 @@ pub(crate) fn implied<'v>(
             at(&["affinity"]).is_some_and(has_cookie_affinity),
         ),
         ("cors", cors),
+        (
+            "credential_headers",
+            at(&["fallback", "credential_headers"]).is_some_and(|names| !names.items().is_empty()),
+        ),
         (
             "quota_by_address",
             by_address("quota") || by_address("throttle"),

@@ -7,7 +7,7 @@ use breaker_core::ids::{PopId, RegionName, ServiceName};
 use crate::{
     backends,
     error::{ConfigErrors, Report},
-    features,
+    features, guard,
     model::{Backend, FleetConfig, Pop, Route, Scheme, Service},
     naming::warn_of_names,
     options::{FleetFile, FleetOptions, RouteOptions, ServiceOptions},
@@ -163,6 +163,7 @@ fn sections(root: &At<'_>) -> Option<FleetFile> {
     // A route with an error is missing, and may be the one that ends a redirect.
     if root.report.count() == 0 {
         redirect::loops::check(&file, &places);
+        guard::warnings::check(&file, &places);
     }
     Some(file)
 }

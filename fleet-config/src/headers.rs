@@ -30,7 +30,7 @@ const FRAMING: [&str; 9] = [
 ];
 
 /// Changes of a header. Names are in lower case, and each has one change.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct HeaderChanges {
     /// Each replaces all fields of its name.
@@ -42,7 +42,7 @@ pub struct HeaderChanges {
 }
 
 /// The value of a field that is set or added.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum FieldValue {
     /// This text.

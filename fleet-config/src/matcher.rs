@@ -3,7 +3,7 @@
 use regex_lite::{Regex, RegexBuilder};
 
 use crate::{
-    model::{PathMatch, Route},
+    model::{PathMatch, REGEX_MARK, Route},
     paths,
     read::At,
     tree::Value,
@@ -31,16 +31,31 @@ impl PathMatcher {
     }
 
     /// For paths in lower case without a trailing slash: it ignores those differences.
-    pub(crate) fn loose(route: &Route) -> Self {
-        let path = match &route.path {
-            PathMatch::Exact(path) => PathMatch::Exact(paths::fold(path)),
-            PathMatch::Prefix(path) => PathMatch::Prefix(paths::fold(path)),
-        };
-        let regex = route.regex().and_then(|regex| {
+    pub(crate) fn loose(path: &PathMatch) -> Self {
+        let regex = path.regex().and_then(|regex| {
             let mut builder = RegexBuilder::new(&format!("^(?:{regex})$"));
             builder.case_insensitive(true).build().ok()
         });
+        let path = match path {
+            PathMatch::Exact(path) => PathMatch::Exact(paths::fold(path)),
+            PathMatch::Prefix(path) => PathMatch::Prefix(paths::fold(path)),
+        };
         Self { path, regex }
+    }
+
+    /// Likewise for the paths that a `path_rewrite` gives, with an expression for each group.
+    pub(crate) fn loose_template(template: &str, group: impl Fn(usize) -> String) -> Self {
+        let mut parts = template.split('$');
+        let mut regex = regex_lite::escape(&paths::decode(parts.next().unwrap_or_default()));
+        for (number, rest) in parts.filter_map(group_number) {
+            let group = group(number);
+            // Two slashes count as one.
+            if regex.ends_with('/') && group.trim_start_matches("(?:").starts_with('/') {
+                regex.pop();
+            }
+            regex.extend([group, regex_lite::escape(&paths::decode(rest))]);
+        }
+        Self::loose(&PathMatch::Exact(format!("{REGEX_MARK}{regex}")))
     }
 
     /// Whether it matches a path without repeated slashes.

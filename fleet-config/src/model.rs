@@ -130,6 +130,12 @@ impl Route {
         all.filter_map(|(name, value)| Some((name.strip_prefix(QUERY_MARK)?, value.as_str())))
     }
 
+    /// A query with just those parameters.
+    pub(crate) fn example_query(&self) -> String {
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        query.extend_pairs(self.query()).finish()
+    }
+
     /// Its conditions in words, without secrets: `path_prefix /pay; methods GET`.
     pub fn conditions(&self) -> String {
         let hosts = Vec::from_iter(self.hosts.iter().map(ToString::to_string));
@@ -159,6 +165,15 @@ pub enum HostPattern {
 }
 
 impl HostPattern {
+    /// A host that matches; without a pattern, one that no route names.
+    pub(crate) fn example(pattern: Option<&Self>) -> String {
+        match pattern {
+            Some(Self::Exact(host)) => host.clone(),
+            Some(Self::Suffix(suffix)) => format!("a{suffix}"),
+            None => "any.invalid".to_owned(),
+        }
+    }
+
     /// Whether `host`, in lower case and without port, matches.
     pub fn matches(&self, host: &str) -> bool {
         match self {
@@ -188,7 +203,7 @@ pub enum PathMatch {
 }
 
 impl PathMatch {
-    fn regex(&self) -> Option<&str> {
+    pub(crate) fn regex(&self) -> Option<&str> {
         match self {
             Self::Exact(text) => text.strip_prefix(REGEX_MARK),
             Self::Prefix(_) => None,

@@ -18,7 +18,8 @@ use breaker_core::{
 
 use crate::{
     cors::CorsOptions, discovery::BackendOptions, filters::Filters, headers::HeaderChanges,
-    model::FleetConfig, redirect::Redirect, respond::Respond, settings::Timeouts, split::Shares,
+    model::FleetConfig, redirect::Redirect, repeatable::Repeatable, respond::Respond,
+    settings::Timeouts, split::Shares,
 };
 
 /// Everything that a fleet file says.
@@ -129,6 +130,8 @@ pub struct ServiceOptions {
     pub affinity_cookie: Option<String>,
     /// The statuses that are retried; empty: the default ones.
     pub retry_statuses: Vec<u16>,
+    /// Further fields that tell callers apart, for its cache.
+    pub credential_headers: Vec<String>,
     /// Of the backends that have any.
     pub backends: BTreeMap<RegionName, BackendOptions>,
     /// One for each route; none if all have the defaults.
@@ -179,6 +182,8 @@ pub struct RouteOptions {
     pub split: Shares,
     /// Other services that get a copy of a share of them.
     pub mirror: Shares,
+    /// Which of them may reach backends twice.
+    pub repeatable: Repeatable,
 }
 
 /// Which figure of ORCA's `endpoint-load-metrics` is a backend's load.

@@ -58,8 +58,7 @@ pub fn has_dot_segment(path: &str) -> bool {
 /// Servers differ in whether they decode `%2F` and `%5C`, decode twice, take `\` for `/`, cut `;parameters` before
 /// or after decoding, resolve dot segments, and ignore case, a trailing slash, or trailing dots and spaces.
 pub(crate) fn any_reading(path: &str, holds: impl Fn(&str) -> bool) -> bool {
-    let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'/' | b'-' | b'_');
-    if path.bytes().all(is_plain) && !path.ends_with('/') {
+    if is_plain(path) {
         return holds(&merged(path));
     }
     let cut = without_parameters(path);
@@ -73,6 +72,12 @@ pub(crate) fn any_reading(path: &str, holds: impl Fn(&str) -> bool) -> bool {
     readings.sort_unstable();
     readings.dedup();
     readings.iter().any(|path| holds(&fold(path)))
+}
+
+/// Whether all servers read it alike, but for repeated slashes.
+pub(crate) fn is_plain(path: &str) -> bool {
+    let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'/' | b'-' | b'_');
+    path.bytes().all(is_plain) && !path.ends_with('/')
 }
 
 /// A path without the differences that some servers ignore: escapes, case, repeated and trailing slashes, and dots and
@@ -98,7 +103,7 @@ fn without_parameters(path: &str) -> String {
 }
 
 /// Decodes every escape, and writes `/` for `\`.
-fn decode(path: &str) -> String {
+pub(crate) fn decode(path: &str) -> String {
     percent_encoding::percent_decode_str(path)
         .decode_utf8_lossy()
         .replace('\\', "/")

@@ -88,7 +88,7 @@ impl Redirect {
         (self.changes_path() || to != *from).then_some(to)
     }
 
-    fn changes_path(&self) -> bool {
+    pub(crate) fn changes_path(&self) -> bool {
         self.path.is_some() || self.path_prefix.is_some()
     }
 

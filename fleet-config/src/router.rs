@@ -4,12 +4,15 @@
 //! exact path beats a regular expression, that a prefix, and a longer prefix a shorter one. Then more header fields
 //! beat fewer, a method beats none, and more query parameters beat fewer. Then the first in the file wins.
 
-use std::{cmp::Reverse, collections::HashMap, fmt, rc::Rc, sync::Arc};
+use std::{cmp::Reverse, collections::HashMap, fmt, rc::Rc};
 
 use breaker_core::ids::ServiceName;
 
 use crate::{
-    access::Access,
+    guard::{
+        Guard,
+        reach::{Area, Reach, Roots},
+    },
     matcher::PathMatcher,
     model::{FleetConfig, HostPattern, PathMatch, Route, Service},
     options::{FleetOptions, RouteOptions, ServiceOptions},
@@ -52,6 +55,12 @@ impl<'f> RouteEntry<'f> {
                 options: service_options.route(index),
             })
         })
+    }
+
+    /// The services that get its requests: its own, and the targets of its split and its mirror.
+    pub fn services(self) -> impl Iterator<Item = &'f ServiceName> {
+        let targets = self.options.split.iter().chain(&self.options.mirror);
+        [self.name].into_iter().chain(targets.map(|(name, _)| name))
     }
 }
 
@@ -112,15 +121,9 @@ struct Rule<T> {
     conditions: Option<Box<Route>>,
     specificity: [usize; 5],
     guard: Option<Guard>,
+    /// Only in a router with guards, and with rewrites.
+    reach: Option<Box<Reach>>,
     target: T,
-}
-
-/// How a route keeps callers out.
-#[derive(Debug, PartialEq)]
-enum Guard {
-    Access(Arc<Access>),
-    /// It responds with an error to all.
-    Blocked,
 }
 
 impl<T> Default for Router<T> {
@@ -145,9 +148,11 @@ impl<T> Router<T> {
             has_guards: RouteEntry::all(config, options).any(|e| Guard::of(e.options).is_some()),
             ..Self::default()
         };
+        let roots =
+            (router.has_guards && has_rewrites(config, options)).then(|| Roots::new(config));
         for entry in RouteEntry::all(config, options) {
             if let Some(target) = target(entry) {
-                router.add(entry, target);
+                router.add(entry, roots.as_ref(), target);
             }
         }
         let suffixes = &mut router.suffixes;
@@ -162,15 +167,16 @@ impl<T> Router<T> {
         router
     }
 
-    fn add(&mut self, entry: RouteEntry<'_>, target: T) {
+    fn add(&mut self, entry: RouteEntry<'_>, roots: Option<&Roots<'_>>, target: T) {
         let route = entry.route;
         let has_conditions = !route.methods.is_empty() || !route.headers.is_empty();
         let rule = Rc::new(Rule {
             path: PathMatcher::new(route),
-            loose_path: self.has_guards.then(|| PathMatcher::loose(route)),
+            loose_path: self.has_guards.then(|| PathMatcher::loose(&route.path)),
             conditions: has_conditions.then(|| Box::new(route.clone())),
             specificity: specificity(route),
             guard: Guard::of(entry.options),
+            reach: roots.map(|roots| Box::new(Reach::new(entry, roots))),
             target,
         });
         if route.hosts.is_empty() {
@@ -202,24 +208,83 @@ impl<T> Router<T> {
         Some(&rule.target)
     }
 
-    /// Whether some server would read `path` as that of a route whose `access` or block the request does not meet.
-    /// `sent`: the path as backends get it.
+    /// Whether some server would read `path`, before or after its rewrite, as that of a route whose `access` or block
+    /// the request does not meet. `sent`: the path as it is passed on without a rewrite.
     #[inline]
     pub fn evades_guard(&self, request: &RouteRequest<'_>, path: &str, sent: &str) -> bool {
         if !self.has_guards {
             return false;
         }
-        let met = self.find(request, |rule| rule.path.matches(path));
-        let met = met.and_then(|rule| rule.guard.as_ref());
+        let own = self.find(request, |rule| rule.path.matches(path));
+        let met = own.and_then(|rule| rule.guard.as_ref());
         let is_guarded = |reading: &str| {
-            let matches = |path: &PathMatcher| path.matches_loosely(reading);
-            let rule = self.find(request, |rule| {
-                rule.loose_path.as_ref().is_some_and(matches)
-            });
-            let guard = rule.and_then(|rule| rule.guard.as_ref());
-            guard.is_some() && guard != met
+            self.find_loosely(request, reading)
+                .is_some_and(|rule| rule.asks_more_than(met))
         };
-        met != Some(&Guard::Blocked) && paths::any_reading(sent, is_guarded)
+        let reach = own
+            .and_then(|rule| rule.reach.as_deref())
+            .filter(|reach| reach.forwards);
+        paths::any_reading(sent, is_guarded)
+            || reach.is_some_and(|reach| self.evades_at_backend(request, reach, met, sent))
+    }
+
+    /// The same for the path that each backend gets, and the guards of that backend.
+    fn evades_at_backend(
+        &self,
+        request: &RouteRequest<'_>,
+        reach: &Reach,
+        met: Option<&Guard>,
+        sent: &str,
+    ) -> bool {
+        let rewritten = reach.rewritten(sent);
+        reach.areas().any(|own| {
+            let path = own.root.join(&rewritten);
+            let is_guarded = |reading: &str| {
+                let guards = |rule: &Rule<T>| {
+                    rule.asks_more_than(met) && self.guards(request, rule, own, reading)
+                };
+                self.find(request, guards).is_some()
+            };
+            (path != sent || !paths::is_plain(sent)) && paths::any_reading(&path, is_guarded)
+        })
+    }
+
+    /// Whether `rule` guards this path of a server against the requests of another route, which come `from` its area.
+    fn guards(
+        &self,
+        request: &RouteRequest<'_>,
+        rule: &Rule<T>,
+        from: Area<'_>,
+        path: &str,
+    ) -> bool {
+        // A more specific route may open a part of it, such as `/admin/login`.
+        let wins = |area: Area<'_>| {
+            let winner = area
+                .root
+                .strip(path)
+                .and_then(|path| self.find_loosely(request, path));
+            let is_same_path = |other: &Reach| !other.rewrites() && other.roots.contains(area.root);
+            winner.is_none_or(|winner| {
+                std::ptr::eq(winner, rule) || !winner.reach.as_deref().is_some_and(is_same_path)
+            })
+        };
+        rule.reach
+            .iter()
+            .flat_map(|reach| reach.areas())
+            .any(|area| {
+                area.root.server == from.root.server
+                    && area.has(path)
+                    && !from.is_meant_to_reach(path, area)
+                    && (area.reach.rewrites() || wins(area))
+            })
+    }
+
+    /// The route of a folded path.
+    fn find_loosely(&self, request: &RouteRequest<'_>, path: &str) -> Option<&Rule<T>> {
+        let matches = |matcher: &PathMatcher| matcher.matches_loosely(path);
+        self.find(request, |rule| {
+            rule.loose_path.as_ref().is_some_and(matches)
+        })
     }
 
     #[inline]
@@ -239,13 +304,23 @@ impl<T> Router<T> {
     }
 }
 
-impl Guard {
-    fn of(options: &RouteOptions) -> Option<Self> {
-        match &options.respond {
-            Some(respond) if respond.status >= 400 => Some(Self::Blocked),
-            _ => options.filters.access.clone().map(Self::Access),
-        }
+impl<T> Rule<T> {
+    fn asks_more_than(&self, met: Option<&Guard>) -> bool {
+        self.guard
+            .as_ref()
+            .is_some_and(|guard| !guard.is_part_of(met))
     }
+}
+
+/// Whether any backend gets another path than its client sent.
+fn has_rewrites(config: &FleetConfig, options: &FleetOptions) -> bool {
+    let rewrites = |entry: RouteEntry<'_>| {
+        entry.route.prefix_rewrite.is_some() || entry.options.path_rewrite.is_some()
+    };
+    RouteEntry::all(config, options).any(rewrites)
+        || config
+            .backends()
+            .any(|(.., backend)| backend.path.is_some())
 }
 
 /// Of a repeated query parameter, the first counts.

@@ -9,7 +9,9 @@ use crate::{
     naming::prefix_rewrite,
     options::RouteOptions,
     read::{At, Fields},
-    redirect, respond,
+    redirect,
+    repeatable::Repeatable,
+    respond,
     sections::{PRIORITIES, Settings, route_timeouts},
     slips, split,
     tree::Value,
@@ -75,6 +77,7 @@ fn route(at: &At<'_>, service: &Settings) -> Option<(Route, RouteOptions)> {
     let options = options(&mut fields, &route, service);
     fields.finish();
     check_combination(at, &route, &options);
+    slips::path_regex(at, &route, &options);
     (at.report.count() == errors).then_some((route, options))
 }
 
@@ -87,6 +90,9 @@ fn options(fields: &mut Fields<'_>, route: &Route, service: &Settings) -> RouteO
         timeouts: fields.optional("timeouts", |at| route_timeouts(at, service.timeouts)),
         split: fields.optional("split", split::read).unwrap_or_default(),
         mirror: fields.optional("mirror", split::shares).unwrap_or_default(),
+        repeatable: fields
+            .optional("repeatable", Repeatable::read)
+            .unwrap_or_default(),
     };
     options.filters.read(fields);
     options

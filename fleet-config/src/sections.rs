@@ -121,6 +121,11 @@ impl Settings {
         section(fields, "priority", |f| priority(f, &mut self.priority));
         section(fields, "fallback", |f| {
             fallback(f, self.fallback.get_or_insert_default());
+            f.read(
+                "credential_headers",
+                &mut self.options.credential_headers,
+                |at| list(at, header_name),
+            );
         });
         section(fields, "cors", |f| {
             cors::read(f, &mut self.cors, &mut self.options.cors);

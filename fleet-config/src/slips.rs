@@ -1,6 +1,8 @@
 //! Warns of valid values that mean something else than their writer probably thinks.
 
-use crate::read::At;
+use crate::{
+    guard::Guard, matcher::PathMatcher, model::Route, options::RouteOptions, pattern, read::At,
+};
 
 /// `${TOKEN}`. The text may be a secret, so the warning leaves it out.
 pub(crate) fn variable(at: &At<'_>, text: &str) {
@@ -57,5 +59,28 @@ pub(crate) fn conditions(at: &At<'_>, fields: &[(String, String)]) {
                  this route does not match a direct HTTPS client, and anybody can match it",
             );
         }
+    }
+}
+
+/// `\.php$` and `^/admin/`, which nginx would search for in a path.
+pub(crate) fn path_regex(at: &At<'_>, route: &Route, options: &RouteOptions) {
+    let Some(regex) = route.regex() else { return };
+    let guard = Guard::of(options);
+    let Some(path) = pattern::examples(regex).pop() else {
+        let effect = guard.map(|guard| format!(", so its {} guards nothing", guard.key()));
+        return at.warn(format_args!(
+            "path_regex can never match{}: it must match the whole path, from its first slash and without the query; .* stands for any start",
+            effect.unwrap_or_default()
+        ));
+    };
+    let is_like_prefix = regex.ends_with('/') || (regex.starts_with('^') && !regex.ends_with('$'));
+    let below = format!("{}/x", path.trim_end_matches('/'));
+    if let Some(guard) =
+        guard.filter(|_| is_like_prefix && !PathMatcher::new(route).matches(&below))
+    {
+        at.warn(format_args!(
+            "path_regex must match the whole path, so its {} does not guard {below}: use path_prefix, or end it with .* (or with $ if that is meant)",
+            guard.key()
+        ));
     }
 }

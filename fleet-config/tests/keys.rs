@@ -30,7 +30,7 @@ struct Schema {
     #[serde(rename = "type")]
     kind: Value,
     #[serde(rename = "enum")]
-    one_of: Vec<String>,
+    one_of: Vec<Value>,
     items: Option<Box<Schema>>,
     #[serde(rename = "additionalProperties")]
     named: Named,
@@ -70,7 +70,11 @@ impl Schema {
             return format!("list of {}", items.values(root));
         }
         if !of.one_of.is_empty() {
-            return of.one_of.join(", ");
+            let words = of
+                .one_of
+                .iter()
+                .map(|word| word.to_string().replace('"', ""));
+            return Vec::from_iter(words).join(", ");
         }
         match self.reference.rsplit('/').next() {
             Some(word @ ("duration" | "share" | "status" | "path" | "name")) => {

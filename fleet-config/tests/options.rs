@@ -160,3 +160,21 @@ fn a_load_report_needs_a_known_metric_and_the_depth_of_a_full_queue() {
     let queue = "load_report: {metric: named_metrics.num_requests_waiting}";
     assert!(refused("load_report: {full_at: 0.8}", queue).contains("full_at is missing"));
 }
+
+#[test]
+fn older_agents_do_not_serve_a_service_whose_credentials_they_would_ignore() {
+    use fleet_config::features::{LEVEL, file_for};
+    let named = "fallback: {credential_headers: [X-Customer]}";
+    for (defaults, own) in [(named, ""), ("", named)] {
+        assert_eq!(
+            file(defaults, own).options.of("a").credential_headers,
+            ["x-customer"]
+        );
+        assert!(
+            file_for(4, &text(defaults, own))
+                .unwrap()
+                .contains("a-needs-newer-agent")
+        );
+        assert_eq!(file_for(LEVEL, &text(defaults, own)), None);
+    }
+}

@@ -27,6 +27,7 @@ pub(super) fn add(options: &ServiceOptions, settings: &Service, service: &mut Sh
         cors,
         affinity_cookie,
         retry_statuses,
+        credential_headers,
         backends,
         routes,
     } = options;
@@ -43,6 +44,9 @@ pub(super) fn add(options: &ServiceOptions, settings: &Service, service: &mut Sh
     );
     let statuses = (!retry_statuses.is_empty()).then(|| ("statuses", leaf(list(retry_statuses))));
     extend(part(service, "retry"), statuses);
+    let names = (!credential_headers.is_empty())
+        .then(|| ("credential_headers", leaf(list(credential_headers))));
+    extend(part(service, "fallback"), names);
     for (region, backend) in backends {
         let shown = backend
             .show()
@@ -111,6 +115,7 @@ fn of_route(options: &RouteOptions, inherited: &Filters) -> Vec<(&'static str, S
         timeouts,
         split,
         mirror,
+        repeatable,
     } = options;
     let timeouts = timeouts.map(|timeouts| {
         let limit = |time| {
@@ -136,6 +141,7 @@ fn of_route(options: &RouteOptions, inherited: &Filters) -> Vec<(&'static str, S
         ("timeouts", timeouts),
         ("split", split::show(split)),
         ("mirror", split::show(mirror)),
+        ("repeatable", repeatable.written().map(leaf)),
     ];
     let own = own
         .into_iter()

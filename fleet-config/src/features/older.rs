@@ -13,13 +13,14 @@ const NOWHERE: &str = "needs-newer-agent";
 const NO_BACKEND: &str = "{endpoints: ['http://127.0.0.1:1']}";
 
 /// A file without any of these needs no change, and is not read twice. A key may be spelled with escapes.
-const SIGNS: [&str; 13] = [
+const SIGNS: [&str; 14] = [
     "requires",
     "client_address",
     "\\",
     "access",
     "cookie:",
     "cors",
+    "credential_headers",
     "mirror",
     "path_re",
     "query",

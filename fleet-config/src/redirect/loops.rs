@@ -17,9 +17,6 @@ use crate::{
 /// Browsers give up after about so many redirects.
 const MAX_HOPS: usize = 20;
 
-/// Stands for the hosts of a route that has none.
-const ANY_HOST: &str = "any.invalid";
-
 /// Reports each redirect that is part of a loop. `places`: of each service's routes.
 pub(crate) fn check(file: &FleetFile, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
     let entries = RouteEntry::all(&file.config, &file.options);
@@ -43,7 +40,8 @@ pub(crate) fn check(file: &FleetFile, places: &BTreeMap<ServiceName, Vec<At<'_>>
         {
             at.error(format_args!(
                 "redirect loop: {} → …; add a route that serves the target",
-                urls.join(" → ").replace(ANY_HOST, "HOST")
+                urls.join(" → ")
+                    .replace(&HostPattern::example(None), "HOST")
             ));
         }
     }
@@ -63,11 +61,7 @@ fn starts(route: &Route, redirect: &Redirect) -> Vec<Location> {
         None => path.clone(),
         Some(_) => redirect.path.as_deref().unwrap_or("/").replace('$', ""),
     };
-    let hosts = or_any(&route.hosts).into_iter().map(|host| match host {
-        Some(HostPattern::Exact(host)) => host.clone(),
-        Some(HostPattern::Suffix(suffix)) => format!("a{suffix}"),
-        None => ANY_HOST.to_owned(),
-    });
+    let hosts = or_any(&route.hosts).into_iter().map(HostPattern::example);
     let both = |host: String| [Scheme::Https, Scheme::Http].map(|s| Location::new(s, &host, &path));
     hosts.flat_map(both).collect()
 }
@@ -80,8 +74,7 @@ fn follow(
 ) -> Option<Vec<String>> {
     let has_header =
         |name: &str, value: &str| route.header_fields().any(|own| own == (name, value));
-    let mut query = form_urlencoded::Serializer::new(String::new());
-    let query = query.extend_pairs(route.query()).finish();
+    let query = route.example_query();
     let mut method = route.methods.first().map_or("GET", String::as_str);
     let mut urls = vec![start];
     while urls.len() <= MAX_HOPS {

@@ -1,0 +1,54 @@
+//! Guards: routes with `access`, and those that `respond` with an error.
+//!
+//! A guard holds for the paths that its backends get. The router refuses a request that a spelling or a rewrite takes
+//! there without the guard's checks. What the file itself opens, by a route that names such a path or that wins over the
+//! guard, is served, and gets a warning.
+
+pub(crate) mod reach;
+#[cfg(test)]
+mod tests;
+pub(crate) mod warnings;
+
+use std::sync::Arc;
+
+use crate::{access::Access, options::RouteOptions};
+
+/// How a route keeps callers out.
+#[derive(Debug, PartialEq)]
+pub(crate) enum Guard {
+    Access(Arc<Access>),
+    /// It responds with an error to all.
+    Blocked,
+}
+
+impl Guard {
+    pub(crate) fn of(options: &RouteOptions) -> Option<Self> {
+        match &options.respond {
+            Some(respond) if respond.status >= 400 => Some(Self::Blocked),
+            _ => options.filters.access.clone().map(Self::Access),
+        }
+    }
+
+    /// Its key in the file.
+    pub(crate) fn key(&self) -> &'static str {
+        match self {
+            Self::Access(_) => "access",
+            Self::Blocked => "respond",
+        }
+    }
+
+    /// Whether a request that has passed `met` has passed all checks of this guard.
+    pub(crate) fn is_part_of(&self, met: Option<&Self>) -> bool {
+        match (self, met) {
+            (_, Some(Self::Blocked)) => true,
+            (Self::Access(own), Some(Self::Access(met))) => {
+                own == met
+                    || ((own.allow.is_empty() || own.allow == met.allow)
+                        && (own.deny.is_empty() || own.deny == met.deny)
+                        && (own.jwt.is_none() || own.jwt == met.jwt)
+                        && (own.forward_auth.is_none() || own.forward_auth == met.forward_auth))
+            }
+            (Self::Blocked, Some(Self::Access(_))) | (_, None) => false,
+        }
+    }
+}

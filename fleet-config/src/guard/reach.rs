@@ -1,0 +1,219 @@
+//! Which paths of which servers a route's requests can reach.
+
+use std::{borrow::Cow, collections::HashMap};
+
+use breaker_core::ids::ServiceName;
+
+use crate::{
+    matcher::PathMatcher,
+    model::{FleetConfig, PathMatch},
+    naming::HostHeader,
+    paths, pattern,
+    router::RouteEntry,
+};
+
+/// Where a backend's paths begin.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Root {
+    /// The same for backends that share an endpoint under one name.
+    pub(crate) server: usize,
+    /// The backend's `path`, folded; empty if it has none.
+    pub(crate) base: String,
+}
+
+impl Root {
+    /// What follows the base in a folded path.
+    pub(crate) fn strip<'p>(&self, path: &'p str) -> Option<&'p str> {
+        match path.strip_prefix(&self.base)? {
+            "" => Some("/"),
+            rest => rest.starts_with('/').then_some(rest),
+        }
+    }
+
+    /// The server's path for one of the backend.
+    pub(crate) fn join<'p>(&self, path: &'p str) -> Cow<'p, str> {
+        match self.base.as_str() {
+            "" => path.into(),
+            base => format!("{base}{path}").into(),
+        }
+    }
+}
+
+/// The roots of each service.
+pub(crate) struct Roots<'f>(HashMap<&'f ServiceName, Vec<Root>>);
+
+impl<'f> Roots<'f> {
+    pub(crate) fn new(config: &'f FleetConfig) -> Self {
+        let (mut servers, mut all) = (HashMap::new(), HashMap::new());
+        for (nth, (name, service)) in config.services.iter().enumerate() {
+            let mut roots = Vec::new();
+            for backend in service.backends.values() {
+                let base = backend.path.as_deref().map(paths::fold).unwrap_or_default();
+                let host = match service.host_header_of(backend) {
+                    HostHeader::Name(host) => Some(host),
+                    HostHeader::Client | HostHeader::Endpoint => None,
+                };
+                roots.extend(backend.endpoints.iter().map(|endpoint| Root {
+                    server: *servers.entry((endpoint, host.clone())).or_insert(nth),
+                    base: base.clone(),
+                }));
+            }
+            roots.sort_unstable();
+            roots.dedup();
+            all.insert(name, roots);
+        }
+        Self(all)
+    }
+
+    /// Those of a route's service, and of the targets of its split and its mirror.
+    fn of(&self, entry: RouteEntry<'_>) -> Vec<Root> {
+        let roots = entry.services().filter_map(|name| self.0.get(name));
+        roots.flatten().cloned().collect()
+    }
+}
+
+/// What one route's requests can reach. Its paths are those below a root.
+#[derive(Debug)]
+pub(crate) struct Reach {
+    pub(crate) roots: Vec<Root>,
+    /// It sends requests on.
+    pub(crate) forwards: bool,
+    pub(crate) matcher: PathMatcher,
+    rewrite: Option<Rewrite>,
+    /// Paths that it matches, as clients send them.
+    pub(crate) examples: Vec<String>,
+    /// The paths that backends get.
+    paths: PathMatcher,
+    /// The same, with anything for a group: a server may read a group's text as something that the group does not match.
+    bounds: PathMatcher,
+}
+
+#[derive(Debug)]
+enum Rewrite {
+    Prefix(String),
+    Whole(String),
+}
+
+impl Reach {
+    pub(crate) fn new(entry: RouteEntry<'_>, roots: &Roots<'_>) -> Self {
+        let (route, options) = (entry.route, entry.options);
+        let rewrite = options.path_rewrite.clone().map(Rewrite::Whole);
+        let rewrite = rewrite.or(route.prefix_rewrite.clone().map(Rewrite::Prefix));
+        let both = |path: &PathMatch| {
+            let matcher = PathMatcher::loose(path);
+            (matcher.clone(), matcher)
+        };
+        let group = |number| {
+            route
+                .regex()
+                .and_then(|regex| pattern::group(regex, number))
+        };
+        let any = || ".*".to_owned();
+        let (paths, bounds) = match (&rewrite, &route.path) {
+            (None, path) => both(path),
+            (Some(Rewrite::Prefix(to)), PathMatch::Prefix(_)) => {
+                both(&PathMatch::Prefix(to.clone()))
+            }
+            (Some(Rewrite::Whole(to)), _) if to.contains('$') => (
+                PathMatcher::loose_template(to, |number| group(number).unwrap_or_else(any)),
+                PathMatcher::loose_template(to, |_| any()),
+            ),
+            (Some(Rewrite::Prefix(to) | Rewrite::Whole(to)), _) => {
+                both(&PathMatch::Exact(to.clone()))
+            }
+        };
+        Self {
+            roots: roots.of(entry),
+            forwards: options.respond.is_none()
+                && options
+                    .redirect
+                    .as_ref()
+                    .is_none_or(|to| !to.changes_path()),
+            matcher: PathMatcher::new(route),
+            examples: examples(&route.path),
+            rewrite,
+            paths,
+            bounds,
+        }
+    }
+
+    pub(crate) fn rewrites(&self) -> bool {
+        self.rewrite.is_some()
+    }
+
+    /// What its backends get for a client's path.
+    pub(crate) fn rewritten<'p>(&self, path: &'p str) -> Cow<'p, str> {
+        match &self.rewrite {
+            None => path.into(),
+            Some(Rewrite::Prefix(to)) => self.matcher.replace_prefix(path, to).into(),
+            Some(Rewrite::Whole(to)) => self.matcher.replace(path, to).into(),
+        }
+    }
+
+    /// The start of rewritten paths that the file spells out, folded.
+    pub(crate) fn fixed_start(&self) -> Option<String> {
+        let (Rewrite::Prefix(to) | Rewrite::Whole(to)) = self.rewrite.as_ref()?;
+        to.split('$').next().map(paths::fold)
+    }
+
+    /// It at each of its roots.
+    pub(crate) fn areas(&self) -> impl Iterator<Item = Area<'_>> {
+        self.roots.iter().map(|root| Area { reach: self, root })
+    }
+}
+
+fn examples(path: &PathMatch) -> Vec<String> {
+    match (path.regex(), path) {
+        (Some(regex), _) => pattern::examples(regex),
+        (None, PathMatch::Exact(path)) => vec![path.clone()],
+        (None, PathMatch::Prefix(path)) => {
+            vec![path.clone(), format!("{}/x/y", path.trim_end_matches('/'))]
+        }
+    }
+}
+
+/// The paths that one route reaches at one server.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Area<'r> {
+    pub(crate) reach: &'r Reach,
+    pub(crate) root: &'r Root,
+}
+
+impl Area<'_> {
+    /// Whether it has this folded path of the server.
+    pub(crate) fn has(self, path: &str) -> bool {
+        self.root
+            .strip(path)
+            .is_some_and(|path| self.reach.paths.matches_loosely(path))
+    }
+
+    /// The server's folded path for a client's.
+    pub(crate) fn path_for(self, path: &str) -> String {
+        paths::fold(&self.root.join(&self.reach.rewritten(path)))
+    }
+
+    /// Whether all its paths are in `other`, as far as its examples show.
+    pub(crate) fn is_inside(self, other: Area<'_>) -> bool {
+        self.reach
+            .examples
+            .iter()
+            .all(|path| other.has(&self.path_for(path)))
+    }
+
+    /// Whether the file sends this route's requests to a `path` of `guarded`, and not a caller's choice: the route
+    /// passes that path on unchanged, or is rewritten to just that path, or to guarded ones only.
+    pub(crate) fn is_meant_to_reach(self, path: &str, guarded: Area<'_>) -> bool {
+        let Self { reach, root } = self;
+        let Some(path) = root
+            .strip(path)
+            .filter(|path| reach.bounds.matches_loosely(path))
+        else {
+            return false;
+        };
+        let is_unchanged =
+            !reach.rewrites() && (root.base.is_empty() || reach.roots.contains(guarded.root));
+        is_unchanged
+            || reach.fixed_start().is_some_and(|start| start == path)
+            || self.is_inside(guarded)
+    }
+}

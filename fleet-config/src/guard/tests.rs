@@ -1,0 +1,240 @@
+use crate::{FleetFile, RouteRequest, Router};
+
+/// Services with these routes and keys of their backend. `GUARD` stands for a check.
+fn file(services: &[(&str, &str)]) -> FleetFile {
+    let mut text = "pops: {p: {region_order: [r]}}\nservices:\n".to_owned();
+    for (nth, (routes, backend)) in services.iter().enumerate() {
+        let routes = routes.replace("GUARD", "access: {allow: [10.0.0.0/8]}");
+        text += &format!("  s{nth}: {{routes: [{routes}], backends: {{r: {{{backend}}}}}}}\n");
+    }
+    FleetFile::parse(&text, "fleet.yaml").expect("it is valid")
+}
+
+const SERVER: &str = "endpoints: ['http://a:80']";
+const ADMIN: &str = "{path_prefix: /admin, GUARD}";
+const STRIP: &str = "{path_prefix: /v1, strip_prefix: true}";
+
+/// Paths are separated by spaces.
+fn check(file: &FleetFile, refused: &str, served: &str) {
+    let router = Router::new(&file.config, &file.options, Some);
+    let request = RouteRequest::new("shop.test", "GET", "", &|_, _| false);
+    for (paths, expected) in [(refused, true), (served, false)] {
+        for path in paths.split_whitespace() {
+            assert!(router.route(&request, path).is_some(), "{path}");
+            assert_eq!(
+                router.evades_guard(&request, path, path),
+                expected,
+                "{path}"
+            );
+        }
+    }
+}
+
+fn warnings(routes: &[&str]) -> String {
+    file(&[(&routes.join(", "), SERVER)])
+        .config
+        .warnings
+        .join("\n")
+}
+
+#[test]
+fn a_rewrite_reaches_only_the_guarded_paths_that_the_file_names() {
+    let all = "{path_prefix: /, GUARD}";
+    for (routes, refused, served) in [
+        (
+            &[ADMIN, STRIP][..],
+            "/v1/admin /v1/Admin/x",
+            "/v1 /v1/x/admin /admin",
+        ),
+        (
+            &[ADMIN, STRIP, "{path: /admin/login}"],
+            "/v1/admin/x",
+            "/v1/admin/login",
+        ),
+        (
+            &[
+                ADMIN,
+                STRIP,
+                "{path_prefix: /v1/admin, prefix_rewrite: /admin, GUARD}",
+            ],
+            "/v1/ADMIN",
+            "/v1/admin",
+        ),
+        (
+            &[ADMIN, STRIP, "{hosts: [shop.test], path_prefix: /admin}"],
+            "",
+            "/v1/admin",
+        ),
+        (
+            &[ADMIN, "{path_prefix: /api/v1, prefix_rewrite: /v1}"],
+            "/api/v1/..%2Fadmin",
+            "/api/v1/admin /api/v1/a%2Fb",
+        ),
+        (&[ADMIN, "{path: /up, path_rewrite: /admin/up}"], "", "/up"),
+        (
+            &[ADMIN, "{path_prefix: /css, prefix_rewrite: /admin/css}"],
+            "/css/..%2Fusers",
+            "/css/A.css",
+        ),
+        (
+            &[
+                all,
+                "{path_regex: '/files(.*)', path_rewrite: '/public/$1'}",
+            ],
+            "/files..%2Fadmin",
+            "/files /files/a.txt",
+        ),
+        (
+            &[all, "{path_regex: '/i/(.+)', path_rewrite: '/img-$1.png'}"],
+            "",
+            "/i/7",
+        ),
+        (
+            &[
+                "{path_regex: '.*[.]php', respond: {status: 404}}",
+                "{path_regex: '/(.+)/x', path_rewrite: '/$1'}",
+            ],
+            "/a.php/x",
+            "/a/x",
+        ),
+        (
+            &[
+                "{path_prefix: /app, strip_prefix: true, GUARD}",
+                "{path_prefix: /pub}",
+            ],
+            "/pub/..%2Fa",
+            "/pub/A.txt",
+        ),
+        (
+            &[
+                "{path_prefix: /app, path_rewrite: /index.html, GUARD}",
+                "{path_prefix: /}",
+            ],
+            "",
+            "/index.html",
+        ),
+    ] {
+        check(&file(&[(&routes.join(", "), SERVER)]), refused, served);
+    }
+}
+
+#[test]
+fn a_guard_holds_at_its_own_servers_whichever_service_leads_there() {
+    check(
+        &file(&[(ADMIN, SERVER), (STRIP, SERVER)]),
+        "/v1/admin",
+        "/v1/x",
+    );
+    let apart = file(&[(ADMIN, SERVER), (STRIP, "endpoints: ['http://b:80']")]);
+    check(&apart, "", "/v1/admin");
+    assert!(apart.config.warnings.is_empty());
+    let [private, public] = ["private", "public"].map(|path| format!("{SERVER}, path: /{path}"));
+    check(
+        &file(&[(ADMIN, &private), (STRIP, &public)]),
+        "/v1/..%2Fprivate/admin",
+        "/v1/admin /v1/private/admin",
+    );
+}
+
+#[test]
+fn a_route_that_gets_around_a_guard_is_named_with_a_request() {
+    insta::assert_snapshot!(
+        warnings(&[ADMIN, "{path_regex: '.*[.]csv'}"]),
+        @"services.s0.routes[1]: GET /admin/.csv reaches the backend as /admin/.csv without the access of services.s0.routes[0] (line 3): narrow this route, or add one for such requests with their own access"
+    );
+    for (routes, expected) in [
+        (
+            [ADMIN, STRIP],
+            "GET /v1/admin would reach the backend as /admin",
+        ),
+        (
+            [ADMIN, "{path_regex: '/go/(.+)', path_rewrite: '/$1'}"],
+            "GET /go/admin would reach",
+        ),
+        (
+            [ADMIN, "{hosts: [shop.test], path_prefix: /}"],
+            "GET shop.test/admin reaches",
+        ),
+        ([ADMIN, "{path_regex: '/.*'}"], "GET /admin reaches"),
+        (
+            [ADMIN, "{path_prefix: /admin, methods: [POST]}"],
+            "POST /admin reaches",
+        ),
+        (
+            [ADMIN, "{path_prefix: /admin/export}"],
+            "or access: none if that is meant",
+        ),
+        (
+            [
+                "{path_prefix: /, headers: {x-view: staff}, prefix_rewrite: /staff, GUARD}",
+                "{path_prefix: /}",
+            ],
+            "GET /staff",
+        ),
+        (
+            [
+                "{hosts: [shop.test], path_prefix: /admin, GUARD}",
+                "{path_prefix: /}",
+            ],
+            "GET /admin reaches",
+        ),
+    ] {
+        assert!(
+            warnings(&routes).contains(expected),
+            "{routes:?}: {}",
+            warnings(&routes)
+        );
+    }
+}
+
+#[test]
+fn routes_that_say_what_they_open_get_no_warning() {
+    for routes in [
+        [ADMIN, "{path_prefix: /}"],
+        [ADMIN, "{path: /admin/login, access: none}"],
+        [ADMIN, "{path_prefix: /api, prefix_rewrite: /v1}"],
+        [ADMIN, "{path_regex: '.*[.]csv', GUARD}"],
+        [ADMIN, "{path_regex: '.*[.]php', respond: {status: 404}}"],
+        [
+            ADMIN,
+            "{hosts: [www.shop.test], path_prefix: /, redirect: {host: shop.test}}",
+        ],
+        [
+            "{path_prefix: /, methods: [POST], GUARD}",
+            "{path_prefix: /}",
+        ],
+        [
+            "{hosts: [a.test], path_prefix: /, GUARD}",
+            "{hosts: [b.test], path_prefix: /}",
+        ],
+    ] {
+        assert_eq!(warnings(&routes), "", "{routes:?}");
+    }
+}
+
+#[test]
+fn a_guard_that_is_written_for_nginx_gets_a_warning() {
+    let of = |regex| warnings(&[&format!("{{path_regex: '{regex}', GUARD}}")]);
+    assert!(of("^/admin/").contains("its access does not guard /admin/x"));
+    assert!(of("^/(admin|ops)").contains("its access does not guard /admin/x"));
+    assert!(of(r"\.php$").contains("can never match, so its access guards nothing"));
+    assert_eq!(
+        ["^/admin/.*", "^/admin$", r".*\.php$", "/u/[0-9]+"].map(of),
+        [""; 4]
+    );
+}
+
+#[test]
+fn a_route_that_matches_a_field_of_access_should_verify_it() {
+    let login = "access: {forward_auth: {url: 'http://auth:80/', copy_headers: [x-plan]}}";
+    let of = |own| {
+        warnings(&[
+            &format!("{{path: /a, {login}}}"),
+            &format!("{{path: /b, headers: {{x-plan: paid}}, {own}}}"),
+        ])
+    };
+    assert!(
+        of("").contains("routes[1]: matches x-plan, which the access of services.s0.routes[0]")
+    );
+    assert_eq!(of(login), "");
+}

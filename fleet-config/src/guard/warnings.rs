@@ -1,0 +1,242 @@
+//! Warns of routes that lead to a guard's paths without its checks, each with a request that shows it.
+
+use std::collections::{BTreeMap, HashMap};
+
+use breaker_core::ids::ServiceName;
+
+use super::{
+    Guard,
+    reach::{Area, Reach, Roots},
+};
+use crate::{
+    model::{HostPattern, Route},
+    naming::HostHeader,
+    options::FleetFile,
+    paths,
+    read::At,
+    router::{RouteEntry, RouteRequest, Router},
+};
+
+/// Most comparisons of a route with a guard that it lacks, so that a large file is read quickly.
+const MAX_COMPARED: usize = 10_000;
+
+/// A route of the file.
+struct Placed<'f> {
+    entry: RouteEntry<'f>,
+    at: &'f At<'f>,
+    guard: Option<Guard>,
+    reach: Reach,
+}
+
+impl Placed<'_> {
+    fn identity_headers(&self) -> impl Iterator<Item = &str> {
+        let access = self.entry.options.filters.access.iter();
+        access
+            .flat_map(|access| access.identity_headers())
+            .map(String::as_str)
+    }
+}
+
+/// A route at one server.
+type Side<'p> = (&'p Placed<'p>, Area<'p>);
+
+/// `places`: of each service's routes.
+pub(crate) fn check(file: &FleetFile, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
+    let entries = || RouteEntry::all(&file.config, &file.options);
+    if entries().all(|entry| Guard::of(entry.options).is_none()) {
+        return;
+    }
+    let roots = Roots::new(&file.config);
+    let routes = Vec::from_iter(entries().map(|entry| Placed {
+        entry,
+        at: &places[entry.name][entry.index],
+        guard: Guard::of(entry.options),
+        reach: Reach::new(entry, &roots),
+    }));
+    check_conditions(&routes);
+    let (guards, router) = (
+        by_server(&routes),
+        Router::new(&file.config, &file.options, Some),
+    );
+    let mut compared = 0;
+    for open in routes.iter().filter(|route| route.reach.forwards) {
+        let pairs = open.reach.areas().flat_map(|area| {
+            let all = guards.get(&area.root.server).into_iter().flatten();
+            let lacked = all.filter(|(guard, _)| !guard.is_part_of(open.guard.as_ref()));
+            lacked.flat_map(move |(_, sides)| {
+                sides.iter().map(move |guarded| ((open, area), *guarded))
+            })
+        });
+        let mut pairs = pairs
+            .take(MAX_COMPARED - compared)
+            .inspect(|_| compared += 1);
+        if let Some(warning) = pairs.find_map(|(open, guarded)| warning(&router, open, guarded)) {
+            open.at.warn(warning);
+        }
+        if compared == MAX_COMPARED {
+            return open.at.warn(format_args!(
+                "this and later routes may get around another's access unnoticed: only {MAX_COMPARED} pairs of routes are compared"
+            ));
+        }
+    }
+}
+
+/// Warns of routes that match a field which only other routes verify.
+fn check_conditions(routes: &[Placed<'_>]) {
+    let mut set_at = HashMap::new();
+    for route in routes.iter().rev() {
+        set_at.extend(route.identity_headers().map(|name| (name, route.at)));
+    }
+    for route in routes {
+        let matched = route.entry.route.header_fields().map(|(name, _)| name);
+        let mut unverified =
+            matched.filter(|name| route.identity_headers().all(|own| own != *name));
+        if let Some((name, other)) = unverified.find_map(|name| set_at.get_key_value(name)) {
+            route.at.warn(format_args!(
+                "matches {name}, which the access of {} (line {}) sets, but its own does not: give it that access, so that the value is always verified",
+                other.path, other.line
+            ));
+        }
+    }
+}
+
+/// Each server's guards. Neighbours with the same checks share an entry, as most routes inherit theirs.
+fn by_server<'p>(routes: &'p [Placed<'p>]) -> HashMap<usize, Vec<(&'p Guard, Vec<Side<'p>>)>> {
+    let mut guards = HashMap::<_, Vec<(_, Vec<_>)>>::new();
+    for (route, guard) in routes
+        .iter()
+        .filter_map(|route| Some((route, route.guard.as_ref()?)))
+    {
+        for area in route.reach.areas() {
+            let known = guards.entry(area.root.server).or_default();
+            match known.last_mut().filter(|(last, _)| *last == guard) {
+                Some((_, sides)) => sides.push((route, area)),
+                None => known.push((guard, vec![(route, area)])),
+            }
+        }
+    }
+    guards
+}
+
+fn warning(
+    router: &Router<RouteEntry<'_>>,
+    (open, area): Side<'_>,
+    (guarded, behind): Side<'_>,
+) -> Option<String> {
+    let route = open.entry.route;
+    let (host, method) = (
+        host(open.entry, guarded.entry.route)?,
+        method(route, guarded.entry.route)?,
+    );
+    let redirects_to = open
+        .entry
+        .options
+        .redirect
+        .as_ref()
+        .and_then(|to| to.host.as_ref());
+    if redirects_to.is_some_and(|other| *other != host) {
+        return None;
+    }
+    let is_inside = area.is_inside(behind);
+    let has_own_access = open.at.value.get("access").is_some()
+        || (open.guard.is_some() && open.entry.name != guarded.entry.name);
+    if is_inside && has_own_access {
+        return None;
+    }
+    let has_header =
+        |name: &str, value: &str| route.header_fields().any(|own| own == (name, value));
+    let query = route.example_query();
+    let request = RouteRequest::new(&host, method, &query, &has_header);
+    let path = candidates(area, behind).into_iter().find(|path| {
+        let wins = |winner: &RouteEntry<'_>| std::ptr::eq(winner.route, route);
+        open.reach.matcher.matches(path)
+            && behind.has(&area.path_for(path))
+            && router.route(&request, path).is_some_and(wins)
+    })?;
+    let guard = format!(
+        "the {} of {} (line {})",
+        guarded.guard.as_ref()?.key(),
+        guarded.at.path,
+        guarded.at.line
+    );
+    let advice = match is_inside {
+        true => "give this route its own access, or access: none if that is meant",
+        false => "narrow this route, or add one for such requests with their own access",
+    };
+    let sent = area.root.join(&open.reach.rewritten(&path)).into_owned();
+    let shown = if route.hosts.is_empty() { "" } else { &host };
+    Some(match router.evades_guard(&request, &path, &path) {
+        true => format!(
+            "{method} {shown}{path} would reach the backend as {sent} without {guard}, so agents answer 400: {advice}"
+        ),
+        false => format!(
+            "{method} {shown}{path} reaches the backend as {sent} without {guard}: {advice}"
+        ),
+    })
+}
+
+/// Paths of clients that may lead from `open` into `guarded`: the examples of both, alone and joined.
+fn candidates(open: Area<'_>, guarded: Area<'_>) -> Vec<String> {
+    let (own, start) = (
+        &open.reach.examples,
+        open.reach.fixed_start().unwrap_or_default(),
+    );
+    let mut paths = Vec::new();
+    for example in &guarded.reach.examples {
+        let sent = guarded
+            .root
+            .join(&guarded.reach.rewritten(example))
+            .into_owned();
+        let (Some(path), Some(own)) = (open.root.strip(&sent), own.first()) else {
+            continue;
+        };
+        let rest = path.strip_prefix(&start).unwrap_or(path);
+        let (folder, _) = own.rsplit_once('/').unwrap_or_default();
+        paths.extend([
+            path.to_owned(),
+            format!("{path}{own}"),
+            format!("{own}/{rest}"),
+            format!("{folder}/{rest}"),
+        ]);
+    }
+    own.iter()
+        .chain(&paths)
+        .map(|path| paths::merged(path).into_owned())
+        .collect()
+}
+
+/// A host of the route `open` that backends cannot be relied on to tell from the guard's.
+fn host(open: RouteEntry<'_>, guarded: &Route) -> Option<String> {
+    let has = |route: &Route, host: &str| {
+        route.hosts.is_empty() || route.hosts.iter().any(|own| own.matches(host))
+    };
+    let mut backends = open.service.backends.values();
+    let is_replaced =
+        backends.any(|backend| open.service.host_header_of(backend) != HostHeader::Client);
+    if open.route.hosts.is_empty() {
+        return Some(HostPattern::example(None));
+    }
+    let mut hosts = open
+        .route
+        .hosts
+        .iter()
+        .chain(&guarded.hosts)
+        .map(Some)
+        .map(HostPattern::example);
+    hosts.find(|host| has(open.route, host) && (is_replaced || has(guarded, host)))
+}
+
+/// A method that both routes take.
+fn method<'r>(open: &'r Route, guarded: &'r Route) -> Option<&'r str> {
+    let has = |route: &Route, method: &str| {
+        route.methods.is_empty() || route.methods.iter().any(|own| own == method)
+    };
+    let named = open
+        .methods
+        .iter()
+        .chain(&guarded.methods)
+        .map(String::as_str);
+    named
+        .chain(["GET"])
+        .find(|method| has(open, method) && has(guarded, method))
+}

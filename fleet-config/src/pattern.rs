@@ -1,0 +1,129 @@
+//! Looks into a `path_regex`: examples of what it matches, and its groups.
+
+use regex_lite::Regex;
+use regex_syntax::ast::{Ast, RepetitionKind, RepetitionRange, parse::Parser};
+
+/// Most examples of one expression.
+const MAX_EXAMPLES: usize = 8;
+
+/// Short paths that it matches; none if it can match no path. Anchors are ignored.
+pub(crate) fn examples(regex: &str) -> Vec<String> {
+    let Ok(ast) = Parser::new().parse(regex) else {
+        return vec!["/".to_owned()];
+    };
+    let mut paths = extend(regex, &ast, vec![String::new()]);
+    paths.retain(|path| !path.is_empty());
+    paths
+}
+
+/// Continues the starts of paths with what this part of `regex` matches.
+fn extend(regex: &str, part: &Ast, starts: Vec<String>) -> Vec<String> {
+    let mut paths = match part {
+        Ast::Empty(_) | Ast::Flags(_) | Ast::Assertion(_) => starts,
+        Ast::Literal(literal) => append(&starts, [literal.c].into_iter()),
+        Ast::Dot(_) | Ast::ClassPerl(_) | Ast::ClassUnicode(_) | Ast::ClassBracketed(_) => {
+            let class = Regex::new(text(regex, part));
+            let has = |char: &char| {
+                class
+                    .as_ref()
+                    .is_ok_and(|class| class.is_match(char.encode_utf8(&mut [0; 4])))
+            };
+            append(&starts, ('x'..='z').chain('!'..='~').filter(has))
+        }
+        Ast::Group(group) => extend(regex, &group.ast, starts),
+        Ast::Concat(all) => all
+            .asts
+            .iter()
+            .fold(starts, |starts, part| extend(regex, part, starts)),
+        Ast::Alternation(any) => any
+            .asts
+            .iter()
+            .flat_map(|part| extend(regex, part, starts.clone()))
+            .collect(),
+        Ast::Repetition(repeated) => match least(&repeated.op.kind) {
+            0 => [starts.clone(), extend(regex, &repeated.ast, starts)].concat(),
+            times => (0..times).fold(starts, |starts, _| extend(regex, &repeated.ast, starts)),
+        },
+    };
+    paths.sort_by(|a, b| (a.len(), a).cmp(&(b.len(), b)));
+    paths.dedup();
+    paths.truncate(MAX_EXAMPLES);
+    paths
+}
+
+/// Each start with the first two of these characters that a path can have there.
+fn append(starts: &[String], chars: impl Iterator<Item = char> + Clone) -> Vec<String> {
+    let longer = starts.iter().flat_map(|start| {
+        let fits = |char: &char| match start.is_empty() {
+            true => *char == '/',
+            false => !matches!(char, '?' | '#'),
+        };
+        chars
+            .clone()
+            .filter(fits)
+            .take(2)
+            .map(move |char| format!("{start}{char}"))
+    });
+    longer.collect()
+}
+
+fn least(kind: &RepetitionKind) -> u32 {
+    use RepetitionRange::{AtLeast, Bounded, Exactly};
+    match kind {
+        RepetitionKind::ZeroOrOne | RepetitionKind::ZeroOrMore => 0,
+        RepetitionKind::OneOrMore => 1,
+        RepetitionKind::Range(Exactly(times) | AtLeast(times) | Bounded(times, _)) => *times,
+    }
+}
+
+/// An expression for what `$number` can stand for.
+pub(crate) fn group(regex: &str, number: usize) -> Option<String> {
+    find_group(regex, &Parser::new().parse(regex).ok()?, number)
+}
+
+fn find_group(regex: &str, part: &Ast, number: usize) -> Option<String> {
+    let within = |part| find_group(regex, part, number);
+    let optional = |group| format!("(?:{group})?");
+    match part {
+        Ast::Group(group) if group.capture_index() == u32::try_from(number).ok() => {
+            Some(format!("(?:{})", text(regex, &group.ast)))
+        }
+        Ast::Group(group) => within(&group.ast),
+        Ast::Concat(all) => all.asts.iter().find_map(within),
+        Ast::Alternation(any) => any.asts.iter().find_map(within).map(optional),
+        Ast::Repetition(repeated) if least(&repeated.op.kind) == 0 => {
+            within(&repeated.ast).map(optional)
+        }
+        Ast::Repetition(repeated) => within(&repeated.ast),
+        _ => None,
+    }
+}
+
+fn text<'r>(regex: &'r str, part: &Ast) -> &'r str {
+    &regex[part.span().start.offset..part.span().end.offset]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn examples_are_short_paths_that_match() {
+        for (regex, expected) in [
+            ("^/admin/", "/admin/"),
+            (".*[.]csv", "/.csv"),
+            (r"/u/\d+", "/u/0 /u/1"),
+            ("/(a|b)(/c{2})?", "/a /b /a/cc /b/cc"),
+            (r"\.php$", ""),
+            (r"/a\?b=1", ""),
+        ] {
+            assert_eq!(examples(regex).join(" "), expected, "{regex}");
+        }
+    }
+
+    #[test]
+    fn a_group_that_may_be_skipped_may_be_empty() {
+        let groups = [1, 2, 3].map(|number| group("/(a|b)(?:/(.+))?", number).unwrap_or_default());
+        assert_eq!(groups, ["(?:a|b)", "(?:(?:.+))?", ""]);
+    }
+}
