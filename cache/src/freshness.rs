@@ -4,7 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 
-use crate::directives::{Directives, members, number};
+use crate::{
+    directives::{Directives, members, number},
+    keeping::is_marked,
+};
 
 /// For caches like this one (RFC 9213); overrides `Cache-Control`.
 pub(crate) const TARGETED: HeaderName = HeaderName::from_static("cdn-cache-control");
@@ -72,7 +75,7 @@ pub(crate) fn terms(
         stale_while_revalidate: said.stale_while_revalidate.unwrap_or_default(),
         revalidate: said.must_revalidate || said.proxy_revalidate || said.s_maxage.is_some(),
         validate: said.no_cache,
-        everybodys: said.public || said.s_maxage.is_some() || said.must_revalidate,
+        everybodys: is_marked(said),
     }
 }
 

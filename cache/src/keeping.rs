@@ -1,4 +1,4 @@
-//! Which answers are stored: RFC 9111 §3, and stricter for answers that may belong to one user.
+//! Which answers are stored: RFC 9111 §3, if they [may be shared](crate::sharing).
 
 use std::time::Duration;
 
@@ -8,6 +8,7 @@ use crate::{
     conditional,
     directives::{Directives, members},
     freshness::{Terms, understood_as_lasting},
+    sharing::Credentials,
 };
 
 /// Request fields that the gateway writes, except scheme and host, which are in every key.
@@ -19,15 +20,6 @@ const OURS: [HeaderName; 6] = [
     HeaderName::from_static("x-forwarded-server"),
     HeaderName::from_static("x-real-ip"),
 ];
-
-/// Facts about the request that decide whether its answer is stored.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Asker {
-    /// It had an `Authorization` field.
-    pub(crate) authorized: bool,
-    /// It had a `Cookie` field.
-    pub(crate) cookies: bool,
-}
 
 /// A service's cache settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +33,7 @@ pub struct Purpose {
 
 /// Whether to store a complete answer to a GET. `age` is its age on arrival.
 pub(crate) fn keeps(
-    asker: Asker,
+    credentials: Credentials,
     purpose: Purpose,
     (status, headers): (StatusCode, &HeaderMap),
     said: &Directives,
@@ -58,20 +50,10 @@ pub(crate) fn keeps(
     };
     let allowed = understood_as_lasting(status) || terms.explicit;
     let every_variant = varies_without_end(headers);
-    let mine_alone = said.private
-        || (asker.authorized && !terms.everybodys)
-        || (is_personal(asker, purpose, headers) && !is_marked(said));
+    let shared = credentials.may_share(headers, said);
     let good = purpose.serve_fresh || status.as_u16() < 500;
     let whole = whole && allowed && good && !forbidden;
-    whole && !every_variant && !mine_alone && is_of_use(purpose, headers, terms, age)
-}
-
-/// Whether an answer may be personal although nothing says so. RFC 9111 ignores cookies, but an
-/// answer that sets one mostly starts a session and must not be shared; nginx and Varnish do
-/// not store it either. Cookies of the request count only where answers are stored without
-/// being marked as cacheable, as browsers send them with everything.
-fn is_personal(asker: Asker, purpose: Purpose, headers: &HeaderMap) -> bool {
-    headers.contains_key(header::SET_COOKIE) || (asker.cookies && !purpose.serve_fresh)
+    whole && !every_variant && shared && is_of_use(purpose, headers, terms, age)
 }
 
 /// The backend marks the answer as public.
@@ -113,20 +95,16 @@ mod tests {
     use super::*;
     use crate::freshness;
 
-    const NOBODY: Asker = Asker {
-        authorized: false,
-        cookies: false,
-    };
-    const WITH_COOKIES: Asker = Asker {
-        cookies: true,
-        ..NOBODY
-    };
-    const WITH_PASSWORD: Asker = Asker {
-        authorized: true,
-        ..NOBODY
-    };
+    const NOBODY: Credentials = Credentials::None;
+    const WITH_COOKIES: Credentials = Credentials::Cookies;
+    const WITH_PASSWORD: Credentials = Credentials::Explicit;
 
-    fn kept(serve_fresh: bool, asker: Asker, status: u16, fields: &[(&'static str, &str)]) -> bool {
+    fn kept(
+        serve_fresh: bool,
+        asker: Credentials,
+        status: u16,
+        fields: &[(&'static str, &str)],
+    ) -> bool {
         let mut headers = HeaderMap::new();
         for (name, value) in fields {
             headers.append(*name, value.parse().expect("a value"));
@@ -186,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn to_serve_it_fresh_an_answer_is_kept_as_the_rfc_has_it_but_for_cookies() {
+    fn to_serve_it_fresh_an_answer_is_kept_as_the_rfc_has_it_but_for_credentials() {
         const CC: &str = "cache-control";
         for (asker, status, fields, expected) in [
             (NOBODY, 503, &[(CC, "max-age=9")][..], true),
@@ -212,13 +190,15 @@ mod tests {
                 &[(CC, "max-age=9, public"), ("set-cookie", "lang=de")],
                 true,
             ),
-            (WITH_COOKIES, 200, &[(CC, "max-age=9")], true),
+            (WITH_COOKIES, 200, &[], false),
+            (WITH_COOKIES, 200, &[(CC, "max-age=9")], false),
+            (WITH_COOKIES, 200, &[(CC, "max-age=9, public")], true),
             (WITH_PASSWORD, 200, &[(CC, "max-age=9")], false),
             (
                 WITH_PASSWORD,
                 200,
                 &[(CC, "max-age=9, must-revalidate")],
-                true,
+                false,
             ),
         ] {
             assert_eq!(

@@ -1,13 +1,20 @@
-//! Cache keys: the service and the whole URL with scheme and host, then the request fields
-//! named by `Vary`. A key without host and scheme would serve one site's answers to another
-//! (CVE-2026-2836).
+//! Cache keys: the service and the whole URL with scheme and host; then the route, and the fields that `Vary` names as
+//! backends get them. A write invalidates by the first part, so for all routes. A key without host and scheme would
+//! serve one site's answers to another (CVE-2026-2836).
 
 use std::{borrow::Cow, sync::Arc};
 
 use fleet_config::paths;
 use http::{HeaderMap, HeaderName, Uri, header};
 
-use crate::directives::members;
+use crate::{directives::members, sharing::is_read_as};
+
+/// Parts of the URL that a trusted proxy can state, and that backends make links of.
+const OF_THE_URL: [HeaderName; 3] = [
+    HeaderName::from_static("x-forwarded-host"),
+    HeaderName::from_static("x-forwarded-port"),
+    HeaderName::from_static("x-forwarded-prefix"),
+];
 
 /// The service and the URL.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -31,6 +38,11 @@ impl Key {
             false => Cow::Borrowed(authority),
         };
         Self(format!("{service} {scheme}://{authority}{path}{mark}{query}").into())
+    }
+
+    /// The key of those of its requests that have this route, and so can wait for each other's answer.
+    pub fn of_route(&self, route: u64) -> Self {
+        Self(format!("{} {route}", self.0).into())
     }
 
     /// Its length in bytes.
@@ -92,7 +104,22 @@ impl Variant {
         let values = response.get_all(header::VARY).iter();
         let names = values.flat_map(|value| members(value.as_bytes()));
         let names = names.filter_map(|name| HeaderName::from_bytes(name).ok());
-        Self(names.map(|name| selected(name, request)).collect())
+        Self(
+            names
+                .chain(OF_THE_URL)
+                .map(|name| selected(name, request))
+                .collect(),
+        )
+    }
+
+    /// Whether its backend may have read another field of the request in place of one of these.
+    pub(crate) fn is_ambiguous(&self, request: &HeaderMap) -> bool {
+        let has_alias = |(name, _): &Selected| {
+            request
+                .keys()
+                .any(|sent| sent != name && is_read_as(sent, name))
+        };
+        self.0.iter().any(has_alias)
     }
 
     /// Whether a request matches.

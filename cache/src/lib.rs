@@ -1,6 +1,6 @@
 //! Cached answers: for outages, and with `fallback.serve_fresh` also instead of forwarding.
 //!
-//! Pure functions decide what may be stored, for how long and for which clients: `directives`,
+//! Pure functions decide what may be stored, for how long and for which clients: `sharing`, `directives`,
 //! `freshness`, `keeping`, `key`, `conditional`. `store` holds the answers of all cores within
 //! one limit; `flight` lets concurrent misses of one core wait for the first. The agent's
 //! `request/cached.rs` has the steps of a request.
@@ -18,5 +18,6 @@ pub mod freshness;
 pub mod keeping;
 pub mod kept;
 pub mod key;
+pub mod sharing;
 pub mod store;
 pub mod stored;

@@ -19,13 +19,20 @@ use std::{
 
 use http::HeaderMap;
 
-use crate::{key::Key, stored::Stored};
+use crate::{
+    key::Key,
+    sharing::{Asker, Credentials},
+    stored::Stored,
+};
 
 /// Number of shards: more than cores that use the store at once.
 const SHARDS: usize = 16;
 
-/// Most variants by `Vary` for one key; with more, caching does not help.
+/// Most variants by `Vary` for one key and route; with more, caching does not help.
 const VARIANTS: usize = 8;
+
+/// Most answers for one key, of all its routes: a look-up goes through them.
+const ANSWERS: usize = 32 * VARIANTS;
 
 /// Memory of a key besides its text.
 const SLOT: usize = 192;
@@ -115,12 +122,22 @@ impl Store {
         self.limit
     }
 
-    /// The newest answer to a request with these fields.
+    /// The newest answer to a request with these fields, where there is only one route.
     pub fn find(&self, key: &Key, request: &HeaderMap) -> Option<Arc<Stored>> {
+        self.find_for(key, Asker::new(0, request, Credentials::None))
+    }
+
+    /// The newest answer that a request may get.
+    pub fn find_for(&self, key: &Key, asker: Asker<'_>) -> Option<Arc<Stored>> {
         let mut shard = self.shard(key);
         let slot = shard.slots.get_mut(key)?;
         let mut newest_first = slot.answers.iter().rev();
-        let found = newest_first.find(|answer| answer.head.variant.fits(request))?;
+        let found = newest_first.find(|answer| {
+            let head = &answer.head;
+            head.route == asker.route
+                && asker.credentials.accept(&head.terms)
+                && head.variant.fits(asker.headers)
+        })?;
         slot.used = true;
         Some(found.clone())
     }
@@ -150,12 +167,7 @@ impl Store {
             }
         });
         let before = slot.answers.len();
-        slot.answers
-            .retain(|other| other.head.variant != answer.head.variant);
-        if slot.answers.len() == VARIANTS {
-            slot.answers.remove(0);
-        }
-        slot.answers.push(answer);
+        slot.add(answer);
         let change = (slot.answers.len() as u64).wrapping_sub(before as u64);
         self.entries.fetch_add(change, Relaxed);
         true
@@ -208,6 +220,25 @@ impl Store {
 /// A panic cannot leave a shard's maps inconsistent.
 fn lock(shard: &Mutex<Shard>) -> MutexGuard<'_, Shard> {
     shard.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Slot {
+    /// Adds an answer in place of the one with its route and variant, or else of the oldest if there are too many.
+    fn add(&mut self, answer: Arc<Stored>) {
+        let (answers, head) = (&mut self.answers, &answer.head);
+        answers
+            .retain(|other| other.head.route != head.route || other.head.variant != head.variant);
+        let mut of_route = (0..answers.len())
+            .rev()
+            .filter(|at| answers[*at].head.route == head.route);
+        if let Some(oldest) = of_route
+            .nth(VARIANTS - 1)
+            .or((answers.len() == ANSWERS).then_some(0))
+        {
+            answers.remove(oldest);
+        }
+        answers.push(answer);
+    }
 }
 
 impl Shard {

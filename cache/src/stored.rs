@@ -10,8 +10,14 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use tokio::time::Instant;
 
 use crate::{
-    directives::Directives, freshness, freshness::Terms, keeping, keeping::Asker,
-    kept::ServiceCache, key::Variant, store::Charge,
+    directives::Directives,
+    freshness,
+    freshness::Terms,
+    keeping,
+    kept::ServiceCache,
+    key::Variant,
+    sharing::{Asker, Credentials},
+    store::Charge,
 };
 
 /// Memory of an answer besides its text.
@@ -34,6 +40,7 @@ const OF_THE_BODY: [HeaderName; 5] = [
 pub struct Head {
     pub status: StatusCode,
     pub headers: HeaderMap,
+    pub(crate) route: u64,
     pub(crate) variant: Variant,
     pub terms: Terms,
     /// How old it was when it came.
@@ -62,10 +69,25 @@ impl Times {
 }
 
 impl Head {
-    /// The stored form of a response to a GET, if it may be stored.
+    /// As [`Self::for_asker`], where there is only one route.
     pub fn of(
         kept: &ServiceCache,
         request: &HeaderMap,
+        answer: (StatusCode, &HeaderMap),
+        times: Times,
+    ) -> Option<Self> {
+        Self::for_asker(
+            kept,
+            Asker::new(0, request, Credentials::of(request, &[])),
+            answer,
+            times,
+        )
+    }
+
+    /// The stored form of a response to a GET, if it may be stored.
+    pub fn for_asker(
+        kept: &ServiceCache,
+        asker: Asker<'_>,
         (status, response): (StatusCode, &HeaderMap),
         times: Times,
     ) -> Option<Self> {
@@ -73,16 +95,21 @@ impl Head {
         let terms = freshness::terms(status, response, &said, times.date);
         let delay = times.came - times.asked;
         let initial_age = freshness::initial_age(response, delay, times.date);
-        let asker = Asker {
-            authorized: request.contains_key(header::AUTHORIZATION),
-            cookies: request.contains_key(header::COOKIE),
-        };
         let answer = (status, response);
-        let keeps = keeping::keeps(asker, kept.purpose(), answer, &said, &terms, initial_age);
-        keeps.then(|| Self {
+        let keeps = keeping::keeps(
+            asker.credentials,
+            kept.purpose(),
+            answer,
+            &said,
+            &terms,
+            initial_age,
+        );
+        let variant = keeps.then(|| Variant::of(response, asker.headers))?;
+        (!variant.is_ambiguous(asker.headers)).then(|| Self {
             status,
             headers: lasting(response, &said, times.date),
-            variant: Variant::of(response, request),
+            route: asker.route,
+            variant,
             terms,
             initial_age,
             came: times.came,
@@ -123,18 +150,19 @@ impl Head {
             initial_age: freshness::initial_age(unchanged, delay, times.date),
             came: times.came,
             status: self.status,
+            route: self.route,
             variant: self.variant.clone(),
             headers,
         }
     }
 }
 
-/// The fields to store. Their text is copied, since the original would keep the connection's
+/// The fields to store, which no cookie is among. Their text is copied, since the original would keep the connection's
 /// whole read buffer alive.
 fn lasting(response: &HeaderMap, said: &Directives, now: SystemTime) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(response.len() + 1);
     for (name, value) in response {
-        if said.unshared.contains(name) {
+        if name == header::SET_COOKIE || said.unshared.contains(name) {
             continue;
         }
         if let Ok(copy) = HeaderValue::from_bytes(value.as_bytes()) {
