@@ -70,9 +70,11 @@ pub(crate) struct Core {
     pub(crate) gate: CoreGate,
     pub(crate) edge: Edge,
     pub(crate) drain: Rc<Drain>,
+    /// The last moment of a drain, in which requests that are still unsent get their answer.
+    pub(crate) drain_end: Drain,
     pub(crate) via: Via,
     pub(crate) telemetry: CoreTelemetry,
-    connections: Rc<Connections>,
+    pub(crate) connections: Rc<Connections>,
     /// Running now.
     requests: Rc<Cell<u32>>,
     table: RefCell<Rc<Table>>,
@@ -172,6 +174,7 @@ impl Core {
             via: Via::new(edge.agent.as_ref()),
             edge,
             drain: Rc::default(),
+            drain_end: Drain::default(),
             telemetry,
             connections,
             requests: Rc::default(),
@@ -232,7 +235,7 @@ impl Table {
         let mut services = config.iter().flat_map(|config| config.services.values());
         Self {
             router: config
-                .map(|config| destination::router(&snapshot, config))
+                .map(|config| destination::router(&snapshot, config, connections))
                 .unwrap_or_default(),
             upstreams: upstreams.unwrap_or_default(),
             keeps_case: services.any(|service| service.preserve_header_case),

@@ -15,7 +15,7 @@ use arc_swap::ArcSwap;
 use network::fetch::Client;
 use serde_json::Value;
 use tokio::{
-    sync::Notify,
+    sync::{Notify, Semaphore},
     task::spawn_blocking,
     time::{sleep, timeout},
 };
@@ -61,6 +61,9 @@ impl fmt::Display for KeySource {
         }
     }
 }
+
+/// Sources that a process reads over the network at a time, however many hang. Each needs a descriptor.
+static READS: Semaphore = Semaphore::const_new(16);
 
 /// One issuer's keys.
 pub struct Keys {
@@ -207,6 +210,7 @@ impl Keys {
             let read = spawn_blocking(move || read_file(&path)).await;
             return read.map_err(|error| error.to_string())?;
         };
+        let _turn = READS.acquire().await;
         let ca_file = self.ca_file.clone();
         let client = spawn_blocking(move || Client::new(ca_file.as_deref())).await;
         let client = client.map_err(|error| error.to_string())??;

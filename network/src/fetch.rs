@@ -108,6 +108,14 @@ impl Authorities {
             false => Ok(Self(roots.roots)),
         }
     }
+
+    /// The TLS settings of a client that trusts them.
+    ///
+    /// # Errors
+    /// TLS cannot be set up.
+    pub fn client_config(&self) -> Result<ClientConfig, String> {
+        trusting(RootCertStore::from_iter(self.0.iter().cloned()))
+    }
 }
 
 /// A client for servers of one's own network: it uses no proxy, follows no redirect, and has no time-out.
@@ -115,8 +123,7 @@ impl Authorities {
 /// # Errors
 /// TLS cannot be set up.
 pub fn direct(authorities: &Authorities) -> Result<reqwest::Client, String> {
-    let tls = trusting(RootCertStore::from_iter(authorities.0.iter().cloned()))?;
-    builder(tls)
+    builder(authorities.client_config()?)
         .no_proxy()
         .redirect(Policy::none())
         .build()

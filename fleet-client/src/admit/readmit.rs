@@ -9,12 +9,12 @@ use crate::{
         backend::{Backend, BackendIndex},
         gate::{Admission, CoreGate, MakeRoom, refusal},
         permit::Permit,
-        refusal::Refusal,
+        refusal::{Refusal, RefusalReason},
         routing::Strategy,
         rule::Answer,
         service::{RequestInfo, Service},
     },
-    clock,
+    clock, dice,
 };
 
 impl CoreGate {
@@ -46,6 +46,24 @@ impl CoreGate {
             Answer::Share(share, _) => request.rank(&permit.shard, &stance) < share,
             Answer::Trial(..) | Answer::Refuse(_) => false,
         }
+    }
+
+    /// The refusal for an admitted request that still waits, if an operator has forced its backend open since.
+    pub fn forced_open(&self, service: &Service, permit: &Permit) -> Option<Refusal> {
+        let (rule, now) = (permit.shard.shared.stance.load(), self.now());
+        let Answer::Refuse(reason @ RefusalReason::Override) = rule.answer(now, false) else {
+            return None;
+        };
+        let backend = service
+            .regions
+            .iter()
+            .find(|backend| backend.index == permit.backend())?;
+        Some(Refusal {
+            reason,
+            retry_after: rule.retry_after(reason, now, dice::uniform()),
+            version: rule.version,
+            backend: backend.name.clone(),
+        })
     }
 
     /// Admits a request that has waited for a slot at one backend. It was counted as demand

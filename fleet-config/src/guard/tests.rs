@@ -176,7 +176,7 @@ fn a_route_that_gets_around_a_guard_is_named_with_a_request() {
                 "{hosts: [shop.test], path_prefix: /admin, GUARD}",
                 "{path_prefix: /}",
             ],
-            "GET /admin reaches",
+            "GET ANOTHER-HOST/admin reaches",
         ),
     ] {
         assert!(

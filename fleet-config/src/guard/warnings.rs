@@ -164,7 +164,11 @@ fn warning(
         false => "narrow this route, or add one for such requests with their own access",
     };
     let sent = area.root.join(&open.reach.rewritten(&path)).into_owned();
-    let shown = if route.hosts.is_empty() { "" } else { &host };
+    let shown = match (&route.hosts[..], &guarded.entry.route.hosts[..]) {
+        ([], []) => "",
+        ([], _) => "ANOTHER-HOST",
+        _ => &host,
+    };
     Some(match router.evades_guard(&request, &path, &path) {
         true => format!(
             "{method} {shown}{path} would reach the backend as {sent} without {guard}, so agents answer 400: {advice}"

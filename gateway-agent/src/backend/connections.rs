@@ -1,4 +1,4 @@
-//! One core's upstream connections over all backends, and their limits.
+//! One core's upstream connections over all backends and services of `forward_auth`, and their limits.
 //!
 //! Each connection needs a descriptor, and some must be left for the control stream and the
 //! admin port. So their number is limited, and idle ones are closed for new ones. A backend
@@ -11,10 +11,11 @@ use std::{
 };
 
 use fleet_config::UpstreamLimits;
-use tokio::time::Instant;
+use tokio::{task::yield_now, time::Instant};
 
 use crate::{
     backend::{
+        auth_pool::AuthPool,
         endpoints::Share,
         pool::Pool,
         stalled::{Search, Wanted},
@@ -25,6 +26,12 @@ use crate::{
 
 /// That multiple: one backend alone can use four fifths of all.
 const TIMES_WHAT_IS_LEFT: u32 = 4;
+
+/// That of a service of `forward_auth`: it can use half of all, as the requests that it admits need one, too.
+const AUTH_TIMES_WHAT_IS_LEFT: u32 = 1;
+
+/// The copies of all mirrors together use at most one connection in so many.
+const CONNECTIONS_PER_COPY: u32 = 4;
 
 /// One core's.
 #[derive(Debug)]
@@ -37,6 +44,9 @@ pub(crate) struct Connections {
     limits: Cell<UpstreamLimits>,
     open: Cell<u32>,
     pools: RefCell<Vec<Weak<Pool>>>,
+    auth_pools: RefCell<Vec<Weak<AuthPool>>>,
+    /// Has one further reference for each copy of a mirror in flight.
+    copies: Rc<()>,
 }
 
 /// Counts an open connection as long as it lives.
@@ -65,6 +75,8 @@ impl Connections {
             limits,
             open: Cell::new(0),
             pools: RefCell::default(),
+            auth_pools: RefCell::default(),
+            copies: Rc::default(),
         })
     }
 
@@ -73,11 +85,15 @@ impl Connections {
         self.limits.get()
     }
 
-    /// Reads the current host file and removes dropped pools.
+    /// Reads the current host file, removes dropped pools, and closes expired connections of `forward_auth`.
     pub(crate) fn refresh(&self) {
         self.limits.set(self.host.load().config.upstream);
         let gone = |pool: &Weak<Pool>| pool.strong_count() == 0;
         self.pools.borrow_mut().retain(|pool| !gone(pool));
+        let sweep = |pool: Rc<AuthPool>| pool.sweep(Instant::now());
+        self.auth_pools
+            .borrow_mut()
+            .retain(|pool| pool.upgrade().map(sweep).is_some());
     }
 
     /// Limits of a response's header.
@@ -88,6 +104,11 @@ impl Connections {
     /// Registers a pool whose connections may be closed for others.
     pub(crate) fn add(&self, pool: &Rc<Pool>) {
         self.pools.borrow_mut().push(Rc::downgrade(pool));
+    }
+
+    /// Likewise.
+    pub(crate) fn add_auth(&self, pool: &Rc<AuthPool>) {
+        self.auth_pools.borrow_mut().push(Rc::downgrade(pool));
     }
 
     /// Evicts the longest-stalled client in all pools that `fits` accepts, retired ones
@@ -103,15 +124,45 @@ impl Connections {
         search.evict_one(pools.filter(|pool| fits(pool)), wanted, Instant::now())
     }
 
-    /// Connections that this core may still open.
+    /// Connections that this core may have.
+    fn most(&self) -> u32 {
+        self.share
+            .of(self.limits.get().max_connections.min(self.descriptors))
+    }
+
+    /// Those that it may still open.
     fn left(&self) -> u32 {
-        let most = self.limits.get().max_connections.min(self.descriptors);
-        self.share.of(most).saturating_sub(self.open.get())
+        self.most().saturating_sub(self.open.get())
+    }
+
+    /// Counts a mirror's copy for as long as the result lives, if there is room for one.
+    pub(crate) fn count_copy(&self) -> Option<Rc<()>> {
+        let most = self.most().div_ceil(CONNECTIONS_PER_COPY) as usize;
+        (Rc::strong_count(&self.copies) <= most).then(|| self.copies.clone())
     }
 
     /// Counts one more connection of a backend, if the limits allow it.
     pub(crate) fn count(self: &Rc<Self>, of_backend: &Rc<Cell<u32>>) -> Option<Counted> {
-        if of_backend.get() >= self.left().saturating_mul(TIMES_WHAT_IS_LEFT) {
+        self.count_within(of_backend, TIMES_WHAT_IS_LEFT)
+    }
+
+    /// The same for a service of `forward_auth`. It closes an idle connection if it must, and evicts no client.
+    pub(crate) async fn count_auth(self: &Rc<Self>, of_service: &Rc<Cell<u32>>) -> Option<Counted> {
+        let count = || self.count_within(of_service, AUTH_TIMES_WHAT_IS_LEFT);
+        let mut counted = count();
+        while counted.is_none() && self.close_idle() {
+            closed().await;
+            counted = count();
+        }
+        counted
+    }
+
+    fn count_within(
+        self: &Rc<Self>,
+        of_backend: &Rc<Cell<u32>>,
+        times_what_is_left: u32,
+    ) -> Option<Counted> {
+        if of_backend.get() >= self.left().saturating_mul(times_what_is_left) {
             return None;
         }
         self.open.update(|n| n + 1);
@@ -138,9 +189,30 @@ impl Connections {
         });
         let first = idle.min_by_key(|(until, _)| *until);
         first.inspect(|(_, pool)| pool.close_idle()).is_some()
+            || self
+                .auth_pools
+                .borrow()
+                .iter()
+                .filter_map(Weak::upgrade)
+                .any(|pool| pool.close_idle())
     }
 }
 
+/// Yields a few times so that a closing connection's task can finish.
+pub(crate) async fn closed() {
+    for _ in 0..3 {
+        yield_now().await;
+    }
+}
+
+/// Drives a connection until it ends, in a task of its own: driving it from a request's task
+/// was 5 % slower. Its requests receive the error.
+pub(crate) fn run(task: impl Future + 'static, open: impl Sized + 'static) {
+    tokio::task::spawn_local(async move {
+        task.await;
+        drop(open);
+    });
+}
 #[cfg(test)]
 mod tests {
     use super::*;

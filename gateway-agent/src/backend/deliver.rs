@@ -52,14 +52,15 @@ pub(crate) fn deliver(
             }
             _ => retry::is_worth_it(retry, grpc, status, fields),
         };
-        let hopeful = |spare: &RetryCopy| {
-            let twice = grpc || spare.method().is_idempotent();
-            // A 503 alone does not promise that nothing was done.
+        let hopeful = || {
+            let is_listed =
+                |retry| call.trip.may_retry_answer() && retry::has_listed_code(retry, fields);
+            let may_repeat = call.trip.is_repeatable || call.retry.is_some_and(is_listed);
             let refused = classify::refusal(grpc, status, fields).is_some()
-                || (status == StatusCode::SERVICE_UNAVAILABLE && spare.method().is_idempotent());
-            (twice && call.retry.is_some_and(worth_it)) || (refused && call.may_move)
+                || retry::is_unavailable(grpc, status, fields);
+            may_repeat && (call.retry.is_some_and(worth_it) || (refused && call.may_move))
         };
-        match spare.filter(|spare| spare.body().is_whole() && hopeful(spare)) {
+        match spare.filter(|spare| spare.body().is_whole() && hopeful()) {
             Some(spare) => {
                 let owed = exchange.settle_attempt(verdict);
                 let request = spare.unpack();

@@ -5,7 +5,7 @@
 //! the client's data has been sent, and the rest of `total` is for the body. Streams (gRPC,
 //! server-sent events) pause by design, so only their idle time-out ends them.
 
-use std::{rc::Rc, time::Duration};
+use std::{pin::pin, rc::Rc, time::Duration};
 
 use breaker_core::outcome::{FailureKind, OutcomeClass};
 use fleet_client::{
@@ -18,7 +18,7 @@ use fleet_client::{
 };
 use fleet_config::{Retry, Timeouts};
 use futures_util::FutureExt;
-use http::{Method, Request, Response, StatusCode};
+use http::{Request, Response, StatusCode};
 use http_body::Body as _;
 use hyper::body::Incoming;
 use tokio::time::{Instant, timeout};
@@ -269,7 +269,7 @@ async fn attempt(
         Err(failure) => failure,
     };
     let undone = failure.why.left_undone();
-    let spare = spare.filter(|spare| undone || spare.method().is_idempotent());
+    let spare = spare.filter(|_| undone || call.trip.is_repeatable);
     let stale = connection.reused && went_stale(&failure.why, &connection);
     let once_more = match (failure.unsent, spare) {
         (Some(request), _) if connection.reused => request,
@@ -348,7 +348,12 @@ async fn attempt_afresh(
 ) -> Result<Answered, Failed> {
     let progress = request.body().progress().clone();
     let started = Instant::now();
-    let mut connection = match connect(pool, protocol, timeouts, call).await {
+    let connected = call
+        .trip
+        .caller
+        .watch(pin!(connect(pool, protocol, timeouts, call)))
+        .await;
+    let mut connection = match connected {
         Ok(connection) => connection,
         Err(why) => {
             return Err(Failed {
@@ -379,7 +384,7 @@ async fn attempt_afresh(
         }),
         Err(failure) => {
             let undone = failure.why.left_undone();
-            let spare = spare.filter(|spare| undone || spare.method().is_idempotent());
+            let spare = spare.filter(|_| undone || call.trip.is_repeatable);
             Err(Failed {
                 why: failure.why,
                 again: failure.unsent.or(spare.map(|spare| spare.unpack())),
@@ -434,21 +439,20 @@ fn judge(
     }
 }
 
-/// A copy of the request, if it may be sent twice. Bodies are kept only with `retry`.
+/// A copy of the request, if it may be sent twice and its body is kept.
 fn spare(request: &Request<Upload>, call: Call<'_>) -> Option<Box<RetryCopy>> {
-    if call.retry.is_none() && !request.body().is_end_stream() {
-        return None;
-    }
+    let is_free = call.trip.is_repeatable && request.body().is_end_stream();
     let http2 = request.version() == http::Version::HTTP_2;
-    let twice = may_be_sent_twice(request.method(), http2, call);
-    twice.then(|| RetryCopy::of(request)).flatten()
+    (is_free || keeps_body(http2, call)).then(|| RetryCopy::of(request))?
 }
 
-/// Whether a request may be sent twice: by its method (RFC 9110 §9.2.2), or if the server can
-/// say that it did not process it, by a refusal, over HTTP/2 ([`Failure::left_undone`]) or by a
-/// gRPC code.
-pub(crate) fn may_be_sent_twice(method: &Method, http2: bool, call: Call<'_>) -> bool {
-    method.is_idempotent() || (call.retry.is_some() && (http2 || call.may_move))
+/// Whether a request's body is kept for another attempt. That takes memory, so the file must ask for it. Over HTTP/2 a
+/// server can say that it did not process a request ([`Failure::left_undone`]).
+pub(crate) fn keeps_body(http2: bool, call: Call<'_>) -> bool {
+    match call.retry {
+        Some(_) => call.trip.is_repeatable || http2,
+        None => call.may_resend && call.trip.is_declared_repeatable(),
+    }
 }
 
 /// The connection ended before a byte of the response came.

@@ -41,7 +41,7 @@ impl<'a> Lookout<'a> {
             sending,
             connection,
             call,
-            spare: spare.filter(|spare| may_leave && spare.method().is_idempotent()),
+            spare: spare.filter(|_| may_leave && call.trip.is_repeatable),
             shut: ShutWatch::default(),
         }
     }

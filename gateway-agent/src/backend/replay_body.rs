@@ -1,11 +1,11 @@
 //! Keeps a request's body while it is sent, for a retry: the bytes themselves, without copies,
-//! up to [`MAX_KEPT_BYTES`].
+//! up to [`MAX_KEPT_BYTES`], or on a route with `repeatable` up to [`MAX_LARGE_BYTES`].
 //!
 //! One attempt reads it at a time. The connection of a failed attempt may live a moment longer,
 //! so attempts are numbered and only the newest gets data.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     pin::Pin,
     rc::Rc,
     task::{Context, Poll, ready},
@@ -15,13 +15,24 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body as _, Frame, SizeHint};
 
-use crate::{
-    backend::{retry::MAX_KEPT_BYTES, upload::UploadFault},
-    serve::client_body::ClientBody,
-};
+use crate::{backend::upload::UploadFault, serve::client_body::ClientBody};
 
-/// Most pieces of a kept body, as each has overhead however small it is.
-const MAX_KEPT_PIECES: usize = 256;
+/// Most of a request's body that is kept.
+const MAX_KEPT_BYTES: usize = 64 << 10;
+
+/// Most of a large one, such as the prompt of a language model.
+const MAX_LARGE_BYTES: usize = 1 << 20;
+
+/// What all large bodies of a core together may have beyond [`MAX_KEPT_BYTES`].
+const ALL_LARGE_BYTES: usize = 32 << 20;
+
+/// A piece counts as at least so many bytes, as each has overhead however small it is.
+const PIECE_BYTES: usize = 256;
+
+thread_local! {
+    /// The part of [`ALL_LARGE_BYTES`] that is in use.
+    static LARGE_BYTES: Cell<usize> = const { Cell::new(0) };
+}
 
 /// A body that several attempts read one after the other.
 #[derive(Debug)]
@@ -35,6 +46,9 @@ struct Inner {
     max_bytes: u64,
     bytes: Vec<Bytes>,
     size: usize,
+    may_be_large: bool,
+    /// Its part of `LARGE_BYTES`.
+    large_bytes: usize,
     trailers: Option<HeaderMap>,
     /// It exceeds the limit and cannot be sent again.
     lost: bool,
@@ -56,12 +70,14 @@ pub(crate) struct Cursor {
 
 impl Cursor {
     /// Starts with an unread body.
-    pub(crate) fn new(body: ClientBody, max_bytes: u64) -> Self {
+    pub(crate) fn new(body: ClientBody, max_bytes: u64, may_be_large: bool) -> Self {
         let inner = Inner {
             rest: Some(body),
             max_bytes,
             bytes: Vec::new(),
             size: 0,
+            may_be_large,
+            large_bytes: 0,
             trailers: None,
             lost: false,
             attempt: 0,
@@ -187,7 +203,12 @@ impl Inner {
             self.bytes.push(bytes.clone());
         }
         self.trailers = frame.trailers_ref().cloned();
-        if self.size > MAX_KEPT_BYTES || self.bytes.len() > MAX_KEPT_PIECES {
+        let weight = self.size.max(self.bytes.len() * PIECE_BYTES);
+        if weight <= MAX_KEPT_BYTES {
+            return;
+        }
+        self.set_large_bytes(weight - MAX_KEPT_BYTES);
+        if !self.may_be_large || weight > MAX_LARGE_BYTES || LARGE_BYTES.get() > ALL_LARGE_BYTES {
             self.lose();
         }
     }
@@ -196,5 +217,17 @@ impl Inner {
         self.lost = true;
         self.size = 0;
         self.bytes = Vec::new();
+        self.set_large_bytes(0);
+    }
+
+    fn set_large_bytes(&mut self, bytes: usize) {
+        LARGE_BYTES.set(LARGE_BYTES.get() - self.large_bytes + bytes);
+        self.large_bytes = bytes;
+    }
+}
+
+impl Drop for Inner {
+    fn drop(&mut self) {
+        self.set_large_bytes(0);
     }
 }

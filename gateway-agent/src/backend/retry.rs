@@ -1,4 +1,4 @@
-//! Which failures are retried, after which wait, and within which budget. Pure: time and random
+//! Which requests and failures are retried, after which wait, and within which budget. Pure: time and random
 //! numbers are arguments.
 //!
 //! The budget limits retries to a fixed share of the load, so that they cannot turn a backend's
@@ -8,8 +8,17 @@
 
 use std::time::Duration;
 
-use fleet_config::Retry;
-use http::{HeaderMap, StatusCode, header};
+use fleet_config::{Repeatable, Retry};
+use http::{HeaderMap, HeaderName, StatusCode, header, request::Parts};
+
+use crate::request::field_lists::connection_options;
+
+const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+
+const PUSHBACK: &str = "grpc-retry-pushback-ms";
+
+/// gRPC's code.
+pub(crate) const UNAVAILABLE: u8 = 14;
 
 /// Length of the window in seconds: long enough for bursts, short enough that an hour without
 /// failures does not pay for a storm.
@@ -19,8 +28,39 @@ const WINDOW_SECONDS: usize = 10;
 /// few requests would be zero.
 const FLOOR_PER_SECOND: usize = 3;
 
-/// Most of a request's body that is kept for another attempt.
-pub(crate) const MAX_KEPT_BYTES: usize = 64 << 10;
+/// Whether a request may be sent again although a backend may have acted on it. No answer proves that it has not: an
+/// application may book a payment, and then pass on its bank's 429.
+#[inline]
+pub(crate) fn is_repeatable(route: Repeatable, request: &Parts) -> bool {
+    let backend_gets_key = || {
+        request
+            .headers
+            .get(IDEMPOTENCY_KEY)
+            .is_some_and(|key| !key.is_empty())
+            && !connection_options(&request.headers).contains(&IDEMPOTENCY_KEY)
+    };
+    match route {
+        Repeatable::ByMethod => request.method.is_idempotent(),
+        Repeatable::Always => true,
+        Repeatable::WithIdempotencyKey => request.method.is_safe() || backend_gets_key(),
+        _ => false,
+    }
+}
+
+/// Whether an answer is 503, or gRPC's `UNAVAILABLE` without a pushback: another endpoint may serve the request.
+pub(crate) fn is_unavailable(grpc: bool, status: StatusCode, headers: &HeaderMap) -> bool {
+    status == StatusCode::SERVICE_UNAVAILABLE
+        || (grpc && grpc_code(headers) == Some(UNAVAILABLE) && !headers.contains_key(PUSHBACK))
+}
+
+/// Whether a call has ended at once with one of `grpc_codes`.
+pub(crate) fn has_listed_code(settings: &Retry, headers: &HeaderMap) -> bool {
+    grpc_code(headers).is_some_and(|code| settings.grpc_codes.contains(&code))
+}
+
+fn grpc_code(headers: &HeaderMap) -> Option<u8> {
+    headers.get("grpc-status")?.to_str().ok()?.parse().ok()
+}
 
 /// Whether an answer is worth a retry: it reports a failure in between, not an overload. A 503
 /// without Retry-After may be retried, and still counts as overload for the breaker.
@@ -31,12 +71,8 @@ pub(crate) fn is_worth_it(
     headers: &HeaderMap,
 ) -> bool {
     match status {
-        // A status in the header: the call failed before it began.
         StatusCode::OK if grpc => {
-            let code = headers.get("grpc-status").and_then(|v| v.to_str().ok());
-            let code = code.and_then(|code| code.parse().ok());
-            let named = code.is_some_and(|code| settings.grpc_codes.contains(&code));
-            named && !headers.contains_key("grpc-retry-pushback-ms")
+            has_listed_code(settings, headers) && !headers.contains_key(PUSHBACK)
         }
         _ if grpc => false,
         StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT => true,

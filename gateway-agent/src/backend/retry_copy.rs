@@ -29,10 +29,6 @@ impl RetryCopy {
         }))
     }
 
-    pub(crate) fn method(&self) -> &Method {
-        &self.method
-    }
-
     pub(crate) fn body(&self) -> &Upload {
         &self.body
     }

@@ -250,9 +250,14 @@ impl Upload {
     }
 
     /// The same, to be kept for another attempt.
-    pub(crate) fn kept(body: ClientBody, max_bytes: Option<u64>, pace: BodyPace) -> Self {
+    pub(crate) fn kept(
+        body: ClientBody,
+        max_bytes: Option<u64>,
+        pace: BodyPace,
+        may_be_large: bool,
+    ) -> Self {
         let allowance = max_bytes.unwrap_or(u64::MAX);
-        let source = |body| Source::Kept(Cursor::new(body, allowance));
+        let source = |body| Source::Kept(Cursor::new(body, allowance, may_be_large));
         Self::of(body, max_bytes, pace, source)
     }
 

@@ -46,6 +46,8 @@ pub(crate) enum AgentError {
     Limit,
     /// This agent's limit of concurrent requests is reached.
     Full,
+    /// The agent stops while the request still waits to be sent.
+    ShuttingDown,
     /// No connection to the endpoint.
     Connect,
     /// No connection to the endpoint in time.
@@ -275,6 +277,12 @@ impl AgentError {
                 UNAVAILABLE,
                 "full",
                 "the gateway has as many requests as it may hold",
+            ),
+            Self::ShuttingDown => face(
+                S::SERVICE_UNAVAILABLE,
+                UNAVAILABLE,
+                "shutting_down",
+                "the gateway stopped while the request waited to be sent",
             ),
             Self::Connect => face(
                 S::BAD_GATEWAY,

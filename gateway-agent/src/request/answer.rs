@@ -121,6 +121,7 @@ pub(crate) fn fault(fault: AgentError, at: Option<(&str, Version)>, grpc: bool) 
         fault,
         AgentError::Limit
             | AgentError::Full
+            | AgentError::ShuttingDown
             | AgentError::NoRegion
             | AgentError::Unconfigured
             | AgentError::NoEndpoints

@@ -16,7 +16,7 @@ use hyper::{ext::Protocol, upgrade::OnUpgrade};
 use crate::{
     backend::{
         forward,
-        forward::{Attempt, Call, may_be_sent_twice},
+        forward::{Attempt, Call, keeps_body},
         pool::Pool,
         upload::{BodyPace, Upload},
     },
@@ -189,9 +189,7 @@ fn build_request(
         ..
     } = *asked;
     let trip = call.trip;
-    let keeps_body =
-        call.retry.is_some() && may_be_sent_twice(&parts.method, http2.is_some(), call);
-    let body = upload(trip, body, keeps_body);
+    let body = upload(trip, body, keeps_body(http2.is_some(), call));
     let (host, is_sent) = client_host(&parts, pool);
     let scheme = trip.client.scheme_of(&parts.headers);
     let is_cleaned = headers::prepare_request(&mut parts.headers, &trip.client, &host);
@@ -242,7 +240,7 @@ fn upload(trip: &Trip<'_>, body: ClientBody, is_kept: bool) -> Upload {
         },
     };
     match is_kept {
-        true => Upload::kept(body, most, pace),
+        true => Upload::kept(body, most, pace, trip.is_declared_repeatable()),
         false => Upload::new(body, most, pace),
     }
 }

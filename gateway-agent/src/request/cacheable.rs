@@ -1,15 +1,84 @@
 //! What a request needs from the cache.
 
-use fleet_config::Scheme;
-use http::{HeaderMap, HeaderValue, Method, header};
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use fleet_client::admit::ranking::field;
+use fleet_config::{Affinity, RequestKey, RouteEntry, Scheme, Service, ServiceOptions};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use http_body::Body as _;
 use response_cache::{
     directives::Directives,
-    freshness::Terms,
     key::{BaseUrl, Key},
+    sharing::{Asker, Credentials},
 };
 
-use crate::request::{client_request::ClientRequest, context::Context};
+use crate::request::{client_request::ClientRequest, context::Context, headers};
+
+/// What the fleet file says about who may share a route's answers.
+#[derive(Debug, Default)]
+pub(crate) struct Sharing {
+    /// Stands for the route and for what it does to requests, so that its answers outlast other changes of the file.
+    route: u64,
+    /// The fields by which the file tells callers apart.
+    credentials: Vec<HeaderName>,
+    /// It tells all callers apart: by a check of `access`, or by their address.
+    identifies_all: bool,
+}
+
+impl Sharing {
+    /// For the requests of a route that go to `target`: its own service, or that of a split.
+    pub(crate) fn new(entry: RouteEntry<'_>, target: (&Service, &ServiceOptions)) -> Self {
+        if target.0.fallback.is_none() {
+            return Self::default();
+        }
+        let (route, filters) = (entry.route, &entry.options.filters);
+        let access = filters.access.as_deref();
+        let mut identifies_all = access.is_some_and(|access| {
+            access.jwt.is_some() || access.forward_auth.is_some() || !access.allow.is_empty()
+        });
+        let mut names = Vec::new();
+        for (service, options) in [(entry.service, entry.service_options), target] {
+            let quota_key = service.throttle.iter().flat_map(|quota| &quota.key);
+            for key @ RequestKey::Header(name) in quota_key.chain(&service.priority.shed_key) {
+                identifies_all |= key.is_client_address();
+                names.push(name);
+            }
+            if let Some(Affinity::Header(name)) = &service.affinity {
+                names.push(name);
+            }
+            names.extend(&options.credential_headers);
+        }
+        names.sort_unstable();
+        names.dedup();
+        let conditions = (
+            entry.name,
+            &route.hosts,
+            &route.path,
+            &route.methods,
+            &route.headers,
+        );
+        let path = (
+            &route.prefix_rewrite,
+            &entry.options.path_rewrite,
+            route.normalize_path,
+        );
+        let changes = (&filters.request_headers, &target.1.own_headers[0]);
+        let mut hasher = DefaultHasher::new();
+        (conditions, path, changes, &names, identifies_all).hash(&mut hasher);
+        Self {
+            route: hasher.finish(),
+            credentials: names.into_iter().filter_map(|name| field(name)).collect(),
+            identifies_all,
+        }
+    }
+
+    fn credentials_of(&self, headers: &HeaderMap) -> Credentials {
+        match self.identifies_all {
+            true => Credentials::Explicit,
+            false => Credentials::of(headers, &self.credentials),
+        }
+    }
+}
 
 /// A request's relation to the cache.
 #[derive(Debug)]
@@ -26,7 +95,9 @@ pub(crate) enum Question {
 #[derive(Debug)]
 pub(crate) struct Get {
     pub(crate) key: Key,
-    /// A copy of its fields, as the request moves on with its own.
+    route: u64,
+    pub(crate) credentials: Credentials,
+    /// Its fields as backends get them.
     pub(crate) headers: HeaderMap,
     pub(crate) said: Directives,
     /// It wants the header only.
@@ -62,15 +133,18 @@ impl Question {
         if said.no_store {
             return Self::Other;
         }
-        let (query, mut headers) = (parts.uri.query(), parts.headers.clone());
-        if context.destination.authenticates {
-            // Whichever field had the credentials, the answer is this caller's unless it is public.
-            headers
-                .entry(header::AUTHORIZATION)
-                .or_insert(HeaderValue::from_static("access"));
+        let Ok(host) = HeaderValue::from_str(authority) else {
+            return Self::Other;
+        };
+        let (destination, mut headers) = (&context.destination, parts.headers.clone());
+        headers::prepare_request(&mut headers, &context.client, &host);
+        if let Some(filters) = &destination.filters {
+            filters.change_request_headers(&mut headers);
         }
         Self::Get(Box::new(Get {
-            key: Key::new(service, scheme, authority, asked.path(), query),
+            key: Key::new(service, scheme, authority, asked.path(), parts.uri.query()),
+            route: destination.sharing.route,
+            credentials: destination.sharing.credentials_of(&parts.headers),
             headers,
             said,
             head: parts.method == Method::HEAD,
@@ -101,20 +175,24 @@ fn said(headers: &HeaderMap) -> Directives {
 }
 
 impl Get {
-    /// Whether its client may get the answer: requests with credentials only get public ones.
-    pub(crate) fn may_have(&self, terms: &Terms) -> bool {
-        terms.everybodys || !self.headers.contains_key(header::AUTHORIZATION)
+    pub(crate) fn asker(&self) -> Asker<'_> {
+        Asker::new(self.route, &self.headers, self.credentials)
+    }
+
+    /// Requests with the same one may wait for each other's answer.
+    pub(crate) fn flight(&self) -> Key {
+        self.key.of_route(self.route)
     }
 
     /// Whether it asks for a complete answer, so that others may wait for it.
-    pub(crate) fn is_plain(&self) -> bool {
+    pub(crate) fn is_plain(&self, sent: &HeaderMap) -> bool {
         let names = [
             header::AUTHORIZATION,
             header::RANGE,
             header::IF_NONE_MATCH,
             header::IF_MODIFIED_SINCE,
         ];
-        !self.head && !names.iter().any(|name| self.headers.contains_key(name))
+        !self.head && !names.iter().any(|name| sent.contains_key(name))
     }
 
     /// Whether the cache may add its own validators.

@@ -15,7 +15,6 @@ use response_cache::{
     flight::{Leading, Role},
     freshness,
     freshness::Use,
-    keeping,
     kept::ServiceCache,
     key::BaseUrl,
     store::{Charge, Generation},
@@ -34,9 +33,11 @@ use crate::{
         cached::fill::{Fill, Tee},
         client_request::ClientRequest,
         context::Context,
+        filter::split::FellBack,
         outage::{finish, is_failure, is_forwarded, is_outage},
         rejection::Rejection,
     },
+    serve::caller::Caller,
     telemetry::request_record::RequestRecord,
 };
 
@@ -149,8 +150,8 @@ impl Cache {
             Some(_) => "stale",
             None => "miss",
         });
-        if get.is_plain() && !get.said.no_cache {
-            match self.context.core.flights.join(&get.key) {
+        if get.is_plain(&asked.parts.headers) && !get.said.no_cache {
+            match self.context.core.flights.join(&get.flight()) {
                 Role::Alone => {}
                 Role::Lead(leading) => forward.leading = Some(leading),
                 Role::Follow(done) => {
@@ -172,7 +173,7 @@ impl Cache {
 
     /// Revalidates in the background. One request for each key at a time.
     fn ask_beside(&self, get: Box<Get>, mut asked: Box<ClientRequest>, stored: Arc<Stored>) {
-        let Role::Lead(leading) = self.context.core.flights.join(&get.key) else {
+        let Role::Lead(leading) = self.context.core.flights.join(&get.flight()) else {
             return;
         };
         let forward = Forward {
@@ -180,6 +181,7 @@ impl Cache {
             validating: validate(Some(stored), &get, &mut asked),
             leading: Some(leading),
         };
+        asked.caller = Caller::default();
         let cache = self.clone();
         tokio::task::spawn_local(async move {
             if let Ok(response) = cache
@@ -194,8 +196,7 @@ impl Cache {
 
     /// A cached answer that this client may get, fresh or stale.
     fn find(&self, get: &Get) -> Option<Arc<Stored>> {
-        let found = self.kept.store.find(&get.key, &get.headers);
-        found.filter(|stored| get.may_have(&stored.head.terms))
+        self.kept.store.find_for(&get.key, get.asker())
     }
 
     /// Forwards the request, and falls back to a stale answer if that fails.
@@ -289,7 +290,13 @@ impl Cache {
             if let Some(stored) = forward.validating {
                 let (renewed, stored) = self.renew(get, &stored, unchanged, generation, times);
                 let why = Why::Validated { stored };
-                return (answer::reply(&renewed, get, why), false);
+                let mut answer = answer::reply(&renewed, get, why);
+                for cookie in unchanged.get_all(header::SET_COOKIE) {
+                    answer
+                        .headers_mut()
+                        .append(header::SET_COOKIE, cookie.clone());
+                }
+                return (answer, false);
             }
             let confirmed = self.find(get);
             if let Some(stored) =
@@ -319,16 +326,17 @@ impl Cache {
             return None;
         }
         let complete = response.extensions().get::<UntilClose>().is_none();
+        let is_own = response.extensions().get::<FellBack>().is_none();
         let answer = (response.status(), response.headers());
-        let head = (!get.head && complete)
-            .then(|| Head::of(&self.kept, &get.headers, answer, times))
+        let head = (!get.head && complete && is_own)
+            .then(|| Head::for_asker(&self.kept, get.asker(), answer, times))
             .flatten();
         let key = get.key.clone();
         let promised = response.body().size_hint().exact();
         let fill =
             head.and_then(|head| Fill::new(&self.kept, key, generation, head, promised, leading));
         if fill.is_none() && self.kept.purpose().serve_fresh {
-            self.context.core.flights.pass(&get.key);
+            self.context.core.flights.pass(&get.flight());
         }
         fill
     }
@@ -358,10 +366,12 @@ impl Cache {
             kept.store.invalidate(&get.key);
             return (stored.clone(), false);
         }
-        // A cookie in a confirmation is for this client only. The stored answer was public
-        // before this cookie.
-        let marked = keeping::is_marked(&freshness::directives(unchanged));
-        let personal = unchanged.contains_key(header::SET_COOKIE) && !marked;
+        // A confirmation with a cookie needs its own mark: the stored one was given without this cookie.
+        let marks = match unchanged.contains_key(header::SET_COOKIE) {
+            true => freshness::directives(unchanged),
+            false => said,
+        };
+        let is_shared = get.credentials.may_share(unchanged, &marks);
         let Some(charge) = Charge::of(&kept.store, head.weight()) else {
             return (stored.clone(), false);
         };
@@ -375,7 +385,7 @@ impl Cache {
             let key = get.key.clone();
             kept.store.insert(key, renewed.clone(), generation)
         };
-        let keeps = !personal && insert();
+        let keeps = is_shared && insert();
         if keeps {
             kept.counts.stored();
         }

@@ -12,7 +12,7 @@ use crate::{
     backend::pinned::Ties,
     config::host::Host,
     request::{client_address, headers::FORWARDED_PROTO, upgrade::Upgrade, validate},
-    serve::{client_body::ClientBody, interim::Voice},
+    serve::{caller::Caller, client_body::ClientBody, interim::Voice},
 };
 
 /// The client of a request.
@@ -71,6 +71,7 @@ pub(crate) struct ClientRequest {
     pub(crate) upgrade: Option<Box<Upgrade>>,
     /// Set if its client accepts early hints.
     pub(crate) hints: Option<Voice>,
+    pub(crate) caller: Caller,
 }
 
 impl ClientRequest {
@@ -100,6 +101,7 @@ impl ClientRequest {
             path: None,
             upgrade: None,
             hints: None,
+            caller: Caller::default(),
         })
     }
 

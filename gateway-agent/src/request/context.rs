@@ -1,13 +1,14 @@
 //! What every step of a routed request needs.
 
-use std::rc::Rc;
+use std::{pin::Pin, rc::Rc};
 
 use fleet_client::admit::service::Service;
 use fleet_config::HostLimits;
 
 use crate::{
     core::{Core, Table},
-    request::{client_request::Client, destination::Destination},
+    request::{agent_error::AgentError, client_request::Client, destination::Destination},
+    serve::caller::Caller,
 };
 
 /// The context of one request. Clones are cheap, for work that outlives it.
@@ -31,6 +32,23 @@ impl Context {
     /// Limits of the client's connection.
     pub(crate) fn limits(&self) -> &HostLimits {
         &self.client.host.limits
+    }
+
+    /// Waits for something that an unsent request needs, while its caller stays and the agent runs.
+    pub(crate) async fn wait_unsent<T>(
+        &self,
+        caller: &Caller,
+        work: Pin<&mut impl Future<Output = T>>,
+    ) -> Result<T, AgentError> {
+        let end = &self.core.drain_end;
+        let done = tokio::select! {
+            biased;
+            done = caller.watch(work) => Some(done),
+            () = end.begun() => None,
+        };
+        // The requests that end now free their slots, but one that is sent now would be cut.
+        done.filter(|_| !end.has_begun())
+            .ok_or(AgentError::ShuttingDown)
     }
 
     /// The same for another destination.

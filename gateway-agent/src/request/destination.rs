@@ -4,13 +4,18 @@ use std::{rc::Rc, sync::Arc, time::Duration};
 
 use breaker_core::ids::ServiceName;
 use fleet_client::admit::{ranking::Ranking, service::Service, snapshot::Snapshot};
-use fleet_config::{FleetConfig, HostHeader, PathMatch, Route, RouteEntry, Router, Timeouts};
+use fleet_config::{
+    FleetConfig, HostHeader, PathMatch, Repeatable, Route, RouteEntry, Router, Timeouts,
+};
 
 use crate::{
+    backend::connections::Connections,
     config::external::External,
     request::{
         affinity::Affinity,
+        cacheable::Sharing,
         filter::{Filters, Parts, mirror::Mirror, split::Split},
+        routing::IdentityFields,
     },
 };
 
@@ -44,16 +49,22 @@ pub(crate) struct Destination {
     pub(crate) renames: bool,
     /// Paths are passed on unchanged.
     pub(crate) as_it_came: bool,
-    /// `access` tells backends who calls, so answers are as private as with `Authorization`.
-    pub(crate) authenticates: bool,
+    pub(crate) repeatable: Repeatable,
+    pub(crate) sharing: Sharing,
+    pub(crate) identity: IdentityFields,
 }
 
 /// The routes of a configuration.
-pub(crate) fn router(snapshot: &Snapshot, config: &FleetConfig) -> Router<Rc<Destination>> {
+pub(crate) fn router(
+    snapshot: &Snapshot,
+    config: &FleetConfig,
+    connections: &Rc<Connections>,
+) -> Router<Rc<Destination>> {
     let mut builder = Builder {
         snapshot,
         config,
-        parts: Parts::new(External::of(snapshot)),
+        parts: Parts::new(External::of(snapshot), &snapshot.options, connections),
+        routed_by: IdentityFields::routed_by(config, &snapshot.options),
     };
     Router::new(config, &snapshot.options, |entry| builder.of_route(entry))
 }
@@ -62,6 +73,7 @@ struct Builder<'a> {
     snapshot: &'a Snapshot,
     config: &'a FleetConfig,
     parts: Parts<'a>,
+    routed_by: Vec<&'a str>,
 }
 
 impl Builder<'_> {
@@ -101,7 +113,6 @@ impl Builder<'_> {
         let named = |backend| settings.host_header_of(backend) != HostHeader::Client;
         let mut backends = settings.backends.values();
         let renames = backends.any(|backend| backend.path.is_some() || named(backend));
-        let access = entry.options.filters.access.as_deref();
         Some(Destination {
             service: self.snapshot.services.get(name)?.clone(),
             route: span_name(route),
@@ -120,8 +131,9 @@ impl Builder<'_> {
             max_request_bytes: route.max_request_bytes,
             upgrades: entry.service.upgrades.as_slice().into(),
             as_it_came: !route.normalize_path,
-            authenticates: access
-                .is_some_and(|access| access.jwt.is_some() || access.forward_auth.is_some()),
+            repeatable: entry.options.repeatable,
+            sharing: Sharing::new(entry, (settings, options)),
+            identity: IdentityFields::new(entry, &self.snapshot.options, &self.routed_by),
         })
     }
 }

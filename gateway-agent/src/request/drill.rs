@@ -16,13 +16,11 @@ use crate::{
     backend::{
         forward::{Again, Attempt, Call, forward},
         pool::Pool,
+        retry::UNAVAILABLE,
         upload::Upload,
     },
     request::{agent_error::AgentError, upgrade::Upgrade},
 };
-
-/// gRPC's `UNAVAILABLE`, for calls that a drill fails.
-const UNAVAILABLE: u8 = 14;
 
 /// Delays or fails a request. A delayed one is then sent.
 pub(crate) async fn rehearse(
@@ -50,7 +48,7 @@ pub(crate) async fn rehearse(
             };
         }
     };
-    let hopeful = |retry| is_worth_it(kind, retry, &request, call.grpc);
+    let hopeful = |retry| is_worth_it(kind, retry, call);
     let class = OutcomeClass::Failure(kind);
     let again = match call.retry.is_some_and(hopeful) {
         true => {
@@ -70,13 +68,13 @@ pub(crate) async fn rehearse(
 }
 
 /// Whether such a failure would be retried.
-fn is_worth_it(kind: FailureKind, retry: &Retry, request: &Request<Upload>, grpc: bool) -> bool {
+fn is_worth_it(kind: FailureKind, retry: &Retry, call: Call<'_>) -> bool {
     match kind {
         FailureKind::Connect => true,
         FailureKind::Timeout => false,
-        FailureKind::Http5xx | FailureKind::Reset | FailureKind::Grpc => match grpc {
-            true => retry.grpc_codes.contains(&UNAVAILABLE),
-            false => request.method().is_idempotent(),
-        },
+        FailureKind::Http5xx | FailureKind::Reset | FailureKind::Grpc => {
+            call.trip.is_repeatable
+                || (call.trip.may_retry_answer() && retry.grpc_codes.contains(&UNAVAILABLE))
+        }
     }
 }

@@ -133,7 +133,7 @@ pub(crate) fn remove_connection_options(headers: &mut HeaderMap) {
 }
 
 /// The fields that `Connection` names.
-fn connection_options(headers: &HeaderMap) -> Vec<HeaderName> {
+pub(crate) fn connection_options(headers: &HeaderMap) -> Vec<HeaderName> {
     let values = headers.get_all(header::CONNECTION).iter();
     // Mostly, the whole value is one of these words.
     let values = values.map(HeaderValue::as_bytes);

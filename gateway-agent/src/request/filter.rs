@@ -13,7 +13,7 @@ mod affinity_cookie;
 mod cors;
 mod gzip;
 mod headers;
-mod identity_headers;
+pub(super) mod identity_headers;
 pub(crate) mod mirror;
 mod parts;
 mod redirect;
@@ -25,7 +25,7 @@ pub(crate) mod split;
 use std::rc::Rc;
 
 use futures_util::future::LocalBoxFuture;
-use http::{HeaderName, HeaderValue, Request};
+use http::{HeaderMap, HeaderValue, Request, header};
 
 pub(crate) use self::{gzip::Gzip, parts::Parts, request_id::REQUEST_ID};
 use crate::{
@@ -57,7 +57,11 @@ enum Filter {
 
 /// A route's filters; at least one.
 #[derive(Debug)]
-pub(crate) struct Filters(Box<[Filter]>);
+pub(crate) struct Filters {
+    all: Box<[Filter]>,
+    /// How many of them come up to and with `access`.
+    identifying: usize,
+}
 
 /// Why a filter ends a request.
 #[derive(Debug)]
@@ -92,8 +96,10 @@ pub(crate) struct Notes {
 struct More {
     reader: Option<cors::Reader>,
     request_id: Option<HeaderValue>,
-    /// Fields to append.
-    fields: Vec<(HeaderName, HeaderValue)>,
+    /// Values of `Set-Cookie`.
+    cookies: Vec<HeaderValue>,
+    /// The route whose `access` has led the request to its present one.
+    first_route: Option<Rc<Destination>>,
 }
 
 impl Notes {
@@ -105,28 +111,69 @@ impl Notes {
     pub(crate) fn request_id(&self) -> Option<&HeaderValue> {
         self.more.as_ref()?.request_id.as_ref()
     }
+
+    /// The request has passed the `access` of this route, and goes on to another.
+    pub(crate) fn come_from(&mut self, route: &Rc<Destination>) {
+        self.more().first_route = Some(route.clone());
+    }
+
+    /// The checks that it has passed there, if they count at its present route: in the same service, or with the same login.
+    fn passed(&self, context: &Context) -> Option<&fleet_config::Access> {
+        let first = self.more.as_ref()?.first_route.as_ref()?;
+        let passed = first.filters.as_ref()?.access()?;
+        let own = context
+            .destination
+            .filters
+            .as_ref()
+            .and_then(Filters::access);
+        let counts = first.service.name == context.service().name
+            || own.is_some_and(|own| access::is_same_login(own, passed));
+        counts.then_some(passed)
+    }
+
+    /// Adds the request's id and its cookies to its answer. Returns whether there was a cookie.
+    #[inline]
+    pub(crate) fn add_to(&mut self, answer: &mut HeaderMap) -> bool {
+        let Some(more) = &mut self.more else {
+            return false;
+        };
+        if let Some(id) = more.request_id.take() {
+            answer.insert(REQUEST_ID, id);
+        }
+        for cookie in &more.cookies {
+            answer.append(header::SET_COOKIE, cookie.clone());
+        }
+        !more.cookies.is_empty()
+    }
 }
 
 impl Filters {
-    /// Runs them on a routed request. `checked`: whether it fits its route. If not, only those filters run that
-    /// its refusal needs.
-    pub(crate) async fn on_request(
+    /// Runs those up to `access` on a routed request. `checked`: whether it fits its route. If not, only those filters
+    /// run that its refusal needs.
+    pub(crate) fn identify(
         &self,
         context: &Context,
         asked: &mut ClientRequest,
         notes: &mut Notes,
         checked: Result<(), AgentError>,
-    ) -> Result<(), Stop> {
-        for filter in &self.0 {
-            if !matches!(filter, Filter::RequestId | Filter::Cors(_)) {
-                checked?;
-            }
-            match filter.on_request(context, asked, notes) {
-                Step::Done(verdict) => verdict?,
-                Step::Waits(verdict) => verdict.await?,
-            }
-        }
-        Ok(checked?)
+    ) -> impl Future<Output = Result<(), Stop>> {
+        run(
+            &self.all[..self.identifying],
+            context,
+            asked,
+            notes,
+            checked,
+        )
+    }
+
+    /// Runs the others.
+    pub(crate) fn on_request(
+        &self,
+        context: &Context,
+        asked: &mut ClientRequest,
+        notes: &mut Notes,
+    ) -> impl Future<Output = Result<(), Stop>> {
+        run(&self.all[self.identifying..], context, asked, notes, Ok(()))
     }
 
     /// The destination that serves a request instead of the route's own.
@@ -140,14 +187,20 @@ impl Filters {
 
     /// Changes the request for backends.
     pub(crate) fn on_attempt(&self, request: &mut Request<Upload>) -> Result<(), AgentError> {
-        for filter in &self.0 {
-            match filter {
-                Filter::Rewrite(rewrite) => rewrite.on_attempt(request)?,
-                Filter::RequestHeaders(changes) => changes.on_attempt(request.headers_mut()),
-                _ => {}
+        if let Some(rewrite) = self.rewrite() {
+            rewrite.on_attempt(request)?;
+        }
+        self.change_request_headers(request.headers_mut());
+        Ok(())
+    }
+
+    /// Applies `request_headers`.
+    pub(crate) fn change_request_headers(&self, headers: &mut HeaderMap) {
+        for filter in &self.all {
+            if let Filter::RequestHeaders(changes) = filter {
+                changes.on_attempt(headers);
             }
         }
-        Ok(())
     }
 
     /// Changes the answer. `is_ours`: no backend has written it.
@@ -157,17 +210,8 @@ impl Filters {
         notes: Notes,
         is_ours: bool,
     ) {
-        let mut reader = None;
-        if let Some(more) = notes.more {
-            for (name, value) in more.fields {
-                response.headers_mut().append(name, value);
-            }
-            if let Some(id) = more.request_id {
-                response.headers_mut().insert(REQUEST_ID, id);
-            }
-            reader = more.reader.map(Box::new);
-        }
-        for filter in &self.0 {
+        let mut reader = notes.more.and_then(|more| more.reader).map(Box::new);
+        for filter in &self.all {
             match filter {
                 Filter::Cors(cors) => cors.on_response(response, reader.take(), is_ours),
                 Filter::ResponseHeaders(changes) => changes.apply(response.headers_mut()),
@@ -179,19 +223,45 @@ impl Filters {
         }
     }
 
+    fn access(&self) -> Option<&fleet_config::Access> {
+        self.all.iter().find_map(|filter| match filter {
+            Filter::Access(access) => Some(&*access.settings),
+            _ => None,
+        })
+    }
+
     pub(crate) fn split(&self) -> Option<&split::Split> {
-        self.0.iter().find_map(|filter| match filter {
+        self.all.iter().find_map(|filter| match filter {
             Filter::Split(split) => Some(&**split),
             _ => None,
         })
     }
 
     pub(crate) fn rewrite(&self) -> Option<&Rc<rewrite::Rewrite>> {
-        self.0.iter().find_map(|filter| match filter {
+        self.all.iter().find_map(|filter| match filter {
             Filter::Rewrite(rewrite) => Some(rewrite),
             _ => None,
         })
     }
+}
+
+async fn run(
+    filters: &[Filter],
+    context: &Context,
+    asked: &mut ClientRequest,
+    notes: &mut Notes,
+    checked: Result<(), AgentError>,
+) -> Result<(), Stop> {
+    for filter in filters {
+        if !matches!(filter, Filter::RequestId | Filter::Cors(_)) {
+            checked?;
+        }
+        match filter.on_request(context, asked, notes) {
+            Step::Done(verdict) => verdict?,
+            Step::Waits(verdict) => verdict.await?,
+        }
+    }
+    Ok(checked?)
 }
 
 impl Filter {
@@ -207,7 +277,9 @@ impl Filter {
             Self::RequestId => request_id::on_request(context, &mut asked.parts.headers, notes),
             Self::Cors(cors) => verdict = cors.on_request(&asked.parts, notes),
             Self::HttpsRedirect(redirect) => verdict = redirect.unless_https(context, asked),
-            Self::IdentityHeaders(names) => names.remove_from(&mut asked.parts.headers),
+            Self::IdentityHeaders(names) => {
+                names.remove_from(&mut asked.parts.headers, notes.passed(context))
+            }
             Self::Access(access) => return access.on_request(context, asked, notes),
             Self::Redirect(redirect) => verdict = redirect.on_request(context, asked),
             Self::Respond(respond) => verdict = Err(Stop::Answer(respond.answer())),

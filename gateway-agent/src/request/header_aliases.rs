@@ -3,6 +3,7 @@
 //! `X-Real-IP`, which only the gateway or a trusted proxy may write.
 
 use http::{HeaderMap, HeaderName};
+use response_cache::sharing::is_read_as;
 
 /// Names that must not be imitated.
 static OWNED: [&str; 13] = [
@@ -51,13 +52,7 @@ pub(crate) fn strip_aliases<'n>(
     headers: &mut HeaderMap,
     names: impl Iterator<Item = &'n HeaderName> + Clone,
 ) {
-    let is_alias = |sent: &HeaderName, name: &HeaderName| {
-        let (sent, name) = (sent.as_str().as_bytes(), name.as_str().as_bytes());
-        let same = |(a, b): (&u8, &u8)| {
-            a == b || !(a.is_ascii_alphanumeric() || b.is_ascii_alphanumeric())
-        };
-        sent.len() == name.len() && sent.iter().zip(name).all(same) && sent != name
-    };
+    let is_alias = |sent: &HeaderName, name: &HeaderName| is_read_as(sent, name) && sent != name;
     let aliases = headers
         .keys()
         .filter(|sent| names.clone().any(|name| is_alias(sent, name)));

@@ -30,6 +30,7 @@ mod redirect_port;
 pub(crate) mod rejection;
 pub(crate) mod retries;
 pub(crate) mod rewrite;
+mod routing;
 pub(crate) mod trip;
 pub(crate) mod upgrade;
 pub(crate) mod validate;

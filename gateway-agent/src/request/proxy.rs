@@ -1,16 +1,15 @@
 //! The steps of one request, from its header to the answer's: route it, run its filters, get an answer from the cache
 //! or a backend, and run the filters on that.
 
-use std::{borrow::Cow, panic::AssertUnwindSafe, rc::Rc};
+use std::{panic::AssertUnwindSafe, rc::Rc};
 
 use fleet_client::admit::service::Service;
-use fleet_config::{RouteRequest, paths};
 use futures_util::FutureExt;
-use http::{Method, StatusCode, Version, header, request::Parts};
-use http_body::Body as _;
+use http::{Method, StatusCode, Version, header};
+use response_cache::sharing;
 
 use crate::{
-    core::{Core, Table},
+    core::Core,
     request::{
         agent_error::AgentError,
         attempts, body,
@@ -18,16 +17,12 @@ use crate::{
         cached,
         client_request::{Client, ClientRequest},
         context::Context,
-        destination::Destination,
         filter::{Notes, Stop},
         max_forwards,
         rejection::Rejection,
-        upgrade,
-        upgrade::Offer,
-        validate,
-        validate::Invalid,
+        routing, upgrade,
     },
-    serve::{client_body::ClientBody, refused::Refused},
+    serve::refused::Refused,
     telemetry::request_record::RequestRecord,
 };
 
@@ -113,9 +108,8 @@ async fn handle(
     record: &mut RequestRecord,
 ) -> Result<BoxedResponse, AgentError> {
     let (table, grpc) = (core.table(), asked.grpc);
-    let (destination, checked) = route(core, &table, &client, &mut asked)?;
+    let (destination, mut checked) = routing::route(core, &table, &client, &mut asked)?;
     record.routed(&destination.service.name, &destination.route);
-    let is_last = checked == Ok(true);
     let mut context = Context {
         core: core.clone(),
         table,
@@ -123,13 +117,30 @@ async fn handle(
         destination,
         split_from: None,
     };
-    let (checked, mut notes) = (checked.map(drop), Notes::default());
-    let mut passed = checked.map_err(Stop::Refuse);
-    if let Some(filters) = &context.destination.filters {
+    let (mut notes, mut passed) = (Notes::default(), Ok(()));
+    if context.destination.identity.may_change_route() {
+        passed = Box::pin(routing::route_by_identity(
+            &mut context,
+            &mut asked,
+            &mut notes,
+            &mut checked,
+        ))
+        .await;
+        record.routed(&context.service().name, &context.destination.route);
+    } else if let Some(filters) = &context.destination.filters {
         passed = filters
-            .on_request(&context, &mut asked, &mut notes, checked)
+            .identify(&context, &mut asked, &mut notes, checked.map(drop))
             .await;
-        record.request_id(notes.request_id());
+    }
+    passed = passed.and(checked.map(drop).map_err(Stop::Refuse));
+    record.request_id(notes.request_id());
+    if let Some(filters) = context
+        .destination
+        .filters
+        .as_ref()
+        .filter(|_| passed.is_ok())
+    {
+        passed = filters.on_request(&context, &mut asked, &mut notes).await;
         if passed.is_ok()
             && let Some(chosen) = filters.choose_service(&context, &asked)
         {
@@ -167,10 +178,14 @@ async fn handle(
         true => record.ours(),
         false => mark_as_passed_on(core, &mut response),
     }
+    let sets_cookie = notes.add_to(response.headers_mut());
     if let Some(filters) = &context.destination.filters {
         filters.on_response(&mut response, notes, is_ours).await;
     }
-    if is_last {
+    if sets_cookie {
+        sharing::make_private(response.headers_mut());
+    }
+    if checked == Ok(true) {
         upgrade::close_after(&mut response);
     }
     Ok(response)
@@ -183,100 +198,6 @@ fn mark_as_passed_on(core: &Core, response: &mut BoxedResponse) {
     // The version is each hop's own (RFC 9112 §2.3); hyper knows the client's.
     if version == Version::HTTP_10 {
         *response.version_mut() = Version::HTTP_11;
-    }
-}
-
-/// Normalises a request and finds its route. Also returns whether it fits that route, and if so whether it is the
-/// last on its connection. Not an `async fn`, whose locals would enlarge every request's future.
-fn route(
-    core: &Core,
-    table: &Table,
-    client: &Client,
-    asked: &mut ClientRequest,
-) -> Result<(Rc<Destination>, Result<bool, AgentError>), AgentError> {
-    let ClientRequest { parts, body, .. } = asked;
-    upgrade::translate(parts);
-    let target = validate::inspect(parts, &client.host.limits).map_err(AgentError::Invalid)?;
-    if core.via.is_in(&parts.headers) {
-        return Err(AgentError::Loop);
-    }
-    let has_header =
-        |name: &str, value: &str| parts.headers.get_all(name).iter().any(|sent| sent == value);
-    let query = parts.uri.query().unwrap_or_default();
-    let request = RouteRequest::new(&target.host, parts.method.as_str(), query, &has_header);
-    let (router, merged) = (&table.router, paths::merged(&target.path));
-    let destination =
-        router
-            .route(&request, &merged)
-            .ok_or_else(|| match table.is_configured() {
-                true => AgentError::NoRoute,
-                false => AgentError::Unconfigured,
-            })?;
-    let mut checked = Ok(());
-    let sent = if destination.as_it_came {
-        parts.uri.path()
-    } else {
-        &target.path
-    };
-    if destination.as_it_came && merged != sent {
-        let leads_here = |path: &str| {
-            router
-                .route(&request, path)
-                .is_some_and(|to| Rc::ptr_eq(to, destination))
-        };
-        checked = check_as_it_came(sent, leads_here);
-    }
-    if router.evades_guard(&request, &merged, sent) {
-        let why = "some servers read this path as that of a route with other access";
-        checked = Err(AgentError::Invalid(Invalid::Ambiguous(why)));
-    }
-    let fits = checked.and_then(|()| fit(destination, parts, body, target.path));
-    let is_last = fits.map(|(path, offer)| {
-        let is_last = offer.is_last_on_its_connection();
-        (asked.path, asked.upgrade) = (path, offer.accepted());
-        is_last
-    });
-    Ok((destination.clone(), is_last))
-}
-
-/// Checks the service's limits. Returns the backend's path if it differs, and the accepted
-/// upgrade.
-fn fit(
-    destination: &Destination,
-    parts: &Parts,
-    body: &ClientBody,
-    normal: Cow<'_, str>,
-) -> Result<(Option<String>, Offer), AgentError> {
-    check_declared_length(destination, body)?;
-    let offer = Offer::of(parts, body.is_end_stream(), &destination.upgrades)?;
-    let path = match normal {
-        Cow::Owned(path) if !destination.as_it_came && path != parts.uri.path() => Some(path),
-        _ => None,
-    };
-    Ok((path, offer))
-}
-
-/// An unchanged path must match this route however the backend treats `..` and repeated
-/// slashes.
-fn check_as_it_came(path: &str, leads_here: impl Fn(&str) -> bool) -> Result<(), AgentError> {
-    let stays = |path: String| {
-        leads_here(&path) && paths::normalise(&path).is_ok_and(|resolved| leads_here(&resolved))
-    };
-    match paths::unresolved(path).is_ok_and(stays) {
-        true => Ok(()),
-        false => {
-            let why = "the path may lead out of its route, which passes it as it came";
-            Err(AgentError::Invalid(Invalid::Ambiguous(why)))
-        }
-    }
-}
-
-/// Refuses a body with too large a length before it is forwarded.
-fn check_declared_length(destination: &Destination, body: &ClientBody) -> Result<(), AgentError> {
-    let declared = body.size_hint().lower();
-    match destination.max_request_bytes {
-        Some(allowed) if declared > allowed => Err(AgentError::BodyTooLarge),
-        _ => Ok(()),
     }
 }
 

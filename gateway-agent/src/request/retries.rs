@@ -1,6 +1,6 @@
 //! Retries: when and where. [`retry`] decides which failures are retried.
 
-use std::{rc::Rc, time::Duration};
+use std::{pin::pin, rc::Rc, time::Duration};
 
 use breaker_core::Version;
 use fleet_client::{
@@ -118,7 +118,7 @@ impl<'a> Attempts<'a> {
         while let Some(mut again) = last.again.take() {
             self.spent += last.waited;
             let cause = self.cause(&last.answer);
-            let Some(next) = self.next(cause, &mut again, &mut last.answer).await else {
+            let Some(next) = self.next(cause, &mut again, &mut last.answer).await? else {
                 break;
             };
             let Again { mut request, owed } = *again;
@@ -199,7 +199,7 @@ impl<'a> Attempts<'a> {
         cause: Cause,
         again: &mut Again,
         answer: &mut Result<BoxedResponse, AgentError>,
-    ) -> Option<NextTry> {
+    ) -> Result<Option<NextTry>, Rejection> {
         if cause == Cause::Busy {
             self.busy.extend(self.tried.last().cloned());
         }
@@ -215,10 +215,10 @@ impl<'a> Attempts<'a> {
         };
         if retry.is_some() {
             self.retries += 1;
-            return retry;
+            return Ok(retry);
         }
         let Cause::Unsent(error) = cause else {
-            return None;
+            return Ok(None);
         };
         if self.another_region_serves() {
             again.owed.count_for_backend();
@@ -226,14 +226,14 @@ impl<'a> Attempts<'a> {
         let started = Instant::now();
         let waited = self.trip.wait_for_connection(
             (self.upstream, protocol_of(&again.request)),
-            again.owed.permit()?,
+            again.owed.permit().ok_or(AgentError::Internal)?,
             (error, self.spent),
             self.upstream.retries.as_ref().map(|_| &self.refused[..]),
         );
-        let waited = waited.await;
+        let waited = waited.await?;
         again.owed.set_waiting(false);
         self.spent += started.elapsed();
-        match waited {
+        Ok(match waited {
             Waited::Connected(pool, connection) => {
                 self.trip.connected.set(Some(connection));
                 Some(NextTry::Here(pool))
@@ -243,7 +243,7 @@ impl<'a> Attempts<'a> {
                 *answer = Err(error);
                 None
             }
-        }
+        })
     }
 
     /// Packets arrive again. The attempts before sent nothing, and say nothing about their endpoints.
@@ -281,7 +281,10 @@ impl<'a> Attempts<'a> {
             owed.count_for_backend();
         }
         if !wait.is_zero() {
-            sleep(wait).await;
+            self.trip
+                .wait_unsent(&self.trip.caller, pin!(sleep(wait)))
+                .await
+                .ok()?;
             self.spent += wait;
         }
         let next = self.place(cause, owed);

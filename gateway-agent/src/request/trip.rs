@@ -1,6 +1,6 @@
 //! What all attempts of one request share.
 
-use std::{cell::Cell, fmt, ops::Deref, rc::Rc, slice, time::Instant};
+use std::{cell::Cell, fmt, ops::Deref, pin::pin, rc::Rc, slice, time::Instant};
 
 use fleet_client::admit::{
     backend::BackendIndex,
@@ -9,14 +9,16 @@ use fleet_client::admit::{
     repeats::Fingerprint,
     service::RequestInfo,
 };
+use fleet_config::Repeatable;
 
 use crate::{
-    backend::{connection::Connection, forward::Call, pinned::Tie, pool::Pool},
+    backend::{connection::Connection, forward::Call, pinned::Tie, pool::Pool, retry},
     core::{Retries, Upstream},
     request::{
         agent_error::AgentError, client_request::ClientRequest, context::Context,
         deadline::Deadline, rejection::Rejection,
     },
+    serve::caller::Caller,
 };
 
 /// A request's context, with what its attempts at one service share.
@@ -24,6 +26,9 @@ pub(crate) struct Trip<'a> {
     context: &'a Context,
     pub(crate) info: RequestInfo,
     pub(crate) grpc: bool,
+    /// It may be sent again although a backend may have acted on it.
+    pub(crate) is_repeatable: bool,
+    pub(crate) caller: Caller,
     /// When a gRPC caller gives it up.
     pub(crate) deadline: Option<&'a Deadline>,
     /// Its client's connection, for NTLM and Negotiate.
@@ -62,6 +67,8 @@ impl<'a> Trip<'a> {
                     client.address_key(headers)
                 }),
             grpc,
+            is_repeatable: retry::is_repeatable(context.destination.repeatable, &asked.parts),
+            caller: asked.caller.clone(),
             deadline,
             tie: client.ties.of(&asked.parts.headers),
             moved: Cell::new(None),
@@ -87,21 +94,22 @@ impl Trip<'_> {
         denied: Denied,
         asked: &ClientRequest,
     ) -> Result<Permit, Rejection> {
-        let permit = match denied {
+        match denied {
             Denied::Full(_) => Box::pin(self.wait(denied, asked)).await,
-            denied => Err(denied),
-        };
-        permit.map_err(|denied| self.rejection(denied))
+            denied => Err(self.rejection(denied)),
+        }
     }
 
-    async fn wait(&self, denied: Denied, asked: &ClientRequest) -> Result<Permit, Denied> {
+    async fn wait(&self, denied: Denied, asked: &ClientRequest) -> Result<Permit, Rejection> {
         let (gate, service, info) = (&self.core.gate, self.service(), &self.info);
         let (until, make_room) = (self.deadline.map(|deadline| deadline.at), |backend| {
             self.make_room(backend)
         });
         let request = (service, info, Fingerprint::of(info.client, &asked.parts));
-        gate.wait_for_permit(request, denied, until, &make_room)
-            .await
+        let permit = pin!(gate.wait_for_permit(request, denied, until, &make_room));
+        self.wait_unsent(&self.caller, permit)
+            .await?
+            .map_err(|denied| self.rejection(denied))
     }
 
     /// The gate takes a backend without endpoints for one without a free slot.
@@ -145,6 +153,17 @@ impl Trip<'_> {
             refused,
             trip: self,
         }
+    }
+
+    /// Whether it may be sent again after an answer that `retry:` names. For calls, `grpc_codes` is the owner's word
+    /// unless the route has its own.
+    pub(crate) fn may_retry_answer(&self) -> bool {
+        self.is_repeatable || (self.grpc && self.destination.repeatable == Repeatable::ByMethod)
+    }
+
+    /// Whether its route, and not only its method, makes it repeatable.
+    pub(crate) fn is_declared_repeatable(&self) -> bool {
+        self.is_repeatable && self.destination.repeatable != Repeatable::ByMethod
     }
 
     /// Whether the attempt was ended for another region.

@@ -3,9 +3,9 @@
 //!
 //! Nothing of it was sent, so its method does not matter. It keeps its slot in `max_concurrency`,
 //! which bounds how many wait. Its failure counts only once it gives up or its caller leaves, and
-//! a breaker that opens meanwhile does not end it.
+//! a breaker that opens meanwhile does not end it. An operator who forces it open does.
 
-use std::{rc::Rc, time::Duration};
+use std::{pin::pin, rc::Rc, time::Duration};
 
 use fleet_client::{
     admit::{backend::BackendIndex, permit::Permit},
@@ -20,7 +20,7 @@ use crate::{
         pool::{ConnectError, Pool, Protocol, wait_for_turn},
     },
     core::Upstream,
-    request::{agent_error::AgentError, hanging::ShutWatch, trip::Trip},
+    request::{agent_error::AgentError, hanging::ShutWatch, rejection::Rejection, trip::Trip},
 };
 
 /// Time after a try that was refused: from this to twice as much, so that waiting requests
@@ -53,9 +53,29 @@ impl Trip<'_> {
         }
     }
 
-    /// Tries the backend's endpoints in turn. `spent`: of its total so far. `refused`: regions
-    /// that it must not go to; `None`: all.
+    /// Waits for a connection. `failed`: the last error, and how much of its total is spent. `refused`: regions that it
+    /// must not go to; `None`: all.
     pub(crate) async fn wait_for_connection(
+        &self,
+        to: (&Upstream, Protocol),
+        permit: &Permit,
+        failed: (AgentError, Duration),
+        refused: Option<&[BackendIndex]>,
+    ) -> Result<Waited, Rejection> {
+        let tries = pin!(self.try_endpoints(to, permit, failed, refused));
+        let waited = self.wait_unsent(&self.caller, tries).await?;
+        match self.core.gate.forced_open(self.service(), permit) {
+            Some(refusal) if !matches!(waited, Waited::Moved(_)) => {
+                let other = refused
+                    .and_then(|refused| self.leave(permit, refused, &mut ShutWatch::default()));
+                other.map(Waited::Moved).ok_or(Rejection::Refused(refusal))
+            }
+            _ => Ok(waited),
+        }
+    }
+
+    /// Tries the backend's endpoints in turn.
+    async fn try_endpoints(
         &self,
         (upstream, protocol): (&Upstream, Protocol),
         permit: &Permit,
@@ -70,7 +90,9 @@ impl Trip<'_> {
             let end = started + longest.saturating_sub(spent);
             let end = self.deadline.map_or(end, |deadline| deadline.at.min(end));
             let pause = PAUSE.mul_f64(1.0 + unit(self.core.dice.roll()));
-            if Instant::now() + pause >= end {
+            if Instant::now() + pause >= end
+                || self.core.gate.forced_open(self.service(), permit).is_some()
+            {
                 break;
             }
             match timed_out && !self.destination.fixed_connect {

@@ -62,6 +62,8 @@ pub(crate) struct Activity {
     in_body: Cell<bool>,
     /// hyper may hold body data that the backend has not read.
     holds_body: Cell<bool>,
+    /// A request has waited and is not sent whole yet, so it must end if its client has closed.
+    pub(super) wants_close_check: Cell<bool>,
     since: Cell<Instant>,
     rest_after: Duration,
     writing: Writing,
@@ -147,6 +149,7 @@ impl Activity {
             small_body: Cell::new(false),
             in_body: Cell::new(false),
             holds_body: Cell::new(false),
+            wants_close_check: Cell::new(false),
             since: Cell::new(accepted),
             rest_after: REST_AFTER,
             writing: Writing::default(),

@@ -26,6 +26,7 @@ use tokio::{
 use crate::{
     serve::{
         activity::Activity,
+        caller,
         frame_limit::FrameLimit,
         framing::{Framing, Next},
         refused::Refused,
@@ -262,6 +263,25 @@ impl ClientSocket {
         if activity.is_http2() || activity.rests() || !whole || activity.has_switched() {
             return Poll::Ready(());
         }
+        self.poll_left(cx)
+    }
+
+    /// Fails if a request [watches its caller](super::caller), and that has left.
+    #[inline]
+    fn check_caller(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let has_closed = |inner: &TokioIo<Stream>| caller::has_closed(inner.inner().socket());
+        match self.activity.wants_close_check.get()
+            && self.inner.as_ref().is_some_and(has_closed)
+            && self.poll_left(cx).is_ready()
+        {
+            true => Err(io::ErrorKind::ConnectionAborted.into()),
+            false => Ok(()),
+        }
+    }
+
+    /// Ready when a client that has closed its side counts as gone.
+    fn poll_left(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let activity = &self.activity;
         if self.half_closed.is_none() && activity.since().elapsed() > ENDS_WITH_REQUEST {
             return Poll::Ready(());
         }
@@ -277,6 +297,7 @@ impl ClientSocket {
         cx: &mut Context<'_>,
         buffer: &mut ReadBufCursor<'_>,
     ) -> Poll<io::Result<bool>> {
+        self.check_caller(cx)?;
         READ.with_borrow_mut(|into| {
             let room = buffer.remaining().min(READ_BYTES);
             let mut read = ReadBuf::new(&mut into[..room]);
@@ -400,6 +421,10 @@ impl Write for ClientSocket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.check_caller(cx)?;
+        if !self.activity.is_in_body() {
+            self.activity.wants_close_check.set(false);
+        }
         // h2 flushes when it has written whole frames.
         let this = &mut *self;
         if let Some(interim) = &this.activity.interim {

@@ -54,6 +54,7 @@ use crate::{
     serve::{
         activity::{Activity, RunningRequest},
         batched::Batched,
+        caller::Caller,
         client_body::{LINGER, LINGER_IDLE},
         client_socket::ClientSocket,
         connection_limit::AddressSlot,
@@ -145,6 +146,7 @@ impl ConnectionState {
     ) -> impl Future<Output = Result<Response<Tracked>, Infallible>> + use<> {
         let runs = RunningRequest::new(activity);
         let mut asked = ClientRequest::new(request);
+        asked.caller = Caller::on(activity);
         let (grpc, version) = (asked.grpc, asked.parts.version);
         let interim = activity.interim.as_ref();
         let unanswered = interim.and_then(|interim| before_answer(interim, &mut asked));
@@ -310,6 +312,7 @@ fn announce_end(response: &mut Response<Body>, activity: &Activity, version: Ver
 /// Wraps an answer's body to track its request.
 fn tracked(response: Response<Body>, runs: RunningRequest, grpc: bool) -> Response<Tracked> {
     runs.answers();
+    runs.activity().wants_close_check.set(false);
     // A body with a length has no trailers.
     let trailers = grpc && !response.headers().contains_key(header::CONTENT_LENGTH);
     response.map(|body| Tracked {

@@ -2,6 +2,7 @@
 
 pub(crate) mod activity;
 mod batched;
+pub(crate) mod caller;
 pub(crate) mod capacity;
 pub(crate) mod client_body;
 pub(crate) mod client_socket;

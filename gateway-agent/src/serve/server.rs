@@ -36,6 +36,9 @@ const EVENT_INTERVAL: u32 = 255;
 /// How often it is logged that there are too many connections.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
+/// So long before connections are cut, requests stop waiting to be sent.
+const LAST_ANSWERS: Duration = Duration::from_secs(1);
+
 /// The running cores.
 #[derive(Debug)]
 pub struct Server {
@@ -142,7 +145,11 @@ fn run_core(
         core.drain.begin();
         while taking.join_next().await.is_some() {}
         let patience = host.load().limits.drain_timeout;
-        if timeout(patience, all_closed.recv()).await.is_err() {
+        let last = LAST_ANSWERS.min(patience / 2);
+        if timeout(patience - last, all_closed.recv()).await.is_err() {
+            core.drain_end.begin();
+        }
+        if timeout(last, all_closed.recv()).await.is_err() {
             tracing::warn!("some connections were cut at the drain deadline");
         }
         sweeper.abort();

@@ -9,19 +9,19 @@ use test_support::{free_port, settled, soon};
 
 use crate::gateway::{Echo, Gateway, all};
 
-struct Issuer(KeyPair);
+pub(crate) struct Issuer(KeyPair);
 
 impl Issuer {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self(KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key"))
     }
 
-    fn keys(&self) -> String {
+    pub(crate) fn keys(&self) -> String {
         json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": BASE64.encode(self.0.public_key_raw())}]}).to_string()
     }
 
     /// A request with a token that is right but for `claims`.
-    fn request(&self, path: &str, claims: &Value) -> String {
+    pub(crate) fn request(&self, path: &str, claims: &Value) -> String {
         let expiry = UNIX_EPOCH.elapsed().expect("after 1970").as_secs() + 600;
         let mut all = json!({"iss": "id", "aud": "shop", "exp": expiry, "sub": "ana"});
         for (name, value) in claims.as_object().expect("claims") {
@@ -255,4 +255,88 @@ async fn requests_are_refused_while_the_authenticating_service_is_dead_or_hangs(
         let passed = gateway.ask("/open | x-user: root").await;
         assert_eq!((passed.status, passed.header("got-x-user")), (200, ""));
     }
+}
+
+#[tokio::test]
+async fn one_item_of_a_claim_does_not_pass_for_others() {
+    let issuer = Issuer::new();
+    let request = issuer.request(
+        "/",
+        &json!({"org": {"roles": ["dev,admin", " admin", "a b", "%2C"]}}),
+    );
+    let gateway = issuer.gateway("").await;
+    gateway
+        .answers(
+            "got-x-roles",
+            &[(&request, "dev%2Cadmin,%20admin,a b,%252C")],
+        )
+        .await;
+}
+
+#[tokio::test]
+async fn a_route_matches_what_the_token_says_and_not_what_the_client_sends() {
+    let issuer = Issuer::new();
+    let jwt =
+        "jwt: {issuer: id, audience: shop, jwks_file: DIR/keys, claims_to_headers: {plan: x-plan}}";
+    let services = [
+        (
+            "free",
+            format!(
+                "access: {{{jwt}}}, routes: [{{path_prefix: /}}, {{path_prefix: /, headers: {{x-plan: banned}}, respond: {{status: 402}}}}]"
+            ),
+        ),
+        (
+            "paid",
+            format!("access: {{{jwt}}}, routes: [{{path_prefix: /, headers: {{x-plan: paid}}}}]"),
+        ),
+        (
+            "office",
+            format!(
+                "access: {{{jwt}, allow: [10.0.0.0/8]}}, routes: [{{path_prefix: /, headers: {{x-plan: staff}}}}]"
+            ),
+        ),
+        (
+            "unchecked",
+            "routes: [{path_prefix: /, headers: {x-plan: gold}}]".to_owned(),
+        ),
+        (
+            "other",
+            "routes: [{hosts: [other.test], path_prefix: /}]".to_owned(),
+        ),
+        (
+            "other-beta",
+            "routes: [{hosts: [other.test], path_prefix: /, headers: {x-plan: beta}}]".to_owned(),
+        ),
+    ];
+    let services = services
+        .each_ref()
+        .map(|(name, keys)| (*name, keys.as_str()));
+    let gateway = Gateway::with_files(&services, &[("keys", &issuer.keys())])
+        .await
+        .unwrap();
+    for (plan, expected) in [
+        ("free", "free"),
+        ("paid", "paid"),
+        ("gold", "unchecked"),
+        ("staff", "403"),
+        ("banned", "402"),
+    ] {
+        for sent in [
+            "a: b",
+            "x-plan: paid",
+            "x-plan: gold",
+            "x-plan: free | x-plan: paid",
+            "connection: x-plan",
+        ] {
+            let line = format!("{} | {sent}", issuer.request("/", &json!({"plan": plan})));
+            gateway.routes(&[(&line, expected)]).await;
+        }
+    }
+    gateway
+        .routes(&[
+            ("/ | x-plan: paid", "401"),
+            ("/ | x-plan: gold", "401"),
+            ("other.test/ | x-plan: beta", "other-beta"),
+        ])
+        .await;
 }

@@ -3,5 +3,8 @@
 mod access;
 mod fields;
 mod gateway;
+mod isolation;
+mod logins;
 mod routes;
+mod sharing;
 mod splits;

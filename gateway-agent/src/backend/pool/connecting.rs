@@ -23,7 +23,7 @@ use hyper_util::rt::TokioIo;
 use network::{ATTEMPT_DELAY, race};
 use tokio::{
     sync::oneshot,
-    task::{JoinError, yield_now},
+    task::JoinError,
     time::{Instant, timeout},
 };
 
@@ -32,7 +32,7 @@ use crate::{
     attached::Dialing,
     backend::{
         connection::{Connection, IdleHttp1, Multiplexed},
-        connections::Counted,
+        connections::{Counted, closed, run},
         dial::{DialError, dial},
         frame_limited::FrameLimited,
         header_timeout::Alarm,
@@ -384,20 +384,4 @@ async fn within<T>(
 ) -> Result<T, ConnectError> {
     let done = timeout(limit, work).await;
     done.unwrap_or(Err(ConnectError::Timeout(limit)))
-}
-
-/// Yields a few times so that a closing connection's task can finish.
-async fn closed() {
-    for _ in 0..3 {
-        yield_now().await;
-    }
-}
-
-/// Drives a connection until it ends, in a task of its own: driving it from a request's task
-/// was 5 % slower. Its requests receive the error.
-fn run(task: impl Future + 'static, open: impl Sized + 'static) {
-    tokio::task::spawn_local(async move {
-        task.await;
-        drop(open);
-    });
 }

@@ -3,14 +3,14 @@
 mod forward_auth;
 mod jwt;
 
-use std::{net::IpAddr, sync::Arc};
+use std::{net::IpAddr, pin::pin, sync::Arc};
 
 use http::HeaderMap;
 
-pub(super) use self::forward_auth::AuthClients;
 use self::{forward_auth::ForwardAuth, jwt::Jwt};
 use super::{Notes, Step, Stop};
 use crate::{
+    backend::auth_pool::AuthPools,
     config::external::External,
     request::{
         agent_error::AgentError,
@@ -21,7 +21,7 @@ use crate::{
 
 #[derive(Debug)]
 pub(super) struct Access {
-    settings: Arc<fleet_config::Access>,
+    pub(super) settings: Arc<fleet_config::Access>,
     jwt: Option<Jwt>,
     forward_auth: Option<ForwardAuth>,
 }
@@ -30,12 +30,12 @@ impl Access {
     pub(super) fn new(
         settings: &Arc<fleet_config::Access>,
         external: &External,
-        clients: &mut AuthClients,
+        pools: &mut AuthPools,
     ) -> Self {
         let forward_auth = settings.forward_auth.as_ref();
         Self {
             jwt: settings.jwt.as_ref().map(|jwt| Jwt::new(jwt, external)),
-            forward_auth: forward_auth.map(|auth| ForwardAuth::new(auth, external, clients)),
+            forward_auth: forward_auth.map(|auth| ForwardAuth::new(auth, external, pools)),
             settings: settings.clone(),
         }
     }
@@ -52,8 +52,16 @@ impl Access {
         {
             return Step::Done(Err(AgentError::Forbidden.into()));
         }
-        match self.jwt.is_some() || self.forward_auth.is_some() {
-            true => Step::Waits(Box::pin(self.authenticate(context, asked, notes))),
+        let is_known = notes
+            .passed(context)
+            .is_some_and(|passed| is_same_login(passed, &self.settings));
+        match (self.jwt.is_some() || self.forward_auth.is_some()) && !is_known {
+            true => Step::Waits(Box::pin(async {
+                let caller = asked.caller.clone();
+                context
+                    .wait_unsent(&caller, pin!(self.authenticate(context, asked, notes)))
+                    .await?
+            })),
             false => Step::Done(Ok(())),
         }
     }
@@ -72,6 +80,11 @@ impl Access {
             None => Ok(()),
         }
     }
+}
+
+/// Whether both authenticate alike.
+pub(super) fn is_same_login(one: &fleet_config::Access, other: &fleet_config::Access) -> bool {
+    one.jwt == other.jwt && one.forward_auth == other.forward_auth
 }
 
 /// `None`: a trusted proxy names something else than an address.

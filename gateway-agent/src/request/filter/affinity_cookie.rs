@@ -28,7 +28,7 @@ impl AffinityCookie {
         if let (Ok(sent), Ok(set)) = (HeaderValue::try_from(pair), set) {
             headers.append(header::COOKIE, sent);
             join_cookies(headers);
-            notes.more().fields.push((header::SET_COOKIE, set));
+            notes.more().cookies.push(set);
         }
     }
 }

@@ -59,11 +59,7 @@ impl Mirror {
             .exact()
             .filter(|length| *length <= MAX_BODY_BYTES);
         let is_copied = length.is_some() && asked.upgrade.is_none() && !asked.grpc;
-        let is_drawn = |target: &&Target| {
-            is_copied
-                && target.places.next() < target.share
-                && Rc::strong_count(&target.destination) <= MOST_IN_FLIGHT
-        };
+        let is_drawn = |target: &&Target| is_copied && target.places.next() < target.share;
         let drawn = Vec::from_iter(self.0.iter().filter(is_drawn));
         if drawn.is_empty() {
             return Step::Done(Ok(()));
@@ -71,12 +67,17 @@ impl Mirror {
         Step::Waits(Box::pin(async move {
             let body = read_body(context, asked).await?;
             for target in drawn {
+                let has_room = Rc::strong_count(&target.destination) <= MOST_IN_FLIGHT;
+                let Some(counted) = context.core.connections.count_copy().filter(|_| has_room)
+                else {
+                    continue;
+                };
                 let mut copy =
                     ClientRequest::of_parts(asked.parts.clone(), ClientBody::whole(body.clone()));
                 copy.path.clone_from(&asked.path);
                 tokio::task::spawn_local(timeout(
                     LONGEST,
-                    send(context.towards(&target.destination), copy),
+                    send(context.towards(&target.destination), copy, counted),
                 ));
             }
             Ok(())
@@ -94,7 +95,7 @@ async fn read_body(context: &Context, asked: &mut ClientRequest) -> Result<Bytes
     }
 }
 
-async fn send(context: Context, copy: Box<ClientRequest>) {
+async fn send(context: Context, copy: Box<ClientRequest>, _counted: Rc<()>) {
     if let Ok(response) = attempts::run(&context, copy, &mut RequestRecord::nothing()).await {
         let mut body = response.into_body();
         while let Some(Ok(_)) = body.frame().await {}

@@ -3,37 +3,46 @@
 use std::{collections::HashMap, rc::Rc, sync::Arc};
 
 use breaker_core::ids::ServiceName;
-use fleet_config::{HeaderChanges, RouteEntry, ServiceOptions};
+use fleet_config::{FleetOptions, HeaderChanges, RouteEntry, ServiceOptions};
 
 use super::{
     Filter, Filters,
-    access::{Access, AuthClients},
+    access::Access,
     affinity_cookie::AffinityCookie,
     cors::Cors,
     headers::Changes,
-    identity_headers::IdentityHeaders,
+    identity_headers::{self, IdentityHeaders},
     mirror::Mirror,
     redirect::Redirect,
     respond::Respond,
     rewrite::Rewrite,
     split::Split,
 };
-use crate::config::external::External;
+use crate::{
+    backend::{auth_pool::AuthPools, connections::Connections},
+    config::external::External,
+};
 
 /// The shared parts of one configuration's filters.
 pub(crate) struct Parts<'a> {
     external: &'a External,
-    clients: AuthClients,
+    options: &'a FleetOptions,
+    pools: AuthPools,
     /// By address, as routes that inherit changes share them. The `Arc` keeps the address taken.
     changes: HashMap<*const HeaderChanges, (Arc<HeaderChanges>, Rc<Changes>)>,
-    identity_headers: HashMap<ServiceName, Option<Rc<IdentityHeaders>>>,
+    identity_headers: HashMap<Vec<ServiceName>, Option<Rc<IdentityHeaders>>>,
 }
 
 impl<'a> Parts<'a> {
-    pub(crate) fn new(external: &'a External) -> Self {
+    pub(crate) fn new(
+        external: &'a External,
+        options: &'a FleetOptions,
+        connections: &Rc<Connections>,
+    ) -> Self {
         Self {
             external,
-            clients: AuthClients::default(),
+            options,
+            pools: AuthPools::new(connections),
             changes: HashMap::new(),
             identity_headers: HashMap::new(),
         }
@@ -49,16 +58,23 @@ impl<'a> Parts<'a> {
         let (options, filters) = (entry.options, &entry.options.filters);
         let redirect = |settings| Box::new(Redirect::new(settings, entry.route));
         let access = filters.access.as_ref();
-        let access = access
-            .map(|settings| Box::new(Access::new(settings, self.external, &mut self.clients)));
-        let identity_headers = self.identity_headers.entry(entry.name.clone());
+        let access =
+            access.map(|settings| Box::new(Access::new(settings, self.external, &mut self.pools)));
+        let identity_headers = self
+            .identity_headers
+            .entry(entry.services().cloned().collect());
         let identity_headers = identity_headers
-            .or_insert_with(|| IdentityHeaders::new(entry.service_options))
+            .or_insert_with(|| {
+                IdentityHeaders::new(&identity_headers::of_services(
+                    entry.services(),
+                    self.options,
+                ))
+            })
             .clone();
         let cookie = entry.service_options.affinity_cookie.as_deref();
         let [cors, rewrite, request_headers, response_headers, gzip] =
             self.for_any_service(entry, filters);
-        all([
+        let identifying = [
             filters.request_id.then_some(Filter::RequestId),
             cors,
             filters
@@ -68,24 +84,29 @@ impl<'a> Parts<'a> {
                 .map(Filter::HttpsRedirect),
             identity_headers.map(Filter::IdentityHeaders),
             access.map(Filter::Access),
-            options
-                .redirect
-                .as_ref()
-                .map(redirect)
-                .map(Filter::Redirect),
-            options
-                .respond
-                .as_ref()
-                .map(Respond::new)
-                .map(Filter::Respond),
-            cookie.map(AffinityCookie::new).map(Filter::AffinityCookie),
-            split.map(Box::new).map(Filter::Split),
-            rewrite,
-            request_headers,
-            response_headers,
-            mirror.map(Filter::Mirror),
-            gzip,
-        ])
+        ];
+        all(
+            identifying,
+            [
+                options
+                    .redirect
+                    .as_ref()
+                    .map(redirect)
+                    .map(Filter::Redirect),
+                options
+                    .respond
+                    .as_ref()
+                    .map(Respond::new)
+                    .map(Filter::Respond),
+                cookie.map(AffinityCookie::new).map(Filter::AffinityCookie),
+                split.map(Box::new).map(Filter::Split),
+                rewrite,
+                request_headers,
+                response_headers,
+                mirror.map(Filter::Mirror),
+                gzip,
+            ],
+        )
     }
 
     /// The filters for a route's requests once a split or mirror has sent them to `target`.
@@ -96,7 +117,7 @@ impl<'a> Parts<'a> {
     ) -> Option<Filters> {
         let mut filters = entry.options.filters.clone();
         filters.change_headers(&target.own_headers);
-        all(self.for_any_service(entry, &filters))
+        all([], self.for_any_service(entry, &filters))
     }
 
     /// Those that act after a service is chosen.
@@ -137,7 +158,13 @@ impl<'a> Parts<'a> {
     }
 }
 
-fn all<const N: usize>(filters: [Option<Filter>; N]) -> Option<Filters> {
-    let filters: Box<[Filter]> = filters.into_iter().flatten().collect();
-    (!filters.is_empty()).then_some(Filters(filters))
+fn all<const N: usize, const M: usize>(
+    identifying: [Option<Filter>; N],
+    others: [Option<Filter>; M],
+) -> Option<Filters> {
+    let filters = Filters {
+        identifying: identifying.iter().flatten().count(),
+        all: identifying.into_iter().chain(others).flatten().collect(),
+    };
+    (!filters.all.is_empty()).then_some(filters)
 }

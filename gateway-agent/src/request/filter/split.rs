@@ -30,6 +30,10 @@ use crate::{
 
 type Answered = Result<BoxedResponse, Rejection>;
 
+/// Extension of an answer that the route's own service gave in place of the chosen target.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FellBack;
+
 /// One route's split, at one core.
 #[derive(Debug)]
 pub(crate) struct Split {
@@ -190,7 +194,11 @@ pub(crate) async fn run(
         };
         attempts::forward(&own_trip, permit, asked, record).await
     };
-    split.watch(context, None, grpc, answer).await
+    let mut answer = split.watch(context, None, grpc, answer).await?;
+    if context.split_from.is_some() {
+        answer.extensions_mut().insert(FellBack);
+    }
+    Ok(answer)
 }
 
 fn is_by_breaker(denied: &Denied) -> bool {

@@ -2,6 +2,7 @@
 //! and clients that read every byte.
 
 mod answers;
+mod beside;
 mod bodies;
 mod checks;
 mod connections;
@@ -26,6 +27,7 @@ mod pauses;
 mod queue;
 mod refusals;
 mod renewal;
+mod repeatable;
 mod retries;
 mod rig;
 mod room;

@@ -31,10 +31,10 @@ async fn answer(upstream: &mut Wire, end: &str, answer: &str) {
 }
 
 #[tokio::test]
-async fn requests_refused_by_a_region_go_to_the_next_at_once_whatever_the_method() {
+async fn requests_refused_by_a_region_go_to_the_next_at_once_if_they_are_repeatable() {
     const DOWN: &str = "HTTP/1.1 503 Down\r\nretry-after: 20\r\ncontent-length: 0\r\n\r\n";
     // No request waits: a backoff of that length would end the test.
-    let settings = "retry: {base_backoff: 10s}";
+    let settings = "routes: [{path_prefix: /, repeatable: true}]\n    retry: {base_backoff: 10s}";
     for (request, end) in [(GET, "\r\n\r\n"), (POST, "hi")] {
         for refusal in [TOO_MANY, DOWN] {
             let (near, far) = (Scripted::start().await, Scripted::start().await);
@@ -169,7 +169,7 @@ async fn a_call_goes_elsewhere_after_a_pushback_unless_that_forbids_it() {
             let response = Response::builder().header("grpc-status", "0");
             response.body(full("")).expect("a response")
         });
-        let rig = two(near.await, far.await, RETRY);
+        let rig = two(near.await, far.await, "retry: {grpc_codes: [UNAVAILABLE]}");
         let mut client = client(rig.address).await;
         let response = within(client.send_request(grpc(full("?")))).await;
         let response = response.expect("an answer");

@@ -157,11 +157,15 @@ impl Rig {
 
     /// With limits of its own towards backends.
     pub(super) fn with_upstream(limits: UpstreamLimits) -> Self {
-        let config = HostConfig {
+        Self::with_host(HostConfig {
             upstream: limits,
             ..HostConfig::default()
-        };
+        })
+    }
+
+    pub(super) fn with_host(config: HostConfig) -> Self {
         let host = Host {
+            limits: config.limits,
             config,
             ..Host::default()
         };

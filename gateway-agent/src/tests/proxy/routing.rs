@@ -8,6 +8,7 @@ use fleet_config::{FleetConfig, RouteRequest};
 use http::Method;
 
 use super::rig::Rig;
+use crate::backend::{connections::Connections, endpoints::Share};
 use crate::request::destination::router;
 
 /// Services by what they say of themselves.
@@ -29,7 +30,8 @@ fn service(host: &str, path: &str, method: Method, canary: Option<&'static str>)
     let config = Arc::new(config);
     let pop = PopId::new("p").expect("a name");
     let snapshot = Snapshot::empty().next(1, config.clone(), &pop, 1, &Arc::default());
-    let router = router(&snapshot, &config);
+    let connections = Connections::new(Share { core: 0, cores: 1 }, Default::default(), None);
+    let router = router(&snapshot, &config, &connections);
     let has_header = |name: &str, value: &str| name == "x-canary" && Some(value) == canary;
     let request = RouteRequest::new(host, method.as_str(), "", &has_header);
     let found = router.route(&request, path)?;

@@ -398,3 +398,30 @@ async fn plain_http_2_goes_with_prior_knowledge_and_comes_back_with_its_trailers
     client.write(GET).await;
     assert!(client.head().await.starts_with("http/1.1 200"));
 }
+
+#[tokio::test]
+async fn a_login_service_is_asked_only_if_its_certificate_is_trusted_and_has_its_name() {
+    let (trusted, other) = (Authority::new(), Authority::new());
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    trusted.write(file.path());
+    for (authority, name, status) in [
+        (&trusted, "localhost", 204),
+        (&trusted, "other.test", 503),
+        (&other, "localhost", 503),
+    ] {
+        let auth = authority.server(name, None, &[]).await;
+        let access = format!(
+            "{{forward_auth: {{url: 'https://localhost:{}/', ca_file: {}}}}}",
+            auth.port(),
+            file.path().display()
+        );
+        let rig = Rig::in_front_of(
+            auth,
+            &format!("routes: [{{path: /, access: {access}, respond: {{status: 204}}}}]"),
+        );
+        let mut client = rig.client().await;
+        client.write(GET).await;
+        let head = client.head().await;
+        assert!(head.starts_with(&format!("http/1.1 {status}")), "{head}");
+    }
+}

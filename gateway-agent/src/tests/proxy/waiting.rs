@@ -3,11 +3,12 @@
 use std::{net::SocketAddr, time::Duration};
 
 use fleet_client::admit::{recorder::Tally, refusal::RefusalReason};
+use fleet_config::HostConfig;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 
 use super::{
     GET, OK,
-    rig::{Rig, Wire, local, within},
+    rig::{Rig, Scripted, Wire, fleet, local, within},
 };
 
 const POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 2\r\n\r\nhi";
@@ -115,4 +116,105 @@ async fn a_caller_that_leaves_while_packets_are_lost_is_no_failure() {
     rig.has_answered();
     drop(post(&rig).await);
     rig.settled(Tally::ClientGone).await;
+}
+
+/// One request waits for a connection, and further ones for its slot.
+const BOTH_WAITS: &str = "timeouts: {wait_for_endpoint: 1m}\n    limits: {max_concurrency: 1, max_queue: 9, queue_timeout: 10s}";
+
+#[tokio::test]
+async fn a_waiting_request_ends_when_its_caller_closes_behind_an_unread_body() {
+    let body = "x".repeat(0x8000);
+    for framed in [
+        format!("content-length: {}\r\n\r\n{body}", body.len()),
+        format!("transfer-encoding: chunked\r\n\r\n8000\r\n{body}\r\n0\r\n\r\n"),
+    ] {
+        let (_socket, address) = restarting();
+        let rig = Rig::in_front_of(address, BOTH_WAITS);
+        let request = format!("POST / HTTP/1.1\r\nhost: a\r\n{framed}");
+        let (mut first, mut second) = (rig.client().await, rig.client().await);
+        first.write(&request).await;
+        rig.in_flight(1).await;
+        second.write(&request).await;
+        rig.queued(1).await;
+        second.close().await;
+        rig.queued(0).await;
+        first.close().await;
+        rig.in_flight(0).await;
+    }
+}
+
+#[tokio::test]
+async fn a_waiting_request_is_not_sent_to_a_backend_that_was_forced_open() {
+    let (socket, address) = restarting();
+    let rig = Rig::in_front_of(address, BOTH_WAITS);
+    let mut client = post(&rig).await;
+    rig.refuse("r", RefusalReason::Override, Duration::ZERO);
+    let _listener = socket.listen(8).expect("it listens");
+    let head = client.head().await;
+    assert!(
+        head.starts_with("http/1.1 503") && head.contains("reason=override"),
+        "{head}"
+    );
+}
+
+#[tokio::test]
+async fn a_request_that_waits_for_a_region_that_is_forced_open_goes_to_another() {
+    let ((_socket, address), far) = (restarting(), Scripted::start().await);
+    let settings = format!("{BOTH_WAITS}\n    retry: {{base_backoff: 1ms}}");
+    let rig = Rig::start(&fleet(&[("r", address), ("far", far.address)], &settings));
+    let admits = rig.backend("far").shared.stance.load_full();
+    rig.refuse("far", RefusalReason::Open, Duration::MAX);
+    let _client = post(&rig).await;
+    rig.counted("r", Tally::RetryRefused, 1).await;
+    rig.backend("far").shared.stance.store(admits);
+    rig.refuse("r", RefusalReason::Override, Duration::ZERO);
+    far.accept().await.until("hi").await;
+}
+
+#[tokio::test]
+async fn requests_that_still_wait_at_the_end_of_a_drain_get_503() {
+    let (_socket, address) = restarting();
+    let rig = Rig::with_host(
+        HostConfig::parse("limits: {drain_timeout: 2s}", "host").expect("it is valid"),
+    );
+    rig.configure(&fleet(&[("r", address)], BOTH_WAITS));
+    let clients = [post(&rig).await, post(&rig).await];
+    rig.queued(1).await;
+    rig.drain();
+    for mut client in clients {
+        let head = client.head().await;
+        assert!(
+            head.starts_with("http/1.1 503") && head.contains("reason=shutting_down"),
+            "{head}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_upload_whose_close_is_hidden_while_it_waits_does_not_arrive_whole() {
+    const BYTES: usize = 400_000;
+    let (socket, address) = restarting();
+    let rig = Rig::start(&fleet(&[("r", address)], BOTH_WAITS));
+    let mut client = rig.client().await;
+    socket2::SockRef::from(&client.0)
+        .set_send_buffer_size(BYTES)
+        .expect("a socket");
+    client
+        .write(&format!(
+            "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: {BYTES}\r\n\r\n{}",
+            "x".repeat(BYTES)
+        ))
+        .await;
+    client.end().await;
+    rig.counted("r", Tally::Waited, 1).await;
+    let listener = socket.listen(8).expect("it listens");
+    let arrived = async {
+        tokio::select! {
+            biased;
+            mut upstream = accept(&listener) => upstream.rest().await.len(),
+            // With a larger buffer the kernel has shown the close at once.
+            () = rig.in_flight(0) => 0,
+        }
+    };
+    assert!(arrived.await < BYTES);
 }

@@ -1,24 +1,16 @@
 //! `access.forward_auth`: asks another service about each request, as Traefik's ForwardAuth and nginx's
 //! `auth_request` do. 2xx admits the request, 3xx and 4xx are the client's answer, and anything else is a failure.
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::HashMap,
-    path::PathBuf,
-    rc::Rc,
-    sync::Arc,
-    time::Duration,
-};
+use std::{cell::Cell, rc::Rc, time::Duration};
 
-use bytes::{Bytes, BytesMut};
 use fleet_client::admit::ranking::field;
-use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, header};
-use network::fetch::{self, Authorities};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use reqwest::Url;
 use tokio::time::{Instant, timeout};
 
 use crate::{
-    config::external::{External, FileValue},
+    backend::auth_pool::{AskError, AuthPool, AuthPools, Reply},
+    config::external::External,
     request::{
         agent_error::{AgentError, OURS},
         body::Body,
@@ -26,12 +18,9 @@ use crate::{
         context::Context,
         field_lists::strip_hop_by_hop,
         filter::{Notes, Stop, redirect, respond::own_answer},
-        headers::{self, FORWARDED_HOST},
+        headers::{self, FORWARDED_FOR, FORWARDED_HOST},
     },
 };
-
-/// Largest body of a refusal that is passed on; a larger one is left out.
-const MAX_BODY_BYTES: usize = 256 << 10;
 
 /// Least time between two warnings of one route and core.
 const WARN_EVERY: Duration = Duration::from_secs(10);
@@ -55,73 +44,43 @@ static LEFT_OUT: [HeaderName; 10] = [
     header::TRANSFER_ENCODING,
 ];
 
-/// One core's clients, by whether they speak TLS and by their `ca_file`.
-pub(in crate::request::filter) type AuthClients = HashMap<(bool, Option<PathBuf>), Rc<AuthClient>>;
-
-/// A client with its connections, made when it is first used and again when its authorities change.
-#[derive(Debug)]
-pub(in crate::request::filter) struct AuthClient {
-    /// `None`: for plain text.
-    authorities: Option<Arc<FileValue<Authorities>>>,
-    made: RefCell<Option<(Option<Arc<Authorities>>, reqwest::Client)>>,
-}
-
-impl AuthClient {
-    fn get(&self) -> Result<reqwest::Client, String> {
-        let unread = || "its ca_file cannot be read".to_owned();
-        let trusted = self
-            .authorities
-            .as_ref()
-            .map(|file| file.get().ok_or_else(unread))
-            .transpose()?;
-        let address = |of: &Option<Arc<Authorities>>| of.as_ref().map(Arc::as_ptr);
-        let mut made = self.made.borrow_mut();
-        if let Some((_, client)) = made
-            .as_ref()
-            .filter(|(used, _)| address(used) == address(&trusted))
-        {
-            return Ok(client.clone());
-        }
-        let client = fetch::direct(trusted.as_deref().unwrap_or(&Authorities::NONE))?;
-        Ok(made.insert((trusted, client)).1.clone())
-    }
-}
-
 #[derive(Debug)]
 pub(super) struct ForwardAuth {
     settings: fleet_config::ForwardAuth,
-    url: Option<Url>,
+    /// The service, and the path and query to ask for; `None`: its URL is not valid.
+    service: Option<(Rc<AuthPool>, Uri)>,
     copied: Vec<HeaderName>,
-    client: Rc<AuthClient>,
+    /// The last question that it got has failed.
+    fails: Cell<bool>,
     warned: Cell<Option<Instant>>,
-}
-
-struct Reply {
-    status: StatusCode,
-    headers: HeaderMap,
-    /// `None`: too large.
-    body: Option<Bytes>,
 }
 
 impl ForwardAuth {
     pub(super) fn new(
         settings: &fleet_config::ForwardAuth,
         external: &External,
-        clients: &mut AuthClients,
+        pools: &mut AuthPools,
     ) -> Self {
-        let authorities = external.authorities(settings);
-        let client = clients.entry((authorities.is_some(), settings.ca_file.clone()));
-        let made = RefCell::default();
+        let service = Url::parse(&settings.url).ok().and_then(|url| {
+            let target = url
+                .as_str()
+                .parse::<Uri>()
+                .ok()?
+                .into_parts()
+                .path_and_query?;
+            Some((
+                pools.get(&url, external.authorities(settings))?,
+                target.into(),
+            ))
+        });
         Self {
-            url: Url::parse(&settings.url).ok(),
+            service,
             copied: settings
                 .copy_headers
                 .iter()
                 .filter_map(|name| field(name))
                 .collect(),
-            client: client
-                .or_insert_with(|| Rc::new(AuthClient { authorities, made }))
-                .clone(),
+            fails: Cell::new(false),
             warned: Cell::new(None),
             settings: settings.clone(),
         }
@@ -137,14 +96,13 @@ impl ForwardAuth {
             return Err(AgentError::Loop.into());
         }
         let (question, url) = question(context, asked).ok_or(AgentError::Internal)?;
-        let reply = timeout(self.settings.timeout, self.ask(question)).await;
-        let reply = reply.unwrap_or_else(|_| Err("it does not answer in time".to_owned()));
+        let reply = self.ask(question).await;
         for name in &self.copied {
             asked.parts.headers.remove(name);
         }
         let reply = match reply {
             Ok(reply) if reply.status.is_success() => reply,
-            Ok(reply) => return Err(self.refuse(reply, asked, &url)),
+            Ok(reply) => return Err(self.refuse(reply, asked, &url, notes)),
             Err(why) => return self.fail(context, &why),
         };
         for name in &self.copied {
@@ -153,47 +111,38 @@ impl ForwardAuth {
             }
         }
         // A session that was renewed.
-        for cookie in reply.headers.get_all(header::SET_COOKIE) {
-            notes
-                .more()
-                .fields
-                .push((header::SET_COOKIE, cookie.clone()));
-        }
+        keep_cookies(&reply, notes);
         Ok(())
     }
 
-    async fn ask(&self, question: HeaderMap) -> Result<Reply, String> {
-        let (client, url) = (
-            self.client.get()?,
-            self.url.as_ref().ok_or("its url is not valid")?,
-        );
-        let send = |fields| client.get(url.clone()).headers(fields).send();
-        let mut response = match send(question.clone()).await {
-            // It may have closed an idle connection just now.
-            Err(error) if !error.is_connect() => send(question).await,
-            sent => sent,
-        }
-        .map_err(fetch::causes)?;
-        let status = response.status();
-        if !(200..500).contains(&status.as_u16()) {
-            return Err(format!("it answers {status}"));
-        }
-        let (headers, mut body) = (std::mem::take(response.headers_mut()), BytesMut::new());
-        while body.len() <= MAX_BODY_BYTES
-            && let Some(chunk) = response.chunk().await.map_err(fetch::causes)?
-        {
-            body.extend_from_slice(&chunk);
-        }
-        let body = (body.len() <= MAX_BODY_BYTES).then(|| body.freeze());
-        Ok(Reply {
-            status,
-            headers,
-            body,
-        })
+    async fn ask(&self, question: HeaderMap) -> Result<Reply, AskError> {
+        let failed = |why: &str| Err(AskError::Failed(why.to_owned()));
+        let reply = match &self.service {
+            Some((pool, target)) => {
+                timeout(self.settings.timeout, pool.ask(target, question)).await
+            }
+            None => Ok(failed("its url is not valid")),
+        };
+        let reply = match reply {
+            Ok(Err(AskError::Limit)) => return Err(AskError::Limit),
+            Ok(Ok(reply)) if !(200..500).contains(&reply.status.as_u16()) => {
+                failed(&format!("it answers {}", reply.status))
+            }
+            Ok(reply) => reply,
+            Err(_) => failed("it does not answer in time"),
+        };
+        self.fails.set(reply.is_err());
+        reply
     }
 
     /// The client's answer. `url`: the one that it asked for.
-    fn refuse(&self, mut reply: Reply, asked: &ClientRequest, url: &str) -> Stop {
+    fn refuse(
+        &self,
+        mut reply: Reply,
+        asked: &ClientRequest,
+        url: &str,
+        notes: &mut Notes,
+    ) -> Stop {
         if asked.grpc {
             return Stop::Refuse(match reply.status {
                 StatusCode::FORBIDDEN => AgentError::Forbidden,
@@ -205,6 +154,7 @@ impl ForwardAuth {
         if let Some(login) = login.filter(|_| is_page && reply.status == StatusCode::UNAUTHORIZED) {
             let back: String = form_urlencoded::byte_serialize(url.as_bytes()).collect();
             let joint = if login.contains('?') { '&' } else { '?' };
+            keep_cookies(&reply, notes);
             return redirect::answer(302, format!("{login}{joint}rd={back}"), REASON);
         }
         strip_hop_by_hop(&mut reply.headers);
@@ -219,8 +169,9 @@ impl ForwardAuth {
         Stop::Answer(response)
     }
 
-    fn fail(&self, context: &Context, why: &str) -> Result<(), Stop> {
-        let fail_open = self.settings.fail_open;
+    fn fail(&self, context: &Context, why: &AskError) -> Result<(), Stop> {
+        // Callers can use up the connections to a service that works, and must not get past it that way.
+        let fail_open = self.settings.fail_open && self.fails.get();
         if self
             .warned
             .get()
@@ -229,7 +180,7 @@ impl ForwardAuth {
             self.warned.set(Some(Instant::now()));
             let (service, host) = (
                 &context.service().name,
-                self.url.as_ref().and_then(Url::host_str),
+                self.service.as_ref().map(|(pool, _)| pool.host()),
             );
             tracing::warn!(%service, host, fail_open, "forward_auth fails: {why}");
         }
@@ -237,6 +188,13 @@ impl ForwardAuth {
             true => Ok(()),
             false => Err(AgentError::AuthUnavailable.into()),
         }
+    }
+}
+
+/// Passes the service's cookies on to the client.
+fn keep_cookies(reply: &Reply, notes: &mut Notes) {
+    for cookie in reply.headers.get_all(header::SET_COOKIE) {
+        notes.more().cookies.push(cookie.clone());
     }
 }
 
@@ -262,6 +220,14 @@ fn question(context: &Context, asked: &ClientRequest) -> Option<(HeaderMap, Stri
         fields.remove(name);
     }
     fields.insert(FORWARDED_HOST, host);
+    // Login services believe the first address of a list, which the client may have written.
+    let address = client
+        .forwards_for(&parts.headers)
+        .unwrap_or(client.address.as_bytes());
+    let address = HeaderValue::from_bytes(address).ok()?;
+    fields.insert("x-real-ip", address.clone());
+    fields.insert(FORWARDED_FOR, address);
+    fields.remove(header::FORWARDED);
     let ours = [
         ("x-forwarded-method", parts.method.as_str()),
         ("x-forwarded-uri", &target),

@@ -97,9 +97,24 @@ fn as_field(claim: &Value) -> Option<HeaderValue> {
     };
     let text = match claim {
         Value::Null => return None,
-        Value::Array(items) => Vec::from_iter(items.iter().map(text)).join(","),
+        Value::Array(items) => {
+            Vec::from_iter(items.iter().map(|item| as_item(&text(item)))).join(",")
+        }
         other => text(other),
     };
     // Backends would read `admin ` as `admin`.
     (text.trim_ascii() == text).then(|| HeaderValue::try_from(text).ok())?
+}
+
+/// Percent-encodes what would make an item of a list pass for others: commas, and space at its ends.
+fn as_item(text: &str) -> String {
+    let inner = text.len() - text.trim_ascii_start().len()..text.trim_ascii_end().len();
+    let mut item = String::with_capacity(text.len());
+    for (at, char) in text.char_indices() {
+        match matches!(char, ',' | '%') || !inner.contains(&at) {
+            true => item += &format!("%{:02X}", u32::from(char)),
+            false => item.push(char),
+        }
+    }
+    item
 }

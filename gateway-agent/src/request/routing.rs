@@ -1,0 +1,255 @@
+//! Finds a request's route, and checks that it fits there.
+//!
+//! A route can match a field that `access` sets, such as a plan from a token. A client's own value of that field only
+//! picks whose `access` looks at the request first. Then it is routed again, by the verified value.
+
+use std::{borrow::Cow, collections::BTreeSet, rc::Rc};
+
+use fleet_config::{FleetConfig, FleetOptions, RouteEntry, RouteRequest, paths};
+use http::{HeaderMap, request::Parts};
+use http_body::Body as _;
+
+use crate::{
+    core::{Core, Table},
+    request::{
+        agent_error::AgentError,
+        client_request::{Client, ClientRequest},
+        context::Context,
+        destination::Destination,
+        filter::{Notes, Stop, identity_headers},
+        upgrade::Offer,
+        validate::{self, Invalid},
+    },
+    serve::client_body::ClientBody,
+};
+
+/// What one route has to do with the fields that `access` sets and that routes match. Mostly there are none.
+#[derive(Debug, Default)]
+pub(crate) struct IdentityFields {
+    /// Those that it matches, and that its own `access` does not set.
+    unverified: Vec<String>,
+    /// Those that it takes from no client.
+    removed: Vec<String>,
+}
+
+impl IdentityFields {
+    /// All such fields of a fleet.
+    pub(crate) fn routed_by<'f>(config: &'f FleetConfig, options: &FleetOptions) -> Vec<&'f str> {
+        let set = identity_headers::of_services(config.services.keys(), options);
+        let routes = config.services.values().flat_map(|service| &service.routes);
+        let matched = routes
+            .flat_map(|route| route.header_fields())
+            .map(|(name, _)| name);
+        let both = matched
+            .filter(|name| set.contains(name) && !identity_headers::is_sent_by_clients(name));
+        Vec::from_iter(BTreeSet::from_iter(both))
+    }
+
+    pub(crate) fn new(entry: RouteEntry<'_>, options: &FleetOptions, routed_by: &[&str]) -> Self {
+        if routed_by.is_empty() {
+            return Self::default();
+        }
+        let access = entry.options.filters.access.as_deref();
+        let sets = |name: &str| {
+            access.is_some_and(|access| access.identity_headers().any(|own| own == name))
+        };
+        let matched = entry.route.header_fields().map(|(name, _)| name);
+        let removed = identity_headers::of_services(entry.services(), options).into_iter();
+        Self {
+            unverified: matched
+                .filter(|name| routed_by.contains(name) && !sets(name))
+                .map(str::to_owned)
+                .collect(),
+            removed: removed
+                .filter(|name| routed_by.contains(name))
+                .map(str::to_owned)
+                .collect(),
+        }
+    }
+
+    /// Whether a request may have another route after this one's `access`.
+    pub(crate) fn may_change_route(&self) -> bool {
+        !self.removed.is_empty()
+    }
+}
+
+/// A request's route.
+struct Routed {
+    destination: Rc<Destination>,
+    /// The backend's path if it differs, and the request's offer to switch protocols.
+    fit: Result<(Option<String>, Offer), AgentError>,
+}
+
+/// Whether a request fits its route, and if so whether it is the last on its connection.
+pub(super) type Checked = Result<bool, AgentError>;
+
+impl Routed {
+    #[inline]
+    fn apply(self, asked: &mut ClientRequest) -> (Rc<Destination>, Checked) {
+        let is_last = self.fit.map(|(path, offer)| {
+            let is_last = offer.is_last_on_its_connection();
+            (asked.path, asked.upgrade) = (path, offer.accepted());
+            is_last
+        });
+        (self.destination, is_last)
+    }
+}
+
+/// Normalises a request and finds its route. Not an `async fn`, whose locals would enlarge every request's future.
+pub(super) fn route(
+    core: &Core,
+    table: &Table,
+    client: &Client,
+    asked: &mut ClientRequest,
+) -> Result<(Rc<Destination>, Checked), AgentError> {
+    super::upgrade::translate(&mut asked.parts);
+    let by = |fields: &HeaderMap| find((core, table, client), (&asked.parts, &asked.body), fields);
+    let mut routed = by(&asked.parts.headers)?;
+    if !routed.destination.identity.unverified.is_empty() {
+        routed = verifier(&routed.destination, asked.parts.headers.clone(), by).unwrap_or(routed);
+    }
+    Ok(routed.apply(asked))
+}
+
+/// The route that the request would have without the fields that `claimed` cannot verify, if that one sets any of them.
+#[cold]
+fn verifier(
+    claimed: &Destination,
+    mut fields: HeaderMap,
+    by: impl Fn(&HeaderMap) -> Result<Routed, AgentError>,
+) -> Option<Routed> {
+    let mut names = claimed.identity.unverified.clone();
+    // Each round removes a field that a route has matched.
+    loop {
+        for name in &names {
+            fields.remove(name);
+        }
+        let next = by(&fields).ok()?;
+        let identity = &next.destination.identity;
+        if identity.unverified.is_empty() {
+            return identity
+                .removed
+                .iter()
+                .any(|name| names.contains(name))
+                .then_some(next);
+        }
+        names.extend_from_slice(&identity.unverified);
+    }
+}
+
+/// Runs the route's filters up to `access`, and routes the request by the fields that it then has. It must pass the
+/// checks of its new route, too, and still match that afterwards.
+pub(super) async fn route_by_identity(
+    context: &mut Context,
+    asked: &mut ClientRequest,
+    notes: &mut Notes,
+    checked: &mut Checked,
+) -> Result<(), Stop> {
+    let sent = asked.parts.clone();
+    for _ in 0..2 {
+        if let Some(filters) = &context.destination.filters {
+            filters
+                .identify(context, asked, notes, checked.map(drop))
+                .await?;
+        }
+        let routed = find(
+            (&context.core, &context.table, &context.client),
+            (&sent, &asked.body),
+            &asked.parts.headers,
+        )?;
+        if Rc::ptr_eq(&routed.destination, &context.destination) {
+            return Ok(());
+        }
+        notes.come_from(&context.destination);
+        (context.destination, *checked) = routed.apply(asked);
+    }
+    Err(AgentError::Forbidden.into())
+}
+
+/// The route of a request if it had these `fields`.
+#[inline]
+fn find(
+    (core, table, client): (&Core, &Table, &Client),
+    (parts, body): (&Parts, &ClientBody),
+    fields: &HeaderMap,
+) -> Result<Routed, AgentError> {
+    let target = validate::inspect(parts, &client.host.limits).map_err(AgentError::Invalid)?;
+    if core.via.is_in(&parts.headers) {
+        return Err(AgentError::Loop);
+    }
+    let has_header =
+        |name: &str, value: &str| fields.get_all(name).iter().any(|sent| sent == value);
+    let query = parts.uri.query().unwrap_or_default();
+    let request = RouteRequest::new(&target.host, parts.method.as_str(), query, &has_header);
+    let (router, merged) = (&table.router, paths::merged(&target.path));
+    let destination =
+        router
+            .route(&request, &merged)
+            .ok_or_else(|| match table.is_configured() {
+                true => AgentError::NoRoute,
+                false => AgentError::Unconfigured,
+            })?;
+    let mut checked = Ok(());
+    let sent = if destination.as_it_came {
+        parts.uri.path()
+    } else {
+        &target.path
+    };
+    if destination.as_it_came && merged != sent {
+        let leads_here = |path: &str| {
+            router
+                .route(&request, path)
+                .is_some_and(|to| Rc::ptr_eq(to, destination))
+        };
+        checked = check_as_it_came(sent, leads_here);
+    }
+    if router.evades_guard(&request, &merged, sent) {
+        let why = "some servers read this path as that of a route with other access";
+        checked = Err(AgentError::Invalid(Invalid::Ambiguous(why)));
+    }
+    Ok(Routed {
+        destination: destination.clone(),
+        fit: checked.and_then(|()| fit(destination, parts, body, target.path)),
+    })
+}
+
+/// Checks the service's limits. Returns the backend's path if it differs, and the accepted
+/// upgrade.
+fn fit(
+    destination: &Destination,
+    parts: &Parts,
+    body: &ClientBody,
+    normal: Cow<'_, str>,
+) -> Result<(Option<String>, Offer), AgentError> {
+    check_declared_length(destination, body)?;
+    let offer = Offer::of(parts, body.is_end_stream(), &destination.upgrades)?;
+    let path = match normal {
+        Cow::Owned(path) if !destination.as_it_came && path != parts.uri.path() => Some(path),
+        _ => None,
+    };
+    Ok((path, offer))
+}
+
+/// An unchanged path must match this route however the backend treats `..` and repeated
+/// slashes.
+fn check_as_it_came(path: &str, leads_here: impl Fn(&str) -> bool) -> Result<(), AgentError> {
+    let stays = |path: String| {
+        leads_here(&path) && paths::normalise(&path).is_ok_and(|resolved| leads_here(&resolved))
+    };
+    match paths::unresolved(path).is_ok_and(stays) {
+        true => Ok(()),
+        false => {
+            let why = "the path may lead out of its route, which passes it as it came";
+            Err(AgentError::Invalid(Invalid::Ambiguous(why)))
+        }
+    }
+}
+
+/// Refuses a body with too large a length before it is forwarded.
+fn check_declared_length(destination: &Destination, body: &ClientBody) -> Result<(), AgentError> {
+    let declared = body.size_hint().lower();
+    match destination.max_request_bytes {
+        Some(allowed) if declared > allowed => Err(AgentError::BodyTooLarge),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,168 @@
+//! A request that a backend may have acted on is sent again only if its method or its route allows that.
+
+use http::Response;
+
+use super::{
+    OK,
+    http2::{backend, client, full, grpc},
+    rig::{Rig, Scripted, fleet, within},
+};
+
+/// The last closes the connection without an answer.
+const FAILURES: [&str; 4] = ["429 Slow", "503 Down\r\nretry-after: 1", "503 Down", ""];
+
+/// Whether a second region gets the whole request after the first has failed like this.
+async fn is_sent_again(
+    (route, retry): (&str, &str),
+    (method, field, bytes): (&str, &str, usize),
+    failure: &str,
+) -> bool {
+    let (near, far) = (Scripted::start().await, Scripted::start().await);
+    let settings = format!("routes: [{{path_prefix: /, {route}}}]\n    {retry}");
+    let rig = Rig::start(&fleet(
+        &[("near", near.address), ("far", far.address)],
+        &settings,
+    ));
+    let mut client = rig.client().await;
+    let ask = async {
+        client
+            .write(&format!(
+                "{method} / HTTP/1.1\r\nhost: a\r\n{field}\r\ncontent-length: {bytes}\r\n\r\n{}",
+                "x".repeat(bytes)
+            ))
+            .await;
+        client.head().await
+    };
+    let mut is_sent_again = false;
+    let serve = async {
+        let mut first = near.accept().await;
+        first.head().await;
+        first.take(bytes).await;
+        match failure {
+            "" => first.end().await,
+            _ => {
+                first
+                    .write(&format!("HTTP/1.1 {failure}\r\ncontent-length: 0\r\n\r\n"))
+                    .await
+            }
+        }
+        let mut second = far.accept().await;
+        is_sent_again = true;
+        second.head().await;
+        second.take(bytes).await;
+        second.write(OK).await;
+        std::future::pending().await
+    };
+    let head = tokio::select! { head = ask => head, never = serve => never };
+    assert_eq!(head.starts_with("http/1.1 200"), is_sent_again, "{head}");
+    is_sent_again
+}
+
+#[tokio::test]
+async fn no_answer_and_no_reset_repeats_a_write_unless_its_route_says_so() {
+    let (retry, with_key, key) = (
+        "retry: {}",
+        "repeatable: idempotency_key",
+        "idempotency-key: 7",
+    );
+    for (settings, request, expected) in [
+        (("", retry), ("POST", key, 2), false),
+        (("", retry), ("PATCH", "a: b", 0), false),
+        (("", retry), ("PUT", "a: b", 2), true),
+        (("repeatable: false", retry), ("PUT", "a: b", 2), false),
+        (("repeatable: false", ""), ("GET", "a: b", 0), false),
+        (("repeatable: true", retry), ("POST", "a: b", 2), true),
+        (("repeatable: true", ""), ("POST", "a: b", 2), true),
+        (
+            ("repeatable: true", "retry: {max_retries: 0}"),
+            ("POST", "a: b", 2),
+            false,
+        ),
+        ((with_key, retry), ("POST", key, 2), true),
+        ((with_key, retry), ("GET", "a: b", 0), true),
+        ((with_key, retry), ("DELETE", "a: b", 0), false),
+        ((with_key, retry), ("POST", "idempotency-key: ", 2), false),
+        (
+            (with_key, retry),
+            (
+                "POST",
+                "idempotency-key: 7\r\nconnection: idempotency-key",
+                2,
+            ),
+            false,
+        ),
+    ] {
+        for failure in FAILURES {
+            assert_eq!(
+                is_sent_again(settings, request, failure).await,
+                expected,
+                "{settings:?} {request:?} {failure:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_repeatable_route_keeps_bodies_of_up_to_a_mebibyte() {
+    let settings = ("repeatable: true", "retry: {statuses: [529]}");
+    for (bytes, expected) in [(1 << 20, true), ((1 << 20) + 1, false)] {
+        assert_eq!(
+            is_sent_again(settings, ("POST", "a: b", bytes), "529 Overloaded").await,
+            expected
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_call_is_made_again_by_its_route_or_by_a_listed_code() {
+    let answers = |code, field| {
+        backend(move |_| async move {
+            let response = Response::builder()
+                .header("grpc-status", code)
+                .header(field, "2000");
+            response.body(full("")).expect("a response")
+        })
+    };
+    let listed = "retry: {grpc_codes: [UNAVAILABLE]}";
+    // The code that the caller gets after UNAVAILABLE, after a pushback, and after a reset.
+    for (route, retry, expected) in [
+        ("", "retry: {}", ["14", "14", "14"]),
+        ("", listed, ["0", "0", "14"]),
+        ("repeatable: false", listed, ["14", "14", "14"]),
+        ("repeatable: true", "", ["0", "0", "0"]),
+    ] {
+        let dying = Scripted::start().await;
+        let all = [
+            answers("14", "a").await,
+            answers("14", "grpc-retry-pushback-ms").await,
+            dying.address,
+        ];
+        tokio::spawn(async move {
+            let (mut wire, mut byte) = (dying.accept().await, [0]);
+            let mut seen = Vec::new();
+            wire.write_bytes(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await;
+            while !seen.ends_with(b"message") {
+                wire.fill(&mut byte).await;
+                seen.extend(byte);
+            }
+        });
+        for (near, expected) in all.into_iter().zip(expected) {
+            let settings = format!("routes: [{{path_prefix: /, {route}}}]\n    {retry}");
+            let rig = Rig::start(&fleet(
+                &[("near", near), ("far", answers("0", "a").await)],
+                &settings,
+            ));
+            let response = within(
+                client(rig.address)
+                    .await
+                    .send_request(grpc(full("message"))),
+            )
+            .await;
+            assert_eq!(
+                response.expect("an answer").headers()["grpc-status"],
+                expected,
+                "{settings}"
+            );
+        }
+    }
+}
