@@ -4,7 +4,7 @@ use regex_lite::{Regex, RegexBuilder};
 
 use crate::{
     model::{PathMatch, REGEX_MARK, Route},
-    paths,
+    paths, pattern,
     read::At,
     tree::Value,
 };
@@ -43,15 +43,24 @@ impl PathMatcher {
         Self { path, regex }
     }
 
-    /// Likewise for the paths that a `path_rewrite` gives, with an expression for each group.
-    pub(crate) fn loose_template(template: &str, group: impl Fn(usize) -> String) -> Self {
+    /// Likewise for the paths that a route's `path_rewrite` gives.
+    pub(crate) fn loose_template(route: &Route, template: &str) -> Self {
         let mut parts = template.split('$');
         let mut regex = regex_lite::escape(&paths::decode(parts.next().unwrap_or_default()));
         for (number, rest) in parts.filter_map(group_number) {
-            let group = group(number);
-            // Two slashes count as one.
+            let group = route
+                .regex()
+                .and_then(|regex| pattern::group(regex, number));
+            let mut group = group.unwrap_or_else(|| ".*".to_owned());
+            // Two slashes count as one: the group may begin with one, or be empty before one.
             if regex.ends_with('/') && group.trim_start_matches("(?:").starts_with('/') {
+                regex.push('?');
+            } else if regex.ends_with('/')
+                && rest.starts_with('/')
+                && whole(&group).is_ok_and(|group| group.is_match(""))
+            {
                 regex.pop();
+                group = format!("(?:/{group})?");
             }
             regex.extend([group, regex_lite::escape(&paths::decode(rest))]);
         }

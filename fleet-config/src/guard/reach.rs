@@ -84,8 +84,6 @@ pub(crate) struct Reach {
     pub(crate) examples: Vec<String>,
     /// The paths that backends get.
     paths: PathMatcher,
-    /// The same, with anything for a group: a server may read a group's text as something that the group does not match.
-    bounds: PathMatcher,
 }
 
 #[derive(Debug)]
@@ -99,27 +97,16 @@ impl Reach {
         let (route, options) = (entry.route, entry.options);
         let rewrite = options.path_rewrite.clone().map(Rewrite::Whole);
         let rewrite = rewrite.or(route.prefix_rewrite.clone().map(Rewrite::Prefix));
-        let both = |path: &PathMatch| {
-            let matcher = PathMatcher::loose(path);
-            (matcher.clone(), matcher)
-        };
-        let group = |number| {
-            route
-                .regex()
-                .and_then(|regex| pattern::group(regex, number))
-        };
-        let any = || ".*".to_owned();
-        let (paths, bounds) = match (&rewrite, &route.path) {
-            (None, path) => both(path),
+        let paths = match (&rewrite, &route.path) {
+            (None, path) => PathMatcher::loose(path),
             (Some(Rewrite::Prefix(to)), PathMatch::Prefix(_)) => {
-                both(&PathMatch::Prefix(to.clone()))
+                PathMatcher::loose(&PathMatch::Prefix(to.clone()))
             }
-            (Some(Rewrite::Whole(to)), _) if to.contains('$') => (
-                PathMatcher::loose_template(to, |number| group(number).unwrap_or_else(any)),
-                PathMatcher::loose_template(to, |_| any()),
-            ),
+            (Some(Rewrite::Whole(to)), _) if to.contains('$') => {
+                PathMatcher::loose_template(route, to)
+            }
             (Some(Rewrite::Prefix(to) | Rewrite::Whole(to)), _) => {
-                both(&PathMatch::Exact(to.clone()))
+                PathMatcher::loose(&PathMatch::Exact(to.clone()))
             }
         };
         Self {
@@ -133,7 +120,6 @@ impl Reach {
             examples: examples(&route.path),
             rewrite,
             paths,
-            bounds,
         }
     }
 
@@ -206,7 +192,7 @@ impl Area<'_> {
         let Self { reach, root } = self;
         let Some(path) = root
             .strip(path)
-            .filter(|path| reach.bounds.matches_loosely(path))
+            .filter(|path| reach.paths.matches_loosely(path))
         else {
             return false;
         };

@@ -42,7 +42,23 @@ fn a_rewrite_reaches_only_the_guarded_paths_that_the_file_names() {
     let all = "{path_prefix: /, GUARD}";
     for (routes, refused, served) in [
         (
-            &[ADMIN, STRIP][..],
+            &[
+                ADMIN,
+                "{path_regex: '/x/(css/.*)', path_rewrite: '/admin/$1'}",
+            ][..],
+            "/x/css/..%2Fusers",
+            "/x/css/a",
+        ),
+        (
+            &[
+                all,
+                "{path_regex: '/docs(?:-(de))?(/.*)?', path_rewrite: '/$1/docs/$2'}",
+            ],
+            "",
+            "/docs /docs/a /docs-de/a",
+        ),
+        (
+            &[ADMIN, STRIP],
             "/v1/admin /v1/Admin/x",
             "/v1 /v1/x/admin /admin",
         ),

@@ -1,6 +1,9 @@
 //! What a request needs from the cache.
 
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::{
+    collections::BTreeSet,
+    hash::{DefaultHasher, Hash, Hasher},
+};
 
 use fleet_client::admit::ranking::field;
 use fleet_config::{Affinity, RequestKey, RouteEntry, Scheme, Service, ServiceOptions};
@@ -31,8 +34,7 @@ impl Sharing {
         if target.0.fallback.is_none() {
             return Self::default();
         }
-        let (route, filters) = (entry.route, &entry.options.filters);
-        let access = filters.access.as_deref();
+        let access = entry.options.filters.access.as_deref();
         let mut identifies_all = access.is_some_and(|access| {
             access.jwt.is_some() || access.forward_auth.is_some() || !access.allow.is_empty()
         });
@@ -50,21 +52,9 @@ impl Sharing {
         }
         names.sort_unstable();
         names.dedup();
-        let conditions = (
-            entry.name,
-            &route.hosts,
-            &route.path,
-            &route.methods,
-            &route.headers,
-        );
-        let path = (
-            &route.prefix_rewrite,
-            &entry.options.path_rewrite,
-            route.normalize_path,
-        );
-        let changes = (&filters.request_headers, &target.1.own_headers[0]);
         let mut hasher = DefaultHasher::new();
-        (conditions, path, changes, &names, identifies_all).hash(&mut hasher);
+        hash_route(entry, target, &mut hasher);
+        (&names, identifies_all).hash(&mut hasher);
         Self {
             route: hasher.finish(),
             credentials: names.into_iter().filter_map(|name| field(name)).collect(),
@@ -78,6 +68,25 @@ impl Sharing {
             false => Credentials::of(headers, &self.credentials),
         }
     }
+}
+
+/// Hashes which requests a route has, and what the backends of `service` get for them.
+fn hash_route(
+    entry: RouteEntry<'_>,
+    (service, options): (&Service, &ServiceOptions),
+    hasher: &mut impl Hasher,
+) {
+    let route = entry.route;
+    (entry.name, &route.hosts, &route.path).hash(hasher);
+    (&route.methods, &route.headers).hash(hasher);
+    (&route.prefix_rewrite, &entry.options.path_rewrite).hash(hasher);
+    entry.options.filters.request_headers.hash(hasher);
+    options.own_headers[0].hash(hasher);
+    let names = service
+        .backends
+        .values()
+        .map(|backend| (service.host_header_of(backend).to_string(), &backend.path));
+    BTreeSet::from_iter(names).hash(hasher);
 }
 
 /// A request's relation to the cache.

@@ -278,7 +278,7 @@ impl Filter {
             Self::Cors(cors) => verdict = cors.on_request(&asked.parts, notes),
             Self::HttpsRedirect(redirect) => verdict = redirect.unless_https(context, asked),
             Self::IdentityHeaders(names) => {
-                names.remove_from(&mut asked.parts.headers, notes.passed(context))
+                names.remove_from(&mut asked.parts.headers, notes.passed(context));
             }
             Self::Access(access) => return access.on_request(context, asked, notes),
             Self::Redirect(redirect) => verdict = redirect.on_request(context, asked),

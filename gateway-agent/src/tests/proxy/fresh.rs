@@ -263,3 +263,26 @@ async fn a_cookie_that_comes_with_a_confirmation_is_for_its_client_only() {
         }
     }
 }
+
+#[tokio::test]
+async fn an_answer_outlasts_a_new_file_unless_its_request_or_its_credentials_change() {
+    for (change, is_kept) in [
+        ("}\n    retry: {}", true),
+        ("}\n    host_header: other.test", false),
+        ("}\n    request_headers: {set: {x-shop: b}}", false),
+        (", credential_headers: [x-customer]}", false),
+    ] {
+        let (rig, backend, _upstream) = primed(&OLD.replace("max-age=1", "max-age=600")).await;
+        let settings = format!("fallback: {{serve_fresh: true{change}");
+        rig.configure(&super::rig::fleet(&[("r", backend.address)], &settings));
+        let mut client = rig.client().await;
+        client
+            .write(&GET.replace("host:", "cache-control: only-if-cached\r\nhost:"))
+            .await;
+        assert_eq!(
+            client.head().await.starts_with("http/1.1 200"),
+            is_kept,
+            "{change}"
+        );
+    }
+}

@@ -165,7 +165,7 @@ impl Rig {
 
     pub(super) fn with_host(config: HostConfig) -> Self {
         let host = Host {
-            limits: config.limits,
+            limits: config.limits.clone(),
             config,
             ..Host::default()
         };
