@@ -1,4 +1,4 @@
-"""Compares a part of what users rely on with its record in .ci/released. `.ci/promise` runs this."""
+"""Compares a part of what users rely on with the record of each release in .ci/released. `.ci/promise` runs this."""
 
 import argparse
 import sys
@@ -34,22 +34,28 @@ def broken(part: str, folder: Path, released: Surface) -> list[str]:
     return list(facts.breaks(released, now))
 
 
+def is_kept(part: str, folder: Path, release: Path) -> bool:
+    released = facts.read(release / f"{part}.tsv")
+    found = broken(part, folder, released)
+    for each in [*found, f"{len(released)} released, {len(found)} breaks"]:
+        print(f"{part} of {release.name}: {each}")
+    return not found
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--record", action="store_true", help="write the record instead")
+    parser.add_argument("--record", metavar="RELEASE", help="write the record of this release instead")
     parser.add_argument("part", choices=["rust", "metrics", *READERS])
     parser.add_argument("folder", type=Path, help="of rustdoc's JSON, the proto files, the schemas or the programs")
     arguments = parser.parse_args()
-    part, folder, record = arguments.part, arguments.folder.resolve(), RECORDS / f"{arguments.part}.tsv"
+    part, folder = arguments.part, arguments.folder.resolve()
     if arguments.record:
-        facts.write(record, recorded(part, folder))
+        release = RECORDS / arguments.record
+        release.mkdir(exist_ok=True)
+        facts.write(release / f"{part}.tsv", recorded(part, folder))
         return 0
-    released = facts.read(record)
-    found = broken(part, folder, released)
-    for each in found:
-        print(f"{part}: {each}")
-    print(f"{part}: {len(released)} released, {len(found)} breaks")
-    return 1 if found else 0
+    kept = [is_kept(part, folder, release) for release in sorted(RECORDS.iterdir())]
+    return 0 if all(kept) else 1
 
 
 if __name__ == "__main__":

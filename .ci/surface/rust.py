@@ -127,7 +127,10 @@ class Workspace:
         def name_of(id: int) -> str:
             if (item := self._find(crate, id)) in self._names:
                 return self._names[item]
-            path: list[str] = self._crates[crate]["paths"][str(id)]["path"]
+            if not (summary := self._crates[crate]["paths"].get(str(id))):
+                # A type inside a block, as macros make them, has no path.
+                return "_"
+            path: list[str] = summary["path"]
             if path[0] in ("std", "core", "alloc"):
                 return f"{path[1]}::{path[-1]}" if path[-1] in AMBIGUOUS else path[-1]
             # One of ours that no public path reaches.
