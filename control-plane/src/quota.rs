@@ -7,8 +7,12 @@
 //! agent uses its fallback rate, which is reserved before the rest is split. An agent that
 //! leaves normally frees its part at once. A replica takes a larger part only after the others
 //! had time to see why.
+//!
+//! Without the store, a replica takes the others to use what they last did, but never its own agents' equal
+//! parts. Those are also what it splits for a caller above its quota.
 
 mod bucket;
+mod crew;
 mod fair;
 mod granting;
 mod refusing;

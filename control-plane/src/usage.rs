@@ -3,7 +3,8 @@
 //! splits, ready endpoints.
 //!
 //! None of it is committed. Each replica adds up what its agents report, and exchanges that with the others
-//! several times a second in one register.
+//! several times a second in one register. While that fails a replica is apart: agents may come to it, and
+//! nobody can hand over what they had. So it can then count on its agents' equal parts of slots and quotas.
 
 mod allowances;
 mod callers;
@@ -45,6 +46,10 @@ const HURRIED: Duration = Duration::from_millis(20);
 /// Each agent adds this much to the quickest of them, as a pass looks at all.
 const FOR_EACH_AGENT: Duration = Duration::from_micros(50);
 
+/// A replica is apart once exchanges have failed for this long: a single time-out changes nothing, and requests
+/// that wait for a slot still get one.
+const APART_AFTER: Duration = Duration::from_millis(500);
+
 /// The registers of the other replicas.
 type Others = [(ReplicaId, UsageRegister)];
 
@@ -69,6 +74,28 @@ struct State {
     others: Vec<(ReplicaId, UsageRegister)>,
     /// When `others` was read.
     read: Timestamp,
+    /// The agents of all replicas at that time.
+    agents_known: u32,
+    /// When the first exchange after it began, if that failed.
+    fails_since: Option<Timestamp>,
+    is_apart: bool,
+}
+
+impl State {
+    /// Takes the registers of an exchange that began at `now`; `None`: it failed.
+    fn learn(&mut self, others: Option<Vec<(ReplicaId, UsageRegister)>>, now: Timestamp) {
+        if let Some(others) = others {
+            self.quotas.learn(&others);
+            (self.others, self.read) = (others, now);
+            (self.fails_since, self.is_apart) = (None, false);
+            return;
+        }
+        self.quotas.drop_batches();
+        self.is_apart = now.since(*self.fails_since.get_or_insert(now)) >= APART_AFTER;
+        if now.since(self.read) > REPLICA_TTL {
+            self.others.clear();
+        }
+    }
 }
 
 impl Usage {
@@ -166,6 +193,20 @@ impl Usage {
         self.lock().quotas.exchange(service, own)
     }
 
+    /// Whether this replica cannot learn what the others use.
+    pub(crate) fn is_apart(&self) -> bool {
+        self.lock().is_apart
+    }
+
+    /// The agents of all replicas. Those of others do not age out while the store cannot list them.
+    fn agents_known(&self, listed: u32) -> u32 {
+        let mut state = self.lock();
+        if state.fails_since.is_none() {
+            state.agents_known = listed;
+        }
+        state.agents_known
+    }
+
     /// Whether a replica shares its usage; older versions do not.
     pub(crate) fn is_shared_by(&self, replica: &ReplicaId) -> bool {
         self.lock().others.iter().any(|(id, _)| id == replica)
@@ -251,7 +292,8 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
     let round = slots::Round {
         me: &plane.name,
         sessions: &sessions,
-        agents_known: plane.peers.coverage(now).0,
+        agents_known: plane.usage.agents_known(plane.peers.coverage(now).0),
+        is_apart: plane.usage.is_apart(),
         now,
     };
     let mut own = UsageRegister::default();
@@ -286,12 +328,7 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
     }
     let state = &mut *plane.usage.lock();
     let is_read = others.is_some();
-    if let Some(others) = others {
-        state.quotas.learn(&others);
-        (state.others, state.read) = (others, now);
-    } else if now.since(state.read) > REPLICA_TTL {
-        state.others.clear();
-    }
+    state.learn(others, now);
     state.slots.grant(&round, is_read.then_some(&state.others));
     state.callers.learn(&state.others);
     let changed = state.loads.learn(&plane.name, &state.others, now);

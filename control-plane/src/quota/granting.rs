@@ -1,7 +1,7 @@
 //! The loop that grants.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -12,11 +12,12 @@ use breaker_core::{
     quota::{Claim, alone},
 };
 use bytes::Bytes;
-use fleet_config::Kind;
+use futures_util::future::join_all;
 use prost::Message;
 
 use super::{
     bucket::{self, Bucket},
+    crew::Crew,
     fair::{of_replica, split},
     refusing::{News, QuotaRefusals},
     shown::{claim, sum},
@@ -115,17 +116,6 @@ struct Given {
     lease: Lease,
 }
 
-/// The agents, as of one pass.
-struct Crew {
-    now: Timestamp,
-    /// Those of this replica.
-    own: BTreeMap<AgentId, Arc<Session>>,
-    /// Those of all replicas.
-    known: u32,
-    /// Other replicas live.
-    accompanied: bool,
-}
-
 /// What waits to be put into slots, by agent.
 type Outbox = BTreeMap<AgentId, Vec<(QuotaName, Lease)>>;
 
@@ -177,9 +167,9 @@ impl Granting {
                 session.quotas.put(leases);
             }
         }
-        for (service, event) in news {
-            plane.append(service, vec![event]).await;
-        }
+        // All at once, or leases would run out while a store hangs.
+        let append = |(service, event)| plane.append(service, vec![event]);
+        join_all(news.into_iter().map(append)).await;
     }
 
     fn serve(
@@ -213,16 +203,6 @@ impl Granting {
             let others = others.get(key).map_or(&[][..], Vec::as_slice);
             let mut counted = counts.get(key).copied().unwrap_or_default();
             let seconds = of_quota.bucket.elapsed(crew.now);
-            // Older replicas share rates only, and agents that are cut off report nothing.
-            let older = others
-                .iter()
-                .filter(|(id, _)| !plane.usage.is_shared_by(id));
-            let older = sum(older.map(|(_, view)| view));
-            counted += QuotaCounts {
-                wanted: (older.wanted + of_quota.reserved) * seconds,
-                admitted: (older.admitted + of_quota.reserved) * seconds,
-            };
-            of_quota.bucket.count(counted, quota, crew.now);
             let pass = Pass {
                 quota: (name, *key),
                 rate: quota.rate,
@@ -230,6 +210,13 @@ impl Granting {
                 others,
                 asked,
             };
+            let elsewhere = pass.uncounted(|replica| plane.usage.is_shared_by(replica));
+            // Agents that are cut off report nothing.
+            counted += QuotaCounts {
+                wanted: (elsewhere.wanted + of_quota.reserved) * seconds,
+                admitted: (elsewhere.admitted + of_quota.reserved) * seconds,
+            };
+            of_quota.bucket.count(counted, quota, crew.now);
             let factor = of_quota.bucket.factor(quota);
             let found = of_quota.grant(&pass, factor, of_key, outbox);
             granted += found.granted;
@@ -328,6 +315,25 @@ struct Pass<'a> {
 impl Pass<'_> {
     fn alone(&self) -> f64 {
         alone(self.rate, self.crew.known)
+    }
+
+    /// Requests a second at replicas whose counts do not arrive: older ones share rates only, and without the
+    /// store none shares anything. Their agents may have come here since.
+    fn uncounted(&self, shares_counts: impl Fn(&ReplicaId) -> bool) -> QuotaCounts {
+        let is_apart = self.crew.is_apart;
+        let others = self
+            .others
+            .iter()
+            .filter(|(replica, _)| is_apart || !shares_counts(replica));
+        let last = sum(others.map(|(_, view)| view));
+        let most = match is_apart {
+            true => self.rate - self.crew.equal_parts(self.rate),
+            false => f64::INFINITY,
+        };
+        QuotaCounts {
+            wanted: last.wanted.min(most),
+            admitted: last.admitted.min(most),
+        }
     }
 }
 
@@ -438,9 +444,13 @@ impl OfQuota {
     /// it for [`SEEN_AFTER`]; at first what its agents may send alone.
     fn part(&mut self, pass: &Pass<'_>, own: Claim) -> f64 {
         let now = pass.crew.now;
-        if pass.others.is_empty() && pass.asked {
-            self.parts = VecDeque::from([(now, pass.rate)]);
-            return pass.rate;
+        let uncontested = match pass.crew.is_apart {
+            true => Some(pass.crew.equal_parts(pass.rate)),
+            false => (pass.others.is_empty() && pass.asked).then_some(pass.rate),
+        };
+        if let Some(part) = uncontested {
+            self.parts = VecDeque::from([(now, part)]);
+            return part;
         }
         let cautious = pass.alone() * f64::from(own.agents);
         if self.parts.is_empty() {
@@ -497,34 +507,6 @@ impl Given {
             && renewed
             && close(self.lease.rate, next.rate)
             && close(self.lease.alone, next.alone)
-    }
-}
-
-impl Crew {
-    fn of(plane: &Plane) -> Self {
-        let now = plane.clock.now();
-        let peers = plane.peers.agents().into_iter();
-        let elsewhere = peers.filter(|(replica, agent)| {
-            *replica != plane.name && Kind::of(&agent.version).can().reads_fleet_file
-        });
-        let elsewhere: BTreeSet<_> = elsewhere.map(|(_, agent)| agent.agent).collect();
-        let own = plane
-            .agents
-            .may_send(now)
-            .into_iter()
-            .filter(|s| s.kind.can().reads_fleet_file);
-        // An agent that was lost here and came back elsewhere is granted there.
-        let own = own.filter(|s| !s.is_gone() || !elsewhere.contains(&s.who.agent));
-        let own: BTreeMap<_, _> = own.map(|s| (s.who.agent.clone(), s)).collect();
-        let others = elsewhere.iter().filter(|agent| !own.contains_key(*agent));
-        let known = own.len() + others.count();
-        let replicas = plane.peers.replicas();
-        Self {
-            now,
-            known: u32::try_from(known).unwrap_or(u32::MAX),
-            accompanied: replicas.iter().any(|(replica, _)| *replica != plane.name),
-            own,
-        }
     }
 }
 

@@ -79,6 +79,11 @@ impl Quotas {
         self.batches.iter().flatten().cloned().collect()
     }
 
+    /// The register could not be written. Read later and all at once, its counts would look like a burst.
+    pub(super) fn drop_batches(&mut self) {
+        self.batches.clear();
+    }
+
     /// Takes the batches that are new.
     pub(super) fn learn(&mut self, others: &Others) {
         if self.of_others.values().map(Vec::len).sum::<usize>() > WAITING {

@@ -3,6 +3,7 @@
 //! A slot is granted only after its last holder has given it up: an agent by saying that it has the smaller
 //! grant and fewer requests in flight; a replica by writing a smaller claim. A replica writes its claim and
 //! reads the others' in one step, so of two that claim the same slot at least the second sees that.
+//! A replica that is apart takes its agents' equal parts instead, as they would if they were cut off.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -23,6 +24,8 @@ pub(super) struct Round<'a> {
     pub(super) sessions: &'a [Arc<Session>],
     /// Those of all replicas.
     pub(super) agents_known: u32,
+    /// This replica cannot learn what the others claim.
+    pub(super) is_apart: bool,
     pub(super) now: Timestamp,
 }
 
@@ -107,14 +110,18 @@ impl Slots {
         limits.iter().map(claim).collect()
     }
 
-    /// Grants within the claims. `others` were read when those were written; `None`: the store is away, and
-    /// this replica keeps what it had.
+    /// Grants within the claims. `others` were read when those were written; `None`: that failed, and
+    /// this replica keeps what it had until it is apart.
     pub(super) fn grant(&mut self, round: &Round<'_>, others: Option<&Others>) {
         for (name, pool) in &mut self.0 {
-            if let Some(others) = others {
-                pool.usable = pool.claimed.min(pool.unclaimed(name, others));
+            match others {
+                Some(others) => pool.usable = pool.claimed.min(pool.unclaimed(name, others)),
+                None if round.is_apart => {
+                    pool.part = pool.equal_parts(round);
+                    pool.usable = pool.part;
+                }
+                None => pool.usable = pool.usable.min(pool.claimed),
             }
-            pool.usable = pool.usable.min(pool.claimed);
             pool.grant(name, round);
         }
     }
@@ -138,6 +145,13 @@ impl Pool {
     fn alone(&self, round: &Round<'_>) -> u32 {
         let own = u32::try_from(round.sessions.len()).unwrap_or(u32::MAX);
         slots::alone(self.limit, round.agents_known.max(own))
+    }
+
+    /// Those of this replica's agents together: at least one slot for each, up to the limit.
+    fn equal_parts(&self, round: &Round<'_>) -> u32 {
+        let own = sum(round.obeying().map(|_| 1));
+        let parts = self.limit.saturating_mul(own) / round.agents_known.max(1);
+        parts.max(own * self.alone(round)).min(self.limit)
     }
 
     fn unclaimed(&self, name: &BackendName, others: &Others) -> u32 {

@@ -26,9 +26,9 @@ fn part(replica: &mut Replica, other: Option<f64>, now: Timestamp) -> f64 {
     let others = other.map(|wanted| (ReplicaId::new("other"), view(wanted)));
     let crew = Crew {
         now,
-        own: BTreeMap::new(),
         known: 8,
         accompanied: true,
+        ..Crew::default()
     };
     let pass = Pass {
         quota: (&pay, 0),

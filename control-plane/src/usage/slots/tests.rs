@@ -66,6 +66,7 @@ fn step(
         me: &this.name,
         sessions: &sessions,
         agents_known: 0,
+        is_apart: false,
         now: Timestamp::from_millis(50 * step),
     };
     let limits = [(BackendName::parse("db/east").unwrap(), LIMIT)];
