@@ -3,8 +3,8 @@
 //! to each other.
 //!
 //! Those parts add up to the rate, also while agents come, go and are cut off. A lease
-//! expires when its agent was silent for `granting::VALID`, which both ends know. From then on the
-//! agent uses its fallback rate, which is reserved before the rest is split. An agent that
+//! expires when its agent was silent for `granting::VALID`, which both ends know. From then on a
+//! part gives way to the fallback rate, which is reserved before the rest is split. An agent that
 //! leaves normally frees its part at once. A replica takes a larger part only after the others
 //! had time to see why.
 //!
@@ -15,6 +15,7 @@ mod bucket;
 mod crew;
 mod fair;
 mod granting;
+mod late;
 mod refusing;
 mod shown;
 mod slot;

@@ -1,7 +1,7 @@
 //! One quota's bucket for the whole fleet, filled by its rate and emptied by what agents admit.
 //!
 //! While it is not empty, each agent may use the whole rate and burst. Once it is, the rate is split, and
-//! lowered until the excess is repaid.
+//! lowered until the excess is repaid. What overflows while it is full pays for requests that are reported late.
 
 use std::time::Duration;
 
@@ -18,6 +18,9 @@ const REPAID_IN: f64 = 1.5;
 /// No more than so many seconds of the rate are owed.
 const MOST_OWED: f64 = 10.0;
 
+/// So many seconds of unused rate are kept: agents drop older counts.
+const MOST_UNUSED: f64 = breaker_core::reporting::MAX_AGE.as_secs_f64();
+
 /// The leases add up to between these multiples of the rate. Above 1, as not every lease is used up.
 const FACTORS: (f64, f64) = (0.02, 1.05);
 
@@ -28,6 +31,8 @@ const FADES: Duration = Duration::from_millis(500);
 pub(super) struct Bucket {
     /// Requests that it lacks to be full.
     spent: f64,
+    /// Requests that its unused rate lacks of [`MOST_UNUSED`]. A caller above its quota has none left.
+    lacks_unused: f64,
     /// Requests a second.
     wanted: f64,
     is_split: bool,
@@ -59,6 +64,19 @@ impl Bucket {
         };
         self.wanted = self.wanted * left + counts.wanted * weight;
         self.is_split = self.spent > size(quota) || (self.is_split && self.wanted > quota.rate);
+        self.lacks_unused = match self.is_split {
+            true => MOST_UNUSED * quota.rate,
+            false => (self.lacks_unused + spent.min(0.0)).max(0.0),
+        };
+    }
+
+    /// Takes up to so many late requests from the rate that went unused, and returns their number.
+    pub(super) fn take_unused(&mut self, requests: f64, quota: &fleet_config::Quota) -> f64 {
+        let taken = requests
+            .min(MOST_UNUSED * quota.rate - self.lacks_unused)
+            .max(0.0);
+        self.lacks_unused += taken;
+        taken
     }
 
     /// The multiple of the rate to split among agents; `None`: each may use all of it.
@@ -119,6 +137,20 @@ mod tests {
             let last: f64 = admitted[80..].iter().sum();
             assert!((297.0..316.0).contains(&last), "{last} of {rate}/s");
         }
+    }
+
+    #[test]
+    fn late_requests_take_no_more_than_the_rate_that_went_unused() {
+        let mut bucket = Bucket::default();
+        let taken = [(0, 0.0), (1, 30.0), (2, 10.0), (100, 0.0)].map(|(second, admitted)| {
+            let counts = QuotaCounts {
+                wanted: admitted,
+                admitted,
+            };
+            bucket.count(counts, &QUOTA, Timestamp::from_millis(1000 * second));
+            bucket.take_unused(1000.0, &QUOTA)
+        });
+        assert_eq!(taken, [300.0, 0.0, 20.0, 300.0]);
     }
 
     #[test]

@@ -19,6 +19,7 @@ use super::{
     bucket::{self, Bucket},
     crew::Crew,
     fair::{of_replica, split},
+    late::Late,
     refusing::{News, QuotaRefusals},
     shown::{claim, sum},
     slot::{Lease, QuotaName},
@@ -33,7 +34,7 @@ use crate::{
 };
 
 /// Parts are worked out at least this often; with few leases after [`SPACING`], plus so much for each.
-const EVERY: Duration = Duration::from_millis(500);
+pub(super) const EVERY: Duration = Duration::from_millis(500);
 const FOR_EACH_LEASE: Duration = Duration::from_micros(200);
 
 /// Most leases of one service for agents without demand. A caller above its quota would get the whole rate
@@ -69,6 +70,7 @@ pub async fn run(plane: Arc<Plane>) {
     let mut granting = Granting {
         plane: plane.clone(),
         services: BTreeMap::new(),
+        late: Late::default(),
     };
     loop {
         granting.pass().await;
@@ -85,6 +87,7 @@ pub async fn run(plane: Arc<Plane>) {
 struct Granting {
     plane: Arc<Plane>,
     services: BTreeMap<ServiceName, ServiceGrants>,
+    late: Late,
 }
 
 #[derive(Default)]
@@ -147,6 +150,11 @@ impl Granting {
             return;
         }
         let crew = Crew::of(&plane);
+        let agents = crew
+            .own
+            .iter()
+            .map(|(agent, session)| (agent, session.is_silent(crew.now, VALID)));
+        self.late.look(agents, crew.now);
         let mut outbox = Outbox::new();
         let mut news = Vec::new();
         for (name, service) in &fleet.config.services {
@@ -184,7 +192,7 @@ impl Granting {
         let of_service = self.services.entry(name.clone()).or_default();
         let last_message = |agent: &AgentId| crew.own.get(agent).map(|s| s.heard().min(crew.now));
         let mut demand = plane.figures.quotas.demand(name, last_message);
-        let mut counts = of_service.count_own(&demand, quota, crew);
+        let mut counts = of_service.count_own(&demand, quota, &self.late, crew.now);
         let own = counts.iter().map(|(key, own)| (*key, *own, quota.rate));
         for (key, more) in plane.usage.exchange_quotas(name, own) {
             *counts.entry(key).or_default() += more;
@@ -247,11 +255,12 @@ impl ServiceGrants {
         &mut self,
         demand: &BTreeMap<u64, OfKey>,
         quota: &fleet_config::Quota,
-        crew: &Crew,
+        late: &Late,
+        now: Timestamp,
     ) -> BTreeMap<u64, QuotaCounts> {
         let count = |(key, agents): (&u64, &OfKey)| {
             let of_quota = self.keys.entry(*key).or_default();
-            (*key, of_quota.count_own(agents, quota, crew.now))
+            (*key, of_quota.count_own(agents, quota, late, now))
         };
         demand.iter().map(count).collect()
     }
@@ -342,6 +351,7 @@ impl OfQuota {
         &mut self,
         demand: &OfKey,
         quota: &fleet_config::Quota,
+        late: &Late,
         now: Timestamp,
     ) -> QuotaCounts {
         let (most, seconds) = (bucket::size(quota) + quota.rate, self.bucket.elapsed(now));
@@ -354,8 +364,11 @@ impl OfQuota {
                 .map_or(quota.rate, |given| given.lease.rate);
             let credit = self.credits.entry(agent.clone()).or_insert(most);
             *credit = most.min(*credit + lease * seconds);
-            let admitted = rates.unread.admitted.min(*credit);
+            let mut admitted = rates.unread.admitted.min(*credit);
             *credit -= admitted;
+            if late.has(agent) {
+                admitted -= self.bucket.take_unused(admitted, quota);
+            }
             sum += QuotaCounts {
                 admitted,
                 ..rates.unread

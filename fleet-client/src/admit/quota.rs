@@ -2,7 +2,8 @@
 //!
 //! The control plane grants this agent a rate and renews the grant in time: the whole rate while a caller
 //! is within its quota, else a part. An agent that is cut off falls back to a rate that all agents can use
-//! at once.
+//! at once: from a part as soon as that runs out, and from the whole rate later, as a stall of either end
+//! says nothing against a caller.
 //!
 //! A bucket is a GCRA (ITU-T I.371): one number, the time at which it would be full again. With a part of
 //! the rate it holds that part of the burst. The crate `governor` has the same algorithm but
@@ -45,6 +46,9 @@ const NEVER: Duration = Duration::from_secs(60);
 
 /// How long a granted part of the rate stays as it is, at most.
 const PART_LASTS: Duration = Duration::from_secs(2);
+
+/// How long the whole rate outlasts its grant: time to give up a silent stream, and to reach another replica.
+const GRACE: Duration = Duration::from_secs(10);
 
 /// Requests that a part of the rate holds beyond its part of the burst, as few requests arrive unevenly.
 const SPARE: f64 = 2.0;
@@ -168,7 +172,7 @@ impl Quota {
 
     fn take_from(&self, bucket: &Bucket, now: Nanos) -> Result<(), Duration> {
         bucket.wanted.fetch_add(1, Relaxed);
-        let (rate, alone) = (bucket.rate(now).or(self.common.rate(now)), self.alone.get());
+        let (rate, alone) = (self.granted(bucket, now), self.alone.get());
         let taken = bucket.take(rate.unwrap_or(alone), &self.settings, now);
         // A small part grows with its caller's next requests.
         let longest = rate.map_or(NEVER, |_| {
@@ -183,6 +187,13 @@ impl Quota {
             self.is_busy.store(true, Relaxed);
         }
         Ok(())
+    }
+
+    /// The rate by the bucket's own grant, or by that for all callers.
+    fn granted(&self, bucket: &Bucket, now: Nanos) -> Option<f64> {
+        let at = |time| bucket.rate(time).or(self.common.rate(time));
+        let lately = || at(now.saturating_sub(GRACE.as_nanos() as Nanos));
+        at(now).or_else(|| lately().filter(|rate| *rate >= self.settings.rate))
     }
 
     /// Whether the control plane should soon hear of its requests.
@@ -242,7 +253,7 @@ impl Quota {
 
     /// The current state, for operators.
     pub fn standing(&self, now: Nanos) -> Standing {
-        let lent = self.common.rate(now);
+        let lent = self.granted(&self.common, now);
         Standing {
             rate: lent.unwrap_or(self.alone.get()),
             lent: lent.is_some(),
@@ -436,7 +447,8 @@ mod tests {
         };
         assert_eq!(taken(1, SECOND), 20);
         assert!(quota.is_busy());
-        assert!(taken(2, 10 * SECOND) <= 1, "without the control plane");
+        assert_eq!(taken(2, 18 * SECOND), 20, "during a stall");
+        assert!(taken(3, 19 * SECOND) <= 1, "without the control plane");
     }
 
     #[test]

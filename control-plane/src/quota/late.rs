@@ -1,0 +1,55 @@
+//! Which agents' reports may be late. After a stall of an agent, its stream or this replica, the requests of
+//! seconds are reported at once, and they are no burst.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use breaker_core::{AgentId, Timestamp};
+
+/// With more time between two passes, this replica stood still: twice their longest interval.
+const STOOD_STILL: Duration = super::granting::EVERY.saturating_mul(2);
+
+/// Time to report what has piled up: a calm report and a half.
+const CATCHES_UP: Duration = Duration::from_millis(1_500);
+
+#[derive(Debug, Default)]
+pub(super) struct Late {
+    /// When each was last found stalled.
+    agents: BTreeMap<AgentId, Timestamp>,
+    looked: Option<Timestamp>,
+}
+
+impl Late {
+    /// Takes the agents of a pass, and whether each is silent.
+    pub(super) fn look<'a>(
+        &mut self,
+        agents: impl Iterator<Item = (&'a AgentId, bool)>,
+        now: Timestamp,
+    ) {
+        let before = self.looked.replace(now);
+        let stood_still = before.is_some_and(|before| now.since(before) > STOOD_STILL);
+        let stalled = agents.filter(|(_, is_silent)| stood_still || *is_silent);
+        self.agents
+            .extend(stalled.map(|(agent, _)| (agent.clone(), now)));
+        self.agents.retain(|_, at| now.since(*at) <= CATCHES_UP);
+    }
+
+    pub(super) fn has(&self, agent: &AgentId) -> bool {
+        self.agents.contains_key(agent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_are_late_for_a_moment_after_a_silence_or_a_stall_of_the_replica() {
+        let (agent, mut late) = (AgentId::new("a").unwrap(), Late::default());
+        let seconds = [10, 11, 12, 13, 16, 17, 18].into_iter().filter(|second| {
+            let now = Timestamp::from_millis(1000 * second);
+            late.look([(&agent, *second == 11)].into_iter(), now);
+            late.has(&agent)
+        });
+        assert_eq!(Vec::from_iter(seconds), [11, 12, 16, 17]);
+    }
+}
