@@ -18,8 +18,17 @@ use crate::{
     config::{self, Fleet},
     plane::Plane,
     serve,
-    store::{EventsKept, ReplicaId, memory::MemoryStore},
+    store::{EventsKept, ReplicaId, Store, memory::MemoryStore},
 };
+
+/// The name of a replica that is the only one.
+const NAME: &str = "simulated";
+
+/// An empty store whose clock starts at this Unix time.
+pub fn store(unix: Timestamp) -> MemoryStore {
+    let since = Duration::from_millis(unix.as_millis());
+    MemoryStore::starting_at(since, EventsKept::default(), ReplicaId::new(NAME))
+}
 
 /// A running replica. Dropping it ends its tasks.
 pub struct Replica {
@@ -33,10 +42,20 @@ impl Replica {
     /// # Errors
     /// The file is invalid.
     pub async fn start(yaml: &str, unix: Timestamp) -> anyhow::Result<Self> {
-        let name = ReplicaId::new("simulated");
-        let since = Duration::from_millis(unix.as_millis());
-        let store = MemoryStore::starting_at(since, EventsKept::default(), name.clone());
-        let plane = Arc::new(Plane::new(name, Arc::new(store), "memory".to_owned()));
+        Self::on_store(yaml, unix, ReplicaId::new(NAME), Arc::new(store(unix))).await
+    }
+
+    /// The same as one of several, with its handle to their [`store`].
+    ///
+    /// # Errors
+    /// The file is invalid, or the store is away.
+    pub async fn on_store(
+        yaml: &str,
+        unix: Timestamp,
+        name: ReplicaId,
+        store: Arc<dyn Store>,
+    ) -> anyhow::Result<Self> {
+        let plane = Arc::new(Plane::new(name, store, "memory".to_owned()));
         plane.clock.set(unix, Duration::ZERO);
         config::apply(&plane, yaml, "fleet.yaml", "", 0, false).await?;
         let mut tasks = JoinSet::new();

@@ -202,37 +202,27 @@ async fn a_caller_below_its_quota_has_the_whole_burst_at_every_agent() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hundred_agents_serve_a_caller_below_its_quota_and_limit_one_above_it() {
+async fn four_agents_serve_a_caller_below_its_quota_and_limit_one_above_it() {
     let _alone = alone().await;
     let (_backend, address) = Backend::start().await;
-    let file = FleetFile::new(4, &["east"])
+    let file = FleetFile::new(1, &["east"])
         .service("pay", &[("east", address)])
-        .setting("quota", "rate", 50)
+        .setting("quota", "rate", 20)
         .setting("quota", "key", "header:x-key");
-    let fleet = Fleet::start(&file, 25).await.expect("a fleet");
+    let (fleet, _redis) = two_replicas(&file).await;
     let caller = |key: &str, rate: f64| Load {
         callers: vec![Caller::new(key, "x-key", key)],
         ..fleet.load("pay", rate)
     };
-    let start = Instant::now();
-    let modest = caller("modest", 40.0).start();
-    let greedy = caller("greedy", 150.0).start();
-    let served = |records: &[Record]| records.iter().filter(|r| r.is_served()).count();
-    // A machine that stalls lets leases expire, and then sends the modest caller's requests in a burst.
-    let (within, above) = eventually("ten seconds by the quota", 2 * SOON, || async {
-        settled(start.elapsed() >= 20 * SECOND)?;
-        let from = Instant::now() - 10 * SECOND;
-        let (within, above) = (modest.lately(from), served(&greedy.lately(from)));
-        let is_served = within.len() >= 390 && served(&within) == within.len();
-        (is_served && (350..=550).contains(&above)).then_some((within.len(), above))
+    let modest = caller("modest", 12.0).start();
+    let greedy = caller("greedy", 60.0).start();
+    until("the greedy caller gets its quota", &greedy, |records| {
+        let served = records.iter().filter(|r| r.is_served()).count();
+        (64..=88).contains(&served) && records.len() > 2 * served
     })
     .await;
-    let mut first = greedy.stop().await;
-    first.retain(|record| record.at < start + 10 * SECOND);
-    let first = served(&first);
-    println!("modest: all of {within}; greedy: {first}, later {above}");
-    // The first ten seconds include the burst.
-    assert!(first <= 605, "{first}");
+    let modest = modest.stop().await;
+    assert!(modest.iter().all(Record::is_served), "{modest:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,16 +1,19 @@
 //! The gateways that are compared, and one run of each in virtual time.
 
 mod envoy;
-mod links;
+pub(crate) mod links;
 mod plain;
 pub(crate) mod processes;
-mod rampmeter;
+pub(crate) mod rampmeter;
 mod steered;
 mod upstream;
 
-use std::{rc::Rc, sync::Arc};
+use std::{io, rc::Rc, sync::Arc};
 
-use tokio::{runtime::Builder, task::LocalSet};
+use tokio::{
+    runtime::{Builder, Runtime},
+    task::LocalSet,
+};
 
 use crate::{
     log::Log,
@@ -23,7 +26,7 @@ use crate::{
 };
 
 /// Seconds from a fleet's start to the first request: a thousand agents have connected by then.
-const LEAD: f64 = 4.0;
+pub(crate) const LEAD: f64 = 4.0;
 
 /// A kind of gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,13 +50,7 @@ impl Side {
     /// Runs a world in virtual time, on this thread. The same world has the same result.
     pub(crate) fn simulate(self, stage: &Arc<Stage>, log: Option<&Log>) -> anyhow::Result<Run> {
         fastrand::seed(stage.world.seed);
-        let runtime = Builder::new_current_thread()
-            .enable_time()
-            .start_paused(true)
-            // The control plane's tasks all run before the others, in whatever order they woke.
-            .event_interval(u32::MAX)
-            .build()?;
-        runtime.block_on(async {
+        paused_runtime()?.block_on(async {
             let clock = Clock::start(LEAD);
             let _logging = log.map(|log| log.record(clock));
             let backends = Backends::new(stage.clone(), clock);
@@ -88,4 +85,14 @@ impl Side {
             Self::Envoy => callers::run(&backends, Rc::new(envoy::Envoy::new(&backends))).await,
         }
     }
+}
+
+/// A runtime in virtual time.
+pub(crate) fn paused_runtime() -> io::Result<Runtime> {
+    Builder::new_current_thread()
+        .enable_time()
+        .start_paused(true)
+        // The control plane's tasks all run before the others, in whatever order they woke.
+        .event_interval(u32::MAX)
+        .build()
 }

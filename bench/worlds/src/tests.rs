@@ -4,6 +4,7 @@ mod detection;
 mod distance;
 mod kinds;
 mod rules;
+mod sharing;
 
 use std::sync::Arc;
 

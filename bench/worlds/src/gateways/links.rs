@@ -33,7 +33,7 @@ struct Letter {
 
 /// The way of all agents to one replica.
 #[derive(Clone)]
-pub(super) struct Links {
+pub(crate) struct Links {
     stage: Arc<Stage>,
     clock: Clock,
     replica: Arc<Replica>,
@@ -41,7 +41,7 @@ pub(super) struct Links {
 }
 
 impl Links {
-    pub(super) fn new(stage: Arc<Stage>, clock: Clock, replica: Arc<Replica>) -> Self {
+    pub(crate) fn new(stage: Arc<Stage>, clock: Clock, replica: Arc<Replica>) -> Self {
         let (letters, posted) = unbounded_channel();
         tokio::spawn(deliver(posted));
         Self {
@@ -53,7 +53,7 @@ impl Links {
     }
 
     /// Starts an agent's stream. While the control plane is away, nobody answers.
-    pub(super) fn call(
+    pub(crate) fn call(
         &self,
         agent: usize,
         up: BoxStream<'static, AgentMessage>,

@@ -172,6 +172,6 @@ impl Network for Uplink {
     }
 }
 
-fn unix_ms(now: f64) -> u64 {
+pub(crate) fn unix_ms(now: f64) -> u64 {
     (UNIX_ZERO + now * 1e3).round() as u64
 }

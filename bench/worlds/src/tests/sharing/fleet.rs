@@ -1,0 +1,224 @@
+//! Two replicas and their agents in virtual time, with steady callers and parts that stall.
+
+use std::{io, ops::Range, rc::Rc, sync::Arc, time::Duration};
+
+use breaker_core::{AgentId, PopId, Timestamp};
+use control_plane::{
+    simulation::{self, Replica},
+    store::ReplicaId,
+};
+use fleet_config::Endpoint;
+use futures_util::{
+    FutureExt, StreamExt,
+    future::{LocalBoxFuture, join_all},
+    stream::BoxStream,
+};
+use gateway_agent::{
+    fleet::local::Identity,
+    simulation::{Agent, Network},
+};
+use rampmeter_api::{AgentMessage, PlaneMessage};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream},
+    task::{LocalSet, spawn_local},
+    time::{advance, sleep},
+};
+use tonic::Status;
+
+use super::store::Hanging;
+use crate::{
+    gateways::{LEAD, links::Links, paused_runtime, rampmeter::unix_ms},
+    model::Clock,
+    tests::stage,
+};
+
+/// The second at which trouble begins.
+pub(super) const TROUBLE: f64 = 5.0;
+
+const NEVER: Range<f64> = f64::INFINITY..f64::INFINITY;
+
+/// The backend's time for each request.
+const WORK: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) enum Part {
+    /// Requests and messages wait for them.
+    Agents,
+    /// Messages to and from the control plane wait.
+    Streams,
+    Store,
+    /// Nothing runs, and callers catch up afterwards.
+    Machine,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Fleet {
+    /// A line of its service's settings.
+    pub(super) yaml: &'static str,
+    /// Agents of each replica.
+    pub(super) agents: [usize; 2],
+    /// What stalls, and for how many seconds.
+    pub(super) stall: Option<(Part, f64)>,
+    /// So many agents of the first replica then move to the second.
+    pub(super) moving: usize,
+    pub(super) seconds: f64,
+}
+
+/// When each request of a caller was due, and whether it was served.
+pub(super) struct Answers(Vec<(f64, bool)>);
+
+impl Answers {
+    pub(super) fn served(&self, during: Range<f64>) -> usize {
+        let all = self.0.iter();
+        all.filter(|(at, served)| *served && during.contains(at))
+            .count()
+    }
+
+    pub(super) fn refused(&self) -> usize {
+        self.0.iter().filter(|(_, served)| !served).count()
+    }
+}
+
+impl Fleet {
+    /// Each caller has its own `x-key`, and sends so many requests a second to these agents in turn.
+    pub(super) fn run<const N: usize>(self, callers: [(f64, Range<usize>); N]) -> [Answers; N] {
+        fastrand::seed(1);
+        let run = async {
+            let clock = Clock::start(LEAD);
+            let agents = self.start(clock).await;
+            let callers = callers.into_iter().enumerate();
+            join_all(callers.map(|(key, (rate, at))| self.call(key, rate, &agents[at], clock)))
+                .await
+        };
+        let mut answers = LocalSet::new().block_on(&paused_runtime().unwrap(), run);
+        std::array::from_fn(|_| answers.remove(0))
+    }
+
+    fn stall_of(self, part: Part) -> Range<f64> {
+        let stall = self.stall.filter(|(stalls, _)| *stalls == part);
+        stall.map_or(NEVER, |(_, lasts)| TROUBLE..TROUBLE + lasts)
+    }
+
+    async fn start(self, clock: Clock) -> Vec<Rc<Agent>> {
+        let file = format!(
+            "pops: {{pop: {{region_order: [east]}}}}\nservices:\n  pay:\n    routes: [{{path_prefix: /}}]\n    \
+             backends: {{east: {{endpoints: ['http://127.0.0.1:9000']}}}}\n    {}\n",
+            self.yaml
+        );
+        let replicas = self.start_replicas(&file, clock).await;
+        let stall = self.stall_of(Part::Machine);
+        spawn_local(async move {
+            clock.reach(stall.start).await;
+            advance(Duration::from_secs_f64(stall.end - stall.start)).await;
+        });
+        let agent = |number| {
+            let identity = Identity {
+                agent: AgentId::new(&format!("agent{number}")).unwrap(),
+                pop: PopId::new("pop").unwrap(),
+            };
+            let network = Rc::new(Uplink {
+                number,
+                clock,
+                replicas: replicas.clone(),
+                moves_at: match number {
+                    _ if number < self.moving => TROUBLE,
+                    _ if number < self.agents[0] => NEVER.start,
+                    _ => -LEAD,
+                },
+            });
+            let agent = Rc::new(Agent::new(identity, (1, file.clone()), network).unwrap());
+            spawn_local(run_agent(agent.clone(), self.stall_of(Part::Agents), clock));
+            agent
+        };
+        (0..self.agents.iter().sum()).map(agent).collect()
+    }
+
+    async fn start_replicas(self, file: &str, clock: Clock) -> [Links; 2] {
+        let stage = match self.stall {
+            Some((Part::Streams, lasts)) => stage(&format!("away warm={TROUBLE} lasts={lasts}")),
+            _ => stage("healthy"),
+        };
+        let unix = Timestamp::from_millis(unix_ms(clock.now()));
+        let shared = simulation::store(unix);
+        let start = async |name| {
+            let store = Hanging {
+                store: shared.join(ReplicaId::new(name)),
+                clock,
+                during: self.stall_of(Part::Store),
+            };
+            let replica =
+                Replica::on_store(file, unix, ReplicaId::new(name), Arc::new(store)).await;
+            Links::new(stage.clone(), clock, Arc::new(replica.unwrap()))
+        };
+        [start("a").await, start("b").await]
+    }
+
+    async fn call(self, key: usize, rate: f64, agents: &[Rc<Agent>], clock: Clock) -> Answers {
+        let mut sent = Vec::new();
+        for (n, agent) in (0..(rate * self.seconds) as u32).zip(agents.iter().cycle()) {
+            let at = f64::from(n) / rate;
+            clock.reach(at).await;
+            let request = http::Request::get("/")
+                .header("host", "pay")
+                .header("x-key", key);
+            let answer = agent.serve([127, 0, 0, 1].into(), request.body(()).unwrap());
+            sent.push(answer.map(move |answer| (at, answer.unwrap().unwrap().status() == 200)));
+        }
+        Answers(join_all(sent).await)
+    }
+}
+
+/// Agents start within a second, so that they report at different times.
+async fn run_agent(agent: Rc<Agent>, stall: Range<f64>, clock: Clock) {
+    clock.reach(fastrand::f64() - LEAD).await;
+    tokio::select! {
+        biased;
+        () = clock.reach(stall.start) => clock.reach(stall.end).await,
+        () = agent.run() => {}
+    }
+    agent.run().await;
+}
+
+/// The network as one agent sees it.
+struct Uplink {
+    number: usize,
+    clock: Clock,
+    replicas: [Links; 2],
+    /// From then on it reaches the second replica, and no longer the first.
+    moves_at: f64,
+}
+
+impl Network for Uplink {
+    fn connect(&self, _: &Endpoint) -> LocalBoxFuture<'_, io::Result<DuplexStream>> {
+        let (ours, theirs) = tokio::io::duplex(4096);
+        tokio::spawn(answer(theirs));
+        async { Ok(ours) }.boxed_local()
+    }
+
+    fn call(
+        &self,
+        up: BoxStream<'static, AgentMessage>,
+    ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
+        if self.clock.now() >= self.moves_at {
+            return self.replicas[1].call(self.number, up);
+        }
+        let down = self.replicas[0].call(self.number, up);
+        down.take_until(self.clock.reach(self.moves_at)).boxed()
+    }
+
+    fn unix_ms(&self) -> u64 {
+        unix_ms(self.clock.now())
+    }
+}
+
+async fn answer(stream: DuplexStream) -> io::Result<()> {
+    let mut lines = BufReader::new(stream).lines();
+    while let Some(line) = lines.next_line().await? {
+        if line.is_empty() {
+            sleep(WORK).await;
+            let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
+            lines.get_mut().write_all(answer).await?;
+        }
+    }
+    Ok(())
+}
