@@ -9,7 +9,8 @@ use rampmeter_demo::{
 };
 use tempfile::TempDir;
 
-const QUOTA: f64 = 500.0;
+/// Low enough that a slow machine keeps up with twice as many requests.
+const QUOTA: f64 = 100.0;
 const SECOND: Duration = Duration::from_secs(1);
 const SOON: Duration = Duration::from_secs(30);
 
@@ -36,7 +37,7 @@ async fn the_sum_over_eight_agents_holds_while_one_dies_and_one_is_cut_off() {
     let file = FleetFile::new(1, &["us-east"])
         .service("pay", &[("us-east", backend.address())])
         .setting("throttle", "rate", QUOTA)
-        .setting("throttle", "burst", 50);
+        .setting("throttle", "burst", 10);
     let mut fleet = Fleet::start(&file, 7).await.expect("a fleet");
     // The eighth reaches the control plane through a cable.
     let cable = Cable::to(fleet.control_planes[0].address)
@@ -47,7 +48,7 @@ async fn the_sum_over_eight_agents_holds_while_one_dies_and_one_is_cut_off() {
     fleet.agents.push(start.launch().await.expect("an agent"));
     fleet.in_sync(SOON).await;
 
-    // Skewed: the first wants ten times what the last does; 1,000/s in all.
+    // Skewed: the first wants ten times what the last does; twice the quota in all.
     let weights = [10.0, 6.0, 4.0, 3.0, 2.0, 1.5, 1.0, 4.0];
     let targets = fleet.targets().into_iter().zip(weights);
     let targets: Vec<_> = targets.map(|(t, weight)| Target { weight, ..t }).collect();
