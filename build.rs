@@ -16,7 +16,9 @@ const FILES: [&str; 7] = [
 ];
 
 /// Files that are newer than the last release: all their types are `#[non_exhaustive]`.
-const NEW_FILES: [&str; 5] = [
+const NEW_FILES: [&str; 7] = [
+    "rampmeter/v1/backup.proto",
+    "rampmeter/store/v1/journal.proto",
     "rampmeter/v1/history_service.proto",
     "rampmeter/v1/host_service.proto",
     "rampmeter/v1/endpoint_service.proto",
@@ -59,11 +61,14 @@ const NON_EXHAUSTIVE: [&str; 29] = [
 
 /// Fields that released messages gained, as (message, field). They are on the wire and in reflection,
 /// but not in the message's Rust struct, whose literals they would break: a new type has them.
-const NOT_IN_RUST: [(&str, &str); 7] = [
+const NOT_IN_RUST: [(&str, &str); 10] = [
     ("ConnectRequest", "diversions"),
     ("ConnectRequest", "waits"),
     ("ConnectRequest", "usage"),
     ("ConnectRequest", "host"),
+    ("ConnectRequest", "backup"),
+    ("ConnectResponse", "backup"),
+    ("ConnectResponse", "backup_request"),
     ("ConnectResponse", "allowances"),
     ("ConnectResponse", "drained_endpoints"),
     ("ConnectResponse", "rolled_back_splits"),

@@ -30,6 +30,9 @@ pub struct AgentMessage {
     /// The agent's machine.
     #[prost(message, optional, tag = "10")]
     pub host: Option<v1::HostReport>,
+    /// Beside a hello the digest of the agent's backup; later all of it.
+    #[prost(message, optional, boxed, tag = "11")]
+    pub backup: Option<Box<v1::Backup>>,
 }
 
 /// A control plane's message: on the wire a `ConnectResponse`, likewise.
@@ -51,6 +54,12 @@ pub struct PlaneMessage {
     /// Splits whose targets get no requests.
     #[prost(message, optional, tag = "12")]
     pub rolled_back_splits: Option<v1::RolledBackSplits>,
+    /// What the agent keeps for a store that loses its data.
+    #[prost(message, optional, boxed, tag = "13")]
+    pub backup: Option<Box<v1::Backup>>,
+    /// Asks for that.
+    #[prost(message, optional, tag = "14")]
+    pub backup_request: Option<v1::BackupRequest>,
 }
 
 impl AgentMessage {
@@ -102,7 +111,7 @@ mod tests {
         let set = FileDescriptorSet::decode(crate::DESCRIPTOR_SET).unwrap();
         let mut messages = set.file.iter().flat_map(|file| &file.message_type);
         let request = messages.find(|m| m.name() == "ConnectRequest").unwrap();
-        assert_eq!(request.field.len(), 10);
+        assert_eq!(request.field.len(), 11);
         for field in &request.field {
             // An empty message in this field.
             let bytes = [(field.number() as u8) << 3 | 2, 0];

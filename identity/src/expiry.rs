@@ -4,7 +4,7 @@
 use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use rustls::pki_types::{CertificateDer, pem::PemObject};
@@ -62,6 +62,11 @@ impl Expiry {
     /// The file.
     pub fn file(&self) -> &Path {
         &self.file
+    }
+
+    /// For how long it has been valid.
+    pub fn age(&self) -> Duration {
+        Duration::from_secs((now() - self.from).try_into().unwrap_or(0))
     }
 
     /// Checks that it is valid now.

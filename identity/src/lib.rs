@@ -10,6 +10,7 @@ mod folder;
 mod holder;
 pub mod jwt;
 pub mod rotation;
+mod signature;
 mod stream;
 mod tls;
 mod token;

@@ -58,13 +58,13 @@ pub struct Own {
 }
 
 impl Own {
-    fn chain(&self) -> Result<Vec<CertificateDer<'static>>, AuthorityError> {
+    pub(crate) fn chain(&self) -> Result<Vec<CertificateDer<'static>>, AuthorityError> {
         let chain = CertificateDer::pem_slice_iter(self.certificate.as_bytes());
         let chain: Result<Vec<_>, pem::Error> = chain.collect();
         chain.map_err(|error| files("certificate", error))
     }
 
-    fn key(&self) -> Result<PrivateKeyDer<'static>, AuthorityError> {
+    pub(crate) fn key(&self) -> Result<PrivateKeyDer<'static>, AuthorityError> {
         let key = PrivateKeyDer::from_pem_slice(self.key.as_bytes());
         key.map_err(|error| files("key", error))
     }
