@@ -28,6 +28,9 @@ pub const DECISIONS: &str = "decisions";
 /// The file with the fleet's rollbacks of splits, once there was one. It is written with the decisions.
 pub const ROLLBACKS: &str = "rollbacks";
 
+/// The file with the control planes' backup. It is written with the decisions, if it has changed.
+const BACKUP: &str = "backup";
+
 /// Least time between writes. A ramp changes often, and a decision that is a second old will do
 /// after a restart.
 const EVERY: Duration = Duration::from_secs(1);
@@ -40,6 +43,9 @@ pub fn restore(control: &mut Control, dir: &StateDir) {
     }
     if let Some(Saved { message, .. }) = dir.load(ROLLBACKS) {
         control.splits.take_rollbacks(message);
+    }
+    if let Some(Saved { message, .. }) = dir.load(BACKUP) {
+        control.backup.whole = message;
     }
     if let Some(Saved { message, .. }) = dir.load::<v1::Config>(CONFIG) {
         let text = FleetText::read(message.revision, message.yaml);
@@ -61,13 +67,14 @@ pub async fn keep(control: Shared, dir: StateDir, mut stop: watch::Receiver<bool
         };
         let changed = take(&mut control.lock());
         let dir = dir.clone();
-        let all = changed.unsaved();
+        let (all, has_backup) = (changed.unsaved(), changed.backup.is_some());
         let written = tokio::task::spawn_blocking(move || changed.write(&dir)).await;
         let (failed, error) = match written {
             Ok((failed, error)) => (failed, error),
             Err(error) => (all, Some(io::Error::other(error))),
         };
         control.lock().unsaved.keep(failed);
+        control.lock().backup.is_unsaved |= has_backup && failed.decisions;
         match error {
             None if all == Unsaved::default() => {}
             None if complained => {
@@ -98,10 +105,16 @@ struct Changed {
     /// An encoded [`v1::Decisions`].
     decisions: Option<Vec<u8>>,
     rollbacks: Option<v1::RolledBackSplits>,
+    /// An encoded [`v1::Backup`].
+    backup: Option<Vec<u8>>,
 }
 
 fn take(control: &mut Control) -> Changed {
-    let unsaved = std::mem::take(&mut control.unsaved);
+    let mut unsaved = std::mem::take(&mut control.unsaved);
+    let backup = &mut control.backup;
+    let backup = std::mem::take(&mut backup.is_unsaved).then(|| backup.whole.encode_to_vec());
+    // They name its fleet.
+    unsaved.decisions |= backup.is_some();
     let config = control.yaml.as_ref().filter(|_| unsaved.config).cloned();
     let config = config.map(|(revision, yaml)| v1::Config {
         revision,
@@ -113,6 +126,7 @@ fn take(control: &mut Control) -> Changed {
         name: unsaved.name.then(|| control.identity.agent.clone()),
         config,
         decisions,
+        backup,
         rollbacks: unsaved
             .decisions
             .then(|| control.splits.of_fleet.clone())
@@ -160,7 +174,10 @@ impl Changed {
                 .rollbacks
                 .as_ref()
                 .map_or(Ok(()), |list| dir.save(ROLLBACKS, list));
-            dir.save_encoded(DECISIONS, decisions).and(rollbacks)
+            let decisions = dir.save_encoded(DECISIONS, decisions);
+            let backup = self.backup.as_ref();
+            let backup = backup.map_or(Ok(()), |backup| dir.save_encoded(BACKUP, backup));
+            decisions.and(rollbacks).and(backup)
         });
         let [name, config, decisions] =
             [name, config, decisions].map(|written| written.and_then(Result::err));

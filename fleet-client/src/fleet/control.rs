@@ -28,6 +28,7 @@ use crate::{
     fleet::{
         apply::Decisions,
         backend_state::{BackendState, Context},
+        backup::HeldBackup,
         discovery::Discovery,
         endpoint_drains::EndpointDrains,
         link::{Connected, Due, Link, LinkStatus, Sources},
@@ -98,6 +99,7 @@ pub struct Control {
     pub(super) usage: Usage,
     pub(super) endpoint_drains: EndpointDrains,
     pub splits: Splits,
+    pub(crate) backup: HeldBackup,
     /// Of the backends whose endpoints this agent discovers.
     pub discovery: BTreeMap<BackendName, Discovery>,
     pace: Pace,
@@ -172,6 +174,7 @@ impl Control {
             usage: Usage::default(),
             endpoint_drains: EndpointDrains::default(),
             splits: Splits::default(),
+            backup: HeldBackup::default(),
             discovery: BTreeMap::new(),
             pace: Pace::default(),
             awake: BTreeSet::new(),

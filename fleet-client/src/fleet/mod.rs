@@ -3,6 +3,7 @@
 
 pub mod apply;
 pub mod backend_state;
+mod backup;
 pub mod control;
 pub mod credentials;
 pub mod discovery;

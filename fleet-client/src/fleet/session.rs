@@ -46,6 +46,9 @@ const ACKNOWLEDGE_AGAIN: Duration = Duration::from_millis(20);
 /// Time for the last messages of an agent that stops.
 const FAREWELL: Duration = Duration::from_secs(1);
 
+/// An agent without a configuration waits so long for one, and then tries its next control plane.
+const CONFIGURED_WITHIN: Duration = Duration::from_secs(5);
+
 /// A stream that was welcomed.
 #[derive(Debug)]
 pub(crate) struct Session<'a> {
@@ -121,12 +124,14 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Runs until the stream ends, or the agent stops.
+    /// Runs until the stream ends, or the agent stops. `has_others`: it knows more control planes.
     pub(crate) async fn run(
         mut self,
         mut down: Downstream,
         stop: &mut watch::Receiver<bool>,
+        has_others: bool,
     ) -> End {
+        let began = Instant::now();
         let mut beat = interval(HEARTBEAT);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -141,6 +146,9 @@ impl<'a> Session<'a> {
                 _ = beat.tick() => {
                     if self.activity.unanswered >= UNANSWERED {
                         return End::Lost(format!("{UNANSWERED} heartbeats had no answer"));
+                    }
+                    if has_others && began.elapsed() >= CONFIGURED_WITHIN && self.lacks_config() {
+                        return End::Lost("the control plane has no configuration".to_owned());
                     }
                     self.control.lock().is_unanswered = self.activity.unanswered > 0;
                     self.report_diversions();
@@ -169,6 +177,12 @@ impl<'a> Session<'a> {
                 },
             }
         }
+    }
+
+    /// It has no configuration, and has refused none.
+    fn lacks_config(&self) -> bool {
+        let control = self.control.lock();
+        !control.is_ready() && control.config_error.is_none()
     }
 
     /// Whether both ends have shown lately that they live.
@@ -232,6 +246,16 @@ impl<'a> Session<'a> {
         if let Some(list) = message.rolled_back_splits {
             let mut control = self.control.lock();
             control.unsaved.decisions |= control.splits.take_rollbacks(list);
+        }
+        if let Some(backup) = message.backup {
+            self.control.lock().backup.replace(*backup);
+        }
+        if message.backup_request.is_some() {
+            let mut answer = AgentMessage::default();
+            answer.backup = Some(self.control.lock().backup.whole.clone().into());
+            if self.up.try_send(answer).is_err() {
+                return Some(deaf());
+            }
         }
         // Unknown messages of a newer control plane are ignored.
         let said = match message.message? {

@@ -289,7 +289,7 @@ impl Dialer {
                 let own =
                     replicas::own(&self.control, &self.addresses, place, &mut self.is_settled);
                 let ended = tokio::select! {
-                    ended = session.run(down, stop) => ended,
+                    ended = session.run(down, stop, self.addresses.len() > 1) => ended,
                     never = to.keep_valid(connection) => match never {},
                     place = replicas::with_store(&self.control, &self.addresses) => End::Move(place),
                     place = own => End::Spread(place),
@@ -309,9 +309,10 @@ impl Dialer {
     ) -> Result<(Downstream, v1::Welcome, Connection), End> {
         let who = self.control.lock().identity.clone();
         let connection = to.connect(&who).await?;
-        let hello = self.hello();
+        let mut hello = wrap(Up::Hello(self.hello()));
+        hello.backup = Some(self.control.lock().backup.for_hello().into());
         // The queue is new, so there is room.
-        let _ = up.try_send(wrap(Up::Hello(hello)));
+        let _ = up.try_send(hello);
         let answered = timeout(PATIENCE, async {
             let mut down = connection.call(messages).await?;
             let first = down.try_next().await?;
