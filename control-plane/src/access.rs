@@ -4,6 +4,7 @@
 //! for each call whether that is enough, and leaves [`Who`] in the request for its handler.
 
 mod authorise;
+pub(crate) mod durability;
 mod ending;
 mod guard;
 pub(crate) mod makers;
@@ -18,7 +19,7 @@ mod rules;
 use std::{
     net::IpAddr,
     path::Path,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, atomic::AtomicBool},
     time::{Duration, Instant, SystemTime},
 };
 
@@ -30,7 +31,7 @@ pub(crate) use self::{
     ending::until_ended,
     guard::LearnKeys,
     oidc::{MAX_NAME, aliases},
-    revoking::{REVOKED_FOR, change_here, lift, until_lifted},
+    revoking::{REVOKED_FOR, change_here, lift, restore, sync, until_lifted},
 };
 pub use self::{
     guard::{Guard, Guarded},
@@ -121,6 +122,8 @@ pub struct Access {
     pub refusals: Refusals,
     /// When the store said last what was revoked.
     pub synced: Mutex<Option<Instant>>,
+    /// Neither the store nor `--pki` keeps revocations over a restart.
+    forgets: AtomicBool,
     plain_text: PlainText,
     requires_login: bool,
     /// No address is trusted, and plain text gets only health checks.
@@ -141,6 +144,7 @@ impl Default for Access {
             record: watch::Sender::default(),
             refusals: Refusals::default(),
             synced: Mutex::default(),
+            forgets: AtomicBool::new(false),
             plain_text: PlainText::Everywhere,
             requires_login: false,
             requires_tls: false,

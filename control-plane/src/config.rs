@@ -6,6 +6,7 @@ mod file;
 mod history;
 mod in_force;
 mod leaving;
+mod merge;
 pub(crate) mod requires;
 mod steering;
 mod sync;
@@ -21,12 +22,15 @@ use rampmeter_api::v1;
 
 pub use candidate::{drop_candidate, set_candidate};
 pub use file::{ConfigFile, watch};
+pub(crate) use history::is_plausible;
 pub(crate) use in_force::InForce;
 pub use leaving::InUse;
 pub use steering::settings;
 pub use sync::refresh;
+pub(crate) use sync::{is_same_fleet, lacks, restore};
 
 use crate::{
+    backup::losses,
     events::{self, Caller},
     plane::Plane,
     store::{self, ConfigChange, ConfigRecord, PutConfig, StoreError},
@@ -151,6 +155,11 @@ impl Submission<'_> {
         self.caller.actor.is_empty()
     }
 
+    /// A control plane has found it there as it started.
+    fn is_at_start(&self) -> bool {
+        self.is_on_disk() && self.caller.reason == merge::AT_START
+    }
+
     /// Reads it. Messages name a file on a disk; a file from an operator is named by the caller.
     fn parse(&self) -> Result<(FleetFile, Cow<'_, str>), ConfigErrors> {
         let name = match self.is_on_disk() {
@@ -235,6 +244,15 @@ pub async fn apply(
     requires::check(plane, in_force.as_ref(), &file)?;
     let mut text = text.into_owned();
     let digest = history::digest(&text);
+    // The store got its history back after the replica had looked at it.
+    if submission.is_at_start()
+        && current.is_some_and(|f| f.yaml != text && f.digests.contains(&digest))
+    {
+        return Err(ApplyError::Conflict {
+            current: revision,
+            expected,
+        });
+    }
     let mut warnings = warnings::all(plane, current, &file);
     let mut kept = InUse::default();
     if let Some(live) = current {
@@ -277,11 +295,16 @@ pub async fn apply(
         summary = format!("{summary}. Warning: {warnings}");
     }
     let mut event = events::of_config(plane, v1::EventKind::ConfigApplied, summary, source);
-    submission.caller.sign(&mut event);
+    if !submission.is_at_start() {
+        submission.caller.sign(&mut event);
+    }
     let news = vec![Bytes::from(event.encode_to_vec())];
     let put = plane.store.put_config(revision, next.clone(), news);
     match plane.ask("put_config", put).await? {
         PutConfig::Done => {
+            if current.is_none() {
+                losses::note_beginning(plane, next.applied);
+            }
             let revision = next.revision;
             sync::stored(plane, in_force.as_ref(), InForce::of(next, file)).await;
             Ok(done(revision, true))

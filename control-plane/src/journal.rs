@@ -1,8 +1,9 @@
-//! Records that replicas share and that decide no breaker: outages, hosts, drained endpoints, splits and tokens.
+//! Records that replicas share and merge: drained endpoints, splits, orders, losses, outages, hosts and tokens.
 //!
 //! Every replica has all of them in memory. Once a second it appends those that it changed to the store's journal,
 //! removes their older entries, and merges what others appended. There is no compare-and-set: two copies of a
-//! record merge to the same result in any order. A store that lost its journal gets all records again.
+//! record merge to the same result in any order. A store that lost any writes gets all records again, and agents
+//! keep a backup of those that are decisions.
 
 mod table;
 
@@ -11,14 +12,16 @@ use std::{
     time::Duration,
 };
 
-use rampmeter_api::{store::OutageRecord, v1};
+use rampmeter_api::{
+    store::{Loss, Order, OutageRecord},
+    v1,
+};
 use tokio::{sync::watch, time::Instant};
 
-use self::table::AnyTable;
-pub(crate) use self::table::{Record, Table, time};
+pub(crate) use self::table::{AnyTable, Record, Table, time};
 use crate::{
     agents::hosts,
-    endpoint_drains,
+    config, endpoint_drains,
     plane::{Plane, pause},
     splits,
     store::{JournalId, JournalReply, JournalRequest, StoreError},
@@ -29,6 +32,9 @@ pub(crate) const EVERY: Duration = Duration::from_secs(1);
 
 /// The same while entries wait to be written or read.
 const WITH_BACKLOG: Duration = Duration::from_millis(20);
+
+/// Most exchanges in a row for a caller that waits.
+const CATCH_UP: usize = 8;
 
 /// How often old records are removed.
 const SWEEP_EVERY: Duration = Duration::from_mins(1);
@@ -43,6 +49,8 @@ pub(crate) struct Journal {
     pub(crate) drains_changed: watch::Sender<u64>,
     /// The same of splits.
     pub(crate) splits_changed: watch::Sender<u64>,
+    /// The same of all decisions.
+    pub(crate) decisions_changed: watch::Sender<u64>,
 }
 
 /// All records.
@@ -50,6 +58,8 @@ pub(crate) struct Journal {
 pub(crate) struct Tables {
     pub(crate) endpoint_drains: Table<v1::EndpointDrain>,
     pub(crate) splits: Table<v1::Split>,
+    pub(crate) orders: Table<Order>,
+    pub(crate) losses: Table<Loss>,
     pub(crate) tokens: Table<v1::Token>,
     pub(crate) outages: Table<OutageRecord>,
     pub(crate) hosts: Table<v1::Host>,
@@ -64,10 +74,17 @@ impl Journal {
 }
 
 impl Tables {
-    fn all(&mut self) -> [&mut dyn AnyTable; 5] {
+    /// The tables that agents keep a backup of.
+    pub(crate) fn decisions(&mut self) -> impl Iterator<Item = &mut dyn AnyTable> {
+        self.all().into_iter().filter(|table| table.has_decisions())
+    }
+
+    fn all(&mut self) -> [&mut dyn AnyTable; 7] {
         [
             &mut self.endpoint_drains,
             &mut self.splits,
+            &mut self.orders,
+            &mut self.losses,
             &mut self.tokens,
             &mut self.outages,
             &mut self.hosts,
@@ -112,19 +129,36 @@ pub(crate) async fn exchange(plane: &Plane) -> Result<bool, StoreError> {
     }
     let reply = plane.measure("journal", plane.store.journal(request));
     let reply = reply.await?;
+    if reply.journal != position.0 && !position.0.is_empty() {
+        // The store gets the configuration back before the records that are about it.
+        let _ = config::refresh(plane).await;
+    }
     let has_backlog = journal.lock().merge(&reply, &mut position);
     announce(plane);
     Ok(has_backlog)
 }
 
+/// Exchanges until nothing waits. Returns whether that was reached.
+pub(crate) async fn catch_up(plane: &Plane) -> bool {
+    for _ in 0..CATCH_UP {
+        match exchange(plane).await {
+            Ok(true) => {}
+            done => return done.is_ok(),
+        }
+    }
+    false
+}
+
 /// Has the lists that have changed sent to agents.
 pub(crate) fn announce(plane: &Plane) {
-    let (journal, tables) = (&plane.journal, plane.journal.lock());
+    let (journal, mut tables) = (&plane.journal, plane.journal.lock());
     // An incomplete list would end drains and rollbacks at agents.
     if !tables.is_read {
         return;
     }
+    let decisions: u64 = tables.decisions().map(|table| table.changes()).sum();
     for (sender, changes) in [
+        (&journal.decisions_changed, decisions + 1),
         (
             &journal.drains_changed,
             tables.endpoint_drains.changes() + 1,
@@ -143,7 +177,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
         let exchanged = exchange(&plane).await;
         if exchanged.is_ok() {
             endpoint_drains::report_expired(&plane).await;
-            splits::forget_removed(&plane);
+            splits::forget_removed(&plane).await;
         }
         if swept.elapsed() >= SWEEP_EVERY {
             swept = Instant::now();

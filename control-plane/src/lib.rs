@@ -15,7 +15,8 @@
 //! | `store` | what replicas share: in memory or in Redis |
 //! | `config` | the fleet file, its revisions and its candidate |
 //! | `quota` | rate limits over the fleet |
-//! | `journal` | records that replicas share and that decide no breaker: outages, hosts, drained endpoints, tokens |
+//! | `journal` | records that replicas share and merge: rollbacks, drains, `orders`, outages, hosts, tokens |
+//! | `backup` | what agents keep for a store that loses its data; what is lost all the same |
 //! | `outages`, `graphs` | what happened to each backend, for people |
 //! | `board`, `metrics`, `status` | the state for readers, counters, and errors of calls |
 //! | `api` | gRPC services for people, the dashboard, `/metrics`, `/healthz`, `/readyz` |
@@ -25,6 +26,7 @@ pub mod access;
 pub mod adapters;
 pub mod agents;
 pub mod api;
+mod backup;
 pub mod board;
 pub mod cli;
 pub mod clock;
@@ -37,6 +39,7 @@ mod graphs;
 mod ingest;
 mod journal;
 pub mod metrics;
+mod orders;
 mod outages;
 pub mod peers;
 pub mod plane;

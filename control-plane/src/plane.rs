@@ -24,6 +24,7 @@ use crate::{
         table::Table,
     },
     api::dashboard::Link,
+    backup::Backups,
     board::Board,
     clock::Clock,
     config::{Fleet, InForce},
@@ -83,6 +84,8 @@ pub struct Plane {
     pub(crate) usage: Usage,
     /// Outages, hosts, drained endpoints and tokens.
     pub(crate) journal: Journal,
+    /// What agents keep for a store that loses its data.
+    pub(crate) backups: Backups,
     /// Failed trials that no outage has counted yet.
     pub(crate) failed_trials: FailedTrials,
     /// The last hour of each backend.
@@ -146,6 +149,7 @@ impl Plane {
             quotas: Quotas::default(),
             usage: Usage::default(),
             journal: Journal::default(),
+            backups: Backups::default(),
             failed_trials: FailedTrials::default(),
             graphs: Graphs::default(),
             asked: Asked::default(),

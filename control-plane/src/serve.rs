@@ -19,9 +19,9 @@ use crate::{
         health::{self, Health},
         http, services,
     },
-    config,
+    backup, config,
     decide::{coordinator::Coordinator, probes, settle},
-    graphs, journal, outages, peers,
+    graphs, journal, orders, outages, peers,
     plane::{Plane, until_set},
     quota,
     store::{ReplicaId, Store},
@@ -136,6 +136,9 @@ pub async fn serve_adapters(
     spawn(&mut tasks, &plane, options.config);
     // A simulated replica has no operators, and needs none of these.
     tasks.spawn(journal::run(plane.clone()));
+    tasks.spawn(orders::run(plane.clone()));
+    tasks.spawn(backup::run(plane.clone()));
+    tasks.spawn(backup::losses::run(plane.clone()));
     tasks.spawn(outages::run(plane.clone()));
     tasks.spawn(graphs::run(plane.clone()));
     tasks.spawn(http::serve(plane.clone(), listeners.http));

@@ -8,6 +8,7 @@ use prost::Message;
 use rampmeter_api::{convert::timestamp, v1};
 
 use crate::{
+    config,
     events::{self, Caller},
     journal::{self, Record, time},
     plane::Plane,
@@ -117,6 +118,13 @@ pub(crate) fn change(
     split
 }
 
+/// Repeats a rollback, so that it outranks a resume which the store has lost and an agent may still bring.
+pub(crate) fn repeat(plane: &Plane, name: &SplitName) {
+    let mut split = get(plane, name);
+    split.update_time = Some(timestamp(plane.clock.now()));
+    plane.journal.lock().splits.merge(split);
+}
+
 /// Writes the event about a change. Released clients know no kind for it, and a drain's is the nearest.
 pub(crate) async fn report(
     plane: &Plane,
@@ -160,20 +168,30 @@ pub(crate) fn learn(plane: &Plane, changes: &[Vec<u8>]) {
         .iter()
         .filter_map(|bytes| v1::Split::decode(&bytes[..]).ok())
     {
-        let splits = &mut plane.journal.lock().splits;
-        if splits
-            .get(&split.key())
-            .is_none_or(|own| own.time() < split.time())
-        {
-            splits.put_here(split);
-        }
+        plane.journal.lock().splits.merge(split);
     }
     journal::announce(plane);
 }
 
 /// Ends the rollbacks of splits that have left the fleet file: the next canary may have the same name. One replica
 /// does that.
-pub(crate) fn forget_removed(plane: &Plane) {
+pub(crate) async fn forget_removed(plane: &Plane) {
+    // The file here may be one that this replica has put into an emptied store.
+    if removed(plane).is_empty() || config::refresh(plane).await.is_err() {
+        return;
+    }
+    for name in &removed(plane) {
+        change(
+            plane,
+            name,
+            false,
+            "it left the fleet file".to_owned(),
+            None,
+        );
+    }
+}
+
+fn removed(plane: &Plane) -> Vec<SplitName> {
     let now = plane.clock.now();
     let is_due = |split: &&v1::Split| split.rolled_back && now.since(split.time()) > CONFIG_LAG;
     let name = |split: &v1::Split| {
@@ -181,7 +199,7 @@ pub(crate) fn forget_removed(plane: &Plane) {
             .ok()
             .zip(ServiceName::new(&split.target).ok())
     };
-    let names = Vec::from_iter(
+    let mut names = Vec::from_iter(
         plane
             .journal
             .lock()
@@ -194,16 +212,9 @@ pub(crate) fn forget_removed(plane: &Plane) {
         .in_force()
         .filter(|_| !names.is_empty() && plane.peers.is_first(&plane.name))
     else {
-        return;
+        return Vec::new();
     };
     let configured = fleet.options.splits();
-    for name in names.iter().filter(|name| !configured.contains_key(name)) {
-        change(
-            plane,
-            name,
-            false,
-            "it left the fleet file".to_owned(),
-            None,
-        );
-    }
+    names.retain(|name| !configured.contains_key(name));
+    names
 }

@@ -55,6 +55,8 @@ pub struct Current {
     pub pages: TlsAcceptor,
     /// This replica's own certificate.
     pub certificate: Certificate,
+    /// The same with its key.
+    pub(crate) own: Own,
     files: Files,
     renew_at: SystemTime,
 }
@@ -205,6 +207,23 @@ impl Pki {
         Ok(())
     }
 
+    /// The age of the fleet's authority, if a control plane has made it.
+    pub(crate) fn age(&self) -> Option<Duration> {
+        let roots = &self.current().roots;
+        let expiry = Expiry::of_authorities(&self.folder.path(AUTHORITY), roots.pem().as_bytes())?;
+        (!roots.has_external()).then(|| expiry.age())
+    }
+
+    /// Whether [`Self::keep`] can work.
+    pub(super) fn is_writable(&self) -> bool {
+        // Replicas may share the folder.
+        let probe = format!(".probe-{}", uuid::Uuid::new_v4());
+        self.folder
+            .write(&probe, "")
+            .and_then(|()| self.folder.remove(&probe))
+            .is_ok()
+    }
+
     /// What was revoked before the last stop.
     pub(super) fn kept(&self) -> AccessRecord {
         let read = self
@@ -308,6 +327,7 @@ impl Current {
                 None => certificate.renew_at(),
             },
             certificate,
+            own,
             files,
         })
     }

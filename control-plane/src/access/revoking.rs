@@ -11,7 +11,7 @@ use futures_util::future::join_all;
 use identity::Holder;
 use tonic::Status;
 
-use super::{Oidc, makers};
+use super::{Oidc, durability, makers};
 use crate::{
     plane::{Plane, pause, until_set},
     status,
@@ -110,7 +110,12 @@ pub async fn run(plane: &Plane) {
                 () = until_set(&plane.ending) => {}
             }
         };
-        tokio::join!(pki.keep_current(plane), follow(plane), provider);
+        tokio::join!(
+            pki.keep_current(plane),
+            follow(plane),
+            durability::run(plane),
+            provider
+        );
     }
 }
 
@@ -128,7 +133,8 @@ async fn follow(plane: &Plane) {
     }
 }
 
-async fn sync(plane: &Plane) {
+/// Merges what this replica and the store know.
+pub(crate) async fn sync(plane: &Plane) {
     let Ok(stored) = plane.look("access", plane.store.access()).await else {
         return;
     };
@@ -186,6 +192,16 @@ pub(crate) fn change_here(
     edit(&mut next)?;
     take(plane, next);
     Ok(())
+}
+
+/// Merges a copy from a backup.
+pub(crate) async fn restore(plane: &Plane, copy: &AccessRecord) {
+    let mut next = (**plane.access.record.borrow()).clone();
+    if next.merge(copy) {
+        makers::revoke_made(&mut next);
+        take(plane, next);
+        sync(plane).await;
+    }
 }
 
 /// Puts a record in force here: agents that it newly revokes are sent away.

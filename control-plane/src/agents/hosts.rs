@@ -28,6 +28,7 @@ const PROBLEMS_KEPT: usize = 5;
 
 impl Record for v1::Host {
     const KIND: &'static str = "host";
+    const IS_DECISION: bool = false;
     const MOST: usize = 50_000;
     /// Lost agents are listed for a day.
     const KEPT_FOR: Duration = Duration::from_hours(25);

@@ -24,6 +24,7 @@ use crate::{
         Session, hosts,
         wire::{self, Inbound, Outbound},
     },
+    backup::stream::Exchange,
     plane::Plane,
 };
 
@@ -53,7 +54,8 @@ pub(crate) async fn connect_from(
     extensions: &Extensions,
     mut inbound: impl Stream<Item = Result<Inbound, Status>> + Unpin + Send + 'static,
 ) -> Result<Writer, Status> {
-    let (hello, first) = hello::receive(&mut inbound).await?;
+    let (hello, mut first) = hello::receive(&mut inbound).await?;
+    let digest = first.backup.take().map(|backup| backup.digest);
     let name = hello.agent.clone();
     let known = extensions.get::<Who>().and_then(Who::known);
     let accepted = hello::accept(&plane, (hello, first), known).await;
@@ -71,11 +73,13 @@ pub(crate) async fn connect_from(
     // A heartbeat that finds no room is answered by the next one.
     let (heartbeats, to_answer) = mpsc::channel(1);
     let (mut refusal, refused) = oneshot::channel();
-    let writer = Writer::new(plane.clone(), accepted, to_answer, refused);
+    let (backup, handed_in) = oneshot::channel();
+    let backups = Exchange::new(&plane, &session.who.agent, digest, handed_in);
+    let writer = Writer::new(plane.clone(), accepted, to_answer, refused, backups);
     tokio::spawn(async move {
         let end = tokio::select! {
             biased;
-            end = reading::run(&plane, &session, inbound, heartbeats) => end,
+            end = reading::run(&plane, &session, inbound, heartbeats, backup) => end,
             () = refusal.closed() => reading::End::Lost,
         };
         leave(&plane, &session, &end);

@@ -50,6 +50,8 @@ pub struct Inbound {
     pub(crate) usage: Option<v1::UsageReport>,
     /// Its machine.
     pub(crate) host: Option<v1::HostReport>,
+    /// Its backup; beside a hello only the digest.
+    pub(crate) backup: Option<Box<v1::Backup>>,
     /// A stream's first message, for [`held`](Self::held).
     whole: Bytes,
 }
@@ -66,6 +68,7 @@ impl Inbound {
             waits: Vec::new(),
             usage: None,
             host: None,
+            backup: first.backup,
             whole,
         })
     }
@@ -80,6 +83,7 @@ impl Inbound {
             waits: request.waits,
             usage: request.usage,
             host: request.host,
+            backup: request.backup,
             whole: Bytes::new(),
         })
     }
@@ -112,6 +116,8 @@ struct FirstRequestHeld {
 struct FirstRequest {
     #[prost(message, optional, tag = "1")]
     hello: Option<SmallHello>,
+    #[prost(message, optional, boxed, tag = "11")]
+    backup: Option<Box<v1::Backup>>,
 }
 
 /// A `Hello` without `held` and `held_services`.
@@ -329,6 +335,7 @@ mod tests {
             waits: Vec::new(),
             usage: None,
             host: None,
+            backup: None,
             whole,
         };
         let held = inbound.held().expect("valid");

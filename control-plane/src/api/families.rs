@@ -4,7 +4,9 @@ mod services;
 
 use program::metrics::{Families, Labels};
 
-use crate::{endpoint_drains, metrics::STATES, outages, plane::Plane, quota, splits};
+use crate::{
+    backup::losses, endpoint_drains, metrics::STATES, outages, plane::Plane, quota, splits,
+};
 
 /// The labels of a backend. `region` and `backend_name` are the agents', too, whose `backend` is the whole name.
 const BACKEND: [&str; 4] = ["service", "backend", "region", "backend_name"];
@@ -48,6 +50,9 @@ fn replica(plane: &Plane, all: &mut Families) {
         "Endpoints that operators have drained.",
     )
     .set(endpoint_drains::in_force(plane).len());
+    let help = "Decisions were lost within the last hour, and could not be restored.";
+    all.gauge("rampmeter_control_decisions_lost", help)
+        .set(!losses::sentences(plane).is_empty());
     let splits = splits::all(plane).into_iter();
     let splits = splits.map(|(_, split)| {
         (

@@ -4,20 +4,25 @@
 //! has replaced since is an old one, left on a host that missed a change, or put
 //! back to undo one: the store's stays, with an event, a metric and a problem in
 //! `rampctl status`. A file never seen before is news and is applied. A change
-//! made while this replica runs is intended and always applied.
+//! made while this replica runs is intended and applied, unless this disk is only catching up
+//! with those of other replicas.
 
 use std::{
+    cell::LazyCell,
     path::{Path, PathBuf},
     time::Duration,
 };
 
+use breaker_core::Timestamp;
 use bytes::Bytes;
 use prost::Message;
 use rampmeter_api::v1;
 
-use super::{Applied, ApplyError, InForce, InUse, apply, history::digest, refresh};
+use super::{
+    Applied, ApplyError, InForce, InUse, apply, history::digest, merge::AT_START, refresh,
+};
 use crate::{
-    events,
+    events::{self, Caller},
     plane::{Plane, pause},
     store::{About, FileStanding},
 };
@@ -59,11 +64,16 @@ impl ConfigFile {
         format!("file:{}", self.path.display())
     }
 
-    async fn apply(&self, plane: &Plane) -> Result<Applied, ApplyError> {
-        match apply(plane, &self.yaml, &self.source(), "", 0, false).await {
+    async fn apply(&self, plane: &Plane, at_start: bool) -> Result<Applied, ApplyError> {
+        let reason = if at_start { AT_START } else { "" }.to_owned();
+        let caller = Caller {
+            reason,
+            ..Caller::default()
+        };
+        match apply(plane, &self.yaml, &self.source(), &caller, 0, false).await {
             // Another replica was faster, perhaps with the same file.
             Err(ApplyError::Conflict { .. }) => {
-                apply(plane, &self.yaml, &self.source(), "", 0, false).await
+                apply(plane, &self.yaml, &self.source(), &caller, 0, false).await
             }
             done => done,
         }
@@ -117,6 +127,8 @@ struct WatchedFile {
     settled: bool,
     /// The start is over: what comes now is a change.
     started: bool,
+    /// When the fleet applied the last file that this disk had.
+    reached: Option<Timestamp>,
     /// Why it is refused; empty if it is not. Reported once.
     refused: String,
     /// Services that it drops and that were kept, with the revision that has them.
@@ -132,6 +144,7 @@ impl WatchedFile {
             file,
             settled: false,
             started: false,
+            reached: None,
             refused: String::new(),
             kept: Default::default(),
             means_the_same: None,
@@ -172,16 +185,17 @@ impl WatchedFile {
             }
             return;
         }
-        if !self.started && self.is_old(plane).await {
+        if !self.settled && self.is_old(plane).await {
             self.settled = true;
             return;
         }
-        match self.file.apply(plane).await {
+        match self.file.apply(plane, !self.started).await {
             Ok(applied) => {
                 self.settled = true;
                 self.started = true;
                 self.refused.clear();
                 self.file.digest = applied.digest;
+                self.reached = plane.fleet().map(|fleet| fleet.applied);
                 let (revision, kept) = (applied.revision, applied.kept);
                 let is_news = !kept.is_empty() && self.kept.1.names().ne(kept.names());
                 if is_news {
@@ -213,7 +227,7 @@ impl WatchedFile {
         fleet.is_some_and(|fleet| kept.may_one_go(plane, &fleet.config))
     }
 
-    /// At the start: the fleet has run this file before. One that it has replaced since
+    /// The fleet has run this file before the start, or before it reached this disk. One that it has replaced since
     /// changes nothing, which is logged and an event.
     async fn is_old(&mut self, plane: &Plane) -> bool {
         // While the store is away, the known configuration stands.
@@ -221,7 +235,17 @@ impl WatchedFile {
         let Some(fleet) = plane.in_force() else {
             return false;
         };
-        let is_old = fleet.digests.contains(&self.file.digest);
+        let is_old = match self.started {
+            true => self.catches_up(&fleet),
+            false => {
+                let run = fleet
+                    .changes
+                    .iter()
+                    .find(|change| change.digest == self.file.digest);
+                self.reached = run.map(|change| change.applied);
+                fleet.digests.contains(&self.file.digest)
+            }
+        };
         if let Some(problem) = self.problem(&fleet).filter(|_| is_old) {
             let text = format!(
                 "{} {problem}; revision {} stays in force",
@@ -232,6 +256,31 @@ impl WatchedFile {
             self.report(plane, text).await;
         }
         is_old
+    }
+
+    /// Whether the file is one that other disks have had since this one's last, and that was replaced.
+    fn catches_up(&mut self, fleet: &InForce) -> bool {
+        let replaced = fleet.changes.iter().skip(1).rev();
+        let mut missed = replaced
+            .filter(|change| change.actor.is_empty() && Some(change.applied) > self.reached);
+        // Parsing takes long, and mostly no file was missed.
+        let own = LazyCell::new(|| {
+            let read = fleet_config::FleetConfig::parse_respelled(&self.file.yaml, "");
+            read.map(|(_, text)| digest(&text)).unwrap_or_default()
+        });
+        let Some(change) = missed.find(|change| change.digest == *own) else {
+            return false;
+        };
+        // It may have left out files, up to one that was put back.
+        let is_in_force = fleet.digests.first() == Some(&change.digest);
+        self.reached = Some(if is_in_force {
+            fleet.applied
+        } else {
+            change.applied
+        });
+        self.file.digest.clone_from(&change.digest);
+        self.refused.clear();
+        true
     }
 
     /// Why the file is not what is in force, as it follows its name.
@@ -297,69 +346,4 @@ impl WatchedFile {
 }
 
 #[cfg(test)]
-mod tests {
-    use std::sync::Arc;
-
-    use super::*;
-    use crate::store::{ReplicaId, memory::MemoryStore};
-
-    #[tokio::test]
-    async fn a_file_that_means_what_is_in_force_is_no_problem_however_it_is_written() {
-        let text = "pops: {p: {region_order: [r]}}\nservices:\n  pay:\n    routes: [{path_prefix: /}]\n    \
-                    backends: {r: {endpoints: [\"http://a\"]}}\n";
-        let name = ReplicaId::new("one");
-        let store = Arc::new(MemoryStore::new(name.clone()));
-        let plane = Plane::new(name, store, "memory".to_owned());
-        let dir = tempfile::tempdir().expect("a directory");
-        let path = dir.path().join("fleet.yaml");
-        std::fs::write(&path, text).expect("a file");
-        let mut watched = WatchedFile::new(ConfigFile::read(&path).expect("valid"));
-        watched.take(&plane).await;
-        let with_comment = format!("# By hand.\n{text}");
-        let other = text.replace("http://a", "http://b");
-        let option = format!("{text}    breaker: {{latency_target: 1s}}\n");
-        for (applied, has_problem) in [(with_comment, false), (other, true), (option, true)] {
-            let applied = apply(&plane, &applied, "rampctl", "", 0, false).await;
-            applied.expect("valid");
-            watched.look(&plane).await;
-            let problem = plane.config_file.borrow().problem.clone();
-            assert_eq!(!problem.is_empty(), has_problem, "{problem}");
-        }
-    }
-
-    #[tokio::test]
-    async fn a_file_is_taken_when_it_is_the_same_at_two_looks() {
-        let file = |open: &str| {
-            format!(
-                "pops: {{p: {{region_order: [r]}}}}\nservices:\n  pay:\n    routes: [{{path_prefix: /}}]\n    \
-                 backends: {{r: {{endpoints: [\"http://a\"]}}}}\n    breaker: {{open_duration: {open}}}\n"
-            )
-        };
-        let name = ReplicaId::new("one");
-        let store = Arc::new(MemoryStore::new(name.clone()));
-        let plane = Plane::new(name, store, "memory".to_owned());
-        let dir = tempfile::tempdir().expect("a directory");
-        let path = dir.path().join("fleet.yaml");
-        let write = |text: &str| std::fs::write(&path, text).expect("a file");
-        let before = file("1s");
-        write(&before);
-        let mut watched = WatchedFile::new(ConfigFile::read(&path).expect("valid"));
-        let in_force = || plane.fleet().expect("a configuration").yaml.clone();
-        watched.take(&plane).await;
-        assert_eq!(in_force(), before);
-        let next = file("2s");
-        let half = next.split("    breaker").next().expect("a valid file, too");
-        for (text, expected) in [
-            (half, &before),
-            (next.as_str(), &before),
-            (next.as_str(), &next),
-            ("", &next),
-            (next.as_str(), &next),
-        ] {
-            write(text);
-            watched.look(&plane).await;
-            assert_eq!(&in_force(), expected);
-            assert!(watched.refused.is_empty(), "{}", watched.refused);
-        }
-    }
-}
+mod tests;

@@ -8,7 +8,7 @@ use fleet_config::FleetConfig;
 use super::Fleet;
 use crate::{
     events::Caller,
-    store::{ConfigChange, ConfigRecord},
+    store::{ConfigChange, ConfigRecord, MAX_VERSION},
 };
 
 /// Digests kept in the store: an older file than this many changes ago counts as
@@ -33,6 +33,24 @@ pub(super) fn digests(new: &str, earlier: &[String]) -> Vec<String> {
     let others = earlier.iter().filter(|digest| *digest != new).cloned();
     let all = std::iter::once(new.to_owned()).chain(others);
     all.take(DIGESTS_KEPT).collect()
+}
+
+/// Whether a control plane can have written this record. Comparing longer histories would take too long.
+pub(crate) fn is_plausible(record: &ConfigRecord) -> bool {
+    record.revision <= MAX_VERSION.revision
+        && record.digests.len() <= DIGESTS_KEPT
+        && record.changes.len() <= CHANGES_KEPT
+}
+
+/// The digests of two histories.
+pub(super) fn all_digests(first: &[String], second: &[String]) -> Vec<String> {
+    let others = second.iter().filter(|digest| !first.contains(digest));
+    first
+        .iter()
+        .chain(others)
+        .take(DIGESTS_KEPT)
+        .cloned()
+        .collect()
 }
 
 /// The changes with a new one, newest first.
@@ -86,12 +104,12 @@ impl Fleet {
         since.copied().unwrap_or(self.applied)
     }
 
-    /// Whether `record` is an earlier revision of this configuration.
-    pub(super) fn has_replaced(&self, record: &ConfigRecord) -> bool {
+    /// Whether that revision had another file: `record` is from a store that counted anew.
+    pub(crate) fn contradicts(&self, record: &ConfigRecord) -> bool {
         let digest = digest(&record.yaml);
-        let is_it =
-            |change: &ConfigChange| change.revision == record.revision && change.digest == digest;
-        self.revision > record.revision && self.changes.iter().any(is_it)
+        self.changes
+            .iter()
+            .any(|change| change.revision == record.revision && change.digest != digest)
     }
 
     /// The last revision that had this file.
@@ -154,14 +172,16 @@ mod tests {
         assert_eq!((kept.revision, kept.yaml), (2, second.yaml));
 
         // Another history, as after an emptied store.
-        let other = record(1, &[]);
         let other = ConfigRecord {
-            yaml: other.yaml.replace("p1", "other"),
-            ..other
+            yaml: first.yaml.replace("p1", "other"),
+            revision: 1,
+            applied: Timestamp::from_millis(1),
+            ..ConfigRecord::default()
         };
-        let put = store.put_config(2, other, Vec::new()).await;
+        let put = store.put_config(2, other.clone(), Vec::new()).await;
         assert_eq!(put, Ok(PutConfig::Done));
         refresh(&plane).await.expect("the store is up");
-        assert_eq!(plane.fleet().expect("a configuration").revision, 1);
+        let fleet = plane.fleet().expect("a configuration");
+        assert_eq!((fleet.revision, &fleet.yaml), (3, &other.yaml));
     }
 }

@@ -16,13 +16,14 @@ pub(super) fn check(
     live: Option<&InForce>,
     next: &FleetFile,
 ) -> Result<(), ConfigErrors> {
-    let users = users(&next.config, &next.options);
-    let mut new = users.iter().filter(|(feature, services)| {
-        services
-            .iter()
-            .any(|name| live.is_none_or(|live| !live.options.of(name).requires.contains(feature)))
-    });
-    match new.find_map(|(feature, _)| old_replicas(plane, feature)) {
+    let before = live
+        .map(|live| needs(&live.config, &live.options))
+        .unwrap_or_default();
+    let needs = needs(&next.config, &next.options);
+    match needs
+        .difference(&before)
+        .find_map(|(feature, _)| old_replicas(plane, feature))
+    {
         Some(why) => Err(features::refusal(format!(
             "{why}, then apply the file again"
         ))),
@@ -33,8 +34,16 @@ pub(super) fn check(
 /// A sentence for each feature that agents lack, and one for old control planes.
 pub(crate) fn unmet(plane: &Plane, config: &FleetConfig, options: &FleetOptions) -> Vec<String> {
     let users = users(config, options);
+    let needed = BTreeSet::from_iter(
+        needs(config, options)
+            .into_iter()
+            .map(|(feature, _)| feature),
+    );
+    let old = needed
+        .iter()
+        .find_map(|feature| old_replicas(plane, feature));
     if users.is_empty() {
-        return Vec::new();
+        return Vec::from_iter(old);
     }
     // Its own agents may be newer than what it has told the other replicas.
     let (own, all) = (plane.agents.connected(), plane.peers.agents());
@@ -60,10 +69,24 @@ pub(crate) fn unmet(plane: &Plane, config: &FleetConfig, options: &FleetOptions)
             )
         })
     });
-    let old = users
-        .keys()
-        .find_map(|feature| old_replicas(plane, feature));
     old.into_iter().chain(sentences).collect()
+}
+
+/// The features that every control plane must have, each with what uses it. An agent may lack splits, and then sends
+/// their targets nothing.
+fn needs(config: &FleetConfig, options: &FleetOptions) -> BTreeSet<(String, String)> {
+    let splits = options.splits().into_keys();
+    let mut needs = BTreeSet::from_iter(
+        splits.map(|(service, target)| (features::SPLIT.to_owned(), format!("{service} {target}"))),
+    );
+    for (feature, services) in users(config, options) {
+        needs.extend(
+            services
+                .into_iter()
+                .map(|service| (feature.clone(), service.to_owned())),
+        );
+    }
+    needs
 }
 
 /// The services that require each feature.
@@ -89,9 +112,13 @@ fn old_replicas(plane: &Plane, feature: &str) -> Option<String> {
         .iter()
         .filter(|(_, replica)| features::lacks(features::level_of(&replica.version), feature));
     let old = BTreeSet::from_iter(old.map(|(name, _)| name.as_str()));
+    let ignored = match feature {
+        features::SPLIT => "the rollback of a `split`",
+        _ => "`requires`",
+    };
     (!old.is_empty()).then(|| {
         format!(
-            "older control planes let agents ignore `requires`: upgrade {}",
+            "older control planes let agents ignore {ignored}: upgrade {}",
             some(&old)
         )
     })
@@ -102,5 +129,39 @@ fn some(names: &BTreeSet<&str>) -> String {
     match names.len().saturating_sub(NAMED) {
         0 => named,
         more => format!("{named} and {more} more"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::{
+        config::apply,
+        store::{Presence, ReplicaId, Store, memory::MemoryStore},
+    };
+
+    #[tokio::test]
+    async fn an_older_control_plane_stops_a_new_split_and_is_named_beside_one_in_force() {
+        let name = ReplicaId::new("new");
+        let store = MemoryStore::new(ReplicaId::new("old"));
+        let plane = Plane::new(name.clone(), Arc::new(store.join(name)), String::new());
+        let split = async |target: &str, share: u8| {
+            let backends = "backends: {r: {endpoints: ['http://a']}}";
+            let yaml = format!(
+                "pops: {{p: {{region_order: [r]}}}}\nservices:\n  {target}: {{{backends}}}\n  \
+                 s: {{routes: [{{path_prefix: /, split: {{{target}: {share}%}}}}], {backends}}}"
+            );
+            apply(&plane, &yaml, "test", "", 0, false).await
+        };
+        split("v2", 5).await.unwrap();
+        store.heartbeat(Presence::default()).await.unwrap();
+        crate::peers::refresh(&plane).await;
+        split("v2", 1).await.unwrap();
+        let why = "`split`: upgrade old";
+        assert!(split("v3", 5).await.unwrap_err().to_string().contains(why));
+        let live = plane.in_force().unwrap();
+        assert!(unmet(&plane, &live.config, &live.options)[0].contains(why));
     }
 }

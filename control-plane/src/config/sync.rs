@@ -8,39 +8,88 @@ use std::sync::{Arc, PoisonError};
 use breaker_core::ids::ServiceName;
 use fleet_config::FleetFile;
 
-use super::{Fleet, InForce};
+use super::{
+    Fleet, InForce,
+    merge::{self, Disks, merge},
+};
 use crate::{
+    backup,
     plane::Plane,
     store::{ConfigRecord, PutConfig, StoreError},
 };
 
-/// Takes over a configuration that another replica has put in force.
+/// Each attempt that fails means that another task or replica has made progress.
+const ATTEMPTS: usize = 20;
+
+/// Takes over a configuration that another replica has put in force, or gives the store back one that it has lost.
 pub async fn refresh(plane: &Plane) -> Result<(), StoreError> {
-    loop {
+    for _ in 0..ATTEMPTS {
         let before = plane.fleet();
-        let Some(record) = plane.look("config", plane.store.config()).await? else {
-            return restore(plane, 0).await;
+        let stored = plane.look("config", plane.store.config()).await?;
+        let next = match (&stored, before.as_deref()) {
+            (None, None) => return Ok(()),
+            (Some(stored), Some(own)) if is_known(own, stored) => return Ok(()),
+            (Some(stored), Some(own)) => merge(stored, &own.into(), disks(plane)),
+            (Some(stored), None) => stored.clone(),
+            (None, Some(own)) => own.into(),
         };
-        if let Some(fleet) = &before {
-            if is_known(fleet, &record) {
-                return Ok(());
-            }
-            // A failover lost the last changes.
-            if fleet.has_replaced(&record) {
-                return restore(plane, record.revision).await;
-            }
-        }
-        // Another replica, perhaps a newer one, has checked it strictly.
-        let file = match FleetFile::parse_lenient(&record.yaml, &record.source) {
-            Ok(file) => file,
-            Err(errors) => {
-                let revision = record.revision;
-                tracing::error!(revision, %errors, "the store's configuration cannot be read; the one before stays");
-                return Ok(());
-            }
-        };
-        if replace(plane, before.as_ref(), InForce::of(record, file)) {
+        let is_stored = stored.as_ref() == Some(&next) || repair(plane, stored, &next).await?;
+        if is_stored && take(plane, before.as_ref(), next) {
             return Ok(());
+        }
+    }
+    Err(StoreError::Repairing)
+}
+
+/// Whether a copy from a backup has a later file than the one in force.
+pub(crate) fn lacks(plane: &Plane, copy: &ConfigRecord) -> bool {
+    plane
+        .fleet()
+        .is_none_or(|own| merge(&(&*own).into(), copy, disks(plane)).yaml != own.yaml)
+}
+
+/// Merges a copy from a backup. A store has accepted it once, so it is in force also while the store is away.
+pub(crate) async fn restore(plane: &Plane, copy: &ConfigRecord) {
+    for _ in 0..ATTEMPTS {
+        let before = plane.fleet();
+        let next = match before.as_deref() {
+            Some(own) => merge(&own.into(), copy, disks(plane)),
+            None => copy.clone(),
+        };
+        if take(plane, before.as_ref(), next) {
+            break;
+        }
+    }
+    // Tried again by the watcher of the configuration.
+    let _ = refresh(plane).await;
+}
+
+/// See [`merge::is_same_fleet`].
+pub(crate) fn is_same_fleet(plane: &Plane, copy: &ConfigRecord) -> bool {
+    plane
+        .fleet()
+        .is_some_and(|own| merge::is_same_fleet(&(&*own).into(), copy, plane.clock.now()))
+}
+
+fn disks(plane: &Plane) -> Disks {
+    match plane.store_name.as_str() {
+        "memory" => Disks::One,
+        _ => Disks::Several,
+    }
+}
+
+/// Puts a record in force, if it is news and can be read. Returns false if `before` is no longer in force.
+fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) -> bool {
+    if before.is_some_and(|own| is_known(own, &record)) {
+        return true;
+    }
+    // Another replica, perhaps a newer one, has checked it strictly.
+    match FleetFile::parse_lenient(&record.yaml, &record.source) {
+        Ok(file) => replace(plane, before, InForce::of(record, file)),
+        Err(errors) => {
+            let revision = record.revision;
+            tracing::error!(revision, %errors, "the store's configuration cannot be read; the one before stays");
+            true
         }
     }
 }
@@ -58,27 +107,27 @@ fn is_known(fleet: &Fleet, record: &ConfigRecord) -> bool {
         (Some(known), Some(record)) => known.is(record),
         (known, record) => known.is_none() && record.is_none(),
     };
-    let newer = fleet.revision > record.revision && fleet.yaml == record.yaml;
-    let same = fleet.revision == record.revision && fleet.yaml == record.yaml && candidate;
-    newer || same
+    let same = (fleet.revision, fleet.applied) == (record.revision, record.applied);
+    same && fleet.digests == record.digests && fleet.yaml == record.yaml && candidate
 }
 
-/// Gives a store that lost the configuration in force, and has `revision` of it or none, the
-/// newest back.
-async fn restore(plane: &Plane, revision: u64) -> Result<(), StoreError> {
-    let Some(fleet) = plane.fleet() else {
-        return Ok(());
-    };
-    let record = ConfigRecord::from(&*fleet);
-    let put = plane.store.put_config(revision, record, Vec::new());
-    // Lost: another replica gave its own back first; the next refresh takes it.
-    if plane.ask("put_config", put).await? == PutConfig::Done {
-        tracing::warn!(
-            revision = fleet.revision,
-            "the store had lost the configuration and has it back"
+/// Replaces what a store has after a loss. Returns false if another replica was first.
+async fn repair(
+    plane: &Plane,
+    stored: Option<ConfigRecord>,
+    next: &ConfigRecord,
+) -> Result<bool, StoreError> {
+    let expected = stored.as_ref().map_or(0, |stored| stored.revision);
+    let put = plane.store.put_config(expected, next.clone(), Vec::new());
+    let is_done = plane.ask("put_config", put).await? == PutConfig::Done;
+    if is_done && stored.is_none_or(|stored| stored.yaml != next.yaml) {
+        let text = format!(
+            "the store had lost the configuration and has it back, as revision {}",
+            next.revision
         );
+        backup::report(plane, text).await;
     }
-    Ok(())
+    Ok(is_done)
 }
 
 /// Does nothing, and returns false, if `before` is no longer in force.

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::{
     agents::adoption,
@@ -25,9 +25,7 @@ const RETRY: Duration = Duration::from_millis(250);
 /// Releases decisions as soon as they can be trusted.
 pub async fn run(plane: &Plane) {
     let start = Instant::now();
-    let mut fleet = plane.fleet.subscribe();
-    // The sender lives in the plane.
-    let _ = fleet.wait_for(Option::is_some).await;
+    until_configured(plane).await;
     loop {
         let waited = start.elapsed() >= WAIT_FOR_FIRST;
         let first = plane.held.gathering.first();
@@ -56,6 +54,27 @@ pub async fn run(plane: &Plane) {
         let wait = if rest.is_zero() { RETRY } else { rest };
         if !pause(plane, wait.min(RETRY)).await {
             return;
+        }
+    }
+}
+
+/// The configuration may have to come from an agent's backup, which is taken only once the fleet is known.
+async fn until_configured(plane: &Plane) {
+    let (mut fleet, gathering) = (plane.fleet.subscribe(), &plane.held.gathering);
+    while timeout(RETRY, fleet.wait_for(Option::is_some))
+        .await
+        .is_err()
+    {
+        let waited = gathering
+            .first()
+            .is_some_and(|first| first.elapsed() >= WAIT_FOR_FIRST);
+        let is_named = gathering.votes().keys().any(|fleet| !fleet.is_empty());
+        let is_known = plane.identity.borrow().is_some();
+        if is_named
+            && !is_known
+            && let Some(identity) = adoption::identify(plane, waited).await
+        {
+            plane.identity.send_replace(Some(identity));
         }
     }
 }

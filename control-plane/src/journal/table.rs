@@ -21,6 +21,8 @@ const ENTRIES_KEPT: usize = 8;
 pub(crate) trait Record: Message + Default + Clone + PartialEq {
     /// Its name in the store.
     const KIND: &'static str;
+    /// Agents keep a backup of decisions. The end of one must be a record, too, or an older copy brings it back.
+    const IS_DECISION: bool = true;
     /// Most records that are kept: the latest by [`Self::time`].
     const MOST: usize;
     /// How long one is kept after [`Self::time`].
@@ -34,7 +36,8 @@ pub(crate) trait Record: Message + Default + Clone + PartialEq {
 
     /// Merges another copy. The result must not depend on the order of copies.
     fn merge_copy(&mut self, other: Self) {
-        if other.time() > self.time() {
+        let by_bytes = || other.encode_to_vec().cmp(&self.encode_to_vec());
+        if other.time().cmp(&self.time()).then_with(by_bytes).is_gt() {
             *self = other;
         }
     }
@@ -97,16 +100,28 @@ impl<R: Record> Table<R> {
         self.changes += 1;
     }
 
+    /// Merges a copy that did not come from the store, for all replicas.
+    pub(crate) fn merge(&mut self, copy: R) {
+        if let Some(merged) = self.merged(copy) {
+            self.put(merged);
+        }
+    }
+
+    /// What merging a copy would give; `None` if it changes nothing.
+    fn merged(&self, copy: R) -> Option<R> {
+        let Some(own) = self.get(&copy.key()) else {
+            return Some(copy);
+        };
+        let mut merged = own.clone();
+        merged.merge_copy(copy);
+        (merged != *own).then_some(merged)
+    }
+
     /// Removes a record here and from the store. Other replicas keep their copies until they remove them.
     pub(crate) fn remove(&mut self, key: &str) {
         let row = self.rows.remove(key);
         self.obsolete
             .extend(row.into_iter().flat_map(|row| row.entries));
-    }
-
-    /// Rises when a record is added or changes.
-    pub(super) fn changes(&self) -> u64 {
-        self.changes
     }
 
     fn queue(&mut self, key: String) {
@@ -118,8 +133,18 @@ impl<R: Record> Table<R> {
     }
 }
 
-/// What an exchange needs of a table of any kind.
-pub(super) trait AnyTable {
+/// What an exchange and a backup need of a table of any kind.
+pub(crate) trait AnyTable {
+    fn kind(&self) -> &'static str;
+    fn has_decisions(&self) -> bool;
+    /// Rises when a record is added or changes.
+    fn changes(&self) -> u64;
+    /// All records, encoded.
+    fn save(&self, now: Timestamp) -> Vec<Vec<u8>>;
+    /// Whether such records would change anything here.
+    fn lacks(&self, records: &[Vec<u8>], now: Timestamp) -> bool;
+    /// Merges them.
+    fn restore(&mut self, records: &[Vec<u8>], now: Timestamp);
     /// Adds waiting changes to a request.
     fn write(&mut self, request: &mut JournalRequest);
     /// The store has taken the last request.
@@ -133,7 +158,43 @@ pub(super) trait AnyTable {
     fn sweep(&mut self, now: Timestamp);
 }
 
+fn is_kept<R: Record>(record: &R, now: Timestamp) -> bool {
+    now.since(record.time()) <= R::KEPT_FOR
+}
+
+/// Those that can be read, and are not too old.
+fn decode<R: Record>(records: &[Vec<u8>], now: Timestamp) -> impl Iterator<Item = R> {
+    let records = records.iter().take(R::MOST);
+    let records = records.filter_map(|bytes| R::decode(&bytes[..]).ok());
+    records.filter(move |record| is_kept(record, now))
+}
+
 impl<R: Record> AnyTable for Table<R> {
+    fn kind(&self) -> &'static str {
+        R::KIND
+    }
+
+    fn has_decisions(&self) -> bool {
+        R::IS_DECISION
+    }
+
+    fn changes(&self) -> u64 {
+        self.changes
+    }
+
+    fn save(&self, now: Timestamp) -> Vec<Vec<u8>> {
+        let kept = self.all().filter(|record| is_kept(*record, now));
+        kept.map(Message::encode_to_vec).collect()
+    }
+
+    fn lacks(&self, records: &[Vec<u8>], now: Timestamp) -> bool {
+        decode(records, now).any(|copy| self.merged(copy).is_some())
+    }
+
+    fn restore(&mut self, records: &[Vec<u8>], now: Timestamp) {
+        decode(records, now).for_each(|copy| self.merge(copy));
+    }
+
     fn write(&mut self, request: &mut JournalRequest) {
         for key in std::mem::take(&mut self.unconfirmed) {
             self.queue(key);

@@ -28,6 +28,7 @@ const STORED_EVERY_MS: u64 = 5000;
 
 impl Record for OutageRecord {
     const KIND: &'static str = "outage";
+    const IS_DECISION: bool = false;
     const MOST: usize = 20_000;
     const KEPT_FOR: Duration = Duration::from_hours(90 * 24);
 

@@ -28,9 +28,11 @@ use rampmeter_api::{convert::WireError, store as stored};
 use super::{AgentPresence, Candidate, ConfigChange, ConfigRecord, FileStanding, Presence};
 pub(crate) use access::{decode_access, encode_access};
 pub(super) use breaker::{decode_record, encode_record};
+pub(crate) use breaker::{over, read_over};
 pub(super) use diversions::{decode_diversions, encode_diversions};
 pub(super) use service_view::{decode_service_view, encode_service_view};
 pub(super) use steering::{decode_steering, encode_steering};
+pub(crate) use steering::{drain, read_drain};
 pub(super) use unknown::unknown_fields;
 pub(super) use usage::{decode_usage, encode_usage};
 pub(super) use view::{decode_view, encode_view};
@@ -178,7 +180,7 @@ pub(super) fn decode_presence(bytes: &[u8]) -> Decoded<Presence> {
 }
 
 /// Encodes the fleet file in force.
-pub(super) fn encode_config(config: &ConfigRecord) -> Vec<u8> {
+pub(crate) fn encode_config(config: &ConfigRecord) -> Vec<u8> {
     stored::ConfigRecord {
         revision: config.revision,
         yaml: config.yaml.clone(),
@@ -235,7 +237,7 @@ fn decode_change(change: stored::ConfigChange) -> ConfigChange {
 }
 
 /// Decodes it.
-pub(super) fn decode_config(bytes: &[u8]) -> Decoded<ConfigRecord> {
+pub(crate) fn decode_config(bytes: &[u8]) -> Decoded<ConfigRecord> {
     let config: stored::ConfigRecord = parse("configuration record", bytes)?;
     Ok(ConfigRecord {
         revision: config.revision,

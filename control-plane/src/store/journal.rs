@@ -46,7 +46,7 @@ pub struct JournalRequest {
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct JournalReply {
-    /// The journal's name. It changes when the store has lost its data.
+    /// The journal's name. It changes when the store has lost any of its data.
     pub journal: String,
     /// Oldest first, those just added included.
     pub entries: Vec<(JournalId, JournalEntry)>,

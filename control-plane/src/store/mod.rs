@@ -264,6 +264,11 @@ pub trait Store: Send + Sync {
         Box::pin(async { Ok(JournalReply::default()) })
     }
 
+    /// Whether its data outlive a restart, as far as it tells.
+    fn is_durable(&self) -> Answer<'_, bool> {
+        Box::pin(async { Ok(false) })
+    }
+
     /// The store's identity; `None` until that is decided. A store that does not keep
     /// it goes by this replica alone.
     fn identify(&self, ask: Identify) -> Answer<'_, Option<Identity>> {

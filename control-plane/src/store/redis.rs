@@ -16,7 +16,8 @@
 //! | `rm:{fleet}:identity` | the store's identity | for ever |
 //! | `rm:{fleet}:earlier` | earlier fleet files by revision | the last ones |
 //! | `rm:{fleet}:access` | revocations and used join tokens | for ever |
-//! | `rm:{fleet}:journal` | outages, hosts, drained endpoints and tokens, a stream | until replicas remove them |
+//! | `rm:{fleet}:journal` | records that replicas merge, a stream | until replicas remove them |
+//! | `rm:{fleet}:exchanges:REPLICA` | how often that replica has read the journal | 10 min |
 //! | `rm:{…}:hints:DB` | a channel for each group; channels ignore databases | |
 //!
 //! The number of commands depends on backends, services and how often replicas
@@ -497,6 +498,10 @@ impl Store for RedisStore {
 
     fn journal(&self, request: JournalRequest) -> Answer<'_, JournalReply> {
         Box::pin(self.exchange_journal(request))
+    }
+
+    fn is_durable(&self) -> Answer<'_, bool> {
+        Box::pin(self.invoke(self.scripts.durable.key(Group::FLEET.key("access"))))
     }
 
     fn identify(&self, ask: Identify) -> Answer<'_, Option<Identity>> {

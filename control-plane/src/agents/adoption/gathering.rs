@@ -123,7 +123,7 @@ impl Gathering {
             tracing::warn!(
                 count = left_out.len(), %first,
                 "only one of the agents that came back holds what an operator set: it is not taken \
-                 over; set it again if it is wanted"
+                 over unless a backup has it; else set it again if it is wanted"
             );
         }
         for decision in of_fleet.backends.values_mut() {

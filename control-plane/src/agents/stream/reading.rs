@@ -9,7 +9,7 @@ use rampmeter_api::{
     v1::{self, connect_request::Message},
 };
 use tokio::{
-    sync::mpsc,
+    sync::{mpsc, oneshot},
     time::{Instant, sleep_until},
 };
 use tonic::Status;
@@ -58,6 +58,8 @@ struct Reader<'a> {
     plane: &'a Arc<Plane>,
     session: &'a Session,
     answers: mpsc::Sender<u64>,
+    /// A stream hands in one backup at most.
+    backup: Option<oneshot::Sender<Box<v1::Backup>>>,
     ingest: Ingest,
 }
 
@@ -67,11 +69,13 @@ pub(super) async fn run(
     session: &Session,
     mut inbound: impl Stream<Item = Result<Inbound, Status>> + Unpin,
     answers: mpsc::Sender<u64>,
+    backup: oneshot::Sender<Box<v1::Backup>>,
 ) -> End {
     let mut reader = Reader {
         plane,
         session,
         answers,
+        backup: Some(backup),
         ingest: Ingest::default(),
     };
     let mut last_message = Instant::now();
@@ -129,6 +133,12 @@ impl Reader<'_> {
         }
         if let Some(report) = &inbound.host {
             hosts::record(self.plane, &self.session.who.agent, report);
+        }
+        if let Some(backup) = inbound.backup
+            && let Some(asked) = self.backup.take()
+        {
+            // Nobody may wait for it.
+            let _ = asked.send(backup);
         }
         match inbound.message {
             Some(Message::Report(report)) => {

@@ -16,6 +16,7 @@ use tonic::Status;
 
 use crate::{
     agents::{Grant, Session},
+    backup::stream::Step,
     decide::probes::Assignment,
     plane::Plane,
 };
@@ -46,6 +47,7 @@ pub(super) enum Trigger {
     DrainedEndpoints,
     /// The same of the splits that are rolled back.
     Rollbacks,
+    Backup(Step),
     /// Reports are wanted.
     Ask,
     /// A heartbeat is due.

@@ -33,6 +33,7 @@ use crate::{
         table::{Changes, Position},
         wire::Outbound,
     },
+    backup::stream::{Exchange, Step},
     clock::jitter,
     config::Fleet,
     endpoint_drains,
@@ -56,7 +57,7 @@ pub(crate) struct Writer {
     session: Arc<Session>,
     table: WatchStream<u64>,
     triggers: Triggers,
-    /// The messages of one trigger: three at most.
+    /// The messages of one trigger: four at most.
     waiting: VecDeque<Bytes>,
     /// The stream ends after them, with or without an error.
     end: Option<Result<(), Box<Status>>>,
@@ -70,7 +71,10 @@ pub(crate) struct Writer {
     fleet: String,
     /// See [`Accepted::returns`].
     returns: bool,
-    config_sent: u64,
+    /// See [`Exchange::holds_back`].
+    holds_back: bool,
+    /// Revision and hash of the last fleet file sent.
+    config_sent: (u64, u64),
     /// Hash of the fleet file that the agent had when it came; 0: none, or another was sent.
     config_hash: u64,
     nonce: u64,
@@ -109,6 +113,7 @@ impl Writer {
         accepted: Accepted,
         heartbeats: mpsc::Receiver<u64>,
         refused: oneshot::Receiver<Status>,
+        backups: Exchange,
     ) -> Self {
         let session = accepted.session;
         session.told().acknowledges_within = pace::acknowledge_within(plane.agents.count());
@@ -125,12 +130,16 @@ impl Writer {
             sent: None,
             is_settled: false,
             returns: accepted.returns,
+            holds_back: backups.holds_back,
             // Sent again whatever revision the agent holds: a store that was lost counts
             // its revisions anew, so equal numbers may be different files.
-            config_sent: 0,
+            config_sent: (0, 0),
             config_hash: accepted.config_hash,
             nonce: OUR_NONCES,
         };
+        writer
+            .triggers
+            .push(backups.steps.map(Trigger::Backup).boxed());
         writer.send(Message::Welcome(writer.welcome()));
         writer.follow_state();
         writer
@@ -148,6 +157,8 @@ impl Writer {
             Trigger::Allowances => return self.send_allowances(),
             Trigger::DrainedEndpoints => return self.send_drained_endpoints(),
             Trigger::Rollbacks => return self.send_rollbacks(),
+            Trigger::Backup(Step::Send(message)) => return self.waiting.push_back(message),
+            Trigger::Backup(Step::Release) => return self.release(),
             Trigger::Ask => self.session.asking.take().map(Message::ReportNow),
             Trigger::Pong(nonce) => Some(Message::Heartbeat(v1::Heartbeat { nonce })),
             Trigger::Ping => {
@@ -167,6 +178,18 @@ impl Writer {
         }
     }
 
+    /// Sends what was held back.
+    fn release(&mut self) {
+        if !std::mem::take(&mut self.holds_back) {
+            return;
+        }
+        if self.plane.journal.lock().is_read {
+            self.send_drained_endpoints();
+            self.send_rollbacks();
+        }
+        self.follow_state();
+    }
+
     fn follow_state(&mut self) {
         if *self.plane.ending.borrow() {
             return self.go_away("this replica shuts down");
@@ -174,6 +197,9 @@ impl Writer {
         let dismissed = self.session.dismissed.borrow().clone();
         if !dismissed.is_empty() {
             return self.go_away(&dismissed);
+        }
+        if self.holds_back {
+            return;
         }
         let fleet = self.plane.fleet();
         let in_force = self.plane.in_force();
@@ -223,10 +249,10 @@ impl Writer {
             self.session
                 .dismiss(&format!("POP {pop} is no longer in the configuration"));
         }
-        if current.revision == self.config_sent {
+        if (current.revision, current.yaml_hash) == self.config_sent {
             return;
         }
-        self.config_sent = current.revision;
+        self.config_sent = (current.revision, current.yaml_hash);
         let held = std::mem::take(&mut self.config_hash);
         let unchanged = held != 0 && held == current.yaml_hash && reduced.is_none();
         let config = v1::Config {
@@ -259,7 +285,7 @@ impl Writer {
     }
 
     fn send_drained_endpoints(&mut self) {
-        if self.agent_lacks(ENDPOINT_DRAIN) {
+        if self.holds_back || self.agent_lacks(ENDPOINT_DRAIN) {
             return;
         }
         let mut message = PlaneMessage::default();
@@ -268,7 +294,7 @@ impl Writer {
     }
 
     fn send_rollbacks(&mut self) {
-        if self.agent_lacks(SPLIT) {
+        if self.holds_back || self.agent_lacks(SPLIT) {
             return;
         }
         let mut message = PlaneMessage::default();

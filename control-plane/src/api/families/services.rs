@@ -40,31 +40,35 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
         all.gauge(format!("rampmeter_control_{name}"), help)
             .by(&["service"], values);
     }
-    let regions = || {
-        services.iter().flat_map(|(service, seen)| {
-            let regions = seen.steering.plan.iter().flat_map(|plan| &plan.regions);
-            regions.map(move |(region, figures)| {
-                let labels = of_region(service.as_str(), region.as_str());
-                (
-                    labels,
-                    figures.planned,
-                    seen.steering.drains.contains_key(region),
-                )
-            })
+    let planned = services.iter().flat_map(|(service, seen)| {
+        let regions = seen.steering.plan.iter().flat_map(|plan| &plan.regions);
+        regions.map(|(region, figures)| {
+            (
+                of_region(service.as_str(), region.as_str()),
+                figures.planned,
+            )
         })
-    };
+    });
     let help = "Requests that the plan sends to a backend, per second.";
     all.gauge("rampmeter_control_plan_backend_per_second", help)
-        .by(
-            &BACKEND,
-            regions().map(|(labels, planned, _)| (labels, planned)),
-        );
+        .by(&BACKEND, planned);
+    let drained = services.iter().flat_map(|(service, seen)| {
+        let (plan, drains) = (&seen.steering.plan, &seen.steering.drains);
+        // A service without requests has no plan, and one that agents have brought back names no regions.
+        let planned = plan.iter().flat_map(|plan| plan.regions.keys());
+        let regions = planned
+            .filter(|region| !drains.contains_key(*region))
+            .chain(drains.keys());
+        regions.map(|region| {
+            (
+                of_region(service.as_str(), region.as_str()),
+                drains.contains_key(region),
+            )
+        })
+    });
     all.gauge(
         "rampmeter_control_backend_drained",
         "An operator drains a backend.",
     )
-    .by(
-        &BACKEND,
-        regions().map(|(labels, _, is_drained)| (labels, is_drained)),
-    );
+    .by(&BACKEND, drained);
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use rampmeter_api::v1::{self, operator_service_server::OperatorService};
 use tonic::{Request, Response, Status};
 
-use crate::plane::Plane;
+use crate::{orders, plane::Plane};
 
 /// The service.
 #[derive(Clone)]
@@ -51,7 +51,7 @@ impl OperatorService for Operator {
         &self,
         request: Request<v1::OverrideBackendRequest>,
     ) -> Result<Response<v1::OverrideBackendResponse>, Status> {
-        let set = overrides::set(&self.plane, request).await;
+        let set = orders::around(&self.plane, overrides::set(&self.plane, request)).await;
         set.map(Response::new)
     }
 
@@ -59,7 +59,7 @@ impl OperatorService for Operator {
         &self,
         request: Request<v1::ClearOverrideRequest>,
     ) -> Result<Response<v1::ClearOverrideResponse>, Status> {
-        let cleared = overrides::clear(&self.plane, request).await;
+        let cleared = orders::around(&self.plane, overrides::clear(&self.plane, request)).await;
         cleared.map(Response::new)
     }
 
@@ -67,7 +67,7 @@ impl OperatorService for Operator {
         &self,
         request: Request<v1::DrainRegionRequest>,
     ) -> Result<Response<v1::DrainRegionResponse>, Status> {
-        let drained = drains::set(&self.plane, request).await;
+        let drained = orders::around(&self.plane, drains::set(&self.plane, request)).await;
         drained.map(Response::new)
     }
 
@@ -75,7 +75,7 @@ impl OperatorService for Operator {
         &self,
         request: Request<v1::ClearDrainRequest>,
     ) -> Result<Response<v1::ClearDrainResponse>, Status> {
-        let cleared = drains::clear(&self.plane, request).await;
+        let cleared = orders::around(&self.plane, drains::clear(&self.plane, request)).await;
         cleared.map(Response::new)
     }
 

@@ -79,6 +79,12 @@ impl Splits {
                 false => status::not_among("split", name, known.iter().copied()),
             });
         }
+        for (name, _) in meant
+            .iter()
+            .filter(|(_, split)| split.rolled_back && rolled_back)
+        {
+            splits::repeat(plane, name);
+        }
         for (name, split) in meant
             .iter_mut()
             .filter(|(_, split)| split.rolled_back != rolled_back)

@@ -200,7 +200,7 @@ fn read_lease(lease: stored::Lease) -> Decoded<TrialLease> {
     })
 }
 
-fn over(over: &Override) -> stored::Override {
+pub(crate) fn over(over: &Override) -> stored::Override {
     let mode = match over.mode {
         Mode::Enforce => stored::Mode::Enforce,
         Mode::Shadow => stored::Mode::Shadow,
@@ -217,7 +217,7 @@ fn over(over: &Override) -> stored::Override {
     }
 }
 
-fn read_over(over: stored::Override) -> Decoded<Override> {
+pub(crate) fn read_over(over: stored::Override) -> Decoded<Override> {
     let mode = match over.mode() {
         stored::Mode::Enforce => Mode::Enforce,
         stored::Mode::Shadow => Mode::Shadow,

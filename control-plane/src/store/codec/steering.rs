@@ -122,7 +122,7 @@ fn share(what: &'static str, value: f64) -> Decoded<f64> {
     Ok(finite(what, value)?.min(1.0))
 }
 
-fn drain(region: &RegionName, drain: &Drain) -> stored::Drain {
+pub(crate) fn drain(region: &RegionName, drain: &Drain) -> stored::Drain {
     stored::Drain {
         region: region.to_string(),
         actor: drain.actor.clone(),
@@ -133,7 +133,7 @@ fn drain(region: &RegionName, drain: &Drain) -> stored::Drain {
     }
 }
 
-fn read_drain(drain: stored::Drain) -> Decoded<(RegionName, Drain)> {
+pub(crate) fn read_drain(drain: stored::Drain) -> Decoded<(RegionName, Drain)> {
     let read = Drain {
         actor: drain.actor,
         reason: drain.reason,

@@ -6,6 +6,10 @@ use crate::store::{
     journal::{MOST, PAGE},
 };
 
+/// Seconds for which the count of a replica's exchanges outlives the last. One that was away for longer has the
+/// journal written again.
+const COUNT_TTL: u64 = 600;
+
 /// An entry's id, kind and body.
 type Entry = (String, String, Vec<u8>);
 
@@ -17,8 +21,10 @@ impl RedisStore {
         let text = |JournalId(millis, sequence)| format!("{millis}-{sequence}");
         let mut call = self.scripts.journal.key(Group::FLEET.key("meta"));
         call.key(Group::FLEET.key("journal"));
+        call.key(Group::FLEET.key(&format!("exchanges:{}", self.replica)));
         call.arg(request.journal).arg(request.fresh);
         call.arg(text(request.after)).arg(PAGE).arg(MOST);
+        call.arg(self.seen().exchanges).arg(COUNT_TTL);
         call.arg(request.remove.len());
         for id in request.remove {
             call.arg(text(id));
@@ -26,7 +32,8 @@ impl RedisStore {
         for entry in &request.add {
             call.arg(&entry.kind).arg(&entry.body[..]);
         }
-        let (journal, entries): (String, Vec<Entry>) = self.invoke(call).await?;
+        let (journal, count, entries): (String, u64, Vec<Entry>) = self.invoke(call).await?;
+        self.seen().exchanges = count;
         let entries = entries.into_iter().filter_map(|(id, kind, body)| {
             let (millis, sequence) = id.split_once('-')?;
             let id = JournalId(millis.parse().ok()?, sequence.parse().ok()?);

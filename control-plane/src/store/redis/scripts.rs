@@ -14,6 +14,7 @@ pub(super) struct Scripts {
     pub(super) identity: Script,
     pub(super) access: Script,
     pub(super) journal: Script,
+    pub(super) durable: Script,
 }
 
 const CLOCK: &str = include_str!("../scripts/clock.lua");
@@ -32,10 +33,11 @@ impl Scripts {
             identity: of(&[include_str!("../scripts/identity.lua")]),
             access: of(&[include_str!("../scripts/access.lua")]),
             journal: of(&[include_str!("../scripts/journal.lua")]),
+            durable: of(&[include_str!("../scripts/durable.lua")]),
         }
     }
 
-    pub(super) fn all(&self) -> [&Script; 8] {
+    pub(super) fn all(&self) -> [&Script; 9] {
         [
             &self.sync,
             &self.commit,
@@ -45,6 +47,7 @@ impl Scripts {
             &self.identity,
             &self.access,
             &self.journal,
+            &self.durable,
         ]
     }
 }

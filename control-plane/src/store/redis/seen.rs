@@ -14,6 +14,8 @@ use crate::store::{About, REPAIR_GRACE};
 pub(super) struct SeenRecords {
     /// The newest clock.
     pub(super) clock: Timestamp,
+    /// Exchanges of the journal that the store has confirmed.
+    pub(super) exchanges: u64,
     epochs: BTreeMap<Group, u64>,
     records: BTreeMap<About, Arc<SeenRecord>>,
 }

@@ -7,6 +7,8 @@ use rampmeter_api::v1;
 
 use super::render;
 use crate::{
+    access::durability,
+    backup::losses,
     config::{Fleet, requires},
     outages,
     plane::Plane,
@@ -32,6 +34,10 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
     add(
         outages::sentences(plane),
         "backends have an outage: `rampctl outages`",
+    );
+    add(
+        losses::sentences(plane),
+        "decisions are lost: `rampctl events`",
     );
     add(refusing(plane), "services refuse requests");
     if let Some(live) = plane.in_force() {
@@ -60,6 +66,8 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
     add(lost.collect(), "agents are lost");
     add(host_files(plane, agents), "agents refuse their host file");
     add(files(plane), "fleet files are not in force");
+    all.extend(durability::problem(plane));
+    all.extend(plane.backups.problem());
     all
 }
 

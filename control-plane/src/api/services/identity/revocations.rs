@@ -26,10 +26,10 @@ impl Identities {
             id.make_ascii_lowercase();
         }
         let caller = fields::caller(&request.actor, &request.reason, from)?;
-        let Some(pki) = &self.plane.access.pki else {
+        if self.plane.access.pki.is_none() {
             let message = "nothing was ever issued: this control plane runs without --pki";
             return Err(status::precondition("NO_AUTHORITY", message));
-        };
+        }
         let subject = match &request.what {
             Some(What::Agent(agent)) => Subject::Agent(agent),
             Some(What::Person(name)) => Subject::Person(name),
@@ -68,16 +68,10 @@ impl Identities {
         .await?;
         let summary = format!("{subject} was revoked");
         self.report(summary, Some(&caller)).await;
-        let record = self.plane.access.record.borrow().clone();
-        let is_lost = self.plane.store_name == "memory" && pki.keep(&record).is_err();
+        warnings.extend(access::durability::check(&self.plane).await);
         // A token that the caller makes next must not be revoked, too.
         let rest = at.duration_since(SystemTime::now()).unwrap_or_default();
         tokio::time::sleep(rest.min(Duration::from_secs(1))).await;
-        if is_lost {
-            let why = "this is forgotten when the control plane restarts: its store is memory, and \
-                       --pki cannot be written";
-            warnings.push(why.to_owned());
-        }
         if !made.is_empty() {
             warnings.push(format!(
                 "the tokens that {subject} made {fate}: {}",

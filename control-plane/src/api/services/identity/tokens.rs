@@ -15,6 +15,7 @@ use crate::{
 
 impl Record for v1::Token {
     const KIND: &'static str = "token";
+    const IS_DECISION: bool = false;
     const MOST: usize = 10_000;
     const KEPT_FOR: Duration = Duration::ZERO;
 

@@ -128,7 +128,8 @@ fn is_admin<T>(plane: &Plane, request: &Request<T>) -> bool {
 async fn earlier(plane: &Plane, fleet: &Fleet, revision: u64) -> Result<ConfigRecord, Status> {
     let found = plane.store.earlier_config(revision);
     let found = plane.look("earlier_config", found).await;
-    found.map_err(|e| status::of_store(&e))?.ok_or_else(|| {
+    let found = found.map_err(|e| status::of_store(&e))?;
+    found.filter(|record| !fleet.contradicts(record)).ok_or_else(|| {
         let message = format!(
             "revision {revision} is not kept; revision {} is in force, and `rampctl config --history` \
              lists those before it",
@@ -140,6 +141,10 @@ async fn earlier(plane: &Plane, fleet: &Fleet, revision: u64) -> Result<ConfigRe
 
 fn change(mut change: ConfigChange) -> v1::ConfigChange {
     secrets::hide_in_summary(&mut change.summary);
+    // Only an operator gives a reason.
+    if change.actor.is_empty() {
+        change.reason.clear();
+    }
     v1::ConfigChange {
         revision: change.revision,
         apply_time: Some(timestamp(change.applied)),

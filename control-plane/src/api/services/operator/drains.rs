@@ -15,6 +15,7 @@ use crate::{
     config::Fleet,
     decide::commit::{ATTEMPTS, Attempt, KnownService},
     events::Caller,
+    orders,
     plane::Plane,
     status,
 };
@@ -195,6 +196,10 @@ async fn put(
         let attempt = known.attempt(plane, &settings, input, now, Some(caller));
         match attempt.await.map_err(|e| status::of_store(&e))? {
             Attempt::Done(_) | Attempt::Unchanged(_) => {
+                orders::note(
+                    plane,
+                    orders::of_steering(&known.name, region, &known.steering),
+                );
                 plane.mailbox.urge_services([known.name.clone()]);
                 return Ok(known);
             }

@@ -11,6 +11,7 @@ use super::{fields, standing::ServiceStanding};
 use crate::{
     decide::commit::{ATTEMPTS, Attempt, BackendRecord},
     events::Caller,
+    orders,
     plane::Plane,
     status,
 };
@@ -96,6 +97,7 @@ async fn put(
         let attempt = known.attempt_by(plane, policy, input, now, Some(caller));
         match attempt.await.map_err(|e| status::of_store(&e))? {
             Attempt::Done(_) | Attempt::Unchanged(_) => {
+                orders::note(plane, orders::of_breaker(&known.name, &known.breaker));
                 plane.mailbox.urge([known.name.clone()]);
                 return Ok(known);
             }

@@ -4,7 +4,7 @@ use breaker_core::{BackendName, Version, ids::ServiceName};
 
 use super::{RedisServer, join};
 use crate::store::{
-    About, Commit, EventQuery, Hint, REPAIR_GRACE, Store, StoreError, SyncRequest,
+    About, Commit, EventQuery, Hint, JournalRequest, REPAIR_GRACE, Store, StoreError, SyncRequest,
     redis::{Group, RedisStore},
     testing::{
         Sample, State, backend, contract::wait_for, marked, open_until, read, sync, try_read, until,
@@ -423,4 +423,40 @@ async fn a_groups_events_are_bounded() {
         ..EventQuery::default()
     };
     assert_eq!(store.events(query).await.unwrap().events.len(), kept);
+}
+
+#[tokio::test]
+async fn the_journal_gets_a_new_name_only_if_writes_were_lost() {
+    let mut server = RedisServer::start(&[]);
+    let a = join(&server, "a").await;
+    let name = async |store: &RedisStore, known: &str, fresh: &str| {
+        let request = JournalRequest {
+            journal: known.to_owned(),
+            fresh: fresh.to_owned(),
+            ..JournalRequest::default()
+        };
+        soon("a reply", async || {
+            store.journal(request.clone()).await.ok()
+        })
+        .await
+        .journal
+    };
+    assert_eq!(name(&a, "", "one").await, "one");
+    server.run::<()>(&["SAVE"]);
+    server.restart();
+    assert_eq!(name(&a, "one", "two").await, "one");
+    server.restart();
+    // A new replica notices nothing, and hides nothing.
+    let b = join(&server, "b").await;
+    assert_eq!(name(&b, "", "two").await, "one");
+    assert_eq!(name(&a, "one", "two").await, "two");
+    assert_eq!(name(&a, "two", "three").await, "two");
+}
+
+#[tokio::test]
+async fn a_server_is_durable_with_an_append_only_file() {
+    for (setting, expected) in [("no", false), ("yes", true)] {
+        let server = RedisServer::start(&["--appendonly", setting]);
+        assert_eq!(join(&server, "a").await.is_durable().await, Ok(expected));
+    }
 }

@@ -1,0 +1,137 @@
+//! What a backup has. A new table of the journal is in it without a change here.
+
+use std::{fmt, time::SystemTime};
+
+use rampmeter_api::v1;
+
+use crate::{
+    access, config,
+    journal::AnyTable,
+    plane::Plane,
+    store::{AccessRecord, ConfigRecord, codec},
+};
+
+/// A kind of decisions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Kind {
+    /// Without its candidate.
+    Config,
+    /// A table of the journal.
+    Journal(&'static str),
+    /// Without the uses and makers of tokens, which change with every agent that joins.
+    Revocations,
+}
+
+impl Kind {
+    /// In the order of restoring: the journal's records are about the configuration.
+    pub(super) fn all(plane: &Plane) -> Vec<Self> {
+        let mut all = vec![Self::Config];
+        all.extend(
+            plane
+                .journal
+                .lock()
+                .decisions()
+                .map(|table| Self::Journal(table.kind())),
+        );
+        all.push(Self::Revocations);
+        all
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Config => "config",
+            Self::Journal(kind) => kind,
+            Self::Revocations => "revocations",
+        }
+    }
+
+    /// What this replica knows. Replicas that know the same give the same bytes.
+    pub(super) fn save(self, plane: &Plane) -> v1::BackupPart {
+        let mut part = v1::BackupPart::default();
+        self.name().clone_into(&mut part.kind);
+        part.records = match self {
+            Self::Config => Vec::from_iter(plane.fleet().map(|fleet| {
+                codec::encode_config(&ConfigRecord {
+                    candidate: None,
+                    ..(&*fleet).into()
+                })
+            })),
+            Self::Journal(kind) => in_table(plane, kind, |table| table.save(plane.clock.now())),
+            Self::Revocations => vec![codec::encode_access(&own_revocations(plane))],
+        };
+        part
+    }
+
+    /// Whether a backup has decisions that this replica lacks.
+    pub(super) fn lacks(self, plane: &Plane, backup: &v1::Backup) -> bool {
+        match self {
+            Self::Config => config_of(backup).is_some_and(|copy| config::lacks(plane, &copy)),
+            Self::Journal(kind) => in_table(plane, kind, |table| {
+                table.lacks(self.records(backup), plane.clock.now())
+            }),
+            Self::Revocations => own_revocations(plane).merge(&revocations_of(backup)),
+        }
+    }
+
+    /// Merges them. The store gets them as it gets this replica's own.
+    pub(super) async fn restore(self, plane: &Plane, backup: &v1::Backup) {
+        match self {
+            Self::Config => {
+                if let Some(copy) = config_of(backup) {
+                    config::restore(plane, &copy).await;
+                }
+            }
+            Self::Journal(kind) => in_table(plane, kind, |table| {
+                table.restore(self.records(backup), plane.clock.now())
+            }),
+            Self::Revocations => access::restore(plane, &revocations_of(backup)).await,
+        }
+    }
+
+    fn records(self, backup: &v1::Backup) -> &[Vec<u8>] {
+        let part = backup.parts.iter().find(|part| part.kind == self.name());
+        part.map_or(&[], |part| &part.records)
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Config => f.write_str("the configuration"),
+            Self::Journal("order") => f.write_str("overrides and region drains"),
+            Self::Journal(kind) => write!(f, "{}s", kind.replace('-', " ")),
+            Self::Revocations => f.write_str("revocations"),
+        }
+    }
+}
+
+pub(super) fn in_words(kinds: &[Kind]) -> String {
+    Vec::from_iter(kinds.iter().map(Kind::to_string)).join(", ")
+}
+
+pub(super) fn config_of(backup: &v1::Backup) -> Option<ConfigRecord> {
+    let record = codec::decode_config(Kind::Config.records(backup).first()?).ok();
+    record.filter(config::is_plausible)
+}
+
+fn revocations_of(backup: &v1::Backup) -> AccessRecord {
+    let bytes = Kind::Revocations.records(backup).first();
+    let mut record = bytes
+        .and_then(|bytes| codec::decode_access(bytes).ok())
+        .unwrap_or_default();
+    record.expire(SystemTime::now());
+    record
+}
+
+fn own_revocations(plane: &Plane) -> AccessRecord {
+    AccessRecord {
+        revocations: plane.access.record.borrow().revocations.clone(),
+        ..AccessRecord::default()
+    }
+}
+
+fn in_table<T: Default>(plane: &Plane, kind: &str, act: impl FnOnce(&mut dyn AnyTable) -> T) -> T {
+    let mut tables = plane.journal.lock();
+    let table = tables.decisions().find(|table| table.kind() == kind);
+    table.map(act).unwrap_or_default()
+}

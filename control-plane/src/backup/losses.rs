@@ -1,0 +1,101 @@
+//! Decisions that were lost and could not be restored: an event, and for an hour a problem in `status` and a metric.
+
+use std::{sync::Arc, time::Duration};
+
+use breaker_core::Timestamp;
+use rampmeter_api::store::Loss;
+
+use crate::{
+    access::Pki,
+    journal::{self, Record},
+    plane::{Plane, pause},
+};
+
+/// Time for agents and other replicas to bring back what an emptied store had.
+pub(super) const RESTORED_WITHIN: Duration = Duration::from_secs(15);
+
+/// An authority of this age was not made for the fleet's first start.
+const OLD_AUTHORITY: Duration = Duration::from_hours(1);
+
+/// The key of the loss of everything.
+const EVERYTHING: &str = "everything";
+
+impl Record for Loss {
+    const KIND: &'static str = "loss";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 100;
+    const KEPT_FOR: Duration = Duration::from_hours(1);
+
+    fn key(&self) -> String {
+        self.key.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
+}
+
+/// One for each loss of the last hour.
+pub(crate) fn sentences(plane: &Plane) -> Vec<String> {
+    let losses = &plane.journal.lock().losses;
+    let texts = losses.all().map(|loss| loss.text.clone());
+    texts.filter(|text| !text.is_empty()).collect()
+}
+
+/// Reports a loss, unless one with this key is shown already.
+pub(crate) async fn report(plane: &Plane, key: &str, text: String) {
+    if set(plane, key, &text) {
+        super::report(plane, text).await;
+    }
+}
+
+/// Begins a loss, or ends it with an empty text. Returns whether that is news.
+fn set(plane: &Plane, key: &str, text: &str) -> bool {
+    let losses = &mut plane.journal.lock().losses;
+    let mut loss = losses.get(key).cloned().unwrap_or_default();
+    let is_news = loss.text.is_empty() != text.is_empty();
+    if is_news {
+        (loss.key, loss.text) = (key.to_owned(), text.to_owned());
+        loss.time_ms = plane.clock.now().as_millis().max(loss.time_ms + 1);
+        losses.put(loss);
+    }
+    is_news
+}
+
+/// Reports that the store has begun anew and nobody has restored it, and takes that back if somebody does.
+pub(crate) async fn run(plane: Arc<Plane>) {
+    let has_old_authority = plane.access.pki.as_ref().and_then(Pki::age) > Some(OLD_AUTHORITY);
+    let mut is_reported = false;
+    while pause(&plane, journal::EVERY).await {
+        // Agents have named the fleet.
+        let is_remembered = plane
+            .identity
+            .borrow()
+            .as_ref()
+            .is_some_and(|identity| !identity.made);
+        let Some(age) = age_of_new_history(&plane) else {
+            if std::mem::take(&mut is_reported) {
+                set(&plane, EVERYTHING, "");
+            }
+            continue;
+        };
+        if !is_reported && age >= RESTORED_WITHIN && (is_remembered || has_old_authority) {
+            is_reported = true;
+            let text = "the store was empty, and no replica or agent had a backup: unless this fleet is new, make \
+                its revocations, rollbacks, drains and applied files again";
+            report(&plane, EVERYTHING, text.to_owned()).await;
+        }
+    }
+}
+
+/// Notes that this replica has given a store its first configuration.
+pub(crate) fn note_beginning(plane: &Plane, applied: Timestamp) {
+    plane.backups.state().began = Some(applied);
+}
+
+/// The time since then, while the configuration's history still begins there. Whoever restores anything brings an
+/// earlier beginning.
+fn age_of_new_history(plane: &Plane) -> Option<Duration> {
+    let began = plane.backups.state().began?;
+    (plane.fleet()?.changes.last()?.applied == began).then(|| plane.clock.now().since(began))
+}

@@ -1,0 +1,79 @@
+//! A backup's digests and signature. Without `--pki` it has no signature: whoever may connect as an agent may then
+//! change everything anyway.
+
+use std::time::SystemTime;
+
+use rampmeter_api::v1;
+use ring::digest::{Context, SHA256};
+
+use crate::{access::Access, status};
+
+/// Most parts: many times the kinds that there are.
+const MOST_PARTS: usize = 64;
+
+/// Longest reason of a refusal, which may quote the agent's certificate.
+const REASON_LIMIT: usize = 200;
+
+/// Fills in digests and signature.
+pub(super) fn sign(access: &Access, backup: &mut v1::Backup) {
+    for part in &mut backup.parts {
+        part.digest = of_part(part);
+    }
+    backup.digest = of_whole(backup);
+    match access
+        .pki
+        .as_ref()
+        .map(|pki| pki.current().own.sign(&backup.digest))
+    {
+        Some(Ok(signed)) => (backup.signature, backup.certificate) = signed,
+        Some(Err(error)) => {
+            tracing::error!(%error, "agents' backups cannot be signed, and will restore nothing")
+        }
+        None => {}
+    }
+}
+
+/// Checks that it is as a control plane of this authority made it.
+pub(super) fn check(access: &Access, backup: &v1::Backup) -> Result<(), String> {
+    let is_whole = backup.parts.len() <= MOST_PARTS
+        && backup.digest == of_whole(backup)
+        && backup.parts.iter().all(|part| part.digest == of_part(part));
+    if !is_whole {
+        return Err("it was changed".to_owned());
+    }
+    let Some(pki) = &access.pki else {
+        return Ok(());
+    };
+    let checked = pki.current().roots.check_signature(
+        &backup.digest,
+        &backup.signature,
+        &backup.certificate,
+        SystemTime::now(),
+    );
+    checked.map_err(|why| {
+        format!(
+            "its signature does not count: {}",
+            status::shorten(&why.to_string(), REASON_LIMIT)
+        )
+    })
+}
+
+fn of_part(part: &v1::BackupPart) -> Vec<u8> {
+    digest(&part.kind, part.records.iter())
+}
+
+fn of_whole(backup: &v1::Backup) -> Vec<u8> {
+    digest(&backup.fleet, backup.parts.iter().map(|part| &part.digest))
+}
+
+fn digest<'a>(name: &'a str, items: impl Iterator<Item = &'a Vec<u8>>) -> Vec<u8> {
+    let mut hash = Context::new(&SHA256);
+    for item in [name.as_bytes()]
+        .into_iter()
+        .chain(items.map(Vec::as_slice))
+    {
+        hash.update(&(item.len() as u64).to_be_bytes());
+        hash.update(item);
+    }
+    hash.finish().as_ref().to_vec()
+}

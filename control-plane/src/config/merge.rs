@@ -1,0 +1,219 @@
+//! Which of two copies of the configuration stands. Pure.
+//!
+//! Revisions cannot say that: a store that lost data counts anew. The copy that was decided later stands. A file that a
+//! replica found at its start is no decision if the other copy shows that the fleet had run it before.
+
+use std::time::Duration;
+
+use breaker_core::Timestamp;
+
+use super::history;
+use crate::store::{ConfigChange, ConfigRecord};
+
+/// Marks a change that a replica makes as it starts. It is stored as the reason, which older control planes keep.
+pub(super) const AT_START: &str = "found at the start";
+
+/// For so long after an emptied store got its first file, agents may show which fleet it was.
+const RECOGNISED_WITHIN: Duration = Duration::from_mins(10);
+
+/// How many disks may have a fleet file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Disks {
+    /// The store is in memory. Its replica has missed no file, so any other than its last one is intended.
+    One,
+    Several,
+}
+
+/// The configuration that follows from both; `first` if they differ only in their candidate. Its revision is higher
+/// than that of a copy which it replaces.
+pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -> ConfigRecord {
+    let rank = |one: &ConfigRecord, other| {
+        (
+            follows(one, other),
+            decided(one, other, disks),
+            one.revision,
+        )
+    };
+    let (mut merged, replaced) = match rank(second, first) > rank(first, second) {
+        true => (second.clone(), first),
+        false => (first.clone(), second),
+    };
+    merged.digests = history::all_digests(&merged.digests, &replaced.digests);
+    if merged.revision <= replaced.revision
+        && (merged.revision, &merged.yaml) != (replaced.revision, &replaced.yaml)
+    {
+        merged.revision = replaced.revision + 1;
+        if let Some(last) = merged.changes.first().cloned() {
+            let revision = merged.revision;
+            merged.changes = history::changes(ConfigChange { revision, ..last }, &replaced.changes);
+        }
+    }
+    merged
+}
+
+/// Whether two copies are of one fleet, although their stores have different identities. A store gets a new one if it is
+/// emptied and a new agent is the first to come.
+pub(super) fn is_same_fleet(own: &ConfigRecord, other: &ConfigRecord, now: Timestamp) -> bool {
+    let began_anew = decided(own, other, Disks::Several).is_none()
+        && other.applied < own.applied
+        && now.since(own.applied) < RECOGNISED_WITHIN;
+    began_anew || follows(own, other) || follows(other, own)
+}
+
+/// Whether `one` has the last change of `other`.
+fn follows(one: &ConfigRecord, other: &ConfigRecord) -> bool {
+    let is_it = |change: &ConfigChange| {
+        change.applied == other.applied && Some(&change.digest) == other.digests.first()
+    };
+    one.changes.iter().any(is_it)
+}
+
+/// When somebody last decided about `one`.
+fn decided(one: &ConfigRecord, other: &ConfigRecord, disks: Disks) -> Option<Timestamp> {
+    // The first release kept no changes.
+    if one.changes.is_empty() {
+        return Some(one.applied);
+    }
+    let is_decision =
+        |change: &&ConfigChange| !(is_at_start(change) && ran_before(other, change, disks));
+    one.changes
+        .iter()
+        .find(is_decision)
+        .map(|change| change.applied)
+}
+
+/// Older control planes give no reason.
+fn is_at_start(change: &ConfigChange) -> bool {
+    change.actor.is_empty() && (change.reason == AT_START || change.revision == 1)
+}
+
+fn ran_before(record: &ConfigRecord, change: &ConfigChange, disks: Disks) -> bool {
+    let mut changes = record.changes.iter();
+    let run = match disks {
+        Disks::One => changes.find(|run| run.actor.is_empty()),
+        Disks::Several => changes.rfind(|run| run.digest == change.digest),
+    };
+    match run {
+        Some(run) => run.digest == change.digest && run.applied < change.applied,
+        None => record.digests.contains(&change.digest),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::events::Caller;
+
+    /// From changes, oldest first: a file's letter; `s` at a start, `d` on disk later, or `h` by hand; the minute.
+    fn record(changes: &str) -> ConfigRecord {
+        changes
+            .split(' ')
+            .fold(ConfigRecord::default(), |before, change| {
+                let (yaml, mut caller) = (change[..1].to_owned(), Caller::default());
+                match &change[1..2] {
+                    "s" => caller.reason = AT_START.to_owned(),
+                    "h" => caller.actor = "ana".to_owned(),
+                    _ => {}
+                }
+                let (revision, applied) =
+                    (before.revision + 1, minute(change[2..].parse().unwrap()));
+                let change = history::change(revision, &yaml, "", &caller, applied, String::new());
+                ConfigRecord {
+                    revision,
+                    yaml,
+                    applied,
+                    digests: history::digests(&change.digest, &before.digests),
+                    changes: history::changes(change, &before.changes),
+                    ..before
+                }
+            })
+    }
+
+    fn minute(minute: u64) -> Timestamp {
+        Timestamp::from_millis(minute * 60_000)
+    }
+
+    #[test]
+    fn the_later_decision_stands_in_any_order_and_merging_again_changes_nothing() {
+        use Disks::{One, Several};
+        for (what, one, other, disks, expected) in [
+            ("an older dump", "As1 Bh2", "As1", Several, "B2"),
+            ("a clock that went back", "As5 Bh2", "As5", Several, "B2"),
+            (
+                "an old file on an empty store",
+                "As1 Bd2 Ch3",
+                "Bs4",
+                Several,
+                "C3",
+            ),
+            (
+                "the same file on an empty store",
+                "As1 Bd2",
+                "Bs4",
+                Several,
+                "B2",
+            ),
+            (
+                "an old file on an older dump",
+                "As1 Bd2 Ch3",
+                "As1 Bs4",
+                Several,
+                "C3",
+            ),
+            ("two old files", "As1 Bd2", "Bs3 As4", Several, "B3"),
+            (
+                "a new file on an empty store",
+                "As1 Bh2",
+                "Cs3",
+                Several,
+                "C3",
+            ),
+            (
+                "a change since the loss",
+                "As1 Bh2 Ch3",
+                "As4 Bh5",
+                Several,
+                "B4",
+            ),
+            (
+                "a file put back since the loss",
+                "As1 Bd2",
+                "Bs3 Ad4",
+                Several,
+                "A3",
+            ),
+            ("the only disk is as it was", "As1 Bh2", "As3", One, "B2"),
+            ("the only disk has a file back", "As1 Bd2", "As3", One, "A3"),
+        ] {
+            let (one, other) = (record(one), record(other));
+            let merged = merge(&one, &other, disks);
+            assert_eq!(
+                format!("{}{}", merged.yaml, merged.revision),
+                expected,
+                "{what}"
+            );
+            assert_eq!(merge(&other, &one, disks), merged, "{what}");
+            for copy in [&one, &other] {
+                assert_eq!(merge(copy, &merged, disks), merged, "{what}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_store_that_has_just_begun_with_a_fleets_file_is_that_fleets() {
+        for (own, now, expected) in [
+            ("As5", 6, true),
+            ("As1 Bh3 Ch4", 99, true),
+            ("As5", 99, false),
+            ("Cs5", 6, false),
+            ("As5 Ch6", 7, false),
+            ("As2", 6, false),
+        ] {
+            assert_eq!(
+                is_same_fleet(&record(own), &record("As1 Bh3"), minute(now)),
+                expected,
+                "{own} at {now}"
+            );
+        }
+    }
+}
