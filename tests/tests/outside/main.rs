@@ -3,6 +3,7 @@
 
 mod certificates;
 mod discovery;
+mod durability;
 mod files;
 mod issuer;
 mod kubernetes;
