@@ -78,12 +78,14 @@ x-sentinel: &sentinel
 services:
   redis-a:
     <<: *redis
-    command: [redis-server, --save, "", --maxmemory-policy, noeviction, --protected-mode, "no"]
+    command: [redis-server, --appendonly, "yes", --maxmemory-policy, noeviction, --protected-mode, "no"]
     networks: {default: {ipv4_address: 172.29.77.2}}
+    volumes: [redis-a:/data]
   redis-b:
     <<: *redis
-    command: [redis-server, --save, "", --maxmemory-policy, noeviction, --protected-mode, "no", --replicaof, 172.29.77.2, "6379"]
+    command: [redis-server, --appendonly, "yes", --maxmemory-policy, noeviction, --protected-mode, "no", --replicaof, 172.29.77.2, "6379"]
     networks: {default: {ipv4_address: 172.29.77.3}}
+    volumes: [redis-b:/data]
   sentinel-1: *sentinel
   sentinel-2: *sentinel
   sentinel-3: *sentinel
@@ -162,6 +164,8 @@ networks:
 volumes:
   authority:
   join:
+  redis-a:
+  redis-b:
   scrape:
   state-fra1:
   state-iad1:

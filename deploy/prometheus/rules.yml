@@ -179,6 +179,14 @@ groups:
           summary: "{{ $labels.target }} is rolled back, and gets no users of {{ $labels.service }}"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#split-rolled-back"
 
+      - alert: RampmeterDecisionsLost
+        expr: max(rampmeter_control_decisions_lost) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: The store has lost decisions that no replica or agent could restore
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#decisions-lost"
+
       - alert: RampmeterFleetFileNotInForce
         expr: rampmeter_control_config_refused == 1 or rampmeter_control_config_file_differs == 1
         for: 5m

@@ -338,3 +338,18 @@ tests:
             exp_annotations:
               summary: v2 is rolled back, and gets no users of pay
               runbook_url: /consoles/rampmeter-runbook.html#split-rolled-back
+
+  - name: lost decisions alert once, unless a late agent restores them
+    interval: 30s
+    input_series:
+      - {series: 'rampmeter_control_decisions_lost{instance="c1"}', values: "0 1 0 0 1x10"}
+      - {series: 'rampmeter_control_decisions_lost{instance="c2"}', values: "0 1 0 0 1x10"}
+    alert_rule_test:
+      - {alertname: RampmeterDecisionsLost, eval_time: 45s, exp_alerts: []}
+      - alertname: RampmeterDecisionsLost
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: The store has lost decisions that no replica or agent could restore
+              runbook_url: /consoles/rampmeter-runbook.html#decisions-lost

@@ -20,6 +20,7 @@ controlPlane:
   enabled: true
   replicas: 2
   # Where the replicas meet. docs/operations.md has the forms for Sentinel and Redis Cluster.
+  # It needs `appendonly yes` and a persistent volume: the pods have no disk that keeps revocations.
   store: redis://redis:6379
   # With a password, leave it out above and name a Secret here that has the whole address as `store`, and
   # `sentinel-password` if sentinels have their own.
