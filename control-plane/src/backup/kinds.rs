@@ -82,7 +82,7 @@ impl Kind {
                 }
             }
             Self::Journal(kind) => in_table(plane, kind, |table| {
-                table.restore(self.records(backup), plane.clock.now())
+                table.restore(self.records(backup), plane.clock.now());
             }),
             Self::Revocations => access::restore(plane, &revocations_of(backup)).await,
         }

@@ -27,7 +27,7 @@ pub(super) fn sign(access: &Access, backup: &mut v1::Backup) {
     {
         Some(Ok(signed)) => (backup.signature, backup.certificate) = signed,
         Some(Err(error)) => {
-            tracing::error!(%error, "agents' backups cannot be signed, and will restore nothing")
+            tracing::error!(%error, "agents' backups cannot be signed, and will restore nothing");
         }
         None => {}
     }

@@ -81,12 +81,12 @@ async fn all_end_with_the_last_decisions_after_any_losses_and_restarts() {
 impl World {
     async fn start() -> Self {
         let (site, backend) = (Site::new(), async |name| {
-            ScriptedBackend::local(name).await.unwrap()
+            ScriptedBackend::local(name).await.expect("it starts")
         });
         let mut world = Self {
             replicas: Vec::new(),
             agents: Vec::new(),
-            redis: RedisServer::start(&["--dir", site.path("").to_str().unwrap()]),
+            redis: RedisServer::start(&["--dir", site.path("").to_str().expect("text")]),
             backends: [backend("kept").await, backend("taken").await],
             decided: Decided::default(),
             site,
@@ -101,11 +101,11 @@ impl World {
             ];
             let replica = ControlPlane::start_with(&file, &world.redis.url(), flags)
                 .await
-                .unwrap();
+                .expect("it starts");
             let agent = AgentStart::new(name, "p", &replica.url(), &state)
                 .launch()
                 .await;
-            world.agents.push(agent.unwrap());
+            world.agents.push(agent.expect("it starts"));
             world.replicas.push(replica);
         }
         world.until_agreed(&[0, 1]).await;
@@ -194,19 +194,24 @@ services:
         // As with a mounted Secret.
         let _ = fs::remove_file(self.site.path("pki/revoked"));
         if loss == Loss::Everything {
-            fs::remove_file(self.site.path("dump.rdb")).unwrap();
+            fs::remove_file(self.site.path("dump.rdb")).expect("it is there");
         }
         if witness == Witness::Replica {
-            fs::remove_dir_all(&self.agents[informed].start.state_dir).unwrap();
+            fs::remove_dir_all(&self.agents[informed].start.state_dir).expect("it is there");
         }
         for part in parts {
             // Some come after the others have settled without them.
             sleep(Duration::from_secs(if rng.u8(..5) == 0 { 2 } else { 0 })).await;
             match part {
                 Part::Store => self.redis.restart(),
-                Part::Replica(at) => self.replicas[at].restart().await.unwrap(),
+                Part::Replica(at) => self.replicas[at].restart().await.expect("it starts"),
                 Part::Agent(at) => {
-                    self.agents[at] = self.agents[at].start.clone().launch().await.unwrap()
+                    self.agents[at] = self.agents[at]
+                        .start
+                        .clone()
+                        .launch()
+                        .await
+                        .expect("it starts");
                 }
             }
         }

@@ -43,7 +43,7 @@ async fn is_sent_again(
             _ => {
                 first
                     .write(&format!("HTTP/1.1 {failure}\r\ncontent-length: 0\r\n\r\n"))
-                    .await
+                    .await;
             }
         }
         let mut second = far.accept().await;
