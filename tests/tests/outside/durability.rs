@@ -1,4 +1,4 @@
-//! What was decided stays decided, whatever loses its data. `SEED=N` draws other decisions, losses and restarts.
+//! What was decided stays decided, whatever loses its data. `RAMPMETER_SEED=N` draws other decisions, losses and restarts.
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
@@ -58,8 +58,8 @@ struct World {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn all_end_with_the_last_decisions_after_any_losses_and_restarts() {
-    let seed = std::env::var("SEED").map_or(1, |seed| seed.parse().unwrap());
-    println!("SEED={seed}");
+    let seed = std::env::var("RAMPMETER_SEED").map_or(1, |seed| seed.parse().unwrap());
+    println!("RAMPMETER_SEED={seed}");
     let (rng, mut world) = (&mut Rng::with_seed(seed), World::start().await);
     let witnesses = |loss| [(loss, Witness::Replica), (loss, Witness::Agent)];
     let mut faults = [Loss::Everything, Loss::LatestWrites]
