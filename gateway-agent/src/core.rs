@@ -33,6 +33,7 @@ use crate::{
     attached::Proxy,
     backend::{
         connections::Connections,
+        discovery,
         endpoints::{Endpoints, Share},
         pool::Pool,
         retry::Budget,
@@ -216,7 +217,10 @@ impl Core {
     pub(crate) fn sweep(&self) {
         self.telemetry.refresh();
         self.connections.refresh();
-        for upstream in self.table().upstreams.values() {
+        let (table, host) = (self.table(), self.edge.host.load());
+        self.connections
+            .reserve(discovery::count(&table.snapshot, &host.options));
+        for upstream in table.upstreams.values() {
             upstream.endpoints.sweep();
         }
     }

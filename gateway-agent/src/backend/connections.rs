@@ -40,6 +40,8 @@ pub(crate) struct Connections {
     host: SharedHost,
     /// Connections to endpoints that there are descriptors for, all cores together.
     descriptors: u32,
+    /// Those of them that discovery uses.
+    reserved: Cell<u32>,
     /// Limits of the host file, refreshed every few seconds.
     limits: Cell<UpstreamLimits>,
     open: Cell<u32>,
@@ -72,6 +74,7 @@ impl Connections {
             share,
             host,
             descriptors: descriptors.unwrap_or(u32::MAX),
+            reserved: Cell::new(0),
             limits,
             open: Cell::new(0),
             pools: RefCell::default(),
@@ -94,6 +97,12 @@ impl Connections {
         self.auth_pools
             .borrow_mut()
             .retain(|pool| pool.upgrade().map(sweep).is_some());
+    }
+
+    /// Leaves descriptors to so many sources of endpoints, but keeps half for requests.
+    pub(crate) fn reserve(&self, sources: usize) {
+        let sources = u32::try_from(sources).unwrap_or(u32::MAX);
+        self.reserved.set(sources.min(self.descriptors / 2));
     }
 
     /// Limits of a response's header.
@@ -126,8 +135,11 @@ impl Connections {
 
     /// Connections that this core may have.
     fn most(&self) -> u32 {
-        self.share
-            .of(self.limits.get().max_connections.min(self.descriptors))
+        self.share.of(self
+            .limits
+            .get()
+            .max_connections
+            .min(self.descriptors - self.reserved.get()))
     }
 
     /// Those that it may still open.
@@ -255,6 +267,15 @@ mod tests {
         assert_eq!(fill(&connections, &greedy).len(), 0);
         drop(others);
         assert_eq!(fill(&connections, &greedy).len(), 10);
+    }
+
+    #[test]
+    fn discovery_gets_its_descriptors_up_to_half_of_all() {
+        let connections = connections(0, 1, Some(100));
+        for (sources, expected) in [(25, 60), (90, 40), (0, 80)] {
+            connections.reserve(sources);
+            assert_eq!(fill(&connections, &Rc::default()).len(), expected);
+        }
     }
 
     #[test]

@@ -87,6 +87,11 @@ pub(crate) async fn run(control: Shared, host: SharedHost, mut stop: watch::Rece
     }
 }
 
+/// How many sources this agent follows. Each has one connection or look-up at a time.
+pub(crate) fn count(table: &Snapshot, host: &HostOptions) -> usize {
+    sources(table, host).len()
+}
+
 /// Pods' addresses are of use only inside their own cluster.
 fn sources(table: &Snapshot, host: &HostOptions) -> BTreeMap<BackendName, Source> {
     let sources = table.backends().filter_map(|backend| {
