@@ -69,4 +69,23 @@ for argument in "$@"; do
 done
 host="$(rustc -vV | sed -n 's/^host: //p' | tr 'a-z-' 'A-Z_')"
 export "CARGO_TARGET_${host}_RUNNER=$PWD/tests/threads.sh"
-cargo test "${packages[@]}" --locked "$@"
+[ $# -eq 0 ] || exec cargo test "${packages[@]}" --locked "$@"
+
+# Simulated worlds need much CPU and no clock, and real fleets mostly wait. So the worlds run beside the other tests,
+# whenever a core is idle.
+simulated=(tests::detection:: tests::distance:: tests::kinds:: tests::rules:: tests::sharing::)
+log=$target/simulated-tests.log
+when_idle=(chrt --idle 0)
+"${when_idle[@]}" true 2>/dev/null || when_idle=(nice -n 19)
+# In a process group of their own, so that a failure or Ctrl-C ends them, too.
+set -m
+"${when_idle[@]}" cargo test --workspace --locked --tests -- "${simulated[@]}" </dev/null >"$log" 2>&1 &
+worlds=$!
+set +m
+trap 'kill -- "-$worlds" 2>/dev/null || true' EXIT
+cargo test --workspace --locked -- "${simulated[@]/#/--skip=}"
+say "waiting for the simulated worlds"
+status=0
+wait "$worlds" || status=$?
+cat "$log"
+exit "$status"
