@@ -42,12 +42,13 @@ fn key(event: &Event) -> Option<String> {
         Kind::Transition | Kind::ShadowTrip | Kind::SuspectVantage | Kind::RampCut => {
             format!("{} {} {}", event.from_state, event.to_state, event.subject)
         }
-        Kind::RampFinished | Kind::EpochStarted => event.subject.clone(),
+        Kind::RampFinished => event.subject.clone(),
         // The summary begins with the endpoint.
         Kind::EndpointHealthy | Kind::EndpointUnhealthy => {
             event.summary.split(' ').next()?.to_owned()
         }
-        Kind::ThrottleSet
+        Kind::EpochStarted
+        | Kind::ThrottleSet
         | Kind::ThrottleEnded
         | Kind::PlanChanged
         | Kind::PlanProposed
@@ -89,6 +90,20 @@ mod tests {
             )
         };
         fold(events).into_iter().map(row).collect()
+    }
+
+    #[test]
+    fn a_new_epoch_does_not_hide_what_was_lost_or_restored() {
+        let said = [
+            "restored from a backup",
+            "epoch 7 started",
+            "epoch 8 started",
+        ];
+        let events = said.map(|text| event(1, EventKind::EpochStarted, text));
+        assert_eq!(
+            folded(events),
+            [(said[0].to_owned(), 1, 1), (said[2].to_owned(), 2, 1)]
+        );
     }
 
     #[test]
