@@ -6,6 +6,7 @@ mod plain;
 pub(crate) mod processes;
 pub(crate) mod rampmeter;
 mod steered;
+mod told;
 mod upstream;
 
 use std::{io, rc::Rc, sync::Arc};
@@ -29,21 +30,23 @@ use crate::{
 pub(crate) const LEAD: f64 = 4.0;
 
 /// A kind of gateway.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Side {
     Rampmeter,
     Plain,
     Envoy,
+    Told,
 }
 
 impl Side {
-    pub(crate) const ALL: [Self; 3] = [Self::Rampmeter, Self::Plain, Self::Envoy];
+    pub(crate) const ALL: [Self; 4] = [Self::Rampmeter, Self::Plain, Self::Envoy, Self::Told];
 
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Rampmeter => "rampmeter",
             Self::Plain => "plain",
             Self::Envoy => "envoy",
+            Self::Told => "told",
         }
     }
 
@@ -75,13 +78,18 @@ impl Side {
                 .await
             }
             Self::Rampmeter => {
-                let fleet = rampmeter::Fleet::start(&backends).await?;
+                let fleet = Rc::new(rampmeter::Fleet::start(&backends).await?);
                 if log.is_some() {
                     fleet.explain_at_times(&backends);
                 }
-                callers::run(&backends, Rc::new(fleet)).await
+                Ok(tokio::try_join!(
+                    callers::run(&backends, fleet.clone()),
+                    fleet.restart(&backends)
+                )?
+                .0)
             }
             Self::Plain => callers::run(&backends, Rc::new(plain::Plain::new(&backends))).await,
+            Self::Told => callers::run(&backends, Rc::new(told::Told::new(&backends))).await,
             Self::Envoy => callers::run(&backends, Rc::new(envoy::Envoy::new(&backends))).await,
         }
     }

@@ -3,6 +3,7 @@
 //! beside nginx itself. docs/worlds.md is the manual.
 
 mod compare;
+mod families;
 mod gateways;
 mod log;
 mod model;
@@ -22,6 +23,7 @@ use anyhow::ensure;
 use clap::{Args, Parser, value_parser};
 
 use crate::{
+    families::Family,
     gateways::{Side, processes},
     log::Log,
     model::Stage,
@@ -40,8 +42,8 @@ const COMMAND: &str = "cargo run --release -p worlds --";
 /// Callers that are so many seconds late show that the machine was too busy.
 const TOO_LATE: f64 = 0.5;
 
-/// Runs Rampmeter, a plain proxy and a proxy with Envoy's outlier detection through the same troubles,
-/// and compares their callers' good answers.
+/// Runs Rampmeter, a plain proxy, one with Envoy's outlier detection and one that is told the workers
+/// through the same troubles, and compares their callers' good answers and waits.
 #[derive(Debug, Parser)]
 #[command(name = "worlds", version)]
 enum Command {
@@ -59,6 +61,9 @@ enum Command {
         /// Skips worlds whose fleet file sets `capacity_rps`
         #[arg(long)]
         defaults: bool,
+        /// Skips worlds with more than 6 agents or 40 requests a second
+        #[arg(long)]
+        small: bool,
         /// What Rampmeter's agents are
         #[arg(long, value_enum, default_value_t = AgentKind::Gateway)]
         kind: AgentKind,
@@ -80,6 +85,22 @@ enum Command {
         /// How many seeds of each, from 1 on
         #[arg(long, default_value_t = 9, value_parser = value_parser!(u32).range(1..=10_000))]
         seeds: u32,
+    },
+    /// Runs the families that tests judge, and prints bench/worlds/families.txt with today's figures
+    Families {
+        /// Whose figures
+        #[arg(long, value_enum, default_value_t = Side::Rampmeter)]
+        side: Side,
+    },
+    /// Reads worlds from standard input, one on each line, and prints one side's figures with tabs between them: good %,
+    /// critical %, waited s, busy %, the world
+    Score {
+        /// Whose figures
+        #[arg(long, value_enum, default_value_t = Side::Rampmeter)]
+        side: Side,
+        /// The seed of named worlds
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
     },
     /// Runs one world in real time: the programs that are built beside this one, and nginx
     Real(One),
@@ -119,13 +140,15 @@ impl Command {
                 first,
                 worst,
                 defaults,
+                small,
                 kind,
             } => {
                 let worlds = (u64::from(first)..).map(|seed| World {
                     kind,
                     ..World::draw(seed)
                 });
-                let worlds = worlds.filter(|world| !(defaults && world.tell));
+                let worlds = worlds
+                    .filter(|world| !(defaults && world.tell) && (!small || world.is_small()));
                 let compared = compare(&Vec::from_iter(worlds.take(count as usize)))?;
                 report::summary(out, &compared, worst, COMMAND)?;
             }
@@ -149,6 +172,30 @@ impl Command {
                 let compared = compare(&worlds)?;
                 let rows = TABLE.iter().copied().zip(compared.chunks(seeds as usize));
                 report::table(out, rows)?;
+            }
+            Self::Families { side } => {
+                for (nth, family) in Family::all(families::RECORDED)?.iter().enumerate() {
+                    write!(
+                        out,
+                        "{}{}",
+                        if nth > 0 { "\n" } else { "" },
+                        family.measure(side)?
+                    )?;
+                }
+            }
+            Self::Score { side, seed } => {
+                let text = io::read_to_string(io::stdin())?;
+                let worlds = text
+                    .lines()
+                    .map(|line| World::parse(&Vec::from_iter(line.split_whitespace()), seed));
+                let scores = compare::scores(&worlds.collect::<Result<Vec<_>, _>>()?, side)?;
+                for (score, line) in scores.iter().zip(text.lines()) {
+                    writeln!(
+                        out,
+                        "{:.1}\t{:.1}\t{:.2}\t{:.0}\t{line}",
+                        score.good, score.by_priority[0], score.waited, score.busy
+                    )?;
+                }
             }
             Self::Real(one) => {
                 let stage = one.stage(out)?;

@@ -26,9 +26,13 @@ const FAR: f64 = 12.0;
 /// A column: its heading, its figure and its decimals.
 type Column = (&'static str, fn(&Score) -> f64, usize);
 
-const COLUMNS: [Column; 8] = [
+const COLUMNS: [Column; 12] = [
     ("good %", |score| score.good, 1),
-    ("important %", |score| score.important, 1),
+    ("waited s", |score| score.waited, 2),
+    ("critical %", |score| score.by_priority[0], 1),
+    ("high %", |score| score.by_priority[1], 1),
+    ("normal %", |score| score.by_priority[2], 1),
+    ("low %", |score| score.by_priority[3], 1),
     ("refused %", |score| score.refused, 1),
     ("late %", |score| score.late, 1),
     ("moved %", |score| score.moved, 1),
@@ -41,12 +45,12 @@ const COLUMNS: [Column; 8] = [
 pub(crate) fn scores(out: &mut impl Write, rows: &[(&str, Score)]) -> io::Result<()> {
     write!(out, "{:10}", "")?;
     for (heading, ..) in COLUMNS {
-        write!(out, "{heading:>13}")?;
+        write!(out, "{heading:>12}")?;
     }
     for (name, score) in rows {
         write!(out, "\n{name:10}")?;
         for (_, figure, decimals) in COLUMNS {
-            write!(out, "{:13.decimals$}", figure(score))?;
+            write!(out, "{:12.decimals$}", figure(score))?;
         }
     }
     writeln!(out)
@@ -87,17 +91,20 @@ pub(crate) fn table<'a>(
 ) -> io::Result<()> {
     writeln!(
         out,
-        "| world | Rampmeter (least–most) | refused / moved | plain | Envoy |"
+        "| world | Rampmeter (least–most) | refused / moved | plain | Envoy | told | wait in s: ours / plain / told |"
     )?;
-    writeln!(out, "|---|---|---|---|---|")?;
+    writeln!(out, "|---|---|---|---|---|---|---|")?;
     for (name, runs) in rows {
         let [least, good, most] = spread(runs, 0, |score| score.good);
         let [_, refused, _] = spread(runs, 0, |score| score.refused);
         let [_, moved, _] = spread(runs, 0, |score| score.moved);
-        let [plain, envoy] = [1, 2].map(|side| spread(runs, side, |score| score.good)[1]);
+        let [plain, envoy, told] = [1, 2, 3].map(|side| spread(runs, side, |score| score.good)[1]);
+        let waits = [0, 1, 3]
+            .map(|side| format!("{:.1}", spread(runs, side, |score| score.waited)[1]))
+            .join(" / ");
         writeln!(
             out,
-            "| `{name}` | {good:.0} ({least:.0}–{most:.0}) | {refused:.0} / {moved:.0} | {plain:.0} | {envoy:.0} |"
+            "| `{name}` | {good:.0} ({least:.0}–{most:.0}) | {refused:.0} / {moved:.0} | {plain:.0} | {envoy:.0} | {told:.0} | {waits} |"
         )?;
     }
     Ok(())
@@ -118,7 +125,7 @@ pub(crate) fn summary(
     }
     writeln!(
         out,
-        "Good answers within the deadline, in % of the demand; then the worlds in which Rampmeter is"
+        "Good answers in time, in % of the demand; then the worlds in which Rampmeter is"
     )?;
     let baseline = match all
         .first()
@@ -129,11 +136,12 @@ pub(crate) fn summary(
     };
     writeln!(
         out,
-        "more than {CLEARLY} or {FAR} points behind {baseline}, or more than {CLEARLY} ahead.\n"
+        "more than {CLEARLY} or {FAR} points behind {baseline}, or more than {CLEARLY} ahead.\n\
+         A trade is a world behind in which the backend stayed busy and callers waited less than half as long.\n"
     )?;
     writeln!(
         out,
-        "trouble    worlds  rampmeter   plain   envoy   behind  far behind   ahead   worst"
+        "trouble    worlds  rampmeter   plain   envoy    told   behind  far behind  trades   ahead   worst"
     )?;
     // A file with `capacity_rps` asks for refusals that the plain proxy is not asked for.
     let by_default = Vec::from_iter(all.iter().filter(|run| !run.world.tell));
@@ -141,24 +149,34 @@ pub(crate) fn summary(
     let rows = groups.into_iter().chain(sums);
     for (name, group) in rows.filter(|(_, group)| !group.is_empty()) {
         let count = group.len();
-        let [rampmeter, plain, envoy] =
-            [0, 1, 2].map(|side| mean(&group, |run| run.scores[side].good));
-        let leads = || group.iter().map(|run| run.lead());
+        let [rampmeter, plain, envoy, told] =
+            [0, 1, 2, 3].map(|side| mean(&group, |run| run.scores[side].good));
+        let is_trade = |run: &&&Compared| run.lead() < -CLEARLY && run.is_trade();
+        let trades = group.iter().filter(is_trade).count();
+        let leads = || {
+            group
+                .iter()
+                .filter(|run| !is_trade(run))
+                .map(|run| run.lead())
+        };
         let [behind, far] =
             [CLEARLY, FAR].map(|points| leads().filter(|lead| *lead < -points).count());
         let ahead = leads().filter(|lead| *lead > CLEARLY).count();
         let worst = leads().fold(f64::INFINITY, f64::min);
         writeln!(
             out,
-            "{name:10}{count:7}{rampmeter:11.1}{plain:8.1}{envoy:8.1}{behind:9}{far:12}{ahead:8}{worst:+8.1}"
+            "{name:10}{count:7}{rampmeter:11.1}{plain:8.1}{envoy:8.1}{told:8.1}{behind:9}{far:12}{trades:8}{ahead:8}{worst:+8.1}"
         )?;
     }
     writeln!(out, "\nMeans of all worlds; latencies are medians:")?;
     scores(
         out,
-        &[0, 1, 2].map(|side| (Side::ALL[side].name(), typical(all, side))),
+        &[0, 1, 2, 3].map(|side| (Side::ALL[side].name(), typical(all, side))),
     )?;
-    let mut behind: Vec<_> = all.iter().filter(|run| run.lead() < 0.0).collect();
+    let mut behind: Vec<_> = all
+        .iter()
+        .filter(|run| run.lead() < 0.0 && !run.is_trade())
+        .collect();
     behind.sort_by(|a, b| a.lead().total_cmp(&b.lead()));
     for run in behind.iter().take(worst) {
         let World {
@@ -198,7 +216,7 @@ fn troubles(world: &World) -> BTreeSet<&'static str> {
 }
 
 fn mean(runs: &[&Compared], figure: impl Fn(&Compared) -> f64) -> f64 {
-    runs.iter().map(|run| figure(run)).sum::<f64>() / runs.len().max(1) as f64
+    crate::score::mean(runs.iter().map(|run| figure(run)))
 }
 
 fn typical(all: &[Compared], side: usize) -> Score {
@@ -207,7 +225,11 @@ fn typical(all: &[Compared], side: usize) -> Score {
     Score {
         calls: all.iter().map(|run| run.scores[side].calls).sum(),
         good: mean(|score| score.good),
-        important: mean(|score| score.important),
+        by_priority: std::array::from_fn(|at| {
+            self::mean(&runs, |run| run.scores[side].by_priority[at])
+        }),
+        waited: mean(|score| score.waited),
+        busy: mean(|score| score.busy),
         refused: mean(|score| score.refused),
         late: mean(|score| score.late),
         moved: mean(|score| score.moved),

@@ -5,19 +5,27 @@ use std::ops::Range;
 use crate::{
     model::{
         Stage,
-        callers::{Answer, Run},
+        callers::{Answer, Outcome, Run},
     },
-    world::calls::Caller,
+    world::calls::{Call, Caller, PRIORITIES},
 };
+
+/// An answer is good within so many seconds beyond [`TIMES_USUAL`] times its usual latency.
+const BEARABLE: f64 = 10.0;
+const TIMES_USUAL: f64 = 3.0;
 
 /// Shares are in % of the users' calls.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Score {
     pub(crate) calls: usize,
-    /// Good answers within the deadline: the score itself.
+    /// Good answers within the deadline and a bearable time: the score itself.
     pub(crate) good: f64,
-    /// The same of the calls of priority `critical` or `high`.
-    pub(crate) important: f64,
+    /// The same of each priority's calls, the most important first.
+    pub(crate) by_priority: [f64; 4],
+    /// A caller's mean seconds until any end: an answer, a refusal, or giving up.
+    pub(crate) waited: f64,
+    /// The share of their first region's workers that were busy when calls were refused.
+    pub(crate) busy: f64,
     /// The gateway's own 503s.
     pub(crate) refused: f64,
     /// No answer within the deadline.
@@ -48,19 +56,36 @@ impl Score {
             .filter(|(call, _)| call.caller == Caller::User)
             .collect();
         let answers = || calls.iter().map(|(_, outcome)| outcome.answer);
-        let important = calls
+        let is_good = |(call, outcome): &(&Call, &Outcome)| {
+            let usual = stage.world.scale * stage.world.profile.usual(call.kind);
+            outcome.answer.is_good() && outcome.took <= BEARABLE + TIMES_USUAL * usual
+        };
+        let of = |priority| {
+            percent(
+                calls
+                    .iter()
+                    .filter(|(call, _)| call.priority == priority)
+                    .map(is_good),
+            )
+        };
+        let sent = calls
             .iter()
-            .filter(|(call, _)| matches!(call.priority, "critical" | "high"));
+            .filter(|(_, outcome)| outcome.answer != Answer::Unsent);
+        let refused = calls
+            .iter()
+            .filter(|(_, outcome)| outcome.answer == Answer::Refused);
         let moved = calls.iter().map(|(call, outcome)| match outcome.answer {
             Answer::From { region, .. } => region != stage.order(call.agent)[0],
-            Answer::Refused | Answer::Broken | Answer::Late => false,
+            Answer::Refused | Answer::Broken | Answer::Late | Answer::Unsent => false,
         });
         let good = calls.iter().filter(|(_, outcome)| outcome.answer.is_good());
         let mut took: Vec<_> = good.map(|(_, outcome)| outcome.took * 1e3).collect();
         Self {
             calls: calls.len(),
-            good: percent(answers().map(Answer::is_good)),
-            important: percent(important.map(|(_, outcome)| outcome.answer.is_good())),
+            good: percent(calls.iter().map(is_good)),
+            by_priority: PRIORITIES.map(of),
+            waited: mean(sent.map(|(_, outcome)| outcome.took)),
+            busy: 100.0 * mean(refused.map(|(_, outcome)| outcome.busy)),
             refused: percent(answers().map(|answer| answer == Answer::Refused)),
             late: percent(answers().map(|answer| answer == Answer::Late)),
             moved: percent(moved),
@@ -71,10 +96,14 @@ impl Score {
     }
 }
 
-/// 0 of nothing.
 fn percent(all: impl Iterator<Item = bool>) -> f64 {
-    let (part, all) = all.fold((0, 0), |(part, all), is| (part + u32::from(is), all + 1));
-    100.0 * f64::from(part) / f64::from(u32::max(all, 1))
+    100.0 * mean(all.map(f64::from))
+}
+
+/// 0 of nothing.
+pub(crate) fn mean(all: impl Iterator<Item = f64>) -> f64 {
+    let (sum, count) = all.fold((0.0, 0), |(sum, count), value| (sum + value, count + 1));
+    sum / f64::from(u32::max(count, 1))
 }
 
 /// The value that this share of the values, 0 to 1, is below; 0 of none.

@@ -53,11 +53,13 @@ pub(crate) struct World {
     pub(crate) cancel: bool,
     pub(crate) refusal_cost: f64,
     pub(crate) knee: f64,
+    pub(crate) thrash: f64,
     pub(crate) profile: Profile,
     pub(crate) scale: f64,
     pub(crate) rate: f64,
     pub(crate) deadline: f64,
     pub(crate) retries: u32,
+    pub(crate) loops: usize,
     pub(crate) priorities: bool,
     pub(crate) heavy: f64,
     pub(crate) impatient: f64,
@@ -96,11 +98,13 @@ impl Default for World {
             cancel: false,
             refusal_cost: 0.0,
             knee: 0.0,
+            thrash: 0.0,
             profile: Profile::Web,
             scale: 1.0,
             rate: 30.0,
             deadline: 3.0,
             retries: 0,
+            loops: 0,
             priorities: false,
             heavy: 0.0,
             impatient: 0.0,
@@ -163,6 +167,11 @@ impl World {
             _ => None,
         });
         peaks.reduce(f64::max).unwrap_or(self.rate)
+    }
+
+    /// Whether it runs in about a second.
+    pub(crate) fn is_small(&self) -> bool {
+        self.agents <= 6 && self.rate <= 40.0
     }
 
     /// The mean work of a request in calm times.

@@ -10,7 +10,10 @@ use control_plane::simulation::Replica;
 use futures_util::{Stream, StreamExt, stream::BoxStream};
 use rampmeter_api::{AgentMessage, PlaneMessage};
 use tokio::{
-    sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
+    sync::{
+        mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
+        watch,
+    },
     time::{Instant, sleep_until},
 };
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -36,7 +39,7 @@ struct Letter {
 pub(crate) struct Links {
     stage: Arc<Stage>,
     clock: Clock,
-    replica: Arc<Replica>,
+    replica: watch::Sender<Arc<Replica>>,
     letters: UnboundedSender<Letter>,
 }
 
@@ -47,9 +50,19 @@ impl Links {
         Self {
             stage,
             clock,
-            replica,
+            replica: watch::Sender::new(replica),
             letters,
         }
+    }
+
+    /// The replica that runs now.
+    pub(super) fn replica(&self) -> Arc<Replica> {
+        self.replica.borrow().clone()
+    }
+
+    /// Ends the agents' streams, and leads new ones to this replica.
+    pub(super) fn replace(&self, replica: Arc<Replica>) {
+        self.replica.send_replace(replica);
     }
 
     /// Starts an agent's stream. While the control plane is away, nobody answers.
@@ -58,10 +71,10 @@ impl Links {
         agent: usize,
         up: BoxStream<'static, AgentMessage>,
     ) -> BoxStream<'static, Result<PlaneMessage, Status>> {
-        let replica = self.replica.clone();
+        let (replica, mut next) = (self.replica(), self.replica.subscribe());
         self.stream(agent, up, |up| async move {
             match replica.connect(up).await {
-                Ok(down) => down.boxed(),
+                Ok(down) => down.take_until(async move { next.changed().await }).boxed(),
                 Err(refusal) => futures_util::stream::iter([Err(refusal)]).boxed(),
             }
         })
@@ -74,7 +87,7 @@ impl Links {
         is_runtime: bool,
         up: BoxStream<'static, Bytes>,
     ) -> BoxStream<'static, Result<Bytes, Status>> {
-        let replica = self.replica.clone();
+        let replica = self.replica();
         self.stream(agent, up, move |up| async move {
             replica.envoy(is_runtime, up).boxed()
         })

@@ -1,7 +1,7 @@
 //! Rampmeter itself: the control plane's and the agents' own code, from a request's routing to the
 //! store. Left out are clients' connections, TLS and the gRPC transport.
 
-use std::{io, rc::Rc, sync::Arc};
+use std::{cell::RefCell, io, rc::Rc, sync::Arc};
 
 use anyhow::{Context, anyhow};
 use breaker_core::{AgentId, PopId, Timestamp};
@@ -31,7 +31,7 @@ use crate::{
         callers::{Answer, Gateways},
         http,
     },
-    world::{REGIONS, SERVICE, calls::Call},
+    world::{REGIONS, SERVICE, calls::Call, trouble::Fault},
 };
 
 /// When the first request is due, in Unix milliseconds.
@@ -47,8 +47,8 @@ const CONNECTION_BYTES: usize = 4096;
 const EXPLAINED_EVERY: f64 = 10.0;
 
 pub(super) struct Fleet {
-    replica: Arc<Replica>,
-    agents: Vec<Rc<Agent>>,
+    links: Links,
+    agents: RefCell<Vec<Rc<Agent>>>,
 }
 
 /// Starts a control plane with the world's fleet file.
@@ -62,16 +62,47 @@ pub(super) async fn start_replica(backends: &Backends) -> anyhow::Result<(Arc<Re
 }
 
 impl Fleet {
-    /// Starts a control plane, and the agents within a second, so that they report at different times.
+    /// Starts a control plane and the agents.
     pub(super) async fn start(backends: &Rc<Backends>) -> anyhow::Result<Self> {
-        let (stage, clock) = (&backends.stage, backends.clock.get());
-        let (world, start) = (&stage.world, clock.now());
-        let (replica, links) = start_replica(backends).await?;
-        let config = replica.fleet().context("the fleet file is not in force")?;
+        let (_, links) = start_replica(backends).await?;
+        let agents = RefCell::new(Self::start_agents(backends, &links, "agent")?);
+        Ok(Self { links, agents })
+    }
+
+    /// Makes the world's restarts, each at its time.
+    pub(super) async fn restart(&self, backends: &Rc<Backends>) -> anyhow::Result<()> {
+        let (world, clock) = (&backends.stage.world, backends.clock.get());
+        for (nth, trouble) in world.troubles.iter().enumerate() {
+            let at = world.start_of(trouble);
+            if trouble.fault == Fault::PlaneRestart {
+                clock.reach(at).await;
+                self.links.replace(start_replica(backends).await?.0);
+            } else if trouble.fault == Fault::NewAgents {
+                clock.reach(at - 1.0).await;
+                let agents = Self::start_agents(backends, &self.links, &format!("new{nth}-"))?;
+                clock.reach(at).await;
+                self.agents.replace(agents);
+            }
+        }
+        Ok(())
+    }
+
+    /// They start within a second, so that they report at different times.
+    fn start_agents(
+        backends: &Rc<Backends>,
+        links: &Links,
+        name: &str,
+    ) -> anyhow::Result<Vec<Rc<Agent>>> {
+        let (world, clock) = (&backends.stage.world, backends.clock.get());
+        let start = clock.now();
+        let config = links
+            .replica()
+            .fleet()
+            .context("the fleet file is not in force")?;
         let mut agents = Vec::new();
         for number in 0..world.agents {
             let identity = Identity {
-                agent: AgentId::new(&format!("agent{number}"))?,
+                agent: AgentId::new(&format!("{name}{number}"))?,
                 pop: PopId::new(&format!("pop{}", world.pop_of(number)))?,
             };
             let network = Rc::new(Uplink {
@@ -90,13 +121,13 @@ impl Fleet {
                 agent.run().instrument(span).await;
             });
         }
-        Ok(Self { replica, agents })
+        Ok(agents)
     }
 
     /// Logs what `rampctl explain` would say of each region.
     pub(super) fn explain_at_times(&self, backends: &Backends) {
         let (stage, clock) = (backends.stage.clone(), backends.clock.get());
-        let reader = self.replica.reader();
+        let links = self.links.clone();
         spawn_local(async move {
             let world = &stage.world;
             let mut at = world.warm + EXPLAINED_EVERY / 2.0;
@@ -105,7 +136,7 @@ impl Fleet {
                 for region in &REGIONS[..world.regions] {
                     let name = format!("{SERVICE}/{region}");
                     let request = tonic::Request::new(v1::ExplainBackendRequest { name });
-                    if let Ok(explained) = reader.explain_backend(request).await {
+                    if let Ok(explained) = links.replica().reader().explain_backend(request).await {
                         tracing::info!("explain: {}", explained.get_ref().summary);
                     }
                 }
@@ -120,7 +151,7 @@ impl Gateways for Fleet {
         let Ok(request) = http::request(call) else {
             return Answer::Broken;
         };
-        let served = self.agents[call.agent].serve(call.address().into(), request);
+        let served = self.agents.borrow()[call.agent].serve(call.address().into(), request);
         let _connection = Connection(served.abort_handle());
         let Ok(Ok(response)) = served.await else {
             return Answer::Broken;

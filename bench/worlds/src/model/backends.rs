@@ -12,10 +12,13 @@ use fastrand::Rng;
 use tokio::{sync::oneshot, task::spawn_local};
 
 use super::{Clock, Stage};
-use crate::world::{
-    Place,
-    calls::{CACHE_HITS, Call, Caller, Profile},
-    trouble::{Fault, PAUSES_EVERY, Who},
+use crate::{
+    score::mean,
+    world::{
+        Place,
+        calls::{CACHE_HITS, Call, Caller, Profile},
+        trouble::{Fault, PAUSES_EVERY, Who},
+    },
 };
 
 /// Seconds that an error takes.
@@ -30,6 +33,9 @@ const ALLOWED: u32 = 2;
 /// Seconds over which a region's latency follows its load, and the largest factor.
 const LOAD_SPAN: f64 = 2.0;
 const MOST_CONGESTED: f64 = 60.0;
+
+/// The largest factor on work by the requests that wait.
+const MOST_THRASHING: f64 = 10.0;
 
 /// Refusals delay an endpoint's next answer by at most this many answers' work.
 const MOST_OWED: f64 = 20.0;
@@ -142,6 +148,14 @@ impl Backends {
         })
     }
 
+    /// The share of a region's workers that are busy.
+    pub(crate) fn busy(&self, region: usize) -> f64 {
+        let (world, state) = (&self.stage.world, self.state.borrow());
+        let share =
+            |place| state.endpoints[world.index(place)].busy / self.workers(place, self.now()).0;
+        mean(world.places(region).map(share))
+    }
+
     fn arrival(&self, call: &Call, place: Place, sent: f64) -> f64 {
         let Stage { world, map, .. } = &*self.stage;
         map.arrival(world, world.pop_of(call.agent), place.region, sent)
@@ -222,7 +236,9 @@ impl Backends {
             let start = now.max(job.came);
             let congestion = self.congestion(place, &mut state.started[place.region], start);
             let work = self.work(&self.stage.calls[job.call], place, start) * congestion;
-            let work = (work + std::mem::take(&mut endpoint.owed)) * pace;
+            let thrashing = 1.0 + world.thrash * endpoint.waiting.len() as f64 / workers;
+            let work =
+                (work * thrashing.min(MOST_THRASHING) + std::mem::take(&mut endpoint.owed)) * pace;
             spawn_local(
                 self.clone()
                     .finish(place, job, start + self.pause(place, start) + work),
@@ -239,7 +255,7 @@ impl Backends {
     }
 
     /// An endpoint's workers, and the factor on their work that makes up for rounding their number.
-    fn workers(&self, place: Place, now: f64) -> (f64, f64) {
+    pub(crate) fn workers(&self, place: Place, now: f64) -> (f64, f64) {
         let world = &self.stage.world;
         if world.capacity == 0.0 {
             return (f64::INFINITY, 1.0);

@@ -1,6 +1,6 @@
 //! Callers: each makes its call on time, waits until its deadline, and may try again.
 
-use std::{rc::Rc, time::Duration};
+use std::{cell::Cell, rc::Rc, time::Duration};
 
 use fastrand::Rng;
 use tokio::{
@@ -28,6 +28,8 @@ pub(crate) enum Answer {
     Broken,
     /// Nothing within the deadline.
     Late,
+    /// It was not made, as all callers of a closed loop were waiting.
+    Unsent,
 }
 
 impl Answer {
@@ -43,6 +45,8 @@ pub(crate) struct Outcome {
     pub(crate) answer: Answer,
     /// Seconds of all attempts.
     pub(crate) took: f64,
+    /// The share of its first region's workers that were busy at its end.
+    pub(crate) busy: f64,
 }
 
 /// What came of a world behind one kind of gateway.
@@ -57,19 +61,35 @@ pub(crate) struct Run {
 }
 
 /// Makes all calls, and waits for their ends.
-pub(crate) async fn run(backends: &Backends, gateways: Rc<impl Gateways>) -> anyhow::Result<Run> {
+pub(crate) async fn run(
+    backends: &Rc<Backends>,
+    gateways: Rc<impl Gateways>,
+) -> anyhow::Result<Run> {
     let (stage, clock) = (&backends.stage, backends.clock.get());
     let mut calls = Vec::with_capacity(stage.calls.len());
     let mut lag = 0.0_f64;
+    let idle = Rc::new(Cell::new(match stage.world.loops {
+        0 => usize::MAX,
+        callers => callers,
+    }));
     for call in &stage.calls {
         clock.reach(call.at).await;
         lag = lag.max(clock.now() - call.at);
         let (gateways, call, retries) = (gateways.clone(), call.clone(), stage.world.retries);
+        let (backends, idle) = (backends.clone(), idle.clone());
         calls.push(spawn_local(async move {
-            let began = clock.now();
-            let answer = attempts(&*gateways, &call, retries).await;
-            let took = clock.now() - began;
-            Outcome { answer, took }
+            let (began, mut answer) = (clock.now(), Answer::Unsent);
+            if idle.get() > 0 {
+                idle.update(|callers| callers - 1);
+                answer = attempts(&*gateways, &call, retries).await;
+                idle.update(|callers| callers + 1);
+            }
+            let busy = backends.busy(backends.stage.order(call.agent)[0]);
+            Outcome {
+                answer,
+                took: clock.now() - began,
+                busy,
+            }
         }));
     }
     let mut outcomes = Vec::with_capacity(calls.len());

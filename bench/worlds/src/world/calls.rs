@@ -19,6 +19,9 @@ const BATCH_DEADLINE: f64 = 15.0;
 /// Share of the requests that hit the backend's cache in calm times.
 pub(crate) const CACHE_HITS: f64 = 0.97;
 
+/// The most important first.
+pub(crate) const PRIORITIES: [&str; 4] = ["critical", "high", "normal", "low"];
+
 /// A kind of request.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Kind {
@@ -62,6 +65,10 @@ static FIXED: [Kind; 2] = [
     kind(0.8, Method::GET, ("/items/", ""), 0.02),
     kind(0.2, Method::POST, ("/items/", ""), 0.02),
 ];
+static REPORTS: [Kind; 2] = [
+    kind(0.85, Method::GET, ("/items/", ""), 0.05),
+    kind(0.15, Method::GET, ("/reports/", ""), 3.0),
+];
 static CHAT: [Kind; 1] = [kind(1.0, Method::POST, ("/chat?n=", ""), 5.5)];
 static COMPLETIONS: [Kind; 1] = [kind(1.0, Method::POST, ("/complete?n=", ""), 0.7)];
 
@@ -78,6 +85,8 @@ pub(crate) enum Profile {
     Cached,
     /// Always 20 ms.
     Fixed,
+    /// 50 ms, and 15 % of another URL with 3 s.
+    Reports,
     /// 2 to 20 s.
     Chat,
     /// About 0.7 s.
@@ -93,6 +102,7 @@ impl Profile {
             Self::Even => (&EVEN, 0.25),
             Self::Cached => (&CACHED, 0.25),
             Self::Fixed => (&FIXED, 0.0),
+            Self::Reports => (&REPORTS, 0.3),
             Self::Chat => (&CHAT, 0.7),
             Self::Completions => (&COMPLETIONS, 0.8),
         }
@@ -103,6 +113,11 @@ impl Profile {
         let (kinds, sigma) = self.kinds();
         let median: f64 = kinds.iter().map(|kind| kind.share * kind.median).sum();
         median * (sigma * sigma / 2.0).exp()
+    }
+
+    /// The same of one kind.
+    pub(crate) fn usual(self, kind: &Kind) -> f64 {
+        kind.median * (self.kinds().1.powi(2) / 2.0).exp()
     }
 
     /// Whether one of its URLs is the one that may fail alone.
@@ -167,7 +182,7 @@ impl Call {
     }
 }
 
-/// All calls in the order of their times. Nobody waits for an answer before the next call.
+/// All calls in the order of their times.
 pub(crate) fn of(world: &World) -> Vec<Call> {
     let mut rng = Rng::with_seed(world.seed ^ u64::from_be_bytes(*b"   calls"));
     let times = arrivals(world.end, |now| world.demand(now), &mut rng);

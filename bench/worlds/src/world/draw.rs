@@ -54,7 +54,8 @@ impl Dice {
 }
 
 impl World {
-    /// The world of this seed: one in twenty has no trouble, a third has two.
+    /// The world of this seed: every fifth has a lasting overload. Of the others, one in twenty has no trouble,
+    /// and a third has two.
     pub(crate) fn draw(seed: u64) -> Self {
         // Neighbouring seeds start far apart.
         let dice = &mut Dice(Rng::with_seed(seed).fork());
@@ -67,7 +68,9 @@ impl World {
         world.draw_callers(is_large, dice);
         world.draw_fleet(is_large, dice);
         world.draw_backends(dice);
-        if dice.chance(0.95) {
+        if seed.is_multiple_of(5) && !is_large {
+            world.draw_lasting_overload(dice);
+        } else if dice.chance(0.95) {
             world.draw_trouble(0.0, dice);
             if dice.chance(0.35) {
                 world.draw_trouble(dice.between(0.0..15.0), dice);
@@ -257,6 +260,41 @@ impl World {
             load => self.draw_overload(load, after, dice),
         };
         self.troubles.push(trouble.after(after));
+    }
+
+    /// A crowd or a slowdown of minutes at backends with few workers.
+    fn draw_lasting_overload(&mut self, dice: &mut Dice) {
+        self.limit_capacity(dice);
+        let (lasts, peak) = (
+            dice.between(60.0..150.0),
+            self.capacity / self.busiest() * dice.between(1.3..3.0),
+        );
+        self.end = (self.warm + lasts + 10.0).round();
+        self.deadline = dice.one_of(&[3.0, 10.0, 30.0, 60.0]);
+        self.priorities = dice.chance(0.6);
+        self.thrash = dice.sometimes(0.25, 0.01..0.1);
+        // Enough of them for a queue of some seconds.
+        self.loops = (peak * (1.0 + self.mean_work()) * dice.sometimes(0.2, 1.0..5.0)) as usize;
+        let everywhere = dice.chance(0.5);
+        self.troubles.push(match dice.chance(0.5) {
+            true => Fault::Crowd { peak }.lasting(lasts),
+            false => Trouble {
+                everywhere,
+                ..Fault::Slow {
+                    times: peak / self.rate,
+                }
+                .lasting(lasts)
+            },
+        });
+        if dice.chance(0.3) {
+            let restart = if dice.chance(0.5) {
+                Fault::PlaneRestart
+            } else {
+                Fault::NewAgents
+            };
+            self.troubles
+                .push(restart.lasting(0.0).after(dice.between(10.0..50.0)));
+        }
     }
 
     /// The troubles of backends with few workers.

@@ -10,7 +10,7 @@ use super::{
 const FOR_GOOD: f64 = f64::INFINITY;
 
 /// Names, what happens, and the settings that differ from the defaults.
-pub(crate) const NAMED: [(&str, &str, &str); 25] = [
+pub(crate) const NAMED: [(&str, &str, &str); 29] = [
     ("healthy", "nothing happens", ""),
     (
         "heavy",
@@ -96,6 +96,22 @@ pub(crate) const NAMED: [(&str, &str, &str); 25] = [
         "no packet reaches the control plane for 40 s",
         "end=70",
     ),
+    (
+        "over",
+        "twice the capacity for two minutes, and callers wait 30 s",
+        "rate=12 cap=20 scale=3 deadline=30 priorities=1 end=145",
+    ),
+    (
+        "slowdb",
+        "a database slows from 100 ms to 500 ms to 2 s; the workers suffice up to 0.3 s",
+        "requests=even rate=30 cap=90 deadline=30 priorities=1 end=80",
+    ),
+    (
+        "restart",
+        "the control plane restarts 20 s after the warm-up",
+        "",
+    ),
+    ("rollout", "new agents take over 20 s after the warm-up", ""),
 ];
 
 fn troubles(name: &str) -> Vec<Trouble> {
@@ -169,6 +185,13 @@ fn troubles(name: &str) -> Vec<Trouble> {
         "route" => vec![Fault::Route { extra: 0.1 }.lasting(FOR_GOOD).everywhere()],
         "hole" => vec![Fault::BlackHole.lasting(20.0)],
         "away" => vec![Fault::PlaneAway.lasting(40.0)],
+        "over" => vec![crowd(40.0).lasting(120.0)],
+        "slowdb" => vec![
+            Fault::Slow { times: 5.0 }.lasting(15.0),
+            Fault::Slow { times: 20.0 }.lasting(35.0).after(15.0),
+        ],
+        "restart" => vec![Fault::PlaneRestart.lasting(0.0).after(20.0)],
+        "rollout" => vec![Fault::NewAgents.lasting(0.0).after(20.0)],
         _ => Vec::new(),
     }
 }
@@ -241,6 +264,8 @@ pub(crate) const TABLE: &[&str] = &[
     "pod",
     "autoscale",
     "autoscale regions=2",
+    "over",
+    "slowdb",
     "story",
     "story regions=2",
     "errors share=0.3 lasts=30 regions=2",

@@ -30,10 +30,11 @@ Settings (key=value; times in seconds, rates in requests a second, switches 0 or
   backends  endpoints of a region; cap: what east serves, 0 for ample workers; west, south: their sizes
             beside east; queue: waiting requests of an endpoint, more get 503; cancel=1: it skips requests
             whose callers left; refusal_cost: the work of a 503, as a share of an answer's; knee: the rate
-            beyond which latency grows with load
-  callers   rate; requests (web, tail, even, cached, fixed, chat, completions); scale: factor on work;
+            beyond which latency grows with load; thrash: how much longer work takes for each
+            request that waits for a worker
+  callers   rate; requests (web, tail, even, cached, fixed, reports, chat, completions); scale: factor on work;
             deadline; retries; priorities=1; heavy: one user's share; impatient: the share of users who
-            wait a tenth of the deadline
+            wait a tenth of the deadline; loops: so many callers in a closed loop, 0 for an open one
   time      warm: until troubles begin and calls count; end
   troubles  after: from the warm-up's end; lasts; both=1: in every region; and where a trouble has it:
             share, status (0: a reset), pause, who (one, all, turn), times, hits, peak, each, abusers,
@@ -68,6 +69,8 @@ Settings (key=value; times in seconds, rates in requests a second, switches 0 or
             "cancel" => self.cancel = switch(value)?,
             "refusal_cost" => self.refusal_cost = within(value, SHARE)?,
             "knee" => self.knee = within(value, RATE)?,
+            "thrash" => self.thrash = within(value, SHARE)?,
+            "loops" => self.loops = within(value, 0..=1_000_000)?,
             "rate" => self.rate = within(value, RATE)?,
             "requests" => self.profile = word(value)?,
             "scale" => self.scale = within(value, FACTOR)?,
@@ -218,19 +221,21 @@ impl fmt::Display for World {
             queue,
             refusal_cost,
             knee,
+            thrash,
             ..
         } = self;
         let ([_, west, south], cancel) = (self.sizes, on(self.cancel));
         writeln!(
             f,
             "backends  endpoints={endpoints} cap={capacity:.1} west={west:.2} south={south:.2} \
-             queue={queue} cancel={cancel} refusal_cost={refusal_cost:.2} knee={knee:.1}"
+             queue={queue} cancel={cancel} refusal_cost={refusal_cost:.2} knee={knee:.1} thrash={thrash:.2}"
         )?;
         let Self {
             rate,
             scale,
             deadline,
             retries,
+            loops,
             heavy,
             impatient,
             ..
@@ -239,7 +244,7 @@ impl fmt::Display for World {
         writeln!(
             f,
             "callers   rate={rate:.1} requests={requests} scale={scale:.2} deadline={deadline:.1} \
-             retries={retries} priorities={priorities} heavy={heavy:.2} impatient={impatient:.2}"
+             retries={retries} priorities={priorities} heavy={heavy:.2} impatient={impatient:.2} loops={loops}"
         )?;
         writeln!(f, "time      warm={:.0} end={:.0}", self.warm, self.end)?;
         for trouble in &self.troubles {

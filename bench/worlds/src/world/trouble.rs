@@ -59,6 +59,10 @@ pub(crate) enum Fault {
     BlackHole,
     /// No packet reaches the control plane or leaves it.
     PlaneAway,
+    /// The control plane restarts, with an empty store.
+    PlaneRestart,
+    /// New agents take over from all that run.
+    NewAgents,
 }
 
 /// Which endpoints pause.
@@ -103,6 +107,7 @@ impl Fault {
             Self::Route { .. } => "route",
             Self::BlackHole => "hole",
             Self::PlaneAway => "away",
+            Self::PlaneRestart | Self::NewAgents => "restart",
         }
     }
 }
@@ -170,6 +175,8 @@ impl fmt::Display for Trouble {
             Fault::Route { extra } => format!("pop0 is {:.0} ms further from {at}", extra * 1e3),
             Fault::BlackHole => format!("no packet reaches {at}"),
             Fault::PlaneAway => "no packet reaches the control plane".to_owned(),
+            Fault::PlaneRestart => return f.write_str("the control plane restarts"),
+            Fault::NewAgents => return f.write_str("new agents take over"),
         };
         match self.lasts.is_finite() {
             true => write!(f, "for {:.1} s: {text}", self.lasts),

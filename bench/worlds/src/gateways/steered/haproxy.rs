@@ -174,7 +174,7 @@ impl Gateways for HaProxys {
         let answer = self.model.ask_in(call, &order, &last).await;
         logged.end = match answer {
             Answer::From { status, .. } => (status.into(), "--"),
-            Answer::Refused | Answer::Broken | Answer::Late => (502, "SH"),
+            Answer::Refused | Answer::Broken | Answer::Late | Answer::Unsent => (502, "SH"),
         };
         answer
     }

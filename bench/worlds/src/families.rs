@@ -1,0 +1,80 @@
+//! Families of worlds, with the figures that Rampmeter had in them when they were last recorded. One run scatters by
+//! ten points and more, so only a family's mean is judged.
+
+use std::fmt;
+
+use anyhow::Context;
+
+use crate::{compare, gateways::Side, score::mean, world::World};
+
+/// Paragraphs: a name with its figures, then one world on each line.
+pub(crate) const RECORDED: &str = include_str!("../families.txt");
+
+/// A family has so many runs at least, each with another seed.
+const RUNS: usize = 10;
+
+#[derive(Debug, Clone)]
+pub(crate) struct Family<'a> {
+    pub(crate) name: &'a str,
+    /// Means of a [`Score`](crate::score::Score)'s figures.
+    pub(crate) good: f64,
+    pub(crate) critical: f64,
+    pub(crate) waited: f64,
+    pub(crate) worlds: Vec<&'a str>,
+}
+
+impl<'a> Family<'a> {
+    pub(crate) fn all(text: &'a str) -> anyhow::Result<Vec<Self>> {
+        let read = |text| Self::read(text).with_context(|| format!("this is no family:\n{text}"));
+        text.trim().split("\n\n").map(read).collect()
+    }
+
+    fn read(paragraph: &'a str) -> Option<Self> {
+        let (head, worlds) = paragraph.split_once('\n')?;
+        let (name, figures) = head.split_once(':')?;
+        let mut figures = figures.split(' ').filter_map(|word| word.parse().ok());
+        Some(Self {
+            name,
+            good: figures.next()?,
+            critical: figures.next()?,
+            waited: figures.next()?,
+            worlds: worlds.lines().map(str::trim).collect(),
+        })
+    }
+
+    /// The same with the figures that one side has now.
+    pub(crate) fn measure(&self, side: Side) -> anyhow::Result<Self> {
+        let runs = self
+            .worlds
+            .iter()
+            .cycle()
+            .take(RUNS.next_multiple_of(self.worlds.len()))
+            .zip(1..);
+        let worlds =
+            runs.map(|(words, seed)| World::parse(&Vec::from_iter(words.split(' ')), seed));
+        let scores = compare::scores(&worlds.collect::<Result<Vec<_>, _>>()?, side)?;
+        Ok(Self {
+            good: mean(scores.iter().map(|score| score.good)),
+            critical: mean(scores.iter().map(|score| score.by_priority[0])),
+            waited: mean(scores.iter().map(|score| score.waited)),
+            ..self.clone()
+        })
+    }
+}
+
+impl fmt::Display for Family<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self {
+            name,
+            good,
+            critical,
+            waited,
+            worlds,
+        } = self;
+        writeln!(
+            f,
+            "{name}: {good:.1} % good, {critical:.1} % of critical, {waited:.2} s waited"
+        )?;
+        worlds.iter().try_for_each(|world| writeln!(f, "  {world}"))
+    }
+}
