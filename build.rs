@@ -16,7 +16,8 @@ const FILES: [&str; 7] = [
 ];
 
 /// Files that are newer than the last release: all their types are `#[non_exhaustive]`.
-const NEW_FILES: [&str; 7] = [
+const NEW_FILES: [&str; 8] = [
+    "rampmeter/v1/backpressure.proto",
     "rampmeter/v1/backup.proto",
     "rampmeter/store/v1/journal.proto",
     "rampmeter/v1/history_service.proto",

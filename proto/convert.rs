@@ -2,6 +2,7 @@
 //! the wire every range is checked here, so that nothing behind it checks again.
 
 pub mod backend;
+mod backpressure;
 pub mod decision;
 pub mod event;
 pub mod explain;

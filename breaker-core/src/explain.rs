@@ -9,6 +9,7 @@ use std::fmt::Write as _;
 pub use self::happening::{happening, suspect};
 use crate::{
     accused::AccusedKind,
+    backpressure::Limit,
     evidence::{CONVICT_SCORE, Evidence, PopEvidence, Score, TripReason},
     ids::PopId,
     outcome::FailureCounts,
@@ -72,6 +73,17 @@ pub fn throttle(name: &str, admission: f64, accepted: f64, wanted: f64) -> Strin
 /// A queue in callers' terms: "requests wait 2.4 s (usually 60 ms), callers leave after 2.9 s; it
 /// serves 30 of 90 a second".
 pub fn queue(queue: &QueueState) -> String {
+    let mut text = waits(queue);
+    let (served, wanted) = (rate(queue.served), rate(queue.wanted));
+    let _ = write!(text, "; it serves {served} of {wanted} a second");
+    if queue.held >= 1.0 {
+        let _ = write!(text, ", and agents hold {:.0} more", queue.held);
+    }
+    text
+}
+
+/// The first half of that.
+pub fn waits(queue: &QueueState) -> String {
     let mut text = format!("requests wait {}", seconds(queue.latency));
     if queue.usual > 0.0 {
         let _ = write!(text, " (usually {})", seconds(queue.usual));
@@ -79,10 +91,24 @@ pub fn queue(queue: &QueueState) -> String {
     if let Some(patience) = queue.patience {
         let _ = write!(text, ", callers leave after {}", seconds(patience));
     }
-    let (served, wanted) = (rate(queue.served), rate(queue.wanted));
-    let _ = write!(text, "; it serves {served} of {wanted} a second");
-    if queue.held >= 1.0 {
-        let _ = write!(text, ", and agents hold {:.0} more", queue.held);
+    text
+}
+
+/// A learned limit in callers' terms: "takes 6 at once, serves 12 of 24 a second; 9 wait; LOW is refused".
+pub fn limit(limit: &Limit) -> String {
+    let (places, demand) = (limit.memory.places, &limit.demand);
+    let wanted = demand.rate();
+    let (served, wanted) = (rate(demand.answered.min(wanted)), rate(wanted));
+    let mut text = format!(
+        "takes {places:.0} at once, serves {served} of {wanted} a second; {:.0} wait",
+        demand.waiting
+    );
+    for (priority, share) in Priority::ALL.into_iter().zip(limit.refused()).rev() {
+        let _ = match (share * 100.0).round() {
+            0.0 => Ok(()),
+            100.0 => write!(text, "; {} is refused", priority.as_str()),
+            percent => write!(text, "; {percent} % of {} is refused", priority.as_str()),
+        };
     }
     text
 }

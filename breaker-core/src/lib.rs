@@ -10,6 +10,7 @@
 pub mod accused;
 pub mod admission;
 pub mod asking;
+pub mod backpressure;
 mod baseline;
 pub mod blast;
 pub mod breaker;

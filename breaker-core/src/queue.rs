@@ -6,9 +6,8 @@
 //! waits for those before it: requests in flight / answers a second (Little, 1961).
 //!
 //! [`QueueMonitor`] measures that, for the fleet and for one agent alike. [`Limiter`] turns it into a
-//! share of the demand. [`FailoverLimit`] keeps a queue short that other regions' callers would make.
+//! share of the demand, for agents that keep no [learned limit](crate::backpressure).
 
-mod failover;
 mod limiter;
 mod mean;
 mod monitor;
@@ -17,10 +16,9 @@ mod released;
 
 use std::time::Duration;
 
-pub use self::failover::FailoverLimit;
 pub use self::limiter::{Limiter, Terms};
 pub use self::monitor::QueueMonitor;
-pub use self::released::{Flow, Queue, SPAN, Slowness};
+pub use self::released::{Flow, Queue, SPAN, Slowness, failover::FailoverLimit};
 
 /// Seconds of delay that a busy host or a longer route explain.
 const NOISE: f64 = 0.3;

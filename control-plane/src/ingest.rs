@@ -48,6 +48,10 @@ impl Ingest {
         let identity = &session.who;
         let known = |name: &BackendName| fleet.config.backend(name).is_some();
         let now = plane.clock.now();
+        plane
+            .usage
+            .limits
+            .record(&fleet, session, (report, waits.unwrap_or_default()), now);
         let figures = &plane.figures;
         let mut intake = figures.record_with_waits(
             (&identity.agent, &identity.pop, session.round_trip()),

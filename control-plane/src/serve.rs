@@ -201,6 +201,7 @@ pub(crate) fn spawn(tasks: &mut JoinSet<()>, plane: &Arc<Plane>, file: Option<co
     tasks.spawn(async move { access::run(&shared).await });
     tasks.spawn(quota::run(of(plane)));
     tasks.spawn(crate::usage::run(of(plane)));
+    tasks.spawn(crate::usage::limits::run(of(plane)));
 }
 
 fn grpc(

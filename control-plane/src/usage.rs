@@ -1,4 +1,4 @@
-//! What agents use of things that the whole fleet shares, beside the outcomes of their requests: slots,
+//! What agents use of things that the whole fleet shares, beside the outcomes of their requests: limits, slots,
 //! quotas, a shedding service's room, a backend's own load, a drained region's connections, the outcomes of
 //! splits, ready endpoints.
 //!
@@ -10,6 +10,7 @@ mod allowances;
 mod callers;
 mod drains;
 mod endpoints;
+pub(crate) mod limits;
 mod loads;
 mod quotas;
 mod slots;
@@ -57,6 +58,7 @@ type Others = [(ReplicaId, UsageRegister)];
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     state: Mutex<State>,
+    pub(crate) limits: limits::Limits,
     /// Of backends with `capacity_rps_per_endpoint`, as of the last pass.
     capacities: Mutex<BTreeMap<BackendName, f64>>,
     hurry: Notify,
@@ -319,12 +321,17 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
         || !configured.splits.is_empty()
         || own != UsageRegister::default();
     let is_quick = !own.slots.is_empty() || !own.quotas.is_empty() || !own.splits.is_empty();
+    let is_limiting;
+    (own.limits, is_limiting) = plane.usage.limits.register();
     let others = match plane.peers.has_others(&plane.name) {
         true => plane.look("usage", plane.store.share_usage(own)).await.ok(),
         false => Some(Vec::new()),
     };
     for (_, register) in others.iter().flatten() {
         rollbacks::learn(plane, &register.split_changes);
+    }
+    if let Some(others) = &others {
+        plane.usage.limits.learn(others, now);
     }
     let state = &mut *plane.usage.lock();
     let is_read = others.is_some();
@@ -333,7 +340,7 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
     state.callers.learn(&state.others);
     let changed = state.loads.learn(&plane.name, &state.others, now);
     plane.mailbox.urge_services(changed);
-    match (is_quick, is_busy) {
+    match (is_quick || is_limiting, is_busy) {
         (true, _) => QUICK + FOR_EACH_AGENT.mul_f64(sessions.len() as f64),
         (false, true) => BUSY,
         (false, false) => IDLE,

@@ -30,6 +30,9 @@ pub struct Newer {
     /// Tell the story with eight real Envoys as the agents; needs `envoy` in PATH, or its path in ENVOY.
     #[arg(long)]
     pub envoy: bool,
+    /// Tell another story: a database slows from 100 ms to 500 ms to 2 s, and payments go first.
+    #[arg(long, conflicts_with_all = ["envoy", "keep"])]
+    pub overload: bool,
 }
 
 /// Options of the demonstration.

@@ -8,6 +8,7 @@ pub mod fleet;
 pub mod http;
 pub mod load;
 pub mod local;
+mod overload;
 pub mod patience;
 pub mod random;
 pub mod run;

@@ -23,6 +23,7 @@ async fn main() -> ExitCode {
     let newer = Newer::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
     let ended = match newer.envoy {
         true => run::with_envoys(&cli.demo).await,
+        false if newer.overload => run::overload(&cli.demo).await,
         false => run::run(cli).await,
     };
     match ended {

@@ -83,17 +83,7 @@ pub async fn with_envoys(options: &Demo) -> anyhow::Result<ExitCode> {
         start_control_plane(&envoy::story::fleet_file(&backends)).await?;
     let envoys = envoy::story::start(control_plane, &backends, ENVOYS_PER_POP).await?;
     let checks = envoy::story::play(&mut view, &backends, &envoys).await?;
-    let passed = checks.iter().all(|check| check.passed);
-    match options.output {
-        Output::Text => println!("\n{}", conclusion(&checks, start)),
-        Output::Json => {
-            let checks = Value::from_iter(checks.iter().map(Check::json));
-            println!(
-                "{:#}",
-                json!({ "passed": passed, "checks": checks, "timeline": timeline(&view) })
-            );
-        }
-    }
+    let code = conclude(options.output, &view, &checks, start);
     if options.keep {
         eprintln!(
             "\n  Everything keeps running, with its traffic, until Ctrl-C. Open http://{http}, and try:\n\n  \
@@ -111,7 +101,32 @@ pub async fn with_envoys(options: &Demo) -> anyhow::Result<ExitCode> {
             () = traffic => {}
         }
     }
-    Ok(ExitCode::from(u8::from(!passed)))
+    Ok(code)
+}
+
+/// The story of a slow database.
+///
+/// # Errors
+/// Something could not be started.
+pub async fn overload(options: &Demo) -> anyhow::Result<ExitCode> {
+    let (start, mut view) = (Instant::now(), view(options.output));
+    let checks = crate::overload::play(&mut view).await?;
+    Ok(conclude(options.output, &view, &checks, start))
+}
+
+fn conclude(output: Output, view: &View, checks: &[Check], start: Instant) -> ExitCode {
+    let passed = checks.iter().all(|check| check.passed);
+    match output {
+        Output::Text => println!("\n{}", conclusion(checks, start)),
+        Output::Json => {
+            let checks = Value::from_iter(checks.iter().map(Check::json));
+            println!(
+                "{:#}",
+                json!({ "passed": passed, "checks": checks, "timeline": timeline(view) })
+            );
+        }
+    }
+    ExitCode::from(u8::from(!passed))
 }
 
 fn view(output: Output) -> View {

@@ -6,11 +6,11 @@ groups:
   - name: rampmeter-requests
     rules:
       - record: service:rampmeter_requests:rate2m
-        expr: sum by (service) (rate(rampmeter_agent_service_requests_total{fate=~"succeeded|failed|refused"}[2m]))
-      # What callers saw fail or refused. A drill's failures are meant.
+        expr: sum by (service) (rate(rampmeter_agent_service_requests_total{fate=~"succeeded|failed|refused|abandoned"}[2m]))
+      # What callers saw fail or refused, or gave up. A drill's failures are meant.
       - record: service:rampmeter_requests_bad:rate2m
         expr: |
-          sum by (service) (rate(rampmeter_agent_service_requests_total{fate=~"failed|refused"}[2m]))
+          sum by (service) (rate(rampmeter_agent_service_requests_total{fate=~"failed|refused|abandoned"}[2m]))
             - sum by (service) (rate(rampmeter_agent_service_requests_total{fate="drilled"}[2m]))
       - record: service:rampmeter_requests_bad:ratio_rate2m
         expr: service:rampmeter_requests_bad:rate2m / (service:rampmeter_requests:rate2m > 0)
@@ -41,7 +41,7 @@ groups:
             {{ .Labels.backend_name }} has had an outage for {{ .Value | humanizeDuration }}: {{ .Labels.cause }}
             {{- range printf "backend:rampmeter_outage:count{backend_name='%s'} > 0" .Labels.backend_name | query | sortByLabel "what" -}}
             ; {{ printf "%.0f" .Value }} {{ .Labels.what }}{{ end }}. {{ end -}}
-            {{ $value | humanizePercentage }} of the requests to {{ $labels.service }} fail or are refused
+            {{ $value | humanizePercentage }} of the requests to {{ $labels.service }} fail, are refused or are given up
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#requests-fail"
 
       - alert: RampmeterNoRoomElsewhere

@@ -54,9 +54,23 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, service: pay}
             exp_annotations:
-              summary: 10% of the requests to pay fail or are refused
+              summary: 10% of the requests to pay fail, are refused or are given up
               runbook_url: /consoles/rampmeter-runbook.html#requests-fail
       - {alertname: RampmeterRequestsFail, eval_time: 14m, exp_alerts: []}
+
+  - name: callers give up
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="abandoned",instance="a"}', values: "0+150x30"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="drilled",instance="a"}', values: "0x30"}
+    alert_rule_test:
+      - alertname: RampmeterRequestsFail
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, service: pay}
+            exp_annotations:
+              summary: 100% of the requests to pay fail, are refused or are given up
+              runbook_url: /consoles/rampmeter-runbook.html#requests-fail
 
   - name: a backend is open and nowhere else has room
     interval: 15s

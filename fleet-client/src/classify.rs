@@ -147,6 +147,28 @@ pub fn is_over_quota(grpc: bool, status: StatusCode, headers: &HeaderMap) -> boo
     status == StatusCode::TOO_MANY_REQUESTS || exhausted
 }
 
+/// Reads a `grpc-timeout`: one to eight digits and a unit.
+pub fn grpc_timeout(value: &str) -> Option<Duration> {
+    let (digits, unit) = value.split_at_checked(value.len().checked_sub(1)?)?;
+    let good = (1..=8).contains(&digits.len()) && digits.bytes().all(|b| b.is_ascii_digit());
+    let count: u64 = good.then(|| digits.parse().ok())??;
+    Some(match unit {
+        "H" => Duration::from_secs(count * 3600),
+        "M" => Duration::from_secs(count * 60),
+        "S" => Duration::from_secs(count),
+        "m" => Duration::from_millis(count),
+        "u" => Duration::from_micros(count),
+        "n" => Duration::from_nanos(count),
+        _ => return None,
+    })
+}
+
+/// Whether a header is an error's, which may have come without any work.
+#[inline]
+pub fn is_error(grpc: bool, status: StatusCode, headers: &HeaderMap) -> bool {
+    status.as_u16() >= 400 || (grpc && headers.get("grpc-status").is_some_and(|code| code != "0"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

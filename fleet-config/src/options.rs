@@ -110,6 +110,10 @@ pub struct ServiceOptions {
     pub tuning: Tuning,
     /// The file sets `timeouts.connect`.
     pub fixed_connect: bool,
+    /// The file sets `limits.max_queue`, which then holds at a learned limit, too.
+    pub fixed_max_queue: bool,
+    /// The same of `limits.queue_timeout`.
+    pub fixed_queue_timeout: bool,
     /// How long a request may wait while no endpoint takes a connection, up to
     /// `timeouts.total`; `None`: not at all.
     pub wait_for_endpoint: Option<Duration>,

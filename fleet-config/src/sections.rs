@@ -58,8 +58,6 @@ pub(crate) struct Settings {
     pub(crate) timeouts: Timeouts,
     pub(crate) thresholds: Thresholds,
     pub(crate) limits: Limits,
-    /// The file sets `limits.max_queue`, and `limits.queue_timeout`.
-    fixed_queue: (bool, bool),
     pub(crate) protocol: UpstreamProtocol,
     pub(crate) host_header: Option<HostHeader>,
     pub(crate) preserve_header_case: bool,
@@ -234,8 +232,8 @@ fn within_total(at: &At<'_>, part: Duration, total: Duration) -> Option<Duration
 }
 
 fn limits(fields: &mut Fields<'_>, settings: &mut Settings) {
-    let (out, fixed) = (&mut settings.limits, &mut settings.fixed_queue);
-    let for_fleet = &mut settings.options.fleet_concurrency;
+    let (out, options) = (&mut settings.limits, &mut settings.options);
+    let for_fleet = &mut options.fleet_concurrency;
     fields.read("fleet_concurrency", for_fleet, |at| {
         count(1..=1_000_000)(at).map(Some)
     });
@@ -244,8 +242,8 @@ fn limits(fields: &mut Fields<'_>, settings: &mut Settings) {
         &mut out.max_concurrency,
         count(1..=1_000_000),
     );
-    fixed.0 |= fields.read("max_queue", &mut out.max_queue, count(0..=100_000));
-    fixed.1 |= fields.read(
+    options.fixed_max_queue |= fields.read("max_queue", &mut out.max_queue, count(0..=100_000));
+    options.fixed_queue_timeout |= fields.read(
         "queue_timeout",
         &mut out.queue_timeout,
         duration(ms(1)..=secs(60)),
@@ -256,10 +254,10 @@ fn limits(fields: &mut Fields<'_>, settings: &mut Settings) {
         count(1..=60_000),
     );
     // The free slot may be at another agent.
-    if for_fleet.is_some() && !fixed.0 {
+    if for_fleet.is_some() && !options.fixed_max_queue {
         out.max_queue = FLEET_QUEUE.0;
     }
-    if for_fleet.is_some() && !fixed.1 {
+    if for_fleet.is_some() && !options.fixed_queue_timeout {
         out.queue_timeout = FLEET_QUEUE.1;
     }
 }

@@ -28,6 +28,9 @@ impl Call {
         if grpc && is_deadline(headers) && !self.permit.is_late(waited) {
             return None;
         }
+        if classify::is_error(grpc, status, headers) {
+            self.permit.answered_error(waited);
+        }
         self.permit.answered(waited);
         if !classify::is_over_quota(grpc, status, headers) {
             self.permit.end_stall(now);

@@ -13,7 +13,7 @@ use arc_swap::ArcSwap;
 use breaker_core::{FailureKind, OutcomeClass, shed::ShedKey, steering::Fault};
 use fleet_client::{
     admit::{
-        gate::CoreGate, permit::Permit, refusal::Denied, repeats::Fingerprint,
+        backpressure::Waiter, gate::CoreGate, permit::Permit, refusal::Denied,
         service::RequestInfo, snapshot::Snapshot,
     },
     classify, clock,
@@ -193,8 +193,15 @@ where
     let mut permit = match admitted {
         Ok(permit) => permit,
         Err(full) => {
-            let waiting = (&*route.service, &info, Fingerprint::of(info.client, &head));
-            let waited = gate.wait_for_permit(waiting, full, None, &|_| false).await;
+            let timeout = head
+                .headers
+                .get("grpc-timeout")
+                .and_then(|value| classify::grpc_timeout(value.to_str().ok()?));
+            let deadline =
+                timeout.and_then(|timeout| tokio::time::Instant::now().checked_add(timeout));
+            // Its body is the caller's own memory.
+            let waiter = Waiter::new(&route.service, &info, deadline).with_request(&head, Some(0));
+            let waited = gate.wait_in_queue(waiter, full, &|_| false).await;
             waited.map_err(|denied| Refusal::of(denied, route.service.name.as_str()))?
         }
     };

@@ -2,7 +2,9 @@
 
 mod detection;
 mod distance;
+mod families;
 mod kinds;
+mod overload;
 mod rules;
 mod sharing;
 
@@ -33,6 +35,14 @@ fn stage(words: &str) -> Arc<Stage> {
 fn score(side: Side, words: &str) -> Score {
     let stage = stage(words);
     Score::of(&stage, &side.simulate(&stage, None).unwrap())
+}
+
+/// Rampmeter's score with one more line in the service's file.
+fn score_with(world: &str, yaml: &str) -> Score {
+    let mut world = parse(world).unwrap();
+    world.yaml = yaml.into();
+    let stage = Arc::new(Stage::new(world));
+    Score::of(&stage, &Rampmeter.simulate(&stage, None).unwrap())
 }
 
 fn output(words: &str) -> String {
@@ -97,6 +107,24 @@ fn an_endpoint_with_a_short_queue_serves_its_capacity_and_less_if_refusing_costs
     // s + 0.25 × (200 − s) = 100.
     let costly = score(Plain, &format!("{world} refusal_cost=0.25"));
     assert_near(costly.good, 33.3, 3.0);
+}
+
+#[test]
+fn the_told_proxy_serves_the_capacity_by_priority_where_the_plain_one_answers_too_late() {
+    let told = score(Side::Told, "over");
+    assert_near(told.good, 52.0, 3.0);
+    assert!(
+        told.by_priority[0] > 99.0 && told.waited < 1.2 && told.busy > 80.0,
+        "{told:?}"
+    );
+    let plain = score(Plain, "over deadline=300");
+    assert!(plain.late == 0.0 && plain.good < 15.0, "{plain:?}");
+}
+
+#[test]
+fn a_closed_loop_waits_as_long_as_its_callers_take_and_longer_if_the_backend_thrashes() {
+    assert_near(score(Plain, "over loops=100").waited, 5.0, 0.7);
+    assert!(score(Plain, "over loops=100 thrash=0.05").waited > 8.0);
 }
 
 #[test]
@@ -177,7 +205,7 @@ fn a_mistake_is_named() {
         ("pod regions=4", "regions=4: \"4\" is no number from 1 to 3"),
         (
             "pod rate=NaN",
-            "rate=NaN: \"NaN\" is no number from 0 to 100000",
+            "rate=NaN: \"NaN\" is no number from 0 to 1000000",
         ),
         ("gc who=some", "who=some: allowed are one, all, turn"),
         ("pod agents=1", "pops=2 needs as many agents, not 1"),

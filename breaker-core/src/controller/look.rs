@@ -317,12 +317,18 @@ impl<'a> Look<'a> {
             *limiter = Limiter::default();
             return 1.0;
         }
+        if !self.observed.needs_share {
+            *limiter = Limiter::default();
+            return self.observed.served_share;
+        }
         let terms = Terms {
             latency_target: self.observed.latency_target,
             elsewhere: self.observed.elsewhere,
             mix: breaker.mix,
         };
-        limiter.share(queue, waits, &terms, now)
+        limiter
+            .share(queue, waits, &terms, now)
+            .min(self.observed.served_share)
     }
 
     /// The load by which the throttle follows the backend's refusals.

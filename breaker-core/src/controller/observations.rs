@@ -47,6 +47,10 @@ pub struct Observations<'a> {
     pub queue: Option<QueueState>,
     /// Requests that would wait longer are refused; `None`: callers show how long they wait.
     pub latency_target: Option<Duration>,
+    /// The share of the demand that is served under a [learned limit](crate::backpressure).
+    pub served_share: f64,
+    /// Some agents keep no learned limit, so a share of the demand must keep their part of the queue short.
+    pub needs_share: bool,
     /// The service's other regions.
     pub elsewhere: Elsewhere,
     /// How often endpoints are probed; `None` without health checks.
@@ -72,6 +76,8 @@ impl<'a> Observations<'a> {
             waits: None,
             queue: None,
             latency_target: None,
+            served_share: 1.0,
+            needs_share: true,
             elsewhere: Elsewhere::default(),
             check_interval: None,
             idle_interval: None,

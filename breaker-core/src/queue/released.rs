@@ -2,6 +2,8 @@
 //! uses [`QueueMonitor`](super::QueueMonitor), as this one takes a backend with idle workers for an
 //! overloaded one whenever requests in flight grow for a second.
 
+pub(super) mod failover;
+
 use std::{collections::VecDeque, time::Duration};
 
 use crate::time::Timestamp;

@@ -118,6 +118,12 @@ fn backends(plane: &Plane, all: &mut Families) {
     let help = "Time after which two of three callers have left; absent: they were not seen to.";
     all.gauge("rampmeter_control_backend_patience_seconds", help)
         .by(&BACKEND, patience);
+    let limits = backends.iter().filter_map(|(labels, name, ..)| {
+        Some((labels.clone(), plane.usage.limits.get(name)?.memory.places))
+    });
+    let help = "The fleet's learned limit on requests in flight; absent: none is in force.";
+    all.gauge("rampmeter_control_backend_limit", help)
+        .by(&BACKEND, limits);
 }
 
 fn add_outages(plane: &Plane, all: &mut Families) {

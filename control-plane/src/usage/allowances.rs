@@ -1,6 +1,9 @@
 //! Allowances on their way to one agent: the newest of each backend and service, however slowly it reads.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{
+    Mutex, MutexGuard, PoisonError,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 use rampmeter_api::v1;
 use tokio::sync::Notify;
@@ -9,6 +12,7 @@ use tokio::sync::Notify;
 pub(crate) struct Outbox {
     waiting: Mutex<v1::Allowances>,
     filled: Notify,
+    grants_limits: AtomicBool,
 }
 
 impl Outbox {
@@ -16,6 +20,25 @@ impl Outbox {
         let slots = &mut self.lock().slots;
         slots.retain(|older| older.backend != grant.backend);
         slots.push(grant);
+        self.filled.notify_one();
+    }
+
+    /// Whether the agent was told that it gets limits.
+    pub(super) fn grants_limits(&self) -> bool {
+        self.grants_limits.load(Relaxed)
+    }
+
+    /// Tells it so, with a grant if there is one.
+    pub(super) fn put_limit(&self, grant: Option<v1::LimitGrant>) {
+        let mut waiting = self.lock();
+        self.grants_limits.store(true, Relaxed);
+        waiting.grants_limits = true;
+        if let Some(grant) = grant {
+            waiting
+                .limits
+                .retain(|older| older.backend != grant.backend);
+            waiting.limits.push(grant);
+        }
         self.filled.notify_one();
     }
 

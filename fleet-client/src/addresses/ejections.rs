@@ -36,8 +36,6 @@ pub(super) struct Ejections {
     served_some: AtomicBool,
     /// A health check ended its last ejection, and no request has succeeded since then.
     vouched: AtomicBool,
-    /// Its last error was a response.
-    responds: AtomicBool,
 }
 
 impl Ejections {
@@ -58,11 +56,6 @@ impl TargetAddress {
     /// Why it was last ejected.
     pub fn ejection_reason(&self) -> EjectionReason {
         REASONS[usize::from(self.ejections.reason.load(Relaxed))]
-    }
-
-    /// Sets whether its last error was a response.
-    pub fn set_responds(&self, responds: bool) {
-        self.ejections.responds.store(responds, Relaxed);
     }
 
     /// Its health check failed. So checks see its trouble, and one that passes may end its ejection.
@@ -196,20 +189,6 @@ impl Addresses {
     /// Endpoints with an address that is ejected.
     pub(crate) fn ejected(&self, now: Instant) -> Vec<String> {
         self.those(|target| self.ejected_for(target, now).is_some())
-    }
-
-    /// The share of the addresses that are ejected for their error responses; 0 if all are ejected,
-    /// as all are used then.
-    pub(crate) fn share_answering_errors(&self, now: Instant) -> f64 {
-        let targets = self.targets.load();
-        let ejected = targets
-            .iter()
-            .filter(|t| self.ejected_for(t, now).is_some());
-        if ejected.clone().count() == targets.len() {
-            return 0.0;
-        }
-        let answering = ejected.filter(|target| target.ejections.responds.load(Relaxed));
-        answering.count() as f64 / targets.len() as f64
     }
 
     /// The rest of its ejection, if it is ejected.

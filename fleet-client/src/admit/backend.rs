@@ -13,7 +13,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use breaker_core::{Seen, Timestamp, health::Availability, ids::BackendName, shed::ShedKey};
-use fleet_config::Service;
+use fleet_config::{Service, ServiceOptions};
 use http::{HeaderMap, StatusCode};
 use tokio::sync::Notify;
 
@@ -21,21 +21,20 @@ use crate::{
     addresses::Addresses,
     admit::{
         avoid::Avoid,
+        backpressure::{places::Places, queue::Queue, slots::FleetSlots},
         departure::Departure,
         dirty_set::Mark,
         diversion::{DiversionCounters, DiversionReason},
-        failover::FailoverRoom,
         latency_baseline::{Judged, Usual, Usuals},
         outliers::samples::{Moved, Notes, RecentRequests},
         permit::Permit,
-        queue::Queue,
         recorder::{Recorder, Tally},
+        released::holds::FailoverRoom,
         request_class::RequestClass,
         round_trip::RoundTrip,
         rule::AdmissionRule,
         service::RequestInfo,
         shed_order::ByPriority,
-        slots::FleetSlots,
         spill::Spill,
         stall::Stall,
         waits::WaitCounts,
@@ -73,6 +72,7 @@ impl Backend {
         wake: Arc<Notify>,
         mark: Mark,
     ) -> Self {
+        let places = Arc::new(Places::new(cores));
         let shared = Arc::new(SharedState {
             name: name.clone(),
             index,
@@ -92,7 +92,8 @@ impl Backend {
             stall: Stall::default(),
             spill: Spill::default(),
             round_trip: RoundTrip::default(),
-            failover: FailoverRoom::default(),
+            failover: FailoverRoom(places.clone()),
+            places,
             slow_us: AtomicU64::new(u64::MAX),
             slow_factor: AtomicU32::new(0),
             answered_ms: AtomicU64::new(0),
@@ -101,8 +102,9 @@ impl Backend {
             shuts: AtomicU32::new(0),
             wake,
         });
-        let shard = |_| {
+        let shard = |core| {
             Arc::new(Shard {
+                core,
                 recorder: Recorder::marking(mark.clone()),
                 diversions: DiversionCounters::default(),
                 waits: WaitCounts::default(),
@@ -159,6 +161,11 @@ impl Backend {
         }
     }
 
+    /// This agent's part of its learned limit on requests in flight, while that is in force.
+    pub fn learned_limit(&self) -> Option<u32> {
+        self.shared.places.limit()
+    }
+
     /// Requests in flight now.
     pub fn in_flight(&self) -> u32 {
         self.shared.in_flight.0.load(Relaxed)
@@ -195,14 +202,15 @@ pub struct SharedState {
     pub tunnels: AtomicU32,
     /// Requests that found no free slot and no stalled client to evict on their core.
     pub missed: AtomicU32,
-    /// Requests that wait for a slot.
+    /// Requests without a header, and the learned limit on them.
+    pub(crate) places: Arc<Places>,
+    /// Requests that wait for a slot or a place.
     pub queue: Queue,
-    /// Requests that are held for it.
     pub stall: Stall,
     /// Requests that go on to the next standby.
     pub(crate) spill: Spill,
     pub round_trip: RoundTrip,
-    /// Its limit on requests that fail over to it.
+    /// The released view of the learned limit.
     pub failover: FailoverRoom,
     /// Configured latency of a slow call; `u64::MAX`: `slow_factor` decides.
     slow_us: AtomicU64,
@@ -225,7 +233,11 @@ pub struct SharedState {
 impl SharedState {
     /// Whether another request may be in flight.
     pub fn has_room(&self) -> bool {
-        self.in_flight.0.load(SeqCst) < self.limit()
+        self.free_slots() > 0
+    }
+
+    pub(crate) fn free_slots(&self) -> u32 {
+        self.limit().saturating_sub(self.in_flight.0.load(SeqCst))
     }
 
     /// Most requests in flight.
@@ -236,7 +248,7 @@ impl SharedState {
     /// Sets this agent's part of the fleet's limit on requests in flight.
     pub(crate) fn set_slots(&self, slots: u32) {
         if self.slots.set(slots) {
-            self.queue.freed();
+            self.offer_room();
         }
     }
 
@@ -261,7 +273,7 @@ impl SharedState {
         self.slow_factor.store(factor.to_bits(), Relaxed);
         let limits = &service.limits;
         self.max_concurrency.store(limits.max_concurrency, Relaxed);
-        self.queue.configure(limits);
+        self.queue.configure(service, &ServiceOptions::default());
         let anew = extension.is_some_and(|proxy| proxy.configure_backend(self, service, backend));
         self.addresses
             .set_health_check(service.health_check.is_some());
@@ -273,6 +285,7 @@ impl SharedState {
 /// One core's part of a backend.
 #[derive(Debug)]
 pub struct Shard {
+    pub(crate) core: usize,
     pub recorder: Recorder,
     /// Requests that were meant for it and went elsewhere or nowhere.
     pub(crate) diversions: DiversionCounters,
@@ -362,7 +375,7 @@ impl Shard {
 
     /// Takes a slot if one is free. Requests that have waited go before new ones.
     pub(crate) fn enter(&self, waited: bool) -> bool {
-        if !waited && self.shared.queue.is_on() && self.shared.queue.len() > 0 {
+        if !waited && self.shared.queue.len() > 0 {
             return false;
         }
         let before = self.shared.in_flight.0.fetch_add(1, SeqCst);
@@ -370,12 +383,15 @@ impl Shard {
         if !room {
             self.shared.slots.note_short();
             self.shared.in_flight.0.fetch_sub(1, SeqCst);
+            // Another core may have seen the count one too high.
+            self.shared.offer_room();
+            self.shared.queue.note_wanted();
         }
         room
     }
 
     pub(crate) fn leave(&self) {
         self.shared.in_flight.0.fetch_sub(1, SeqCst);
-        self.shared.queue.freed();
+        self.shared.offer_room();
     }
 }

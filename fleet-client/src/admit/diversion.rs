@@ -40,7 +40,7 @@ pub enum DiversionReason {
     Decision,
     /// Connections to all of its endpoints keep breaking.
     Resets,
-    /// It is a standby that is loaded or at its failover limit, and another has more room.
+    /// It is a standby that is loaded or at its learned limit, and another has more room.
     Loaded,
 }
 

@@ -140,10 +140,7 @@ impl CoreGate {
             time_left,
             ..self.asking(service, &way, info, started)
         };
-        match request.must_wait() {
-            Some(refusal) => Err(Denied::Full(refusal)),
-            None => request.admit(service),
-        }
+        request.admit(service)
     }
 
     pub(super) fn asking<'a>(
@@ -161,7 +158,8 @@ impl CoreGate {
             info,
             started,
             now: self.clock.at(started),
-            waited: false,
+            waited_for: None,
+            is_drawn: false,
             time_left: None,
             make_room: &|_| false,
         }
@@ -189,6 +187,10 @@ impl CoreGate {
         })
     }
 
+    pub(super) fn hour(&self) -> u64 {
+        self.hour.load(Relaxed)
+    }
+
     /// Uniform in [0, 1).
     pub(super) fn roll(&self) -> f64 {
         unit(self.dice.roll())
@@ -208,8 +210,10 @@ pub(super) struct Admission<'a> {
     pub(super) info: &'a RequestInfo,
     pub(super) started: Instant,
     pub(super) now: Timestamp,
-    /// It has waited in the queue: it goes first and is not counted as demand again.
-    pub(super) waited: bool,
+    /// It has waited in this backend's queue: it goes first there, and is not counted as demand again.
+    pub(super) waited_for: Option<BackendIndex>,
+    /// It may be sent there although this agent has less than one place.
+    pub(super) is_drawn: bool,
     /// Until its caller's deadline.
     pub(super) time_left: Option<Duration>,
     pub(super) make_room: MakeRoom<'a>,
@@ -227,14 +231,18 @@ pub(super) struct Refused {
 }
 
 impl Admission<'_> {
-    /// Admits it to a region, or counts its refusal.
-    pub(super) fn admit(&self, service: &Service) -> Result<Permit, Denied> {
-        let admitted = match &self.way.course {
+    /// Asks the regions that its service's routing has for it.
+    pub(super) fn route(&self, service: &Service) -> Result<Permit, Denied> {
+        match &self.way.course {
             Strategy::InOrder(order) => self.in_order(order),
             Strategy::Planned(bands) => self.planned(bands, service),
             Strategy::Stale { home, bands } => self.stale(*home, bands, service),
-        };
-        admitted.inspect_err(|denied| match denied {
+        }
+    }
+
+    /// Admits it to a region, or counts its refusal.
+    fn admit(&self, service: &Service) -> Result<Permit, Denied> {
+        self.route(service).inspect_err(|denied| match denied {
             // It is not refused yet.
             Denied::Full(_) => {}
             Denied::Shed(_) => {
@@ -257,10 +265,7 @@ impl Admission<'_> {
     /// Tries one backend. `planned`: a fresh plan sends the request there.
     pub(super) fn ask(&self, backend: &Backend, planned: bool) -> Result<Permit, Refused> {
         let shard = &backend.shards[self.gate.core];
-        if self.would_overrun(backend) {
-            return Err(self.turned(&shard.shared.stance.load(), RefusalReason::Throttle, None));
-        }
-        if !self.waited {
+        if self.waited_for.is_none() {
             self.count_demand(shard);
             shard.recorder.count(Tally::wanted(self.info.priority));
         }
@@ -281,11 +286,11 @@ impl Admission<'_> {
         match asked {
             Ok(trial) => Ok(self.permit(shard, &stance, shuts, trial)),
             Err((reason, among)) => {
-                let final_word = reason != RefusalReason::Limit || !shard.shared.queue.is_on();
-                if final_word && !self.waited {
+                let turned = self.turned(&stance, reason, among);
+                if self.waited_for.is_none() && !turned.may_wait(backend) {
                     shard.recorder.count(Tally::of_refusal(reason));
                 }
-                Err(self.turned(&stance, reason, among))
+                Err(turned)
             }
         }
     }
@@ -303,6 +308,13 @@ impl Admission<'_> {
                 let lease = self.claim(shard, leases, reason);
                 lease.map(Some).map_err(|reason| (reason, None))
             }
+            // It was within the share when it arrived.
+            Answer::Share(..) if self.has_waited(shard) => self.pass(shard),
+            Answer::Share(_, RefusalReason::Throttle)
+                if shard.shared.places.replaces_throttle.load(Relaxed) =>
+            {
+                self.pass(shard)
+            }
             Answer::Share(share, reason) => {
                 let rank = self.rank(shard, stance);
                 match rank < share {
@@ -315,10 +327,22 @@ impl Admission<'_> {
     }
 
     fn pass(&self, shard: &Shard) -> Result<Option<Arc<Lease>>, (RefusalReason, Option<f64>)> {
+        let is_full = match self.has_waited(shard) {
+            true => !self.is_drawn || shard.shared.places.free() == 0,
+            false => shard.shared.is_at_limit(),
+        };
+        if is_full {
+            shard.shared.queue.note_wanted();
+            return Err((RefusalReason::Throttle, None));
+        }
         match self.enter(shard) {
             true => Ok(None),
             false => Err((RefusalReason::Limit, None)),
         }
+    }
+
+    fn has_waited(&self, shard: &Shard) -> bool {
+        self.waited_for == Some(shard.shared.index)
     }
 
     fn enter(&self, shard: &Shard) -> bool {
@@ -326,9 +350,10 @@ impl Admission<'_> {
             return false;
         }
         // With a queue, it waits first; eviction comes after that.
-        let may_evict = self.waited || !shard.shared.queue.is_on();
-        shard.enter(self.waited)
-            || (may_evict && (self.make_room)(shard.shared.index) && shard.enter(self.waited))
+        let waited = self.has_waited(shard);
+        let may_evict = || waited || !shard.shared.queue.is_on();
+        shard.enter(waited)
+            || (may_evict() && (self.make_room)(shard.shared.index) && shard.enter(waited))
     }
 
     pub(super) fn claim(
@@ -380,7 +405,7 @@ impl Admission<'_> {
     /// Its place within its priority.
     fn place(&self, salt: ShedKey, places: &ByPriority) -> f64 {
         let (priority, next) = (self.info.priority, || places.next(self.info.priority));
-        let (key, hour) = (self.info.key, self.gate.hour.load(Relaxed));
+        let (key, hour) = (self.info.key, self.gate.hour());
         let place = key.map_or_else(next, |key| key.place(salt, hour));
         let heavy = self.served.callers.heavy();
         heavy.map_or(place, |heavy| heavy.place((priority, key), place, next))
@@ -408,9 +433,12 @@ impl Admission<'_> {
         trial: Option<Arc<Lease>>,
     ) -> Permit {
         shard.start_wait(self.now);
+        shard.take_place(self.info.priority, self.now);
         shard.shared.moved.sent(self.info.kind.url, self.now);
         Permit(Box::new(Admitted {
             waits: true,
+            place: Some(self.now).into(),
+            queued: Duration::ZERO,
             shard: shard.clone(),
             served: self.served.clone(),
             started: self.started,
@@ -443,17 +471,26 @@ impl Admission<'_> {
         }
         hit.then_some(drill.fault)
     }
+
+    /// A backend's refusal, and whether the request may wait.
+    pub(super) fn denied(&self, backend: &Backend, turned: Refused) -> Denied {
+        match turned.may_wait(backend)
+            || (backend.is_shut() && self.awaited_instead(backend, turned.reason).is_some())
+        {
+            true => Denied::Full(refusal(backend, turned)),
+            false => Denied::Refused(refusal(backend, turned)),
+        }
+    }
 }
 
-pub(super) fn refused(backend: &Backend, turned: Refused, now: Timestamp) -> Denied {
-    let may_wait = match turned.reason {
-        RefusalReason::Limit => backend.shared.queue.is_on(),
-        RefusalReason::Throttle => backend.shared.may_hold(now),
-        _ => false,
-    };
-    match may_wait {
-        true => Denied::Full(refusal(backend, turned)),
-        false => Denied::Refused(refusal(backend, turned)),
+impl Refused {
+    /// Whether the backend only lacks room, and has a queue for that.
+    fn may_wait(&self, backend: &Backend) -> bool {
+        match self.reason {
+            RefusalReason::Limit => backend.shared.queue.is_on(),
+            RefusalReason::Throttle => self.among.is_none(),
+            _ => false,
+        }
     }
 }
 

@@ -3,13 +3,13 @@
 
 pub mod avoid;
 pub mod backend;
+pub mod backpressure;
 pub(crate) mod callers;
 mod deadline;
 pub mod departure;
 pub mod dirty_set;
 pub mod diversion;
 pub mod errors;
-pub(crate) mod failover;
 pub mod gate;
 mod latency_baseline;
 pub mod lease;
@@ -17,27 +17,23 @@ pub mod outliers;
 pub mod overdue;
 mod pending_outcome;
 pub mod permit;
-pub(crate) mod queue;
 pub mod quota;
 pub mod ranking;
 mod readmit;
 pub mod recorder;
 pub mod refusal;
 mod regions;
-mod released;
-pub mod repeats;
+pub(crate) mod released;
 pub mod request_class;
 pub mod round_trip;
 pub mod routing;
 pub mod rule;
 pub mod service;
 pub mod shed_order;
-pub(crate) mod slots;
 pub mod snapshot;
 pub(crate) mod spill;
 pub mod split;
 pub(crate) mod stall;
-mod waiting;
 pub(crate) mod waits;
 
 #[doc(hidden)]

@@ -16,6 +16,7 @@ use breaker_core::{
 
 use crate::admit::{
     backend::{BackendIndex, Shard},
+    backpressure::places::Ending,
     diversion::MovedFrom,
     lease::Lease,
     overdue::Waited,
@@ -41,6 +42,10 @@ pub struct Permit(pub(crate) Box<Admitted>);
 pub struct Admitted {
     /// It waits for a response's header.
     pub(crate) waits: bool,
+    /// Since when it has a place under the learned limit.
+    pub(crate) place: cell::Cell<Option<Timestamp>>,
+    /// How long it waited in the queue.
+    pub(crate) queued: Duration,
     pub shard: Arc<Shard>,
     /// The service's counts, of what callers see.
     pub(crate) served: Arc<ServiceShard>,
@@ -115,6 +120,7 @@ impl Permit {
     /// client's own speed says nothing about the backend. Without this call, the latency is the
     /// whole time until the end.
     pub fn answered(&mut self, latency: Duration) {
+        self.leave_place(|| latency + self.delay, Ending::Served);
         self.waited_for(latency);
         self.has_header = true;
         self.shard.answered(self.admitted + latency);
@@ -136,11 +142,15 @@ impl Permit {
     pub(super) fn resume_wait(&mut self) {
         if !std::mem::replace(&mut self.waits, true) {
             self.shard.start_wait(self.admitted);
+            let now = self.admitted + clock::elapsed(self.started);
+            self.shard.take_place(self.info.priority, now);
+            self.place.set(Some(now));
         }
     }
 
     fn end_wait(&mut self) {
         if std::mem::take(&mut self.waits) {
+            self.leave_place(|| clock::elapsed(self.started), Ending::Unserved);
             self.shard.recorder.count(Tally::Waited);
             self.shard.waits.end(self.admitted);
         }
@@ -242,6 +252,13 @@ impl Permit {
         let slow = match class {
             OutcomeClass::ClientGone => {
                 let abandoned = self.is_abandoned();
+                if abandoned || (!self.has_header && !self.queued.is_zero()) {
+                    self.counts().count(Tally::Abandoned);
+                    self.shard
+                        .shared
+                        .queue
+                        .caller_left(self.admitted + clock::elapsed(self.started));
+                }
                 self.shard.recorder.count(match abandoned {
                     true => Tally::Abandoned,
                     false => Tally::ClientGone,
@@ -277,8 +294,7 @@ impl Permit {
             OutcomeClass::Success => self.shard.waits.answered(waited()),
             OutcomeClass::ClientGone if has_header => self.shard.waits.answered(waited()),
             OutcomeClass::ClientGone => {
-                self.shard.waits.left(waited());
-                self.shard.shared.stall.caller_left(self.admitted, waited());
+                self.shard.waits.left(self.queued + waited());
             }
             // The caller of a request that goes on elsewhere still waits.
             OutcomeClass::Failure(FailureKind::Timeout) if !has_header && !self.tentative => {

@@ -45,7 +45,10 @@ impl Ranking {
         address: impl FnOnce() -> ShedKey,
     ) -> RequestInfo {
         let info = self.of_headers(headers, idempotent);
-        let caller = info.caller.unwrap_or_else(address);
+        let caller = info
+            .caller
+            .or(info.key.filter(|_| !self.by_address))
+            .unwrap_or_else(address);
         RequestInfo {
             kind,
             client: caller.bits(),

@@ -1,13 +1,11 @@
-//! Requests that pass the gate again: retries, and requests from the queue.
-
-use std::sync::Arc;
+//! Retries pass the gate again.
 
 use breaker_core::plan::bands::Placed;
 
 use crate::{
     admit::{
-        backend::{Backend, BackendIndex},
-        gate::{Admission, CoreGate, MakeRoom, refusal},
+        backend::BackendIndex,
+        gate::{Admission, CoreGate},
         permit::Permit,
         refusal::{Refusal, RefusalReason},
         routing::Strategy,
@@ -64,26 +62,6 @@ impl CoreGate {
             version: rule.version,
             backend: backend.name.clone(),
         })
-    }
-
-    /// Admits a request that has waited for a slot at one backend. It was counted as demand
-    /// when it arrived.
-    pub(crate) fn admit_waiting(
-        &self,
-        service: &Service,
-        info: &RequestInfo,
-        backend: &Arc<Backend>,
-        make_room: MakeRoom<'_>,
-    ) -> Result<Permit, Refusal> {
-        let way = service.way.load();
-        let request = Admission {
-            waited: true,
-            make_room,
-            ..self.asking(service, &way, info, clock::instant())
-        };
-        let planned = matches!(way.course, Strategy::Planned(_));
-        let asked = request.ask(backend, planned);
-        asked.map_err(|turned| refusal(backend, turned))
     }
 }
 

@@ -51,7 +51,7 @@ pub enum Tally {
     Grpc,
     /// The client went away first.
     ClientGone,
-    /// The client left after waiting far longer than usual for a header.
+    /// The client left after waiting far longer than usual for a header. Of a service: also after any wait in the queue.
     Abandoned,
     /// Evicted: its client was stalled and its slot was needed.
     Evicted,
@@ -172,6 +172,11 @@ pub const SERVED: [(&str, Tally); 7] = [
     ("drilled", Tally::Drilled),
     ("over_quota", Tally::OverQuota),
 ];
+
+/// [`SERVED`], and the outcomes that its released length has no room for.
+pub fn fates() -> impl Iterator<Item = (&'static str, Tally)> {
+    SERVED.into_iter().chain([("abandoned", Tally::Abandoned)])
+}
 
 impl Tally {
     /// The counter of an outcome.

@@ -50,8 +50,7 @@ pub enum Denied {
     OverQuota(OverQuota),
     /// The region that it should go to refuses it, and no other has room.
     Refused(Refusal),
-    /// The same, but it may wait: in the queue if all slots are taken, or held by the agent while
-    /// its backend is throttled or other regions are at their failover limits.
+    /// The same, but it may wait in the queue.
     Full(Refusal),
     /// The plan has no region for it.
     Shed(Shed),

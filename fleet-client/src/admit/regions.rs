@@ -10,7 +10,7 @@ use breaker_core::{
 use crate::admit::{
     backend::Backend,
     diversion::DiversionReason,
-    gate::{Admission, Refused, refused},
+    gate::{Admission, Refused},
     permit::Permit,
     recorder::Tally,
     refusal::{Denied, Shed},
@@ -58,7 +58,7 @@ impl Admission<'_> {
         let shard = &from.shards[self.gate.core()];
         let is_loaded = || {
             let has_refused = from.shared.spill.share(self.now) > 0.0;
-            from.shared.avoid.is_loaded() || has_refused || self.is_at_limit(from)
+            from.shared.avoid.is_loaded() || has_refused || from.shared.is_at_limit()
         };
         let reason = match turned {
             Some(turned) => Some(DiversionReason::of_refusal(turned.reason, &shard.shared)),
@@ -72,8 +72,8 @@ impl Admission<'_> {
 
     /// Refuses a request that no region takes, and counts it unless it may still wait in the queue.
     fn refuse(&self, backend: &Backend, turned: Refused) -> Denied {
-        let denied = refused(backend, turned, self.now);
-        if !matches!(denied, Denied::Full(_)) {
+        let denied = self.denied(backend, turned);
+        if self.waited_for.is_none() && !matches!(denied, Denied::Full(_)) {
             backend.shards[self.gate.core()].count_refused(turned.reason);
         }
         denied
@@ -84,16 +84,16 @@ impl Admission<'_> {
         self.regions[at].shards[self.gate.core()].is_avoided(self.info, self.now)
     }
 
-    /// Whether this is a standby at its failover limit, one that [spills](Self::spills) this request, or
+    /// Whether this is a standby at its limit, one that [spills](Self::spills) this request, or
     /// one that is loaded and has more requests in flight than another below its limit. Standbys are all
     /// regions but the first.
     pub(super) fn is_busier(&self, at: usize) -> bool {
         let (region, mut standbys) = (&self.regions[at], self.regions.iter().skip(1));
         let is_idler = |other: &Arc<Backend>| {
-            other.in_flight() < region.in_flight() && !self.is_at_limit(other)
+            other.in_flight() < region.in_flight() && !other.shared.is_at_limit()
         };
         at > 0
-            && (self.is_at_limit(region)
+            && (region.shared.is_at_limit()
                 || self.spills(at)
                 || (region.shared.avoid.is_loaded() && standbys.any(is_idler)))
     }
@@ -222,8 +222,10 @@ impl Admission<'_> {
             // No region admits anything, so the home region's reason is given.
             Answer::Refuse(reason) | Answer::Trial(_, reason) if shed >= 1.0 => {
                 let shard = &home.shards[self.gate.core()];
-                shard.recorder.count(Tally::of_refusal(reason));
-                Err(refused(home, self.turned(&stance, reason, None), self.now))
+                if self.waited_for.is_none() {
+                    shard.recorder.count(Tally::of_refusal(reason));
+                }
+                Err(self.denied(home, self.turned(&stance, reason, None)))
             }
             _ => Err(Denied::Shed(Shed {
                 retry_after: retry_after::without_room(shed, self.gate.roll()),

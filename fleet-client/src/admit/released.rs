@@ -1,6 +1,13 @@
 //! Released paths and names of what has moved.
 
+pub(crate) mod holds;
+
 pub use super::outliers::{counts as blame, samples as accused};
+
+/// Retries wait in the queue like other requests.
+pub mod repeats {
+    pub use super::holds::Fingerprint;
+}
 
 /// Now [`request_class`](super::request_class).
 pub mod kind {

@@ -10,6 +10,9 @@ const MAX_SEGMENTS: usize = 8;
 /// dates, UUIDs and hashes have more.
 const DIGITS_OF_IDENTIFIER: usize = 3;
 
+/// A longer segment is not shown.
+const LONGEST_WORD: usize = 60;
+
 /// Bodies up to this size do not change the kind. Above it, each factor of four is another
 /// kind, as uploads take time in proportion to their size.
 const SMALL_BODY: u64 = 64 * 1024;
@@ -68,6 +71,20 @@ impl RequestClass {
     pub(crate) fn timed_with_neighbours(&self) -> u64 {
         joined(self.folder, u64::from(self.size))
     }
+}
+
+/// A kind's name for people, from one of its paths: `/orders/*/items`.
+pub(crate) fn without_identifiers(path: &str) -> String {
+    let shown = path.split('/').take(MAX_SEGMENTS + 1).map(|text| {
+        let mut segment = Segment::default();
+        text.bytes().for_each(|byte| segment.push(byte));
+        if segment.hash() == SPREAD || text.len() > LONGEST_WORD {
+            "*"
+        } else {
+            text
+        }
+    });
+    Vec::from_iter(shown).join("/")
 }
 
 fn joined(hash: u64, next: u64) -> u64 {

@@ -62,6 +62,9 @@ impl Service {
             Some(quota) if quota.settings() == settings => quota.clone(),
             other => Arc::new(Quota::new(settings, other.map(Arc::as_ref))),
         });
+        for region in &regions {
+            region.shared.queue.set_regions(&regions);
+        }
         // The control side looks at a service with its backends.
         let mark = regions.first().map(|backend| backend.mark.clone());
         let mark = mark.unwrap_or_default();
@@ -158,6 +161,6 @@ pub struct RequestInfo {
     pub idempotent: bool,
     /// Its kind, for learned latencies.
     pub kind: RequestClass,
-    /// The caller, hashed: its quota's key or its address.
+    /// The caller, hashed: its quota's key, else its shed key, else its address.
     pub client: u64,
 }

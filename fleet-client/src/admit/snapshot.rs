@@ -142,8 +142,11 @@ impl Snapshot {
             backend.shared.load.configure(metric);
             backend.shared.departure.configure(of_service.drain_time());
             let tuning = of_service.tuning;
-            // An owner who sets a target prefers a quick refusal.
             let found = self.config.as_ref().and_then(|c| c.backend(&backend.name));
+            if let Some((service, _)) = found {
+                backend.shared.queue.configure(service, of_service);
+            }
+            // An owner who sets a target prefers a quick refusal.
             let holding = found.filter(|_| tuning.latency_target.is_none());
             let longest = holding.map(|(service, _)| service.timeouts.total);
             backend.shared.stall.configure(longest.unwrap_or_default());

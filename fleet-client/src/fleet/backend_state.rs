@@ -8,9 +8,10 @@ use breaker_core::{
     breaker::{Happening, StateName, TrialOutcome},
     explain,
     histogram::BUCKETS,
-    queue::{Elsewhere, QueueState, Terms},
+    queue::QueueState,
 };
 use fleet_config::Service;
+use prost::Message;
 use rampmeter_api::{convert::decision::Decision, v1};
 
 use crate::{
@@ -21,11 +22,13 @@ use crate::{
         outliers::counts::Blame,
         outliers::samples::Note,
         recorder::{Counters, Reading, Tally},
+        refusal::RefusalReason,
         rule::{AdmissionRule, Inputs, Rule, ruling},
     },
     clock::unix_ms,
     fleet::{
         apply::Held,
+        limit::{self, LocalLimit},
         local::{Identity, Local, Moment},
         queue::LocalQueue,
         report::{Gauges, Latencies, Pending, accused, seen},
@@ -89,10 +92,8 @@ pub struct BackendState {
     pub changes: VecDeque<Change>,
     /// Of its service, as configured now.
     pub(crate) tuning: Tuning,
-    /// Its service's other regions while there is no control plane; else `None`.
-    pub(super) cut_off: Option<Elsewhere>,
-    /// Other POPs prefer it, this one does not, and no `capacity_rps` says what room they leave.
-    pub(super) has_own_callers: bool,
+    pub(super) limit: Option<Box<LocalLimit>>,
+    pub(super) limit_settings: limit::Settings,
     /// Longest time a request takes.
     total: Duration,
     read: Reading,
@@ -124,8 +125,8 @@ impl BackendState {
             state: StateName::Closed,
             changes: VecDeque::new(),
             tuning: Tuning::default(),
-            cut_off: None,
-            has_own_callers: false,
+            limit: None,
+            limit_settings: limit::Settings::default(),
             total: service.timeouts.total,
             read: Reading::new(total(&backend)),
             queue: None,
@@ -156,6 +157,8 @@ impl BackendState {
             .shared
             .stance
             .store(Arc::new(AdmissionRule::pass()));
+        self.backend.shared.places.set_limit(None);
+        self.backend.shared.offer_room();
         for shard in &self.backend.shards {
             shard.forget_usuals();
         }
@@ -206,6 +209,15 @@ impl BackendState {
                 self.pending.heat(now);
             }
         }
+        let patience = self.queue().patience;
+        if let Some(limit) = &mut self.limit {
+            if limit.follow(&self.backend, self.limit_settings, patience, now) {
+                self.pending.note_news(now);
+            }
+            if limit.is_hot() {
+                self.pending.heat(now);
+            }
+        }
         let shared = &self.backend.shared;
         if shared.failing.load(Relaxed) {
             self.blame(now);
@@ -235,6 +247,7 @@ impl BackendState {
         self.want(&delta, now);
         let queue = self.queue.get_or_insert_with(|| LocalQueue::new(now));
         queue.want(delta.wanted().total() as u64);
+        self.limit.get_or_insert_default().want(delta.wanted());
         self.pending.add(now, &delta, wanted);
         self.local.record(now, seen(&delta));
         true
@@ -285,7 +298,7 @@ impl BackendState {
         let passes = self.backend.shared.stance.load().rule == Rule::Pass;
         passes
             && !self.is_avoided
-            && self.backend.shared.failover.get().is_none()
+            && self.backend.learned_limit().is_none()
             && !self.overridden
             && self.leases.is_empty()
             && self.local.is_quiet()
@@ -294,7 +307,11 @@ impl BackendState {
     /// Whether it needs a look at each turn, also without requests.
     pub fn is_awake(&self, now: Timestamp) -> bool {
         let failing = self.backend.shared.failing.load(Relaxed);
-        failing || !self.is_quiet() || self.pending.is_awake(now)
+        let is_limited = self
+            .limit
+            .as_ref()
+            .is_some_and(|limit| limit.is_hot() || limit.is_busy());
+        failing || is_limited || !self.is_quiet() || self.pending.is_awake(now)
     }
 
     /// Accepts a lease of the fleet, if the decision allows trials.
@@ -361,9 +378,19 @@ impl BackendState {
             mix: Mix::of(self.wanted),
             now,
         });
-        let stance = self.throttle(stance, context);
+        let mut stance = self.throttle(stance, context);
+        // For a true Retry-After: by default a backend that is alone has no ramp.
+        if let Rule::Refuse {
+            ramp,
+            reason: RefusalReason::Local,
+            ..
+        } = &mut stance.rule
+            && context.alone
+        {
+            *ramp = self.local.configured.alone().ramp_duration;
+        }
         let before = self.state;
-        self.take(stance);
+        self.take(stance, now);
         if self.state != before {
             self.pending.put_off(now);
         }
@@ -382,21 +409,13 @@ impl BackendState {
         matches!(self.mode(context), Mode::Enforce | Mode::Shadow)
     }
 
-    /// Adds the agent's own limits on the backend's queue.
+    /// Shows what the agent's own limit serves as a throttle.
     fn throttle(&mut self, stance: AdmissionRule, context: &Context<'_>) -> AdmissionRule {
-        let may = self.local.configured.overload_throttle && self.decides(context);
-        let mix = Mix::of(self.wanted);
-        let mut terms = Terms::default();
-        terms.latency_target = self.tuning.latency_target;
-        (terms.elsewhere, terms.mix) = (self.cut_off.unwrap_or_default(), mix);
-        let may_hold = may && !stance.shadow && terms.latency_target.is_none();
-        let share = self.queue.as_mut().and_then(|queue| {
-            queue.limit_failover(may_hold && self.has_own_callers);
-            let cause = queue.cause(&self.backend, &terms, self.cut_off.is_some());
-            queue.limit(cause.filter(|_| may), terms)
-        });
-        match share {
-            Some(share) => stance.throttled(share, mix),
+        self.limit_settings.is_on =
+            self.local.configured.overload_throttle && self.mode(context) == Mode::Enforce;
+        self.limit_settings.latency_target = self.tuning.latency_target;
+        match self.limit.as_ref().and_then(|limit| limit.share()) {
+            Some(share) => stance.throttled(share, Mix::of(self.wanted)),
             None => stance,
         }
     }
@@ -489,7 +508,7 @@ impl BackendState {
             .collect()
     }
 
-    fn take(&mut self, stance: AdmissionRule) {
+    fn take(&mut self, stance: AdmissionRule, now: Timestamp) {
         let shared = &self.backend.shared;
         if **shared.stance.load() == stance {
             return;
@@ -498,8 +517,13 @@ impl BackendState {
         let by_fleet = stance.by_fleet();
         if stance.is_shut() && !shared.stance.load().is_shut() {
             shared.shuts.fetch_add(1, Relaxed);
+            shared.queue.breaker_opened(now);
         }
+        let concerns_queue = stance.is_shut() || shared.stance.load().is_shut();
         shared.stance.store(Arc::new(stance));
+        if concerns_queue {
+            shared.queue.wake_all();
+        }
         if state == self.state {
             return;
         }
@@ -552,9 +576,17 @@ impl BackendState {
     pub(super) fn report_waits(&mut self, now: Timestamp) -> v1::WaitsReport {
         let waiting = self.waiting();
         let queue = self.queue.as_mut();
-        queue.map_or_else(Default::default, |queue| {
+        let mut report = queue.map_or_else(Default::default, |queue| {
             queue.report(&self.backend, waiting, now)
-        })
+        });
+        let flow = self
+            .limit
+            .as_mut()
+            .map(|limit| limit.report(&self.backend, self.pending.is_hot(now)));
+        if let Some(flow) = flow.filter(|_| self.limit_settings.is_on) {
+            report.flow = flow.encode_to_vec();
+        }
+        report
     }
 
     /// Latencies since the start, and their sum in microseconds.

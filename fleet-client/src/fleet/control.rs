@@ -33,7 +33,6 @@ use crate::{
         endpoint_drains::EndpointDrains,
         link::{Connected, Due, Link, LinkStatus, Sources},
         local::Identity,
-        regions::has_own_callers,
         report::Pace,
         service_state::ServiceState,
         splits::Splits,
@@ -323,7 +322,12 @@ impl Control {
                 None => Box::new(BackendState::new(backend.clone(), service, now)),
             };
             watched.tuning = next.options.of(backend.name.service()).tuning;
-            watched.has_own_callers = has_own_callers(&next, &backend.name, &self.identity.pop);
+            let first = next
+                .services
+                .get(backend.name.service())
+                .and_then(|service| service.regions.first());
+            watched.limit_settings.is_standby =
+                first.is_some_and(|first| first.name != backend.name);
             self.backends.insert(backend.name.clone(), watched);
         }
         for gone in before.values_mut() {
@@ -396,6 +400,9 @@ impl Control {
         self.status.last_error = None;
         for watched in self.backends.values_mut() {
             watched.local.rejoined();
+            if let Some(limit) = &mut watched.limit {
+                limit.begin_stream();
+            }
         }
         self.connect_probes(true, self.clock.now());
     }
@@ -505,11 +512,11 @@ impl Control {
         let alone = alone || !self.fits_elsewhere(name, now);
         self.note_refusing(name, alone, now);
         let (valid_for, stay) = (self.valid_for(name.service()), self.stay_elsewhere(name));
-        let cut_off = self.cut_off(name, now);
+        let obeys_fleet = self.usage.grants_limits && !self.is_silent();
         let Some(watched) = self.backends.get_mut(name) else {
             return;
         };
-        watched.cut_off = cut_off;
+        watched.limit_settings.obeys_fleet = obeys_fleet;
         watched.expect(stay);
         if by_drain {
             watched.local.left_alone_by_drain(now);

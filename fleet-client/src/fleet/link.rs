@@ -28,9 +28,9 @@ pub const CALM: Duration = reporting::CALM;
 /// See [`CALM`].
 pub const HOT: Duration = reporting::HOT;
 
-/// Largest part of a report: a backend's 500 slots and full histogram, or a service's 256
+/// Largest part of a report: a backend's 500 slots, 300 steps and full histogram, or a service's 256
 /// quotas.
-const LARGEST_PART: usize = 32 * 1024;
+const LARGEST_PART: usize = 48 * 1024;
 
 /// A stream that is up.
 #[derive(Debug)]

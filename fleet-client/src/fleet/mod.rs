@@ -10,6 +10,7 @@ pub mod discovery;
 mod diversions;
 pub mod drive;
 mod endpoint_drains;
+mod limit;
 pub mod link;
 pub mod local;
 mod messages;

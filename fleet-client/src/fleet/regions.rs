@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-use breaker_core::{
-    BackendName, PopId, Steering, Timestamp, health,
-    queue::{Elsewhere, QueueState},
-};
+use breaker_core::{BackendName, Steering, Timestamp, health, queue::QueueState};
 
-use crate::{admit::snapshot::Snapshot, fleet::control::Control};
+use crate::fleet::control::Control;
 
 /// A decision that refuses callers is stale once the control plane has been silent for this time:
 /// nobody would end it.
@@ -19,24 +16,6 @@ const UNKNOWN_LATENCY: f64 = 0.2;
 
 /// The share of the requests that must fit into other regions, rounding aside.
 const ALL_FIT: f64 = 0.99;
-
-/// Whether other POPs than `pop` prefer a backend, and no `capacity_rps` says what room they leave.
-pub(super) fn has_own_callers(table: &Snapshot, name: &BackendName, pop: &PopId) -> bool {
-    let (Some(config), Some(service)) = (&table.config, table.services.get(name.service())) else {
-        return false;
-    };
-    let prefers = |pop: &PopId| {
-        let first = config.region_order(pop, &service.name).next();
-        let per_endpoint = table
-            .options
-            .of_backend(name)
-            .and_then(|options| options.capacity_rps_per_endpoint);
-        first.is_some_and(|first| {
-            first.name == *name && first.capacity_rps.or(per_endpoint).is_none()
-        })
-    };
-    !prefers(pop) && config.pops.keys().any(prefers)
-}
 
 impl Control {
     /// Whether no other region of its service can serve, with the drains of `steering`.
@@ -86,21 +65,6 @@ impl Control {
             .filter(|other| other.name != *name);
         let others = others.filter_map(|other| self.backends.get(&other.name));
         others.map(|other| other.queue().stay).fold(0.0, f64::max)
-    }
-
-    /// What a backend's own throttle must know of the other regions; `None`: a control plane answers,
-    /// and throttles for the fleet.
-    pub(super) fn cut_off(&self, name: &BackendName, now: Timestamp) -> Option<Elsewhere> {
-        if !self.is_silent() {
-            return None;
-        }
-        let table = self.table.load();
-        let regions = &table.services.get(name.service())?.regions;
-        let mut others = regions.iter().filter(|other| other.name != *name);
-        let mut elsewhere = Elsewhere::default();
-        elsewhere.sends_callers =
-            others.any(|other| other.shared.stance.load().admission(now) < 1.0);
-        Some(elsewhere)
     }
 
     /// Whether no control plane answers.
@@ -158,7 +122,11 @@ impl Control {
             .circuit(now)
             .admission(now)
             <= 0.0;
-        if held.decision.throttle.is_none() && !(is_shut && is_alone) {
+        let is_limited = self
+            .backends
+            .get(name)
+            .is_some_and(|state| state.backend.shared.stall.held() > 0);
+        if !is_limited && held.decision.throttle.is_none() && !(is_shut && is_alone) {
             return;
         }
         self.refused_at = Some(now);

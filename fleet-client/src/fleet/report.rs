@@ -115,6 +115,13 @@ impl Pending {
         }
     }
 
+    /// Has the next regular report sent, also without counts.
+    pub(super) fn note_news(&mut self, now: Timestamp) {
+        if self.slots.is_empty() {
+            self.slots.add(now, &Counters::default());
+        }
+    }
+
     /// Whether reports are hot.
     pub fn is_hot(&self, now: Timestamp) -> bool {
         self.rhythm.is_hot(now)

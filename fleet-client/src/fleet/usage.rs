@@ -1,4 +1,4 @@
-//! Reports what this agent uses of things that the whole fleet shares, and applies its allowances: slots,
+//! Reports what this agent uses of things that the whole fleet shares, and applies its allowances: limits, slots,
 //! heavy callers, backends' own load, and what remains at drained backends.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -25,6 +25,8 @@ const CALLERS_NAMED: usize = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct Usage {
+    /// The control plane of this stream grants learned limits.
+    pub(super) grants_limits: bool,
     limited: Vec<Limited>,
     /// The newest grants by backend. One may come before its configuration.
     grants: BTreeMap<String, v1::SlotGrant>,
@@ -76,6 +78,7 @@ impl Usage {
 
     /// The stream has ended: its grants give way to the slots for agents on their own.
     pub(super) fn disconnected(&mut self) {
+        self.grants_limits = false;
         for grant in self.grants.values_mut() {
             (grant.slots, grant.sequence) = (grant.slots_alone, 0);
         }
@@ -133,6 +136,14 @@ impl Control {
             self.usage.grants.insert(grant.backend.clone(), grant);
         }
         self.usage.apply_slots();
+        self.usage.grants_limits |= allowances.grants_limits;
+        for grant in &allowances.limits {
+            if let Some(state) = self.backends.get_mut(grant.backend.as_str()) {
+                state.limit.get_or_insert_default().grant(grant);
+                let name = state.backend.name.clone();
+                self.refresh(&name, self.clock.now());
+            }
+        }
         for wire in allowances.heavy {
             let callers = wire.callers.iter().filter_map(|caller| {
                 let priority = Priority::ALL.get(caller.priority as usize)?;

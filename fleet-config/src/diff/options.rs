@@ -17,6 +17,8 @@ pub(super) fn add(options: &ServiceOptions, settings: &Service, service: &mut Sh
     let ServiceOptions {
         tuning,
         fixed_connect,
+        fixed_max_queue,
+        fixed_queue_timeout,
         wait_for_endpoint,
         requires,
         fleet_concurrency,
@@ -90,6 +92,8 @@ pub(super) fn add(options: &ServiceOptions, settings: &Service, service: &mut Sh
         ("breaker", "half_open_successes", tuning.fixed_successes),
         ("breaker", "min_request_volume", tuning.fixed_volume),
         ("timeouts", "connect", *fixed_connect),
+        ("limits", "max_queue", *fixed_max_queue),
+        ("limits", "queue_timeout", *fixed_queue_timeout),
     ];
     for (name, key, _) in fixed.into_iter().filter(|(.., fixed)| *fixed) {
         if let Some(shown) = section(service, name).and_then(|section| section.get_mut(key))

@@ -11,7 +11,7 @@ use fleet_client::{
     admit::{
         errors::What,
         outliers::counts::{Accused, By},
-        recorder::{Counters, OUTCOMES, REFUSALS, RETRIES, SERVED, Tally},
+        recorder::{Counters, OUTCOMES, REFUSALS, RETRIES, Tally, fates},
         refusal::RefusalReason,
         routing::{Injection, RegionRouting, Strategy},
         rule::{AdmissionRule, Rule, ruling},
@@ -133,7 +133,7 @@ fn service(control: &Control, steered: &ServiceState, now: Timestamp) -> Value {
         "kept": kept(steered),
         "demand": counters.wanted().total() as u64,
         "demand_by_priority": counters.wanted().0.map(|count| count as u64),
-        "served": named(&counters, &SERVED),
+        "served": named(&counters, &Vec::from_iter(fates())),
         "errors": sums(service.errors().into_iter()),
     })
 }
@@ -219,7 +219,8 @@ fn backend(control: &Control, watched: &BackendState, now: Timestamp) -> Value {
         "in_flight": watched.backend.in_flight(),
         "queued": watched.backend.shared.queue.len(),
         "held": watched.backend.shared.stall.held(),
-        "failover_limit": watched.backend.shared.failover.get(),
+        "learned_limit": watched.backend.learned_limit(),
+        "failover_limit": watched.backend.learned_limit(),
         "max_concurrency": watched.max_concurrency(),
         "unhealthy_endpoints": watched.backend.shared.addresses.unhealthy().0,
         "endpoints": endpoints(watched),

@@ -25,11 +25,12 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     backend::{
+        abandoned::KeptOpen,
         connection::{Connection, Unsent},
         deliver::deliver,
         exchange::{Exchange, SendingPermit},
         failure::Failure,
-        header_timeout::{HeaderWithin, Limit, Wait, header_limit},
+        header_timeout::{Limit, Wait, header_limit},
         lookout::{Cancelled, Lookout},
         pool::{ConnectError, Load, Pool, Protocol, wait_for_turn},
         retry_copy::RetryCopy,
@@ -125,9 +126,12 @@ pub(crate) fn forward(
         };
         match attempted {
             Ok(answered) => {
+                let (status, fields) = (answered.response.status(), answered.response.headers());
+                if classify::is_error(call.grpc, status, fields) {
+                    permit.answered_error(waited);
+                }
                 permit.answered(waited);
                 permit.connecting = answered.connecting;
-                let (status, fields) = (answered.response.status(), answered.response.headers());
                 if !classify::is_over_quota(call.grpc, status, fields) {
                     permit.end_stall(now.into_std());
                 }
@@ -249,7 +253,7 @@ async fn attempt(
     let limit = header_limit(timeouts, Duration::ZERO);
     let at = (now, progress.clone());
     let (answered, alarm) = send(
-        &mut connection,
+        (pool, &mut connection),
         (request, spare.as_deref()),
         limit,
         at,
@@ -295,12 +299,12 @@ pub(crate) fn protocol_of(request: &Request<Upload>) -> Protocol {
 
 /// Sends it and waits for the response's header.
 fn send<'a>(
-    connection: &'a mut Connection,
+    (pool, connection): (&'a Rc<Pool>, &'a mut Connection),
     (request, spare): (Box<Request<Upload>>, Option<&'a RetryCopy>),
     limit: Limit,
     (since, progress): (Instant, Rc<Progress>),
     (call, sending): (&'a Call<'a>, &'a SendingPermit),
-) -> HeaderWithin<'a, impl Future<Output = Sent> + use<>> {
+) -> KeptOpen<'a, impl Future<Output = Sent> + use<>> {
     if let Some(tie) = call.trip.tie {
         tie.own(&mut connection.owner);
     }
@@ -314,7 +318,10 @@ fn send<'a>(
         sending: Some(sending),
         lookout: Some(Lookout::new(sending, connection, call, spare)),
     };
-    wait.header(sent)
+    KeptOpen {
+        header: Some(wait.header(Box::pin(sent))),
+        pool: (!call.grpc).then_some(pool),
+    }
 }
 
 /// Makes a connection. A caller's deadline ends the wait for it, and is no failed connection.
@@ -367,7 +374,7 @@ async fn attempt_afresh(
     let limit = header_limit(timeouts, connecting);
     let at = (Instant::now(), progress.clone());
     let (answered, alarm) = send(
-        &mut connection,
+        (pool, &mut connection),
         (request, spare.as_deref()),
         limit,
         at,
@@ -399,7 +406,7 @@ struct FailedSend {
     unsent: Option<Box<Request<Upload>>>,
 }
 
-type Sent = Result<Box<Response<Incoming>>, Unsent>;
+pub(super) type Sent = Result<Box<Response<Incoming>>, Unsent>;
 
 /// Turns the result of a send into a response or a failure; `None`: it timed out.
 fn judge(

@@ -143,6 +143,12 @@ impl<'a> Wait<'a> {
     }
 }
 
+impl<'a, F> HeaderWithin<'a, F> {
+    pub(crate) fn into_parts(self) -> (F, Wait<'a>) {
+        (self.sent, self.wait)
+    }
+}
+
 impl<F: Future> Future for HeaderWithin<'_, F> {
     type Output = (Option<F::Output>, Alarm);
 

@@ -1,6 +1,7 @@
 //! The other side: connections to endpoints, one request's exchange with one of
 //! them, and what its outcome says about the backend.
 
+mod abandoned;
 pub(crate) mod auth_pool;
 pub(crate) mod connection;
 pub(crate) mod connections;

@@ -4,13 +4,16 @@
 
 use std::time::Duration;
 
+use fleet_client::classify::grpc_timeout as parse;
 use fleet_config::Timeouts;
 use http::{HeaderMap, HeaderName, HeaderValue, Version, request::Parts};
 use tokio::time::Instant;
 
-use crate::request::client_request::ClientRequest;
-
-use crate::request::agent_error::{GRPC_MESSAGE, GRPC_STATUS, OURS};
+use crate::request::{
+    agent_error::{GRPC_MESSAGE, GRPC_STATUS, OURS},
+    answer::GRPC_PUSHBACK,
+    client_request::ClientRequest,
+};
 
 const GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 
@@ -81,6 +84,18 @@ impl Deadline {
     }
 }
 
+/// Tells a caller not to retry a refused call, if the wait would outlast its deadline.
+pub(crate) fn bound_pushback(deadline: Instant, refusal: &mut HeaderMap) {
+    let millis = refusal
+        .get(GRPC_PUSHBACK)
+        .and_then(|value| value.to_str().ok()?.parse().ok());
+    if millis.is_some_and(|millis| {
+        Duration::from_millis(millis) >= deadline.saturating_duration_since(Instant::now())
+    }) {
+        refusal.insert(GRPC_PUSHBACK, HeaderValue::from_static("-1"));
+    }
+}
+
 /// Trailers for a response that exceeds the deadline.
 pub(crate) fn trailers() -> HeaderMap {
     const DEADLINE_EXCEEDED: u16 = 4;
@@ -90,22 +105,6 @@ pub(crate) fn trailers() -> HeaderMap {
         (GRPC_MESSAGE, HeaderValue::from_static(detail)),
         (OURS, HeaderValue::from_static("reason=deadline")),
     ])
-}
-
-/// One to eight digits and a unit.
-fn parse(value: &str) -> Option<Duration> {
-    let (digits, unit) = value.split_at_checked(value.len().checked_sub(1)?)?;
-    let good = (1..=8).contains(&digits.len()) && digits.bytes().all(|b| b.is_ascii_digit());
-    let count: u64 = good.then(|| digits.parse().ok())??;
-    Some(match unit {
-        "H" => Duration::from_secs(count * 3600),
-        "M" => Duration::from_secs(count * 60),
-        "S" => Duration::from_secs(count),
-        "m" => Duration::from_millis(count),
-        "u" => Duration::from_micros(count),
-        "n" => Duration::from_nanos(count),
-        _ => return None,
-    })
 }
 
 /// Formats it in the smallest possible unit from microseconds up, rounded down.
@@ -122,6 +121,15 @@ fn format(left: Duration) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pushback_beyond_the_deadline_forbids_a_retry() {
+        for (millis, said) in [(1000, "1000"), (61_000, "-1")] {
+            let mut refusal = HeaderMap::from_iter([(GRPC_PUSHBACK, millis.into())]);
+            bound_pushback(Instant::now() + Duration::from_secs(60), &mut refusal);
+            assert_eq!(refusal[GRPC_PUSHBACK], said);
+        }
+    }
 
     #[test]
     fn deadlines_are_digits_and_a_unit() {

@@ -17,6 +17,7 @@ use crate::{
         cached,
         client_request::{Client, ClientRequest},
         context::Context,
+        deadline::{Deadline, bound_pushback},
         filter::{Notes, Stop},
         max_forwards,
         rejection::Rejection,
@@ -153,6 +154,10 @@ async fn handle(
     {
         passed = Err(Stop::Answer(answer));
     }
+    let deadline = grpc
+        .then(|| Deadline::of(&asked.parts))
+        .flatten()
+        .map(|deadline| deadline.at);
     let mut is_ours = passed.is_err();
     let answered = match passed {
         Ok(()) => match context
@@ -172,7 +177,11 @@ async fn handle(
     };
     is_ours |= answered.is_err();
     let mut response = answered.unwrap_or_else(|rejection| {
-        reject(core, Some(context.service()), &rejection, grpc, record)
+        let mut refusal = reject(core, Some(context.service()), &rejection, grpc, record);
+        if let Some(deadline) = deadline {
+            bound_pushback(deadline, refusal.headers_mut());
+        }
+        refusal
     });
     match is_ours {
         true => record.ours(),

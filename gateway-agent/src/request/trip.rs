@@ -4,12 +4,13 @@ use std::{cell::Cell, fmt, ops::Deref, pin::pin, rc::Rc, slice, time::Instant};
 
 use fleet_client::admit::{
     backend::BackendIndex,
+    backpressure::Waiter,
     permit::Permit,
     refusal::{Denied, RefusalReason},
-    repeats::Fingerprint,
     service::RequestInfo,
 };
 use fleet_config::Repeatable;
+use http_body::Body as _;
 
 use crate::{
     backend::{connection::Connection, forward::Call, pinned::Tie, pool::Pool, retry},
@@ -105,8 +106,13 @@ impl Trip<'_> {
         let (until, make_room) = (self.deadline.map(|deadline| deadline.at), |backend| {
             self.make_room(backend)
         });
-        let request = (service, info, Fingerprint::of(info.client, &asked.parts));
-        let permit = pin!(gate.wait_for_permit(request, denied, until, &make_room));
+        let body = if asked.grpc {
+            Some(0)
+        } else {
+            asked.body.size_hint().exact()
+        };
+        let waiter = Waiter::new(service, info, until).with_request(&asked.parts, body);
+        let permit = pin!(gate.wait_in_queue(waiter, denied, &make_room));
         self.wait_unsent(&self.caller, permit)
             .await?
             .map_err(|denied| self.rejection(denied))

@@ -73,7 +73,7 @@ pub(crate) async fn open(arrived: Arrived) -> io::Result<Opened> {
             peer = address.ip().to_canonical();
         }
     }
-    let most = host.limits.max_connections_per_address;
+    let most = most_connections(&host, peer);
     let seat = seat.or_else(|| places.seat(peer, most));
     let too_many = || io::Error::other("too many connections of its client");
     let seat = seat.ok_or_else(too_many)?;
@@ -138,5 +138,13 @@ async fn first_bytes(stream: &mut Stream) -> io::Result<BytesMut> {
         if ended || compared == PREFACE.len() || seen[..compared] != PREFACE[..compared] {
             return Ok(seen);
         }
+    }
+}
+
+/// Most connections from one address. A trusted proxy is not one client.
+pub(super) fn most_connections(host: &Host, peer: IpAddr) -> u32 {
+    match host.trusts(peer.to_canonical()) {
+        true => u32::MAX,
+        false => host.limits.max_connections_per_address,
     }
 }

@@ -226,7 +226,7 @@ impl Door {
         let seat = match host.listener(self.listener).proxy_protocol {
             true => None,
             false => {
-                let most = host.limits.max_connections_per_address;
+                let most = super::opening::most_connections(&host, peer.ip());
                 let Some(seat) = self.places.seat(peer.ip(), most) else {
                     return log_refusal(format_args!(
                         "more than {most} connections of {}",

@@ -1,4 +1,4 @@
-//! Quotas and slots: in a large fleet, during stalls, and without the store.
+//! Quotas, slots and learned limits: in a large fleet, during stalls, and without the store.
 
 mod fleet;
 mod store;
@@ -94,5 +94,24 @@ fn the_limit_on_requests_in_flight_holds_in_a_long_absence_of_the_store_and_afte
     for from in [20.0, 68.0, 82.0] {
         let served = caller.served(from..from + 10.0);
         assert!((260..=306).contains(&served), "{served} from {from} s");
+    }
+}
+
+#[test]
+fn critical_at_one_replica_goes_before_low_at_another() {
+    let fleet = Fleet {
+        yaml: "priority: {header: x-priority}",
+        agents: [2, 2],
+        workers: Some(8),
+        seconds: 30.0,
+        ..Fleet::default()
+    };
+    for (of_critical, of_low) in [(0..2, 2..4), (2..4, 0..2)] {
+        let [critical, low] = fleet.run([(25.0, of_critical), (60.0, of_low)]);
+        let (critical, low) = (critical.served(15.0..25.0), low.served(15.0..25.0));
+        assert!(
+            critical >= 245 && (100..=200).contains(&low),
+            "{critical}, {low}"
+        );
     }
 }

@@ -15,7 +15,7 @@ const MOST_CALLS: f64 = 5e6;
 
 const SECONDS: RangeInclusive<f64> = 0.0..=3600.0;
 const SHARE: RangeInclusive<f64> = 0.0..=1.0;
-const RATE: RangeInclusive<f64> = 0.0..=100_000.0;
+const RATE: RangeInclusive<f64> = 0.0..=1_000_000.0;
 const FACTOR: RangeInclusive<f64> = 0.01..=100.0;
 
 impl World {

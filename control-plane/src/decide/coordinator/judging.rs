@@ -55,6 +55,12 @@ impl Coordinator {
         let mut observed = figures.observations(jitter());
         observed.waits = Some(&waits);
         observed.latency_target = tuning.latency_target;
+        observed.served_share = plane
+            .usage
+            .limits
+            .get(name)
+            .map_or(1.0, |limit| limit.share);
+        observed.needs_share = plane.usage.limits.needs_share(name, now);
         observed.elsewhere = others.elsewhere;
         observed.own_view = memory.view.as_ref().map(|own| &own.fleet);
         observed.check_interval = around.check_interval();

@@ -118,12 +118,11 @@ fn requests(listed: &Listed<'_>, all: &mut Families) {
     listed.each(all.gauge("rampmeter_agent_in_flight", help), |w| {
         w.backend.in_flight()
     });
-    let help = "Requests that wait for a place in flight.";
+    let help = "Requests that wait for a slot of max_concurrency or fleet_concurrency.";
     listed.each(all.gauge("rampmeter_agent_queued", help), |w| {
         w.backend.shared.queue.len()
     });
-    let help =
-        "Requests that wait at the agent, as the backend is throttled or at its failover limit.";
+    let help = "Requests that wait at the agent, as the backend is at its learned limit.";
     listed.each(all.gauge("rampmeter_agent_held", help), |w| {
         w.backend.shared.stall.held()
     });

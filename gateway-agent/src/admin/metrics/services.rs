@@ -2,7 +2,7 @@
 
 use breaker_core::Priority;
 use fleet_client::{
-    admit::recorder::SERVED,
+    admit::recorder::fates,
     clock::nanos,
     fleet::{control::Control, service_state::ServiceState},
 };
@@ -57,9 +57,10 @@ fn demand(listed: &Listed<'_>, all: &mut Families) {
         .by(&["service", "priority"], wanted);
     let served = listed.0.iter().flat_map(|(labels, s)| {
         let counters = s.counters();
-        SERVED.map(|(fate, tally)| (labels.and(fate), counters.get(tally)))
+        fates().map(move |(fate, tally)| (labels.and(fate), counters.get(tally)))
     });
-    let help = "What became of a service's requests, as callers saw it. Do not add up: shed is part of refused, \
+    let help = "What became of a service's requests, as callers saw it; abandoned: the caller gave up \
+                waiting. Do not add up: shed is part of refused, \
                 drilled of failed, shadowed of the first three.";
     all.counter("rampmeter_agent_service_requests_total", help)
         .by(&["service", "fate"], served);

@@ -39,6 +39,18 @@ impl Pool {
             judged: Cell::new(false),
         }
     }
+
+    /// The same for a request that was judged already.
+    pub(crate) fn occupy(self: &Rc<Self>) -> Load {
+        self.in_flight.update(|n| n + 1);
+        Load {
+            pool: self.clone(),
+            header: Cell::new(None),
+            caller: Caller::default(),
+            number: 0,
+            judged: Cell::new(true),
+        }
+    }
 }
 
 impl Load {
@@ -78,9 +90,6 @@ impl Load {
             OutcomeClass::ClientGone => return,
         };
         self.judged.set(true);
-        if ending.is_error() {
-            pool.target.set_responds(is_error_response(class));
-        }
         // A failed connection was counted for its address already.
         if matches!(class, OutcomeClass::Failure(kind) if kind != FailureKind::Connect) {
             pool.count_failure(&pool.target);
@@ -94,14 +103,6 @@ impl Load {
         self.pool.answered(waited, at);
         Some(Ending::Served(waited))
     }
-}
-
-const fn is_error_response(class: OutcomeClass) -> bool {
-    use FailureKind::{Grpc, Http5xx};
-    matches!(
-        class,
-        OutcomeClass::Overload | OutcomeClass::Failure(Http5xx | Grpc)
-    )
 }
 
 impl Drop for Load {

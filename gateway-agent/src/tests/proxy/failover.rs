@@ -1,14 +1,13 @@
-//! Requests that fail over to a region at its failover limit.
+//! Requests that fail over to a region at its limit.
 
 use std::time::Duration;
 
 use fleet_client::admit::{recorder::Tally, refusal::RefusalReason};
-use tokio::time::sleep;
 
 use super::{
-    GET, OK,
-    rig::{Rig, Scripted, Wire, fleet, within},
-    stall::meter,
+    GET,
+    backpressure::{answer, holds, in_flight, limit, sent, serves},
+    rig::{Rig, Scripted, fleet},
 };
 
 /// Region `r` is open, and `far` has no room.
@@ -19,65 +18,51 @@ async fn full(settings: &str) -> (Rig, Scripted, Scripted) {
         settings,
     ));
     rig.refuse("r", RefusalReason::Open, Duration::MAX);
-    rig.backend("far").shared.failover.set(Some(0));
+    limit(&rig, "far", 0);
     (rig, near, far)
 }
 
-async fn holds(rig: &Rig, count: u32) {
-    within(async {
-        while rig.backend("far").shared.stall.held() != count {
-            sleep(Duration::from_millis(1)).await;
-        }
-    })
-    .await;
-}
-
-async fn sent(rig: &Rig, request: &str) -> Wire {
-    let mut client = rig.client().await;
-    client.write(request).await;
-    client
-}
-
-async fn serves(region: &Scripted, mut client: Wire) {
-    let mut upstream = region.accept().await;
-    upstream.head().await;
-    upstream.write(OK).await;
-    assert!(client.head().await.starts_with("http/1.1 200"));
+#[tokio::test]
+async fn a_request_whose_region_is_open_waits_for_room_in_another() {
+    let (rig, _near, far) = full("").await;
+    limit(&rig, "far", 1);
+    let (_first, upstream) = in_flight(&rig, &far).await;
+    let client = sent(&rig, GET).await;
+    holds(&rig, "far", 1).await;
+    answer(upstream).await;
+    serves(&far, client).await;
+    assert_eq!(rig.served(Tally::Refused), 0);
 }
 
 #[tokio::test]
-async fn a_held_request_is_served_when_there_is_room_or_its_region_closes() {
-    for closes in [false, true] {
-        let (rig, near, far) = full("").await;
-        let client = sent(&rig, GET).await;
-        holds(&rig, 1).await;
-        match closes {
-            true => meter(&rig, None),
-            false => rig.backend("far").shared.failover.set(Some(1)),
-        }
-        serves(if closes { &near } else { &far }, client).await;
-        assert_eq!(rig.served(Tally::Refused), 0);
-    }
+async fn a_waiting_request_leaves_for_the_region_that_has_room_first() {
+    let (near, far) = (Scripted::start().await, Scripted::start().await);
+    let rig = Rig::start(&fleet(&[("r", near.address), ("far", far.address)], ""));
+    limit(&rig, "r", 1);
+    limit(&rig, "far", 1);
+    let _first = in_flight(&rig, &near).await;
+    let (_second, upstream) = in_flight(&rig, &far).await;
+    let third = sent(&rig, GET).await;
+    holds(&rig, "r", 1).await;
+    answer(upstream).await;
+    serves(&far, third).await;
 }
 
 #[tokio::test]
-async fn neither_a_high_priority_nor_a_trial_is_held() {
-    let (rig, near, far) = full("priority: {header: x-priority}").await;
-    let high = "GET / HTTP/1.1\r\nhost: a\r\nx-priority: HIGH\r\n\r\n";
-    serves(&far, sent(&rig, high).await).await;
+async fn a_trial_does_not_wait() {
+    let (rig, near, _far) = full("").await;
+    limit(&rig, "r", 0);
     rig.grant_trial("r");
     serves(&near, sent(&rig, GET).await).await;
 }
 
 #[tokio::test]
-async fn one_too_many_is_refused_and_one_whose_caller_leaves_counts_as_refused() {
+async fn one_too_many_gets_the_refusal_of_its_first_region() {
     let (rig, _near, _far) = full("limits: {max_concurrency: 1}").await;
-    let client = sent(&rig, GET).await;
-    holds(&rig, 1).await;
+    let _first = sent(&rig, GET).await;
+    holds(&rig, "far", 1).await;
     assert!(sent(&rig, GET).await.head().await.contains("reason=open"));
-    drop(client);
-    holds(&rig, 0).await;
-    assert_eq!(rig.served(Tally::Refused), 2);
+    assert_eq!(rig.served(Tally::Refused), 1);
 }
 
 #[tokio::test]
@@ -85,24 +70,6 @@ async fn none_is_held_beyond_the_total_time_out() {
     let (rig, _near, _far) =
         full("timeouts: {connect: 100ms, response_headers: 100ms, total: 200ms}").await;
     assert!(sent(&rig, GET).await.head().await.contains("reason=open"));
-}
-
-#[tokio::test]
-async fn a_throttled_request_exceeds_the_limit_only_while_callers_are_patient() {
-    let (rig, _near, far) = full("").await;
-    meter(&rig, Some(0.0));
-    serves(&far, sent(&rig, GET).await).await;
-    rig.backend("r")
-        .shared
-        .failover
-        .set_callers_leave_soon(true);
-    assert!(
-        sent(&rig, GET)
-            .await
-            .head()
-            .await
-            .contains("reason=throttle")
-    );
 }
 
 #[tokio::test]
@@ -115,7 +82,7 @@ async fn a_third_region_with_room_serves_at_once() {
     ];
     let rig = Rig::start(&fleet(&regions, ""));
     rig.refuse("r", RefusalReason::Open, Duration::MAX);
-    rig.backend("far").shared.failover.set(Some(0));
+    limit(&rig, "far", 0);
     serves(&third, sent(&rig, GET).await).await;
 }
 

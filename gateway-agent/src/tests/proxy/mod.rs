@@ -2,6 +2,7 @@
 //! and clients that read every byte.
 
 mod answers;
+mod backpressure;
 mod beside;
 mod bodies;
 mod checks;
@@ -35,7 +36,6 @@ mod routing;
 mod shares;
 mod siblings;
 mod silent;
-mod stall;
 mod standing;
 mod steering;
 mod streams;

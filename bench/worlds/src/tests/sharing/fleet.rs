@@ -20,6 +20,7 @@ use gateway_agent::{
 use rampmeter_api::{AgentMessage, PlaneMessage};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader, DuplexStream},
+    sync::Semaphore,
     task::{LocalSet, spawn_local},
     time::{advance, sleep},
 };
@@ -62,6 +63,8 @@ pub(super) struct Fleet {
     /// So many agents of the first replica then move to the second.
     pub(super) moving: usize,
     pub(super) seconds: f64,
+    /// Of the backend; `None`: ample.
+    pub(super) workers: Option<usize>,
 }
 
 /// When each request of a caller was due, and whether it was served.
@@ -80,7 +83,8 @@ impl Answers {
 }
 
 impl Fleet {
-    /// Each caller has its own `x-key`, and sends so many requests a second to these agents in turn.
+    /// Each caller has its own `x-key`, and sends so many requests a second to these agents in turn. The
+    /// first one's `x-priority` is CRITICAL, the others' LOW.
     pub(super) fn run<const N: usize>(self, callers: [(f64, Range<usize>); N]) -> [Answers; N] {
         fastrand::seed(1);
         let run = async {
@@ -111,6 +115,9 @@ impl Fleet {
             clock.reach(stall.start).await;
             advance(Duration::from_secs_f64(stall.end - stall.start)).await;
         });
+        let workers = Arc::new(Semaphore::new(
+            self.workers.unwrap_or(Semaphore::MAX_PERMITS),
+        ));
         let agent = |number| {
             let identity = Identity {
                 agent: AgentId::new(&format!("agent{number}")).unwrap(),
@@ -118,6 +125,7 @@ impl Fleet {
             };
             let network = Rc::new(Uplink {
                 number,
+                workers: workers.clone(),
                 clock,
                 replicas: replicas.clone(),
                 moves_at: match number {
@@ -160,6 +168,7 @@ impl Fleet {
             clock.reach(at).await;
             let request = http::Request::get("/")
                 .header("host", "pay")
+                .header("x-priority", if key == 0 { "CRITICAL" } else { "LOW" })
                 .header("x-key", key);
             let answer = agent.serve([127, 0, 0, 1].into(), request.body(()).unwrap());
             sent.push(answer.map(move |answer| (at, answer.unwrap().unwrap().status() == 200)));
@@ -182,6 +191,7 @@ async fn run_agent(agent: Rc<Agent>, stall: Range<f64>, clock: Clock) {
 /// The network as one agent sees it.
 struct Uplink {
     number: usize,
+    workers: Arc<Semaphore>,
     clock: Clock,
     replicas: [Links; 2],
     /// From then on it reaches the second replica, and no longer the first.
@@ -191,7 +201,7 @@ struct Uplink {
 impl Network for Uplink {
     fn connect(&self, _: &Endpoint) -> LocalBoxFuture<'_, io::Result<DuplexStream>> {
         let (ours, theirs) = tokio::io::duplex(4096);
-        tokio::spawn(answer(theirs));
+        tokio::spawn(answer(theirs, self.workers.clone()));
         async { Ok(ours) }.boxed_local()
     }
 
@@ -211,10 +221,11 @@ impl Network for Uplink {
     }
 }
 
-async fn answer(stream: DuplexStream) -> io::Result<()> {
+async fn answer(stream: DuplexStream, workers: Arc<Semaphore>) -> io::Result<()> {
     let mut lines = BufReader::new(stream).lines();
     while let Some(line) = lines.next_line().await? {
         if line.is_empty() {
+            let _worker = workers.acquire().await;
             sleep(WORK).await;
             let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
             lines.get_mut().write_all(answer).await?;

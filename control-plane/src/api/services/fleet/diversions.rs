@@ -117,11 +117,13 @@ fn why(reason: DiversionReason) -> &'static str {
         DiversionReason::FailingUrl => "they are for a URL that fails at this backend",
         DiversionReason::LocalOpen => "the local breaker is open",
         DiversionReason::LocalRamp => "the local breaker ramps up after it was open",
-        DiversionReason::Limit => "limits.max_concurrency or limits.max_connections is reached",
+        DiversionReason::Limit => {
+            "limits.max_concurrency, fleet_concurrency or max_connections is reached"
+        }
         DiversionReason::AfterRefusal => "it refused them, so they are retried in another region",
         DiversionReason::AfterFailure => "they failed there, so they are retried in another region",
         DiversionReason::Decision => {
-            "its breaker for the fleet or the POP, its throttle or an override does not admit them"
+            "its breaker for the fleet or the POP, its learned limit, its throttle or an override does not admit them"
         }
         _ => "this control plane is too old to know the reason",
     }
@@ -163,7 +165,7 @@ mod tests {
             sentences(&views),
             " 3 agents at iad1 and fra1 move 40 requests/s away from pay/east and refuse 1.0 \
              requests/s: the local breaker is open. 1 agent at fra1 refuses 2.0 requests/s for \
-             pay/east: limits.max_concurrency or limits.max_connections is reached."
+             pay/east: limits.max_concurrency, fleet_concurrency or max_connections is reached."
         );
     }
 

@@ -92,7 +92,10 @@ pub(super) async fn explain(
         backend.as_ref().is_some_and(|b| b.drain.is_some()),
         now,
     ));
-    if is_slow || breaker.is_metered_for_slowness() {
+    if let Some(limit) = plane.usage.limits.explain(name) {
+        let waits = explain::waits(&plane.board.queue(name));
+        text.push_str(&format!(" It is slow: {waits}; it {limit}."));
+    } else if is_slow || breaker.is_metered_for_slowness() {
         let queue = explain::queue(&plane.board.queue(name));
         text.push_str(&format!(" It is slow: {queue}."));
     }

@@ -92,10 +92,18 @@ fn missing(plane: &Plane) -> Vec<String> {
 fn slow(plane: &Plane) -> Vec<String> {
     let (board, now) = (&plane.board, plane.clock.now());
     let all = board.all().into_iter();
-    let slow = all.filter(|(name, seen)| board.is_slow(name, seen, now));
-    let said = slow.map(|(name, _)| {
-        let queue = explain::queue(&board.queue(&name));
-        format!("{name} is slow, {queue}: `rampctl explain {name}`")
+    let said = all.filter_map(|(name, seen)| {
+        let limit = plane
+            .usage
+            .limits
+            .explain(&name)
+            .map(|limit| format!("it {limit}"));
+        let how = limit.or_else(|| {
+            board
+                .is_slow(&name, &seen, now)
+                .then(|| explain::queue(&board.queue(&name)))
+        })?;
+        Some(format!("{name} is slow, {how}: `rampctl explain {name}`"))
     });
     said.collect()
 }

@@ -1,12 +1,11 @@
 //! How many requests one agent may have in flight at a region that other POPs prefer.
 //!
-//! Requests that fail over must not make that region's own callers late. The throttle acts too late for
-//! that: it waits until callers leave. So each quick answer raises this limit and each slow request lowers
-//! it, without the control plane, and the queue stays short.
+//! Each quick answer raises this limit and each slow request lowers it. Agents use the
+//! [learned limit](crate::backpressure) instead.
 
 use std::time::Duration;
 
-use super::{OVERTAKES, QueueMonitor, patience::REMEMBERED};
+use crate::queue::{OVERTAKES, QueueMonitor, patience::REMEMBERED};
 use crate::waits::{Ages, Waits};
 
 /// An answer is quick within this multiple of the latency at home, and so many seconds for the distance;

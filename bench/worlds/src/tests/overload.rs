@@ -1,0 +1,90 @@
+//! What the fleet file says about the learned limit, and what operators are told.
+
+use super::{output, score, score_with};
+use crate::gateways::Side::Rampmeter;
+
+const OVER: &str = "over agents=2 warm=5 end=30";
+
+#[test]
+fn the_file_can_turn_the_limit_off_or_let_requests_wait() {
+    for yaml in [
+        "breaker: {overload_throttle: false}",
+        "breaker: {mode: SHADOW}",
+        "limits: {queue_timeout: 60s}",
+    ] {
+        for plane in [0, 1] {
+            assert_eq!(
+                score_with(&format!("{OVER} end=20 plane={plane}"), yaml).refused,
+                0.0,
+                "{yaml}"
+            );
+        }
+    }
+    assert!(score(Rampmeter, &format!("{OVER} end=20")).refused > 20.0);
+}
+
+#[test]
+fn a_latency_target_holds_when_the_backend_slows_down() {
+    let score = score_with(
+        "slowdb agents=2 warm=5 1.lasts=30 2.lasts=0 end=35",
+        "breaker: {latency_target: 1s}",
+    );
+    assert!(score.p50 < 1000.0 && score.good > 45.0, "{score:?}");
+}
+
+#[test]
+fn more_agents_than_places_serve_the_most_important_first_from_far_away() {
+    let score = score(Rampmeter, "over agents=40 control=0.3 warm=5 end=35");
+    assert!(
+        score.good > 42.0 && score.by_priority[0] > 90.0 && score.waited < 3.0,
+        "{score:?}"
+    );
+}
+
+#[test]
+fn bursts_and_stalls_are_waited_out() {
+    for world in [
+        "spikes plane=0",
+        "spikes",
+        "hang+abuse abusers=1 abuse=15 retry_after=0 1.lasts=8 rate=10 deadline=20",
+    ] {
+        let score = score(Rampmeter, &format!("{world} agents=2 warm=5 end=20"));
+        assert!(
+            score.refused == 0.0 && score.good > 97.0,
+            "{world}: {score:?}"
+        );
+    }
+}
+
+#[test]
+fn explain_names_the_limit_who_is_refused_and_the_expensive_route() {
+    let text = output(&format!(
+        "replay {OVER} requests=reports scale=1 cap=16 rate=12 peak=60 warm=15 end=41"
+    ));
+    let said = text
+        .lines()
+        .rfind(|line| line.contains("explain: "))
+        .unwrap();
+    for part in [
+        "throttled",
+        "It is slow: requests wait ",
+        " at once, serves ",
+        "LOW is refused",
+        "; /reports/* asks for ",
+    ] {
+        assert!(said.contains(part), "{part}: {said}");
+    }
+}
+
+#[test]
+fn callers_that_give_up_during_a_stall_begin_an_outage() {
+    let text = output("replay hang agents=2 rate=15 warm=5 end=21");
+    let said = text
+        .lines()
+        .rfind(|line| line.contains("explain: "))
+        .unwrap();
+    assert!(
+        said.contains("throttled") && said.contains("callers leave after "),
+        "{said}"
+    );
+}

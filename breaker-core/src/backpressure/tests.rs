@@ -1,0 +1,217 @@
+//! The law before a backend with workers and an endless queue. Whole fleets are in bench/worlds.
+
+use std::collections::VecDeque;
+
+use super::*;
+
+/// Seconds.
+const TICK: f64 = 0.01;
+
+#[derive(Default)]
+struct Rig {
+    law: Law,
+    meter: Meter,
+    terms: Terms,
+    limit: Option<Limit>,
+    ticks: u64,
+    /// At the agent; at most two seconds' requests.
+    waiting: f64,
+    /// The ticks at which requests were sent, and for those at work when they end.
+    queued: VecDeque<u64>,
+    working: Vec<(u64, u64)>,
+    sample: Sample,
+}
+
+/// Of the second half of a stretch.
+#[derive(Debug)]
+struct Served {
+    rate: f64,
+    latency: f64,
+}
+
+impl Rig {
+    /// After calm seconds at 30 requests a second of 0.1 s.
+    fn warm() -> Self {
+        let mut rig = Self::default();
+        rig.run(20.0, 30.0, (10, 0.1));
+        assert_eq!(rig.limit, None);
+        rig
+    }
+
+    fn run(&mut self, seconds: f64, rate: f64, (workers, work): (usize, f64)) -> Served {
+        let (ticks, mut latencies) = ((seconds / TICK) as u64, Vec::new());
+        for tick in 0..ticks {
+            self.ticks += 1;
+            let now = self.ticks;
+            for (sent, _) in self.working.extract_if(.., |(_, end)| *end <= now) {
+                let took = (now - sent) as f64 * TICK;
+                self.law.record(
+                    sent / 10,
+                    Step {
+                        answered: 1.0,
+                        speed: speed(took),
+                        ..Step::default()
+                    },
+                );
+                self.law.record(
+                    now / 10,
+                    Step {
+                        ended: 1.0,
+                        ..Step::default()
+                    },
+                );
+                self.sample.answered += 1.0;
+                latencies.extend((tick >= ticks / 2).then_some(took));
+            }
+            self.send(rate);
+            while self.working.len() < workers
+                && let Some(sent) = self.queued.pop_front()
+            {
+                self.working.push((sent, now + (work / TICK) as u64));
+            }
+            if now.is_multiple_of(10) {
+                self.decide(now as f64 * TICK);
+            }
+        }
+        let count = latencies.len() as f64;
+        Served {
+            rate: 2.0 * count / seconds,
+            latency: latencies.iter().sum::<f64>() / count,
+        }
+    }
+
+    fn in_flight(&self) -> f64 {
+        (self.queued.len() + self.working.len()) as f64
+    }
+
+    fn send(&mut self, rate: f64) {
+        self.sample.wanted[2] += rate * TICK;
+        self.waiting = (self.waiting + rate * TICK).min(2.0 * rate);
+        while self.waiting >= 1.0
+            && self
+                .limit
+                .is_none_or(|limit| self.in_flight() < limit.memory.places)
+        {
+            self.waiting -= 1.0;
+            self.queued.push_back(self.ticks);
+            self.law.record(
+                self.ticks / 10,
+                Step {
+                    sent: 1.0,
+                    ..Step::default()
+                },
+            );
+        }
+    }
+
+    fn decide(&mut self, now: f64) {
+        (self.sample.in_flight[2], self.sample.waiting[2]) =
+            (self.in_flight(), self.waiting.floor());
+        self.meter.add(std::mem::take(&mut self.sample), now);
+        (self.terms.own, self.terms.unix) = (self.meter.demand(now), now);
+        self.limit = self.law.decide(&self.terms, now);
+    }
+}
+
+#[test]
+fn a_crowd_keeps_the_backend_busy_and_quick_and_the_limit_ends_after_it() {
+    let mut rig = Rig::warm();
+    let served = rig.run(600.0, 300.0, (10, 0.1));
+    assert!(served.rate > 98.0 && served.latency < 0.7, "{served:?}");
+    assert!((0.2..0.45).contains(&rig.limit.unwrap().share));
+    rig.run(15.0, 30.0, (10, 0.1));
+    assert_eq!(rig.limit, None);
+}
+
+#[test]
+fn the_limit_follows_a_slowdown_and_a_loss_of_workers() {
+    let mut rig = Rig::warm();
+    for (workers, work) in [(10, 0.5), (10, 2.0), (4, 2.0)] {
+        let served = rig.run(600.0, 30.0, (workers, work));
+        assert!(
+            served.rate > 0.9 * workers as f64 / work && served.latency < 3.0 * work,
+            "{workers} × {work}: {served:?}"
+        );
+    }
+}
+
+#[test]
+fn a_slow_backend_with_idle_workers_gets_every_request() {
+    for work in [0.55, 1.0, 3.0] {
+        let served = Rig::warm().run(60.0, 30.0, (1000, work));
+        assert!(served.rate > 29.5, "{work}: {served:?}");
+    }
+}
+
+#[test]
+fn the_limit_is_found_without_a_calm_time() {
+    let served = Rig::default().run(120.0, 300.0, (10, 0.1));
+    assert!(served.rate > 95.0 && served.latency < 1.0, "{served:?}");
+}
+
+#[test]
+fn a_latency_target_shortens_the_queue() {
+    let mut rig = Rig::warm();
+    rig.terms.target = Some(0.3);
+    let served = rig.run(60.0, 300.0, (10, 0.1));
+    assert!(served.rate > 95.0 && served.latency < 0.3, "{served:?}");
+}
+
+#[test]
+fn a_stall_is_probed_and_is_no_lasting_overload() {
+    let mut rig = Rig::warm();
+    rig.run(8.0, 30.0, (0, 0.1));
+    let grant = rig.limit.unwrap().grant(&rig.meter);
+    assert!(
+        grant.probes > 0.0 && grant.served == [1.0; 4] && rig.in_flight() < 50.0,
+        "{grant:?}"
+    );
+}
+
+#[test]
+fn waits_that_no_second_agent_confirms_set_no_limit() {
+    let mut rig = Rig::warm();
+    rig.terms.confirmed = Some(0.1);
+    rig.run(10.0, 300.0, (10, 0.1));
+    assert_eq!(rig.limit, None);
+}
+
+#[test]
+fn a_wave_of_long_polls_beside_quick_answers_sets_no_limit() {
+    let mut rig = Rig::warm();
+    for _ in 0..100 {
+        rig.law.record(
+            rig.ticks / 10,
+            Step {
+                sent: 20.0,
+                ..Step::default()
+            },
+        );
+        rig.working.extend([(rig.ticks, u64::MAX); 20]);
+        rig.run(0.1, 30.0, (10_000, 0.1));
+        assert!(rig.waiting < 1.0, "{:?}", rig.limit);
+    }
+}
+
+#[test]
+fn places_go_to_the_higher_priority_and_then_to_a_regions_own_callers() {
+    let mut limit = Limit::default();
+    limit.memory.places = 10.0;
+    let agents = [(0, true), (2, false), (2, true), (3, false)].map(|(priority, is_standby)| {
+        let (mut meter, mut sample) = (
+            Meter::default(),
+            Sample {
+                is_standby,
+                ..Sample::default()
+            },
+        );
+        sample.waiting[priority] = 4.0;
+        meter.add(sample, 0.0);
+        limit.demand += meter.demand(100.0);
+        meter
+    });
+    assert_eq!(
+        agents.map(|meter| limit.grant(&meter).places),
+        [4.0, 4.0, 2.0, 0.0]
+    );
+}

@@ -1,0 +1,191 @@
+//! Runs the [law](breaker_core::backpressure) of each backend's limit on requests in flight, and grants agents their
+//! parts. Replicas add up their demand, and follow the law of the first busy one by name.
+
+mod pool;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use breaker_core::{BackendName, Timestamp, backpressure::Limit, explain};
+use prost::Message;
+use rampmeter_api::v1;
+
+use self::pool::Pool;
+use super::{FOR_EACH_AGENT, Others, QUICK, lock};
+use crate::{
+    agents::Session,
+    config::Fleet,
+    plane::{Plane, pause},
+    store::ReplicaId,
+};
+
+/// A register counts for this long after it last changed. Its rates change with every pass of a live replica.
+const REGISTER_COUNTS_FOR: Duration = Duration::from_millis(2500);
+
+#[derive(Debug, Default)]
+pub(crate) struct Limits(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    pools: BTreeMap<BackendName, Pool>,
+    /// Other replicas' registers by backend, and when each last changed.
+    others: BTreeMap<BackendName, BTreeMap<ReplicaId, (v1::LimitRegister, Timestamp)>>,
+    /// Sessions that are yet to hear that this replica grants limits.
+    new: BTreeSet<breaker_core::AgentId>,
+}
+
+impl Limits {
+    /// Takes in one agent's report.
+    pub(crate) fn record(
+        &self,
+        fleet: &Fleet,
+        session: &Session,
+        (report, waits): (&v1::Report, &[v1::WaitsReport]),
+        now: Timestamp,
+    ) {
+        let state = &mut *lock(&self.0);
+        for (at, wire) in report.backends.iter().enumerate() {
+            if !state.pools.contains_key(wire.backend.as_str()) {
+                let name = BackendName::parse(&wire.backend)
+                    .ok()
+                    .filter(|name| fleet.config.backend(name).is_some());
+                state.pools.extend(name.map(|name| (name, Pool::new(now))));
+            }
+            let Some(pool) = state.pools.get_mut(wire.backend.as_str()) else {
+                continue;
+            };
+            let waits = waits.get(at).filter(|waits| !waits.flow.is_empty());
+            match waits.and_then(|waits| Some((waits, v1::FlowReport::decode(&*waits.flow).ok()?)))
+            {
+                Some((waits, flow)) => {
+                    pool.record(session, waits, flow, now);
+                    state.new.extend(
+                        (!session.allowances.grants_limits()).then(|| session.who.agent.clone()),
+                    );
+                }
+                None if wire.demand > 0 => pool.unlimited_at = Some(now),
+                None => {}
+            }
+        }
+    }
+
+    /// A backend's limit, while it is in force.
+    pub(crate) fn get(&self, name: &BackendName) -> Option<Limit> {
+        lock(&self.0).pools.get(name)?.limit
+    }
+
+    /// The same in words, while requests reach it.
+    pub(crate) fn explain(&self, name: &BackendName) -> Option<String> {
+        let state = lock(&self.0);
+        let pool = state.pools.get(name)?;
+        let limit = pool.limit.filter(|limit| {
+            limit.share < 1.0
+                || limit.demand.waiting > 0.0
+                || limit.demand.in_flight + 1.0 > limit.memory.places
+        })?;
+        let heavy = pool
+            .heavy
+            .as_ref()
+            .map(|(path, share)| format!("; {path} asks for {:.0} % of its time", share * 100.0));
+        Some(explain::limit(&limit) + &heavy.unwrap_or_default())
+    }
+
+    /// Whether agents that keep no limit use a backend, or may: older ones, Envoys, HAProxys.
+    pub(crate) fn needs_share(&self, name: &BackendName, now: Timestamp) -> bool {
+        lock(&self.0)
+            .pools
+            .get(name)
+            .is_none_or(|pool| pool.needs_share(now))
+    }
+
+    /// What other replicas must know, and whether any limit is in force.
+    pub(super) fn register(&self) -> (Vec<Vec<u8>>, bool) {
+        let pools = &lock(&self.0).pools;
+        let registers = pools.iter().filter_map(|(name, pool)| pool.register(name));
+        (
+            registers.map(|register| register.encode_to_vec()).collect(),
+            pools.values().any(|pool| pool.limit.is_some()),
+        )
+    }
+
+    pub(super) fn learn(&self, others: &Others, now: Timestamp) {
+        let state = &mut *lock(&self.0);
+        let before = std::mem::take(&mut state.others);
+        for (replica, usage) in others {
+            for register in usage
+                .limits
+                .iter()
+                .filter_map(|bytes| v1::LimitRegister::decode(&**bytes).ok())
+            {
+                let Ok(name) = BackendName::parse(&register.backend) else {
+                    continue;
+                };
+                let known = before.get(&name).and_then(|all| all.get(replica));
+                let changed = known
+                    .filter(|(known, _)| *known == register)
+                    .map_or(now, |(_, at)| *at);
+                state
+                    .pools
+                    .entry(name.clone())
+                    .or_insert_with(|| Pool::new(now));
+                state
+                    .others
+                    .entry(name)
+                    .or_default()
+                    .insert(replica.clone(), (register, changed));
+            }
+        }
+    }
+
+    fn pass(&self, plane: &Plane, fleet: &Fleet) {
+        let (state, now) = (&mut *lock(&self.0), plane.clock.now());
+        state
+            .pools
+            .retain(|name, _| fleet.config.backend(name).is_some());
+        let mut sessions = None;
+        for (name, pool) in &mut state.pools {
+            let others = state.others.get(name).into_iter().flatten();
+            let others =
+                others.filter(|(_, (_, changed))| now.since(*changed) < REGISTER_COUNTS_FOR);
+            let others = Vec::from_iter(others.map(|(replica, (register, _))| (replica, register)));
+            let before = pool.limit;
+            pool.decide(plane, name, &others, now);
+            if before.is_some() || pool.limit.is_some() {
+                pool.grant(
+                    plane,
+                    name,
+                    sessions.get_or_insert_with(|| plane.agents.connected()),
+                    now,
+                );
+            }
+            if before.map(|limit| limit.share < 1.0) != pool.limit.map(|limit| limit.share < 1.0) {
+                plane.mailbox.urge([name.clone()]);
+                plane.usage.hurry();
+            }
+        }
+        // After their first grants, so that their own limits hold until then.
+        for session in std::mem::take(&mut state.new)
+            .iter()
+            .filter_map(|agent| plane.agents.get(agent))
+        {
+            session.allowances.put_limit(None);
+        }
+    }
+}
+
+/// Decides and grants until the process ends. It never waits for the store.
+pub(crate) async fn run(plane: Arc<Plane>) {
+    while pause(
+        &plane,
+        QUICK + FOR_EACH_AGENT.mul_f64(plane.agents.count() as f64),
+    )
+    .await
+    {
+        if let Some(fleet) = plane.fleet() {
+            plane.usage.limits.pass(&plane, &fleet);
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! The order of waiting requests: by [line](Line), and within a line the oldest first. Where not all can be served in
+//! time the newest goes first, whose caller has most time left.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use breaker_core::{Priority, Timestamp, backpressure::Grant};
+use tokio::sync::Notify;
+
+use super::weights::{Line, Weights};
+
+/// A line, and a number that rises with each arrival.
+pub(super) type Key = (Line, u64);
+
+/// One waiting request.
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) key: Key,
+    pub(super) arrived: Timestamp,
+    pub(super) bytes: usize,
+    /// Uniform in [0, 1).
+    pub(super) luck: f64,
+    /// Its luck is that of its shed key, and the same at every agent.
+    pub(super) has_shed_key: bool,
+    pub(super) wake: Notify,
+    /// It has lost its place in the queue.
+    pub(super) is_refused: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Lines {
+    asleep: BTreeMap<Key, Arc<Entry>>,
+    /// Those of them with a shed key, by line, luck and number.
+    by_luck: BTreeSet<(Line, u64, u64)>,
+    /// All requests, also those that were woken and have not run yet.
+    pub(super) counts: [u32; Priority::ALL.len()],
+    pub(super) bytes: usize,
+    pub(super) arrivals: u64,
+    pub(super) weights: Weights,
+    pub(super) grant: Option<Grant>,
+    /// Callers have given up lately.
+    pub(super) callers_leave: bool,
+}
+
+impl Entry {
+    fn by_luck(&self) -> (Line, u64, u64) {
+        (self.key.0, self.luck.to_bits(), self.key.1)
+    }
+}
+
+impl Lines {
+    pub(super) fn len(&self) -> u32 {
+        self.counts.iter().sum()
+    }
+
+    pub(super) fn woken(&self) -> u32 {
+        self.len() - self.asleep.len() as u32
+    }
+
+    pub(super) fn add(&mut self, entry: &Arc<Entry>) {
+        self.counts[entry.key.0.priority as usize] += 1;
+        self.bytes += entry.bytes;
+        self.put_to_sleep(entry);
+    }
+
+    pub(super) fn put_to_sleep(&mut self, entry: &Arc<Entry>) {
+        self.asleep.insert(entry.key, entry.clone());
+        self.by_luck
+            .extend(entry.has_shed_key.then(|| entry.by_luck()));
+    }
+
+    pub(super) fn remove(&mut self, entry: &Entry) {
+        self.take(entry.key);
+        self.counts[entry.key.0.priority as usize] -= 1;
+        self.bytes -= entry.bytes;
+    }
+
+    fn take(&mut self, key: Key) -> Option<Arc<Entry>> {
+        let entry = self.asleep.remove(&key)?;
+        self.by_luck.remove(&entry.by_luck());
+        Some(entry)
+    }
+
+    /// Whether all requests of a line are served if they wait.
+    fn fits(&self, line: Line) -> bool {
+        self.grant.is_none_or(|grant| {
+            self.weights
+                .fits(line, grant.served[line.priority as usize])
+        })
+    }
+
+    /// Whether a request may be sent by an agent with less than one place.
+    pub(super) fn is_drawn(&self, entry: &Entry) -> bool {
+        self.grant
+            .is_some_and(|grant| entry.luck < grant.chance[entry.key.0.priority as usize])
+    }
+
+    /// The share of the places that the next request must leave free. The places beyond a backend's workers are a
+    /// moment's work in quick requests, and seconds of it in long ones. None is kept for a lower priority.
+    pub(super) fn reserve(&self) -> f64 {
+        let mut firsts = Priority::ALL
+            .iter()
+            .filter_map(|priority| self.asleep.range((Line::first_of(*priority), 0)..).next());
+        self.grant
+            .filter(|_| firsts.all(|((line, _), _)| line.is_long()))
+            .map_or(0.0, |grant| grant.reserve)
+    }
+
+    /// Wakes the next request; with `by_lot`, of those that are drawn. Returns whether there was one.
+    pub(super) fn wake_next(&mut self, by_lot: bool) -> bool {
+        let next = self.next(by_lot).and_then(|key| self.take(key));
+        next.inspect(|entry| entry.wake.notify_one()).is_some()
+    }
+
+    fn next(&self, by_lot: bool) -> Option<Key> {
+        let may_go = |(_, entry): &(&Key, &Arc<Entry>)| !by_lot || self.is_drawn(entry);
+        let (&oldest @ (line, _), _) = self.asleep.iter().find(may_go)?;
+        let (&newest, entry) = self.asleep.range(oldest..=(line, u64::MAX)).rfind(may_go)?;
+        match self.fits(line) {
+            true if !self.callers_leave => Some(oldest),
+            // A user is served everywhere or nowhere.
+            false if entry.has_shed_key => self
+                .by_luck
+                .range((line, 0, 0)..)
+                .next()
+                .map(|(.., number)| (line, *number)),
+            _ => Some(newest),
+        }
+    }
+
+    /// Refuses the request that would be served last, if a new one of this line would go before it.
+    pub(super) fn displace(&mut self, new: Line) -> bool {
+        let Some((&newest @ (line, _), _)) = self.asleep.last_key_value() else {
+            return false;
+        };
+        let last = match self.fits(line) && !self.callers_leave {
+            true => Some(newest).filter(|_| new < line),
+            false => self
+                .asleep
+                .range((line, 0)..)
+                .next()
+                .map(|(key, _)| *key)
+                .filter(|_| new <= line),
+        };
+        last.map(|key| self.refuse(key)).is_some()
+    }
+
+    /// Refuses the requests that have waited for `longest` in a line that does not fit.
+    pub(super) fn refuse_excess(&mut self, longest: Duration, now: Timestamp) {
+        let is_excess =
+            |entry: &&Arc<Entry>| now.since(entry.arrived) >= longest && !self.fits(entry.key.0);
+        for key in Vec::from_iter(
+            self.asleep
+                .values()
+                .filter(is_excess)
+                .map(|entry| entry.key),
+        ) {
+            self.refuse(key);
+        }
+    }
+
+    fn refuse(&mut self, key: Key) {
+        if let Some(entry) = self.take(key) {
+            self.remove(&entry);
+            entry.is_refused.store(true, Relaxed);
+            entry.wake.notify_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::admit::{request_class::RequestClass, service::RequestInfo};
+
+    /// In a lasting overload that serves CRITICAL, HIGH and half of NORMAL.
+    fn overloaded() -> Lines {
+        let mut grant = Grant::default();
+        (grant.served, grant.reserve) = ([1.0, 1.0, 0.5, 0.0], 0.5);
+        Lines {
+            grant: Some(grant),
+            ..Lines::default()
+        }
+    }
+
+    fn join(lines: &mut Lines, priority: Priority, client: u64, path: &str) -> Arc<Entry> {
+        let info = RequestInfo {
+            priority,
+            client,
+            kind: RequestClass::of("GET", path, Some(0)),
+            ..RequestInfo::default()
+        };
+        let takes = if path.starts_with("/report") {
+            3.0
+        } else {
+            0.05
+        };
+        lines.arrivals += 1;
+        let entry = Arc::new(Entry {
+            key: (
+                lines.weights.add(&info, path, Some(takes), Some(0.05)),
+                lines.arrivals,
+            ),
+            arrived: Timestamp::default(),
+            bytes: 0,
+            luck: 0.5,
+            has_shed_key: false,
+            wake: Notify::new(),
+            is_refused: AtomicBool::new(false),
+        });
+        lines.add(&entry);
+        entry
+    }
+
+    #[test]
+    fn the_oldest_goes_first_unless_not_all_can_be_served_in_time() {
+        let leaving = Lines {
+            callers_leave: true,
+            ..Lines::default()
+        };
+        for (mut lines, first) in [(Lines::default(), 0), (overloaded(), 1), (leaving, 1)] {
+            let both = [1, 2].map(|client| join(&mut lines, Priority::Normal, client, "/"));
+            assert_eq!(lines.next(false), Some(both[first].key));
+        }
+    }
+
+    #[test]
+    fn a_lasting_overload_refuses_the_heavy_caller_and_low_priorities_only() {
+        let mut lines = overloaded();
+        let heavy = (0..50)
+            .map(|_| join(&mut lines, Priority::Normal, 1, "/"))
+            .max_by_key(|entry| entry.key)
+            .unwrap();
+        let [light, critical, low] = [
+            (Priority::Normal, 2),
+            (Priority::Critical, 1),
+            (Priority::Low, 3),
+        ]
+        .map(|(priority, client)| join(&mut lines, priority, client, "/"));
+        assert!(critical.key < light.key && light.key < heavy.key);
+        lines.refuse_excess(Duration::ZERO, Timestamp::default());
+        assert_eq!(
+            [critical, light, heavy, low].map(|entry| entry.is_refused.load(Relaxed)),
+            [false, false, true, true]
+        );
+    }
+
+    #[test]
+    fn an_expensive_route_waits_last_leaves_places_free_and_is_named() {
+        let mut lines = overloaded();
+        for client in 0..20 {
+            join(&mut lines, Priority::Normal, client, "/report/1234");
+        }
+        assert_eq!(lines.reserve(), 0.5);
+        let item = join(&mut lines, Priority::Normal, 1, "/item/1");
+        assert_eq!((lines.next(false), lines.reserve()), (Some(item.key), 0.0));
+        assert_eq!(lines.weights.heavy_path().unwrap().0, "/report/*");
+    }
+}

@@ -1,0 +1,269 @@
+//! A request has a place at its backend until the answer's header. Each core counts its own, without a lock, and only a
+//! limit in force adds them up. Cores that race for the last place may all get it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, OnceLock, PoisonError,
+        atomic::{
+            AtomicBool, AtomicU32, AtomicU64,
+            Ordering::{Relaxed, SeqCst},
+        },
+        mpsc,
+    },
+    time::{Duration, Instant},
+};
+
+use breaker_core::{
+    Priority, Timestamp,
+    backpressure::{STEP_MS, Step, speed},
+};
+
+use crate::{
+    admit::{backend::Shard, overdue::NOTICED, permit::Permit},
+    clock,
+};
+
+/// Steps that a core counts in place. Half of them are for the time until the control side looks.
+const RING: u64 = 32;
+
+/// A step in one word: requests sent, requests answered, and the thousandths of their speeds.
+const SENT: u64 = 1 << 48;
+const ANSWERED: u64 = 1 << 32;
+
+/// Most other endings that wait for the control side.
+const MOST_ENDINGS: u32 = 1 << 16;
+
+/// One backend's places at this agent.
+#[derive(Debug)]
+pub(crate) struct Places {
+    /// `u32::MAX`: there is no limit.
+    limit: AtomicU32,
+    /// The decision's throttle stands for this limit.
+    pub(crate) replaces_throttle: AtomicBool,
+    /// Each is made with its first request.
+    cores: Box<[OnceLock<Box<Counts>>]>,
+}
+
+#[derive(Debug)]
+struct Counts {
+    in_flight: [AtomicU32; Priority::ALL.len()],
+    ring: [AtomicU64; RING as usize],
+    /// Of requests that were not answered quickly. Only the control side takes the lock.
+    endings: mpsc::Sender<(Timestamp, Duration, Ending)>,
+    received: Mutex<mpsc::Receiver<(Timestamp, Duration, Ending)>>,
+    unread: AtomicU32,
+}
+
+/// How a request left its place.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ending {
+    Served,
+    /// It was served after its caller had left.
+    Wasted,
+    Unserved,
+}
+
+impl Places {
+    pub(crate) fn new(cores: usize) -> Self {
+        Self {
+            limit: AtomicU32::new(u32::MAX),
+            replaces_throttle: AtomicBool::new(false),
+            cores: (0..cores).map(|_| OnceLock::new()).collect(),
+        }
+    }
+
+    pub(crate) fn limit(&self) -> Option<u32> {
+        Some(self.limit.load(SeqCst)).filter(|limit| *limit < u32::MAX)
+    }
+
+    pub(crate) fn set_limit(&self, limit: Option<u32>) {
+        self.limit.store(limit.unwrap_or(u32::MAX), SeqCst);
+    }
+
+    /// Requests in flight by priority.
+    pub(crate) fn by_priority(&self) -> [u32; Priority::ALL.len()] {
+        let cores = || self.cores.iter().filter_map(OnceLock::get);
+        std::array::from_fn(|at| cores().map(|core| core.in_flight[at].load(SeqCst)).sum())
+    }
+
+    pub(crate) fn in_flight(&self) -> u32 {
+        self.by_priority().iter().sum()
+    }
+
+    /// Free places. Under a limit of 0 the queue draws the requests that get the only one.
+    pub(crate) fn free(&self) -> u32 {
+        self.limit().map_or(u32::MAX, |limit| {
+            limit.max(1).saturating_sub(self.in_flight())
+        })
+    }
+
+    fn of(&self, core: usize) -> &Counts {
+        self.cores[core].get_or_init(|| {
+            let (endings, received) = mpsc::channel();
+            Box::new(Counts {
+                in_flight: Default::default(),
+                ring: Default::default(),
+                endings,
+                received: Mutex::new(received),
+                unread: AtomicU32::new(0),
+            })
+        })
+    }
+
+    /// What became known since the last call, by step.
+    pub(crate) fn take_steps(&self, now: Timestamp) -> BTreeMap<u64, Step> {
+        let mut steps = BTreeMap::<u64, Step>::new();
+        for core in self.cores.iter().filter_map(OnceLock::get) {
+            // A core's clock may be a step ahead of `now`.
+            for at in (0..RING).filter_map(|age| (step_of(now) + 1).checked_sub(age)) {
+                // Read first: most are zero, and a write would slow down the core.
+                if core.word(at).load(Relaxed) > 0 {
+                    let (word, step) =
+                        (core.word(at).swap(0, Relaxed), steps.entry(at).or_default());
+                    step.sent += (word / SENT) as f64;
+                    step.answered += (word % SENT / ANSWERED) as f64;
+                    step.speed += (word % ANSWERED) as f64 / 1e3;
+                }
+            }
+            core.unread.store(0, Relaxed);
+            for (sent, took, ending) in core
+                .received
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .try_iter()
+            {
+                ending.add_to(steps.entry(step_of(sent)).or_default(), took);
+            }
+        }
+        let ended = steps
+            .values()
+            .map(|step| step.answered + step.lost + step.ignored)
+            .sum();
+        if ended > 0.0 {
+            // They ended since the last call, which was a step ago.
+            steps
+                .entry(step_of(now - Duration::from_millis(STEP_MS / 2)))
+                .or_default()
+                .ended = ended;
+        }
+        steps
+    }
+}
+
+pub(crate) const fn step_of(time: Timestamp) -> u64 {
+    time.as_millis() / STEP_MS
+}
+
+impl Counts {
+    fn word(&self, step: u64) -> &AtomicU64 {
+        &self.ring[(step % RING) as usize]
+    }
+}
+
+impl Ending {
+    fn add_to(self, step: &mut Step, took: Duration) {
+        match self {
+            Self::Served | Self::Wasted => {
+                step.answered += 1.0;
+                step.speed += speed(took.as_secs_f64());
+                step.wasted += f64::from(self == Self::Wasted);
+            }
+            Self::Unserved if took >= NOTICED => {
+                step.lost += 1.0;
+                step.lost_speed += speed(took.as_secs_f64());
+            }
+            Self::Unserved => step.ignored += 1.0,
+        }
+    }
+}
+
+impl Shard {
+    pub(crate) fn take_place(&self, priority: Priority, now: Timestamp) {
+        let counts = self.shared.places.of(self.core);
+        counts.in_flight[priority as usize].fetch_add(1, SeqCst);
+        counts.word(step_of(now)).fetch_add(SENT, Relaxed);
+    }
+
+    /// `is_recent`: it was sent `took` ago, as no upload came before.
+    pub(crate) fn leave_place(
+        &self,
+        priority: Priority,
+        (sent, is_recent): (Timestamp, bool),
+        took: Duration,
+        ending: Ending,
+    ) {
+        let counts = self.shared.places.of(self.core);
+        if ending == Ending::Served && is_recent && took < Duration::from_millis(STEP_MS * RING / 2)
+        {
+            counts
+                .word(step_of(sent))
+                .fetch_add(ANSWERED + (1e3 * speed(took.as_secs_f64())) as u64, Relaxed);
+        } else if counts.unread.fetch_add(1, Relaxed) < MOST_ENDINGS {
+            // The receiver lives as long as the sender.
+            let _ = counts.endings.send((sent, took, ending));
+        }
+        counts.in_flight[priority as usize].fetch_sub(1, SeqCst);
+        self.shared.offer_room();
+    }
+}
+
+/// The place of a request whose caller has left, while the backend may be working on it.
+#[derive(Debug)]
+pub struct KeptPlace {
+    shard: Arc<Shard>,
+    priority: Priority,
+    sent: Timestamp,
+    started: Instant,
+    ending: Ending,
+}
+
+impl KeptPlace {
+    /// The backend has served the request.
+    pub fn served(mut self) {
+        self.ending = Ending::Wasted;
+    }
+}
+
+impl Drop for KeptPlace {
+    fn drop(&mut self) {
+        self.shard.leave_place(
+            self.priority,
+            (self.sent, false),
+            clock::elapsed(self.started),
+            self.ending,
+        );
+    }
+}
+
+impl Permit {
+    /// Its caller leaves. Takes over its place, if its backend is at its limit.
+    pub fn keep_place(&self) -> Option<KeptPlace> {
+        self.shard.shared.is_at_limit().then_some(())?;
+        let sent = self.place.take()?;
+        Some(KeptPlace {
+            shard: self.shard.clone(),
+            priority: self.info.priority,
+            sent,
+            started: self.started + sent.since(self.admitted),
+            ending: Ending::Unserved,
+        })
+    }
+
+    /// An error's header came after this time. Call it before [`answered`](Self::answered): a quick error does not show
+    /// a quick backend.
+    pub fn answered_error(&self, latency: Duration) {
+        self.leave_place(|| latency, Ending::Unserved);
+    }
+
+    pub(crate) fn leave_place(&self, took: impl FnOnce() -> Duration, ending: Ending) {
+        if let Some(sent) = self.place.take() {
+            self.shard.leave_place(
+                self.info.priority,
+                (sent, self.info.kind.size == 0),
+                took(),
+                ending,
+            );
+        }
+    }
+}

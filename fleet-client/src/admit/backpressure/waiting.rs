@@ -1,0 +1,386 @@
+//! One request's way through the queue: it waits for one region, and leaves for any that has room.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{
+            AtomicBool, AtomicU32,
+            Ordering::{Relaxed, SeqCst},
+        },
+    },
+    time::Duration,
+};
+
+use breaker_core::{Timestamp, admission::retry_after};
+use http::request::Parts;
+use tokio::{
+    sync::Notify,
+    time::{Instant, timeout_at},
+};
+
+use super::{lines::Entry, queue::LONGEST_WAIT};
+use crate::{
+    admit::{
+        backend::{Backend, BackendIndex},
+        gate::{Admission, CoreGate, MakeRoom, refusal},
+        overdue::NOTICED,
+        permit::Permit,
+        recorder::Tally,
+        refusal::{Denied, Refusal, RefusalReason},
+        service::{RequestInfo, Service},
+    },
+    clock,
+};
+
+/// Most bytes of the requests in one queue.
+const MOST_BYTES: usize = 64 << 20;
+
+/// Of a body, about this much is read while its request waits.
+const BUFFERED: u64 = 64 << 10;
+
+/// A request that may wait.
+#[derive(Debug, Clone, Copy)]
+pub struct Waiter<'a> {
+    service: &'a Service,
+    info: &'a RequestInfo,
+    deadline: Option<Instant>,
+    path: &'a str,
+    bytes: usize,
+}
+
+impl<'a> Waiter<'a> {
+    /// One whose caller waits until `deadline`, if that is known.
+    pub fn new(service: &'a Service, info: &'a RequestInfo, deadline: Option<Instant>) -> Self {
+        Self {
+            service,
+            info,
+            deadline,
+            path: "",
+            bytes: 0,
+        }
+    }
+
+    /// The same with its head, and the length of its body if that is known.
+    #[must_use]
+    pub fn with_request(self, head: &'a Parts, body: Option<u64>) -> Self {
+        let fields = head
+            .headers
+            .iter()
+            .map(|(name, value)| name.as_str().len() + value.len());
+        let target = head
+            .uri
+            .path_and_query()
+            .map_or(0, |target| target.as_str().len());
+        let body = body.unwrap_or(BUFFERED).min(BUFFERED) as usize;
+        Self {
+            path: head.uri.path(),
+            bytes: target + fields.sum::<usize>() + body,
+            ..self
+        }
+    }
+}
+
+/// A request in a queue. If it is dropped before it has ended, its caller has left.
+struct Queued<'a> {
+    gate: &'a CoreGate,
+    waiter: Waiter<'a>,
+    backend: &'a Backend,
+    entry: Arc<Entry>,
+    /// It came for want of a configured slot.
+    for_slot: bool,
+    until: Instant,
+    has_ended: bool,
+}
+
+impl CoreGate {
+    /// Lets a request wait after [`Denied::Full`]. At the end of a wait for a slot, a stalled client may be evicted.
+    ///
+    /// # Errors
+    /// The queue is full, the wait is over, or it was denied in another way.
+    pub async fn wait_in_queue(
+        &self,
+        waiter: Waiter<'_>,
+        denied: Denied,
+        make_room: &impl Fn(BackendIndex) -> bool,
+    ) -> Result<Permit, Denied> {
+        let Denied::Full(mut full) = denied else {
+            return Err(denied);
+        };
+        let (service, arrived) = (waiter.service, self.now());
+        while let Some(mut queued) = Queued::join(self, waiter, &full, arrived) {
+            let waited = queued.wait(&full, make_room).await;
+            queued.has_ended = true;
+            match waited {
+                Ok(mut permit) => {
+                    permit.queued = permit.admitted.since(arrived);
+                    return Ok(permit);
+                }
+                Err(Denied::Full(elsewhere)) => full = elsewhere,
+                Err(Denied::Refused(refusal)) => {
+                    full = refusal;
+                    break;
+                }
+                Err(_) => break,
+            }
+        }
+        if let Some(backend) = service.region(&full.backend) {
+            let shard = &backend.shards[self.core()];
+            // A breaker's refusal was counted when the request arrived.
+            if matches!(
+                full.reason,
+                RefusalReason::Throttle | RefusalReason::Limit | RefusalReason::QueueTimeout
+            ) {
+                shard.recorder.count(Tally::of_refusal(full.reason));
+            }
+            shard.count_refused(full.reason);
+        }
+        service.shards[self.core()].counts.count(Tally::Refused);
+        Err(Denied::Refused(full))
+    }
+}
+
+impl Admission<'_> {
+    /// The region to wait for while `shut` admits only trials: one that is at its limit, or else `shut` itself if its
+    /// stall is being waited out.
+    pub(in crate::admit) fn awaited_instead(
+        &self,
+        shut: &Backend,
+        reason: RefusalReason,
+    ) -> Option<usize> {
+        let is_full = |(at, other): (usize, &Arc<Backend>)| {
+            other.shared.is_at_limit() && self.way.uses(at) && !other.is_shut()
+        };
+        let is_stalled = reason != RefusalReason::Override
+            && shut.shared.stall.held() > 0
+            && shut.shared.queue.outlasts_opening(self.now);
+        let own = || {
+            self.regions
+                .iter()
+                .position(|region| is_stalled && region.index == shut.index)
+        };
+        self.regions
+            .iter()
+            .enumerate()
+            .position(is_full)
+            .or_else(own)
+    }
+}
+
+impl<'a> Queued<'a> {
+    /// `None`: the queue is full of requests that go first.
+    fn join(
+        gate: &'a CoreGate,
+        waiter: Waiter<'a>,
+        full: &Refusal,
+        arrived: Timestamp,
+    ) -> Option<Self> {
+        let Waiter {
+            service,
+            info,
+            bytes,
+            ..
+        } = waiter;
+        let (way, mut backend) = (service.way.load(), service.region(&full.backend)?);
+        let request = gate.asking(service, &way, info, clock::instant());
+        if backend.is_shut() {
+            backend = request
+                .awaited_instead(backend, full.reason)
+                .map_or(backend, |at| &service.regions[at]);
+        }
+        let (shared, for_slot) = (&backend.shared, full.reason == RefusalReason::Limit);
+        let usual = backend.shards[gate.core()]
+            .usual_so_far(&info.kind)
+            .map(|usual| Duration::from_micros(usual.mean_us.into()));
+        let settings = shared.queue.settings.load();
+        let most = match for_slot {
+            true => settings.limits.max_queue,
+            false => settings
+                .max_queue
+                .unwrap_or(settings.limits.max_concurrency),
+        };
+        let mut lines = shared.queue.lock();
+        let base = lines.grant.map(|grant| grant.base);
+        let line = lines.weights.add(
+            info,
+            waiter.path,
+            usual.map(|usual| usual.as_secs_f32()),
+            base,
+        );
+        while lines.len() >= most || lines.bytes + bytes > MOST_BYTES {
+            lines.displace(line).then_some(())?;
+        }
+        lines.arrivals += 1;
+        let entry = Arc::new(Entry {
+            key: (line, lines.arrivals),
+            arrived,
+            bytes,
+            luck: info
+                .key
+                .map_or_else(|| gate.roll(), |key| key.place(shared.salt, gate.hour())),
+            has_shed_key: info.key.is_some(),
+            wake: Notify::new(),
+            is_refused: AtomicBool::new(false),
+        });
+        lines.add(&entry);
+        let latency = Duration::from_secs_f64(lines.grant.map_or(0.0, |grant| grant.latency));
+        drop(lines);
+        // The answer must fit into the time as well. Without any wait, priorities would have no effect.
+        let spare = |time: Duration| time.saturating_sub(latency).max(time / 10);
+        let longest = match for_slot {
+            true => settings.limits.queue_timeout,
+            false => settings
+                .timeout
+                .unwrap_or(settings.total.min(LONGEST_WAIT + usual.unwrap_or_default()))
+                .min(settings.latency_target.map_or(Duration::MAX, spare)),
+        };
+        let now = Instant::now();
+        let left = waiter
+            .deadline
+            .map_or(Duration::MAX, |at| spare(at.saturating_duration_since(now)));
+        let until = now + request.now.until(arrived + longest).min(left);
+        let queued = Self {
+            gate,
+            waiter,
+            backend,
+            entry,
+            for_slot,
+            until,
+            has_ended: false,
+        };
+        queued.gauge().fetch_add(1, SeqCst);
+        shared.queue.waiting.fetch_add(1, SeqCst);
+        Some(queued)
+    }
+
+    fn gauge(&self) -> &AtomicU32 {
+        let shared = &self.backend.shared;
+        if self.for_slot {
+            &shared.queue.for_slots
+        } else {
+            &shared.stall.held
+        }
+    }
+
+    /// [`Denied::Full`]: it should wait for another region.
+    async fn wait(
+        &self,
+        full: &Refusal,
+        make_room: &impl Fn(BackendIndex) -> bool,
+    ) -> Result<Permit, Denied> {
+        let shared = &self.backend.shared;
+        loop {
+            shared.offer_room();
+            let is_over = timeout_at(self.until, self.entry.wake.notified())
+                .await
+                .is_err()
+                || Instant::now() >= self.until;
+            if self.entry.is_refused.load(Relaxed) {
+                shared.queue.unserved.fetch_add(1, Relaxed);
+                return Err(self.refusal(full, full.reason));
+            }
+            let asks = self.for_slot || !is_over;
+            match asks
+                .then(|| self.ask(&|backend| is_over && make_room(backend)))
+                .flatten()
+            {
+                None | Some(Err(Denied::Full(_))) if is_over => {
+                    shared.queue.caller_left(self.gate.now());
+                    return Err(self.refusal(
+                        full,
+                        if self.for_slot {
+                            RefusalReason::QueueTimeout
+                        } else {
+                            full.reason
+                        },
+                    ));
+                }
+                Some(ended) => return ended,
+                None => shared.queue.lock().put_to_sleep(&self.entry),
+            }
+        }
+    }
+
+    /// Asks its region, and then the others; `None`: it waits on.
+    fn ask(&self, make_room: MakeRoom<'_>) -> Option<Result<Permit, Denied>> {
+        let (
+            Waiter {
+                service,
+                info,
+                deadline,
+                ..
+            },
+            backend,
+        ) = (self.waiter, self.backend);
+        let way = service.way.load();
+        let request = Admission {
+            waited_for: Some(backend.index),
+            is_drawn: backend.shared.places.limit() != Some(0)
+                || backend.shared.queue.lock().is_drawn(&self.entry),
+            make_room,
+            time_left: deadline.map(|at| at.saturating_duration_since(Instant::now())),
+            ..self.gate.asking(service, &way, info, clock::instant())
+        };
+        if backend.shared.departure.is_drained()
+            && let Ok(permit) = request.route(service)
+        {
+            return Some(Ok(permit));
+        }
+        let turned = match request.ask(backend, false) {
+            Ok(permit) => return Some(Ok(permit)),
+            Err(turned) => turned,
+        };
+        let is_full = matches!(
+            turned.reason,
+            RefusalReason::Throttle | RefusalReason::Limit
+        );
+        match request.route(service) {
+            Ok(permit) => Some(Ok(permit)),
+            Err(_) if is_full => None,
+            Err(_) => match request.awaited_instead(backend, turned.reason) {
+                Some(at) if service.regions[at].index == backend.index => None,
+                Some(_) => Some(Err(Denied::Full(refusal(backend, turned)))),
+                None => Some(Err(Denied::Refused(refusal(backend, turned)))),
+            },
+        }
+    }
+
+    /// The less of its priority is served, the later its caller should return.
+    fn refusal(&self, full: &Refusal, reason: RefusalReason) -> Denied {
+        let grant = self.backend.shared.queue.lock().grant;
+        let refused = grant.map_or(0.0, |grant| {
+            1.0 - grant.served[self.waiter.info.priority as usize]
+        });
+        Denied::Refused(Refusal {
+            reason,
+            retry_after: retry_after::without_room(refused / 2.0, self.gate.roll()),
+            ..full.clone()
+        })
+    }
+}
+
+impl Drop for Queued<'_> {
+    fn drop(&mut self) {
+        let (shared, now) = (&self.backend.shared, self.gate.now());
+        let mut lines = shared.queue.lock();
+        if !self.entry.is_refused.load(Relaxed) {
+            lines.remove(&self.entry);
+        }
+        drop(lines);
+        shared.queue.waiting.fetch_sub(1, SeqCst);
+        if !self.has_ended {
+            shared.queue.caller_left(now);
+            self.waiter.service.shards[self.gate.core()]
+                .counts
+                .count(Tally::Abandoned);
+            let waited = now.since(self.entry.arrived);
+            if waited >= NOTICED {
+                self.backend.shards[self.gate.core()].waits.left(waited);
+            }
+        }
+        self.gauge().fetch_sub(1, SeqCst);
+        // Room that it was woken for and has not taken goes to the next.
+        for region in &self.waiter.service.regions {
+            region.shared.offer_room();
+        }
+    }
+}

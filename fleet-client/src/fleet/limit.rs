@@ -1,0 +1,213 @@
+//! A backend's learned limit at this agent: the fleet's grant, or without a control plane that of its own law.
+
+use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
+
+use breaker_core::{
+    ByPriority, Timestamp,
+    backpressure::{Grant, Law, Limit, Memory, Meter, STEP_MS, Sample, Step, Terms},
+    explain,
+};
+use rampmeter_api::v1;
+
+use crate::{
+    admit::{backend::Backend, backpressure::places::step_of},
+    clock, dice,
+};
+
+/// Most steps of a report: the newest.
+const MOST_STEPS: usize = 300;
+
+/// Reports are hot from this share of the limit on.
+const NEAR: f64 = 0.7;
+
+/// The fraction of a place that was not used is saved for so many seconds of a whole one.
+const MOST_CREDIT: f64 = 0.2;
+
+/// What the limit depends on beside the backend's requests.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Settings {
+    /// The file and the mode in force let it act.
+    pub(super) is_on: bool,
+    /// A control plane grants limits.
+    pub(super) obeys_fleet: bool,
+    /// This agent prefers another region.
+    pub(super) is_standby: bool,
+    pub(super) latency_target: Option<Duration>,
+}
+
+/// Made with a backend's first request or grant.
+#[derive(Debug, Default)]
+pub(super) struct LocalLimit {
+    law: Law,
+    meter: Meter,
+    /// The law's limit, while it is the one in force.
+    own: Option<Limit>,
+    granted: Option<Grant>,
+    granted_replaces_throttle: bool,
+    is_in_force: bool,
+    /// Seconds for which one place more than the whole ones may be used.
+    credit: f64,
+    sampled: Timestamp,
+    wanted: ByPriority,
+    unreported: Sample,
+    steps: BTreeMap<u64, Step>,
+}
+
+impl LocalLimit {
+    pub(super) fn want(&mut self, requests: ByPriority) {
+        self.wanted = self.wanted + requests;
+    }
+
+    pub(super) fn grant(&mut self, wire: &v1::LimitGrant) {
+        (self.granted, self.granted_replaces_throttle) = (wire.grant(), wire.replaces_throttle);
+    }
+
+    /// The share of the demand that its own law serves, if that is not all.
+    pub(super) fn share(&self) -> Option<f64> {
+        self.own
+            .map(|limit| limit.share)
+            .filter(|share| *share < 1.0)
+    }
+
+    /// Whether a limit is in force, or may be needed soon.
+    pub(super) fn is_hot(&self) -> bool {
+        let own = self.law.memory();
+        let is_near =
+            own.places > 0.0 && self.unreported.in_flight.iter().sum::<f64>() > NEAR * own.places;
+        self.is_in_force || self.granted.is_some() || own.is_limiting || is_near
+    }
+
+    /// Whether it has requests whose end it has not sampled yet.
+    pub(super) fn is_busy(&self) -> bool {
+        self.unreported
+            .in_flight
+            .iter()
+            .chain(&self.unreported.waiting)
+            .chain(&self.wanted.0)
+            .any(|count| *count > 0.0)
+    }
+
+    /// Once in each step: samples the requests, and applies the limit. Returns whether there is news to report.
+    pub(super) fn follow(
+        &mut self,
+        backend: &Backend,
+        settings: Settings,
+        patience: Option<f64>,
+        now: Timestamp,
+    ) -> bool {
+        if step_of(now) == step_of(self.sampled) {
+            return false;
+        }
+        self.sampled = now;
+        let seconds = now.as_millis() as f64 / 1e3;
+        let (sample, has_news) = self.sample(backend, settings.is_standby, now);
+        self.meter.add(sample, seconds);
+        let granted = self.granted.filter(|_| settings.obeys_fleet);
+        let mut terms = Terms::default();
+        (terms.own, terms.patience) = (self.meter.demand(seconds), patience);
+        terms.target = settings.latency_target.map(|target| target.as_secs_f64());
+        terms.unix = clock::unix_ms() as f64 / 1e3;
+        terms.leader = granted.map(|grant| {
+            let mut memory = Memory::default();
+            (memory.places, memory.base, memory.is_limiting) = (grant.places, grant.base, true);
+            memory
+        });
+        let own = self
+            .law
+            .decide(&terms, seconds)
+            .filter(|_| settings.is_on && !settings.obeys_fleet);
+        if let (None, Some(limit)) = (&self.own, &own) {
+            tracing::info!(backend = %backend.name, why = explain::limit(limit), "this agent limits requests in flight by itself");
+        }
+        self.own = own;
+        let grant = granted
+            .filter(|_| settings.is_on)
+            .or(own.map(|limit| limit.grant(&self.meter)));
+        if grant.is_some() || self.is_in_force {
+            self.apply(backend, grant, now);
+        }
+        if grant.is_some() || !backend.shared.queue.is_idle() {
+            backend.shared.offer_room();
+        }
+        has_news
+    }
+
+    fn sample(&mut self, backend: &Backend, is_standby: bool, now: Timestamp) -> (Sample, bool) {
+        let (shared, mut sample) = (&backend.shared, Sample::default());
+        sample.wanted = std::mem::take(&mut self.wanted).0;
+        sample.unserved = shared.queue.unserved.swap(0, Relaxed).into();
+        sample.in_flight = shared.places.by_priority().map(f64::from);
+        sample.waiting = shared.queue.by_priority().map(f64::from);
+        sample.is_standby = is_standby;
+        let steps = shared.places.take_steps(now);
+        let has_news = !steps.is_empty() || sample.waiting != self.unreported.waiting;
+        for (at, step) in steps {
+            sample.answered += step.answered + step.ignored;
+            self.law.record(at, step);
+            *self.steps.entry(at).or_default() += step;
+        }
+        while self.steps.len() > MOST_STEPS {
+            self.steps.pop_first();
+        }
+        let before = std::mem::replace(&mut self.unreported, sample);
+        self.unreported.wanted = (ByPriority(before.wanted) + ByPriority(sample.wanted)).0;
+        self.unreported.unserved += before.unserved;
+        (sample, has_news)
+    }
+
+    fn apply(&mut self, backend: &Backend, grant: Option<Grant>, now: Timestamp) {
+        let shared = &backend.shared;
+        self.is_in_force = grant.is_some();
+        let replaces_throttle =
+            self.is_in_force && (self.own.is_some() || self.granted_replaces_throttle);
+        shared
+            .places
+            .replaces_throttle
+            .store(replaces_throttle, Relaxed);
+        shared.queue.follow(grant, now);
+        shared
+            .places
+            .set_limit(grant.map(|grant| self.whole_places(&grant, shared.places.in_flight())));
+    }
+
+    /// The places for the next step, so that their mean is the grant's.
+    fn whole_places(&mut self, grant: &Grant, in_flight: u32) -> u32 {
+        let (whole, step) = (grant.places as u32, STEP_MS as f64 / 1e3);
+        let gained = (grant.places.fract() - f64::from(in_flight > whole)) * step;
+        self.credit = (self.credit + gained).clamp(-grant.latency, MOST_CREDIT);
+        let places = whole + u32::from(whole > 0 && self.credit > 0.0);
+        match dice::uniform() < grant.probes * step {
+            true => places.max(in_flight + 1),
+            false => places,
+        }
+    }
+
+    /// Forgets what is not reported, which a control plane would take for recent, and its last grant.
+    pub(super) fn begin_stream(&mut self) {
+        self.steps.clear();
+        (
+            self.unreported.wanted,
+            self.unreported.unserved,
+            self.granted,
+        ) = Default::default();
+    }
+
+    /// Takes what is not reported yet.
+    pub(super) fn report(&mut self, backend: &Backend, is_hot: bool) -> v1::FlowReport {
+        let mut report = v1::FlowReport::from(self.unreported);
+        (self.unreported.wanted, self.unreported.unserved) = Default::default();
+        // The newest step may have begun during the sample.
+        (report.now, report.is_hot) = (step_of(self.sampled) + 1, is_hot);
+        for (at, step) in std::mem::take(&mut self.steps) {
+            let mut wire = v1::FlowStep::from(step);
+            wire.age = u32::try_from(report.now.saturating_sub(at)).unwrap_or(u32::MAX);
+            report.steps.push(wire);
+        }
+        report.own_limit = Some(self.law.memory())
+            .filter(|memory| memory.is_limiting)
+            .map(Into::into);
+        (report.heavy_path, report.heavy_share) =
+            backend.shared.queue.heavy_path().unwrap_or_default();
+        report
+    }
+}

@@ -1,0 +1,141 @@
+//! Requests at a backend's learned limit.
+
+use std::time::Duration;
+
+use fleet_client::admit::recorder::Tally;
+use tokio::time::sleep;
+
+use super::{
+    GET, OK,
+    rig::{Rig, Scripted, Wire, within},
+};
+
+pub(super) fn limit(rig: &Rig, region: &str, places: u32) {
+    rig.backend(region).shared.failover.set(Some(places));
+}
+
+pub(super) async fn holds(rig: &Rig, region: &str, count: u32) {
+    within(async {
+        while rig.backend(region).shared.stall.held() != count {
+            sleep(Duration::from_millis(1)).await;
+        }
+    })
+    .await;
+}
+
+pub(super) async fn sent(rig: &Rig, request: &str) -> Wire {
+    let mut client = rig.client().await;
+    client.write(request).await;
+    client
+}
+
+/// A request at a region, with its client and the backend's side.
+pub(super) async fn in_flight(rig: &Rig, region: &Scripted) -> (Wire, Wire) {
+    let client = sent(rig, GET).await;
+    let mut upstream = region.accept().await;
+    upstream.head().await;
+    (client, upstream)
+}
+
+/// Answers so that the next request needs a new connection.
+pub(super) async fn answer(mut upstream: Wire) {
+    upstream
+        .write("HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 0\r\n\r\n")
+        .await;
+}
+
+pub(super) async fn serves(region: &Scripted, mut client: Wire) {
+    let mut upstream = region.accept().await;
+    upstream.head().await;
+    upstream.write(OK).await;
+    assert!(client.head().await.starts_with("http/1.1 200"));
+}
+
+/// A backend whose only place is taken.
+async fn full(settings: &str) -> (Rig, Scripted, Wire, Wire) {
+    let script = Scripted::start().await;
+    let rig = Rig::in_front_of(script.address, settings);
+    limit(&rig, "r", 1);
+    let (client, upstream) = in_flight(&rig, &script).await;
+    (rig, script, client, upstream)
+}
+
+#[tokio::test]
+async fn a_header_frees_its_place_although_the_body_goes_on() {
+    let (rig, script, _first, mut upstream) = full("").await;
+    let second = sent(&rig, GET).await;
+    holds(&rig, "r", 1).await;
+    upstream
+        .write("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n")
+        .await;
+    serves(&script, second).await;
+    assert_eq!(rig.served(Tally::Refused), 0);
+}
+
+#[tokio::test]
+async fn a_request_whose_caller_has_left_keeps_its_place_until_its_answer() {
+    let (rig, script, first, mut upstream) = full("").await;
+    drop(first);
+    rig.in_flight(0).await;
+    let second = sent(&rig, GET).await;
+    holds(&rig, "r", 1).await;
+    upstream.quiet().await;
+    answer(upstream).await;
+    serves(&script, second).await;
+}
+
+#[tokio::test]
+async fn a_full_queue_gives_way_to_a_higher_priority_only() {
+    let (rig, script, _first, upstream) =
+        full("priority: {header: x-priority}\n    limits: {max_queue: 1}").await;
+    let mut normal = sent(&rig, GET).await;
+    holds(&rig, "r", 1).await;
+    assert!(
+        sent(&rig, GET)
+            .await
+            .head()
+            .await
+            .contains("reason=throttle")
+    );
+    let critical = sent(
+        &rig,
+        "GET / HTTP/1.1\r\nhost: a\r\nx-priority: CRITICAL\r\n\r\n",
+    )
+    .await;
+    assert!(normal.head().await.contains("reason=throttle"));
+    answer(upstream).await;
+    serves(&script, critical).await;
+    assert_eq!(rig.served(Tally::Refused), 2);
+}
+
+#[tokio::test]
+async fn a_caller_that_leaves_the_queue_counts_as_abandoned() {
+    let (rig, _script, _first, _upstream) = full("").await;
+    let second = sent(&rig, GET).await;
+    holds(&rig, "r", 1).await;
+    drop(second);
+    holds(&rig, "r", 0).await;
+    assert_eq!(
+        (rig.served(Tally::Abandoned), rig.served(Tally::Refused)),
+        (1, 0)
+    );
+}
+
+#[tokio::test]
+async fn the_files_times_end_the_wait() {
+    for settings in [
+        "breaker: {latency_target: 50ms}",
+        "limits: {queue_timeout: 50ms}",
+    ] {
+        let (rig, _script, _first, _upstream) = full(settings).await;
+        let started = std::time::Instant::now();
+        assert!(
+            sent(&rig, GET)
+                .await
+                .head()
+                .await
+                .contains("reason=throttle")
+        );
+        assert!(started.elapsed() < Duration::from_secs(5), "{settings}");
+    }
+}

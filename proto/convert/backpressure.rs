@@ -1,0 +1,157 @@
+//! Learned limits. Numbers from the wire are made finite and not negative.
+
+use breaker_core::backpressure::{Demand, Grant, Memory, Sample, Step, speed};
+
+use crate::v1;
+
+/// More than any count, rate or time.
+const MOST: f64 = 1e7;
+
+fn number(wire: impl Into<f64>) -> f64 {
+    Some(wire.into())
+        .filter(|value| *value > 0.0)
+        .map_or(0.0, |value| value.min(MOST))
+}
+
+fn numbers<const N: usize>(wire: &[impl Into<f64> + Copy]) -> [f64; N] {
+    std::array::from_fn(|at| wire.get(at).copied().map_or(0.0, number))
+}
+
+fn floats(values: &[f64]) -> Vec<f32> {
+    values.iter().map(|value| *value as f32).collect()
+}
+
+impl From<Step> for v1::FlowStep {
+    fn from(step: Step) -> Self {
+        Self {
+            age: 0,
+            sent: step.sent as u32,
+            answered: step.answered as u32,
+            speed: step.speed as f32,
+            wasted: step.wasted as u32,
+            lost: step.lost as u32,
+            lost_speed: step.lost_speed as f32,
+            ignored: step.ignored as u32,
+            ended: step.ended as u32,
+        }
+    }
+}
+
+impl From<&v1::FlowStep> for Step {
+    fn from(wire: &v1::FlowStep) -> Self {
+        let speeds =
+            |sum: f32, count: f64| number(sum).clamp(count * speed(MOST), count * speed(0.0));
+        let mut step = Self::default();
+        [step.sent, step.answered, step.lost] = [wire.sent, wire.answered, wire.lost].map(number);
+        [step.wasted, step.ignored, step.ended] =
+            [wire.wasted.min(wire.answered), wire.ignored, wire.ended].map(number);
+        step.speed = speeds(wire.speed, step.answered);
+        step.lost_speed = speeds(wire.lost_speed, step.lost);
+        step
+    }
+}
+
+impl From<Sample> for v1::FlowReport {
+    fn from(sample: Sample) -> Self {
+        let counts = |values: [f64; 4]| values.map(|value| value as u32).to_vec();
+        Self {
+            wanted: counts(sample.wanted),
+            unserved: sample.unserved as u32,
+            in_flight: counts(sample.in_flight),
+            waiting: counts(sample.waiting),
+            is_standby: sample.is_standby,
+            ..Self::default()
+        }
+    }
+}
+
+impl From<&v1::FlowReport> for Sample {
+    fn from(wire: &v1::FlowReport) -> Self {
+        let mut sample = Self::default();
+        sample.wanted = numbers(&wire.wanted);
+        sample.answered = wire
+            .steps
+            .iter()
+            .map(|step| number(step.answered) + number(step.ignored))
+            .sum();
+        sample.unserved = number(wire.unserved);
+        sample.in_flight = numbers(&wire.in_flight);
+        sample.waiting = numbers(&wire.waiting);
+        sample.is_standby = wire.is_standby;
+        sample
+    }
+}
+
+impl From<Memory> for v1::LimitMemory {
+    fn from(memory: Memory) -> Self {
+        Self {
+            places: memory.places as f32,
+            base_seconds: memory.base as f32,
+            is_limiting: memory.is_limiting,
+        }
+    }
+}
+
+impl From<v1::LimitMemory> for Memory {
+    fn from(wire: v1::LimitMemory) -> Self {
+        let mut memory = Self::default();
+        [memory.places, memory.base] = [wire.places, wire.base_seconds].map(number);
+        memory.is_limiting = wire.is_limiting;
+        memory
+    }
+}
+
+impl From<Grant> for v1::LimitGrant {
+    fn from(grant: Grant) -> Self {
+        Self {
+            places: Some(grant.places as f32),
+            chance: floats(&grant.chance),
+            served: floats(&grant.served),
+            reserve: grant.reserve as f32,
+            probes: grant.probes as f32,
+            latency_seconds: grant.latency as f32,
+            base_seconds: grant.base as f32,
+            ..Self::default()
+        }
+    }
+}
+
+impl v1::LimitGrant {
+    /// `None`: the limit has ended.
+    pub fn grant(&self) -> Option<Grant> {
+        let mut grant = Grant::default();
+        [grant.places, grant.probes, grant.reserve] =
+            [self.places?, self.probes, self.reserve.min(1.0)].map(number);
+        [grant.latency, grant.base] = [self.latency_seconds, self.base_seconds].map(number);
+        (grant.chance, grant.served) = (numbers(&self.chance), numbers(&self.served));
+        Some(grant)
+    }
+}
+
+impl From<Demand> for v1::LimitRegister {
+    fn from(demand: Demand) -> Self {
+        Self {
+            wanted: floats(&demand.wanted),
+            answered: demand.answered as f32,
+            unserved: demand.unserved as f32,
+            need: floats(&demand.need),
+            in_flight: demand.in_flight as f32,
+            mean_in_flight: demand.mean_in_flight as f32,
+            waiting: demand.waiting as f32,
+            agents: demand.agents as f32,
+            ..Self::default()
+        }
+    }
+}
+
+impl From<&v1::LimitRegister> for Demand {
+    fn from(wire: &v1::LimitRegister) -> Self {
+        let mut demand = Self::default();
+        (demand.wanted, demand.need) = (numbers(&wire.wanted), numbers(&wire.need));
+        [demand.answered, demand.unserved, demand.agents] =
+            [wire.answered, wire.unserved, wire.agents].map(number);
+        [demand.in_flight, demand.mean_in_flight, demand.waiting] =
+            [wire.in_flight, wire.mean_in_flight, wire.waiting].map(number);
+        demand
+    }
+}
