@@ -56,6 +56,7 @@ fn without_store(yaml: &'static str, agents: [usize; 2]) -> Fleet {
         agents,
         stall: Some((Part::Store, f64::INFINITY)),
         moving: 0,
+        workers: None,
         seconds: 30.0,
     }
 }
