@@ -19,9 +19,8 @@ const KNOWN_FROM: f64 = 4.0;
 /// Seconds after which a changed figure is the usual one, by two thirds.
 pub(super) const USUAL_AFTER: f64 = 120.0;
 
-/// The weight of one cohort, and of one that shows a change.
+/// The weight of one cohort.
 const WEIGHT: f64 = 0.2;
-const CHANGE_WEIGHT: f64 = 0.8;
 
 /// A latency below this share of the base is a recovery, and no chance.
 const RECOVERED: f64 = 0.6;
@@ -32,7 +31,7 @@ const COMPARED: usize = 16;
 /// Latency grows with the requests in flight to the power of 1 in a queue. It is flat below this power, if that is so
 /// many standard errors from 1.
 const FLAT: f64 = 0.4;
-const CERTAINTY: f64 = 3.0;
+const CERTAINTY: f64 = 2.5;
 
 /// The variance of a request's log latency that is assumed beside the measured one.
 const VARIANCE: f64 = 0.4;
@@ -78,13 +77,14 @@ impl Baseline {
 
     /// Whether calm times have not shown this latency, so that only fewer requests can confirm it.
     pub(super) fn is_unusual(&self) -> bool {
-        self.parallel > FEW
+        self.parallel > 1.5 * FEW
             && (self.calm < KNOWN_FROM || ratio(self.latency, self.usual_latency) > 1.0 + FLAT)
     }
 
     /// Learns from a cohort of a calm time, which was sent over so many `seconds`.
     pub(super) fn learn_calm(&mut self, cohort: &Cohort, rate: f64, seconds: f64) {
         self.calm += 1.0;
+        self.is_doubtful &= self.calm != KNOWN_FROM;
         let weight = self.calm.recip().max(seconds / USUAL_AFTER);
         blend(&mut self.usual_rate, rate, weight);
         blend(&mut self.usual_latency, cohort.latency, weight);
@@ -107,7 +107,7 @@ impl Baseline {
         } else if cohort.latency <= self.latency + allowed {
             blend(&mut self.latency, cohort.latency, WEIGHT);
         } else if !cohort.is_wasted() {
-            blend(&mut self.latency, cohort.latency, CHANGE_WEIGHT);
+            self.latency = cohort.latency;
             self.is_doubtful |= cohort.in_flight > self.parallel;
             self.parallel = self.parallel.min(cohort.in_flight);
             return true;
@@ -126,9 +126,7 @@ impl Baseline {
         let lower = self.believed(cohort.latency).min(self.latency);
         let factor = ratio(lower, std::mem::replace(&mut self.latency, lower));
         self.is_doubtful = factor < 1.0 - FLAT / 2.0;
-        if self.is_doubtful {
-            self.parallel = self.parallel.min(cohort.in_flight);
-        }
+        self.parallel *= factor;
         factor
     }
 
@@ -143,47 +141,64 @@ impl Baseline {
 
     /// Compares a late cohort with those just before it; `None` ends such a run. If latency is flat, the backend is slow
     /// and has no queue. A `rate` above the usual one explains a queue, so more evidence is needed then.
-    pub(super) fn compare(&mut self, late: Option<Cohort>, rate: f64, now: f64) {
+    /// Returns the most requests in flight at a flat latency.
+    pub(super) fn compare(&mut self, late: Option<Cohort>, rate: f64, now: f64) -> Option<f64> {
         self.late
             .truncate(if late.is_some() { COMPARED - 1 } else { 0 });
-        let Some(late) = late else { return };
+        let late = late?;
         self.late.push_front(late);
-        let certainty = CERTAINTY * (rate / self.usual_rate.max(f64::MIN_POSITIVE)).clamp(1.0, 2.0);
+        let certainty = CERTAINTY
+            * (rate / self.usual_rate.max(f64::MIN_POSITIVE))
+                .powi(2)
+                .clamp(1.0, 3.0);
         let newest = &*self.late.make_contiguous();
-        if let Some((latency, parallel)) =
-            (2..=newest.len()).find_map(|count| flat(&newest[..count], certainty))
-        {
-            let is_sure = late.count >= SURE;
-            self.before_flat = Some(BeforeFlat {
-                latency: if is_sure { latency } else { self.latency },
-                parallel: if is_sure {
-                    parallel
-                } else {
-                    (self.parallel * parallel).sqrt()
-                },
-                until: now + REFUTED_WITHIN * (latency + NOISE),
-            });
-            (self.latency, self.parallel, self.is_doubtful) = (latency, parallel, !is_sure);
-            self.late.clear();
-        }
+        let (latency, parallel) =
+            (2..=newest.len()).find_map(|count| flat(&newest[..count], certainty))?;
+        let is_sure = late.count >= SURE;
+        self.before_flat = Some(BeforeFlat {
+            latency: if is_sure { latency } else { self.latency },
+            parallel: if is_sure {
+                parallel
+            } else {
+                (self.parallel * parallel).sqrt()
+            },
+            until: now + REFUTED_WITHIN * (latency + NOISE),
+        });
+        (self.latency, self.parallel, self.is_doubtful) = (latency, parallel, !is_sure);
+        self.late.clear();
+        Some(parallel)
     }
 
-    /// Whether latency was flat a moment ago up to far fewer in flight, so that a late cohort has met a queue.
-    pub(super) fn is_beyond_flat(&self, cohort: &Cohort, now: f64) -> bool {
-        self.before_flat.is_some_and(|before| now < before.until)
-            && cohort.in_flight > 2.0 * self.parallel
+    /// Whether a late cohort has met a queue: latency was flat a moment ago only up to far fewer in flight, or it has risen
+    /// in step with them through three cohorts.
+    pub(super) fn shows_queue(&self, cohort: &Cohort, now: f64) -> bool {
+        let rises = |(newer, older): &(&Cohort, &Cohort)| {
+            let more = newer.in_flight / older.in_flight;
+            more > 1.0 + FLAT / 2.0 && ratio(newer.latency, older.latency) > more.powf(1.0 - FLAT)
+        };
+        let was_flat = self.before_flat.is_some_and(|before| now < before.until);
+        (was_flat && cohort.in_flight > 2.0 * self.parallel)
+            || self
+                .late
+                .iter()
+                .zip(self.late.iter().skip(1))
+                .take_while(rises)
+                .count()
+                >= 2
     }
 
-    /// The backend has shown a queue.
-    pub(super) fn refute_flat(&mut self, now: f64) {
-        if let Some(before) = self.before_flat.take().filter(|before| now < before.until) {
+    /// The backend has shown a queue. Returns whether its latency had just been taken for flat.
+    pub(super) fn refute_flat(&mut self, now: f64) -> bool {
+        let before = self.before_flat.take().filter(|before| now < before.until);
+        if let Some(before) = before {
             self.latency = self.latency.min(before.latency);
             self.parallel = self.parallel.min(before.parallel);
         }
+        before.is_some()
     }
 }
 
-fn ratio(latency: f64, other: f64) -> f64 {
+pub(super) fn ratio(latency: f64, other: f64) -> f64 {
     (latency + NOISE) / (other + NOISE)
 }
 
@@ -205,6 +220,7 @@ fn flat(cohorts: &[Cohort], certainty: f64) -> Option<(f64, f64)> {
         .iter()
         .map(|cohort| cohort.in_flight)
         .fold(0.0, f64::max);
-    (slope.abs() < FLAT && slope.max(0.0) + certainty * error < 1.0)
+    let is_wide = cohorts.iter().any(|cohort| 2.0 * cohort.in_flight < most);
+    (is_wide && slope.abs() < FLAT && slope.max(0.0) + certainty * error < 1.0)
         .then(|| (mean_y.exp() - NOISE, most))
 }

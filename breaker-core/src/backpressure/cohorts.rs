@@ -117,16 +117,20 @@ impl Cohorts {
             .map(|step| step.sent - step.ended)
             .sum::<f64>();
         self.at_least = 0.0;
-        let last = (heard / STEP) as u64;
+        let (last, mut last_ended) = ((heard / STEP) as u64, 0);
         for (&at, step) in self.steps.range(..last) {
             let (grown, sent_at) = (step.sent - step.ended, (at as f64 + 0.5) * STEP);
             sums.add(step, sent_at, in_flight + grown / 2.0, heard);
             in_flight += grown;
+            if step.answered + step.lost > 0.0 {
+                last_ended = at;
+            }
             let span = (sent_at + STEP - sums.began.unwrap_or(sent_at)) / (usual + NOISE);
             if span >= 0.5 && sums.count() >= (SIZE / span.max(1.0)).max(LEAST_SIZE) {
                 if let Some(cohort) = sums.cohort() {
                     known.push(cohort);
-                    (self.first, self.at_least) = (at + 1, 0.0);
+                    // Its last requests may be the first of a slowdown, so they begin the next one if none has ended.
+                    (self.first, self.at_least) = (last_ended + 1, 0.0);
                 } else {
                     self.at_least = self.at_least.max(sums.latency(1.0));
                 }
@@ -192,7 +196,7 @@ impl Sums {
         let lost_speed = (lost_speed / times).min(lost * speed / answered);
         let pending_speed = (self.pending_speed / times).min(self.pending * speed / answered);
         // If most still wait beside quick answers, they are long by nature.
-        let counted = ((answered + lost).max(1.0) / self.pending).min(1.0);
+        let counted = ((answered + lost).max(1.0) / 1.5 / self.pending).min(1.0);
         let count = answered + lost + counted * self.pending;
         (count / (speed + lost_speed + counted * pending_speed) - NOISE).max(0.0)
     }

@@ -6,7 +6,7 @@
 
 use super::{
     Demand, Limit, Step,
-    baseline::{Baseline, FEW, USUAL_AFTER},
+    baseline::{Baseline, FEW, USUAL_AFTER, ratio},
     blend,
     cohorts::{Cohort, Cohorts, NOISE},
     overload::Overload,
@@ -34,12 +34,19 @@ const TAKES_EFFECT: f64 = 0.3;
 /// The rate of answers lags behind a rising limit by up to this factor.
 const RATE_LAG: f64 = 1.3;
 
-/// A limit rises by this share of what one cohort allows.
-const RISE: f64 = 0.7;
+/// A limit rises to what cohorts allow within about so many seconds, and each has this weight at least.
+const RISES_WITHIN: f64 = 2.0;
+const WEIGHT: f64 = 0.3;
+
+/// A cut that brings the latency below this share has proved a queue.
+const HELPED: f64 = 0.4;
+
+/// A delay below this share of the allowed one is none.
+const QUICK: f64 = 1.0 / 3.0;
 
 /// An unusual base latency is tested about once in so many latencies, with this share of what the backend works on.
 const TESTED_EVERY: f64 = 40.0;
-const TESTED_WITH: f64 = 0.7;
+const TESTED_WITH: f64 = 0.6;
 
 /// A silent backend gets so many requests beyond its limit in each stretch as long as its silence.
 const PROBES: f64 = 4.0;
@@ -93,6 +100,10 @@ pub struct Law {
     needed_at: Option<f64>,
     /// When the backend last showed a queue; `None`: not under this limit.
     queued_at: Option<f64>,
+    /// The longest latency that this limit was cut for.
+    cut_for: f64,
+    /// A cut has shortened that clearly, or a higher limit has lengthened it.
+    is_queue_proven: bool,
     /// Since when the limit is as low as it gets.
     lowest_since: Option<f64>,
     /// Since when a test holds requests below the limit.
@@ -160,6 +171,7 @@ impl Law {
                 self.lowest_since,
                 self.test_since,
             ) = Default::default();
+            (self.cut_for, self.is_queue_proven) = (0.0, false);
             return None;
         }
         let is_silent = silent > SPARE + self.last.latency.min(2.0 * self.base.latency);
@@ -204,7 +216,7 @@ impl Law {
 
     /// A limit begins when requests are late and pile up, and holds while they reach it.
     fn is_needed(&self, latency: f64, all: &Demand, terms: &Terms) -> bool {
-        let is_late = self.places > 0.0 && latency > self.base.latency + NEAR * self.allowed(terms);
+        let is_late = self.places > 0.0 && latency > self.base.latency + self.allowed(terms) / 2.0;
         let piles_up =
             all.in_flight > self.places / 2.0 || (all.in_flight > FEW && self.is_too_late(terms));
         let is_reached = all.waiting > 0.0 || all.in_flight > NEAR * self.places;
@@ -226,7 +238,8 @@ impl Law {
             .exp2();
         let is_due =
             self.base.is_doubtful || (terms.unix / period).floor() > (unix_before / period).floor();
-        let is_settled = self.last.latency < self.base.latency + 2.0 * self.allowed(terms);
+        let is_settled = self.queued_at.is_some()
+            && self.last.latency < self.base.latency + 2.0 * self.allowed(terms);
         is_due && is_settled && self.overload.is_lasting && self.base.is_unusual()
     }
 
@@ -253,7 +266,9 @@ impl Law {
             return;
         }
         let (delay, allowed) = (cohort.latency - self.base.latency, self.allowed(terms));
-        if self.needed_at.is_none() && delay < allowed {
+        // A queue that grows slowly must not become usual.
+        let may_queue = delay > QUICK * allowed && cohort.in_flight > 1.5 * self.base.parallel;
+        if self.needed_at.is_none() && delay < allowed && !may_queue {
             self.base.learn_calm(&cohort, all.rate(), seconds);
         }
         let is_unqueued = cohort.in_flight <= self.base.parallel.max(FEW)
@@ -261,19 +276,28 @@ impl Law {
         if self.base.learn(&cohort, is_unqueued, allowed) {
             self.places = self.places.max(self.good_places);
         }
-        let is_compared = delay > allowed / 2.0 && !cohort.is_wasted() && self.queued_at.is_none();
-        self.base
-            .compare(is_compared.then_some(cohort), all.rate(), self.at);
+        // Fewer answers than its latency implies mean that it has overtaken a queue, as in Node.
+        let has_overtaken =
+            self.queued_at.is_some() && cohort.in_flight > 1.5 * all.answered * cohort.latency;
+        self.is_queue_proven |= ratio(cohort.latency, self.cut_for) < HELPED;
+        let is_late = !self.is_queue_proven && delay > allowed / 2.0 && !cohort.is_wasted();
+        if !(is_late && has_overtaken)
+            && let Some(parallel) =
+                self.base
+                    .compare(is_late.then_some(cohort), all.rate(), self.at)
+        {
+            (self.last.in_flight, self.queued_at) = (parallel, None);
+        }
 
         let (delay, allowed) = (
             (cohort.latency - self.base.latency).max(0.0),
             self.allowed(terms),
         );
         if delay <= allowed {
-            self.raise(delay, all, terms);
+            self.raise(delay, seconds, all, terms);
         } else if self.queued_at.is_some()
             || cohort.in_flight > NEAR * self.places
-            || self.base.is_beyond_flat(&cohort, self.at)
+            || self.base.shows_queue(&cohort, self.at)
             || self.is_too_late(terms)
         {
             self.cut(delay, all, terms);
@@ -291,7 +315,8 @@ impl Law {
     fn cut(&mut self, delay: f64, all: &Demand, terms: &Terms) {
         let (in_flight, allowed) = (self.last.in_flight, self.allowed(terms));
         self.queued_at = Some(self.at);
-        self.base.refute_flat(self.at);
+        self.cut_for = self.cut_for.max(self.last.latency);
+        self.is_queue_proven |= self.base.refute_flat(self.at);
         let fitting = in_flight + self.rate(all) * (allowed - delay);
         let lower = fitting
             .max(in_flight.min(self.places) / 2.0)
@@ -308,7 +333,7 @@ impl Law {
         self.places = self.places.max(lowest);
     }
 
-    fn raise(&mut self, delay: f64, all: &Demand, terms: &Terms) {
+    fn raise(&mut self, delay: f64, seconds: f64, all: &Demand, terms: &Terms) {
         let (
             Cohort {
                 in_flight, latency, ..
@@ -319,12 +344,12 @@ impl Law {
         if self.last.is_wasted() && self.needed_at.is_some() {
             return;
         }
-        let is_quick = delay < allowed / 3.0;
+        let is_quick = delay < QUICK * allowed;
         if is_quick && self.needed_at.is_some() {
             self.base.learn_rate(rate);
         }
         self.lowest_since = None;
-        blend(&mut self.good_places, in_flight, 1.0 - RISE);
+        blend(&mut self.good_places, in_flight, WEIGHT);
         if let Some(queued_at) = &mut self.queued_at {
             // Only a quick answer shows that the requests beyond the limit are in nobody's way.
             let counted = if is_quick {
@@ -332,10 +357,19 @@ impl Law {
             } else {
                 in_flight.min(self.places)
             };
+            let rate = if is_quick {
+                rate.max(in_flight / (latency + SPARE))
+            } else {
+                rate
+            };
             let higher = self
                 .places
                 .max(1.05 * counted + (rate * (allowed - delay)).max(1.0));
-            blend(&mut self.places, higher, RISE);
+            blend(
+                &mut self.places,
+                higher,
+                (seconds / RISES_WITHIN).max(WEIGHT),
+            );
             *queued_at = if is_quick { *queued_at } else { self.at };
         } else {
             let served = all

@@ -3,7 +3,7 @@
 use super::{Demand, baseline::FEW, blend};
 
 /// An overload lasts once a backlog has stood for so many seconds beyond the usual latency, at twice the capacity or
-/// more. A milder one takes up to twice as long, and either ends in half the time.
+/// more. A milder one takes up to twice as long. It ends after that time without a backlog.
 const LASTS_AFTER: f64 = 4.0;
 
 /// A backlog of more requests at each agent takes much memory, and stands for as little as a second.
@@ -11,6 +11,9 @@ const LARGE: f64 = 250.0;
 
 /// A backlog shrinks, and a priority is sure to be served, below this share of the capacity.
 const FITS: f64 = 0.9;
+
+/// A backlog also stands while this share of the demand is refused or given up in it.
+const SOME: f64 = 0.03;
 
 /// Rates are those of so many answers.
 const ANSWERS: f64 = 20.0;
@@ -33,18 +36,15 @@ impl Overload {
     /// `is_busy`: the backend answers, and has a queue. `usual` is its latency of calm times.
     pub(super) fn follow(&mut self, now: &Demand, is_busy: bool, usual: f64, passed: f64) {
         let loses = |share: f64| now.unserved > share * now.rate();
-        let has_backlog =
-            now.waiting > now.answered + FEW || (now.waiting > 0.0 && loses(SHARE_STEP / 2.0));
-        let stands =
-            has_backlog && now.rate() > FITS * now.answered && (is_busy || self.is_lasting);
-        let pace = if stands {
-            (now.rate() / now.answered - 1.0)
-                .clamp(0.5, 1.0)
-                .max((now.waiting / now.agents.max(1.0) / LARGE).min(LASTS_AFTER))
-        } else if self.is_lasting {
-            -2.0
-        } else {
-            -1.0
+        let has_backlog = now.waiting > now.answered + FEW && now.rate() > FITS * now.answered;
+        let stands = has_backlog || (now.waiting > 0.0 && loses(SOME));
+        let pace = match stands {
+            true if self.is_lasting => 1.0,
+            true if is_busy => {
+                let by_size = (now.waiting / now.agents.max(1.0) / LARGE).min(LASTS_AFTER);
+                by_size.max((now.rate() / now.answered - 1.0).clamp(0.5, 1.0))
+            }
+            _ => -1.0,
         };
         let longest = LASTS_AFTER + usual;
         self.stood = (self.stood + pace * passed).clamp(0.0, longest);

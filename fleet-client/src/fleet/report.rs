@@ -77,6 +77,8 @@ pub struct Pending {
     /// The histogram of the last report.
     latencies: Option<Box<Latencies>>,
     latencies_sent: Timestamp,
+    /// Refusals for `throttle` and `limit` that no report had room for.
+    carried: [u64; 2],
 }
 
 /// Current values reported beside the counts.
@@ -100,6 +102,7 @@ impl Default for Pending {
             urgency: Urgency::default(),
             max_retry_after: Duration::ZERO,
             latencies: None,
+            carried: [0; 2],
             latencies_sent: Timestamp::default(),
         }
     }
@@ -194,7 +197,7 @@ impl Pending {
             failures: Some(failures(&sum)),
             demand: sum.get(Tally::Demand),
             idempotent_demand: sum.get(Tally::IdempotentDemand),
-            rejections: Some(rejections(&sum)),
+            rejections: Some(self.within_demand(rejections(&sum), sum.get(Tally::Demand))),
             retries: sum.get(Tally::Retry),
             in_flight: gauges.in_flight,
             queue_depth: gauges.queued,
@@ -211,6 +214,22 @@ impl Pending {
             timed: sum.get(Tally::Timed),
             waiting: gauges.waiting,
         }
+    }
+
+    /// A request that has waited is refused later than it was counted as demand, and control planes believe no more
+    /// refusals than a report's demand. So the others go with the next reports.
+    fn within_demand(&mut self, mut refused: v1::Rejections, demand: u64) -> v1::Rejections {
+        let mut room = demand.saturating_sub(refused.ramp);
+        for (count, carried) in [&mut refused.throttle, &mut refused.limit]
+            .into_iter()
+            .zip(&mut self.carried)
+        {
+            let all = *count + *carried;
+            *count = all.min(room);
+            *carried = all - *count;
+            room -= *count;
+        }
+        refused
     }
 
     fn take_latencies(&mut self, latencies: &Latencies, now: Timestamp) -> Option<v1::Histogram> {
@@ -314,5 +333,27 @@ fn rejections(sum: &Counters) -> v1::Rejections {
         limit: sum.get(Tally::RefusedLimit),
         r#override: sum.get(Tally::RefusedOverride),
         throttle: sum.get(Tally::RefusedThrottle),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_beyond_a_reports_demand_go_with_the_next_ones() {
+        let mut pending = Pending::default();
+        let said = [(5, 2), (0, 0), (1, 9), (0, 9)].map(|(throttle, demand)| {
+            pending
+                .within_demand(
+                    v1::Rejections {
+                        throttle,
+                        ..Default::default()
+                    },
+                    demand,
+                )
+                .throttle
+        });
+        assert_eq!(said, [2, 0, 4, 0]);
     }
 }
