@@ -28,6 +28,9 @@ const NEAR: f64 = 0.8;
 /// A limit ends when it was not needed for so many seconds.
 const STAYS: f64 = 5.0;
 
+/// It also ends when callers bear a silence of so many seconds, before the first are refused: they may be long polls.
+const LONG_POLL: f64 = 9.0;
+
 /// Seconds until agents keep a new limit.
 const TAKES_EFFECT: f64 = 0.3;
 
@@ -161,7 +164,16 @@ impl Law {
             .max(self.cohorts.at_least.min(confirmed));
         match terms.leader {
             Some(leader) => self.follow(leader, terms),
-            None if self.is_needed(latency, &all, terms) => self.needed_at = Some(now),
+            None if silent > LONG_POLL + self.base.latency
+                && all.unserved < 0.1
+                && self.last.in_vain < 0.5 =>
+            {
+                self.needed_at = None
+            }
+            // It may go on from a part of less than one place.
+            None if self.is_needed(latency, &all, terms) => {
+                (self.needed_at, self.places) = (Some(now), self.places.max(1.0))
+            }
             None => self.needed_at = self.needed_at.filter(|at| now - at < STAYS),
         }
         if self.needed_at.is_none() {
@@ -247,6 +259,7 @@ impl Law {
         (self.places, self.base.latency, self.test_since) = (leader.places, leader.base, None);
         self.needed_at = leader.is_limiting.then_some(self.at);
         if leader.is_limiting {
+            self.places = self.places.max(f64::MIN_POSITIVE);
             self.queued_at.get_or_insert(self.at);
             self.base.parallel = leader.places * leader.base
                 / (leader.base + self.allowed(terms)).max(f64::MIN_POSITIVE);

@@ -169,6 +169,27 @@ fn a_stall_is_probed_and_is_no_lasting_overload() {
 }
 
 #[test]
+fn a_silence_that_callers_bear_ends_the_limit() {
+    let mut rig = Rig::warm();
+    rig.run(10.0, 30.0, (10_000, 60.0));
+    assert_eq!(rig.limit, None);
+}
+
+#[test]
+fn an_agent_that_was_granted_nothing_goes_on_alone() {
+    let mut rig = Rig::warm();
+    rig.terms.leader = Some(Memory {
+        places: 0.0,
+        base: 0.1,
+        is_limiting: true,
+    });
+    rig.run(3.0, 30.0, (10, 0.1));
+    rig.terms.leader = None;
+    rig.run(0.2, 30.0, (10, 0.1));
+    assert!(rig.limit.unwrap().grant(&rig.meter).places > 0.99);
+}
+
+#[test]
 fn waits_that_no_second_agent_confirms_set_no_limit() {
     let mut rig = Rig::warm();
     rig.terms.confirmed = Some(0.1);

@@ -55,7 +55,7 @@ pub(super) struct LocalLimit {
 
 impl LocalLimit {
     pub(super) fn want(&mut self, requests: ByPriority) {
-        self.wanted = self.wanted + requests;
+        self.wanted += requests;
     }
 
     pub(super) fn grant(&mut self, wire: &v1::LimitGrant) {

@@ -172,6 +172,14 @@ impl SendingPermit {
         self.with(|permit| permit.owed_for(owed))
     }
 
+    /// Its client is still sending.
+    pub(crate) fn give_back_place(&self) {
+        self.permit()
+            .borrow()
+            .iter()
+            .for_each(Permit::give_back_place);
+    }
+
     /// Asks the permit; `None`: the client was evicted.
     pub(crate) fn with<T>(&self, ask: impl FnOnce(&Permit) -> Option<T>) -> Option<T> {
         ask(self.permit().borrow().as_ref()?)

@@ -130,6 +130,9 @@ impl<'a> Wait<'a> {
         if owed >= self.limit {
             return Ok(());
         }
+        if let Some(sending) = self.sending.filter(|_| !self.progress.ended()) {
+            sending.give_back_place();
+        }
         if overdue.is_some_and(|overdue| owed >= overdue) {
             *overdue = self.sending.and_then(|sending| sending.owed_for(owed));
         }

@@ -250,6 +250,11 @@ impl Permit {
         })
     }
 
+    /// Gives back the place of an upload or a stream, whose time is its client's and shows no queue.
+    pub fn give_back_place(&self) {
+        self.leave_place(|| Duration::ZERO, Ending::Unserved);
+    }
+
     /// An error's header came after this time. Call it before [`answered`](Self::answered): a quick error does not show
     /// a quick backend.
     pub fn answered_error(&self, latency: Duration) {

@@ -73,6 +73,20 @@ async fn a_header_frees_its_place_although_the_body_goes_on() {
 }
 
 #[tokio::test]
+async fn a_slow_upload_gives_back_its_place() {
+    let script = Scripted::start().await;
+    let rig = Rig::in_front_of(script.address, "");
+    limit(&rig, "r", 1);
+    let _slow = sent(
+        &rig,
+        "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\nhalf",
+    )
+    .await;
+    let _upstream = script.accept().await;
+    serves(&script, sent(&rig, GET).await).await;
+}
+
+#[tokio::test]
 async fn a_request_whose_caller_has_left_keeps_its_place_until_its_answer() {
     let (rig, script, first, mut upstream) = full("").await;
     drop(first);
