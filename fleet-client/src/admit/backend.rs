@@ -13,7 +13,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use breaker_core::{Seen, Timestamp, health::Availability, ids::BackendName, shed::ShedKey};
-use fleet_config::{Service, ServiceOptions};
+use fleet_config::Service;
 use http::{HeaderMap, StatusCode};
 use tokio::sync::Notify;
 
@@ -273,7 +273,7 @@ impl SharedState {
         self.slow_factor.store(factor.to_bits(), Relaxed);
         let limits = &service.limits;
         self.max_concurrency.store(limits.max_concurrency, Relaxed);
-        self.queue.configure(service, &ServiceOptions::default());
+        self.queue.configure(service);
         let anew = extension.is_some_and(|proxy| proxy.configure_backend(self, service, backend));
         self.addresses
             .set_health_check(service.health_check.is_some());

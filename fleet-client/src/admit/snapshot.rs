@@ -143,9 +143,7 @@ impl Snapshot {
             backend.shared.departure.configure(of_service.drain_time());
             let tuning = of_service.tuning;
             let found = self.config.as_ref().and_then(|c| c.backend(&backend.name));
-            if let Some((service, _)) = found {
-                backend.shared.queue.configure(service, of_service);
-            }
+            backend.shared.queue.set_options(of_service);
             // An owner who sets a target prefers a quick refusal.
             let holding = found.filter(|_| tuning.latency_target.is_none());
             let longest = holding.map(|(service, _)| service.timeouts.total);

@@ -55,5 +55,9 @@ fn traffic_returns_from_a_standby_that_fills_or_that_its_callers_leave() {
 
 #[test]
 fn envoys_stop_refusing_when_a_trial_has_to_wait() {
-    assert!(score(Rampmeter, "17000781 kind=envoy").good >= 85.0);
+    let [steered, alone] = [Rampmeter, Envoy].map(|side| score(side, "17000781 kind=envoy"));
+    assert!(
+        steered.good > alone.good - 3.0 && steered.refused < 15.0,
+        "{steered:?}"
+    );
 }

@@ -66,7 +66,6 @@ fn explain_names_the_limit_who_is_refused_and_the_expensive_route() {
         .rfind(|line| line.contains("explain: "))
         .unwrap();
     for part in [
-        "throttled",
         "It is slow: requests wait ",
         " at once, serves ",
         "LOW is refused",
@@ -77,14 +76,14 @@ fn explain_names_the_limit_who_is_refused_and_the_expensive_route() {
 }
 
 #[test]
-fn callers_that_give_up_during_a_stall_begin_an_outage() {
+fn callers_that_give_up_during_a_stall_count_as_not_served() {
     let text = output("replay hang agents=2 rate=15 warm=5 end=21");
     let said = text
         .lines()
         .rfind(|line| line.contains("explain: "))
         .unwrap();
     assert!(
-        said.contains("throttled") && said.contains("callers leave after "),
+        text.contains("overload: the throttle lets") && said.contains("callers leave after "),
         "{said}"
     );
 }

@@ -49,7 +49,7 @@ pub struct Queue {
     opened_ms: AtomicU64,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Settings {
     pub(super) total: Duration,
     pub(super) limits: Limits,
@@ -60,11 +60,20 @@ pub(super) struct Settings {
 }
 
 impl Queue {
-    pub(crate) fn configure(&self, service: &Service, options: &ServiceOptions) {
-        let limits = service.limits;
+    pub(crate) fn configure(&self, service: &Service) {
+        self.settings.store(Arc::new(Settings {
+            limits: service.limits,
+            total: service.timeouts.total,
+            ..**self.settings.load()
+        }));
+    }
+
+    /// Call it after [`configure`](Self::configure).
+    pub(crate) fn set_options(&self, options: &ServiceOptions) {
+        let Settings { limits, total, .. } = **self.settings.load();
         self.settings.store(Arc::new(Settings {
             limits,
-            total: service.timeouts.total,
+            total,
             max_queue: Some(limits.max_queue).filter(|most| options.fixed_max_queue && *most > 0),
             timeout: options.fixed_queue_timeout.then_some(limits.queue_timeout),
             latency_target: options.tuning.latency_target,

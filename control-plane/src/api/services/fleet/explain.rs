@@ -92,7 +92,8 @@ pub(super) async fn explain(
         backend.as_ref().is_some_and(|b| b.drain.is_some()),
         now,
     ));
-    if let Some(limit) = plane.usage.limits.explain(name) {
+    let limit = plane.usage.limits.explain(name);
+    if let Some(limit) = &limit {
         let waits = explain::waits(&plane.board.queue(name));
         text.push_str(&format!(" It is slow: {waits}; it {limit}."));
     } else if is_slow || breaker.is_metered_for_slowness() {
@@ -101,7 +102,10 @@ pub(super) async fn explain(
     }
     text.push_str(&diverted);
     if let Some(seen) = &seen {
-        text.push_str(&throttle(name, seen, now));
+        // A throttle that stands for the limit would say the same again.
+        if limit.is_none() || !breaker.is_metered_for_slowness() {
+            text.push_str(&throttle(name, seen, now));
+        }
         let live = breaker.admission(policy, None, now) > 0.0;
         text.push_str(&failed_how(fleet, name, seen, live));
     }
