@@ -79,7 +79,7 @@ async fn a_slow_upload_gives_back_its_place() {
     limit(&rig, "r", 1);
     let _slow = sent(
         &rig,
-        "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 9\r\n\r\nhalf",
+        "POST / HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n1\r\nx\r\n",
     )
     .await;
     let _upstream = script.accept().await;
