@@ -168,11 +168,11 @@ impl Law {
                 && all.unserved < 0.1
                 && self.last.in_vain < 0.5 =>
             {
-                self.needed_at = None
+                self.needed_at = None;
             }
             // It may go on from a part of less than one place.
             None if self.is_needed(latency, &all, terms) => {
-                (self.needed_at, self.places) = (Some(now), self.places.max(1.0))
+                (self.needed_at, self.places) = (Some(now), self.places.max(1.0));
             }
             None => self.needed_at = self.needed_at.filter(|at| now - at < STAYS),
         }
