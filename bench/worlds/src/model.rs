@@ -3,6 +3,7 @@
 
 pub(crate) mod backends;
 pub(crate) mod callers;
+mod event_loop;
 pub(crate) mod http;
 
 use std::time::Duration;

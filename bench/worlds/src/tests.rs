@@ -128,6 +128,20 @@ fn a_closed_loop_waits_as_long_as_its_callers_take_and_longer_if_the_backend_thr
 }
 
 #[test]
+fn an_event_loop_serves_open_connections_while_new_ones_time_out() {
+    let [queue, event_loop] = [0, 1].map(|on| {
+        score(
+            Plain,
+            &format!("over scale=1 endpoints=2 deadline=5 event_loop={on}"),
+        )
+    });
+    assert!(
+        queue.good < 10.0 && event_loop.good > 25.0,
+        "{queue:?}, {event_loop:?}"
+    );
+}
+
+#[test]
 fn a_retry_storm_lasts_unless_the_backend_drops_abandoned_work() {
     assert!(score(Plain, "storm").good < 10.0);
     assert!(score(Plain, "storm cancel=1").good > 40.0);

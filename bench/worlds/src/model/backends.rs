@@ -2,7 +2,7 @@
 //! timer delays an answer but costs no capacity.
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, RefCell, RefMut},
     collections::{BTreeMap, VecDeque},
     rc::Rc,
     sync::Arc,
@@ -11,7 +11,7 @@ use std::{
 use fastrand::Rng;
 use tokio::{sync::oneshot, task::spawn_local};
 
-use super::{Clock, Stage};
+use super::{Clock, Stage, event_loop::EventLoop};
 use crate::{
     score::mean,
     world::{
@@ -83,6 +83,16 @@ struct Endpoint {
     waiting: VecDeque<Job>,
     /// Seconds of work on refusals, which its next worker does first.
     owed: f64,
+    event_loop: EventLoop<Job>,
+}
+
+impl Endpoint {
+    fn next_job(&mut self) -> Option<Job> {
+        if self.waiting.is_empty() {
+            self.waiting = self.event_loop.turn();
+        }
+        self.waiting.pop_front()
+    }
 }
 
 struct Job {
@@ -156,6 +166,11 @@ impl Backends {
         mean(world.places(region).map(share))
     }
 
+    fn endpoint(&self, place: Place) -> RefMut<'_, Endpoint> {
+        let index = self.stage.world.index(place);
+        RefMut::map(self.state.borrow_mut(), |state| &mut state.endpoints[index])
+    }
+
     fn arrival(&self, call: &Call, place: Place, sent: f64) -> f64 {
         let Stage { world, map, .. } = &*self.stage;
         map.arrival(world, world.pop_of(call.agent), place.region, sent)
@@ -170,10 +185,10 @@ impl Backends {
                 spawn_local(async move { this.reply(place, job, reply, now + ERROR_TAKES).await });
             }
             None => {
-                let index = self.stage.world.index(place);
-                self.state.borrow_mut().endpoints[index]
-                    .waiting
-                    .push_back(job);
+                match self.stage.world.event_loop {
+                    true => self.endpoint(place).event_loop.receive(job, now),
+                    false => self.endpoint(place).waiting.push_back(job),
+                }
                 self.start_workers(place, now);
             }
         }
@@ -214,7 +229,7 @@ impl Backends {
     /// A 503 if the endpoint's queue is full.
     fn overflow(&self, place: Place) -> Option<Reply> {
         let world = &self.stage.world;
-        let endpoint = &mut self.state.borrow_mut().endpoints[world.index(place)];
+        let endpoint = &mut self.endpoint(place);
         (endpoint.waiting.len() >= world.queue).then(|| {
             let owed = endpoint.owed + world.refusal_cost * world.mean_work();
             endpoint.owed = owed.min(MOST_OWED * world.mean_work());
@@ -227,7 +242,7 @@ impl Backends {
         let endpoint = &mut state.endpoints[world.index(place)];
         let (workers, pace) = self.workers(place, now);
         while endpoint.busy < workers
-            && let Some(job) = endpoint.waiting.pop_front()
+            && let Some(job) = endpoint.next_job()
         {
             if world.cancel && job.reply.is_closed() {
                 continue;
@@ -249,7 +264,10 @@ impl Backends {
     async fn finish(self: Rc<Self>, place: Place, job: Job, mut end: f64) {
         end += self.pause(place, end);
         self.clock.get().reach(end).await;
-        self.state.borrow_mut().endpoints[self.stage.world.index(place)].busy -= 1.0;
+        self.endpoint(place).busy -= 1.0;
+        if self.stage.world.event_loop && !job.reply.is_closed() {
+            self.endpoint(place).event_loop.keep_alive(end);
+        }
         self.start_workers(place, end);
         self.reply(place, job, Reply::Status(200, 0), end).await;
     }

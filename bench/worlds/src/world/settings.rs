@@ -31,7 +31,7 @@ Settings (key=value; times in seconds, rates in requests a second, switches 0 or
             beside east; queue: waiting requests of an endpoint, more get 503; cancel=1: it skips requests
             whose callers left; refusal_cost: the work of a 503, as a share of an answer's; knee: the rate
             beyond which latency grows with load; thrash: how much longer work takes for each
-            request that waits for a worker
+            request that waits for a worker; event_loop=1: it serves open connections before new ones
   callers   rate; requests (web, tail, even, cached, fixed, reports, chat, completions); scale: factor on work;
             deadline; retries; priorities=1; heavy: one user's share; impatient: the share of users who
             wait a tenth of the deadline; loops: so many callers in a closed loop, 0 for an open one
@@ -70,6 +70,7 @@ Settings (key=value; times in seconds, rates in requests a second, switches 0 or
             "refusal_cost" => self.refusal_cost = within(value, SHARE)?,
             "knee" => self.knee = within(value, RATE)?,
             "thrash" => self.thrash = within(value, SHARE)?,
+            "event_loop" => self.event_loop = switch(value)?,
             "loops" => self.loops = within(value, 0..=1_000_000)?,
             "rate" => self.rate = within(value, RATE)?,
             "requests" => self.profile = word(value)?,
@@ -228,7 +229,9 @@ impl fmt::Display for World {
         writeln!(
             f,
             "backends  endpoints={endpoints} cap={capacity:.1} west={west:.2} south={south:.2} \
-             queue={queue} cancel={cancel} refusal_cost={refusal_cost:.2} knee={knee:.1} thrash={thrash:.2}"
+             queue={queue} cancel={cancel} refusal_cost={refusal_cost:.2} knee={knee:.1} thrash={thrash:.2} \
+             event_loop={}",
+            on(self.event_loop)
         )?;
         let Self {
             rate,
