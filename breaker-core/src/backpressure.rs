@@ -4,7 +4,8 @@
 //! |---|---|
 //! | `cohorts` | requests by when they were sent, and how long they took |
 //! | `demand` | what agents have in flight, hold and are asked for |
-//! | `baseline` | the latency without a queue |
+//! | `usual` | a backend's figures in calm times |
+//! | `model` | estimates its workers and its latency without a queue |
 //! | `law` | finds the limit |
 //! | `overload` | tells a lasting overload from a burst |
 //! | `limit` | divides it among priorities and agents |
@@ -12,14 +13,15 @@
 //! The control plane runs a [`Law`] for the fleet, and each agent one for the time without it. Times are seconds, rates
 //! are requests a second, and a request is in flight until its answer's header.
 
-mod baseline;
 mod cohorts;
 mod demand;
 mod law;
 mod limit;
+mod model;
 mod overload;
 #[cfg(test)]
 mod tests;
+mod usual;
 
 pub use self::{
     cohorts::{STEP_MS, Step, speed},
@@ -27,6 +29,9 @@ pub use self::{
     law::{Law, Memory, Terms},
     limit::{Grant, Limit},
 };
+
+/// So many requests in flight count as no queue.
+const FEW: f64 = 2.5;
 
 /// Moves a running mean towards `value`.
 fn blend(mean: &mut f64, value: f64, weight: f64) {

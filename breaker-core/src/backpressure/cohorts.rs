@@ -76,9 +76,9 @@ pub(super) struct Cohort {
 }
 
 impl Cohort {
-    /// Whether hardly anybody has waited for its answers. Those never justify a higher limit.
+    /// Whether hardly anybody has waited for its answers.
     pub(super) fn is_wasted(&self) -> bool {
-        self.in_vain > 0.75
+        self.in_vain > 0.9
     }
 }
 
@@ -198,6 +198,7 @@ impl Sums {
         // If most still wait beside quick answers, they are long by nature.
         let counted = ((answered + lost).max(1.0) / 1.5 / self.pending).min(1.0);
         let count = answered + lost + counted * self.pending;
-        (count / (speed + lost_speed + counted * pending_speed) - NOISE).max(0.0)
+        let latency = count / (speed + lost_speed + counted * pending_speed) - NOISE;
+        latency.max(0.0).min(KEPT as f64 * STEP)
     }
 }

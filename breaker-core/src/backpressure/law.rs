@@ -1,19 +1,18 @@
 //! Finds the limit: the requests in flight at which a backend is busy and its own queue is short.
 //!
-//! A request's delay is its latency beyond the [baseline](super::baseline). With `n` in flight and a delay of `d`,
-//! `rate × d` of them wait in the backend (Little, 1961). So the limit is `n + rate × (allowed delay − d)`. Until a
-//! backend has shown a queue it is higher: twice what it works on, and a second's requests.
+//! In calm times it is generous: twice what the backend works on, and a second's requests. Once answers are late it
+//! follows the [model](super::model): the backend's workers, and what they serve within the allowed delay.
 
 use super::{
-    Demand, Limit, Step,
-    baseline::{Baseline, FEW, USUAL_AFTER, ratio},
-    blend,
+    Demand, FEW, Limit, Step, blend,
     cohorts::{Cohort, Cohorts, NOISE},
+    model::{Estimate, Model, SHARED, WHOLE},
     overload::Overload,
+    usual::Usual,
 };
 
 /// The allowed delay: this share of the base latency, and so many seconds.
-const DELAY_SHARE: f64 = 0.7;
+const DELAY_SHARE: f64 = 0.5;
 const DELAY: f64 = 0.4;
 
 /// Less than this share of the base latency would leave workers idle, whatever callers prefer.
@@ -37,17 +36,24 @@ const TAKES_EFFECT: f64 = 0.3;
 /// The rate of answers lags behind a rising limit by up to this factor.
 const RATE_LAG: f64 = 1.3;
 
-/// A limit rises to what cohorts allow within about so many seconds, and each has this weight at least.
-const RISES_WITHIN: f64 = 2.0;
-const WEIGHT: f64 = 0.3;
+/// The limit stays between these quantiles of the model's, so it moves only when the model is fairly sure.
+const BETWEEN: [f32; 2] = [0.4, 0.7];
 
-/// A cut that brings the latency below this share has proved a queue.
-const HELPED: f64 = 0.4;
+/// One cohort moves the limit to at most so many times its requests in flight, or that part of them.
+const MOST_CHANGE: f64 = 4.0;
+
+/// After a queue, the limit rises within about so many seconds.
+const RISES_WITHIN: f64 = 4.0;
 
 /// A delay below this share of the allowed one is none.
 const QUICK: f64 = 1.0 / 3.0;
 
-/// An unusual base latency is tested about once in so many latencies, with this share of what the backend works on.
+/// While the base latency is unusual, the backend's queue is longer by this share in every other stretch of so many
+/// latencies. At a steady limit the model could not see that it is too low.
+const SWING: f64 = 0.5;
+const SWINGS_EVERY: f64 = 3.0;
+
+/// It is also tested about once in so many latencies, with this share of the workers.
 const TESTED_EVERY: f64 = 40.0;
 const TESTED_WITH: f64 = 0.6;
 
@@ -84,31 +90,44 @@ pub struct Terms {
     pub patience: Option<f64>,
     /// Unix time, by which laws that share a backend test their limits together.
     pub unix: f64,
+    /// Other agents may use the backend, of which nothing is known.
+    pub is_partial: bool,
     /// Another law decides, and this one only keeps up.
     pub leader: Option<Memory>,
+}
+
+impl Terms {
+    /// The delay that requests may have in a backend with this base latency: at most half of what callers can spare.
+    fn allowed(&self, base: f64) -> f64 {
+        let longest = self
+            .target
+            .into_iter()
+            .chain(self.patience)
+            .fold(f64::INFINITY, f64::min);
+        (DELAY_SHARE * base + DELAY)
+            .min((longest - base) / 2.0)
+            .max(LEAST_DELAY_SHARE * base)
+    }
 }
 
 /// One backend's law.
 #[derive(Debug, Clone, Default)]
 pub struct Law {
     cohorts: Cohorts,
-    base: Baseline,
+    usual: Usual,
+    /// `None` in calm times, and while another law decides.
+    model: Option<Box<Model>>,
+    backend: Estimate,
     overload: Overload,
     /// The newest that is judged.
     last: Cohort,
     places: f64,
-    /// Requests in flight of the latest cohorts within the allowed delay.
-    good_places: f64,
     /// When the limit was last needed; `None`: it is not in force.
     needed_at: Option<f64>,
     /// When the backend last showed a queue; `None`: not under this limit.
     queued_at: Option<f64>,
-    /// The longest latency that this limit was cut for.
-    cut_for: f64,
-    /// A cut has shortened that clearly, or a higher limit has lengthened it.
-    is_queue_proven: bool,
-    /// Since when the limit is as low as it gets.
-    lowest_since: Option<f64>,
+    /// The base latency before the last test of this limit.
+    tested_base: Option<f64>,
     /// Since when a test holds requests below the limit.
     test_since: Option<f64>,
     /// When it last answered or owed nothing; `None`: since the last decision.
@@ -128,11 +147,11 @@ impl Law {
     /// What it has learned.
     pub fn memory(&self) -> Memory {
         let tested = self.test_since.map_or(f64::INFINITY, |_| {
-            (TESTED_WITH * self.base.parallel).max(FEW)
+            (TESTED_WITH * self.backend.workers).max(FEW)
         });
         Memory {
-            places: self.places.min(tested),
-            base: self.base.latency,
+            places: (self.places + self.swing()).min(tested),
+            base: self.backend.base,
             is_limiting: self.needed_at.is_some(),
         }
     }
@@ -145,7 +164,7 @@ impl Law {
         all += terms.others;
         for mut cohort in self
             .cohorts
-            .take(terms.own.in_flight, self.base.latency, now - terms.lag)
+            .take(terms.own.in_flight, self.backend.base, now - terms.lag)
         {
             cohort.in_flight *=
                 1.0 + terms.others.mean_in_flight / terms.own.mean_in_flight.max(0.1);
@@ -164,9 +183,9 @@ impl Law {
             .max(self.cohorts.at_least.min(confirmed));
         match terms.leader {
             Some(leader) => self.follow(leader, terms),
-            None if silent > LONG_POLL + self.base.latency
+            None if silent > LONG_POLL + self.backend.base
                 && all.unserved < 0.1
-                && self.last.in_vain < 0.5 =>
+                && self.queued_at.is_none() =>
             {
                 self.needed_at = None;
             }
@@ -180,21 +199,21 @@ impl Law {
             (
                 self.overload,
                 self.queued_at,
-                self.lowest_since,
+                self.tested_base,
                 self.test_since,
             ) = Default::default();
-            (self.cut_for, self.is_queue_proven) = (0.0, false);
             return None;
         }
-        let is_silent = silent > SPARE + self.last.latency.min(2.0 * self.base.latency);
+        let is_silent = silent > SPARE + self.last.latency.min(2.0 * self.backend.base);
         let is_busy = !is_silent
             && self
                 .queued_at
-                .is_some_and(|at| now - at < 2.0 * (SPARE + self.base.latency));
+                .is_some_and(|at| now - at < 2.0 * (SPARE + self.backend.base));
         self.overload
-            .follow(&all, is_busy, self.base.usual_latency, passed);
-        if terms.leader.is_none() && self.needs_test(unix_before, terms) {
-            self.test_since.get_or_insert(now + TAKES_EFFECT);
+            .follow(&all, is_busy, self.usual.latency, passed);
+        if self.test_since.is_none() && self.needs_test(unix_before, terms) {
+            (self.test_since, self.tested_base) =
+                (Some(now + TAKES_EFFECT), Some(self.backend.base));
         }
         let reserve = self.rate(&all) * self.allowed(terms) / self.places.max(1.0);
         Some(Limit {
@@ -202,23 +221,18 @@ impl Law {
             demand: self.overload.demand,
             latency: self.last.latency,
             share: 1.0 - self.overload.unserved,
-            probes: if is_silent { PROBES / silent } else { 0.0 },
+            probes: if is_silent {
+                PROBES / silent
+            } else {
+                self.probes_while_wasted()
+            },
             reserve: self.queued_at.map_or(0.0, |_| reserve.min(NEAR)),
             capacity: self.overload.capacity(),
         })
     }
 
-    /// The delay that requests may have in the backend: at most half of the time that callers can spare.
     fn allowed(&self, terms: &Terms) -> f64 {
-        let base = self.base.latency;
-        let longest = terms
-            .target
-            .into_iter()
-            .chain(terms.patience)
-            .fold(f64::INFINITY, f64::min);
-        (DELAY_SHARE * base + DELAY)
-            .min((longest - base) / 2.0)
-            .max(LEAST_DELAY_SHARE * base)
+        terms.allowed(self.backend.base)
     }
 
     /// The rate at which the last cohort was served. Long polls in flight add nothing to it.
@@ -228,7 +242,7 @@ impl Law {
 
     /// A limit begins when requests are late and pile up, and holds while they reach it.
     fn is_needed(&self, latency: f64, all: &Demand, terms: &Terms) -> bool {
-        let is_late = self.places > 0.0 && latency > self.base.latency + self.allowed(terms) / 2.0;
+        let is_late = self.places > 0.0 && latency > self.backend.base + self.allowed(terms) / 2.0;
         let piles_up =
             all.in_flight > self.places / 2.0 || (all.in_flight > FEW && self.is_too_late(terms));
         let is_reached = all.waiting > 0.0 || all.in_flight > NEAR * self.places;
@@ -243,161 +257,148 @@ impl Law {
                 .is_some_and(|target| self.last.latency > target)
     }
 
+    /// Requests whose callers have left may keep all places. Half as many beside them show a recovery.
+    fn probes_while_wasted(&self) -> f64 {
+        f64::from(self.last.is_wasted()) * self.places / 2.0 / self.last.latency.max(SPARE)
+    }
+
+    /// At a steady limit, fewer workers look like slower ones. Only fewer requests tell them apart.
     fn needs_test(&self, unix_before: f64, terms: &Terms) -> bool {
-        let period = (TESTED_EVERY * (self.base.latency + NOISE))
-            .log2()
-            .ceil()
-            .exp2();
-        let is_due =
-            self.base.is_doubtful || (terms.unix / period).floor() > (unix_before / period).floor();
-        let is_settled = self.queued_at.is_some()
-            && self.last.latency < self.base.latency + 2.0 * self.allowed(terms);
-        is_due && is_settled && self.overload.is_lasting && self.base.is_unusual()
+        let Estimate { base, workers } = self.backend;
+        let is_doubtful = self
+            .tested_base
+            .map_or(!self.usual.is_known(), |before| base < NEAR * before);
+        let is_due = is_doubtful
+            || self.turn(TESTED_EVERY, terms.unix) > self.turn(TESTED_EVERY, unix_before);
+        let is_settled =
+            self.queued_at.is_some() && self.last.in_flight < (1.0 + SWING) * self.places;
+        is_due && is_settled && self.is_exploring() && TESTED_WITH * workers > FEW
+    }
+
+    /// Whether it refuses requests by a base latency that calm times have not shown.
+    fn is_exploring(&self) -> bool {
+        let is_unusual = !self.usual.is_known()
+            || self.backend.base + NOISE > 1.4 * (self.usual.latency + NOISE);
+        is_unusual && self.overload.is_lasting && self.model.is_some()
+    }
+
+    fn swing(&self) -> f64 {
+        let is_up = self.is_exploring() && self.turn(SWINGS_EVERY, self.unix).is_multiple_of(2);
+        f64::from(is_up) * SWING * (self.places - self.backend.workers).max(0.0)
+    }
+
+    /// Numbers the stretches of so many latencies, or up to twice that, alike for all laws of a backend.
+    fn turn(&self, latencies: f64, unix: f64) -> u64 {
+        (unix
+            / (latencies * (self.backend.base + NOISE))
+                .log2()
+                .ceil()
+                .exp2()) as u64
     }
 
     fn follow(&mut self, leader: Memory, terms: &Terms) {
-        (self.places, self.base.latency, self.test_since) = (leader.places, leader.base, None);
-        self.needed_at = leader.is_limiting.then_some(self.at);
-        if leader.is_limiting {
-            self.places = self.places.max(f64::MIN_POSITIVE);
+        let Memory {
+            places,
+            base,
+            is_limiting,
+        } = leader;
+        (self.places, self.backend) = (places, Estimate { base, workers: 0.0 });
+        (self.model, self.test_since) = (None, None);
+        self.needed_at = is_limiting.then_some(self.at);
+        if is_limiting {
+            self.places = places.max(f64::MIN_POSITIVE);
             self.queued_at.get_or_insert(self.at);
-            self.base.parallel = leader.places * leader.base
-                / (leader.base + self.allowed(terms)).max(f64::MIN_POSITIVE);
+            self.backend.workers =
+                places * base / (base + terms.allowed(base)).max(f64::MIN_POSITIVE);
+            self.usual.guess(base, self.backend.workers);
         }
     }
 
     fn judge(&mut self, cohort: Cohort, all: &Demand, terms: &Terms) {
         let seconds = cohort.began - std::mem::replace(&mut self.last, cohort).began;
-        if self.places == 0.0 {
-            self.base = Baseline::of(&cohort);
-        }
-        if let Some(since) = self.test_since {
-            if cohort.began >= since {
-                self.places *= self.base.tested(&cohort);
-                self.test_since = None;
-            }
-            return;
-        }
-        let (delay, allowed) = (cohort.latency - self.base.latency, self.allowed(terms));
-        // A queue that grows slowly must not become usual.
-        let may_queue = delay > QUICK * allowed && cohort.in_flight > 1.5 * self.base.parallel;
-        if self.needed_at.is_none() && delay < allowed && !may_queue {
-            self.base.learn_calm(&cohort, all.rate(), seconds);
-        }
-        let is_unqueued = cohort.in_flight <= self.base.parallel.max(FEW)
-            || self.lowest_since.is_some_and(|since| cohort.began > since);
-        if self.base.learn(&cohort, is_unqueued, allowed) {
-            self.places = self.places.max(self.good_places);
-        }
-        // Fewer answers than its latency implies mean that it has overtaken a queue, as in Node.
-        let has_overtaken =
-            self.queued_at.is_some() && cohort.in_flight > 1.5 * all.answered * cohort.latency;
-        self.is_queue_proven |= ratio(cohort.latency, self.cut_for) < HELPED;
-        let is_late = !self.is_queue_proven && delay > allowed / 2.0 && !cohort.is_wasted();
-        if !(is_late && has_overtaken)
-            && let Some(parallel) =
-                self.base
-                    .compare(is_late.then_some(cohort), all.rate(), self.at)
-        {
-            (self.last.in_flight, self.queued_at) = (parallel, None);
-        }
-
-        let (delay, allowed) = (
-            (cohort.latency - self.base.latency).max(0.0),
-            self.allowed(terms),
-        );
-        if delay <= allowed {
-            self.raise(delay, seconds, all, terms);
-        } else if self.queued_at.is_some()
-            || cohort.in_flight > NEAR * self.places
-            || self.base.shows_queue(&cohort, self.at)
-            || self.is_too_late(terms)
-        {
-            self.cut(delay, all, terms);
-        } else {
-            // It keeps up below the limit, so in time this is its latency.
-            blend(
-                &mut self.base.latency,
-                cohort.latency,
-                (seconds / USUAL_AFTER).min(0.1),
-            );
-        }
-    }
-
-    /// By half at most, and not much below what the backend works on side by side.
-    fn cut(&mut self, delay: f64, all: &Demand, terms: &Terms) {
-        let (in_flight, allowed) = (self.last.in_flight, self.allowed(terms));
-        self.queued_at = Some(self.at);
-        self.cut_for = self.cut_for.max(self.last.latency);
-        self.is_queue_proven |= self.base.refute_flat(self.at);
-        let fitting = in_flight + self.rate(all) * (allowed - delay);
-        let lower = fitting
-            .max(in_flight.min(self.places) / 2.0)
-            .min(NEAR * in_flight)
-            .min(self.places);
-        blend(
-            &mut self.places,
-            lower,
-            if delay > 2.0 * allowed { 1.0 } else { 0.5 },
-        );
-        let lowest = (NEAR.midpoint(1.0) * self.base.parallel).max(FEW);
-        self.lowest_since =
-            (self.places <= lowest).then(|| self.lowest_since.unwrap_or(self.at + TAKES_EFFECT));
-        self.places = self.places.max(lowest);
-    }
-
-    fn raise(&mut self, delay: f64, seconds: f64, all: &Demand, terms: &Terms) {
-        let (
-            Cohort {
-                in_flight, latency, ..
-            },
-            rate,
-            allowed,
-        ) = (self.last, self.rate(all), self.allowed(terms));
-        if self.last.is_wasted() && self.needed_at.is_some() {
-            return;
-        }
-        let is_quick = delay < QUICK * allowed;
-        if is_quick && self.needed_at.is_some() {
-            self.base.learn_rate(rate);
-        }
-        self.lowest_since = None;
-        blend(&mut self.good_places, in_flight, WEIGHT);
-        if let Some(queued_at) = &mut self.queued_at {
-            // Only a quick answer shows that the requests beyond the limit are in nobody's way.
-            let counted = if is_quick {
-                in_flight
-            } else {
-                in_flight.min(self.places)
-            };
-            let rate = if is_quick {
-                rate.max(in_flight / (latency + SPARE))
-            } else {
-                rate
-            };
-            let higher = self
+        self.test_since.take_if(|since| cohort.began >= *since);
+        self.usual.guess(cohort.latency, cohort.in_flight);
+        if self.is_calm(terms) {
+            self.usual.learn(&cohort, all.rate(), seconds);
+            self.model = None;
+            (self.backend.base, self.backend.workers) = (self.usual.latency, 0.0);
+            let generous = self.generous(all, terms);
+            blend(&mut self.places, generous, 1.0 - NEAR);
+            self.places = self.places.max(generous);
+        } else if cohort.is_wasted() {
+            // Its latency shows only how long callers wait.
+            self.queued_at = Some(self.at);
+            self.places = self
                 .places
-                .max(1.05 * counted + (rate * (allowed - delay)).max(1.0));
-            blend(
-                &mut self.places,
-                higher,
-                (seconds / RISES_WITHIN).max(WEIGHT),
-            );
-            *queued_at = if is_quick { *queued_at } else { self.at };
+                .min((cohort.in_flight / 2.0).max(self.usual.in_flight).max(FEW));
+        } else if terms.leader.is_none() {
+            self.follow_model(seconds, all, terms);
+        }
+    }
+
+    /// Whether the last cohort was about as quick as usual, without a limit.
+    fn is_calm(&self, terms: &Terms) -> bool {
+        let delay = self.last.latency - self.usual.latency;
+        // A queue that grows slowly must not become usual.
+        let may_queue = self.last.in_flight > 1.5 * self.usual.in_flight;
+        let share = if may_queue { QUICK } else { 1.0 };
+        self.needed_at.is_none() && delay <= share * terms.allowed(self.usual.latency)
+    }
+
+    /// Twice what the backend works on, and a second's requests.
+    fn generous(&self, all: &Demand, terms: &Terms) -> f64 {
+        let Cohort {
+            in_flight, latency, ..
+        } = self.last;
+        let waiting = self.rate(all) * (latency - self.backend.base).max(0.0);
+        let served = all
+            .answered
+            .max(in_flight / (latency + NOISE))
+            .min(all.rate());
+        2.0 * (in_flight - waiting)
+            + served * terms.target.map_or(SPARE, |target| target.min(SPARE))
+            + FEW
+    }
+
+    fn follow_model(&mut self, seconds: f64, all: &Demand, terms: &Terms) {
+        let cohort @ Cohort { in_flight, .. } = self.last;
+        let model = self
+            .model
+            .get_or_insert_with(|| Box::new(Model::new(&self.usual, self.backend, all.rate())));
+        let is_shared = terms.is_partial && self.queued_at.is_some();
+        model.learn(&cohort, seconds, if is_shared { &SHARED } else { &WHOLE });
+        self.backend = model.estimate();
+        let [least, most] = model.places(BETWEEN, |base| terms.allowed(base));
+
+        let has_queue = in_flight > self.backend.workers;
+        // A queue does no harm while the backend keeps up below the limit.
+        let is_harmful = has_queue
+            && (self.queued_at.is_some()
+                || in_flight > NEAR * self.places
+                || all.rate() * cohort.latency > RATE_LAG * in_flight
+                || self.is_too_late(terms));
+        // While it keeps up, requests in flight also rise with its latency if there is no queue. The cut will tell.
+        if is_harmful
+            && all.answered > NEAR * all.rate()
+            && most < NEAR * self.places
+            && let Some(model) = &mut self.model
+        {
+            model.doubt_queue(self.usual, &cohort);
+        }
+        match self.needed_at {
+            Some(_) if is_harmful => self.queued_at = Some(self.at),
+            None if !has_queue => self.usual.adapt(&cohort, seconds),
+            _ => {}
+        }
+        if is_harmful && self.places > most && in_flight > NEAR * most {
+            self.places = self.places.min(most.max(in_flight / MOST_CHANGE)).max(FEW);
         } else {
-            let served = all
-                .answered
-                .max(in_flight / (latency + NOISE))
-                .min(all.rate());
-            let generous = 2.0 * (in_flight - rate * delay)
-                + served * terms.target.map_or(SPARE, |target| target.min(SPARE))
-                + FEW;
-            let weight = if generous > self.places {
-                1.0
-            } else {
-                1.0 - NEAR
-            };
-            blend(&mut self.places, generous, weight);
+            let wanted = (2.0 * all.rate() * self.backend.base).min(MOST_CHANGE * in_flight);
+            let higher = least
+                .min(wanted.max(self.generous(all, terms)))
+                .max(self.places);
+            let weight = self.queued_at.map_or(1.0, |_| seconds / RISES_WITHIN);
+            blend(&mut self.places, higher, weight);
         }
     }
 }

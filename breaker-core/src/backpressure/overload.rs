@@ -1,6 +1,6 @@
 //! Tells a lasting overload, in which waiting is of no use, from a burst or a stall.
 
-use super::{Demand, baseline::FEW, blend};
+use super::{Demand, FEW, blend};
 
 /// An overload lasts once a backlog has stood for so many seconds beyond the usual latency, at twice the capacity or
 /// more. A milder one takes up to twice as long. It ends after that time without a backlog.

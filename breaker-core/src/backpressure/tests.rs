@@ -144,6 +144,75 @@ fn a_slow_backend_with_idle_workers_gets_every_request() {
 }
 
 #[test]
+fn no_worker_is_idle_just_after_a_second_slowdown() {
+    let mut rig = Rig::default();
+    for work in [0.1, 0.5] {
+        rig.run(15.0, 60.0, (48, work));
+    }
+    rig.run(3.0, 60.0, (48, 2.0));
+    for _ in 0..30 {
+        rig.run(1.0, 60.0, (48, 2.0));
+        assert_eq!(rig.working.len(), 48, "{:?}", rig.limit);
+    }
+}
+
+#[test]
+fn idle_workers_that_slow_down_little_by_little_get_every_request() {
+    let mut rig = Rig::warm();
+    for second in 0..120 {
+        rig.run(1.0, 30.0, (1000, 0.1 + 0.02 * f64::from(second)));
+        assert!(
+            rig.limit.is_none_or(|limit| limit.share == 1.0),
+            "{second}: {:?}",
+            rig.limit
+        );
+    }
+}
+
+#[test]
+fn a_queue_that_grows_little_by_little_does_not_become_usual() {
+    for rate in [100.5, 102.0, 110.0] {
+        let mut rig = Rig::default();
+        rig.run(60.0, 90.0, (10, 0.1));
+        let served = rig.run(1200.0, rate, (10, 0.1));
+        assert!(
+            served.rate > 98.0 && served.latency < 1.0,
+            "{rate}: {served:?}"
+        );
+    }
+}
+
+#[test]
+fn the_limit_rises_with_the_workers() {
+    let mut rig = Rig::default();
+    rig.run(60.0, 3.0, (10, 2.0));
+    rig.run(60.0, 30.0, (10, 2.0));
+    let served = rig.run(60.0, 30.0, (50, 2.0));
+    assert!(served.rate > 23.0 && served.latency < 5.0, "{served:?}");
+}
+
+#[test]
+fn the_law_recovers_from_absurd_reports() {
+    for (count, speed) in [(4e9, 0.0), (4e9, 1e30), (1e3, 1e-30)] {
+        let mut rig = Rig::warm();
+        rig.run(10.0, 300.0, (10, 0.1));
+        let step = Step {
+            sent: count,
+            answered: count,
+            speed,
+            ended: count,
+            ..Step::default()
+        };
+        rig.law.record(rig.ticks / 10, step);
+        let served = rig.run(60.0, 300.0, (10, 0.1));
+        assert!(
+            served.rate > 95.0 && served.latency < 1.0,
+            "{step:?}: {served:?}"
+        );
+    }
+}
+
+#[test]
 fn the_limit_is_found_without_a_calm_time() {
     let served = Rig::default().run(120.0, 300.0, (10, 0.1));
     assert!(served.rate > 95.0 && served.latency < 1.0, "{served:?}");

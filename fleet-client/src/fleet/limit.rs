@@ -106,6 +106,7 @@ impl LocalLimit {
         let mut terms = Terms::default();
         (terms.own, terms.patience) = (self.meter.demand(seconds), patience);
         terms.target = settings.latency_target.map(|target| target.as_secs_f64());
+        terms.is_partial = true;
         terms.unix = clock::unix_ms() as f64 / 1e3;
         terms.leader = granted.map(|grant| {
             let mut memory = Memory::default();

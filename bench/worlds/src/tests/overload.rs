@@ -42,6 +42,15 @@ fn more_agents_than_places_serve_the_most_important_first_from_far_away() {
 }
 
 #[test]
+fn agents_without_a_control_plane_do_not_outbid_each_other() {
+    let score = score(Rampmeter, "over plane=0 deadline=5 lasts=300 end=300");
+    assert!(
+        score.good > 47.0 && score.by_priority[0] > 97.0 && score.waited < 1.5,
+        "{score:?}"
+    );
+}
+
+#[test]
 fn bursts_and_stalls_are_waited_out() {
     for world in [
         "spikes plane=0",
