@@ -302,7 +302,11 @@ impl Admission<'_> {
         stance: &AdmissionRule,
         planned: bool,
     ) -> Result<Option<Arc<Lease>>, (RefusalReason, Option<f64>)> {
-        match stance.answer(self.now, planned) {
+        let answer = match shard.shared.places.replaces_throttle.load(Relaxed) {
+            true => stance.answer_without_throttle(self.now, planned),
+            false => stance.answer(self.now, planned),
+        };
+        match answer {
             Answer::Refuse(reason) => Err((reason, None)),
             Answer::Trial(leases, reason) => {
                 let lease = self.claim(shard, leases, reason);
@@ -310,11 +314,6 @@ impl Admission<'_> {
             }
             // It was within the share when it arrived.
             Answer::Share(..) if self.has_waited(shard) => self.pass(shard),
-            Answer::Share(_, RefusalReason::Throttle)
-                if shard.shared.places.replaces_throttle.load(Relaxed) =>
-            {
-                self.pass(shard)
-            }
             Answer::Share(share, reason) => {
                 let rank = self.rank(shard, stance);
                 match rank < share {

@@ -158,6 +158,20 @@ impl AdmissionRule {
         }
     }
 
+    /// The same while a learned limit stands for the throttle.
+    pub(crate) fn answer_without_throttle(&self, now: Timestamp, planned: bool) -> Answer<'_> {
+        let Rule::Share(shares) = &self.rule else {
+            return self.answer(now, planned);
+        };
+        let ramps = Shares {
+            throttle: None,
+            ..*shares
+        };
+        ramps
+            .smallest(now, planned)
+            .map_or(Answer::Pass, |(share, reason)| Answer::Share(share, reason))
+    }
+
     /// Share of requests that pass at `now`, 0 to 1.
     pub(crate) fn share(&self, now: Timestamp, planned: bool) -> f64 {
         match self.answer(now, planned) {

@@ -82,6 +82,23 @@ fn a_ramp_admits_its_share_of_any_second() {
 }
 
 #[test]
+fn a_ramp_holds_while_a_learned_limit_replaces_a_lower_throttle() {
+    let mut rig = Rig::connected();
+    rig.decide(ramping(0.5));
+    let shared = rig.watched().backend.shared.clone();
+    let throttled = (**shared.stance.load())
+        .clone()
+        .throttled(0.1, Default::default());
+    shared.stance.store(throttled.into());
+    shared
+        .places
+        .replaces_throttle
+        .store(true, std::sync::atomic::Ordering::Relaxed);
+    let admitted = (0..200).filter(|_| rig.ask(true).is_ok()).count();
+    assert!((95..=105).contains(&admitted), "{admitted} of 200");
+}
+
+#[test]
 fn the_local_breaker_acts_beside_a_closed_fleet() {
     let mut rig = Rig::connected();
     rig.decide(closed());
