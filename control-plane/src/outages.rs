@@ -54,7 +54,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
         let ongoing = ongoing_records(&plane).into_iter();
         let mut names = BTreeSet::from_iter(ongoing.flat_map(|o| BackendName::parse(&o.backend)));
         for (name, seen) in plane.board.all() {
-            if situation::may_be_in_trouble(&seen) {
+            if situation::may_be_in_trouble(&seen) || situation::is_at_limit(&plane, &name) {
                 names.insert(name);
             }
         }

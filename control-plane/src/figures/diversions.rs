@@ -120,6 +120,15 @@ impl Diversions {
             .sum()
     }
 
+    /// Requests a second that they refuse at a limit of the fleet file.
+    pub(crate) fn refused_at_limit(&self, name: &BackendName, now: Timestamp) -> f64 {
+        let views = self.of(name, now).into_iter();
+        views
+            .filter(|view| view.reason == v1::DiversionReason::Limit)
+            .map(|view| view.refused_milli as f64 / 1000.0)
+            .sum()
+    }
+
     /// An agent has left: it may count at another replica from now on.
     pub(super) fn forget(&self, agent: &AgentId) {
         for group in self.lock().values_mut().flat_map(Groups::values_mut) {

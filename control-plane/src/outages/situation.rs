@@ -13,6 +13,9 @@ use crate::{board::Seen, config::Fleet, decide::probes, figures::SPAN, plane::Pl
 /// After a drill, its breaker is closed within this time. What is open for longer is a real outage.
 const AFTER_DRILL: Duration = Duration::from_secs(10);
 
+/// Refusals at a configured limit are an outage from this share of a service's requests on.
+const REFUSED_AT_LIMIT: f64 = 0.1;
+
 /// One look at a backend.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Situation {
@@ -35,9 +38,26 @@ pub(super) struct Situation {
     pub(super) is_returning: bool,
 }
 
-/// A cheap test: `false` means that no outage begins, unless by a drill.
+/// A cheap test: `false` means that no outage begins, unless by a drill or a configured limit.
 pub(super) fn may_be_in_trouble(seen: &Seen) -> bool {
     !seen.breaker.is_unrestricted() || seen.figures.endpoints.iter().any(|view| view.unhealthy > 0)
+}
+
+/// Whether agents refuse many requests, and one a second at least, at a limit of the fleet file.
+pub(super) fn is_at_limit(plane: &Plane, name: &BackendName) -> bool {
+    plane
+        .board
+        .services
+        .get(name.service())
+        .is_some_and(|service| {
+            let least = (REFUSED_AT_LIMIT * service.figures.demand().total()).max(1.0);
+            service.figures.rates.refused >= least
+                && plane
+                    .figures
+                    .diversions
+                    .refused_at_limit(name, plane.clock.now())
+                    >= least
+        })
 }
 
 impl Situation {
@@ -65,6 +85,7 @@ impl Situation {
         let is_unhealthy = probes::is_hopeless(&fleet.config, name, &unhealthy, None);
         let is_open = |circuit: &Circuit| !matches!(circuit, Circuit::Closed { .. });
         let open_pops = breaker.pops.iter().filter(|(_, circuit)| is_open(circuit));
+        let is_at_limit = is_at_limit(plane, name);
         let states = [
             (
                 OutageState::Down,
@@ -85,6 +106,7 @@ impl Situation {
                 OutageState::Throttled,
                 breaker.throttle.map(|throttle| throttle.since),
             ),
+            (OutageState::Throttled, is_at_limit.then_some(now)),
             (
                 OutageState::Recovering,
                 (!breaker.is_steady()).then_some(now),
@@ -101,6 +123,7 @@ impl Situation {
             since: worst.map_or(now, |(_, since)| since.min(now)),
             cause: match drill {
                 Some(_) => OutageCause::Drill,
+                None if is_at_limit && !may_be_in_trouble(&seen) => OutageCause::Limit,
                 None => cause(&seen, is_unhealthy, now),
             },
             pops: open_pops.map(|(pop, _)| pop.to_string()).collect(),

@@ -73,6 +73,9 @@ pub(crate) const fn cause(cause: OutageCause) -> &'static str {
         OutageCause::Slow => "it is slow",
         OutageCause::HealthChecks => "every endpoint fails its health checks",
         OutageCause::Failures => "requests fail",
+        OutageCause::Limit => {
+            "limits.max_concurrency, fleet_concurrency or max_connections is reached"
+        }
         OutageCause::Drill => "a drill",
         _ => "the cause is unknown",
     }

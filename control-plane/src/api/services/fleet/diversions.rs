@@ -3,9 +3,9 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use breaker_core::{BackendName, PopId};
-use rampmeter_api::v1::DiversionReason;
+use rampmeter_api::v1::{DiversionReason, OutageCause};
 
-use crate::{plane::Plane, store::DiversionView};
+use crate::{outages::words, plane::Plane, store::DiversionView};
 
 /// Sentences in one answer, those about most requests.
 const MAX_SENTENCES: usize = 6;
@@ -117,9 +117,7 @@ fn why(reason: DiversionReason) -> &'static str {
         DiversionReason::FailingUrl => "they are for a URL that fails at this backend",
         DiversionReason::LocalOpen => "the local breaker is open",
         DiversionReason::LocalRamp => "the local breaker ramps up after it was open",
-        DiversionReason::Limit => {
-            "limits.max_concurrency, fleet_concurrency or max_connections is reached"
-        }
+        DiversionReason::Limit => words::cause(OutageCause::Limit),
         DiversionReason::AfterRefusal => "it refused them, so they are retried in another region",
         DiversionReason::AfterFailure => "they failed there, so they are retried in another region",
         DiversionReason::Decision => {
