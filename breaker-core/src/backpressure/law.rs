@@ -360,8 +360,20 @@ impl Law {
             + FEW
     }
 
+    /// Requests in flight that the last cohort has not waited for, as they are more than arrive within its latency.
+    /// They may be in another queue, so they show no workers.
+    fn overtaken(&self, all: &Demand) -> f64 {
+        let ahead = 2.0 * all.rate().max(all.answered) * self.last.latency;
+        (self.last.in_flight - self.usual.in_flight.max(1.0) - ahead).max(0.0)
+    }
+
     fn follow_model(&mut self, seconds: f64, all: &Demand, terms: &Terms) {
-        let cohort @ Cohort { in_flight, .. } = self.last;
+        let overtaken = self.overtaken(all);
+        let in_flight = self.last.in_flight - overtaken;
+        let cohort = Cohort {
+            in_flight,
+            ..self.last
+        };
         let model = self
             .model
             .get_or_insert_with(|| Box::new(Model::new(&self.usual, self.backend, all.rate())));
@@ -394,7 +406,9 @@ impl Law {
             self.places = self.places.min(most.max(in_flight / MOST_CHANGE)).max(FEW);
         } else {
             let wanted = (2.0 * all.rate() * self.backend.base).min(MOST_CHANGE * in_flight);
-            let higher = least
+            // Only a quick answer shows that those requests are in nobody's way, as long polls are.
+            let is_quick = cohort.latency < self.backend.base + QUICK * self.allowed(terms);
+            let higher = (least + f64::from(is_quick && !has_queue) * overtaken)
                 .min(wanted.max(self.generous(all, terms)))
                 .max(self.places);
             let weight = self.queued_at.map_or(1.0, |_| seconds / RISES_WITHIN);
