@@ -111,11 +111,16 @@ async fn the_fleet_keeps_a_limit_on_requests_in_flight_and_its_slots_follow_the_
         .await;
         traffic.stop().await;
     }
+    // A small excess only waits for some seconds; a lasting one is refused.
+    let traffic = fleet.load("db", 150.0).start();
+    until("an outage names the limit", &traffic, |_| {
+        let mut rampctl = std::process::Command::new(e2e::binary("rampctl").unwrap());
+        rampctl.args(["--control-plane", &fleet.control_planes[0].url(), "outages"]);
+        let outages = rampctl.output().unwrap().stdout;
+        String::from_utf8_lossy(&outages).contains("fleet_concurrency")
+    })
+    .await;
     assert_eq!(backend.most_in_flight.load(SeqCst), 3);
-    let mut rampctl = std::process::Command::new(e2e::binary("rampctl").unwrap());
-    rampctl.args(["--control-plane", &fleet.control_planes[0].url(), "outages"]);
-    let outages = String::from_utf8(rampctl.output().unwrap().stdout).unwrap();
-    assert!(outages.contains("fleet_concurrency"), "{outages}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
