@@ -16,7 +16,7 @@ const FILES: [&str; 7] = [
 ];
 
 /// Files that are newer than the last release: all their types are `#[non_exhaustive]`.
-const NEW_FILES: [&str; 8] = [
+const NEW_FILES: [&str; 10] = [
     "rampmeter/v1/backpressure.proto",
     "rampmeter/v1/backup.proto",
     "rampmeter/store/v1/journal.proto",
@@ -25,6 +25,8 @@ const NEW_FILES: [&str; 8] = [
     "rampmeter/v1/endpoint_service.proto",
     "rampmeter/v1/token_service.proto",
     "rampmeter/v1/split_service.proto",
+    "rampmeter/v1/region_service.proto",
+    "rampmeter/v1/shadow_service.proto",
 ];
 
 /// Types of other files that may gain fields or variants without breaking the code that uses them.

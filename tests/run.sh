@@ -73,7 +73,7 @@ export "CARGO_TARGET_${host}_RUNNER=$PWD/tests/threads.sh"
 
 # Simulated worlds need much CPU and no clock, and real fleets mostly wait. So the worlds run beside the other tests,
 # whenever a core is idle.
-simulated=(tests::detection:: tests::distance:: tests::families:: tests::kinds:: tests::overload:: tests::rules:: tests::sharing::)
+simulated=(tests::detection:: tests::distance:: tests::families:: tests::kinds:: tests::overload:: tests::quiet:: tests::rules:: tests::sharing::)
 log=$target/simulated-tests.log
 when_idle=(chrt --idle 0)
 "${when_idle[@]}" true 2>/dev/null || when_idle=(nice -n 19)

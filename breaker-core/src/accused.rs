@@ -1,7 +1,10 @@
-//! URLs and callers whose requests fail. Evidence must still convict without the worst of them,
-//! as it must without the worst agent: one broken URL, or one caller that repeats a bad
-//! request, says nothing about the backend's other traffic.
+//! URLs, callers and endpoints whose requests fail. Evidence must still convict without the worst of them, as it must
+//! without the worst agent: one broken URL, one caller that repeats a bad request, or one instance that dies says nothing
+//! about the backend's other traffic.
 
+mod endpoint;
+
+pub(crate) use self::endpoint::blame_endpoint;
 use crate::{
     evidence::Rule,
     time::Timestamp,
@@ -101,12 +104,13 @@ impl Accused {
 }
 
 /// The URL or caller without which the evidence since `since` would not convict the backend.
-/// `seen` holds all of the backend's outcomes.
+/// `seen` holds all of the backend's outcomes; the policy's window begins `lately`.
 pub(crate) fn blame(
     rule: &Rule,
     seen: &Window,
     accused: &[Accused],
     since: Timestamp,
+    lately: Timestamp,
 ) -> Option<Blamed> {
     let alone = |one: &Accused| {
         let own = rule.total(&one.window, since);
@@ -116,7 +120,7 @@ pub(crate) fn blame(
             .oldest_slot(|seen| rule.bad_of(rule.of(seen)) > 0)?;
         let others = seen.without(&one.window);
         let others = rule.score(&others, slot_start(began).max(since));
-        let counts = bad > 0 && one.known_share(seen, since) < NEARLY_ALL;
+        let counts = bad > 0 && one.known_share(seen, since.max(lately)) < NEARLY_ALL;
         (counts && others.nats < rule.lean()).then_some(Blamed {
             kind: one.kind,
             requests: own.requests,
@@ -125,7 +129,10 @@ pub(crate) fn blame(
     };
     let all = rule.bad_of(rule.total(seen, since));
     // If at least half of the failures are of other URLs and callers, the backend is the cause.
-    let worst = accused.iter().filter_map(alone);
+    let worst = accused
+        .iter()
+        .filter(|one| !one.is_endpoint())
+        .filter_map(alone);
     worst
         .filter(|one| 2 * one.bad >= all)
         .max_by_key(|one| one.bad)

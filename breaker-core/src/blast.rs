@@ -15,19 +15,36 @@ const MAX_OPEN_SHARE: f64 = 0.5;
 /// The time over which trips are counted.
 const SPAN: Duration = Duration::from_mins(1);
 
+/// A backend still counts for this long after it has closed. Those that failed with it have probably recovered with it,
+/// and have yet to report that.
+const AFTER_CLOSING: Duration = Duration::from_secs(2);
+
 /// Backends that may always open: half of a small fleet is hardly any, and two regions of one
 /// service do fail together.
 const ALWAYS: usize = 2;
 
 /// Whether one more backend may open for the whole fleet, given the state of all `others`.
 pub fn may_open<'a>(others: impl Iterator<Item = &'a Breaker>, now: Timestamp) -> bool {
-    let (mut all, mut opened) = (1_usize, 0_usize);
-    for other in others {
-        all += 1;
-        opened += usize::from(opened_lately(&other.fleet, now));
-    }
-    let share = (all as f64 * MAX_OPEN_SHARE) as usize;
+    let (all, opened) = count(others, now);
+    let share = ((all + 1) as f64 * MAX_OPEN_SHARE) as usize;
     opened < share.max(ALWAYS)
+}
+
+/// Whether the backends of other regions show that the trouble is one region's, to which the limit does not apply:
+/// faulty telemetry would open them, too.
+pub fn is_confined<'a>(elsewhere: impl Iterator<Item = &'a Breaker>, now: Timestamp) -> bool {
+    let (all, opened) = count(elsewhere, now);
+    (opened as f64) < all as f64 * MAX_OPEN_SHARE / 2.0
+}
+
+/// All of them, and those that opened lately.
+fn count<'a>(breakers: impl Iterator<Item = &'a Breaker>, now: Timestamp) -> (usize, usize) {
+    breakers.fold((0, 0), |(all, opened), one| {
+        (
+            all + 1,
+            opened + usize::from(opened_lately(&one.fleet, now)),
+        )
+    })
 }
 
 /// Only first trips count. Opening again after a failed trial is the same outage, and a backend
@@ -38,6 +55,9 @@ fn opened_lately(circuit: &Circuit, now: Timestamp) -> bool {
         Circuit::HalfOpen {
             since, last_open, ..
         } => *since - *last_open,
+        Circuit::Closed {
+            since, last_open, ..
+        } if !last_open.is_zero() && now.since(*since) < AFTER_CLOSING => *since - *last_open,
         Circuit::Closed { .. } => return false,
     };
     circuit.trips() <= 1 && now.since(opened) < SPAN
@@ -85,6 +105,15 @@ mod tests {
     }
 
     #[test]
+    fn trouble_is_confined_while_other_regions_exist_and_stay_closed() {
+        for (closed, opened, expected) in [(0, 0, false), (1, 0, true), (9, 1, true), (3, 1, false)]
+        {
+            let all = [vec![Breaker::new(1, NOW); closed], vec![open(1, 1); opened]].concat();
+            assert_eq!(is_confined(all.iter(), NOW), expected, "{closed} {opened}");
+        }
+    }
+
+    #[test]
     fn only_first_trips_of_the_last_minute_count() {
         let half_open = |ago| {
             let since = NOW - Duration::from_secs(ago);
@@ -97,7 +126,20 @@ mod tests {
                 tried: Vec::new(),
             })
         };
+        let closed = |ago| {
+            let since = NOW - Duration::from_secs(ago);
+            with(Circuit::Closed {
+                since,
+                ramp: None,
+                trips: 1,
+                last_open: Duration::from_secs(30),
+                served: Duration::ZERO,
+                served_at: since,
+            })
+        };
         let cases = [
+            (closed(1), true),
+            (closed(2), false),
             (open(59, 1), true),
             (open(60, 1), false),
             (open(0, 2), false),

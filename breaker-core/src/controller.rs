@@ -27,8 +27,7 @@ mod outage;
 mod refusals;
 mod schedule;
 mod trials;
-
-use std::collections::BTreeMap;
+mod unwanted;
 
 pub use self::{
     look::{ATTEMPTS, Conclusion, Decision, Look},
@@ -39,7 +38,6 @@ pub use self::{
 use crate::{
     breaker::Breaker,
     evidence::{Baseline, Evidence},
-    ids::PopId,
     policy::BreakerPolicy,
     queue::{Limiter, QueueMonitor, QueueState},
     time::Timestamp,
@@ -67,8 +65,7 @@ pub struct Controller {
     in_flight: in_flight::InFlight,
     /// When the first circuit that is not CLOSED opened.
     down_since: Option<Timestamp>,
-    /// HALF_OPEN circuits without demand, and since when.
-    unwanted: BTreeMap<Option<PopId>, Timestamp>,
+    unwanted: unwanted::Unwanted,
     /// Trials that have ended and are not committed yet.
     trials: Vec<TrialResult>,
 }

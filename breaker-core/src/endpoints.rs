@@ -13,6 +13,10 @@ pub mod ejection;
 pub mod peak_ewma;
 pub mod resets;
 
+use std::net::{IpAddr, SocketAddr};
+
+use crate::shed::ShedKey;
+
 /// An endpoint fails clearly more often than another if it does so this many times as often.
 const MORE_OFTEN: f64 = 2.0;
 
@@ -45,6 +49,28 @@ impl Ending {
     const fn is_lost(self) -> bool {
         self.is_error() || matches!(self, Self::Abandoned)
     }
+}
+
+/// Identifies an endpoint's address, equally at every agent.
+pub fn key_of(address: SocketAddr) -> ShedKey {
+    let mut bytes = [0; 18];
+    let ip = match address.ip() {
+        IpAddr::V4(ip) => ip.to_ipv6_mapped(),
+        IpAddr::V6(ip) => ip,
+    };
+    bytes[..16].copy_from_slice(&ip.octets());
+    bytes[16..].copy_from_slice(&address.port().to_be_bytes());
+    ShedKey::of(&bytes)
+}
+
+/// Whether at least half of a backend's endpoints are new, so that evidence about the old ones says little.
+pub fn are_replaced<T: PartialEq>(old: &[T], new: &[T]) -> bool {
+    old != new
+        && 2 * new
+            .iter()
+            .filter(|endpoint| !old.contains(endpoint))
+            .count()
+            >= new.len()
 }
 
 #[cfg(test)]

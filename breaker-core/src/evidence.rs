@@ -343,7 +343,7 @@ pub struct Evidence {
     pub pops_active: u32,
     /// POPs that vote failing.
     pub pops_failing: u32,
-    /// Votes needed for the fleet.
+    /// Votes needed for the fleet; 0 where an unbroken run of bad requests has convicted it.
     pub pops_needed: u32,
     /// Per POP, most suspicious first.
     pub pops: Vec<PopEvidence>,
@@ -351,7 +351,7 @@ pub struct Evidence {
     pub suspects: Vec<Suspect>,
     /// Share of known agents that report, 0 to 1.
     pub coverage: f64,
-    /// The one URL or caller that causes the failures.
+    /// The one URL, caller or endpoint that causes the failures.
     pub blamed: Option<Blamed>,
     /// How requests failed over the last ten seconds.
     pub failures: FailureCounts,

@@ -31,7 +31,13 @@ pub fn evidence(evidence: &Evidence) -> String {
         0 => "nothing stands out fleet-wide".to_owned(),
         _ => fleet(evidence),
     };
-    if let Some(blamed) = &evidence.blamed {
+    if let Some(blamed) = evidence.blamed.filter(|blamed| blamed.is_endpoint()) {
+        let _ = write!(
+            text,
+            "; {} failed at one endpoint, so nothing is opened while its siblings serve",
+            blamed.bad
+        );
+    } else if let Some(blamed) = &evidence.blamed {
         let cause = match blamed.kind {
             AccusedKind::Url => "are for one URL",
             AccusedKind::Caller => "are of one caller",
@@ -194,7 +200,14 @@ fn fleet(evidence: &Evidence) -> String {
     );
     let (failing, needed) = (evidence.pops_failing, evidence.pops_needed);
     let is_rare = (overall.bad as f64) < evidence.intolerable * overall.requests as f64;
-    // Only open local breakers convict below the thresholds.
+    if overall.failing && needed == 0 {
+        return text
+            + match overall.nats < CONVICT_SCORE {
+                true => "; no agent was served since, and it was down before or its region is down",
+                false => "; no agent was served since",
+            };
+    }
+    // Else only open local breakers convict below the thresholds.
     if overall.failing && (is_rare || overall.nats < CONVICT_SCORE) {
         return text + "; the local breakers of all agents are open";
     } else if is_rare {

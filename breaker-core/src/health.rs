@@ -6,7 +6,8 @@
 //!
 //! | question | answer |
 //! |---|---|
-//! | Can a region take another one's callers? | [`Availability::of`], [`Availability::can_serve`] |
+//! | Can a region serve? | [`Availability::of`], [`Availability::can_serve`] |
+//! | Can it take another one's callers, and has it room? | [`Standby::room`] |
 //! | How much may the plan send there? | [`Availability::for_plan`] |
 //! | Does what it serves show its capacity? | [`Availability::shows_capacity`] |
 //! | Does it need frequent looks? | [`Breaker::is_unrestricted`], [`Evidence::is_calm`] |
@@ -18,6 +19,7 @@ use crate::{
     breaker::{Breaker, Circuit},
     evidence::{CONVICT_SCORE, Evidence, LEAN_SCORE},
     policy::{BreakerPolicy, Mode},
+    queue::QueueState,
     steering::Steering,
     time::Timestamp,
 };
@@ -139,6 +141,57 @@ pub fn is_alone(others: impl IntoIterator<Item = Availability>) -> bool {
     !others.into_iter().any(Availability::can_serve)
 }
 
+/// The backend whose callers would move.
+#[derive(Debug, Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct Leaving {
+    /// Its queue.
+    pub queue: QueueState,
+    /// Slowness is the reason.
+    pub is_slow: bool,
+    /// They have moved already.
+    pub has_moved: bool,
+}
+
+/// Another region of its service.
+#[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
+pub struct Standby {
+    availability: Availability,
+    queue: QueueState,
+    /// It has a throttle.
+    pub is_metered: bool,
+    /// Those callers may use it: their POPs list it, and no operator has yet to approve it.
+    pub is_allowed: bool,
+    /// Requests a second that it may get; infinite if that is not known.
+    pub capacity: f64,
+}
+
+impl Standby {
+    /// One that is allowed, not metered, and of unknown capacity.
+    pub const fn new(availability: Availability, queue: QueueState) -> Self {
+        Self {
+            availability,
+            queue,
+            is_metered: false,
+            is_allowed: true,
+            capacity: f64::INFINITY,
+        }
+    }
+
+    /// Requests a second that it can serve in place of `from`; 0: it cannot.
+    pub fn room(&self, from: &Leaving) -> f64 {
+        // That is a reason to return soon, but none to stay in a region that fails.
+        let is_worse = from.has_moved && self.queue.loses_callers_of(&from.queue);
+        let is_full =
+            self.is_metered || is_worse || !self.queue.can_replace(&from.queue, from.is_slow);
+        match self.is_allowed && self.availability.can_serve() && !is_full {
+            true => self.capacity,
+            false => 0.0,
+        }
+    }
+}
+
 impl BreakerPolicy {
     /// This policy, or [`alone`](Self::alone) for a backend that [`is_alone`].
     pub fn in_force(&self, is_alone: bool) -> Cow<'_, Self> {
@@ -150,6 +203,24 @@ impl BreakerPolicy {
 }
 
 impl Steering {
+    /// Whether the plan in force sends callers who prefer or use one region to another. In failover mode `manual`
+    /// they may go nowhere else.
+    pub fn has_approved(&self, from: &str, to: &str) -> bool {
+        self.plan
+            .iter()
+            .flat_map(|plan| &plan.origins)
+            .any(|(order, origin)| {
+                let uses = |name: &str| {
+                    order
+                        .iter()
+                        .zip(&origin.shares)
+                        .any(|(region, share)| region.as_str() == name && *share > 0.0)
+                };
+                uses(to)
+                    && (uses(from) || order.first().is_some_and(|first| first.as_str() == from))
+            })
+    }
+
     /// Whether a region is drained now. A drain ends on time, also before its end is committed.
     pub fn is_drained(&self, region: &str, now: Timestamp) -> bool {
         let drain = self.drains.get(region);

@@ -31,6 +31,7 @@ pub mod policy;
 pub mod probing;
 pub mod queue;
 pub mod quota;
+pub mod region;
 pub mod reporting;
 pub mod session;
 pub mod shed;

@@ -17,7 +17,7 @@ use crate::{
     queue::QueueState,
     time::Timestamp,
     vantage::{FleetView, PopView},
-    window::{Seen, Window},
+    window::{Seen, Window, reach},
 };
 
 /// Calls must be slow for this long before other regions are tried first. The fleet has more
@@ -213,7 +213,7 @@ impl LocalBreaker {
             return Vec::new();
         }
         self.dirty = false;
-        self.window.compact(now, self.policy.window);
+        self.window.compact(now, self.reach(now));
         let view = self.view(situation);
         let mut observed = Observations::new(&view, situation.jitter);
         observed.retry_after = [situation.retry_after, None];
@@ -240,6 +240,11 @@ impl LocalBreaker {
             }
         }
         happenings
+    }
+
+    /// The age of its oldest evidence.
+    pub fn reach(&self, now: Timestamp) -> Duration {
+        reach([&self.window].into_iter(), self.policy.window, now)
     }
 
     /// Whether calls have been much slower than usual for a while.

@@ -5,6 +5,7 @@
 //! POP is judged without the agent that accuses most, and the fleet without the POP that does.
 //! An agent that accuses alone is a suspect, and its samples are taken out of the fleet's sums.
 
+pub(crate) mod run;
 mod unreported;
 mod view;
 
@@ -19,7 +20,7 @@ use crate::{
     outcome::FailureCounts,
     policy::BreakerPolicy,
     time::Timestamp,
-    window::{Counts, FINE, Window},
+    window::{Counts, FINE, Window, reach},
 };
 
 /// Of so many agents without failures, one shows whether requests are still served.
@@ -47,8 +48,8 @@ pub struct Verdict {
     pub seen: Counts,
 }
 
-/// Judges one backend by the outcomes since `since` (see `Breaker::evidence_since`), at most
-/// `policy.window` ago.
+/// Judges one backend by the outcomes since `since` (see `Breaker::evidence_since`), as far back as
+/// evidence [reaches](reach).
 pub fn judge(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -75,7 +76,7 @@ pub(crate) fn judge_with(
     now: Timestamp,
     known: Known,
 ) -> Verdict {
-    let since = since.max(now - policy.window);
+    let since = oldest_evidence(view, policy, since, now);
     let mut rules = Rule::all(policy, view.baseline);
     // A rule without a bad outcome convicts nobody, and of equals the first decides.
     let has_bad = |rule: &Rule| {
@@ -92,6 +93,20 @@ pub(crate) fn judge_with(
         .reduce(|a, b| if weight(&b) > weight(&a) { b } else { a })
         .map(|(_, verdict)| verdict)
         .expect("failures and overloads are always judged")
+}
+
+/// Outcomes beyond the policy's window count only beside a bad one within it, and only while another region can serve.
+fn oldest_evidence(
+    view: &FleetView,
+    policy: &BreakerPolicy,
+    since: Timestamp,
+    now: Timestamp,
+) -> Timestamp {
+    let within = since.max(now - policy.window);
+    match since < within && !policy.is_alone && view.has_trouble_since(within) {
+        true => since.max(now - reach(view.pops.iter().map(|pop| &pop.total), policy.window, now)),
+        false => within,
+    }
 }
 
 /// Whether the backend would fail for the fleet if its agents had served no request since their last
@@ -185,7 +200,7 @@ fn judge_by(
     let still_fails = overall.total_since(since.max(now - FINE)).failures > 0;
     let all_open = votes >= needed && still_fails && is_open_everywhere(view, known.open_locally);
     convicted |= all_open;
-    let blamed = blame(rule, &overall, &active, since);
+    let blamed = blame(rule, &overall, &active, since, now - policy.window);
     convicted &= blamed.is_none();
     let thin = convicted
         && (coverage < policy.min_coverage || unreported::may_lack_pops(view, &active, since, now));
@@ -286,8 +301,14 @@ fn count_single_witnesses(
     }
 }
 
-/// The one URL or caller, over all POPs, that causes the failures.
-fn blame(rule: &Rule, seen: &Window, pops: &[&PopView], since: Timestamp) -> Option<Blamed> {
+/// The one URL, caller or endpoint, over all POPs, that causes the failures. The policy's window begins `lately`.
+fn blame(
+    rule: &Rule,
+    seen: &Window,
+    pops: &[&PopView],
+    since: Timestamp,
+    lately: Timestamp,
+) -> Option<Blamed> {
     let mut accused = Vec::new();
     for pop in pops {
         accused::merge(&mut accused, &pop.accused);
@@ -295,7 +316,8 @@ fn blame(rule: &Rule, seen: &Window, pops: &[&PopView], since: Timestamp) -> Opt
     if accused.is_empty() || rule.bad_of(rule.total(seen, since)) == 0 {
         return None;
     }
-    accused::blame(rule, seen, &accused, since)
+    accused::blame_endpoint(rule, seen, &accused, since)
+        .or_else(|| accused::blame(rule, seen, &accused, since, lately))
 }
 
 /// The only agent of a POP with traffic, if what it sees would convict.

@@ -3,8 +3,11 @@
 //! A window is sparse and exact. Unlike a decaying average, it gives the same integers for sums
 //! of agents, for differences without one witness, and for a replay of the same traffic.
 
+mod reach;
+
 use std::{collections::VecDeque, ops::AddAssign, time::Duration};
 
+pub use self::reach::{LONGEST_REACH, reach};
 use crate::time::Timestamp;
 
 /// Counts of outcomes. They saturate instead of wrapping.

@@ -21,9 +21,10 @@ use std::{
     time::Duration,
 };
 
-use breaker_core::{BackendName, Timestamp, weights::Recent};
+use breaker_core::{BackendName, Timestamp, ids::ServiceName, weights::Recent};
 use fleet_config::Kind;
 use program::metrics::{Families, Labels};
+use rampmeter_api::v1;
 
 pub use self::haproxy::{HaProxyOptions, Sender};
 use crate::{metrics::Counter, plane::Plane};
@@ -44,9 +45,14 @@ pub(crate) struct Adapters {
     pub(crate) envoys: envoy::Envoys,
     /// By the outcomes of all its Envoys and HAProxys.
     recent: Mutex<BTreeMap<BackendName, Recent>>,
+    /// Their requests by service and [`FATES`].
+    requests: Mutex<BTreeMap<ServiceName, [u64; FATES.len()]>>,
     /// By [`KINDS`] and [`Message`].
     messages: [[Counter; Message::ALL.len()]; KINDS.len()],
 }
+
+/// Those of an agent's metric that alerts need.
+const FATES: [&str; 4] = ["succeeded", "failed", "refused", "drilled"];
 
 const KINDS: [Kind; 2] = [Kind::Envoy, Kind::HaProxy];
 
@@ -78,6 +84,17 @@ impl Message {
 impl Adapters {
     fn count(&self, kind: Kind, message: Message) {
         self.messages[usize::from(kind == KINDS[1])][message as usize].add(1);
+    }
+
+    fn count_requests(&self, service: &ServiceName, report: &v1::ServiceReport) {
+        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let sums = requests.entry(service.clone()).or_default();
+        for (sum, more) in sums
+            .iter_mut()
+            .zip([report.succeeded, report.failed, report.refused])
+        {
+            *sum += more;
+        }
     }
 
     /// Whether Envoys or HAProxys have lately found a backend full.
@@ -119,6 +136,49 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
         "Messages of Envoys, and log lines and agent checks of HAProxys, by what became of them.";
     all.counter("rampmeter_control_proxy_messages_total", help)
         .by(&["kind", "result"], messages);
+    let fleet = plane.fleet();
+    let proxies = fleet
+        .iter()
+        .flat_map(|fleet| fleet.config.pops.keys())
+        .map(|pop| {
+            (
+                Labels::of([pop.as_str()]),
+                sessions
+                    .iter()
+                    .filter(|session| KINDS.contains(&session.kind) && session.who.pop == *pop)
+                    .count(),
+            )
+        });
+    all.gauge(
+        "rampmeter_control_proxies",
+        "Envoys and HAProxys connected to this replica.",
+    )
+    .by(&["pop"], proxies);
+
+    // Under the agents' name, so that every alert and panel on it includes them.
+    let mut requests = plane
+        .adapters
+        .requests
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    requests.retain(|service, _| {
+        fleet
+            .as_ref()
+            .is_some_and(|fleet| fleet.config.services.contains_key(service))
+    });
+    if !requests.is_empty() {
+        let counts = requests.iter().flat_map(|(service, counts)| {
+            FATES
+                .iter()
+                .zip(*counts)
+                .map(|(fate, count)| (Labels::of([service.as_str(), fate]), count))
+        });
+        all.counter(
+            "rampmeter_agent_service_requests_total",
+            "Requests of this replica's Envoys and HAProxys.",
+        )
+        .by(&["service", "fate"], counts);
+    }
 }
 
 /// "a, b, c and 4 more".

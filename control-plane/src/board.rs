@@ -10,8 +10,10 @@ use std::{
 };
 
 use breaker_core::{
-    AgentId, BackendName, Breaker, Evidence, Timestamp, blast, breaker::StateName,
+    AgentId, BackendName, Breaker, Evidence, Timestamp, blast,
+    breaker::StateName,
     queue::QueueState,
+    region::{self, Sign},
 };
 use bytes::Bytes;
 use rampmeter_api::{
@@ -50,6 +52,22 @@ pub struct Seen {
     pub figures: ReplicaView,
     /// When the coordinator looks again because something is due.
     pub wake_at: Option<Timestamp>,
+}
+
+impl Seen {
+    pub(crate) fn sign(&self, now: Timestamp) -> Sign {
+        match self.is_down() {
+            true => Sign::Down,
+            false => Sign::of(&self.breaker, &self.figures.fleet, now),
+        }
+    }
+
+    /// Open for the fleet, or no health check passes.
+    pub(crate) fn is_down(&self) -> bool {
+        let checks = &self.figures.endpoints;
+        self.breaker.fleet.state() != StateName::Closed
+            || (!checks.is_empty() && checks.iter().all(|view| view.unhealthy > view.healthy))
+    }
 }
 
 impl Board {
@@ -158,7 +176,27 @@ impl Board {
     pub fn may_open(&self, name: &BackendName, now: Timestamp) -> bool {
         let board = self.read();
         let others = board.iter().filter(|(other, _)| *other != name);
+        let elsewhere = others
+            .clone()
+            .filter(|(other, _)| other.region() != name.region());
         blast::may_open(others.map(|(_, seen)| &seen.breaker), now)
+            || blast::is_confined(elsewhere.map(|(_, seen)| &seen.breaker), now)
+    }
+
+    /// Whether several services are down in a region.
+    pub(crate) fn is_region_down(&self, name: &str, now: Timestamp) -> bool {
+        let board = self.read();
+        let backends = board
+            .iter()
+            .filter(|(backend, _)| backend.region() == name)
+            .map(|(_, seen)| seen);
+        // The first test is much cheaper.
+        region::is_down(
+            backends
+                .clone()
+                .filter(|seen| seen.is_down())
+                .map(|_| Sign::Down),
+        ) && region::is_down(backends.map(|seen| seen.sign(now)))
     }
 
     /// Backends whose fleet circuit is in a state.

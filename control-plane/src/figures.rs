@@ -65,9 +65,21 @@ impl Figures {
         since: Timestamp,
         now: Timestamp,
     ) -> Option<ReplicaView> {
+        self.view_keeping(name, (policy, policy.window), baseline, since, now)
+    }
+
+    /// The same with all outcomes of the time `kept`, which may be longer than the policy's window.
+    pub(crate) fn view_keeping(
+        &self,
+        name: &BackendName,
+        (policy, kept): (&BreakerPolicy, Duration),
+        baseline: Baseline,
+        since: Timestamp,
+        now: Timestamp,
+    ) -> Option<ReplicaView> {
         let mut backends = self.lock();
         let of_backend = backends.get_mut(name)?;
-        of_backend.forget(policy.window.max(SPAN), now);
+        of_backend.forget(kept.max(SPAN), since, now);
         if of_backend.agents.is_empty() {
             backends.remove(name);
             return None;

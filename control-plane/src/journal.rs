@@ -1,4 +1,4 @@
-//! Records that replicas share and merge: drained endpoints, splits, orders, losses, outages, hosts and tokens.
+//! Records that replicas share and merge: drained endpoints, splits, orders, losses, outages, peaks, SHADOW's estimates, hosts and tokens.
 //!
 //! Every replica has all of them in memory. Once a second it appends those that it changed to the store's journal,
 //! removes their older entries, and merges what others appended. There is no compare-and-set: two copies of a
@@ -13,7 +13,7 @@ use std::{
 };
 
 use rampmeter_api::{
-    store::{Loss, Order, OutageRecord},
+    store::{Loss, Order, OutageRecord, Peak, ShadowHour},
     v1,
 };
 use tokio::{sync::watch, time::Instant};
@@ -62,6 +62,9 @@ pub(crate) struct Tables {
     pub(crate) losses: Table<Loss>,
     pub(crate) tokens: Table<v1::Token>,
     pub(crate) outages: Table<OutageRecord>,
+    pub(crate) region_outages: Table<v1::RegionOutage>,
+    pub(crate) peaks: Table<Peak>,
+    pub(crate) shadow_hours: Table<ShadowHour>,
     pub(crate) hosts: Table<v1::Host>,
     /// The store's journal was read to its end once.
     pub(crate) is_read: bool,
@@ -79,7 +82,7 @@ impl Tables {
         self.all().into_iter().filter(|table| table.has_decisions())
     }
 
-    fn all(&mut self) -> [&mut dyn AnyTable; 7] {
+    fn all(&mut self) -> [&mut dyn AnyTable; 10] {
         [
             &mut self.endpoint_drains,
             &mut self.splits,
@@ -87,6 +90,9 @@ impl Tables {
             &mut self.losses,
             &mut self.tokens,
             &mut self.outages,
+            &mut self.region_outages,
+            &mut self.peaks,
+            &mut self.shadow_hours,
             &mut self.hosts,
         ]
     }

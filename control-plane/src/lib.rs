@@ -52,6 +52,7 @@ mod splits;
 pub mod status;
 pub mod store;
 mod usage;
+mod what_if;
 
 #[doc(hidden)]
 pub use released::*;

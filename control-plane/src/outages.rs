@@ -5,6 +5,7 @@
 //! The [journal](crate::journal) merges the copies, and keeps them over restarts.
 
 mod record;
+pub(crate) mod region;
 mod situation;
 pub(crate) mod words;
 
@@ -70,6 +71,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
             observe(&plane, &fleet, name);
             tokio::task::consume_budget().await;
         }
+        region::observe(&plane, &fleet).await;
     }
 }
 
@@ -100,7 +102,7 @@ pub(crate) fn observe(plane: &Plane, fleet: &Fleet, name: &BackendName) {
 /// A backend's latest outage. Where two replicas have each begun the same one, the later record is removed.
 fn latest(outages: &mut Table<OutageRecord>, backend: &str) -> Option<OutageRecord> {
     loop {
-        let mut newest = of_backend(outages, backend).rev().cloned();
+        let mut newest = outages.of(backend).rev().cloned();
         let (last, before) = (newest.next()?, newest.next());
         drop(newest);
         match before {
@@ -110,15 +112,6 @@ fn latest(outages: &mut Table<OutageRecord>, backend: &str) -> Option<OutageReco
             _ => return Some(last),
         }
     }
-}
-
-/// A backend's outages, oldest first.
-pub(crate) fn of_backend<'a>(
-    outages: &'a Table<OutageRecord>,
-    backend: &str,
-) -> impl DoubleEndedIterator<Item = &'a OutageRecord> + use<'a> {
-    // `A` follows `@`.
-    outages.range(format!("{backend}@"), format!("{backend}A"))
 }
 
 /// Outages that have not ended, the oldest first and one for each backend.
@@ -139,20 +132,35 @@ pub(crate) fn ongoing(plane: &Plane) -> Vec<v1::Outage> {
         .collect()
 }
 
-/// One sentence for each outage, unless its backend already recovers.
+/// One sentence for each outage, unless its backend already recovers; those that hurt most callers first.
 pub(crate) fn sentences(plane: &Plane) -> Vec<String> {
     let (mut outages, now) = (ongoing_records(plane), plane.clock.now());
     outages.retain(|outage| state(outage.state) != OutageState::Recovering);
+    let hurt = |outage: &OutageRecord| {
+        BackendName::parse(&outage.backend).map_or(0.0, |name| hurt_per_second(plane, &name))
+    };
+    outages.sort_by_cached_key(|outage| std::cmp::Reverse((1e3 * hurt(outage)) as u64));
     outages
         .iter()
         .map(|outage| words::sentence(outage, now))
         .collect()
 }
 
+/// Requests of a backend's service that fail or are refused, and those that are given up at the backend.
+fn hurt_per_second(plane: &Plane, name: &BackendName) -> f64 {
+    let rates = plane
+        .board
+        .services
+        .get(name.service())
+        .map(|seen| seen.figures.rates)
+        .unwrap_or_default();
+    rates.failed + rates.refused
+}
+
 /// The sentence about a backend's outage, while it lasts.
 pub(crate) fn sentence_about(plane: &Plane, name: &BackendName) -> Option<String> {
     let outages = &plane.journal.lock().outages;
-    let latest = of_backend(outages, name.as_str()).next_back();
+    let latest = outages.of(name.as_str()).next_back();
     Some(words::sentence(
         latest.filter(|outage| outage.end_ms == 0)?,
         plane.clock.now(),

@@ -90,6 +90,7 @@ pub struct Plane {
     pub(crate) failed_trials: FailedTrials,
     /// The last hour of each backend.
     pub(crate) graphs: Graphs,
+    pub(crate) what_if: crate::what_if::WhatIf,
     /// Which backends agents were asked about.
     pub asked: Asked,
     /// The state for readers.
@@ -152,6 +153,7 @@ impl Plane {
             backups: Backups::default(),
             failed_trials: FailedTrials::default(),
             graphs: Graphs::default(),
+            what_if: Default::default(),
             asked: Asked::default(),
             board: Board::default(),
             candidates: Candidates::default(),

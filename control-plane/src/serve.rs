@@ -25,6 +25,7 @@ use crate::{
     plane::{Plane, until_set},
     quota,
     store::{ReplicaId, Store},
+    what_if,
 };
 
 /// HTTP/2 pings on a quiet connection, and how long the answer may take.
@@ -141,6 +142,7 @@ pub async fn serve_adapters(
     tasks.spawn(backup::losses::run(plane.clone()));
     tasks.spawn(outages::run(plane.clone()));
     tasks.spawn(graphs::run(plane.clone()));
+    tasks.spawn(what_if::run(plane.clone()));
     tasks.spawn(http::serve(plane.clone(), listeners.http));
     tasks.spawn(haproxy::run(plane.clone(), adapters.haproxy));
     let mut exports = JoinSet::new();

@@ -30,6 +30,27 @@ groups:
             label_replace(rampmeter_control_outage_requests, "what", "requests $1", "fate", "(.*)")
               or label_replace(rampmeter_control_outage_failed_trials, "what", "trials failed", "", ""))
 
+      - record: region:rampmeter_outage:seconds
+        expr: max by (region) (round(time() - rampmeter_control_region_outage_start_seconds))
+      - record: region:rampmeter_outage:services
+        expr: max by (region, fate) (rampmeter_control_region_outage_services)
+
+      - alert: RampmeterRegionDown
+        # The value counts services whose callers are hurt. It looks back, as a change of severity begins `for` anew.
+        expr: |
+          sum by (region) (max_over_time(region:rampmeter_outage:services{fate!="moved"}[45s]))
+            and region:rampmeter_outage:seconds
+        for: 1m
+        labels: {severity: "{{ if $value }}critical{{ else }}warning{{ end }}"}
+        annotations:
+          summary: >-
+            {{ $labels.region }} has been down for
+            {{ printf "region:rampmeter_outage:seconds{region='%s'}" $labels.region | query | first | value | humanizeDuration }}.
+            Services{{ range $n, $one := printf "region:rampmeter_outage:services{region='%s'} > 0" $labels.region | query | sortByLabel "fate" -}}
+            {{ if $n }},{{ else }}:{{ end }} {{ .Value }}
+            {{ .Labels.fate | reReplaceAll "nowhere" "with nowhere to go" | reReplaceAll "stays" "still there" | reReplaceAll "needs_" "waiting for " }}{{ end }}
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#region-down"
+
       - alert: RampmeterRequestsFail
         # The second condition spares services that hardly anybody calls.
         expr: service:rampmeter_requests_bad:ratio_rate2m > 0.05 and service:rampmeter_requests_bad:rate2m > 0.1
@@ -108,9 +129,11 @@ groups:
   - name: rampmeter-fleet
     rules:
       - alert: RampmeterPopWithoutAgent
+        # Only control planes know of Envoys and HAProxys.
         expr: |
-          group by (pop) (last_over_time(rampmeter_agent_info[1h]))
-            unless group by (pop) (rampmeter_agent_info)
+          group by (pop) (last_over_time(rampmeter_agent_info[1h])
+              or (last_over_time(rampmeter_control_proxies[1h]) and on () rampmeter_control_agents))
+            unless group by (pop) (rampmeter_agent_info or rampmeter_control_proxies)
         for: 1m
         labels: {severity: critical}
         annotations:

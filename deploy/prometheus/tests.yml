@@ -367,3 +367,44 @@ tests:
             exp_annotations:
               summary: The store has lost decisions that no replica or agent could restore
               runbook_url: /consoles/rampmeter-runbook.html#decisions-lost
+
+  - name: a region's outage is one alert, which pages if callers are hurt
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_region_outage_start_seconds{region="east",instance="c"}', values: "0x20 stale"}
+      - {series: 'rampmeter_control_region_outage_start_seconds{region="east",instance="d"}', values: "0x20 stale"}
+      - {series: 'rampmeter_control_region_outage_services{region="east",fate="moved",instance="c"}', values: "31x20 stale"}
+      - {series: 'rampmeter_control_region_outage_services{region="east",fate="moved",instance="d"}', values: "31x20 stale"}
+      - {series: 'rampmeter_control_region_outage_services{region="east",fate="nowhere",instance="c"}', values: "0x10 2x9 stale"}
+    alert_rule_test:
+      - alertname: RampmeterRegionDown
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: warning, region: east}
+            exp_annotations:
+              summary: "east has been down for 2m 0s. Services: 31 moved"
+              runbook_url: /consoles/rampmeter-runbook.html#region-down
+      - alertname: RampmeterRegionDown
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {severity: critical, region: east}
+            exp_annotations:
+              summary: "east has been down for 5m 0s. Services: 31 moved, 2 with nowhere to go"
+              runbook_url: /consoles/rampmeter-runbook.html#region-down
+      - {alertname: RampmeterRegionDown, eval_time: 6m, exp_alerts: []}
+
+  - name: a POP that loses its Envoys pages while a control plane can tell
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_proxies{pop="fra1",instance="c"}', values: "2x4 stale"}
+      - {series: 'rampmeter_control_proxies{pop="iad1",instance="c"}', values: "2x20 stale"}
+      - {series: 'rampmeter_control_agents{instance="c"}', values: "2x20 stale"}
+    alert_rule_test:
+      - alertname: RampmeterPopWithoutAgent
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {severity: critical, pop: fra1}
+            exp_annotations:
+              summary: No agent in POP fra1 answers
+              runbook_url: /consoles/rampmeter-runbook.html#pop-without-agent
+      - {alertname: RampmeterPopWithoutAgent, eval_time: 8m, exp_alerts: []}

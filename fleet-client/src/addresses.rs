@@ -7,7 +7,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{
@@ -19,7 +19,7 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::shed::ShedKey;
+use breaker_core::{endpoints::key_of, shed::ShedKey};
 use fleet_config::{Ejection, Endpoint};
 
 use crate::{clock, health::Unhealthy};
@@ -109,17 +109,8 @@ impl TargetAddress {
 
     /// Identifies it, equally at every agent.
     pub fn salt(&self) -> ShedKey {
-        let Some(address) = self.address else {
-            return ShedKey::of(self.endpoint.host.as_bytes());
-        };
-        let mut bytes = [0; 18];
-        let ip = match address.ip() {
-            IpAddr::V4(ip) => ip.to_ipv6_mapped(),
-            IpAddr::V6(ip) => ip,
-        };
-        bytes[..16].copy_from_slice(&ip.octets());
-        bytes[16..].copy_from_slice(&address.port().to_be_bytes());
-        ShedKey::of(&bytes)
+        self.address
+            .map_or_else(|| ShedKey::of(self.endpoint.host.as_bytes()), key_of)
     }
 
     /// Whether DNS no longer returns it, but may again.

@@ -1,6 +1,6 @@
 //! Where a backend's endpoints come from besides the fleet file, and what Envoys call it.
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use crate::{
     diff::{Shown, given, leaf},
@@ -23,6 +23,26 @@ pub struct BackendOptions {
     pub capacity_rps_per_endpoint: Option<f64>,
     /// Its names at Envoys, besides `SERVICE-REGION`.
     pub envoy_clusters: Vec<String>,
+    envoy_weights: BTreeMap<String, u32>,
+}
+
+impl BackendOptions {
+    /// `envoy_weights`: the proportion among its clusters at one Envoy.
+    pub const fn envoy_weights(&self) -> &BTreeMap<String, u32> {
+        &self.envoy_weights
+    }
+}
+
+fn envoy_weights(at: &At<'_>) -> Option<BTreeMap<String, u32>> {
+    let weights = at
+        .fields()?
+        .named()
+        .map(|(name, at)| Some((name.to_owned(), count(0..=1_000_000)(&at)?)));
+    let weights: BTreeMap<_, _> = weights.collect::<Option<_>>()?;
+    if !weights.is_empty() && weights.values().all(|weight| *weight == 0) {
+        at.error("all weights are 0: give one cluster more");
+    }
+    Some(weights)
 }
 
 /// A Service of Kubernetes.
@@ -69,6 +89,9 @@ impl BackendOptions {
                 .optional("capacity_rps_per_endpoint", positive_number(1e9)),
             kubernetes: fields.optional("kubernetes", kubernetes),
             srv: fields.optional("srv", srv),
+            envoy_weights: fields
+                .optional("envoy_weights", envoy_weights)
+                .unwrap_or_default(),
             envoy_clusters: fields
                 .optional("envoy_clusters", |at| {
                     list(at, |item: &At<'_>| item.text().map(str::to_owned))
@@ -91,7 +114,7 @@ impl BackendOptions {
         options
     }
 
-    pub(crate) fn show(&self) -> [(&'static str, Option<Shown>); 4] {
+    pub(crate) fn show(&self) -> [(&'static str, Option<Shown>); 5] {
         let kubernetes = self.kubernetes.as_ref().map(|service| {
             given([
                 ("service", Some(leaf(service))),
@@ -104,6 +127,19 @@ impl BackendOptions {
             (
                 "envoy_clusters",
                 (!self.envoy_clusters.is_empty()).then(|| leaf(self.envoy_clusters.join(", "))),
+            ),
+            (
+                "envoy_weights",
+                (!self.envoy_weights.is_empty()).then(|| {
+                    leaf(
+                        Vec::from_iter(
+                            self.envoy_weights
+                                .iter()
+                                .map(|(name, weight)| format!("{name} {weight}")),
+                        )
+                        .join(", "),
+                    )
+                }),
             ),
             ("srv", self.srv.as_ref().map(leaf)),
             (

@@ -23,7 +23,7 @@ use clap_complete::Shell;
 use rampmeter_api::v1::Version;
 
 use crate::login::Login;
-pub(crate) use added::{Added, Endpoint, Envoy, Route, Split, Target};
+pub(crate) use added::{Added, AddedFlags, Endpoint, Envoy, Route, Split, Target};
 pub(crate) use config::{Apply, Candidate};
 pub(crate) use drill::{Drill, Failover, Fault};
 pub use identity::Proof;
@@ -40,7 +40,7 @@ Exit codes:
   4  there is no such backend, service or agent
   5  the control plane refused: the file or the request is wrong, or it is not
      the time for it
-  6  a drill did not pass";
+  6  a drill did not pass, or callers would not be served without a region";
 
 /// Heads the options that each command has.
 const EVERY_COMMAND: &str = "Options of every command";
@@ -92,7 +92,7 @@ pub struct Cli {
 
 /// The whole command line: [`Cli`], and the commands that came after its release.
 pub fn command_line() -> clap::Command {
-    Added::augment_subcommands(Cli::command())
+    AddedFlags::augment(Added::augment_subcommands(Cli::command()))
 }
 
 /// One run of rampctl, with any command of [`command_line`].
@@ -101,6 +101,7 @@ pub struct Invocation {
     /// Its `command` stands for nothing if there is an added one.
     pub(crate) cli: Cli,
     pub(crate) added: Option<Added>,
+    pub(crate) flags: AddedFlags,
 }
 
 impl Invocation {
@@ -110,7 +111,10 @@ impl Invocation {
     /// An argument is wrong.
     pub fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
         if !matches.subcommand_name().is_some_and(Added::has_subcommand) {
-            return Cli::read(matches).map(Self::from);
+            return Ok(Self {
+                flags: AddedFlags::read(matches),
+                ..Cli::read(matches)?.into()
+            });
         }
         let cli = Cli {
             control_plane: matches
@@ -125,13 +129,18 @@ impl Invocation {
         Ok(Self {
             cli: Cli::with_login(cli, matches),
             added: Some(Added::from_arg_matches(matches)?),
+            flags: AddedFlags::default(),
         })
     }
 }
 
 impl From<Cli> for Invocation {
     fn from(cli: Cli) -> Self {
-        Self { cli, added: None }
+        Self {
+            cli,
+            added: None,
+            flags: AddedFlags::default(),
+        }
     }
 }
 
@@ -322,6 +331,7 @@ pub enum Command {
     Override(Override),
     /// Take a region out of traffic for a while; the others take over what fits
     #[command(after_help = "Examples:
+  rampctl drain us-east --dry-run
   rampctl drain us-east --for 30m --reason 'CHG-7: kernel update'
   rampctl drain us-east --service payments --for 10m --reason 'INC-42: slow disk'")]
     Drain(Drain),

@@ -10,7 +10,8 @@ use rampmeter_api::v1::{
     endpoint_service_client::EndpointServiceClient, fleet_service_client::FleetServiceClient,
     history_service_client::HistoryServiceClient, host_service_client::HostServiceClient,
     identity_service_client::IdentityServiceClient, operator_service_client::OperatorServiceClient,
-    revocation_service_client::RevocationServiceClient, split_service_client::SplitServiceClient,
+    region_service_client::RegionServiceClient, revocation_service_client::RevocationServiceClient,
+    shadow_service_client::ShadowServiceClient, split_service_client::SplitServiceClient,
     token_service_client::TokenServiceClient,
 };
 use rustls::ClientConfig;
@@ -153,6 +154,14 @@ impl Client {
 
     pub(crate) fn history(&self) -> HistoryServiceClient<Wire> {
         HistoryServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    pub(crate) fn regions(&self) -> RegionServiceClient<Wire> {
+        RegionServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    pub(crate) fn shadow(&self) -> ShadowServiceClient<Wire> {
+        ShadowServiceClient::new(self.channel.clone())
     }
 
     pub(crate) fn machines(&self) -> HostServiceClient<Wire> {

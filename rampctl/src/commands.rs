@@ -6,6 +6,7 @@ mod endpoint;
 pub(crate) mod history;
 mod identity;
 pub(crate) mod read;
+mod region;
 mod route;
 mod split;
 pub(crate) mod steer;
@@ -14,7 +15,8 @@ use std::{io::Write, pin::Pin, time::SystemTime};
 
 use crate::{
     cli::{
-        Added, Candidate, Cli, Command, Drill, Invocation, Output, PlanAction, Token, command_line,
+        Added, AddedFlags, Candidate, Cli, Command, Drill, Invocation, Output, PlanAction, Token,
+        command_line,
     },
     client::Client,
     failure::Failure,
@@ -100,9 +102,13 @@ impl Invocation {
     /// # Errors
     /// Why it did not succeed; see [`Failure::exit_code`].
     pub async fn run(self, io: &mut Io<'_>) -> Result<(), Failure> {
-        let Self { mut cli, added } = self;
+        let Self {
+            mut cli,
+            added,
+            flags,
+        } = self;
         let added = match added {
-            None => return run(cli, io).await,
+            None => return run_with(cli, flags, io).await,
             Some(Added::Route(asked)) if asked.file.is_some() => {
                 return route::run(None, cli.output, io, asked).await;
             }
@@ -118,6 +124,13 @@ impl Invocation {
                 history::list(client, cli.output, io, name, limit).await
             }
             Added::Outage { id } => history::show(client, cli.output, io, id).await,
+            Added::Regions => region::list(client, cli.output, io).await,
+            Added::Survive {
+                region,
+                service,
+                strict,
+            } => region::survive(client, cli.output, io, (region, service), strict).await,
+            Added::Shadow { last } => region::shadow(client, cli.output, io, last).await,
             Added::Endpoint(command) => endpoint::run(client, cli.output, io, command).await,
             Added::Route(asked) => route::run(Some(client), cli.output, io, asked).await,
             Added::Split(command) => split::run(client, cli.output, io, command).await,
@@ -131,6 +144,10 @@ impl Invocation {
 /// # Errors
 /// Why it did not succeed; see [`Failure::exit_code`].
 pub async fn run(cli: Cli, io: &mut Io<'_>) -> Result<(), Failure> {
+    run_with(cli, AddedFlags::default(), io).await
+}
+
+async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Failure> {
     if let Command::Completions { shell } = cli.command {
         let mut script = Vec::new();
         clap_complete::generate(shell, &mut command_line(), "rampctl", &mut script);
@@ -232,7 +249,7 @@ pub async fn run(cli: Cli, io: &mut Io<'_>) -> Result<(), Failure> {
         },
         Command::Override(over) if over.clear => steer::clear(client, output, io, over).await,
         Command::Override(over) => steer::force(client, output, io, over).await,
-        Command::Drain(drain) => steer::drain(client, output, io, drain).await,
+        Command::Drain(drain) => region::drain(client, output, io, drain, flags).await,
         Command::Undrain(undrain) => steer::undrain(client, output, io, undrain).await,
         Command::Plan(plan) => match plan.action {
             Some(PlanAction::Approve(approve)) => steer::approve(client, output, io, approve).await,
@@ -241,6 +258,9 @@ pub async fn run(cli: Cli, io: &mut Io<'_>) -> Result<(), Failure> {
                 steer::show_plan(client, output, io, service).await
             }
         },
+        Command::Drill(Drill::Failover(failover)) if flags.all_services => {
+            drill::whole_region(client, output, io, failover).await
+        }
         Command::Drill(Drill::Failover(failover)) => {
             drill::failover(client, output, io, failover).await
         }

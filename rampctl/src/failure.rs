@@ -34,8 +34,8 @@ pub enum Failure {
         /// Its message.
         message: String,
     },
-    /// A drill ended, and not well.
-    #[error("the drill did not pass: {0}")]
+    /// A drill ended, and not well; or a prediction says that callers would be hurt.
+    #[error("{0}")]
     NotPassed(String),
     /// A drill runs that cannot be watched any more.
     #[error("{why}\nthe drill goes on by itself, and ends at {until} UTC at the latest")]

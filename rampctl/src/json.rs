@@ -30,6 +30,7 @@ named! {
     ClearEndpointDrainResponse DrainEndpointResponse GetOutageResponse ListEndpointDrainsResponse
     ListHostsResponse ListOutagesResponse ListTokensResponse
     ListSplitsResponse ResumeSplitResponse RollBackSplitResponse
+    GetShadowReportResponse ListRegionsResponse PredictLossResponse
 }
 
 /// As JSON on one line or, `pretty`, on many; fields in the API's order.

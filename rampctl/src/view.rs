@@ -14,6 +14,7 @@ pub(crate) mod graph;
 pub(crate) mod history;
 pub(crate) mod outages;
 pub(crate) mod plans;
+pub(crate) mod regions;
 pub(crate) mod services;
 pub(crate) mod splits;
 pub(crate) mod status;

@@ -66,11 +66,12 @@ impl Call {
         }
     }
 
-    pub(crate) fn finish(self, verdict: Verdict) {
+    pub(crate) fn finish(mut self, verdict: Verdict) {
         let Endpoint {
             backend, address, ..
         } = &*self.endpoint;
         let addresses = &backend.shared.addresses;
+        self.permit.attempted(address, verdict.class);
         match verdict.class {
             OutcomeClass::Success => addresses.succeeded(address),
             OutcomeClass::Failure(_) if addresses.failed(address, clock::instant()) => {
@@ -91,11 +92,12 @@ fn is_deadline(headers: &HeaderMap) -> bool {
     headers.get("grpc-status").is_some_and(|code| code == "4")
 }
 
-/// `None`: the caller's own mistake.
+/// `None`: the caller's own mistake or limit.
 fn failure(error: &(dyn Error + 'static)) -> Option<FailureKind> {
     use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
     for cause in causes(error) {
-        if cause.is::<NoClient>() || cause.downcast_ref().is_some_and(hyper::Error::is_user) {
+        let is_unsent = cause.is::<NoClient>() || cause.is::<tower::load_shed::error::Overloaded>();
+        if is_unsent || cause.downcast_ref().is_some_and(hyper::Error::is_user) {
             return None;
         }
         let is_timeout = cause.is::<tower::timeout::error::Elapsed>()

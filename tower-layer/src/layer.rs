@@ -149,12 +149,20 @@ where
                     admitted,
                 ))
             }
-            Err(denied) => ResponseFuture::refused(Refusal::of(denied, &shared.service)),
+            Err(denied) => {
+                release(&mut self.inner);
+                ResponseFuture::refused(Refusal::of(denied, &shared.service))
+            }
         }
     }
 }
 
-fn send<S: Service<Request<RequestBody>>, RequestBody, B>(
+/// Frees what a client has reserved in `poll_ready` for a call that it does not get.
+fn release<S: Clone>(inner: &mut S) {
+    *inner = inner.clone();
+}
+
+fn send<S: Service<Request<RequestBody>> + Clone, RequestBody, B>(
     inner: &mut S,
     route: &Route,
     (mut request, grpc): (Request<RequestBody>, bool),
@@ -162,6 +170,7 @@ fn send<S: Service<Request<RequestBody>>, RequestBody, B>(
     sent: Instant,
 ) -> ResponseFuture<S::Future, B> {
     let Some(endpoint) = route.pick(permit.backend(), sent) else {
+        release(inner);
         return ResponseFuture::refused(Refusal::of(Denied::NoRegion, route.service.name.as_str()));
     };
     endpoint.point(request.uri_mut());
@@ -187,7 +196,7 @@ async fn wait_and_send<S, RequestBody, B>(
     admitted: Result<Permit, Denied>,
 ) -> Outcome<B>
 where
-    S: Service<Request<RequestBody>, Response = Response<B>, Error: Into<BoxError>>,
+    S: Service<Request<RequestBody>, Response = Response<B>, Error: Into<BoxError>> + Clone,
 {
     let (head, body) = request.into_parts();
     let mut permit = match admitted {

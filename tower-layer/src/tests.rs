@@ -301,3 +301,28 @@ fn wrong_settings_are_named() {
         assert!(said.contains(error), "{said}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn what_an_inner_layer_sheds_is_no_failure_of_the_backend() {
+    let shedding = service_fn(async |_| Err(tower::load_shed::error::Overloaded::new().into()));
+    let rig = Rig::unconfigured(BoxCloneService::new(shedding));
+    rig.configure(ONE_REGION, "");
+    assert!(
+        rig.repeat("/", 40)
+            .await
+            .unwrap_err()
+            .is::<tower::load_shed::error::Overloaded>()
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_frees_what_an_inner_limit_has_reserved() {
+    let limited = tower::limit::ConcurrencyLimit::new(service_fn(backend), 1);
+    let rig = Rig::unconfigured(BoxCloneService::new(limited));
+    rig.configure(ONE_REGION, "breaker: {open_duration: 1m}");
+    assert!(rig.repeat("/status/500", 40).await.is_err());
+    let mut idle = rig.service.clone();
+    let refused = tower::Service::call(idle.ready().await.unwrap(), Request::new(String::new()));
+    assert!(refused.await.is_err());
+    assert!(timeout(Duration::from_secs(1), rig.call("/")).await.is_ok());
+}

@@ -5,6 +5,7 @@ mod distance;
 mod families;
 mod kinds;
 mod overload;
+mod quiet;
 mod rules;
 mod sharing;
 

@@ -21,7 +21,7 @@ use self::{
 /// Names of regions; most troubles hit the first.
 pub(crate) const REGIONS: [&str; 3] = ["east", "west", "south"];
 
-/// The one service.
+/// The service that is scored.
 pub(crate) const SERVICE: &str = "shop";
 
 /// One endpoint of one region.
@@ -47,6 +47,8 @@ pub(crate) struct World {
     pub(crate) endpoints: usize,
     /// Of each region, as a share of the first.
     pub(crate) sizes: [f64; 3],
+    /// Further services on the same endpoints.
+    pub(crate) neighbours: u32,
     /// Of the first region; 0: workers are ample.
     pub(crate) capacity: f64,
     pub(crate) queue: usize,
@@ -94,6 +96,7 @@ impl Default for World {
             control: 0.0,
             endpoints: 3,
             sizes: [1.0; 3],
+            neighbours: 0,
             capacity: 0.0,
             queue: 1000,
             cancel: false,
@@ -208,7 +211,9 @@ impl World {
             let _ = writeln!(text, "  pop{pop}: {{region_order: {order:?}}}");
         }
         let _ = writeln!(text, "services:\n  {SERVICE}:");
-        text.push_str("    routes: [{path_prefix: /}]\n    backends:\n");
+        text.push_str("    routes: [{path_prefix: /}]\n");
+        let start = text.len();
+        text.push_str("    backends:\n");
         for (region, name) in REGIONS.iter().enumerate().take(self.regions) {
             let url = |place| format!("http://{}", address(place));
             let urls: Vec<_> = self.places(region).map(url).collect();
@@ -218,10 +223,17 @@ impl World {
                 let _ = writeln!(text, "        capacity_rps: {capacity:.2}");
             }
         }
+        let backends = text[start..].to_owned();
         if self.priorities {
             text.push_str("    priority: {header: x-priority}\n");
         }
         let _ = writeln!(text, "    {}", self.yaml);
+        for nth in 0..self.neighbours {
+            let _ = write!(
+                text,
+                "  neighbour{nth}:\n    routes: [{{path_prefix: /neighbour{nth}}}]\n{backends}"
+            );
+        }
         text
     }
 }

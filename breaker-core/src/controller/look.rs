@@ -16,7 +16,10 @@ use crate::{
     queue::{Limiter, QueueMonitor, QueueState, Terms},
     throttle::Load,
     time::Timestamp,
-    vantage::{Known, Verdict, awaits_reports, judge_with},
+    vantage::{
+        Known, Verdict, awaits_reports, judge_with,
+        run::{Prior, judge_run},
+    },
 };
 
 /// Attempts when another replica commits first. Each lost one means that the other made progress.
@@ -78,8 +81,8 @@ enum Stage {
     LimitQueue,
     Judge,
     ProbesAsTrials,
-    GrantTrials,
     CloseUnwanted,
+    GrantTrials,
     Done,
 }
 
@@ -156,7 +159,7 @@ impl<'a> Look<'a> {
     /// Ends the look: learns from it, and says when to look again.
     pub fn finish(mut self, breaker: &Breaker, now: Timestamp) -> Conclusion {
         let verdict = self.verdict.take();
-        let verdict = verdict.unwrap_or_else(|| self.judge(breaker, now));
+        let verdict = verdict.unwrap_or_else(|| self.judge(breaker, &(), now));
         let evidence = &verdict.evidence;
         let second = self.controller.second_to_learn(now);
         if let (Some(second), Some(own)) = (second, self.observed.own_view) {
@@ -211,17 +214,24 @@ impl<'a> Look<'a> {
             Stage::EndTrials => Stage::LimitQueue,
             Stage::LimitQueue => Stage::Judge,
             Stage::Judge => {
-                self.visit(trials::tried_by_probes(breaker, observed, policy, now));
+                self.controller.unwanted.update(breaker, observed, now);
+                self.visit(
+                    self.controller
+                        .unwanted
+                        .tried_by_probes(breaker, observed, policy, now),
+                );
                 Stage::ProbesAsTrials
             }
-            Stage::ProbesAsTrials => Stage::GrantTrials,
-            Stage::GrantTrials => {
-                let since = &mut self.controller.unwanted;
-                let unwanted = trials::long_unwanted(since, breaker, observed, policy, now);
-                self.visit(unwanted);
+            Stage::ProbesAsTrials => {
+                self.visit(
+                    self.controller
+                        .unwanted
+                        .to_close(breaker, observed, policy, now),
+                );
                 Stage::CloseUnwanted
             }
-            Stage::CloseUnwanted | Stage::Done => Stage::Done,
+            Stage::CloseUnwanted => Stage::GrantTrials,
+            Stage::GrantTrials | Stage::Done => Stage::Done,
         };
     }
 
@@ -242,7 +252,8 @@ impl<'a> Look<'a> {
             Stage::Reset => {
                 let is_outdated = around.has_been_away()
                     && outage::is_over_for_agents(breaker, self.observed.view, self.policy, now);
-                let resets = is_outdated || around.is_left_by_drill(breaker, now);
+                let is_replaced = around.has_new_endpoints() && !breaker.is_steady();
+                let resets = is_outdated || is_replaced || around.is_left_by_drill(breaker, now);
                 resets.then_some(Proposal::Input(Input::Reset))
             }
             Stage::EndTrials => self.controller.trials.last().map(|_| Proposal::EndTrial),
@@ -274,10 +285,11 @@ impl<'a> Look<'a> {
         }
     }
 
-    fn judge(&self, breaker: &Breaker, now: Timestamp) -> Verdict {
+    fn judge(&self, breaker: &Breaker, around: &impl Surroundings, now: Timestamp) -> Verdict {
         let since = breaker.evidence_since();
         let opening = Opening {
             policy: self.policy,
+            view: self.observed.view,
             queue: self.queue(),
             in_flight: &self.controller.in_flight,
             sees_fleet: self.observed.metered.is_some(),
@@ -287,7 +299,15 @@ impl<'a> Look<'a> {
             ..Known::default()
         };
         let verdict = judge_with(self.observed.view, self.policy, since, now, known);
-        opening.restrict(verdict, now)
+        let prior = Prior {
+            demand: self.observed.demand.unwrap_or_default(),
+            is_on_probation: breaker.fleet.is_steady() && breaker.fleet.trips() > 0,
+            is_region_down: &|| around.is_region_down(now),
+        };
+        let is_undecided = !verdict.fleet && breaker.fleet.state() == StateName::Closed;
+        let by_run =
+            is_undecided.then(|| judge_run(self.observed.view, self.policy, &prior, since, now));
+        opening.restrict(by_run.flatten().unwrap_or(verdict), now)
     }
 
     fn queue(&self) -> QueueState {
@@ -356,7 +376,7 @@ impl<'a> Look<'a> {
     }
 
     fn tick(&mut self, breaker: &Breaker, around: &impl Surroundings, now: Timestamp) -> Proposal {
-        let verdict = self.judge(breaker, now);
+        let verdict = self.judge(breaker, around, now);
         let since = breaker.evidence_since();
         let wants_reports = breaker.fleet.state() == StateName::Closed
             && !verdict.fleet

@@ -140,6 +140,16 @@ pub trait Surroundings {
         true
     }
 
+    /// Whether so many other services are down in the backend's [region](crate::region) that it is down itself.
+    fn is_region_down(&self, _now: Timestamp) -> bool {
+        false
+    }
+
+    /// Whether its endpoints were [replaced](crate::endpoints::are_replaced) since the last look.
+    fn has_new_endpoints(&self) -> bool {
+        false
+    }
+
     /// Whether a drill that has ended left the breaker as it is.
     fn is_left_by_drill(&self, _breaker: &Breaker, _now: Timestamp) -> bool {
         false

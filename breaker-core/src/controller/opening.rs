@@ -8,15 +8,19 @@ use crate::{
     policy::BreakerPolicy,
     queue::QueueState,
     time::Timestamp,
-    vantage::Verdict,
+    vantage::{FleetView, Verdict},
 };
 
 /// Calls that are slower than usual for less time may be a pause.
 const PAUSE: Duration = Duration::from_millis(1500);
 
+/// So many requests without a failure in the last second show that a backend serves again.
+const SERVED_AGAIN: u64 = 3;
+
 /// What is known of a backend beside its outcomes.
 pub(super) struct Opening<'a> {
     pub(super) policy: &'a BreakerPolicy,
+    pub(super) view: &'a FleetView,
     pub(super) queue: QueueState,
     pub(super) in_flight: &'a InFlight,
     /// The outcomes are the fleet's, not one agent's.
@@ -29,6 +33,7 @@ impl Opening<'_> {
         let (for_fleet, for_pops) = match verdict.evidence.rule {
             TripReason::SlowCallRate => self.if_slow(&verdict.evidence, now),
             TripReason::OverloadRate if self.throttle_is_enough() => (false, false),
+            _ if self.sees_fleet && serves_again(&verdict) => (false, false),
             _ if self.policy.is_alone => self.if_alone(&verdict),
             _ => (true, true),
         };
@@ -43,7 +48,14 @@ impl Opening<'_> {
     fn if_slow(&self, evidence: &Evidence, now: Timestamp) -> (bool, bool) {
         let is_learned = self.policy.slow_call_duration.is_none();
         let may_be_pause = is_learned && now.since(evidence.overall.onset) < PAUSE;
-        let is_crowded = self.queue.is_crowded || (is_learned && self.queue.is_slow_by_demand);
+        // A crowd delays answers; it does not stop them.
+        let is_answering = self
+            .view
+            .pops
+            .iter()
+            .any(|pop| pop.total.total_since(evidence.overall.onset).requests > 0);
+        let is_crowded =
+            is_answering && (self.queue.is_crowded || (is_learned && self.queue.is_slow_by_demand));
         (!is_crowded && !may_be_pause, !is_crowded && !is_learned)
     }
 
@@ -109,4 +121,10 @@ impl Opening<'_> {
 /// several runs of failures.
 const fn fails_in_part(verdict: &Verdict) -> bool {
     verdict.recent.failures > verdict.evidence.overall.bad.saturating_mul(2)
+}
+
+/// Evidence may convict late, as when another region recovers from the same outage and the thresholds fall.
+fn serves_again(verdict: &Verdict) -> bool {
+    let recent = verdict.recent;
+    recent.requests >= SERVED_AGAIN && recent.failures + recent.overloads == 0
 }

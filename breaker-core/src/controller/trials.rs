@@ -4,9 +4,9 @@
 //! Leases are part of the committed breaker, so the policy's limit holds whatever crashes. Each
 //! replica grants them to its own agents, and one commit wins.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
-use super::{CANDIDATES_TOLD, Observations, Surroundings};
+use super::{Observations, Surroundings};
 use crate::{
     breaker::{Breaker, Circuit, Input, TrialCandidate, TrialLease, TrialOutcome, choose_trial},
     ids::PopId,
@@ -18,9 +18,6 @@ use crate::{
 
 /// Time with no request in flight after which an agent loses its lease.
 pub const IDLE_FOR: Duration = Duration::from_secs(5);
-
-/// Time without demand, while agents report, after which a HALF_OPEN circuit closes.
-const UNWANTED_FOR: Duration = Duration::from_secs(10);
 
 /// Requests a second of the agents that hold leases while callers wait for a recovery.
 const TRIAL_DEMAND: f64 = 3.0;
@@ -156,20 +153,6 @@ fn spares_unhealthy(circuit: &Circuit, policy: &BreakerPolicy, now: Timestamp) -
     }
 }
 
-/// Circuits for which successful probes count as trials. With demand only requests do, as a passing
-/// check does not prove that requests succeed.
-pub(super) fn tried_by_probes(
-    breaker: &Breaker,
-    observed: &Observations<'_>,
-    policy: &BreakerPolicy,
-    now: Timestamp,
-) -> Vec<Option<PopId>> {
-    match observed.check_interval.is_some() && observed.has_no_demand() {
-        true => breaker.wants_trial(policy, now),
-        false => Vec::new(),
-    }
-}
-
 /// A circuit's last successful probe, as a trial.
 pub(super) fn probe_as_trial(
     pop: Option<PopId>,
@@ -181,37 +164,4 @@ pub(super) fn probe_as_trial(
         pop,
         interval,
     })
-}
-
-/// Circuits that close for lack of demand, so that a standby region is available when needed. With
-/// health checks, these decide instead. Missing reports, as after a start, do not count as no demand.
-/// Updates `since`, when each circuit was first found unwanted.
-pub(super) fn long_unwanted(
-    since: &mut BTreeMap<Option<PopId>, Timestamp>,
-    breaker: &Breaker,
-    observed: &Observations<'_>,
-    policy: &BreakerPolicy,
-    now: Timestamp,
-) -> Vec<Option<PopId>> {
-    let view = observed.view;
-    let is_covered = view.agents_known > 0 && 2 * view.agents_reporting >= view.agents_known;
-    let knows_demand = is_covered && observed.demand.is_some();
-    let mut unwanted = match knows_demand && observed.check_interval.is_none() {
-        true => breaker.wants_trial(policy, now),
-        false => Vec::new(),
-    };
-    unwanted.retain(|pop| !is_wanted(pop.as_ref(), observed));
-    since.retain(|pop, _| unwanted.contains(pop));
-    unwanted.retain(|pop| now.since(*since.entry(pop.clone()).or_insert(now)) >= UNWANTED_FOR);
-    unwanted
-}
-
-/// Whether an agent of this POP, or any, wants the backend. A full list of agents may lack some, so
-/// then every POP counts.
-fn is_wanted(pop: Option<&PopId>, observed: &Observations<'_>) -> bool {
-    let wanting = observed.wanting;
-    match pop {
-        None => !observed.has_no_demand(),
-        Some(pop) => wanting.len() >= CANDIDATES_TOLD || wanting.iter().any(|c| c.pop == *pop),
-    }
 }

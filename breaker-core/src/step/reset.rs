@@ -1,5 +1,5 @@
-//! Resets the breaker of a backend that is known to be healthy: after a drill, or after agents have returned
-//! to it by themselves.
+//! Resets the breaker of a backend that is known to be healthy or new: after a drill, after agents have returned
+//! to it by themselves, or when its endpoints are replaced.
 
 use std::time::Duration;
 

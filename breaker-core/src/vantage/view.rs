@@ -203,6 +203,14 @@ pub struct FleetView {
 }
 
 impl FleetView {
+    /// Whether any outcome since then was bad.
+    pub(crate) fn has_trouble_since(&self, since: Timestamp) -> bool {
+        self.pops.iter().any(|pop| {
+            let seen = pop.total.seen_since(since);
+            seen.counts.failures + seen.counts.overloads + seen.counts.slow + seen.overdue > 0
+        })
+    }
+
     /// Adds another replica's view.
     pub fn merge(&mut self, other: &Self) {
         for view in &other.pops {

@@ -42,6 +42,8 @@ pub(super) fn need(path: &str) -> Need {
             _,
         )
         | ("rampmeter.v1.EndpointService", "ListEndpointDrains")
+        | ("rampmeter.v1.RegionService", "ListRegions" | "PredictLoss")
+        | ("rampmeter.v1.ShadowService", "GetShadowReport")
         | ("rampmeter.v1.SplitService", "ListSplits")
         | ("rampmeter.v1.OperatorService", "GetConfig")
         | ("rampmeter.v1.IdentityService", "ListRevocations") => Need::Role(Role::Viewer),
@@ -50,6 +52,7 @@ pub(super) fn need(path: &str) -> Need {
             "OverrideBackend" | "ClearOverride" | "DrainRegion" | "ClearDrain" | "ApprovePlan"
             | "StartDrill" | "StopDrill",
         )
+        | ("rampmeter.v1.RegionService", "DrainMovableServices")
         | ("rampmeter.v1.SplitService", "RollBackSplit" | "ResumeSplit")
         | ("rampmeter.v1.EndpointService", "DrainEndpoint" | "ClearEndpointDrain") => {
             Need::Role(Role::Operator)

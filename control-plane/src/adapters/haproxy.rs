@@ -3,6 +3,7 @@
 //! Neither proves who sends. So the ports are off by default, and a list of addresses says who may send, and from which
 //! POP. Any replica can answer a check; an HAProxy is an agent of the one that gets its log.
 
+mod changed;
 mod lines;
 mod ports;
 
@@ -54,6 +55,9 @@ const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
 /// An HAProxy has a backend for this long after it last asked about it.
 const ASKED_FOR: Duration = Duration::from_secs(15);
+
+/// How long a redispatch is noted, and a silent HAProxy with changed weights is known.
+const REMEMBERED_FOR: Duration = Duration::from_hours(1);
 
 /// Requests a second that are assumed of an HAProxy whose log goes elsewhere.
 const ASSUMED_DEMAND: f64 = 100.0;
@@ -119,7 +123,10 @@ struct HaProxy {
     refused: Option<Instant>,
     /// When it last asked about each backend.
     asked: BTreeMap<BackendName, Instant>,
+    changed: changed::Changed,
     has_logged: bool,
+    /// When a line last showed a redispatch.
+    redispatched: Option<Instant>,
     unmapped: BTreeSet<String>,
     /// Outcomes since its last report, and when that was.
     counts: BTreeMap<BackendName, Outcomes>,
@@ -179,12 +186,13 @@ impl HaProxys {
                 let backend = haproxy.backend(fleet, question.server);
                 // A backend that has left the fleet file must not stay down.
                 self.count(from, backend.as_ref().map(drop).map_err(Clone::clone));
-                let weight = backend
-                    .ok()
-                    .map(|backend| haproxy.weight(&self.plane, fleet, backend));
-                Ok(weight
-                    .unwrap_or(Some(None))
-                    .map(|weight| question.answer(weight)))
+                let Ok(backend) = backend else {
+                    return Ok(Some(question.answer(None, false)));
+                };
+                let weight = haproxy.weight(&self.plane, fleet, backend.clone());
+                Ok(weight.map(|weight| {
+                    question.answer(weight, haproxy.changed.follow(&backend, weight))
+                }))
             })
         });
         answered.unwrap_or_else(|refused| {
@@ -308,7 +316,9 @@ impl HaProxy {
             heard: Instant::now(),
             refused: None,
             asked: BTreeMap::new(),
+            changed: changed::Changed::default(),
             has_logged: false,
+            redispatched: None,
             unmapped: BTreeSet::new(),
             counts: BTreeMap::new(),
             reported: Instant::now(),
@@ -346,6 +356,10 @@ impl HaProxy {
             return Ok(());
         }
         let backend = self.backend(fleet, line.server)?;
+        self.redispatched = line
+            .is_redispatched
+            .then(Instant::now)
+            .or(self.redispatched);
         let is_new =
             |proxy: &Proxy| !proxy.is_straggler(&backend, proxy.plane.clock.now() - line.took);
         if self.proxy.as_ref().is_some_and(is_new) {
@@ -428,11 +442,17 @@ impl HaProxy {
                 self.asked
                     .is_empty()
                     .then(|| "no agent check has come".to_owned()),
+                self.redispatched.filter(|at| at.elapsed() < REMEMBERED_FOR).map(|_| "it redispatches requests, and its log does not name the servers that failed them".to_owned()),
                 (!self.unmapped.is_empty())
                     .then(|| format!("unmapped servers: {}", some(self.unmapped.iter()))),
             ];
             proxy.set_notes(notes.into_iter().flatten().collect());
         }
-        self.heard.elapsed() < ASKED_FOR
+        self.heard.elapsed()
+            < if self.changed.is_empty() {
+                ASKED_FOR
+            } else {
+                REMEMBERED_FOR
+            }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use breaker_core::{FailureCounts, weights::Ends, window::SLOT};
+use breaker_core::{FailureCounts, shed::ShedKey, weights::Ends, window::SLOT};
 use rampmeter_api::v1;
 
 /// Since the proxy's last report.
@@ -26,6 +26,17 @@ pub(super) struct Outcomes {
     pub(super) waited: Duration,
     /// Counts by the bucket of a [histogram](breaker_core::histogram).
     pub(super) latency: BTreeMap<u32, u64>,
+    /// Of the first [`ENDPOINTS_KEPT`].
+    pub(super) endpoints: Vec<AtEndpoint>,
+}
+
+const ENDPOINTS_KEPT: usize = 64;
+
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(super) struct AtEndpoint {
+    pub(super) key: ShedKey,
+    pub(super) served: u64,
+    pub(super) failed: u64,
 }
 
 /// The time that a report covers.
@@ -37,6 +48,19 @@ pub(super) struct Span {
 }
 
 impl Outcomes {
+    /// Says at which endpoint some of them were.
+    pub(super) fn count_at(&mut self, key: ShedKey, served: u64, failed: u64) {
+        if let Some(known) = self.endpoints.iter_mut().find(|known| known.key == key) {
+            (known.served, known.failed) = (known.served + served, known.failed + failed);
+        } else if served + failed > 0 && self.endpoints.len() < ENDPOINTS_KEPT {
+            self.endpoints.push(AtEndpoint {
+                key,
+                served,
+                failed,
+            });
+        }
+    }
+
     pub(super) fn ended(&self) -> u64 {
         self.served + self.failed + self.overloads
     }

@@ -1,6 +1,7 @@
 //! One Envoy or HAProxy as an agent: its session, its reports, its trials, and the weights that it is to get.
 
 mod report;
+mod siblings;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,6 +11,7 @@ use std::{
 };
 
 use breaker_core::{BackendName, Timestamp, breaker::TrialOutcome, ids::ServiceName};
+use fleet_config::Kind;
 use tokio::sync::mpsc;
 
 use super::{
@@ -28,6 +30,12 @@ const OBEYS_WITHIN: Duration = Duration::from_secs(5);
 
 /// A trial that is not over after this time has not failed at once, if it was sent or so many requests have come.
 const TRIAL_WAITS: (Duration, f64) = (Duration::from_secs(1), 4.0);
+
+/// At so many requests a second, some seconds without any are no chance.
+const BUSY: f64 = 3.0;
+
+/// A busy backend's requests count as stopped during this time after the last one.
+const STOPPED: std::ops::Range<Duration> = Duration::from_secs(10)..Duration::from_mins(10);
 
 /// It leaves the fleet when this is dropped.
 pub(super) struct Proxy {
@@ -53,6 +61,9 @@ pub(super) struct Proxy {
 struct BackendUse {
     /// When one last wanted it.
     wanted: Timestamp,
+    /// Its service was [`BUSY`] then.
+    was_busy: bool,
+    siblings: siblings::Siblings,
     in_flight: u64,
     is_out: bool,
     /// When it was last taken out.
@@ -140,6 +151,17 @@ impl Proxy {
             .iter()
             .filter(|(_, used)| used.is_disobeyed)
             .map(|(name, _)| name)
+    }
+
+    /// Backends whose service had many requests, and suddenly has none.
+    pub(super) fn stopped(&self) -> impl Iterator<Item = &BackendName> {
+        let now = self.plane.clock.now();
+        let stopped = self.backends.iter().filter(move |(name, used)| {
+            used.was_busy
+                && STOPPED.contains(&now.since(used.wanted))
+                && self.demand(Some(name.service())) < 0.1
+        });
+        stopped.map(|(name, _)| name)
     }
 
     /// Its requests a second for one service, or for all.
@@ -247,7 +269,20 @@ impl Proxy {
                         .record_waiting_trial();
                 }
                 if trial.sent.is_none() && now.since(trial.granted) >= OFFERED_FOR {
-                    trial.end(&self.plane, name, TrialOutcome::Returned);
+                    // A busy Envoy has routed requests there, and reports none that found no healthy host.
+                    let has_vanished = self.session.kind == Kind::Envoy
+                        && weight.is_some()
+                        && self.steerable.contains(name)
+                        && demand >= BUSY;
+                    trial.end(
+                        &self.plane,
+                        name,
+                        if has_vanished {
+                            TrialOutcome::Failed
+                        } else {
+                            TrialOutcome::Returned
+                        },
+                    );
                 }
                 used.unweighted_since = None;
             }

@@ -7,6 +7,7 @@ mod hosts;
 pub mod identity;
 pub mod operator;
 mod paging;
+mod regions;
 mod splits;
 
 #[doc(hidden)]
@@ -17,14 +18,15 @@ use rampmeter_api::v1::{
     endpoint_service_server::EndpointServiceServer, fleet_service_server::FleetServiceServer,
     history_service_server::HistoryServiceServer, host_service_server::HostServiceServer,
     identity_service_server::IdentityServiceServer, operator_service_server::OperatorServiceServer,
-    revocation_service_server::RevocationServiceServer, split_service_server::SplitServiceServer,
+    region_service_server::RegionServiceServer, revocation_service_server::RevocationServiceServer,
+    shadow_service_server::ShadowServiceServer, split_service_server::SplitServiceServer,
     token_service_server::TokenServiceServer,
 };
 use tonic::service::Routes;
 
 use self::{
     endpoints::Endpoints, fleet::Reader, history::History, hosts::Hosts, identity::Identities,
-    operator::Operator, splits::Splits,
+    operator::Operator, regions::Regions, splits::Splits,
 };
 use crate::plane::Plane;
 
@@ -42,6 +44,8 @@ pub fn all(plane: &Arc<Plane>) -> Routes {
         .add_service(EndpointServiceServer::new(Endpoints(plane.clone())))
         .add_service(SplitServiceServer::new(Splits(plane.clone())))
         .add_service(HistoryServiceServer::new(History(plane.clone())))
+        .add_service(RegionServiceServer::new(Regions(plane.clone())))
+        .add_service(ShadowServiceServer::new(Regions(plane.clone())))
         .add_service(HostServiceServer::new(Hosts(plane.clone())))
         .add_service(FleetServiceServer::new(Reader::new(plane.clone())))
 }

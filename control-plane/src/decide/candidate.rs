@@ -48,7 +48,7 @@ pub struct Episode {
     pub closed: Option<Timestamp>,
     /// The reason to open.
     pub reason: TripReason,
-    /// Requests that wanted the backend meanwhile.
+    /// Requests that wanted the backend meanwhile, and for which no other region had room.
     pub rejected: f64,
     /// The highest rate for which other regions had room, requests a second.
     pub moved: f64,
@@ -201,7 +201,7 @@ impl Beside {
         let past = now.since(self.looked).as_secs_f64();
         self.looked = now;
         if let Some(open) = self.open_episode() {
-            open.rejected += demand * past;
+            open.rejected += (demand - samples.room).max(0.0) * past;
             open.moved = open.moved.max(demand.min(samples.room));
         }
         let open = self.breaker.fleet.state() != StateName::Closed;

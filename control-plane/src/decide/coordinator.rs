@@ -290,10 +290,14 @@ impl Coordinator {
             let seen = self.plane.board.get(name);
             let since = seen.map_or_else(Timestamp::default, |s| s.breaker.evidence_since());
             let kept = candidate::widened(fleet, name, policy);
-            // The live policy selects the worst witnesses.
-            let since = since.max(now - policy.window);
             let figures = &self.plane.figures;
-            let view = figures.view(name, &kept, memory.controller.baseline(), since, now);
+            let view = figures.view_keeping(
+                name,
+                (policy, kept.window),
+                memory.controller.baseline(),
+                since,
+                now,
+            );
             match figures.probes.join(view, name, now) {
                 Some(mut view) => {
                     view.fleet.agents_known = known;

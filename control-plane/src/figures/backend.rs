@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use breaker_core::{
     Accused, AgentId, BreakerPolicy, FleetView, PopId, PopView, Timestamp, Window, accused,
-    asking::Refusals, breaker::TrialCandidate, evidence::Baseline, waits::Waits,
+    asking::Refusals, breaker::TrialCandidate, evidence::Baseline, waits::Waits, window::reach,
 };
 use indexmap::IndexMap;
 
@@ -38,6 +38,8 @@ pub(super) struct BackendFigures {
     pub(super) compacted: Compaction,
     pub(super) refusals: Refusals,
     pub(super) latency: Latency,
+    /// The last report with requests.
+    pub(super) used_at: Timestamp,
     /// Requests since the last look.
     pub(super) waits: Waits,
 }
@@ -102,6 +104,17 @@ pub(super) struct AgentFigures {
 }
 
 impl AgentFigures {
+    /// It has been silent for long: only its outcomes still count.
+    fn forget_gauges(&mut self) {
+        (
+            self.in_flight,
+            self.waiting,
+            self.queued,
+            self.is_open,
+            self.waits,
+        ) = Default::default();
+    }
+
     /// Gives its window the same slots as its POP's sum, so that it can be subtracted.
     pub(super) fn compact(&mut self, like: Compaction) {
         if std::mem::replace(&mut self.compacted, like.at) != like.at {
@@ -145,15 +158,23 @@ impl BackendFigures {
         }
     }
 
-    pub(super) fn forget(&mut self, keep: Duration, now: Timestamp) {
+    /// The age of its oldest evidence.
+    fn reach(&self, window: Duration, now: Timestamp) -> Duration {
+        reach(self.pops.iter().flat_map(|pop| &pop.total), window, now)
+    }
+
+    /// Forgets what is older than `span`, except outcomes from `since` on that are still evidence.
+    pub(super) fn forget(&mut self, span: Duration, since: Timestamp, now: Timestamp) {
         let before = self.compacted;
         // The clock may have jumped back.
         if now >= before.at && now.since(before.at) < FORGET_EVERY {
             return;
         }
+        self.sum_missing();
+        let keep = self.reach(span, now).min(now.since(since)).max(span);
         self.compacted = Compaction { at: now, keep };
-        // Only a later compaction of the same span includes an earlier one.
-        let includes = now > before.at && keep == before.keep;
+        // A later compaction includes an earlier one, unless it keeps older outcomes.
+        let includes = now > before.at && now - keep >= before.at - before.keep;
         for pop in &mut self.pops {
             pop.how.forget(now);
             if let Some(total) = &mut pop.total {
@@ -162,9 +183,13 @@ impl BackendFigures {
         }
         for at in (0..self.agents.len()).rev() {
             let agent = &mut self.agents[at];
-            if now.since(agent.last_report) > keep {
-                self.agents.swap_remove_index(at);
-                continue;
+            if now.since(agent.last_report) > span {
+                agent.compact(self.compacted);
+                if agent.window.is_empty() {
+                    self.agents.swap_remove_index(at);
+                    continue;
+                }
+                agent.forget_gauges();
             }
             if !includes {
                 agent.compact(before);
@@ -172,7 +197,7 @@ impl BackendFigures {
             if !includes || agent.has_trouble || now.since(agent.newest) >= keep {
                 agent.compact(self.compacted);
             }
-            agent.metered.compact(now, keep);
+            agent.metered.compact(now, span);
             agent.forget_accused(keep, now);
         }
         self.rates.forget(now);
@@ -217,7 +242,11 @@ impl BackendFigures {
         now: Timestamp,
     ) -> ReplicaView {
         self.sum_missing();
-        let pops = self.pop_views(policy, baseline, since);
+        let pops = self.pop_views(
+            policy,
+            baseline,
+            since.max(now - self.reach(policy.window, now)),
+        );
         let sums = self.sums();
         let demand = self.rates.over(SPAN, now);
         let [max_retry_after, second_retry_after] = self.retry_after(now);

@@ -39,7 +39,7 @@ const LONGEST_ROUND_TRIP: Duration = Duration::from_millis(400);
 /// The result of accepting a report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Intake {
-    /// Backends that had no traffic of this replica's agents before.
+    /// Backends that had no traffic of this replica's agents lately.
     pub woken: Vec<BackendName>,
     /// Backends with failures, to be judged at once.
     pub urgent: Vec<BackendName>,
@@ -113,7 +113,10 @@ impl Figures {
                 continue;
             };
             let of_backend = backends.entry(name.clone()).or_default();
-            if of_backend.agents.is_empty() {
+            let is_used = wire.demand > 0 || !wire.slots.is_empty();
+            let was_idle =
+                is_used && now.since(std::mem::replace(&mut of_backend.used_at, now)) > SPAN / 2;
+            if was_idle || of_backend.agents.is_empty() {
                 intake.woken.push(name.clone());
             }
             let (is_timed, wanted) = (waits.is_some(), of_backend.waits.wanted);

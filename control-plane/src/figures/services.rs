@@ -71,6 +71,8 @@ struct Reporting {
     /// Its first report covers the time since then.
     since: Timestamp,
     last_report: Timestamp,
+    /// That one came sooner than a calm report would.
+    is_hot: bool,
     /// Requests it may still claim, as of its last report.
     budget: u64,
     /// When its first report after a gap arrived, and since when there was none: the
@@ -152,7 +154,7 @@ impl Services {
             let demand = match all {
                 // Cutting single reports would lose their random peaks and keep their troughs.
                 Some(all) => {
-                    let judged = (from.min(reporting.span(now).0), now);
+                    let judged = (from.min(reporting.span(now, now).0), now);
                     of_service.believe(agent, judged, said, &all, &mut taken.cut)
                 }
                 None => said,
@@ -225,6 +227,7 @@ impl Reporting {
             return Self {
                 since: now - covers.max(CALM_REPORT),
                 last_report: now,
+                is_hot: false,
                 budget: BUDGET,
                 late: None,
             };
@@ -234,6 +237,7 @@ impl Reporting {
         let late = (REPORTED_WITHIN..=SPAN).contains(&silence);
         Self {
             last_report: now,
+            is_hot: silence < CALM_REPORT * 9 / 10,
             budget: before.budget.saturating_add(earned).min(BUDGET),
             late: late.then_some((now, before.last_report)).or(before.late),
             ..before
@@ -253,9 +257,14 @@ impl Reporting {
         late.map_or(from, |late| late.min(from))
     }
 
-    /// The time over which its demand is taken.
-    fn span(&self, now: Timestamp) -> (Timestamp, Timestamp) {
-        let end = self.last_report.max(now - REPORTED_WITHIN);
+    /// The time over which its demand is taken, for a service whose demand is `known_until` then.
+    fn span(&self, known_until: Timestamp, now: Timestamp) -> (Timestamp, Timestamp) {
+        let known = if self.is_hot {
+            known_until.min(self.last_report)
+        } else {
+            self.last_report
+        };
+        let end = known.max(now - REPORTED_WITHIN);
         (self.since.max(end - DEMAND_SPAN), end)
     }
 }
@@ -346,7 +355,7 @@ impl ServiceFigures {
         let mut pops = BTreeMap::<&PopId, ByPriority>::new();
         for (agent, wanting) in &mut self.agents {
             if let Some(reporting) = wanting.find(agent, reporting) {
-                let (from, to) = reporting.span(now);
+                let (from, to) = reporting.span(wanting.known_until(now), now);
                 let rate = wanting.rate(from, to);
                 wanting.show(rate.total());
                 *pops.entry(&wanting.pop).or_default() += rate;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use breaker_core::{
     AgentId, BackendName, BreakerPolicy, Counts, PopId, PopView, Timestamp, Window,
     evidence::Baseline,
+    window::{LONGEST_REACH, reach},
 };
 use rampmeter_api::{convert::duration, v1};
 
@@ -149,11 +150,13 @@ fn a_slot_older_than_the_window_is_cut() {
 }
 
 #[test]
-fn an_agent_that_left_is_forgotten_after_the_window() {
-    let figures = Figures::default();
-    record(&figures, "a", report(vec![slot(0, 1, 1)]), NOW);
-    assert!(view(&figures, NOW + Duration::from_secs(10)).is_some());
-    assert_eq!(view(&figures, NOW + Duration::from_secs(11)), None);
+fn an_agent_that_left_is_forgotten_with_its_evidence() {
+    for (requests, kept) in [(40, Duration::from_secs(10)), (1, LONGEST_REACH)] {
+        let figures = Figures::default();
+        record(&figures, "a", report(vec![slot(0, requests + 1, 1)]), NOW);
+        assert!(view(&figures, NOW + kept).is_some());
+        assert_eq!(view(&figures, NOW + kept + Duration::from_secs(1)), None);
+    }
 }
 
 #[test]
@@ -351,8 +354,9 @@ proptest::proptest! {
                 let counts = Counts { requests: 2, failures: failures.into(), ..Counts::default() };
                 windows[agent].record(now - Duration::from_millis(age.into()), counts);
             }
+            let kept = reach(windows.iter(), policy.window, now);
             for window in &mut windows {
-                window.compact(now, policy.window);
+                window.compact(now, kept);
             }
             let Some(pop) = view(&figures, now).and_then(|mut view| view.fleet.pops.pop()) else {
                 assert!(windows.iter().all(Window::is_empty));

@@ -81,9 +81,15 @@ impl<R: Record> Table<R> {
         self.rows.values().map(|row| &row.record)
     }
 
-    /// Records with keys from `first` up to `end`.
-    pub(crate) fn range(&self, first: String, end: String) -> impl DoubleEndedIterator<Item = &R> {
-        self.rows.range(first..end).map(|(_, row)| &row.record)
+    /// Records whose keys begin with `NAME@`.
+    pub(crate) fn of<'a>(
+        &'a self,
+        name: &str,
+    ) -> impl DoubleEndedIterator<Item = &'a R> + use<'a, R> {
+        // `A` follows `@`.
+        self.rows
+            .range(format!("{name}@")..format!("{name}A"))
+            .map(|(_, row)| &row.record)
     }
 
     /// Replaces a record, for all replicas.

@@ -12,7 +12,7 @@ use super::{end, situation::Situation, start, words};
 use crate::{figures::SPAN, journal::Record};
 
 /// Trouble that returns within this time continues the last outage.
-const CONTINUES_WITHIN: Duration = Duration::from_mins(1);
+pub(super) const CONTINUES_WITHIN: Duration = Duration::from_mins(1);
 
 /// Longest wait for the plan to bring all traffic back. A full region never gets all of it.
 const RETURNS_WITHIN: Duration = Duration::from_mins(1);

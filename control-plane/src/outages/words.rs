@@ -116,7 +116,7 @@ fn lasted(outage: &OutageRecord, now: Timestamp) -> String {
     span(end(outage).unwrap_or(now).since(start(outage)))
 }
 
-fn span(span: Duration) -> String {
+pub(super) fn span(span: Duration) -> String {
     match span.as_secs() {
         seconds @ 0..120 => format!("{seconds} s"),
         seconds @ 120..7200 => format!("{} min", seconds / 60),
@@ -131,7 +131,7 @@ pub(super) fn date_and_time(at: Timestamp) -> String {
 }
 
 /// "18:30 UTC", with the date if that is not today.
-fn clock(at: Timestamp, now: Timestamp) -> String {
+pub(super) fn clock(at: Timestamp, now: Timestamp) -> String {
     let (at, now) = (date_and_time(at), date_and_time(now));
     let from = if at.get(..10) == now.get(..10) { 11 } else { 0 };
     format!("{} UTC", at.get(from..16).unwrap_or(&at))

@@ -91,9 +91,14 @@ impl ReplicaView {
         all
     }
 
-    /// No agent has used it lately, wants it or checks its health.
+    /// No agent has used it lately, wants it or checks its health, and none of its last requests was bad.
     pub fn is_idle(&self) -> bool {
-        self.fleet.pops.is_empty() && self.demand_milli == 0 && self.endpoints.is_empty()
+        let has_trouble = || self.fleet.pops.iter().any(|pop| pop.total.has_trouble());
+        self.demand_milli == 0
+            && self.in_flight == 0
+            && self.accepted <= 0.0
+            && !has_trouble()
+            && self.endpoints.is_empty()
     }
 
     /// The backend's load, as the throttle uses it.

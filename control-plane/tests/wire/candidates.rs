@@ -85,7 +85,7 @@ async fn it_lists_the_outage_in_which_it_would_have_opened() {
         }
         let answer = get(&replica, "pay").await.expect("an answer");
         let east = answer.backends.iter().find(|b| b.name == EAST)?.clone();
-        (east.would_have_rejected > 0).then_some((answer, east))
+        (east.episodes.first()?.would_have_moved_per_second > 0.0).then_some((answer, east))
     })
     .await;
     let (answer, east) = opened;
@@ -98,7 +98,7 @@ async fn it_lists_the_outage_in_which_it_would_have_opened() {
     assert_eq!(episode.reason(), v1::TripReason::FailureRate);
     assert!(episode.close_time.is_none(), "it lasts");
     // us-west has room without end: its capacity is not configured.
-    assert!(episode.would_have_moved_per_second > 0.0, "{episode:?}");
+    assert_eq!(east.would_have_rejected, 0, "{episode:?}");
     assert!(
         east.summary.starts_with("would be open since"),
         "{}",

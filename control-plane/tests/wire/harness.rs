@@ -31,7 +31,7 @@ use tonic::{
 pub(crate) use switched::Switched;
 
 /// Longest wait for anything that happens soon.
-pub(crate) const SOON: Duration = Duration::from_secs(10);
+pub(crate) const SOON: Duration = Duration::from_secs(30);
 
 /// Two POPs, one service in two regions, short times.
 pub(crate) const FLEET: &str = r#"

@@ -186,6 +186,23 @@ impl Addresses {
         self.targets.load().iter().all(|target| fails(target))
     }
 
+    /// Whether another address is healthy and not drained; `serving`: nor ejected, and did not fail its last request.
+    pub(crate) fn has_sibling(&self, target: &TargetAddress, serving: bool, now: Instant) -> bool {
+        let unhealthy = self.unhealthy.load();
+        self.undrained().iter().any(|other| {
+            let serves = || {
+                other.ejections.failures.load(Relaxed) == 0
+                    && self.ejected_for(other, now).is_none()
+            };
+            let is_healthy = || {
+                !other.is_failing()
+                    && (unhealthy.0.is_empty()
+                        || !unhealthy.0.contains(&other.endpoint.to_string()))
+            };
+            !std::ptr::eq(&**other, target) && (!serving || serves()) && is_healthy()
+        })
+    }
+
     /// Endpoints with an address that is ejected.
     pub(crate) fn ejected(&self, now: Instant) -> Vec<String> {
         self.those(|target| self.ejected_for(target, now).is_some())

@@ -26,6 +26,7 @@ use crate::{
         dirty_set::Mark,
         diversion::{DiversionCounters, DiversionReason},
         latency_baseline::{Judged, Usual, Usuals},
+        outliers::endpoints::FailedEndpoints,
         outliers::samples::{Moved, Notes, RecentRequests},
         permit::Permit,
         recorder::{Recorder, Tally},
@@ -99,6 +100,7 @@ impl Backend {
             answered_ms: AtomicU64::new(0),
             failing: AtomicBool::new(false),
             moved: Moved::default(),
+            failed_endpoints: FailedEndpoints::default(),
             shuts: AtomicU32::new(0),
             wake,
         });
@@ -224,6 +226,7 @@ pub struct SharedState {
     pub(crate) failing: AtomicBool,
     /// URLs that fail at this backend only.
     pub moved: Moved,
+    pub(crate) failed_endpoints: FailedEndpoints,
     /// How often its breaker has opened here.
     pub(crate) shuts: AtomicU32,
     /// Wakes the reporter.
@@ -308,9 +311,13 @@ impl Shard {
         self.waits.start(admitted);
     }
 
-    /// Whether such a request should try other regions first.
+    /// Whether such a request should try other regions first. In SHADOW only health checks are a reason.
     pub(crate) fn is_avoided(&self, info: &RequestInfo, now: Timestamp) -> bool {
-        self.shared.avoid.is_on(now) || self.shared.moved.is_on(info.kind.url, now)
+        let has_reason =
+            self.shared.avoid.is_on(now) || self.shared.moved.is_on(info.kind.url, now);
+        has_reason
+            && (!self.shared.stance.load().shadow
+                || self.shared.avoid.holds(DiversionReason::Unhealthy, now))
     }
 
     /// Why such a request should; `None` if the reason has ended meanwhile.

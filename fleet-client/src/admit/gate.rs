@@ -453,6 +453,7 @@ impl Admission<'_> {
             shuts,
             fault: self.fault(shard),
             moved_from: None,
+            failed_at: Default::default(),
             finished: false,
             tentative: false,
             counted: false,

@@ -19,6 +19,7 @@ use crate::admit::{
     backpressure::places::Ending,
     diversion::MovedFrom,
     lease::Lease,
+    outliers::endpoints::FailedAt,
     overdue::Waited,
     recorder::{Counts, Tally},
     refusal::RefusalReason,
@@ -72,6 +73,7 @@ pub struct Admitted {
     pub(crate) fault: Option<Fault>,
     /// It was meant for another backend.
     pub moved_from: Option<MovedFrom>,
+    pub(crate) failed_at: FailedAt,
     pub(crate) finished: bool,
     /// Another attempt may follow, so its failure may never reach its caller.
     pub(crate) tentative: bool,
@@ -308,6 +310,9 @@ impl Permit {
     fn count(&self, class: OutcomeClass) -> bool {
         let recorder = &self.shard.recorder;
         let overdue = self.waited.get() == Waited::TooLong;
+        if let (OutcomeClass::Failure(_), FailedAt::Endpoint(endpoint)) = (class, self.failed_at) {
+            self.shard.shared.failed_endpoints.add(endpoint);
+        }
         recorder.count(Tally::of_outcome(class));
         if class == OutcomeClass::Overload {
             self.shard.shared.spill.refused(self.admitted);

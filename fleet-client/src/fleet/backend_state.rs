@@ -150,6 +150,13 @@ impl BackendState {
         }
     }
 
+    /// Its endpoints were replaced.
+    pub(super) fn forget_evidence(&mut self, now: Timestamp) {
+        self.local.reset(now);
+        self.backend.shared.avoid.end_slow(now);
+        self.backend.shared.avoid.end_resets(now);
+    }
+
     /// It left the configuration; its last requests pass.
     pub fn retire(&mut self) {
         self.give_back(|_| true);
@@ -250,6 +257,11 @@ impl BackendState {
         self.limit.get_or_insert_default().want(delta.wanted());
         self.pending.add(now, &delta, wanted);
         self.local.record(now, seen(&delta));
+        self.blame.endpoints.add(
+            &self.backend.shared.failed_endpoints,
+            seen(&delta).counts.failures,
+            now,
+        );
         true
     }
 
@@ -266,7 +278,7 @@ impl BackendState {
                 parts.fold((0, 0), |(a, b), (x, y)| (a + x, b + y))
             });
         }
-        self.blame.expire(now, self.local.configured.window);
+        self.blame.expire(now, self.local.reach(now));
         for url in self.blame.failing_alone(&self.local.configured) {
             if shared
                 .moved
@@ -278,7 +290,10 @@ impl BackendState {
         }
         if shared.moved.sweep(now) == 0 && !self.pending.is_hot(now) {
             shared.failing.store(false, Relaxed);
-            self.blame = Blame::default();
+            // At a quiet backend its entries are still evidence.
+            if self.local.reach(now) <= self.local.configured.window {
+                self.blame = Blame::default();
+            }
             self.notes = Vec::new();
             for shard in &self.backend.shards {
                 shard.notes.swap(&mut Vec::new());
@@ -455,7 +470,13 @@ impl BackendState {
             idempotent: self.idempotent(now),
             metered: fresh,
             alone: context.alone,
-            accused: self.blame.accused().iter().map(|a| a.evidence()).collect(),
+            accused: self
+                .blame
+                .accused()
+                .iter()
+                .map(|a| a.evidence())
+                .chain(self.blame.endpoints.evidence())
+                .collect(),
             now,
         };
         for happening in self.local.evaluate_with(&moment, self.tuning, self.queue()) {

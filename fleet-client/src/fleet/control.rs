@@ -12,7 +12,10 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::{BackendName, Steering, Timestamp, breaker::TrialOutcome, ids::ServiceName};
+use breaker_core::{
+    BackendName, Steering, Timestamp, breaker::TrialOutcome, endpoints::are_replaced,
+    ids::ServiceName,
+};
 use fleet_config::{FleetConfig, FleetFile, Kind};
 use rampmeter_api::{
     convert::{decision::Decision, duration_up_to},
@@ -311,12 +314,21 @@ impl Control {
         }
         let mut before = std::mem::take(&mut self.backends);
         for backend in next.backends() {
-            let Some((service, _)) = config.backend(&backend.name) else {
+            let Some((service, configured)) = config.backend(&backend.name) else {
                 continue;
             };
             let mut watched = match before.remove(&backend.name) {
                 Some(mut watched) => {
                     watched.set_policy(service);
+                    let old = table
+                        .config
+                        .as_ref()
+                        .and_then(|old| old.backend(&backend.name));
+                    if old
+                        .is_some_and(|(_, old)| are_replaced(&old.endpoints, &configured.endpoints))
+                    {
+                        watched.forget_evidence(now);
+                    }
                     watched
                 }
                 None => Box::new(BackendState::new(backend.clone(), service, now)),

@@ -180,6 +180,11 @@ impl Local {
         happenings
     }
 
+    /// See [`LocalBreaker::reach`].
+    pub(super) fn reach(&self, now: Timestamp) -> Duration {
+        self.breaker.reach(now)
+    }
+
     /// See [`LocalBreaker::is_failing`].
     pub(super) fn is_failing(&self, now: Timestamp) -> bool {
         self.breaker.is_failing(now)

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use breaker_core::{BackendName, Steering, Timestamp, health, queue::QueueState};
+use breaker_core::{
+    BackendName, Steering, Timestamp,
+    health::{Leaving, Standby},
+};
 
 use crate::fleet::control::Control;
 
@@ -30,29 +33,34 @@ impl Control {
             return true;
         };
         let queue = |name: &BackendName| self.backends.get(name).map(|watched| watched.queue());
-        let own = queue(name).unwrap_or_default();
-        let is_slow = own.is_slow() || self.backends.get(name).is_some_and(|w| w.is_slow(now));
-        // Callers that another region loses are a reason to return soon, but none to stay in one that fails.
+        let mut leaving = Leaving::default();
+        leaving.queue = queue(name).unwrap_or_default();
+        leaving.is_slow =
+            leaving.queue.is_slow() || self.backends.get(name).is_some_and(|w| w.is_slow(now));
         let stance = service.region(name).map(|own| own.shared.stance.load());
-        let is_left = is_slow || stance.is_some_and(|stance| stance.admission(now) < 1.0);
-        let is_better = |mut other: QueueState| {
-            if other.latency <= 0.0 {
-                other.latency = UNKNOWN_LATENCY;
+        leaving.has_moved =
+            leaving.is_slow || stance.is_some_and(|stance| stance.admission(now) < 1.0);
+        let mut others = service.regions.iter().filter(|other| other.name != *name);
+        others.all(|other| {
+            let mut queue = queue(&other.name).unwrap_or_default();
+            if queue.latency <= 0.0 {
+                queue.latency = UNKNOWN_LATENCY;
             }
-            other.can_replace(&own, is_slow) && !(is_left && other.loses_callers_of(&own))
-        };
-        let others = service.regions.iter().filter(|other| other.name != *name);
-        health::is_alone(others.map(|other| {
-            let drained = steering.is_some_and(|s| s.is_drained(other.name.region(), now));
-            let has_room = is_better(queue(&other.name).unwrap_or_default());
-            let is_metered = other.shared.stance.load().throttle().is_some();
-            let watched = self.backends.get(&other.name);
-            other
-                .availability(now)
-                .failing(watched.is_some_and(|watched| watched.local.is_failing(now)))
-                .drained(drained)
-                .full(is_metered || !has_room)
-        }))
+            let is_drained = steering.is_some_and(|s| s.is_drained(other.name.region(), now));
+            let is_failing = self
+                .backends
+                .get(&other.name)
+                .is_some_and(|watched| watched.local.is_failing(now));
+            let mut standby = Standby::new(
+                other
+                    .availability(now)
+                    .failing(is_failing)
+                    .drained(is_drained),
+                queue,
+            );
+            standby.is_metered = other.shared.stance.load().throttle().is_some();
+            standby.room(&leaving) <= 0.0
+        })
     }
 
     /// How long requests stay in the other regions of a backend's service, at most.

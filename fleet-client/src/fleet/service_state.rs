@@ -238,7 +238,7 @@ impl ServiceState {
             service: self.service.name.as_str().to_owned(),
             demand: Some(sum.wanted().into()),
             succeeded: sum.get(Tally::Success),
-            failed: sum.get(Tally::Failed),
+            failed: sum.get(Tally::Failed) + sum.get(Tally::Abandoned),
             refused: sum.get(Tally::Refused),
             shed: sum.get(Tally::Shed),
             shadowed: sum.get(Tally::Shadowed),

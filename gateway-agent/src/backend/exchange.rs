@@ -107,16 +107,16 @@ impl Exchange {
 
     /// Records the outcome, once.
     pub(crate) fn settle(&mut self, verdict: Verdict) {
-        if let Some(permit) = self.permit.take() {
-            self.load.judge(verdict.class);
+        if let Some(mut permit) = self.permit.take() {
+            self.load.judge_attempt(verdict.class, &mut permit);
             permit.finish(verdict.class, verdict.retry_after);
         }
     }
 
     /// Records the outcome of an attempt that may be retried.
     pub(crate) fn settle_attempt(&mut self, verdict: Verdict) -> Option<PendingOutcome> {
-        let permit = self.permit.take()?;
-        self.load.judge(verdict.class);
+        let mut permit = self.permit.take()?;
+        self.load.judge_attempt(verdict.class, &mut permit);
         Some(permit.finish_attempt(verdict.class, verdict.retry_after))
     }
 

@@ -206,7 +206,7 @@ impl Failed {
         }
         // A hang was counted for its region.
         if let Some(kind) = kind.filter(|_| !leaves) {
-            load.judge(OutcomeClass::Failure(kind));
+            load.judge_attempt(OutcomeClass::Failure(kind), &mut permit);
             if kind == FailureKind::Timeout {
                 load.observe(waited, Instant::now());
             }

@@ -105,7 +105,7 @@ impl Drop for Cancelled<'_> {
         permit.waited_for(waited);
         if had_time {
             let class = OutcomeClass::Failure(FailureKind::Timeout);
-            self.load.judge(class);
+            self.load.judge_attempt(class, &mut permit);
             self.load.observe(waited, Instant::now());
             permit.finish(class, None);
         }

@@ -48,9 +48,8 @@ pub(crate) async fn rehearse(
             };
         }
     };
-    let hopeful = |retry| is_worth_it(kind, retry, call);
     let class = OutcomeClass::Failure(kind);
-    let again = match call.retry.is_some_and(hopeful) {
+    let again = match is_worth_it(kind, call) {
         true => {
             let owed = permit.finish_attempt(class, None);
             Some(Box::new(Again { request, owed }))
@@ -68,13 +67,15 @@ pub(crate) async fn rehearse(
 }
 
 /// Whether such a failure would be retried.
-fn is_worth_it(kind: FailureKind, retry: &Retry, call: Call<'_>) -> bool {
+fn is_worth_it(kind: FailureKind, call: Call<'_>) -> bool {
+    let is_listed =
+        |retry: &Retry| call.trip.may_retry_answer() && retry.grpc_codes.contains(&UNAVAILABLE);
+    let may_go_on = call.retry.is_some() || call.may_move;
     match kind {
-        FailureKind::Connect => true,
+        FailureKind::Connect => may_go_on,
         FailureKind::Timeout => false,
         FailureKind::Http5xx | FailureKind::Reset | FailureKind::Grpc => {
-            call.trip.is_repeatable
-                || (call.trip.may_retry_answer() && retry.grpc_codes.contains(&UNAVAILABLE))
+            (may_go_on && call.trip.is_repeatable) || call.retry.is_some_and(is_listed)
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{pin::pin, rc::Rc, time::Duration};
 
-use breaker_core::Version;
+use breaker_core::{FailureKind, Version};
 use fleet_client::{
     admit::{
         backend::BackendIndex,
@@ -168,7 +168,10 @@ impl<'a> Attempts<'a> {
             Err(error @ (AgentError::Connect | AgentError::ConnectTimeout)) => {
                 return Cause::Unsent(*error);
             }
-            Err(AgentError::Reset) => return Cause::Reset,
+            // A drill has no connection to wait for.
+            Err(AgentError::Reset | AgentError::Drill(FailureKind::Connect)) => {
+                return Cause::Reset;
+            }
             Err(_) => return Cause::Failed,
         };
         match classify::refusal(self.trip.grpc, status, fields) {

@@ -1,8 +1,8 @@
-//! Commands that came after the release. The released [`Command`](super::Command) cannot gain variants.
+//! Commands and flags that came after the release. The released [`Command`](super::Command) cannot gain variants.
 
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
-use clap::{Args, Subcommand};
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, Subcommand, builder::BoolishValueParser};
 
 use super::{Why, duration};
 
@@ -31,9 +31,34 @@ pub(crate) enum Added {
   rampctl outage payments/us-east@2026-11-23T18:30:12Z"
     )]
     Outage {
-        /// Its id, as `rampctl outages` lists it, or a backend for its latest outage
-        #[arg(value_name = "ID|BACKEND")]
+        /// Its id, as `rampctl outages` lists it, or a backend or a region for its latest outage
+        #[arg(value_name = "ID|BACKEND|REGION")]
         id: String,
+    },
+    /// Regions: which are down and whom that hurts, and whether the loss of each would be survived
+    #[command(display_order = 2)]
+    Regions,
+    /// Would we survive losing a region now? Exits with 6 if requests would not be served
+    #[command(
+        display_order = 2,
+        after_help = "Examples:\n  rampctl survive us-east\n  rampctl survive us-east --service payments --strict"
+    )]
+    Survive {
+        /// The region that is lost
+        region: String,
+        /// Only this service
+        #[arg(long, env = "RAMPMETER_CTL_SERVICE")]
+        service: Option<String>,
+        /// Also exit with 6 if a capacity is unknown, or the last day's peak would not fit
+        #[arg(long, env = "RAMPMETER_CTL_STRICT", value_parser = BoolishValueParser::new())]
+        strict: bool,
+    },
+    /// Requests that ENFORCE would have saved and refused, for each service in SHADOW
+    #[command(display_order = 2, after_help = "Example:\n  rampctl shadow --last 7d")]
+    Shadow {
+        /// How far back, up to 7d
+        #[arg(long, env = "RAMPMETER_CTL_LAST", default_value = "1d", value_name = "DURATION", value_parser = duration)]
+        last: Duration,
     },
     /// Take one endpoint out of traffic for a deploy, and put it back
     #[command(subcommand, display_order = 14)]
@@ -52,6 +77,74 @@ pub(crate) enum Added {
     /// Make an Envoy an agent of the fleet
     #[command(subcommand, display_order = 20)]
     Envoy(Envoy),
+}
+
+/// Flags that released commands have gained.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct AddedFlags {
+    pub(crate) dry_run: bool,
+    pub(crate) only_movable: bool,
+    pub(crate) all_services: bool,
+}
+
+impl AddedFlags {
+    pub(super) fn augment(all: Command) -> Command {
+        let flag = |name: &'static str, variable: &'static str, help: &'static str| {
+            Arg::new(name)
+                .long(name)
+                .env(variable)
+                .help(help)
+                .action(ArgAction::SetTrue)
+                .value_parser(BoolishValueParser::new())
+        };
+        // The released types need a value, which is not used then.
+        let unless = |flag: &'static str, unused: &'static str| {
+            move |arg: Arg| {
+                arg.required(false)
+                    .required_unless_present(flag)
+                    .default_value_if(flag, "true", unused)
+            }
+        };
+        let drain = |drain: Command| {
+            drain
+                .arg(flag(
+                    "dry-run",
+                    "RAMPMETER_CTL_DRAIN_DRY_RUN",
+                    "Only say where traffic would go; exit with 6 if requests would not be served",
+                ))
+                .arg(flag(
+                    "only-movable",
+                    "RAMPMETER_CTL_ONLY_MOVABLE",
+                    "Leave out the services that have no other region",
+                ))
+                .mut_arg("expires_in", unless("dry-run", "1s"))
+                .mut_arg("reason", unless("dry-run", "-"))
+        };
+        let failover = |failover: Command| {
+            let help =
+                "Instead of SERVICE: all services with traffic there and another region to go to";
+            failover
+                .arg(
+                    flag("all-services", "RAMPMETER_CTL_ALL_SERVICES", help)
+                        .conflicts_with("service"),
+                )
+                .mut_arg("service", unless("all-services", "-"))
+        };
+        all.mut_subcommand("drain", drain)
+            .mut_subcommand("drill", |drill| drill.mut_subcommand("failover", failover))
+    }
+
+    pub(super) fn read(mut matches: &ArgMatches) -> Self {
+        while let Some((_, inner)) = matches.subcommand() {
+            matches = inner;
+        }
+        let is_set = |name: &str| matches!(matches.try_get_one(name), Ok(Some(true)));
+        Self {
+            dry_run: is_set("dry-run"),
+            only_movable: is_set("only-movable"),
+            all_services: is_set("all-services"),
+        }
+    }
 }
 
 /// `envoy`.

@@ -15,6 +15,7 @@ pub enum Drill {
 
 Examples:
   rampctl drill failover payments --region us-east --for 60s --reason 'game day'
+  rampctl drill failover --all-services --region us-east --for 5m --reason 'game day'
   rampctl drill failover payments --region us-east --for 2m --fault delay --delay 3s --share 20% \\
       --max-p99 1s --reason 'game day: a slow disk'"
     )]

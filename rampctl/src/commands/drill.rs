@@ -1,5 +1,7 @@
 //! Rehearsals, from the start to the report.
 
+mod whole_region;
+
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 
 use rampmeter_api::v1::{
@@ -10,6 +12,7 @@ use rampmeter_api::v1::{
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tonic::Streaming;
 
+pub(super) use self::whole_region::whole_region;
 use super::{Io, read::PAGE_SIZE};
 use crate::{
     cli::{Failover, Fault, Output, Why},
@@ -25,6 +28,7 @@ const LOOK: Duration = Duration::from_millis(250);
 const PATIENCE: Duration = Duration::from_secs(10);
 /// Most pages of a service's events that are read. A control plane keeps two at most.
 const EVENT_PAGES: usize = 5;
+const BY_CTRL_C: &str = "ended with Ctrl-C";
 
 pub(super) async fn failover(
     client: &Client,
@@ -62,7 +66,7 @@ pub(super) async fn failover(
             _ = &mut interrupted, if !stopping => {
                 stopping = true;
                 writeln!(io.notes, "ending the drill")?;
-                drill = following.stop(drill).await?;
+                drill = following.stop(drill, BY_CTRL_C).await?;
             }
         }
     }
@@ -73,7 +77,10 @@ pub(super) async fn failover(
     })?;
     match answer.drill.unwrap_or_default() {
         passed if passed.state() == DrillState::Passed => Ok(()),
-        other => Err(Failure::NotPassed(drills::ending(&other))),
+        other => Err(Failure::NotPassed(format!(
+            "the drill did not pass: {}",
+            drills::ending(&other)
+        ))),
     }
 }
 
@@ -148,10 +155,10 @@ impl Following<'_> {
     }
 
     /// Ends it. One that has just ended by itself is looked at again.
-    async fn stop(&mut self, drill: Drill) -> Result<Drill, Failure> {
+    async fn stop(&mut self, drill: Drill, reason: &str) -> Result<Drill, Failure> {
         let request = self.client.request(StopDrillRequest {
             id: drill.id.clone(),
-            reason: "ended with Ctrl-C".to_owned(),
+            reason: reason.to_owned(),
             actor: self.client.actor(None),
         });
         let answer = self.client.operator().stop_drill(request).await;

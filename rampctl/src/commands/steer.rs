@@ -77,6 +77,7 @@ pub(crate) async fn drain(
     output: Output,
     io: &mut Io<'_>,
     drain: Drain,
+    only_movable: bool,
 ) -> Result<(), Failure> {
     let request = client.request(DrainRegionRequest {
         region: drain.region.clone(),
@@ -86,7 +87,10 @@ pub(crate) async fn drain(
         actor: client.actor(drain.why.actor),
         break_glass: drain.break_glass,
     });
-    let answer = client.answer(client.operator().drain_region(request).await)?;
+    let answer = match only_movable {
+        true => client.newer(client.regions().drain_movable_services(request).await)?,
+        false => client.answer(client.operator().drain_region(request).await)?,
+    };
     io.answer(output, &answer, |answer, _| {
         let set = answer.drain.clone().unwrap_or_default();
         let until = words::clock(set.expire_time);

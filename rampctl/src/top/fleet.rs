@@ -202,8 +202,8 @@ impl Fleet {
         past
     }
 
-    /// Backends that the filter lets through; services with the most urgent backend first, and
-    /// each service's backends in the same way.
+    /// Backends that the filter lets through; first the services whose outages hurt most callers, then those with the most
+    /// urgent backend, and each service's backends by urgency.
     pub(super) fn rows(&self, filter: &str) -> Vec<(&Backend, Condition)> {
         let mut urgency: BTreeMap<&str, u8> = BTreeMap::new();
         let mut rows = Vec::with_capacity(self.backends.len());
@@ -215,9 +215,29 @@ impl Fleet {
                 rows.push((backend, condition));
             }
         }
+        // In steps, or rows would change places all the time.
+        let pain = BTreeMap::from_iter(self.outages.keys().map(|backend| {
+            let traffic = self
+                .services
+                .get(service_of(backend))
+                .and_then(|one| one.traffic)
+                .unwrap_or_default();
+            (
+                service_of(backend),
+                (1.0 + traffic.failed_per_second + traffic.refused_per_second)
+                    .log2()
+                    .ceil() as u8,
+            )
+        }));
         rows.sort_by_key(|(backend, condition)| {
             let service = service_of(&backend.name);
-            (urgency[service], service, condition.rank, &backend.name)
+            (
+                std::cmp::Reverse(pain.get(service).copied().unwrap_or_default()),
+                urgency[service],
+                service,
+                condition.rank,
+                &backend.name,
+            )
         });
         rows
     }

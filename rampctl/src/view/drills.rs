@@ -172,7 +172,7 @@ fn what(drill: &Drill) -> String {
     format!("{subject} {fault}{pops}")
 }
 
-fn state(state: DrillState) -> Word {
+pub(super) fn state(state: DrillState) -> Word {
     Word::new(state.word(), tone(state))
 }
 

@@ -165,7 +165,7 @@ pub(crate) fn callers(traffic: &ServiceTraffic) -> Word {
     }
     if shadowed_per_second > 0.0 {
         let rate = words::rate(shadowed_per_second);
-        text += &format!("; SHADOW: would have refused {rate}/s");
+        text += &format!("; SHADOW: would have moved or refused {rate}/s");
     }
     let refused = refused_per_second + over_quota_per_second;
     let tone = match (shed_per_second > 0.0, refused > 0.0) {

@@ -5,7 +5,7 @@ use rampmeter_api::v1::{Backend, GetFleetResponse, PopSummary, Replica};
 use crate::{
     style::{Tone, Word},
     table::Table,
-    view::Eye,
+    view::{Eye, regions},
     words,
 };
 
@@ -33,10 +33,19 @@ pub(crate) fn render(fleet: &GetFleetResponse, open: &[Backend], eye: Eye) -> St
     for replica in &fleet.replicas {
         fact("replica", Word::plain(describe(replica)));
     }
-    let mut out = facts.render(eye.colour);
-    if !fleet.problems.is_empty() {
+    let (of_regions, problems): (Vec<_>, Vec<_>) = fleet
+        .problems
+        .iter()
+        .partition(|problem| regions::outage_in(problem).is_some());
+    let mut out = String::new();
+    for problem in of_regions {
+        Word::new(problem, Tone::Bad).write(&mut out, 0, eye.colour);
+        out += "\n\n";
+    }
+    out += &facts.render(eye.colour);
+    if !problems.is_empty() {
         out += "\n";
-        for problem in &fleet.problems {
+        for problem in problems {
             Word::new(problem, Tone::Bad).write(&mut out, 0, eye.colour);
             out += "\n";
         }

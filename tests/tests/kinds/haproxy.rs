@@ -172,7 +172,7 @@ async fn lines_of_strangers_and_bad_lines_are_refused_and_counted() {
         answer
     };
     eventually("it answers", SOON, || async {
-        settled(ask(listed, "payments/east lb1\n").await == "up 100%\n")
+        settled(ask(listed, "payments/east lb1\n").await == "up\n")
     })
     .await;
     let long = "x/".repeat(1000);
@@ -180,7 +180,7 @@ async fn lines_of_strangers_and_bad_lines_are_refused_and_counted() {
         (stranger, EAST, "forbidden", ""),
         (listed, "GET", "malformed", ""),
         (listed, &long, "oversized", ""),
-        (listed, "payments/north", "unmapped", "up 100%\n"),
+        (listed, "payments/north", "unmapped", "up\n"),
     ] {
         let before = site.messages("haproxy", result).await;
         assert_eq!(

@@ -153,6 +153,7 @@ impl Backends {
         troubles.any(|(trouble, _)| match trouble.fault {
             Fault::Errors { share, .. } => share >= 1.0,
             Fault::BadEndpoint { share, .. } => share >= 1.0 && place.endpoint == 0,
+            Fault::Crash => place.endpoint == 0,
             Fault::Hang | Fault::BlackHole => true,
             _ => false,
         })
@@ -215,6 +216,7 @@ impl Backends {
             Fault::BadEndpoint { share, status } if place.endpoint == 0 && luck.f64() < share => {
                 Some(Reply::failure(status))
             }
+            Fault::Crash if place.endpoint == 0 => Some(Reply::Reset),
             Fault::BadUrl { status } if call.kind.is_search() => Some(Reply::failure(status)),
             Fault::Abuse { retry_after, .. } if call.caller == Caller::Abuser => {
                 let (second, count) = state.limiter.entry((place.region, call.user)).or_default();
@@ -263,13 +265,23 @@ impl Backends {
 
     async fn finish(self: Rc<Self>, place: Place, job: Job, mut end: f64) {
         end += self.pause(place, end);
+        let world = &self.stage.world;
+        let crashes = world.troubles.iter().filter(|trouble| {
+            trouble.fault == Fault::Crash
+                && place.endpoint == 0
+                && (place.region == 0 || trouble.everywhere)
+        });
+        let crash = crashes
+            .map(|trouble| world.start_of(trouble))
+            .find(|at| (job.came..end).contains(at));
+        let (end, reply) = crash.map_or((end, Reply::Status(200, 0)), |at| (at, Reply::Reset));
         self.clock.get().reach(end).await;
         self.endpoint(place).busy -= 1.0;
         if self.stage.world.event_loop && !job.reply.is_closed() {
             self.endpoint(place).event_loop.keep_alive(end);
         }
         self.start_workers(place, end);
-        self.reply(place, job, Reply::Status(200, 0), end).await;
+        self.reply(place, job, reply, end).await;
     }
 
     /// An endpoint's workers, and the factor on their work that makes up for rounding their number.

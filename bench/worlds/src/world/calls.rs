@@ -5,13 +5,16 @@ use std::{f64::consts::TAU, net::Ipv4Addr};
 use fastrand::Rng;
 use http::Method;
 
-use super::{World, trouble::Fault};
+use super::{AgentKind, World, trouble::Fault};
 
 /// Users of a world, each with an address of its own.
 const USERS: u32 = 40;
 
 /// An impatient user waits this share of the deadline.
 const IMPATIENCE: f64 = 0.1;
+
+/// Requests a second of each neighbouring service.
+const NEIGHBOUR_RATE: f64 = 3.0;
 
 /// Seconds that a batch client waits.
 const BATCH_DEADLINE: f64 = 15.0;
@@ -149,6 +152,8 @@ pub(crate) enum Caller {
     User,
     Abuser,
     Batch,
+    /// A user of the further service with this number.
+    Neighbour(u32),
 }
 
 /// One call, with all its attempts.
@@ -173,7 +178,11 @@ pub(crate) struct Call {
 impl Call {
     pub(crate) fn path(&self) -> String {
         let (before, after) = self.kind.path;
-        format!("{before}{}{after}", 1000 + self.number)
+        let path = format!("{before}{}{after}", 1000 + self.number);
+        match self.caller {
+            Caller::Neighbour(nth) => format!("/neighbour{nth}{path}"),
+            Caller::User | Caller::Abuser | Caller::Batch => path,
+        }
     }
 
     /// Its caller's address, on the loopback network.
@@ -196,6 +205,15 @@ pub(crate) fn of(world: &World) -> Vec<Call> {
         for at in arrivals(span, |_| rate, &mut rng) {
             let usual = user(world, start + at, &mut rng);
             calls.extend(other(world, &trouble.fault, usual, &mut rng));
+        }
+    }
+    // The models of Envoy and HAProxy know one service.
+    for nth in (0..world.neighbours).filter(|_| world.kind == AgentKind::Gateway) {
+        for at in arrivals(world.end, |_| NEIGHBOUR_RATE, &mut rng) {
+            calls.push(Call {
+                caller: Caller::Neighbour(nth),
+                ..user(world, at, &mut rng)
+            });
         }
     }
     calls.sort_by(|a, b| a.at.total_cmp(&b.at));

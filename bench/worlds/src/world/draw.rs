@@ -54,8 +54,8 @@ impl Dice {
 }
 
 impl World {
-    /// The world of this seed: every fifth has a lasting overload. Of the others, one in twenty has no trouble,
-    /// and a third has two.
+    /// The world of this seed: every fifth has a lasting overload, every twentieth a quiet service, and as many a crash.
+    /// Of the others, one in twenty has no trouble, and a third has two.
     pub(crate) fn draw(seed: u64) -> Self {
         // Neighbouring seeds start far apart.
         let dice = &mut Dice(Rng::with_seed(seed).fork());
@@ -70,6 +70,12 @@ impl World {
         world.draw_backends(dice);
         if seed.is_multiple_of(5) && !is_large {
             world.draw_lasting_overload(dice);
+        } else if seed % 20 == 13 && !is_large {
+            world.draw_quiet(dice);
+        } else if seed % 20 == 17 {
+            world
+                .troubles
+                .push(Fault::Crash.lasting(dice.between(1.0..20.0)));
         } else if dice.chance(0.95) {
             world.draw_trouble(0.0, dice);
             if dice.chance(0.35) {
@@ -260,6 +266,23 @@ impl World {
             load => self.draw_overload(load, after, dice),
         };
         self.troubles.push(trouble.after(after));
+    }
+
+    /// An outage of a service with as little as one request a minute; in short worlds, perhaps beside others.
+    fn draw_quiet(&mut self, dice: &mut Dice) {
+        self.rate = dice.magnitude(1.0 / 60.0..5.0);
+        (self.capacity, self.tell, self.agents) = (0.0, false, self.agents.min(6));
+        self.pops = self.pops.min(self.agents);
+        self.warm = (10.0 / self.rate).max(self.warm).round();
+        self.end = self.warm + (45.0 / self.rate).max(60.0).round();
+        self.neighbours =
+            dice.sometimes(if self.end < 300.0 { 0.5 } else { 0.0 }, 3.0..12.0) as u32;
+        let fault = match dice.one_of(&[Some(500), Some(500), Some(503), Some(0), None]) {
+            Some(status) => Fault::Errors { share: 1.0, status },
+            None => Fault::Hang,
+        };
+        self.troubles
+            .push(fault.lasting((self.end - self.warm) * dice.between(0.3..1.0)));
     }
 
     /// A crowd or a slowdown of minutes at backends with few workers.

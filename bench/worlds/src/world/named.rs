@@ -10,7 +10,7 @@ use super::{
 const FOR_GOOD: f64 = f64::INFINITY;
 
 /// Names, what happens, and the settings that differ from the defaults.
-pub(crate) const NAMED: [(&str, &str, &str); 29] = [
+pub(crate) const NAMED: [(&str, &str, &str); 30] = [
     ("healthy", "nothing happens", ""),
     (
         "heavy",
@@ -54,6 +54,11 @@ pub(crate) const NAMED: [(&str, &str, &str); 29] = [
     ("dead", "east fails for good", "end=45"),
     ("hang", "east stands still for 20 s", "end=70"),
     ("pod", "one of east's endpoints fails for good", "end=50"),
+    (
+        "crash",
+        "one of east's endpoints dies with requests of 1 s in flight, and is back after 2 s",
+        "requests=even scale=10 deadline=10 end=25",
+    ),
     (
         "url",
         "one URL, 15 % of the requests, answers 503",
@@ -152,6 +157,7 @@ fn troubles(name: &str) -> Vec<Trouble> {
             }
             .lasting(FOR_GOOD),
         ],
+        "crash" => vec![Fault::Crash.lasting(2.0)],
         "url" => vec![Fault::BadUrl { status: 503 }.lasting(40.0).everywhere()],
         "abuse" => vec![
             Fault::Abuse {

@@ -31,7 +31,8 @@ Settings (key=value; times in seconds, rates in requests a second, switches 0 or
             beside east; queue: waiting requests of an endpoint, more get 503; cancel=1: it skips requests
             whose callers left; refusal_cost: the work of a 503, as a share of an answer's; knee: the rate
             beyond which latency grows with load; thrash: how much longer work takes for each
-            request that waits for a worker; event_loop=1: it serves open connections before new ones
+            request that waits for a worker; event_loop=1: it serves open connections before new ones;
+            neighbours: further services on the same endpoints, with 3 requests a second each
   callers   rate; requests (web, tail, even, cached, fixed, reports, chat, completions); scale: factor on work;
             deadline; retries; priorities=1; heavy: one user's share; impatient: the share of users who
             wait a tenth of the deadline; loops: so many callers in a closed loop, 0 for an open one
@@ -62,6 +63,7 @@ Settings (key=value; times in seconds, rates in requests a second, switches 0 or
             "active" => self.active = switch(value)?,
             "control" => self.control = within(value, 0.0..=10.0)?,
             "endpoints" => self.endpoints = within(value, 1..=64)?,
+            "neighbours" => self.neighbours = within(value, 0..=100)?,
             "cap" => self.capacity = within(value, RATE)?,
             "west" => self.sizes[1] = within(value, FACTOR)?,
             "south" => self.sizes[2] = within(value, FACTOR)?,
@@ -230,8 +232,9 @@ impl fmt::Display for World {
             f,
             "backends  endpoints={endpoints} cap={capacity:.1} west={west:.2} south={south:.2} \
              queue={queue} cancel={cancel} refusal_cost={refusal_cost:.2} knee={knee:.1} thrash={thrash:.2} \
-             event_loop={}",
-            on(self.event_loop)
+             event_loop={} neighbours={}",
+            on(self.event_loop),
+            self.neighbours
         )?;
         let Self {
             rate,
@@ -246,7 +249,7 @@ impl fmt::Display for World {
         let (requests, priorities) = (name(&self.profile), on(self.priorities));
         writeln!(
             f,
-            "callers   rate={rate:.1} requests={requests} scale={scale:.2} deadline={deadline:.1} \
+            "callers   rate={rate:.2} requests={requests} scale={scale:.2} deadline={deadline:.1} \
              retries={retries} priorities={priorities} heavy={heavy:.2} impatient={impatient:.2} loops={loops}"
         )?;
         writeln!(f, "time      warm={:.0} end={:.0}", self.warm, self.end)?;

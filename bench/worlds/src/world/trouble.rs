@@ -27,6 +27,8 @@ pub(crate) enum Fault {
     Errors { share: f64, status: u16 },
     /// The first endpoint fails a share of its requests.
     BadEndpoint { share: f64, status: u16 },
+    /// The first endpoint dies with its requests in flight, and resets new ones.
+    Crash,
     /// One URL fails.
     BadUrl { status: u16 },
     /// The workers stand still.
@@ -93,6 +95,7 @@ impl Fault {
             Self::Errors { share, .. } if *share >= 1.0 => "outage",
             Self::Errors { .. } => "errors",
             Self::BadEndpoint { .. } => "pod",
+            Self::Crash => "crash",
             Self::BadUrl { .. } => "url",
             Self::Hang => "hang",
             Self::Pauses { .. } => "gc",
@@ -147,6 +150,7 @@ impl fmt::Display for Trouble {
                 )
             }
             Fault::BadUrl { status } => format!("one URL of {at} answers with {}", with(status)),
+            Fault::Crash => format!("one endpoint of {at} dies with its requests"),
             Fault::Hang => format!("{at} stands still"),
             Fault::Pauses { pause, who } => {
                 let who = match who {

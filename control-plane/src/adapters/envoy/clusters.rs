@@ -9,7 +9,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use breaker_core::BackendName;
+use breaker_core::{BackendName, endpoints::key_of};
 use fleet_config::{FleetConfig, FleetOptions};
 use rampmeter_api::envoy::{ClusterStats, UpstreamEndpointStats, UpstreamLocalityStats};
 
@@ -30,14 +30,18 @@ const OWN_CLUSTER: &str = "rampmeter";
 pub(crate) struct ClusterIndex {
     names: HashMap<String, Option<BackendName>>,
     addresses: HashMap<SocketAddr, Option<BackendName>>,
+    /// The service of each cluster that the file names.
+    services: HashMap<String, Option<String>>,
+    /// By `envoy_weights`.
+    weights: HashMap<String, u32>,
 }
 
 impl ClusterIndex {
     pub(crate) fn of(config: &FleetConfig, options: &FleetOptions) -> Self {
-        fn add<K: Eq + std::hash::Hash>(
-            map: &mut HashMap<K, Option<BackendName>>,
+        fn add<K: Eq + std::hash::Hash, V: Clone + PartialEq>(
+            map: &mut HashMap<K, Option<V>>,
             key: K,
-            name: &BackendName,
+            name: &V,
         ) {
             map.entry(key)
                 .or_insert_with(|| Some(name.clone()))
@@ -52,12 +56,20 @@ impl ClusterIndex {
                     name,
                 );
             }
-            for cluster in options
-                .of_backend(name)
-                .iter()
-                .flat_map(|options| &options.envoy_clusters)
-            {
-                add(&mut by_file, cluster.clone(), name);
+            if let Some(options) = options.of_backend(name) {
+                for cluster in options
+                    .envoy_clusters
+                    .iter()
+                    .chain(options.envoy_weights().keys())
+                {
+                    add(&mut by_file, cluster.clone(), name);
+                    add(
+                        &mut index.services,
+                        cluster.clone(),
+                        &name.service().to_owned(),
+                    );
+                }
+                index.weights.extend(options.envoy_weights().clone());
             }
             for endpoint in &backend.endpoints {
                 if let Ok(ip) = endpoint.host.parse() {
@@ -74,12 +86,33 @@ impl ClusterIndex {
     }
 
     fn by_address(&self, endpoint: &UpstreamEndpointStats) -> Option<&BackendName> {
-        let address = endpoint.address.as_ref()?.socket_address.as_ref()?;
-        let ip: IpAddr = address.address.parse().ok()?;
-        self.addresses
-            .get(&SocketAddr::new(ip, address.port_value.try_into().ok()?))?
-            .as_ref()
+        self.addresses.get(&address(endpoint)?)?.as_ref()
     }
+
+    /// The service whose regions a cluster's localities may name.
+    fn service_of<'a>(&'a self, cluster: &'a str) -> &'a str {
+        let by_name = || Some(self.names.get(cluster)?.as_ref()?.service());
+        self.services
+            .get(cluster)
+            .and_then(Option::as_deref)
+            .or_else(by_name)
+            .unwrap_or(cluster)
+    }
+}
+
+fn address(endpoint: &UpstreamEndpointStats) -> Option<SocketAddr> {
+    let address = endpoint.address.as_ref()?.socket_address.as_ref()?;
+    let ip: IpAddr = address.address.parse().ok()?;
+    Some(SocketAddr::new(ip, address.port_value.try_into().ok()?))
+}
+
+/// The clusters of one Envoy that get weights.
+#[derive(Debug, Default)]
+pub(super) struct Steered {
+    /// Each with its backend, and its part of that backend's weight.
+    pub(super) clusters: BTreeMap<String, (BackendName, f64)>,
+    /// Backends with several clusters of unknown proportion, and those. Their services get no weights.
+    pub(super) unknown: BTreeMap<BackendName, Vec<String>>,
 }
 
 /// One Envoy's clusters.
@@ -155,8 +188,43 @@ impl Clusters {
         (outcomes, has_changed)
     }
 
-    /// The clusters that take a backend's weight.
-    pub(super) fn mapped(&self) -> impl Iterator<Item = (&String, &BackendName)> {
+    pub(super) fn steered(&self, index: &ClusterIndex) -> Steered {
+        let (mut steered, mut by_backend) = (Steered::default(), BTreeMap::<_, Vec<_>>::new());
+        for (cluster, backend) in self.mapped() {
+            by_backend
+                .entry(backend.clone())
+                .or_default()
+                .push(cluster.clone());
+        }
+        for (backend, names) in by_backend {
+            let weight = |name: &String| match names.len() {
+                1 => Some(1.0),
+                _ => index.weights.get(name).copied().map(f64::from),
+            };
+            match names
+                .iter()
+                .map(weight)
+                .sum::<Option<f64>>()
+                .filter(|sum| *sum > 0.0)
+            {
+                Some(sum) => steered.clusters.extend(names.iter().map(|name| {
+                    (
+                        name.clone(),
+                        (backend.clone(), weight(name).unwrap_or_default() / sum),
+                    )
+                })),
+                None => drop(steered.unknown.insert(backend, names)),
+            }
+        }
+        let unsteered = BTreeSet::from_iter(steered.unknown.keys().map(BackendName::service));
+        steered
+            .clusters
+            .retain(|_, (backend, _)| !unsteered.contains(backend.service()));
+        steered
+    }
+
+    /// The clusters that are one backend's.
+    fn mapped(&self) -> impl Iterator<Item = (&String, &BackendName)> {
         self.0
             .iter()
             .filter_map(|(name, cluster)| Some((name, cluster.backend()?)))
@@ -176,13 +244,25 @@ fn add_cluster(
     (cluster, stats): (&mut Cluster, &ClusterStats),
     outcomes: &mut BTreeMap<BackendName, Outcomes>,
 ) {
-    let mut add = |name: &BackendName, counts: Counts| {
-        counts.add_to(outcomes.entry(name.clone()).or_default());
+    let mut add = |name: &BackendName, counts: Counts, endpoints: &[UpstreamEndpointStats]| {
+        let sum = outcomes.entry(name.clone()).or_default();
+        counts.add_to(sum);
+        for endpoint in endpoints {
+            if let Some(address) = address(endpoint) {
+                sum.count_at(
+                    key_of(address),
+                    endpoint.total_successful_requests.min(COUNT_LIMIT),
+                    endpoint.total_error_requests.min(COUNT_LIMIT),
+                );
+            }
+        }
     };
     for locality in &stats.upstream_locality_stats {
-        let service = cluster
-            .backend()
-            .map_or(stats.cluster_name.as_str(), BackendName::service);
+        let endpoints = &locality.upstream_endpoint_stats;
+        let service = cluster.backend().map_or_else(
+            || index.service_of(&stats.cluster_name),
+            BackendName::service,
+        );
         let region = locality
             .locality
             .as_ref()
@@ -192,19 +272,28 @@ fn add_cluster(
             .get(service)
             .and_then(|service| service.backends.get(region));
         match (&*cluster, by_locality) {
-            (Cluster::Named(name), _) if locality.priority == 0 => {
-                add(name, Counts::of_locality(locality));
+            (Cluster::Named(name), None) if locality.priority == 0 => {
+                add(name, Counts::of_locality(locality), endpoints);
             }
             (_, Some(backend)) => {
-                add(&backend.name, Counts::of_locality(locality));
-                if *cluster == Cluster::Unmapped {
+                add(&backend.name, Counts::of_locality(locality), endpoints);
+                if cluster
+                    .backend()
+                    .is_none_or(|own| locality.priority == 0 && *own != backend.name)
+                {
                     *cluster = Cluster::Mixed;
                 }
             }
             (_, None) => {
-                for endpoint in &locality.upstream_endpoint_stats {
+                for endpoint in endpoints {
                     let backend = index.by_address(endpoint);
-                    backend.inspect(|name| add(name, Counts::of_endpoint(endpoint)));
+                    backend.inspect(|name| {
+                        add(
+                            name,
+                            Counts::of_endpoint(endpoint),
+                            std::slice::from_ref(endpoint),
+                        );
+                    });
                     cluster.saw(backend.filter(|_| locality.priority == 0));
                 }
             }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::clusters::Clusters;
+use super::clusters::Steered;
 use crate::adapters::proxy::Proxy;
 
 /// The sum of a service's weights. None is 0, as a route whose weights all are stops matching; one request in so many
@@ -21,18 +21,18 @@ pub(super) struct Layer {
 }
 
 impl Layer {
-    pub(super) fn of(proxy: &Proxy, clusters: &Clusters) -> Self {
+    pub(super) fn of(proxy: &Proxy, steered: &Steered) -> Self {
         let mut layer = Self::default();
         if proxy.steered.is_empty() {
             return layer;
         }
-        for (cluster, backend) in clusters.mapped() {
+        for (cluster, (backend, part)) in &steered.clusters {
             let steering = proxy.steered.get(backend.service());
             let Some(weight) = steering.and_then(|steering| steering.weight(backend)) else {
                 continue;
             };
             // Whole thousandths, so that a ramp does not change the layer with every report.
-            let share = ((weight.share * 1e3).ceil() * WHOLE / 1e3).max(1.0);
+            let share = ((weight.share * 1e3).ceil() * part * WHOLE / 1e3).max(1.0);
             layer.keys.insert(
                 format!("rampmeter.{}.{cluster}", backend.service()),
                 share as u64,

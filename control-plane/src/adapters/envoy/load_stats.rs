@@ -19,7 +19,12 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use super::{Caller, Inbound, Paired, Role, clusters::Clusters, layer::Layer, node, send, spawn};
+use super::{
+    Caller, Inbound, Paired, Role,
+    clusters::{Clusters, Steered},
+    layer::Layer,
+    node, send, spawn,
+};
 use crate::{
     access,
     adapters::{outcomes::Span, proxy::Proxy, some},
@@ -49,6 +54,9 @@ const EVIDENCE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Longest pause between two looks at decisions that time changes, such as a ramp.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
+
+/// Most services without weights that are named.
+const PROBLEMS_NAMED: usize = 5;
 
 /// A runtime stream that has not come by then is missed.
 const PAIRED_WITHIN: Duration = Duration::from_secs(3);
@@ -91,9 +99,11 @@ struct Envoy {
     paired: Paired,
     outbound: mpsc::Sender<Outbound>,
     clusters: Clusters,
+    steered: Steered,
     /// The revision of the configuration that `clusters` are mapped by; `None` before the first report.
     revision: Option<u64>,
-    unmapped: Option<String>,
+    /// What `rampctl agents` says of its clusters.
+    cluster_notes: Vec<String>,
     /// The interval that it was asked for.
     interval: Duration,
     connected: Instant,
@@ -125,7 +135,8 @@ impl Envoy {
             outbound,
             clusters: Clusters::default(),
             revision: None,
-            unmapped: None,
+            steered: Steered::default(),
+            cluster_notes: Vec::new(),
             interval: Duration::ZERO,
             connected: Instant::now(),
             covered: Instant::now(),
@@ -181,15 +192,7 @@ impl Envoy {
         let (mut counts, has_changed) =
             self.clusters.read((fleet.clusters(), &fleet.config), stats);
         if has_changed || is_new {
-            self.proxy.set_steerable(
-                self.clusters
-                    .mapped()
-                    .map(|(_, backend)| backend.clone())
-                    .collect(),
-            );
-            let unmapped = Some(self.clusters.unmapped()).filter(|names| !names.is_empty());
-            self.unmapped =
-                unmapped.map(|names| format!("unmapped clusters: {}", some(names.into_iter())));
+            self.map_clusters(fleet);
         }
         let lengths = stats
             .iter()
@@ -222,13 +225,31 @@ impl Envoy {
         );
     }
 
+    fn map_clusters(&mut self, fleet: &InForce) {
+        self.steered = self.clusters.steered(fleet.clusters());
+        self.proxy.set_steerable(
+            self.steered
+                .clusters
+                .values()
+                .map(|(backend, _)| backend.clone())
+                .collect(),
+        );
+        let unknown = self.steered.unknown.iter().take(PROBLEMS_NAMED).map(|(backend, names)| {
+            format!("{} is not steered, as {backend} has the clusters {}: state their proportion in envoy_weights", backend.service(), some(names.iter()))
+        });
+        let unmapped = Some(self.clusters.unmapped()).filter(|names| !names.is_empty());
+        self.cluster_notes = unknown
+            .chain(unmapped.map(|names| format!("unmapped clusters: {}", some(names.into_iter()))))
+            .collect();
+    }
+
     fn steer(&mut self, fleet: &InForce) -> Result<(), Status> {
         if self.revision.is_none() || !*self.proxy.plane.settled.borrow() {
             return Ok(());
         }
         self.proxy.refresh(fleet);
         self.ask(self.wanted_interval())?;
-        let next = Some(Layer::of(&self.proxy, &self.clusters));
+        let next = Some(Layer::of(&self.proxy, &self.steered));
         self.paired
             .0
             .layer
@@ -240,10 +261,14 @@ impl Envoy {
         let disobeyed = self.proxy.disobeyed().next().filter(|_| obeys).map(|name| {
             format!("a route to {name} has ignored its weight: it needs runtime_key_prefix rampmeter.{}", name.service())
         });
+        let stopped = self.proxy.stopped().next().map(|name| {
+            format!("requests to {name} have stopped: Envoy reports none while a cluster has no healthy host")
+        });
         self.proxy.set_notes(
-            [reports_only, disobeyed, self.unmapped.clone()]
+            [reports_only, disobeyed, stopped]
                 .into_iter()
                 .flatten()
+                .chain(self.cluster_notes.iter().cloned())
                 .collect(),
         );
         Ok(())

@@ -114,15 +114,13 @@ fn name(id: &str, twin: Option<&str>) -> Option<AgentId> {
     AgentId::new(&name).ok()
 }
 
-/// A token or a certificate decides; else the first of the node's region, zone and cluster that is a POP.
+/// A token or a certificate decides; else the only POP, or the first of the node's region, zone and cluster that is a POP.
 fn pop(fleet: &Fleet, node: &Node, caller: &Caller) -> Result<PopId, Status> {
     let locality = node.locality.clone().unwrap_or_default();
     let pops = &fleet.config.pops;
     let named = match caller.known.as_ref().map(|known| &known.holder) {
         Some(Holder::Agent { pop, .. }) => vec![pop.as_str()],
-        _ if pops.len() == 1 && locality.region.is_empty() => {
-            pops.keys().map(PopId::as_str).collect()
-        }
+        _ if pops.len() == 1 => pops.keys().map(PopId::as_str).collect(),
         _ => vec![locality.region.as_str(), &locality.zone, &node.cluster],
     };
     let found = named.iter().find_map(|name| pops.get_key_value(*name));

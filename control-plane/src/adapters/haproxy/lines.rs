@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use breaker_core::{BackendName, FailureKind, OutcomeClass, histogram, weights::Weight};
+use breaker_core::{
+    BackendName, FailureKind, OutcomeClass, histogram, shed::ShedKey, weights::Weight,
+};
 use fleet_config::FleetConfig;
 
 use super::Refused;
@@ -11,8 +13,9 @@ use crate::adapters::{Message, outcomes::Outcomes};
 /// Longest line.
 pub(super) const LINE_LIMIT: usize = 512;
 
-/// Ends the name of a server that gets requests only while its region has a weight.
-const RAMP: &str = ".ramp";
+/// Parts of the names of further lines for one machine: one that gets requests only while its region has a weight, and the last resort.
+const RAMP: &str = "ramp";
+const LAST: &str = "last";
 
 /// A request that took longer counts with this time.
 const LONGEST: Duration = Duration::from_hours(24);
@@ -50,6 +53,8 @@ pub(super) struct LogLine<'a> {
     /// Until the response's header.
     latency: Option<Duration>,
     pub(super) took: Duration,
+    /// It has failed at another server before, which the line does not name.
+    pub(super) is_redispatched: bool,
     pub(super) name: &'a str,
 }
 
@@ -78,11 +83,18 @@ impl<'a> LogLine<'a> {
         };
         let (status, latency, took) = (number()?, number()?, number()?);
         let state = words.next()?.as_bytes().try_into().ok()?;
-        words.next()?.parse::<u32>().ok()?;
+        let retries = words
+            .next()
+            .filter(|retries| retries.parse::<u32>().is_ok())?;
         let time = |millis: u64| Duration::from_millis(millis).min(LONGEST);
         let line = Self {
             server,
-            class: class(status.and_then(|status| status.try_into().ok()), state),
+            class: class(
+                status.and_then(|status| status.try_into().ok()),
+                state,
+                latency.is_some(),
+            ),
+            is_redispatched: retries.starts_with('+'),
             latency: latency.map(time),
             took: took.map(time).unwrap_or_default(),
             name: words.next().unwrap_or_default(),
@@ -102,6 +114,16 @@ impl<'a> LogLine<'a> {
         };
         sum.sent += 1;
         sum.waited += self.took;
+        let machine: String = self
+            .server
+            .split('.')
+            .filter(|part| ![RAMP, LAST].contains(part))
+            .collect();
+        sum.count_at(
+            ShedKey::of(machine.as_bytes()),
+            (class == OutcomeClass::Success).into(),
+            matches!(class, OutcomeClass::Failure(_)).into(),
+        );
         match class {
             OutcomeClass::Success => sum.served += 1,
             OutcomeClass::Overload => sum.overloads += 1,
@@ -125,14 +147,17 @@ impl<'a> LogLine<'a> {
 }
 
 /// By the termination state: who ended the request, and in which phase.
-fn class(status: Option<u16>, state: [u8; 2]) -> Option<OutcomeClass> {
+fn class(status: Option<u16>, state: [u8; 2], has_header: bool) -> Option<OutcomeClass> {
     let failure = |kind| Some(OutcomeClass::Failure(kind));
     match state {
-        [b'-', _] | [b'C' | b'c', b'D' | b'L'] => status.map(OutcomeClass::of_http_status),
+        // A body may be silent by design, as a stream of events is.
+        [b'-', _] | [b'C' | b'c' | b's', b'D' | b'L'] => status.map(OutcomeClass::of_http_status),
         [b'C' | b'c', _] => Some(OutcomeClass::ClientGone),
         [b'S' | b's', b'C'] => failure(FailureKind::Connect),
         [b's', b'H'] => failure(FailureKind::Timeout),
-        [b'S' | b's', b'D' | b'L'] | [b'S' | b'P', b'H'] => failure(FailureKind::Reset),
+        // A client's bad upload, or one of HAProxy's own rules on responses.
+        [b'P', b'H'] if has_header || status != Some(502) => Some(OutcomeClass::Success),
+        [b'S', b'D' | b'L'] | [b'S' | b'P', b'H'] => failure(FailureKind::Reset),
         _ => None,
     }
 }
@@ -157,22 +182,29 @@ impl<'a> Question<'a> {
     }
 
     /// `weight` is `None` while HAProxy's own configuration stands. Only a ramp's server is made `ready`, as that would
-    /// undo an operator's `maint`.
-    pub(super) fn answer(&self, weight: Option<Weight>) -> String {
-        let percent = |weight: Weight| (weight.share * 100.0).round().max(1.0);
-        match (weight, self.server.ends_with(RAMP)) {
-            (Some(weight), true) if weight.share > 0.0 && weight.refused < 1.0 => {
-                format!("ready up {}%\n", percent(weight))
+    /// undo an operator's `maint`. For the same reason, the others get a weight only if we have changed it: `is_changed`.
+    pub(super) fn answer(&self, weight: Option<Weight>, is_changed: bool) -> String {
+        match (
+            percent(weight),
+            self.server.split('.').any(|part| part == RAMP),
+        ) {
+            (Some(percent), true) => format!("ready up {percent}%\n"),
+            (None, true) => "maint\n".to_owned(),
+            (None, false) if weight.is_some_and(|weight| weight.is_out) => {
+                "down #Rampmeter\n".to_owned()
             }
-            (_, true) => "maint\n".to_owned(),
-            (Some(weight), false) if weight.share > 0.0 && weight.refused < 1.0 => {
-                format!("up {}%\n", percent(weight))
-            }
-            (Some(weight), false) if weight.is_out => "down #Rampmeter\n".to_owned(),
             // A backup that is not needed stays usable.
-            _ => "up 100%\n".to_owned(),
+            (percent, false) if is_changed => format!("up {}%\n", percent.unwrap_or(100)),
+            (_, false) => "up\n".to_owned(),
         }
     }
+}
+
+/// The weight of a region that gets requests.
+pub(super) fn percent(weight: Option<Weight>) -> Option<u8> {
+    weight
+        .filter(|weight| weight.share > 0.0 && weight.refused < 1.0)
+        .map(|weight| (weight.share * 100.0).round().max(1.0) as u8)
 }
 
 #[cfg(test)]
@@ -193,6 +225,10 @@ mod tests {
             ("504 -1 30001 sH 0", Some(Failure(Timeout))),
             ("502 -1 1 SH 0", Some(Failure(Reset))),
             ("200 3 9 SD 0", Some(Failure(Reset))),
+            ("200 3 30000 sD 0", Some(Success)),
+            ("400 -1 300 PH 0", Some(Success)),
+            ("502 3 4 PH 0", Some(Success)),
+            ("502 -1 4 PH 0", Some(Failure(Reset))),
             ("-1 -1 900 CH 0", Some(ClientGone)),
             ("200 3 900 CD 0", Some(Success)),
             ("503 -1 900 sQ 0", None),
@@ -271,9 +307,9 @@ mod tests {
                 (weight.share, weight.is_out) = (share, is_out);
                 weight
             });
-            ["pay/east", "pay/east.ramp"].map(|server| {
+            ["pay/east", "pay/east.ramp.2"].map(|server| {
                 Question { server, name: "" }
-                    .answer(weight)
+                    .answer(weight, true)
                     .trim()
                     .to_owned()
             })

@@ -10,7 +10,7 @@ use breaker_core::{
 };
 use rampmeter_api::{convert::histogram, v1};
 
-use super::Proxy;
+use super::{BUSY, Proxy};
 use crate::{
     adapters::outcomes::{Outcomes, Span},
     config::Fleet,
@@ -106,7 +106,10 @@ impl Proxy {
         );
         let total: u64 = routed.iter().sum();
 
-        let steering = self.steered.get(service);
+        let (steering, is_busy) = (
+            self.steered.get(service),
+            self.demand(Some(service.as_str())) >= BUSY,
+        );
         let mut of_service = v1::ServiceReport {
             service: service.to_string(),
             demand: Some(normal(total)),
@@ -129,7 +132,9 @@ impl Proxy {
                 continue;
             }
             let used = self.backends.entry(name.clone()).or_default();
-            used.wanted = if demand > 0 { now } else { used.wanted };
+            if demand > 0 {
+                (used.wanted, used.was_busy) = (now, is_busy);
+            }
             let mut recent = self.plane.adapters.recent();
             recent
                 .entry(name.clone())
@@ -157,9 +162,11 @@ impl Proxy {
                     (name.to_string(), moved, outcomes.refused);
                 reports.diversions.diversions.push(diverted);
             }
+            let slots = outcomes.slots(span);
             reports.outcomes.backends.push(v1::BackendReport {
                 backend: name.to_string(),
-                slots: outcomes.slots(span),
+                accused: Vec::from_iter(used.siblings.accuse(&outcomes.endpoints, &slots, now)),
+                slots,
                 failures: Some(outcomes.kinds.into()),
                 demand,
                 directed: Some(normal(routed[at] + moved)),
@@ -178,6 +185,7 @@ impl Proxy {
                 ..v1::BackendReport::default()
             });
         }
+        self.plane.adapters.count_requests(service, &of_service);
         reports
             .outcomes
             .services

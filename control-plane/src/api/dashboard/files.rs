@@ -11,7 +11,7 @@ use super::calls;
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, type and content.
-static FILES: [(&str, &str, &[u8]); 19] = [
+static FILES: [(&str, &str, &[u8]); 20] = [
     (
         "/",
         "text/html; charset=utf-8",
@@ -37,6 +37,11 @@ static FILES: [(&str, &str, &[u8]); 19] = [
         "/dashboard/outages.js",
         SCRIPT,
         include_bytes!("page/outages.js"),
+    ),
+    (
+        "/dashboard/regions.js",
+        SCRIPT,
+        include_bytes!("page/regions.js"),
     ),
     ("/dashboard/main.js", SCRIPT, include_bytes!("page/main.js")),
     ("/dashboard/draw.js", SCRIPT, include_bytes!("page/draw.js")),

@@ -14,10 +14,11 @@ use super::{fleet::decode, paging};
 use crate::{
     graphs,
     journal::{Record, time},
-    outages::{self, words},
+    outages::{self, region, words},
     plane::Plane,
     status,
     store::{EVENTS_PAGE, EventQuery},
+    what_if,
 };
 
 /// Events from this long before an outage may explain it, and those until this long after it end it.
@@ -71,20 +72,36 @@ impl HistoryService for History {
         request: Request<v1::GetOutageRequest>,
     ) -> Result<Response<v1::GetOutageResponse>, Status> {
         let (plane, id) = (&self.0, request.into_inner().id);
+        let mut response = v1::GetOutageResponse::default();
+        let of_region = plane.journal.lock().region_outages.get(&id).cloned();
+        if let Some(outage) = of_region.or_else(|| region::latest(plane, &id)) {
+            response.markdown = region::markdown(&outage);
+            return Ok(Response::new(response));
+        }
         let found = {
             let outages = &plane.journal.lock().outages;
-            let latest = || outages::of_backend(outages, &id).next_back();
+            let latest = || outages.of(&id).next_back();
             outages.get(&id).or_else(latest).cloned()
         };
         let Some(record) = found else {
-            self.check_name(id.split('@').next().unwrap_or_default())?;
+            let name = id.split('@').next().unwrap_or_default();
+            if !plane.fleet().is_some_and(|fleet| {
+                what_if::regions(&fleet)
+                    .iter()
+                    .any(|region| region.as_str() == name)
+            }) {
+                self.check_name(name)?;
+            }
             let known = std::iter::empty();
             return Err(status::not_found("outage", &id, known, "rampctl outages"));
         };
         let events = self.events(&record).await;
         let now = plane.clock.now();
-        let mut response = v1::GetOutageResponse::default();
         response.markdown = words::markdown(&record, events.as_deref(), now);
+        if let Some(v1::RegionOutage { summary, id, .. }) = region::around(plane, &record) {
+            let lead = format!("\n\n**{summary}** (`rampctl outage {id}`).\n\n");
+            response.markdown = response.markdown.replacen("\n\n", &lead, 1);
+        }
         response.events = events.unwrap_or_default();
         response.outage = Some(outages::wire(&record, now));
         Ok(Response::new(response))

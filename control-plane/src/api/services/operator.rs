@@ -2,7 +2,7 @@
 //! line in the audit log.
 
 mod configs;
-mod drains;
+pub(super) mod drains;
 mod drills;
 pub(super) mod fields;
 mod overrides;
@@ -67,7 +67,7 @@ impl OperatorService for Operator {
         &self,
         request: Request<v1::DrainRegionRequest>,
     ) -> Result<Response<v1::DrainRegionResponse>, Status> {
-        let drained = orders::around(&self.plane, drains::set(&self.plane, request)).await;
+        let drained = orders::around(&self.plane, drains::set(&self.plane, request, false)).await;
         drained.map(Response::new)
     }
 

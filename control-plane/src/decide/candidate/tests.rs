@@ -125,7 +125,7 @@ fn an_outage_is_an_episode_with_its_reason_and_what_it_would_have_cost() {
         (4.0..=8.0).contains(&open),
         "open for {open} s of an outage of 5 s"
     );
-    let expected = 200.0 * open;
+    let expected = (200.0 - scene.room) * open;
     assert!(
         (episode.rejected - expected).abs() <= 1e-6 * expected,
         "{} of {expected}",

@@ -44,12 +44,14 @@ impl Coordinator {
         let policy = &*policy;
         record.publish(plane, policy);
 
+        let has_new_endpoints = memory.follow_endpoints(fleet, name);
         let around = BackendSurroundings {
             plane,
             fleet,
             name,
             health: memory.health.as_ref(),
             meters,
+            has_new_endpoints,
         };
         let waits = plane.figures.take_waits(name);
         let mut observed = figures.observations(jitter());

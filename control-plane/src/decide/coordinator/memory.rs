@@ -3,11 +3,13 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use breaker_core::{
-    AgentId, Evidence, Timestamp, controller::Controller, evidence::Suspect, queue::QueueState,
+    AgentId, BackendName, Evidence, Timestamp, controller::Controller, endpoints::are_replaced,
+    evidence::Suspect, queue::QueueState,
 };
+use fleet_config::Endpoint;
 
 use super::health::EndpointHealth;
-use crate::store::ReplicaView;
+use crate::{config::Fleet, store::ReplicaView};
 
 /// Time without suspicion after which a new event is written.
 const SUSPECT_AGAIN: Duration = Duration::from_secs(60);
@@ -32,6 +34,24 @@ pub(super) struct BackendMemory {
     /// The newest epoch in which it was seen.
     pub(super) epoch: u64,
     pub(super) recent_events: RecentEvents,
+    /// As configured at the last look.
+    endpoints: Vec<Endpoint>,
+}
+
+impl BackendMemory {
+    /// Returns whether the fleet file has replaced its endpoints since the last call.
+    pub(super) fn follow_endpoints(&mut self, fleet: &Fleet, name: &BackendName) -> bool {
+        let configured = fleet
+            .config
+            .backend(name)
+            .map(|(_, backend)| &backend.endpoints);
+        configured
+            .filter(|new| **new != self.endpoints)
+            .is_some_and(|new| {
+                let old = std::mem::replace(&mut self.endpoints, new.clone());
+                !old.is_empty() && are_replaced(&old, new)
+            })
+    }
 }
 
 /// When events without a commit were written, so that not every look repeats them.

@@ -2,7 +2,7 @@
 
 use breaker_core::{
     BackendName, Breaker, TripReason,
-    health::{self, Availability},
+    health::{Availability, Leaving, Standby},
     queue::{Elsewhere, QueueState},
     steering::FailoverMode,
 };
@@ -29,31 +29,46 @@ impl Coordinator {
         let evidence = board
             .get(name)
             .and_then(|seen| seen.evidence.as_ref().map(|e| e.rule));
-        let is_slow = match breaker.is_steady() {
+        let mut leaving = Leaving::default();
+        (leaving.queue, leaving.has_moved) = (own, !breaker.is_steady());
+        leaving.is_slow = match breaker.is_steady() {
             true => evidence == Some(TripReason::SlowCallRate),
             false => breaker.slow,
         };
-        let replaces = |other: &&Backend| {
-            let is_metered = board
-                .get(&other.name)
-                .is_some_and(|s| s.breaker.throttle.is_some());
-            let queue = self.queue(&other.name);
-            // That is a reason to return soon, but none to stay in a region that fails.
-            let is_worse = !breaker.is_steady()
-                && (queue.loses_callers_of(&own)
-                    || self
-                        .plane
-                        .adapters
-                        .is_full(&other.name, self.plane.clock.now()));
-            let is_full = is_metered || is_worse || !queue.can_replace(&own, is_slow);
-            !health::is_alone([self.availability(fleet, &other.name).full(is_full)])
-        };
-        let room = others
-            .clone()
-            .filter(replaces)
-            .map(|other| self.room(service, other));
-        let room: f64 = room.sum();
         let seen = board.services.get(name.service());
+        let is_manual = service
+            .and_then(|service| service.failover)
+            .is_some_and(|failover| failover.mode == FailoverMode::Manual);
+        let room = |other: &Backend| {
+            let is_full = leaving.has_moved
+                && self
+                    .plane
+                    .adapters
+                    .is_full(&other.name, self.plane.clock.now());
+            let mut standby = Standby::new(
+                self.availability(fleet, &other.name).full(is_full),
+                self.queue(&other.name),
+            );
+            standby.is_metered = board
+                .get(&other.name)
+                .is_some_and(|seen| seen.breaker.throttle.is_some());
+            let (from, to) = (name.region(), other.name.region());
+            standby.is_allowed = match is_manual {
+                true => seen
+                    .as_ref()
+                    .is_some_and(|seen| seen.steering.has_approved(from, to)),
+                false => fleet.config.pops.values().any(|pop| {
+                    [from, to].iter().all(|wanted| {
+                        pop.region_order
+                            .iter()
+                            .any(|region| region.as_str() == *wanted)
+                    })
+                }),
+            };
+            standby.capacity = self.room(service, other);
+            standby.room(&leaving)
+        };
+        let room: f64 = others.clone().map(room).sum();
         let demand = seen.map_or(0.0, |seen| seen.figures.demand().total());
         let mut elsewhere = Elsewhere::default();
         elsewhere.patience = others

@@ -59,6 +59,7 @@ pub(super) struct BackendSurroundings<'a> {
     pub(super) health: Option<&'a EndpointHealth>,
     /// This replica sets its throttle.
     pub(super) meters: bool,
+    pub(super) has_new_endpoints: bool,
 }
 
 impl BackendSurroundings<'_> {
@@ -95,6 +96,14 @@ impl Surroundings for BackendSurroundings<'_> {
 
     fn may_open(&self, now: Timestamp) -> bool {
         self.plane.board.may_open(self.name, now)
+    }
+
+    fn is_region_down(&self, now: Timestamp) -> bool {
+        self.plane.board.is_region_down(self.name.region(), now)
+    }
+
+    fn has_new_endpoints(&self) -> bool {
+        self.has_new_endpoints
     }
 
     fn is_left_by_drill(&self, breaker: &Breaker, now: Timestamp) -> bool {

@@ -360,3 +360,27 @@ fn demand_is_counted_within_five_percent_also_at_one_request_a_second_for_each_a
         "{shares:?}"
     );
 }
+
+#[test]
+fn hot_reports_about_other_things_do_not_lower_a_calm_demand() {
+    let services = Services::default();
+    let (agent, pop) = (AgentId::new("a1").unwrap(), PopId::new("a").unwrap());
+    let calm = v1::Report {
+        services: vec![report(100.0, 0.0)],
+        covers_ms: 1000,
+        ..v1::Report::default()
+    };
+    for step in 0..100 {
+        let now = NOW + ms(100 * step);
+        match step % 10 {
+            0 if step <= 50 => services.record(&agent, &pop, &calm, |_| true, now),
+            _ => record(&services, "a1", Vec::new(), now),
+        };
+        let rate = demand(&services, now);
+        assert!(
+            step > 60 || (99.0..101.0).contains(&rate),
+            "{rate} at {step}"
+        );
+        assert!(step <= 80 || rate == 0.0, "{rate} at {step}");
+    }
+}

@@ -5,6 +5,11 @@ use std::{collections::VecDeque, time::Duration};
 use breaker_core::{AgentId, ByPriority, PopId, Timestamp};
 use indexmap::IndexMap;
 
+use super::CALM_REPORT;
+
+/// A calm report may come this much too late.
+const LATE: Duration = Duration::from_millis(100);
+
 /// Reports closer together than this are kept as one, so that an agent costs a
 /// dozen entries at any rate of reporting.
 const STRETCH: Duration = Duration::from_millis(250);
@@ -25,6 +30,8 @@ pub(super) struct Wanting {
     shown: [f64; 2],
     /// Requests that it reported lately, and those of them that were not believed.
     doubted: (f64, f64),
+    /// Its last report was a calm one.
+    is_calm: bool,
 }
 
 /// Demand that was spread evenly over some time.
@@ -45,6 +52,7 @@ impl Wanting {
             stretches: VecDeque::new(),
             shown: [0.0; 2],
             doubted: (0.0, 0.0),
+            is_calm: false,
         }
     }
 
@@ -59,6 +67,7 @@ impl Wanting {
     }
 
     pub(super) fn add(&mut self, from: Timestamp, to: Timestamp, demand: ByPriority) {
+        self.is_calm = from.until(to) >= CALM_REPORT / 2;
         match self.stretches.back_mut() {
             Some(last) if last.begun.until(to) < STRETCH => {
                 last.from = last.from.min(from);
@@ -76,6 +85,17 @@ impl Wanting {
                 push(&mut self.stretches, stretch);
             }
         }
+    }
+
+    /// When its latest calm report came or was due. Reports about other things say nothing of its demand since.
+    pub(super) fn known_until(&self, now: Timestamp) -> Timestamp {
+        self.stretches
+            .back()
+            .filter(|_| self.is_calm)
+            .map_or(now, |last| {
+                last.to
+                    + CALM_REPORT * now.since(last.to + LATE).div_duration_f64(CALM_REPORT) as u32
+            })
     }
 
     /// Notes how many requests a report claimed, and how many were believed.

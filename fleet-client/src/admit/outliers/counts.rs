@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use breaker_core::{AccusedKind, BreakerPolicy, Seen, Timestamp, Window};
 
-use crate::admit::outliers::samples::Note;
+use crate::admit::outliers::{endpoints::EndpointFailures, samples::Note};
 
 /// URLs and callers that are tracked at a time. Only the worst matter.
 const MAX_ACCUSED: usize = 16;
@@ -57,6 +57,7 @@ pub struct Accused {
 #[derive(Debug, Default)]
 pub struct Blame {
     accused: Vec<Accused>,
+    pub(crate) endpoints: EndpointFailures,
 }
 
 /// Requests of one URL or caller, and all requests.
@@ -134,6 +135,7 @@ impl Blame {
 
     /// Removes outcomes older than the evidence window.
     pub fn expire(&mut self, now: Timestamp, keep: Duration) {
+        self.endpoints.expire(now, keep);
         self.accused
             .retain(|accused| now.since(accused.failed_at) < keep);
         for accused in &mut self.accused {
@@ -170,6 +172,7 @@ impl Blame {
             let window = std::mem::take(&mut accused.unreported);
             accused.with(window)
         })
+        .chain(self.endpoints.take_unreported())
         .collect()
     }
 }

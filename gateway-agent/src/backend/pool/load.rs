@@ -8,7 +8,7 @@ use std::{
 };
 
 use breaker_core::{FailureKind, OutcomeClass, endpoints::Ending};
-use fleet_client::admit::backend::SharedState;
+use fleet_client::admit::{backend::SharedState, permit::Permit};
 use fleet_config::Endpoint;
 use tokio::time::Instant;
 
@@ -75,6 +75,12 @@ impl Load {
         let at = self.pool.shared.addresses.since_start(now.into_std());
         self.pool.waited_at_least(waited, at);
         self.header.set(Some((waited, at)));
+    }
+
+    /// Applies the outcome of an attempt that its `permit` is about to record.
+    pub(crate) fn judge_attempt(&self, class: OutcomeClass, permit: &mut Permit) {
+        permit.attempted(&self.pool.target, class);
+        self.judge(class);
     }
 
     /// Applies the request's outcome.

@@ -16,7 +16,7 @@ use crate::{
         screen::Screen,
         text::line,
     },
-    view::{Eye, events},
+    view::{Eye, events, regions},
     words,
     wrap::cut,
 };
@@ -77,8 +77,19 @@ pub(super) fn board(
     write(frame, area, [line]);
 }
 
+/// The first problem, if it is a region's outage: "us-east is down since 16:54 UTC", and what became of its services.
+fn region_outage(fleet: &Fleet) -> Option<(&str, &str)> {
+    regions::outage_in(fleet.all.problems.first()?)?.split_once(": ")
+}
+
 /// The answer to "is anything broken?".
 fn headline(fleet: &Fleet) -> Word {
+    if let Some((headline, _)) = region_outage(fleet) {
+        return Word::new(
+            format_args!("{} {headline}", Shape::Open.sign()),
+            Shape::Open.tone(),
+        );
+    }
     let all = fleet.backends.len();
     let conditions = fleet
         .backends
@@ -149,8 +160,29 @@ fn figures(fleet: &Fleet) -> Vec<Word> {
 /// What an operator should look at besides backends.
 fn problems(fleet: &Fleet, room: usize) -> Vec<Vec<Word>> {
     let agents = fleet.agents.agents.iter().filter_map(condition::trouble);
-    let all = fleet.all.problems.iter().cloned().chain(agents);
-    let mut all: Vec<_> = all.collect();
+    // A narrow terminal cuts a line's end, so the cost to callers comes first.
+    let cost_first = |problem: &String| {
+        let (backend, rest) = problem.split_once(" is ")?;
+        let outage = fleet
+            .outages
+            .get(backend)
+            .filter(|outage| outage.drill_id.is_empty() && !rest.starts_with("slow"))?;
+        Some(format!(
+            "{backend}: {} failed, {} refused; {}",
+            outage.failed_requests,
+            outage.refused_requests,
+            rest.split(';').next()?
+        ))
+    };
+    let all = fleet
+        .all
+        .problems
+        .iter()
+        .map(|problem| cost_first(problem).unwrap_or_else(|| problem.clone()));
+    let mut all: Vec<_> = all.chain(agents).collect();
+    if let Some((_, services)) = region_outage(fleet) {
+        services.clone_into(&mut all[0]);
+    }
     if all.len() > room {
         let more = all.len() - (room - 1);
         all.truncate(room - 1);

@@ -170,7 +170,7 @@ fn a_service_shows_where_its_traffic_goes_and_why() {
     service      payments
     routes       path_prefix /payments; hosts pay.example.com
     demand       400/s (CRITICAL 40, NORMAL 300, LOW 60)
-    callers got  318/s served, 2.0/s failed, 80/s refused, 80/s of them shed, 5.0/s over the quota; SHADOW: would have refused 3.0/s
+    callers got  318/s served, 2.0/s failed, 80/s refused, 80/s of them shed, 5.0/s over the quota; SHADOW: would have moved or refused 3.0/s
     plan         1.7: us-east is OPEN: what fits goes to us-west
                  1.8 waits for approval: us-east is OPEN: what fits goes to us-west
 

@@ -103,6 +103,7 @@ impl HaProxy {
     async fn check(self: Rc<Self>, at: usize, is_ramp: bool, first_after: Duration) {
         let region = REGIONS[self.backends.stage.order(self.agent)[at]];
         let question = format!("{SERVICE}/{region}{}", if is_ramp { ".ramp" } else { "" });
+        let mut configured = 100_u8.into();
         sleep(first_after).await;
         loop {
             let (answer, answered) = oneshot::channel();
@@ -122,7 +123,12 @@ impl HaProxy {
                 let percent = line
                     .split_whitespace()
                     .find_map(|word| word.strip_suffix('%')?.parse().ok());
-                self.weights[at][usize::from(is_ramp)].set(percent.unwrap_or_default());
+                configured = percent.unwrap_or(configured);
+                self.weights[at][usize::from(is_ramp)].set(if line.contains("up") {
+                    configured
+                } else {
+                    Default::default()
+                });
             }
             sleep(CHECK_EVERY).await;
         }

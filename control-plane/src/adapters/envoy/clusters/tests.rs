@@ -10,6 +10,11 @@ services:
     backends:
       east: {endpoints: ['http://10.0.0.1:80', 'http://10.0.0.9:80'], envoy_clusters: ['outbound|80||pay', pay-west]}
       west: {endpoints: ['http://10.0.0.2:80']}
+  shop:
+    routes: [{path_prefix: /shop}]
+    backends:
+      east: {endpoints: ['http://e'], envoy_clusters: [both], envoy_weights: {shop-east: 3, canary: 1}}
+      west: {endpoints: ['http://w'], envoy_clusters: [both]}
   a: {routes: [{path_prefix: /a}], backends: {b-east: {endpoints: ['http://10.0.0.9:80']}}}
   a-b: {routes: [{path_prefix: /b}], backends: {east: {endpoints: ['http://ab:80']}}}
 ";
@@ -142,4 +147,55 @@ fn clusters_that_an_envoy_no_longer_has_are_forgotten() {
         [true, false, true]
     );
     assert_eq!(clusters.unmapped(), ["y", "z"]);
+}
+
+#[test]
+fn localities_decide_in_a_cluster_that_the_file_lists_at_one_region_or_at_both() {
+    for name in ["both", "canary"] {
+        let read = read(name, &[(0, "east", "10.9.9.8"), (0, "west", "10.9.9.9")]);
+        assert_eq!(
+            read,
+            ("shop/east=1 shop/west=1".to_owned(), String::new()),
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn clusters_of_one_backend_share_its_weight_as_the_file_says_or_their_service_gets_none() {
+    let file = FleetFile::parse(FLEET, "test").unwrap();
+    let (index, mut clusters) = (
+        ClusterIndex::of(&file.config, &file.options),
+        Clusters::default(),
+    );
+    let names = [
+        "shop-east",
+        "canary",
+        "shop-west",
+        "pay-east",
+        "outbound|80||pay",
+        "pay_west",
+    ];
+    clusters.read(
+        (&index, &file.config),
+        &names.map(|name| cluster(name, &[])),
+    );
+    let steered = clusters.steered(&index);
+    let parts = Vec::from_iter(
+        steered
+            .clusters
+            .iter()
+            .map(|(name, (_, part))| (name.as_str(), *part)),
+    );
+    assert_eq!(
+        parts,
+        [("canary", 0.25), ("shop-east", 0.75), ("shop-west", 1.0)]
+    );
+    assert!(
+        steered
+            .unknown
+            .keys()
+            .map(BackendName::as_str)
+            .eq(["pay/east"])
+    );
 }

@@ -5,12 +5,18 @@ import { h, remember } from './draw.js';
 import { flows } from './flows.js';
 import { fleet, now } from './live.js';
 import {
-  badge, condition, drillAt, hurt, linksOf, mayChange, next, shape, toBackend, withCommands,
+  badge, condition, drillAt, hurt, linksOf, lostBy, mayChange, next, shape, toBackend, withCommands,
 } from './parts.js';
 import { byName, callers, count, drilled, percent, rate, regionOf, serviceOf, since, span, total } from './words.js';
 
 /** Broken backends that are described; the table has all. */
 const DESCRIBED = 6;
+
+/** Ends the problem that is a region's outage. */
+const OF_REGION = ': `rampctl regions`';
+
+/** Callers who are hurt, in steps that keep cards from changing places all the time. */
+const pain = (service) => Math.ceil(Math.log2(1 + lostBy(service)));
 
 let filter = '';
 
@@ -18,9 +24,11 @@ export function fleetPage(redraw) {
   const backends = Object.values(fleet.backends);
   const worst = backends.map((backend) => ({ backend, is: condition(backend) }))
     .filter(({ is }) => is.rank < 9)
-    .sort((a, b) => a.is.rank - b.is.rank || byName(a.backend.name, b.backend.name));
+    .sort((a, b) => pain(serviceOf(b.backend.name)) - pain(serviceOf(a.backend.name))
+      || a.is.rank - b.is.rank || byName(a.backend.name, b.backend.name));
   // An outage has a card.
-  const problems = (fleet.all.problems ?? []).filter((text) => !fleet.outages[text.split(' ')[0]] || text.includes(' is slow, '));
+  const problems = (fleet.all.problems ?? []).filter((text) => !text.endsWith(OF_REGION))
+    .filter((text) => !fleet.outages[text.split(' ')[0]] || text.includes(' is slow, '));
   return [
     headline(worst, backends),
     worst.length > 0 && h('section', { key: 'worst', class: 'cards', 'aria-label': 'What is broken' },
@@ -38,7 +46,9 @@ function headline(worst, backends) {
   const open = worst.filter(({ backend, is }) => is.rank === 0 || (is.rank === 1 && fleet.outages[backend.name]));
   let text = `All ${count(backends.length, 'backend')} take traffic`;
   let tone = 'good';
-  if (!backends.length) [text, tone] = ['No backends are configured', 'warn'];
+  const [region, ...more] = (all.problems ?? []).filter((one) => one.endsWith(OF_REGION));
+  if (region) [text, tone] = [region.split(': ')[0], region.includes(' in a drill ') ? 'hand' : 'bad'];
+  else if (!backends.length) [text, tone] = ['No backends are configured', 'warn'];
   else if (open.length === 1) [text, tone] = [`${open[0].backend.name} is OPEN`, 'bad'];
   else if (open.length) [text, tone] = [`${open.length} of ${backends.length} backends are OPEN`, 'bad'];
   else if (worst.length === 1 && worst[0].is.word === 'drill') [text, tone] = [`A drill runs at ${worst[0].backend.name}`, 'hand'];
@@ -58,7 +68,8 @@ function headline(worst, backends) {
   return h('section', { key: 'headline', class: `headline ${tone}` },
     h('h1', {}, shape({ good: 'CLOSED', warn: 'PART', bad: 'OPEN', hand: 'HAND' }[tone], tone), text),
     h('dl', {}, figures.map(([name, value, isBad]) => h('div', { class: isBad && 'warn' },
-      h('dt', {}, name), h('dd', {}, value)))));
+      h('dt', {}, name), h('dd', {}, value)))),
+    region && [region.slice(text.length + 2), ...more].map((line) => h('p', { class: 'why lead' }, h('span', {}, withCommands(line)))));
 }
 
 function card(backend) {
@@ -97,7 +108,8 @@ function services(redraw) {
   const names = Object.keys(fleet.services)
     .filter((name) => name.toLowerCase().includes(wanted))
     .map((name) => ({ name, rank: rank(name) }))
-    .sort((a, b) => a.rank - b.rank || byName(a.name, b.name));
+    .map((one) => ({ ...one, pain: one.rank < 9 ? pain(one.name) : 0 }))
+    .sort((a, b) => b.pain - a.pain || a.rank - b.rank || byName(a.name, b.name));
   return h('section', { class: 'services' },
     h('header', {}, h('h2', {}, 'Services by region'), h('span', { class: 'faint' }, 'requests, failing, p99'),
       h('input', {

@@ -9,9 +9,10 @@ import { fleetPage } from './fleet.js';
 import { fleet, follow, hasToken, link, logIn, onChange } from './live.js';
 import { outagesPage } from './outages.js';
 import { condition, isLately, links, shape } from './parts.js';
+import { regionsPage } from './regions.js';
 import { duration } from './words.js';
 
-const PAGES = { '': fleetPage, backend: backendPage, outages: outagesPage, agents: agentsPage, events: eventsPage, 'by-hand': byHandPage };
+const PAGES = { '': fleetPage, backend: backendPage, regions: regionsPage, outages: outagesPage, agents: agentsPage, events: eventsPage, 'by-hand': byHandPage };
 
 /** The picture counts as live when it is younger. */
 const LIVE = 3500;
@@ -62,7 +63,7 @@ function top(page) {
     h('a', { class: 'skip', href: '#main', onclick: skip }, 'To the content'),
     h('a', { class: 'brand', href: '#/' }, h('svg', { viewBox: '0 0 32 32', 'aria-hidden': 'true' },
       h('path', { d: 'M5 25h7c6 0 5-17 15-17' }), h('path', { d: 'M5 16h6M5 7h9' })), 'Rampmeter'),
-    h('nav', { 'aria-label': 'Pages' }, tab('', 'Fleet'), tab('outages', 'Outages', outages, 'bad'), tab('agents', 'Agents', ill, 'warn'), tab('events', 'Events'), tab('by-hand', 'By hand', hands, 'hand')),
+    h('nav', { 'aria-label': 'Pages' }, tab('', 'Fleet'), tab('regions', 'Regions'), tab('outages', 'Outages', outages, 'bad'), tab('agents', 'Agents', ill, 'warn'), tab('events', 'Events'), tab('by-hand', 'By hand', hands, 'hand')),
     h('span', { class: 'right' }, links(), age(),
       !hasToken() && !name && role === 'viewer' && h('button', { type: 'button', class: 'plain', onclick: ask }, 'Log in'),
       hasToken() && h('button', { type: 'button', class: 'plain', title: role && `role ${role}`, onclick: () => logIn('') }, `Log out ${name ?? ''}`)));

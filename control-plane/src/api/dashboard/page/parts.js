@@ -91,7 +91,7 @@ export const withCommands = (text) => text.split('`').map((part, i) => {
   if (i % 2 === 0) return part;
   const [, command, name] = part.split(' ');
   const href = {
-    agents: '#/agents', events: '#/events', outages: '#/outages', plan: '#/by-hand', explain: toBackend(name), service: `#/events?q=${name}`,
+    agents: '#/agents', events: '#/events', outages: '#/outages', regions: '#/regions', plan: '#/by-hand', explain: toBackend(name), service: `#/events?q=${name}`,
   }[command];
   return href ? h('a', { href }, 'details') : h('code', {}, part);
 });
@@ -135,6 +135,12 @@ export function next(backend) {
   return notes(backend, now()).join('; ') || 'nothing, as long as it stays so';
 }
 
+/** Requests a second of a service that fail or are refused. */
+export function lostBy(service) {
+  const traffic = fleet.services[service]?.traffic;
+  return (traffic?.failedPerSecond ?? 0) + (traffic?.refusedPerSecond ?? 0);
+}
+
 /** Who feels it, in a service that has this backend. */
 export function hurt(service) {
   const traffic = fleet.services[service]?.traffic;
@@ -142,7 +148,7 @@ export function hurt(service) {
   const lost = (traffic.failedPerSecond ?? 0) + (traffic.refusedPerSecond ?? 0)
     + (traffic.overQuotaPerSecond ?? 0);
   if (!lost && !traffic.succeededPerSecond) return `nobody: ${service} has no callers now`;
-  return lost ? `callers of ${service}: ${callers(traffic)}` : `nobody, ${callers(traffic)}`;
+  return lost ? h('span', { class: 'hurt bad' }, `callers of ${service}: ${callers(traffic)}`) : `nobody, ${callers(traffic)}`;
 }
 
 export const time = (at) => h('time', { datetime: at, title: new Date(at).toString() }, clock(at));

@@ -31,6 +31,14 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
             all.push(format!("{more} more {what}"));
         }
     };
+    // `rampctl` and the dashboard know a region's outage by this command.
+    let regions = outages::region::ongoing(plane).into_iter();
+    add(
+        regions
+            .map(|outage| format!("{}: `rampctl regions`", outage.summary))
+            .collect(),
+        "regions are down",
+    );
     add(
         outages::sentences(plane),
         "backends have an outage: `rampctl outages`",
@@ -113,7 +121,7 @@ fn refusing(plane: &Plane) -> Vec<String> {
     let refusing = services.filter_map(|(name, seen)| {
         let rates = &seen.figures.rates;
         let refused = rates.refused + rates.over_quota;
-        let wanted = seen.figures.demand().total() + rates.over_quota;
+        let wanted = rates.succeeded + rates.failed + refused;
         (refused > 0.0).then(|| {
             format!(
                 "{name} refuses {refused:.1} of {wanted:.1} requests/s: `rampctl service {name}`"

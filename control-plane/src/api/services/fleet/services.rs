@@ -5,6 +5,7 @@ use breaker_core::{
     explain::steering::{plan as in_words, region as region_by_plan},
     ids::{RegionName, ServiceName},
     steering::{Drain, Drill},
+    text::whole,
 };
 use rampmeter_api::{
     convert::steering::{drain, drill, plan},
@@ -29,6 +30,13 @@ pub(super) fn service(
     let rendered = |of: &Plan| plan(of, steering.version, in_words(name.as_str(), of));
     let diverted = diversions::of(plane, configured.backends.values().map(|b| &b.name));
     let mut in_force = steering.plan.as_ref().map(rendered);
+    if let Some((plan, made)) = in_force.as_mut().zip(steering.plan.as_ref()) {
+        // A plan that moves nothing outlives the demand that it was made for.
+        plan.summary = plan.summary.replace(
+            &format!("all {} requests/s go", whole(made.demand())),
+            "all requests go",
+        );
+    }
     if let Some(plan) = in_force.as_mut().filter(|_| !diverted.is_empty()) {
         plan.summary = diversions::as_planned(&plan.summary);
     }

@@ -17,20 +17,32 @@ use crate::{
     events::Caller,
     orders,
     plane::Plane,
-    status,
+    status, what_if,
 };
 
 /// Reasons named in one refusal.
 const NAMED: usize = 5;
 
-pub(super) async fn set(
+/// `only_movable` leaves out the services that have no other region.
+pub(in crate::api) async fn set(
     plane: &Plane,
     request: Request<v1::DrainRegionRequest>,
+    only_movable: bool,
 ) -> Result<v1::DrainRegionResponse, Status> {
     let from = fields::origin(&request);
     let request = request.into_inner();
     let fleet = plane.fleet().ok_or_else(status::no_config)?;
     let (region, services) = targets(&fleet, &request.region, &request.service)?;
+    let (services, left): (Vec<_>, Vec<_>) = services
+        .into_iter()
+        .partition(|name| !only_movable || fleet.config.services[*name].backends.len() > 1);
+    let left = Vec::from_iter(left.iter().map(|name| name.as_str())).join(", ");
+    if services.is_empty() {
+        return Err(status::precondition(
+            "DRAIN_REFUSED",
+            format!("{region} is the only region of {left}; nothing was drained"),
+        ));
+    }
     let mut caller = fields::caller(&request.actor, &request.reason, from)?;
     let lasting = fields::expiry(request.expires_in.as_ref())?;
     let standings = ServiceStanding::of_services(plane, &fleet, &services).await?;
@@ -46,7 +58,13 @@ pub(super) async fn set(
     let ramping = standings
         .iter()
         .filter_map(|s| s.others_ramp(region.as_str(), now));
-    let warnings: Vec<_> = ramping.collect();
+    let mut warnings: Vec<_> = ramping.collect();
+    warnings.extend(
+        (!left.is_empty()).then(|| format!("left out, as {region} is their only region: {left}")),
+    );
+    warnings.extend(shedding(
+        what_if::loss(plane, &fleet, &region, services.clone(), true).await,
+    ));
     let mut done: Vec<(KnownService, Option<Drain>)> = Vec::new();
     for (standing, break_glass) in standings.into_iter().zip(checked) {
         caller.broke_glass |= break_glass;
@@ -111,8 +129,16 @@ pub(super) async fn clear(
     Ok(v1::ClearDrainResponse { services })
 }
 
+/// A warning for each service that the other regions have too little room for.
+fn shedding(loss: v1::PredictLossResponse) -> impl Iterator<Item = String> {
+    loss.services.into_iter().filter_map(|loss| {
+        let now = loss.now.filter(|now| now.fate() == v1::Fate::Shed)?;
+        Some(format!("{}: {}", loss.service, now.summary))
+    })
+}
+
 /// The region, and the services that are meant.
-fn targets<'a>(
+pub(in crate::api) fn targets<'a>(
     fleet: &'a Fleet,
     region: &str,
     service: &str,

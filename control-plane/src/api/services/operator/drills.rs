@@ -7,6 +7,7 @@ use breaker_core::{
     ids::ServiceName,
     steering::{Drill, DrillReport, DrillState, Fault, Guard, SteeringInput, SteeringSettings},
 };
+use fleet_config::Kind;
 use rampmeter_api::{convert::steering, v1};
 use tonic::{Request, Status};
 
@@ -47,6 +48,14 @@ pub(super) async fn start(
     let asked = CheckedDrill::read(&fleet, &request)?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
     let (service, settings) = service(&fleet, &asked.backend)?;
+    let agents = plane.peers.agents();
+    if !agents.is_empty()
+        && agents
+            .iter()
+            .all(|(_, agent)| !Kind::of(&agent.version).can().reads_fleet_file)
+    {
+        return Err(status::precondition("NO_AGENT_DRILLS", "all agents are Envoys or HAProxys, which cannot rehearse a failure: drain the region instead".to_owned()));
+    }
     for _ in 0..ATTEMPTS {
         // A change by another replica may forbid it.
         let standing = ServiceStanding::of_service(plane, &fleet, service).await?;

@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{
-    BreakerPolicy, Timestamp, Version, health::Availability, ids::RegionName, plan::RegionInput,
+    BreakerPolicy, Mode, Timestamp, Version, health::Availability, ids::RegionName,
+    plan::RegionInput,
 };
 use fleet_config::{Backend, Service};
 
@@ -43,6 +44,8 @@ impl Regions {
                 .map(|limit| limit.rate);
             let capacity = plane.usage.capacity(backend).filter(|_| !is_empty(backend));
             let capacity = capacity.into_iter().chain(by_load).reduce(f64::min);
+            // The plan of a service in SHADOW moves and sheds nothing, whatever its agents are.
+            let capacity = capacity.filter(|_| service.breaker.mode != Mode::Shadow);
             let mut read = Region::read(seen, capacity, &service.breaker, now);
             if is_empty(backend) && !are_all_empty {
                 (read.input.admission, read.shows_capacity) = (0.0, false);

@@ -1,0 +1,54 @@
+//! The backends whose weights we have changed at one HAProxy. Only those get one: any weight undoes an operator's `set weight`.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use breaker_core::{BackendName, weights::Weight};
+use tokio::time::Instant;
+
+use super::lines::percent;
+
+/// The whole weight is sent for this long, so that each server of the backend has asked.
+const RESTORED_FOR: Duration = Duration::from_secs(15);
+
+/// With the time since which the whole weight is sent again.
+#[derive(Debug, Default)]
+pub(super) struct Changed(BTreeMap<BackendName, Option<Instant>>);
+
+impl Changed {
+    /// Whether the answer must have a weight.
+    pub(super) fn follow(&mut self, backend: &BackendName, weight: Option<Weight>) -> bool {
+        let is_down = percent(weight).is_none() && weight.is_some_and(|weight| weight.is_out);
+        if percent(weight).is_some_and(|percent| percent < 100) {
+            self.0.insert(backend.clone(), None);
+        } else if let Some(restored) = self.0.get_mut(backend).filter(|_| !is_down)
+            && restored.get_or_insert_with(Instant::now).elapsed() >= RESTORED_FOR
+        {
+            self.0.remove(backend);
+        }
+        self.0.contains_key(backend)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_weight_is_sent_only_to_set_or_undo_our_own() {
+        let (mut changed, backend) = (Changed::default(), BackendName::parse("pay/east").unwrap());
+        let mut sends = |share| {
+            let mut weight = Weight::default();
+            weight.share = share;
+            changed.follow(&backend, Some(weight))
+        };
+        assert!(!sends(1.0) && !sends(0.0) && sends(0.3));
+        tokio::time::advance(RESTORED_FOR).await;
+        assert!(sends(1.0));
+        tokio::time::advance(RESTORED_FOR).await;
+        assert!(!sends(1.0));
+    }
+}

@@ -1,0 +1,95 @@
+// Regions: those that are down, and whether the fleet would survive the loss of one.
+
+import { h } from './draw.js';
+import { call, link } from './live.js';
+import { shape, table, toBackend } from './parts.js';
+import { rate } from './words.js';
+
+/** How old the figures may be. */
+const FRESH = 3000;
+
+/** @typedef {Record<string, any>} Message */
+
+/** @type {{chosen: string, at: number, isAsking?: boolean, regions?: Message[], loss?: Message, error?: string}} */
+let shown = { chosen: '', at: 0 };
+
+/**
+ * @param {() => void} redraw
+ * @param {string[]} parts the chosen region, if any
+ */
+export function regionsPage(redraw, [chosen = '']) {
+  if (shown.chosen !== chosen) shown = { chosen, at: 0, regions: shown.regions };
+  refresh(redraw);
+  const { regions, loss, error } = shown;
+  return [
+    error && h('p', { key: 'error', class: 'error', role: 'alert' }, error),
+    !chosen && regions?.filter(({ outage }) => outage && !outage.endTime).map(({ outage }) => down(outage)),
+    loss && lost(chosen, loss),
+    panel('Regions', regions ? table('Regions', ['Region', 'Would we survive its loss?', 'Last outage'], regions.map(row))
+      : h('p', { class: 'faint' }, 'Looking…')),
+  ];
+}
+
+/**
+ * @param {string} title
+ * @param {unknown[]} kids
+ */
+const panel = (title, ...kids) => h('section', { key: title, class: 'panel wide' }, h('header', {}, h('h1', {}, title)), kids);
+
+/**
+ * @param {string} verdict a fate or a survival
+ * @param {string} text
+ */
+function marked(verdict, text) {
+  const [form, tone] = /YES|MOVED|UNAFFECTED/.test(verdict) ? ['CLOSED', 'good'] : /UNKNOWN/.test(verdict) ? ['PART', 'warn'] : ['OPEN', 'bad'];
+  return h('span', { class: 'marked' }, shape(form, tone), h('span', {}, text));
+}
+
+/** @param {Message} region */
+const row = ({ name, loss, outage }) => ({
+  key: name,
+  cells: [h('a', { href: `#/regions/${name}` }, name), loss && marked(loss.survival, loss.summary),
+    outage ? h('a', { href: `#/outages/${outage.id}` }, outage.summary) : 'none'],
+});
+
+/** @param {Message} outage */
+function down({ region, summary, services }) {
+  const [title, counts] = summary.split(': ');
+  return panel(title, h('p', {}, counts), table(`Services of ${region}`, ['Service', 'Callers', 'Hurt now', 'So far'],
+    services.map((/** @type {Message} */ one) => ({
+      key: one.service,
+      cells: [h('a', { href: toBackend(`${one.service}/${region}`) }, one.service),
+        one.recovered ? marked('YES', 'back') : marked(one.fate, one.fate.slice(5).toLowerCase().replace('_', ' ').replace('nowhere', 'nowhere to go')),
+        one.hurtPerSecond ? `${rate(one.hurtPerSecond)}/s` : 'nobody', `${one.failedRequests} failed, ${one.refusedRequests} refused`],
+    }))));
+}
+
+/**
+ * @param {string} region
+ * @param {Message} loss
+ */
+const lost = (region, { now, peak, services }) => panel(`Would we survive losing ${region}?`,
+  table(`Without ${region}`, ['Service', 'Now', 'At the last day’s peak'], [
+    { key: '', tone: 'chosen', cells: ['All', marked(now.survival, now.summary), marked(peak.survival, peak.summary)] },
+    ...services.map((/** @type {Message} */ one) => ({
+      key: one.service,
+      cells: [h('a', { href: toBackend(`${one.service}/${region}`) }, one.service), marked(one.now.fate, one.now.summary), marked(one.peak.fate, one.peak.summary)],
+    })),
+  ]));
+
+/** @param {() => void} redraw */
+async function refresh(redraw) {
+  const of = shown;
+  if (of.isAsking || !link.isUp || Date.now() - of.at < FRESH) return;
+  of.isAsking = true;
+  try {
+    of.regions = (await call('RegionService/ListRegions')).regions;
+    if (of.chosen) of.loss = await call('RegionService/PredictLoss', { region: of.chosen });
+    of.error = '';
+  } catch (error) {
+    of.error = error instanceof Error ? error.message : String(error);
+  }
+  of.at = Date.now();
+  of.isAsking = false;
+  redraw();
+}

@@ -1,0 +1,87 @@
+//! `RegionService` and `ShadowService`.
+
+use std::{sync::Arc, time::Duration};
+
+use rampmeter_api::{
+    convert::duration_up_to,
+    v1::{self, region_service_server::RegionService, shadow_service_server::ShadowService},
+};
+use tonic::{Request, Response, Status};
+
+use super::operator::drains;
+use crate::{
+    outages::region,
+    plane::Plane,
+    status,
+    what_if::{self, shadow},
+};
+
+pub(super) struct Regions(pub(super) Arc<Plane>);
+
+#[tonic::async_trait]
+impl RegionService for Regions {
+    async fn list_regions(
+        &self,
+        _: Request<v1::ListRegionsRequest>,
+    ) -> Result<Response<v1::ListRegionsResponse>, Status> {
+        let (fleet, mut losses) = (
+            self.0.fleet().ok_or_else(status::no_config)?,
+            self.0.what_if.losses(),
+        );
+        let mut response = v1::ListRegionsResponse::default();
+        for name in what_if::regions(&fleet) {
+            let mut one = v1::Region::default();
+            (one.name, one.outage) = (name.to_string(), region::latest(&self.0, name.as_str()));
+            one.loss = losses.remove(name).and_then(|loss| loss.now);
+            response.regions.push(one);
+        }
+        response.regions.sort_by_key(|one| {
+            one.outage
+                .as_ref()
+                .is_none_or(|outage| outage.end_time.is_some())
+        });
+        Ok(Response::new(response))
+    }
+
+    async fn predict_loss(
+        &self,
+        request: Request<v1::PredictLossRequest>,
+    ) -> Result<Response<v1::PredictLossResponse>, Status> {
+        let (fleet, request) = (
+            self.0.fleet().ok_or_else(status::no_config)?,
+            request.into_inner(),
+        );
+        let (region, mut services) = drains::targets(&fleet, &request.region, &request.service)?;
+        services.retain(|name| {
+            !request.only_movable || fleet.config.services[*name].backends.len() > 1
+        });
+        Ok(Response::new(
+            what_if::loss(&self.0, &fleet, &region, services, request.drain).await,
+        ))
+    }
+
+    async fn drain_movable_services(
+        &self,
+        request: Request<v1::DrainRegionRequest>,
+    ) -> Result<Response<v1::DrainRegionResponse>, Status> {
+        drains::set(&self.0, request, true).await.map(Response::new)
+    }
+}
+
+#[tonic::async_trait]
+impl ShadowService for Regions {
+    async fn get_shadow_report(
+        &self,
+        request: Request<v1::GetShadowReportRequest>,
+    ) -> Result<Response<v1::GetShadowReportResponse>, Status> {
+        let fleet = self.0.fleet().ok_or_else(status::no_config)?;
+        let span = request
+            .into_inner()
+            .span
+            .map_or(Ok(Duration::from_hours(24)), |span| {
+                duration_up_to("span", Some(&span), shadow::LONGEST)
+            });
+        let span = span.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        Ok(Response::new(shadow::report(&self.0, &fleet, span)))
+    }
+}

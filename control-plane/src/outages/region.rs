@@ -1,0 +1,319 @@
+//! The outage of a whole region: one record while [several of its services are down](breaker_core::region).
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Write,
+    time::Duration,
+};
+
+use breaker_core::{
+    BackendName, Timestamp,
+    region::{Sign, is_down},
+    text::whole,
+};
+use rampmeter_api::{
+    convert::timestamp,
+    store::OutageRecord,
+    v1::{AffectedService, Fate, RegionOutage},
+};
+
+use super::{end, hurt_per_second, record::CONTINUES_WITHIN, start, words};
+use crate::{
+    config::Fleet,
+    journal::{Record, time},
+    plane::Plane,
+    what_if::{self, prediction::in_words},
+};
+
+/// While it lasts, a record is stored this often, in milliseconds.
+const STORED_EVERY_MS: u64 = 10_000;
+
+/// A service that has moved sheds if this share of its requests is refused.
+const SHEDS_FROM: f64 = 0.05;
+
+impl Record for RegionOutage {
+    const KIND: &'static str = "region_outage";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 200;
+    const KEPT_FOR: Duration = OutageRecord::KEPT_FOR;
+
+    fn key(&self) -> String {
+        self.id.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        time(self.update_time)
+    }
+}
+
+/// Begins, advances and ends the outages of regions.
+pub(super) async fn observe(plane: &Plane, fleet: &Fleet) {
+    if !*plane.store_up.borrow() || !plane.journal.lock().is_read {
+        return;
+    }
+    let (backends, now) = (plane.board.all(), plane.clock.now());
+    let troubled = backends
+        .iter()
+        .filter(|(_, seen)| seen.is_down())
+        .map(|(name, _)| name.region().to_owned());
+    for region in
+        BTreeSet::from_iter(troubled.chain(ongoing(plane).into_iter().map(|outage| outage.region)))
+    {
+        let signs = Vec::from_iter(
+            backends
+                .iter()
+                .filter(|(name, _)| name.region() == region)
+                .map(|(name, seen)| (name, seen.sign(now))),
+        );
+        let before = latest(plane, &region);
+        let mut outage = match is_down(signs.iter().map(|(_, sign)| *sign)) {
+            true => advance(plane, fleet, before.clone(), &region, &signs).await,
+            false => {
+                let Some(mut ended) = before.clone().filter(|outage| outage.end_time.is_none())
+                else {
+                    continue;
+                };
+                ended
+                    .services
+                    .iter_mut()
+                    .for_each(|service| service.hurt_per_second = 0.0);
+                ended.end_time = Some(timestamp(now));
+                ended
+            }
+        };
+        outage.services.sort_by_key(|one| {
+            std::cmp::Reverse((
+                (1e3 * one.hurt_per_second) as u64,
+                one.failed_requests + one.refused_requests,
+            ))
+        });
+        (outage.update_time, outage.summary) = (Some(timestamp(now)), sentence(&outage, now));
+        let notable =
+            |outage: &RegionOutage| (outage.end_time, outage.time().as_millis() / STORED_EVERY_MS);
+        let outages = &mut plane.journal.lock().region_outages;
+        match before.is_some_and(|before| notable(&before) == notable(&outage)) {
+            true => outages.put_here(outage),
+            false => outages.put(outage),
+        }
+    }
+}
+
+/// Continues the `latest` outage of a region that is down, or begins one.
+async fn advance(
+    plane: &Plane,
+    fleet: &Fleet,
+    latest: Option<RegionOutage>,
+    region: &str,
+    signs: &[(&BackendName, Sign)],
+) -> RegionOutage {
+    let now = plane.clock.now();
+    let mut records = super::ongoing_records(plane);
+    records.retain(|record| {
+        record
+            .backend
+            .split_once('/')
+            .is_some_and(|(_, own)| own == region)
+    });
+    let is_drill = 2 * records
+        .iter()
+        .filter(|record| !record.drill_id.is_empty())
+        .count()
+        > records.len();
+    let ended = latest
+        .as_ref()
+        .and_then(|latest| latest.end_time)
+        .map(|at| time(Some(at)));
+    let continued = latest.filter(|latest| {
+        ended.is_none_or(|at| now.since(at) < CONTINUES_WITHIN && latest.drill == is_drill)
+    });
+    let mut outage = continued.unwrap_or_else(|| {
+        // A backend that has been down for long does not date it.
+        let starts = records
+            .iter()
+            .map(start)
+            .filter(|at| now.since(*at) < CONTINUES_WITHIN);
+        let began = starts.min().unwrap_or(now).max(ended.unwrap_or_default());
+        let mut outage = RegionOutage::default();
+        outage.id = format!(
+            "{region}@{}Z",
+            words::date_and_time(began).replace(' ', "T")
+        );
+        (outage.region, outage.start_time) = (region.to_owned(), Some(timestamp(began)));
+        outage
+    });
+    let mut services = BTreeMap::from_iter(
+        outage
+            .services
+            .drain(..)
+            .map(|one| (one.service.clone(), one)),
+    );
+    for (name, sign) in signs {
+        if matches!(sign, Sign::Down | Sign::Failing) {
+            let service = services.entry(name.service().to_owned()).or_default();
+            (service.service, service.recovered) = (name.service().to_owned(), false);
+            service.set_fate(fate(plane, fleet, name, *sign));
+        }
+        if let Some(service) = services.get_mut(name.service()) {
+            service.recovered |= *sign == Sign::Serving;
+            count(plane, name, time(outage.start_time), service);
+        }
+        tokio::task::consume_budget().await;
+    }
+    outage.services = services.into_values().collect();
+    outage.serving = signs
+        .iter()
+        .filter(|(_, sign)| *sign == Sign::Serving)
+        .count() as u32;
+    (outage.end_time, outage.drill) = (None, is_drill);
+    outage
+}
+
+/// What has become of the callers of a backend that is down or fails.
+fn fate(plane: &Plane, fleet: &Fleet, name: &BackendName, sign: Sign) -> Fate {
+    let service = fleet.config.services.get_key_value(name.service());
+    let planned = service.and_then(|(service, _)| {
+        what_if::service_loss(plane, fleet, service, name.region(), false)?.now
+    });
+    let rates = plane
+        .board
+        .services
+        .get(name.service())
+        .map(|seen| seen.figures.rates)
+        .unwrap_or_default();
+    match planned.unwrap_or_default().fate() {
+        fate if fate >= Fate::Shed => fate,
+        _ if sign == Sign::Failing
+            && plane.figures.diversions.moved(name, plane.clock.now()) <= rates.failed
+            && hurt_per_second(plane, name) > 0.0 =>
+        {
+            Fate::Stays
+        }
+        _ if rates.refused > SHEDS_FROM * (rates.succeeded + rates.refused) => Fate::Shed,
+        _ => Fate::Moved,
+    }
+}
+
+fn count(plane: &Plane, name: &BackendName, began: Timestamp, service: &mut AffectedService) {
+    service.hurt_per_second = hurt_per_second(plane, name);
+    (service.failed_requests, service.refused_requests) = (0, 0);
+    for record in plane
+        .journal
+        .lock()
+        .outages
+        .of(name.as_str())
+        .rev()
+        .take_while(|record| end(record).is_none_or(|at| at > began))
+    {
+        service.failed_requests += record.failed.round() as u64;
+        service.refused_requests += record.refused.round() as u64;
+    }
+}
+
+/// A region's latest outage. Where two replicas have each begun the same one, the later record is removed.
+pub(crate) fn latest(plane: &Plane, region: &str) -> Option<RegionOutage> {
+    let outages = &mut plane.journal.lock().region_outages;
+    let twins = outages
+        .of(region)
+        .skip_while(|outage| outage.end_time.is_some())
+        .skip(1);
+    for id in Vec::from_iter(twins.map(Record::key)) {
+        outages.remove(&id);
+    }
+    outages.of(region).next_back().cloned()
+}
+
+/// One for each region that is down.
+pub(crate) fn ongoing(plane: &Plane) -> Vec<RegionOutage> {
+    let mut ongoing = Vec::from_iter(
+        plane
+            .journal
+            .lock()
+            .region_outages
+            .all()
+            .filter(|outage| outage.end_time.is_none())
+            .cloned(),
+    );
+    ongoing.dedup_by(|later, first| later.region == first.region);
+    ongoing
+}
+
+/// The outage of its region that a backend's was part of.
+pub(crate) fn around(plane: &Plane, record: &OutageRecord) -> Option<RegionOutage> {
+    let (_, region) = record.backend.split_once('/')?;
+    let overlaps = |outage: &&RegionOutage| {
+        time(outage.start_time) <= record.time() && start(record) <= outage.time()
+    };
+    plane
+        .journal
+        .lock()
+        .region_outages
+        .of(region)
+        .rfind(overlaps)
+        .cloned()
+}
+
+/// "us-east is down since 16:54 UTC: 31 services moved, 2 shed, 2 have nowhere to go".
+fn sentence(outage: &RegionOutage, now: Timestamp) -> String {
+    let (region, began, has_ended) = (
+        &outage.region,
+        time(outage.start_time),
+        outage.end_time.is_some(),
+    );
+    let fates = outage
+        .services
+        .iter()
+        .filter(|one| has_ended || !one.recovered)
+        .map(AffectedService::fate);
+    let what = match outage.drill {
+        true => "in a drill",
+        false if outage.serving as usize > fates.clone().count() => "partly down",
+        false => "down",
+    };
+    let counts = in_words(fates, true);
+    match (has_ended, outage.serving) {
+        (true, _) => format!(
+            "{region} was {what} for {} from {} UTC: {counts}",
+            words::span(now.since(began)),
+            words::date_and_time(began)
+        ),
+        (false, 0) => format!(
+            "{region} is {what} since {}: {counts}",
+            words::clock(began, now)
+        ),
+        (false, serving) => format!(
+            "{region} is {what} since {}: {counts}; it serves {serving} more",
+            words::clock(began, now)
+        ),
+    }
+}
+
+/// A fate as in metrics and tables.
+pub(crate) fn word(fate: Fate) -> String {
+    fate.as_str_name()
+        .trim_start_matches("FATE_")
+        .to_lowercase()
+}
+
+/// For a post-mortem.
+pub(crate) fn markdown(outage: &RegionOutage) -> String {
+    let RegionOutage {
+        region, summary, ..
+    } = outage;
+    let began = words::date_and_time(time(outage.start_time));
+    let mut text = format!(
+        "# Outage of {region}, {began} UTC\n\n{summary}.\n\n| Service | Fate | Failed requests | Refused requests |\n|---|---|---|---|\n"
+    );
+    for one in &outage.services {
+        let _ = writeln!(
+            text,
+            "| {} | {} | {} | {} |",
+            one.service,
+            word(one.fate()),
+            whole(one.failed_requests as f64),
+            whole(one.refused_requests as f64)
+        );
+    }
+    text + &format!(
+        "\nRequests count from each backend's opening. `rampctl outage SERVICE/{region}` has its timeline.\n"
+    )
+}

@@ -1,0 +1,329 @@
+//! One service without one region, by the real planner, and the sum of many. Pure.
+
+use breaker_core::{
+    ByPriority, Plan, Priority, Timestamp,
+    plan::{PlanInput, plan},
+};
+use rampmeter_api::v1::{self, Fate, Survival};
+
+/// A smaller share of the demand is a rounding error.
+const NOTHING: f64 = 0.005;
+
+/// Plans without `region`. `obstacle`: why its callers would not move.
+pub(super) fn predict(
+    mut input: PlanInput,
+    region: &str,
+    obstacle: Option<Fate>,
+) -> v1::Prediction {
+    let [with, without] = [1.0, 0.0].map(|admission| {
+        input
+            .regions
+            .get_mut(region)
+            .into_iter()
+            .for_each(|lost| lost.admission = admission);
+        plan(&input, None, Timestamp::default())
+    });
+    let wanted = input
+        .origins
+        .values()
+        .fold(ByPriority::default(), |sum, rates| sum + *rates);
+    // Without any demand, every POP may get the next request.
+    let origins = with
+        .origins
+        .iter()
+        .filter(|(_, origin)| origin.demand > 0.0 || wanted.total() <= 0.0);
+    let mut affected = origins.filter(|(order, origin)| {
+        order
+            .iter()
+            .zip(&origin.shares)
+            .any(|(name, share)| name.as_str() == region && *share > 0.0)
+    });
+
+    let mut prediction = v1::Prediction::default();
+    let mut unserved = shed(&without);
+    prediction.destinations = destinations(&with, &without);
+    let fate = match obstacle {
+        _ if affected.clone().next().is_none() => Fate::Unaffected,
+        _ if affected.all(|(order, _)| order.iter().all(|name| !without.regions[name].takes())) => {
+            Fate::Nowhere
+        }
+        Some(fate) => {
+            let share = with.regions[region].planned / wanted.total().max(f64::MIN_POSITIVE);
+            (unserved, prediction.destinations) =
+                (ByPriority(wanted.0.map(|rate| rate * share)), Vec::new());
+            fate
+        }
+        None if without.sheds() => Fate::Shed,
+        None if prediction.destinations.iter().any(is_unknown) => Fate::Unknown,
+        None => Fate::Moved,
+    };
+    prediction.set_fate(fate);
+    (prediction.demand_per_second, prediction.unserved) = (wanted.total(), Some(unserved.into()));
+    prediction.summary = summary(&prediction, wanted, unserved);
+    prediction
+}
+
+fn shed(plan: &Plan) -> ByPriority {
+    let of = |priority: Priority| {
+        let origins = plan.origins.values();
+        origins
+            .map(|origin| {
+                origin.demand
+                    * origin.mix.shares()[priority]
+                    * (1.0 - origin.mix.admitted(priority, origin.shares.iter().sum()))
+            })
+            .sum()
+    };
+    ByPriority(Priority::ALL.map(of))
+}
+
+fn destinations(with: &Plan, without: &Plan) -> Vec<v1::Destination> {
+    let fuller = without.regions.iter().filter(|(name, figures)| {
+        figures.planned > with.regions[*name].planned + NOTHING * with.demand()
+    });
+    let destinations = fuller.map(|(name, figures)| {
+        let mut to = v1::Destination::default();
+        (to.region, to.requests_per_second) = (name.to_string(), figures.planned);
+        (to.capacity_per_second, to.capacity_learned) = (
+            figures.capacity,
+            figures.capacity.is_some() && !figures.configured,
+        );
+        to
+    });
+    destinations.collect()
+}
+
+/// A learned capacity shows only what a region has served.
+fn is_unknown(to: &v1::Destination) -> bool {
+    to.capacity_per_second
+        .is_none_or(|capacity| to.capacity_learned && to.requests_per_second > capacity)
+}
+
+fn summary(prediction: &v1::Prediction, wanted: ByPriority, unserved: ByPriority) -> String {
+    let mut parts = Vec::from_iter(prediction.destinations.iter().map(|to| {
+        let capacity = match to.capacity_per_second.map(rate) {
+            None => "capacity unknown".to_owned(),
+            Some(known) if is_unknown(to) => format!("capacity unknown beyond {known}"),
+            Some(known) if to.capacity_learned => format!("learned capacity {known}"),
+            Some(known) => format!("capacity {known}"),
+        };
+        format!(
+            "{} gets {}/s, {capacity}",
+            to.region,
+            rate(to.requests_per_second)
+        )
+    }));
+    let lost = rate(unserved.total());
+    parts.extend(match prediction.fate() {
+        Fate::Unaffected => Some("no request goes there".to_owned()),
+        Fate::Nowhere => Some(format!("{lost}/s have nowhere to go")),
+        Fate::NeedsApproval => Some(format!("{lost}/s are refused until a plan is approved")),
+        Fate::Stays => Some(format!("{lost}/s stay there, as its mode is not ENFORCE")),
+        Fate::Shed => {
+            let shed = Priority::ALL
+                .into_iter()
+                .rev()
+                .filter(|priority| unserved[*priority] > NOTHING * wanted[*priority]);
+            let shed = shed.map(|priority| {
+                format!(
+                    "{:.0} % of {}",
+                    100.0 * unserved[priority] / wanted[priority],
+                    priority.as_str()
+                )
+            });
+            Some(format!(
+                "sheds {lost}/s: {}",
+                Vec::from_iter(shed).join(", ")
+            ))
+        }
+        _ => parts.is_empty().then(|| "no requests".to_owned()),
+    });
+    parts.join("; ")
+}
+
+fn unserved(prediction: &v1::Prediction) -> f64 {
+    prediction.unserved.map_or(0.0, |rates| {
+        rates.critical + rates.high + rates.normal + rates.low
+    })
+}
+
+/// Adds up those that had requests, and sorts the worst first.
+pub(super) fn sum_up(mut services: Vec<v1::ServiceLoss>) -> v1::PredictLossResponse {
+    let badness =
+        |at: &Option<v1::Prediction>| at.as_ref().map(|at| ((1e3 * unserved(at)) as u64, at.fate));
+    services.sort_by_key(|loss| std::cmp::Reverse((badness(&loss.now), badness(&loss.peak))));
+    let used = services.iter().filter(|loss| {
+        loss.peak
+            .as_ref()
+            .is_some_and(|peak| peak.demand_per_second > 0.0)
+    });
+    let mut response = v1::PredictLossResponse::default();
+    response.now = Some(total(used.clone().flat_map(|loss| &loss.now)));
+    response.peak = Some(total(used.flat_map(|loss| &loss.peak)));
+    response.services = services;
+    response
+}
+
+fn total<'a>(predictions: impl Iterator<Item = &'a v1::Prediction> + Clone) -> v1::LossTotal {
+    let mut total = v1::LossTotal::default();
+    for prediction in predictions.clone() {
+        total.demand_per_second += prediction.demand_per_second;
+        total.unserved_per_second += unserved(prediction);
+    }
+    let fates = predictions.map(v1::Prediction::fate);
+    let counts = in_words(fates.clone(), false);
+    let (survival, summary) = match fates.max() {
+        None => (
+            Survival::Unknown,
+            "unknown: no requests were seen".to_owned(),
+        ),
+        Some(Fate::Unaffected) => (Survival::Yes, "yes: no request goes there".to_owned()),
+        Some(Fate::Moved) => (Survival::Yes, format!("yes: {counts}")),
+        Some(Fate::Unknown) => (Survival::Unknown, format!("unknown: {counts}")),
+        Some(_) => (
+            Survival::No,
+            format!(
+                "no: {counts}; {} of {} requests/s not served",
+                rate(total.unserved_per_second),
+                rate(total.demand_per_second)
+            ),
+        ),
+    };
+    total.set_survival(survival);
+    total.summary = summary;
+    total
+}
+
+/// "31 services moved, 2 shed, 2 have nowhere to go".
+pub(crate) fn in_words(fates: impl Iterator<Item = Fate> + Clone, has_happened: bool) -> String {
+    let mut parts = Vec::new();
+    for (fate, would, of_one, of_many) in [
+        (Fate::Moved, "would move", "moved", "moved"),
+        (
+            Fate::Unknown,
+            "would move into unknown capacity",
+            "moved",
+            "moved",
+        ),
+        (Fate::Shed, "would shed", "shed", "shed"),
+        (
+            Fate::NeedsApproval,
+            "would wait for approval",
+            "waits for approval",
+            "wait for approval",
+        ),
+        (Fate::Stays, "would stay there", "stays there", "stay there"),
+        (
+            Fate::Nowhere,
+            "would have nowhere to go",
+            "has nowhere to go",
+            "have nowhere to go",
+        ),
+    ] {
+        let count = fates.clone().filter(|one| *one == fate).count();
+        let (noun, verb) = if count == 1 {
+            ("service ", of_one)
+        } else {
+            ("services ", of_many)
+        };
+        if count > 0 {
+            parts.push(format!(
+                "{count} {}{}",
+                if parts.is_empty() { noun } else { "" },
+                if has_happened { verb } else { would }
+            ));
+        }
+    }
+    parts.join(", ")
+}
+
+fn rate(per_second: f64) -> String {
+    let decimals = [9.95, 0.095]
+        .iter()
+        .filter(|below| (1e-9..**below).contains(&per_second))
+        .count();
+    format!("{:.decimals$}", per_second.abs())
+}
+
+#[cfg(test)]
+mod tests {
+    use breaker_core::{ids::RegionName, plan::RegionInput};
+
+    use super::*;
+
+    const WELL: RegionInput = RegionInput {
+        capacity: None,
+        configured: false,
+        admission: 1.0,
+        drained: false,
+        calm: true,
+    };
+
+    /// 10 CRITICAL and 30 LOW requests a second prefer east.
+    fn lose(region: &str, west: RegionInput, obstacle: Option<Fate>) -> v1::Prediction {
+        let order = ["east", "west"].map(|name| RegionName::new(name).unwrap());
+        let input = PlanInput {
+            regions: order.clone().into_iter().zip([WELL, west]).collect(),
+            origins: [(order.into(), ByPriority([10.0, 0.0, 0.0, 30.0]))].into(),
+            target_utilization: 0.8,
+            failback_per_second: f64::INFINITY,
+        };
+        predict(input, region, obstacle)
+    }
+
+    #[test]
+    fn it_says_where_requests_go_and_who_is_shed_and_calls_an_unknown_capacity_unknown() {
+        let taking = |capacity, configured| RegionInput {
+            capacity: Some(capacity),
+            configured,
+            ..WELL
+        };
+        for (west, fate, summary) in [
+            (
+                taking(50.0, true),
+                Fate::Moved,
+                "west gets 40/s, capacity 50",
+            ),
+            (
+                taking(25.0, true),
+                Fate::Shed,
+                "west gets 20/s, capacity 25; sheds 20/s: 67 % of LOW",
+            ),
+            (
+                taking(45.0, false),
+                Fate::Moved,
+                "west gets 40/s, learned capacity 45",
+            ),
+            (
+                taking(25.0, false),
+                Fate::Unknown,
+                "west gets 40/s, capacity unknown beyond 25",
+            ),
+            (WELL, Fate::Unknown, "west gets 40/s, capacity unknown"),
+            (
+                RegionInput {
+                    drained: true,
+                    ..WELL
+                },
+                Fate::Nowhere,
+                "40/s have nowhere to go",
+            ),
+        ] {
+            let prediction = lose("east", west, None);
+            assert_eq!(
+                (prediction.fate(), prediction.summary.as_str()),
+                (fate, summary)
+            );
+        }
+    }
+
+    #[test]
+    fn an_unapproved_standby_saves_nobody_and_an_idle_one_is_no_loss() {
+        let waits = ["east", "west"].map(|region| lose(region, WELL, Some(Fate::NeedsApproval)));
+        assert_eq!(
+            total(waits.iter()).summary,
+            "no: 1 service would wait for approval; 40 of 80 requests/s not served"
+        );
+        assert_eq!(total(waits[1..].iter()).survival(), Survival::Yes);
+    }
+}

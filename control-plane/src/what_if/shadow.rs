@@ -1,0 +1,203 @@
+//! Estimates what ENFORCE would have done for the services in SHADOW, by the hour. Every replica counts the same
+//! requests, and the journal keeps the highest count.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use breaker_core::{
+    BackendName, Mode, Timestamp, breaker::StateName, ids::ServiceName, plan::plan, text::whole,
+};
+use fleet_config::Service;
+use rampmeter_api::{convert::backend::since, store::ShadowHour, v1};
+
+use super::{EVERY, input};
+use crate::{board::Seen, config::Fleet, figures::SPAN, journal::Record, plane::Plane};
+
+/// The longest time that a report covers.
+pub(crate) const LONGEST: Duration = Duration::from_hours(7 * 24);
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// All reports on a moment are in after this time.
+const COMPLETE_AFTER: Duration = Duration::from_millis(1500);
+
+#[derive(Debug, Default)]
+pub(super) struct Estimator {
+    /// Up to when each backend that would be open was counted: by the last look, and by this one.
+    counted: BTreeMap<BackendName, Timestamp>,
+    counting: BTreeMap<BackendName, Timestamp>,
+    /// This replica's own sums of the last look and of this one. Adding to the journal's would count twice.
+    sums: BTreeMap<String, ShadowHour>,
+    summing: BTreeMap<String, ShadowHour>,
+}
+
+impl Estimator {
+    /// Adds the requests of one service since the last look.
+    pub(super) fn observe(
+        &mut self,
+        plane: &Plane,
+        fleet: &Fleet,
+        name: &ServiceName,
+        service: &Service,
+    ) {
+        let Some(rates) = plane
+            .board
+            .services
+            .get(name.as_str())
+            .filter(|seen| !seen.figures.is_idle())
+            .map(|seen| seen.figures.rates)
+        else {
+            return;
+        };
+        let backends = service
+            .backends
+            .values()
+            .filter_map(|backend| Some((&backend.name, plane.board.get(&backend.name)?)));
+        let backends = Vec::from_iter(
+            backends.filter(|(_, seen)| seen.breaker.mode(&service.breaker) == Mode::Shadow),
+        );
+        if backends.is_empty() {
+            return;
+        }
+        let now = plane.clock.now();
+        let plan = plan(
+            &input(plane, fleet, (name, service), &plane.what_if.demand(name)),
+            None,
+            now,
+        );
+        // With `capacity_rps`, the plan also sheds while all is well.
+        let (mut saved, mut refused, mut failed_anyway) =
+            (0.0, plan.shed * EVERY.as_secs_f64(), 0.0);
+        for (backend, seen) in backends
+            .iter()
+            .filter(|(_, seen)| seen.breaker.fleet.state() != StateName::Closed)
+        {
+            let from = self
+                .counted
+                .get(*backend)
+                .copied()
+                .unwrap_or_else(|| since(&seen.breaker.fleet).max(now - SPAN / 2));
+            let to = from.max(now - COMPLETE_AFTER);
+            self.counting.insert((*backend).clone(), to);
+            let hurt = hurt(seen, rates.failed, from, now) - hurt(seen, rates.failed, to, now);
+            let origins = plan.origins.iter().filter(|(order, _)| {
+                order
+                    .first()
+                    .is_some_and(|first| first.as_str() == backend.region())
+            });
+            let (fits, all) = origins.fold((0.0, 0.0), |(fits, all), (_, origin)| {
+                (
+                    fits + origin.demand * origin.shares.iter().sum::<f64>(),
+                    all + origin.demand,
+                )
+            });
+            let moves = if all > 0.0 { fits / all } else { 0.0 };
+            (saved, failed_anyway) = (saved + hurt * moves, failed_anyway + hurt * (1.0 - moves));
+        }
+        refused *= f64::from(plan.sheds());
+
+        let mut hour = ShadowHour::default();
+        (hour.service, hour.start_ms) = (name.to_string(), now.as_millis() / HOUR_MS * HOUR_MS);
+        let (key, hours) = (hour.key(), &mut plane.journal.lock().shadow_hours);
+        let mut hour = self
+            .sums
+            .remove(&key)
+            .or_else(|| hours.get(&key).cloned())
+            .unwrap_or(hour);
+        (hour.saved, hour.refused, hour.failed_anyway) = (
+            hour.saved + saved,
+            hour.refused + refused,
+            hour.failed_anyway + failed_anyway,
+        );
+        if saved + refused > 0.0 {
+            hours.merge(hour.clone());
+        }
+        self.summing.insert(key, hour);
+    }
+
+    pub(super) fn end_look(&mut self) {
+        (self.counted, self.sums) = (
+            std::mem::take(&mut self.counting),
+            std::mem::take(&mut self.summing),
+        );
+    }
+}
+
+/// A backend's requests since `from` whose callers got an error or gave up. Retries hide some of its failures, which the
+/// service's rate of `failed` requests shows.
+fn hurt(seen: &Seen, failed: f64, from: Timestamp, now: Timestamp) -> f64 {
+    let (recent, own) = (
+        seen.figures.seen_since(now - SPAN).counts,
+        seen.figures.seen_since(from),
+    );
+    let felt =
+        (failed * SPAN.as_secs_f64() / (recent.failures + recent.overloads).max(1) as f64).min(1.0);
+    let given_up = if seen.figures.failures().abandoned > recent.requests {
+        own.overdue
+    } else {
+        0
+    };
+    (own.counts.failures + own.counts.overloads) as f64 * felt + given_up as f64
+}
+
+/// The estimates of the last `span`.
+pub(crate) fn report(plane: &Plane, fleet: &Fleet, span: Duration) -> v1::GetShadowReportResponse {
+    let in_shadow = fleet
+        .config
+        .services
+        .iter()
+        .filter(|(_, service)| service.breaker.mode == Mode::Shadow);
+    let mut sums = BTreeMap::from_iter(
+        in_shadow.map(|(name, _)| (name.to_string(), v1::ShadowEstimate::default())),
+    );
+    let first = (plane.clock.now() - span).as_millis();
+    for hour in plane
+        .journal
+        .lock()
+        .shadow_hours
+        .all()
+        .filter(|hour| hour.start_ms + HOUR_MS > first)
+    {
+        let sum = sums.entry(hour.service.clone()).or_default();
+        sum.saved += hour.saved.round();
+        sum.refused += hour.refused.round();
+        sum.harmed += (hour.refused - hour.failed_anyway).max(0.0).round();
+    }
+    let mut report = v1::GetShadowReportResponse::default();
+    for (service, mut sum) in sums {
+        sum.service = service;
+        report.services.push(sum);
+    }
+    report.services.sort_by(|a, b| b.saved.total_cmp(&a.saved));
+    let total = |of: fn(&v1::ShadowEstimate) -> f64| whole(report.services.iter().map(of).sum());
+    report.summary = match report.services.is_empty() {
+        true => "no service is in SHADOW".to_owned(),
+        false => format!(
+            "ENFORCE would have saved {} requests, and refused {}, of which {} were served",
+            total(|one| one.saved),
+            total(|one| one.refused),
+            total(|one| one.harmed)
+        ),
+    };
+    report
+}
+
+impl Record for ShadowHour {
+    const KIND: &'static str = "shadow_hour";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 30_000;
+    const KEPT_FOR: Duration = LONGEST.saturating_add(Duration::from_hours(1));
+
+    fn key(&self) -> String {
+        format!("{}@{}", self.service, self.start_ms / HOUR_MS)
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.start_ms)
+    }
+
+    fn merge_copy(&mut self, other: Self) {
+        self.saved = self.saved.max(other.saved);
+        self.refused = self.refused.max(other.refused);
+        self.failed_anyway = self.failed_anyway.max(other.failed_anyway);
+    }
+}

@@ -1,0 +1,109 @@
+//! A drill of a whole region: one for each service, all ended as soon as one guard trips.
+
+use rampmeter_api::v1::{Drill, DrillState, Fate, ListDrillsResponse, StartDrillRequest};
+use tokio::time::{Instant, sleep};
+
+use super::{BY_CTRL_C, Following, LOOK, PATIENCE, last_of_each, left_alone, start_request};
+use crate::{
+    cli::{Failover, Output},
+    client::Client,
+    commands::{Io, region::predict},
+    failure::Failure,
+    view::regions,
+};
+
+pub(in crate::commands) async fn whole_region(
+    client: &Client,
+    output: Output,
+    io: &mut Io<'_>,
+    args: Failover,
+) -> Result<(), Failure> {
+    let interrupted = tokio::spawn(std::mem::replace(
+        &mut io.interrupt,
+        Box::pin(std::future::pending()),
+    ));
+    let mut drills = start(client, io, args).await?;
+    let mut following = Following {
+        client,
+        service: String::new(),
+        events: None,
+        answered: Instant::now(),
+    };
+    let is_running = |drill: &Drill| drill.state() == DrillState::Running;
+    while drills.iter().any(is_running) {
+        sleep(LOOK).await;
+        let latest = match last_of_each(client, String::new()).await {
+            Ok(answer) => answer.drills,
+            Err(_) if following.answered.elapsed() < PATIENCE => continue,
+            Err(failure) => return Err(left_alone(&drills[0], &failure)),
+        };
+        following.answered = Instant::now();
+        let tripped = drills
+            .iter()
+            .find(|drill| drill.state() == DrillState::GuardTripped);
+        let reason = tripped.map(|drill| format!("the guard of {} has tripped", drill.backend));
+        let reason = reason.or_else(|| interrupted.is_finished().then(|| BY_CTRL_C.to_owned()));
+        for drill in drills.iter_mut().filter(|drill| is_running(drill)) {
+            *drill = match (&reason, latest.iter().find(|one| one.id == drill.id)) {
+                (Some(reason), _) => following.stop(drill.clone(), reason).await?,
+                (None, Some(latest)) => latest.clone(),
+                (None, None) => following.look(drill.clone()).await?,
+            };
+        }
+    }
+    interrupted.abort();
+    let judged = drills
+        .iter()
+        .filter(|drill| !regions::has_too_few_requests(drill));
+    let (passed, all) = (
+        judged
+            .clone()
+            .filter(|drill| drill.state() == DrillState::Passed)
+            .count(),
+        judged.count(),
+    );
+    io.answer(output, &ListDrillsResponse { drills }, regions::drills)?;
+    match all > 0 && passed == all {
+        true => Ok(()),
+        false => Err(Failure::NotPassed(format!(
+            "the drill did not pass: {passed} of {all} services with enough requests did"
+        ))),
+    }
+}
+
+/// Starts those of the services that can move, and names the others.
+async fn start(client: &Client, io: &mut Io<'_>, args: Failover) -> Result<Vec<Drill>, Failure> {
+    let region = args.region.clone();
+    let (template, mut drills, mut refusal) = (start_request(client, args)?, Vec::new(), None);
+    for loss in predict(client, &region, None, None).await?.services {
+        let (service, prediction) = (loss.service, loss.peak.unwrap_or_default());
+        if prediction.fate() > Fate::Shed {
+            io.warn(&format!("{service} is left out: {}", prediction.summary))?;
+        } else if prediction.fate() != Fate::Unaffected && prediction.demand_per_second > 0.0 {
+            let request = client.request(StartDrillRequest {
+                backend: format!("{service}/{region}"),
+                ..template.clone()
+            });
+            match client.answer(client.operator().start_drill(request).await) {
+                Ok(answer) => drills.extend(answer.drill),
+                Err(failure) => io.warn(&format!(
+                    "{service} is left out: {}",
+                    refusal.insert(failure)
+                ))?,
+            }
+        }
+    }
+    if drills.is_empty() {
+        return Err(refusal.unwrap_or_else(|| {
+            Failure::Refused(format!(
+                "no service has traffic in {region} and another region to go to"
+            ))
+        }));
+    }
+    writeln!(
+        io.notes,
+        "{region} fails for {} services; Ctrl-C ends it",
+        drills.len()
+    )?;
+    Ok(drills)
+}

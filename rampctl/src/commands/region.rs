@@ -1,0 +1,111 @@
+//! Regions, their loss, and SHADOW's report.
+
+use std::time::Duration;
+
+use rampmeter_api::v1::{
+    GetShadowReportRequest, ListRegionsRequest, LossTotal, PredictLossRequest, PredictLossResponse,
+    Survival,
+};
+
+use super::{Io, steer};
+use crate::{
+    cli::{AddedFlags, Drain, Output},
+    client::Client,
+    failure::Failure,
+    view::regions,
+};
+
+pub(super) async fn list(client: &Client, output: Output, io: &mut Io<'_>) -> Result<(), Failure> {
+    let answer = client.newer(
+        client
+            .regions()
+            .list_regions(client.request(ListRegionsRequest::default()))
+            .await,
+    )?;
+    io.answer(output, &answer, regions::list)
+}
+
+/// `drain`: its flags, if the region is lost by one.
+pub(super) async fn predict(
+    client: &Client,
+    region: &str,
+    service: Option<String>,
+    drain: Option<AddedFlags>,
+) -> Result<PredictLossResponse, Failure> {
+    let mut request = PredictLossRequest::default();
+    (request.region, request.service) = (region.to_owned(), service.unwrap_or_default());
+    (request.drain, request.only_movable) = (
+        drain.is_some(),
+        drain.is_some_and(|flags| flags.only_movable),
+    );
+    client.newer(client.regions().predict_loss(client.request(request)).await)
+}
+
+pub(super) async fn survive(
+    client: &Client,
+    output: Output,
+    io: &mut Io<'_>,
+    (region, service): (String, Option<String>),
+    is_strict: bool,
+) -> Result<(), Failure> {
+    let answer = predict(client, &region, service, None).await?;
+    io.answer(output, &answer, |answer, eye| {
+        regions::loss(&region, answer, eye)
+    })?;
+    judge(&region, &answer, is_strict)
+}
+
+fn judge(region: &str, answer: &PredictLossResponse, is_strict: bool) -> Result<(), Failure> {
+    let why = match [&answer.now, &answer.peak]
+        .map(|total| total.as_ref().map(LossTotal::survival).unwrap_or_default())
+    {
+        [Survival::No, _] => "some requests would not be served",
+        [Survival::Yes, Survival::Yes] => return Ok(()),
+        _ if !is_strict => return Ok(()),
+        [_, Survival::No] => "some requests of the last day's peak would not be served",
+        _ => "it is not known whether all requests would be served",
+    };
+    Err(Failure::NotPassed(format!("without {region}, {why}")))
+}
+
+/// Drains, unless it is a dry run, and shows where the traffic goes.
+pub(super) async fn drain(
+    client: &Client,
+    output: Output,
+    io: &mut Io<'_>,
+    drain: Drain,
+    flags: AddedFlags,
+) -> Result<(), Failure> {
+    let region = drain.region.clone();
+    let predicted = predict(client, &region, drain.service.clone(), Some(flags)).await;
+    if flags.dry_run {
+        let answer = predicted?;
+        io.answer(output, &answer, |answer, eye| {
+            regions::loss(&region, answer, eye)
+        })?;
+        return judge(&region, &answer, false);
+    }
+    steer::drain(client, output, io, drain, flags.only_movable).await?;
+    // An older control plane predicts nothing.
+    match predicted.ok().filter(|_| output == Output::Table) {
+        Some(answer) => io.print(&format!("\n{}", regions::services(&answer, io.eye()))),
+        None => Ok(()),
+    }
+}
+
+pub(super) async fn shadow(
+    client: &Client,
+    output: Output,
+    io: &mut Io<'_>,
+    last: Duration,
+) -> Result<(), Failure> {
+    let mut request = GetShadowReportRequest::default();
+    request.span = last.try_into().ok();
+    let answer = client.newer(
+        client
+            .shadow()
+            .get_shadow_report(client.request(request))
+            .await,
+    )?;
+    io.answer(output, &answer, regions::shadow)
+}

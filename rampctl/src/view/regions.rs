@@ -1,0 +1,168 @@
+//! Regions: their outages, their loss and their drills; and SHADOW's report.
+
+use breaker_core::text::{escape, whole};
+use rampmeter_api::v1::{
+    Drill, DrillState, Fate, GetShadowReportResponse, ListDrillsResponse, ListRegionsResponse,
+    LossTotal, PredictLossResponse, Prediction, RegionOutage, Survival,
+};
+
+use super::{Eye, drills::state};
+use crate::{
+    style::{Tone, Word},
+    table::{Table, line},
+    words,
+};
+
+/// A drill with fewer requests need not have been noticed.
+const ENOUGH_REQUESTS: u64 = 10;
+
+/// The sentence of a problem that is a region's outage.
+pub(crate) fn outage_in(problem: &str) -> Option<&str> {
+    problem.strip_suffix(": `rampctl regions`")
+}
+
+pub(crate) fn list(answer: &ListRegionsResponse, eye: Eye) -> String {
+    let outages = answer.regions.iter().flat_map(|region| &region.outage);
+    let mut text: String = outages
+        .clone()
+        .filter(|outage| outage.end_time.is_none())
+        .map(|one| outage(one, eye))
+        .collect();
+    let mut table = Table::new(&["REGION", "WOULD WE SURVIVE ITS LOSS?"]);
+    for region in &answer.regions {
+        table.row([Word::plain(&region.name), total(region.loss.as_ref())]);
+    }
+    text += &table.render(eye.colour);
+    for ended in outages.filter(|outage| outage.end_time.is_some()) {
+        text += &format!("\n{}\n", escape(&ended.summary));
+    }
+    text
+}
+
+fn outage(outage: &RegionOutage, eye: Eye) -> String {
+    let mut table = Table::new(&["SERVICE", "CALLERS", "HURT/S", "FAILED", "REFUSED"]);
+    for one in &outage.services {
+        let fate = match one.fate() {
+            _ if one.recovered => Word::new("back", Tone::Good),
+            Fate::Shed => Word::new("shed in part", Tone::Bad),
+            Fate::NeedsApproval => Word::new("wait for approval", Tone::Bad),
+            Fate::Stays => Word::new("stay there", Tone::Bad),
+            Fate::Nowhere => Word::new("nowhere to go", Tone::Bad),
+            _ => Word::plain("moved"),
+        };
+        table.row([
+            Word::plain(&one.service),
+            fate,
+            words::rate(one.hurt_per_second).into(),
+            Word::plain(one.failed_requests),
+            Word::plain(one.refused_requests),
+        ]);
+    }
+    format!(
+        "{}\n{}\n",
+        line(&[], &Word::new(&outage.summary, Tone::Bad), eye.colour),
+        table.render(eye.colour)
+    )
+}
+
+fn total(total: Option<&LossTotal>) -> Word {
+    total.map_or_else(
+        || Word::plain("-"),
+        |total| {
+            Word::new(
+                &total.summary,
+                match total.survival() {
+                    Survival::Yes => Tone::Good,
+                    Survival::No => Tone::Bad,
+                    _ => Tone::Warn,
+                },
+            )
+        },
+    )
+}
+
+pub(crate) fn loss(region: &str, answer: &PredictLossResponse, eye: Eye) -> String {
+    let mut totals = Table::plain();
+    totals.row([Word::new("now", Tone::Faint), total(answer.now.as_ref())]);
+    totals.row([
+        Word::new("at the last day's peak", Tone::Faint),
+        total(answer.peak.as_ref()),
+    ]);
+    format!(
+        "Would we survive losing {}?\n{}\n{}",
+        escape(region),
+        totals.render(eye.colour),
+        services(answer, eye)
+    )
+}
+
+pub(crate) fn services(answer: &PredictLossResponse, eye: Eye) -> String {
+    let word = |prediction: &Option<Prediction>| {
+        let prediction = prediction.clone().unwrap_or_default();
+        Word::new(
+            &prediction.summary,
+            match prediction.fate() {
+                Fate::Unaffected | Fate::Moved => Tone::Plain,
+                Fate::Unknown => Tone::Warn,
+                _ => Tone::Bad,
+            },
+        )
+    };
+    let mut table = Table::new(&["SERVICE", "NOW", "AT ITS PEAK"]);
+    for one in &answer.services {
+        table.row([Word::plain(&one.service), word(&one.now), word(&one.peak)]);
+    }
+    table.render(eye.colour)
+}
+
+/// Whether it failed for lack of requests.
+pub(crate) fn has_too_few_requests(drill: &Drill) -> bool {
+    drill.state() == DrillState::Failed
+        && drill
+            .report
+            .as_ref()
+            .is_none_or(|report| report.requests < ENOUGH_REQUESTS)
+}
+
+pub(crate) fn drills(answer: &ListDrillsResponse, eye: Eye) -> String {
+    let mut table = Table::new(&[
+        "BACKEND", "RESULT", "REQUESTS", "FAILED", "REFUSED", "DRILL",
+    ]);
+    for drill in &answer.drills {
+        let result = if has_too_few_requests(drill) {
+            Word::plain("too few requests")
+        } else {
+            state(drill.state())
+        };
+        let report = drill.report.clone().unwrap_or_default();
+        table.row([
+            Word::plain(&drill.backend),
+            result,
+            Word::plain(report.requests),
+            Word::plain(report.failed),
+            Word::plain(report.shed),
+            Word::plain(&drill.id),
+        ]);
+    }
+    table.render(eye.colour)
+}
+
+pub(crate) fn shadow(report: &GetShadowReportResponse, eye: Eye) -> String {
+    let mut table = Table::new(&["SERVICE", "SAVED", "REFUSED", "OF THOSE, SERVED IN SHADOW"]);
+    for one in &report.services {
+        table.row([
+            Word::plain(&one.service),
+            whole(one.saved).into(),
+            whole(one.refused).into(),
+            whole(one.harmed).into(),
+        ]);
+    }
+    let summary = escape(&report.summary);
+    match report.services.is_empty() {
+        true => format!("{summary}\n"),
+        false => format!(
+            "{summary}.\nThese are estimates, which assume that the other regions were well.\n\n{}",
+            table.render(eye.colour)
+        ),
+    }
+}
