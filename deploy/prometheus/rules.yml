@@ -132,8 +132,8 @@ groups:
         # Only control planes know of Envoys and HAProxys.
         expr: |
           group by (pop) (last_over_time(rampmeter_agent_info[1h])
-              or (last_over_time(rampmeter_control_proxies[1h]) and on () rampmeter_control_agents))
-            unless group by (pop) (rampmeter_agent_info or rampmeter_control_proxies)
+              or (max_over_time(rampmeter_control_proxies[1h]) > 0 and on () rampmeter_control_agents))
+            unless group by (pop) (rampmeter_agent_info or rampmeter_control_proxies > 0)
         for: 1m
         labels: {severity: critical}
         annotations:

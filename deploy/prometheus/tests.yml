@@ -396,7 +396,8 @@ tests:
   - name: a POP that loses its Envoys pages while a control plane can tell
     interval: 15s
     input_series:
-      - {series: 'rampmeter_control_proxies{pop="fra1",instance="c"}', values: "2x4 stale"}
+      - {series: 'rampmeter_control_proxies{pop="fra1",instance="c"}', values: "2x4 0x15 stale"}
+      - {series: 'rampmeter_control_proxies{pop="new1",instance="c"}', values: "0x20 stale"}
       - {series: 'rampmeter_control_proxies{pop="iad1",instance="c"}', values: "2x20 stale"}
       - {series: 'rampmeter_control_agents{instance="c"}', values: "2x20 stale"}
     alert_rule_test:

@@ -10,6 +10,7 @@ use tonic::{Request, Response, Status};
 
 use super::operator::drains;
 use crate::{
+    orders,
     outages::region,
     plane::Plane,
     status,
@@ -64,7 +65,9 @@ impl RegionService for Regions {
         &self,
         request: Request<v1::DrainRegionRequest>,
     ) -> Result<Response<v1::DrainRegionResponse>, Status> {
-        drains::set(&self.0, request, true).await.map(Response::new)
+        orders::around(&self.0, drains::set(&self.0, request, true))
+            .await
+            .map(Response::new)
     }
 }
 
