@@ -36,7 +36,6 @@ use crate::{
         rule::AdmissionRule,
         service::RequestInfo,
         shed_order::ByPriority,
-        spill::Spill,
         stall::Stall,
         waits::WaitCounts,
     },
@@ -91,7 +90,6 @@ impl Backend {
             missed: AtomicU32::new(0),
             queue: Queue::default(),
             stall: Stall::default(),
-            spill: Spill::default(),
             round_trip: RoundTrip::default(),
             failover: FailoverRoom(places.clone()),
             places,
@@ -210,7 +208,6 @@ pub struct SharedState {
     pub queue: Queue,
     pub stall: Stall,
     /// Requests that go on to the next standby.
-    pub(crate) spill: Spill,
     pub round_trip: RoundTrip,
     /// The released view of the learned limit.
     pub failover: FailoverRoom,

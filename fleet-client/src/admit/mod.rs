@@ -31,7 +31,6 @@ pub mod rule;
 pub mod service;
 pub mod shed_order;
 pub mod snapshot;
-pub(crate) mod spill;
 pub mod split;
 pub(crate) mod stall;
 pub(crate) mod waits;

@@ -315,7 +315,7 @@ impl Permit {
         }
         recorder.count(Tally::of_outcome(class));
         if class == OutcomeClass::Overload {
-            self.shard.shared.spill.refused(self.admitted);
+            self.shard.shared.places.count_refusal(self.admitted);
         }
         let served = class == OutcomeClass::Success;
         let slow = (!self.untimed && self.time(served)) || overdue;

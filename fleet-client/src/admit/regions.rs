@@ -56,10 +56,7 @@ impl Admission<'_> {
     /// `turned`, is avoided or a busier standby.
     fn moved(&self, from: &Backend, turned: Option<Refused>, mut permit: Permit) -> Permit {
         let shard = &from.shards[self.gate.core()];
-        let is_loaded = || {
-            let has_refused = from.shared.spill.share(self.now) > 0.0;
-            from.shared.avoid.is_loaded() || has_refused || from.shared.is_at_limit()
-        };
+        let is_loaded = || self.is_loaded(from) || from.shared.is_at_limit();
         let reason = match turned {
             Some(turned) => Some(DiversionReason::of_refusal(turned.reason, &shard.shared)),
             None => shard.avoided_for(self.info, self.now),
@@ -84,30 +81,22 @@ impl Admission<'_> {
         self.regions[at].shards[self.gate.core()].is_avoided(self.info, self.now)
     }
 
-    /// Whether this is a standby at its limit, one that [spills](Self::spills) this request, or
-    /// one that is loaded and has more requests in flight than another below its limit. Standbys are all
-    /// regions but the first.
+    /// Whether this is a standby at its limit, or a loaded one with more places taken than another that has room.
+    /// Standbys are all regions but the first.
     pub(super) fn is_busier(&self, at: usize) -> bool {
         let (region, mut standbys) = (&self.regions[at], self.regions.iter().skip(1));
+        let taken = |of: &Backend| {
+            f64::from(of.shared.places.in_flight()) + of.shared.places.refusals(self.now)
+        };
         let is_idler = |other: &Arc<Backend>| {
-            other.in_flight() < region.in_flight() && !other.shared.is_at_limit()
+            taken(other) < taken(region) && !other.shared.is_at_limit() && !other.is_shut()
         };
         at > 0
-            && (region.shared.is_at_limit()
-                || self.spills(at)
-                || (region.shared.avoid.is_loaded() && standbys.any(is_idler)))
+            && (region.shared.is_at_limit() || (self.is_loaded(region) && standbys.any(is_idler)))
     }
 
-    /// Whether this request is among those that a standby passes on to one that has refused fewer.
-    fn spills(&self, at: usize) -> bool {
-        let share = |at: usize| self.regions[at].shared.spill.share(self.now);
-        let own = share(at);
-        if own <= 0.0 {
-            return false;
-        }
-        let others = (1..self.regions.len()).filter(|other| !self.regions[*other].is_shut());
-        let least = others.map(share).fold(own, f64::min);
-        least < own && self.luck() < own - least
+    fn is_loaded(&self, region: &Backend) -> bool {
+        region.shared.avoid.is_loaded() || region.shared.places.refusals(self.now) > 0.0
     }
 
     /// Another region with headroom, a busier standby last. See [`Bands::alternate`].

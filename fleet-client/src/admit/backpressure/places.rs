@@ -34,6 +34,12 @@ const ANSWERED: u64 = 1 << 32;
 /// Most other endings that wait for the control side.
 const MOST_ENDINGS: u32 = 1 << 16;
 
+/// Among standbys, a refused request counts as in flight for about so many milliseconds, as it fades.
+const REFUSAL_FADES: f64 = 30_000.0;
+
+/// Fewer faded refusals count as none.
+const LEAST_REFUSALS: f64 = 0.1;
+
 /// One backend's places at this agent.
 #[derive(Debug)]
 pub(crate) struct Places {
@@ -41,6 +47,8 @@ pub(crate) struct Places {
     limit: AtomicU32,
     /// The decision's throttle stands for this limit.
     pub(crate) replaces_throttle: AtomicBool,
+    /// When its refusals have faded, in milliseconds of the agent's clock.
+    refusals_end: AtomicU64,
     /// Each is made with its first request.
     cores: Box<[OnceLock<Box<Counts>>]>,
 }
@@ -69,6 +77,7 @@ impl Places {
         Self {
             limit: AtomicU32::new(u32::MAX),
             replaces_throttle: AtomicBool::new(false),
+            refusals_end: AtomicU64::new(0),
             cores: (0..cores).map(|_| OnceLock::new()).collect(),
         }
     }
@@ -89,6 +98,25 @@ impl Places {
 
     pub(crate) fn in_flight(&self) -> u32 {
         self.by_priority().iter().sum()
+    }
+
+    /// The backend answered 503 or 429.
+    pub(crate) fn count_refusal(&self, now: Timestamp) {
+        let left = REFUSAL_FADES * ((self.refusals(now) + 1.0) / LEAST_REFUSALS).ln();
+        self.refusals_end
+            .store(now.as_millis() + left as u64, Relaxed);
+    }
+
+    /// Its recent refusals. Without them, a backend that refuses at once would look idle.
+    pub(crate) fn refusals(&self, now: Timestamp) -> f64 {
+        match self
+            .refusals_end
+            .load(Relaxed)
+            .saturating_sub(now.as_millis())
+        {
+            0 => 0.0,
+            left => LEAST_REFUSALS * (left as f64 / REFUSAL_FADES).exp(),
+        }
     }
 
     /// Free places. Under a limit of 0 the queue draws the requests that get the only one.
@@ -270,5 +298,20 @@ impl Permit {
                 ending,
             );
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_add_up_and_fade() {
+        let (places, now) = (Places::new(1), Timestamp::from_millis(5000));
+        let after = |seconds| (100.0 * places.refusals(now + Duration::from_secs(seconds))).round();
+        assert_eq!(after(0), 0.0);
+        places.count_refusal(now);
+        places.count_refusal(now);
+        assert_eq!([0, 30, 90].map(after), [200.0, 74.0, 0.0]);
     }
 }
