@@ -49,7 +49,7 @@ const RISES_WITHIN: f64 = 4.0;
 const QUICK: f64 = 1.0 / 3.0;
 
 /// While the base latency is unusual, the backend's queue is longer by this share in every other stretch of so many
-/// latencies. At a steady limit the model could not see that it is too low.
+/// latencies; in a mild overload, the whole limit is. At a steady limit the model could not see that it is too low.
 const SWING: f64 = 0.5;
 const SWINGS_EVERY: f64 = 3.0;
 
@@ -130,6 +130,8 @@ pub struct Law {
     tested_base: Option<f64>,
     /// Since when a test holds requests below the limit.
     test_since: Option<f64>,
+    /// The limit is raised by its swing.
+    is_swung: bool,
     /// When it last answered or owed nothing; `None`: since the last decision.
     answered_at: Option<f64>,
     /// Of the last decision.
@@ -201,6 +203,7 @@ impl Law {
                 self.queued_at,
                 self.tested_base,
                 self.test_since,
+                self.is_swung,
             ) = Default::default();
             return None;
         }
@@ -211,6 +214,7 @@ impl Law {
                 .is_some_and(|at| now - at < 2.0 * (SPARE + self.backend.base));
         self.overload
             .follow(&all, is_busy, self.usual.latency, passed);
+        self.follow_swing();
         if self.test_since.is_none() && self.needs_test(unix_before, terms) {
             (self.test_since, self.tested_base) =
                 (Some(now + TAKES_EFFECT), Some(self.backend.base));
@@ -282,9 +286,26 @@ impl Law {
         is_unusual && self.overload.is_lasting && self.model.is_some()
     }
 
-    fn swing(&self) -> f64 {
+    /// A mild overload may be the limit's own doing, so each swing then tests for idle workers.
+    fn follow_swing(&mut self) {
         let is_up = self.is_exploring() && self.turn(SWINGS_EVERY, self.unix).is_multiple_of(2);
-        f64::from(is_up) * SWING * (self.places - self.backend.workers).max(0.0)
+        let was_up = std::mem::replace(&mut self.is_swung, is_up);
+        if is_up
+            && !was_up
+            && self.overload.is_mild()
+            && let Some(model) = &mut self.model
+        {
+            model.doubt_queue(self.usual, &self.last);
+        }
+    }
+
+    fn swing(&self) -> f64 {
+        let steady = if self.overload.is_mild() {
+            0.0
+        } else {
+            self.backend.workers
+        };
+        f64::from(self.is_swung) * SWING * (self.places - steady).max(0.0)
     }
 
     /// Numbers the stretches of so many latencies, or up to twice that, alike for all laws of a backend.

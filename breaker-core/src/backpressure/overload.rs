@@ -74,6 +74,11 @@ impl Overload {
         }
     }
 
+    /// Whether more than half of the demand is served.
+    pub(super) fn is_mild(&self) -> bool {
+        self.demand.rate() < 2.0 * self.demand.answered
+    }
+
     /// The rate that is sure to be served.
     pub(super) fn capacity(&self) -> f64 {
         if self.is_lasting {
