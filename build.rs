@@ -16,7 +16,10 @@ const FILES: [&str; 7] = [
 ];
 
 /// Files that are newer than the last release: all their types are `#[non_exhaustive]`.
-const NEW_FILES: [&str; 10] = [
+const NEW_FILES: [&str; 13] = [
+    "rampmeter/v1/config_service.proto",
+    "rampmeter/v1/rollout_service.proto",
+    "rampmeter/v1/rollout_records.proto",
     "rampmeter/v1/backpressure.proto",
     "rampmeter/v1/backup.proto",
     "rampmeter/store/v1/journal.proto",
@@ -64,7 +67,8 @@ const NON_EXHAUSTIVE: [&str; 29] = [
 
 /// Fields that released messages gained, as (message, field). They are on the wire and in reflection,
 /// but not in the message's Rust struct, whose literals they would break: a new type has them.
-const NOT_IN_RUST: [(&str, &str); 10] = [
+const NOT_IN_RUST: [(&str, &str); 11] = [
+    ("ConnectResponse", "stage"),
     ("ConnectRequest", "diversions"),
     ("ConnectRequest", "waits"),
     ("ConnectRequest", "usage"),

@@ -60,17 +60,17 @@ need_cargo_deny() {
     fi
 }
 
-# Only unpacks Debian's package: installing it would start a Prometheus.
-need_promtool() {
-    has promtool && return
-    say "unpacking promtool into $tools"
+# A program, and Debian's package of it. Only unpacks that: installing it would start a server.
+need_unpacked() {
+    has "$1" && return
+    say "unpacking $1 into $tools"
     as_root apt-get update -qq
-    local package=prometheus work
-    # A package of its own since Debian 13.
-    if apt-cache show promtool 2>/dev/null | grep '^Filename:' >/dev/null; then package=promtool; fi
+    local package=$2 work
+    # promtool is a package of its own since Debian 13.
+    if apt-cache show "$1" 2>/dev/null | grep '^Filename:' >/dev/null; then package=$1; fi
     work=$(mktemp -d)
     chmod 777 "$work"
     (cd "$work" && apt-get download -qq "$package" && dpkg-deb --extract ./*.deb files)
-    mv "$work/files/usr/bin/promtool" "$tools/bin"
+    mv "$work/files/usr/bin/$1" "$tools/bin"
     rm -rf "$work"
 }

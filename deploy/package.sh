@@ -74,7 +74,7 @@ EOF
         install -D -m 644 "$work/completions/rampctl.fish" "$tree/usr/share/fish/vendor_completions.d/rampctl.fish"
         # It runs no service, so it also suits the machine of Prometheus or Grafana.
         local share=$tree/usr/share/rampmeter
-        install -D -m 644 -t "$share/prometheus" "$root/deploy/prometheus/rules.yml"
+        install -D -m 644 -t "$share/prometheus" "$root"/deploy/prometheus/{rules,alertmanager}.yml
         install -D -m 644 -t "$share/prometheus/consoles" "$root"/deploy/prometheus/consoles/*
         install -D -m 644 -t "$share/grafana" "$root"/deploy/grafana/dashboards/*.json
         install -D -m 644 -t "$share/schemas" "$root"/docs/*.schema.json

@@ -60,6 +60,9 @@ pub struct PlaneMessage {
     /// Asks for that.
     #[prost(message, optional, tag = "14")]
     pub backup_request: Option<v1::BackupRequest>,
+    /// The agent's part in a rollout.
+    #[prost(message, optional, boxed, tag = "15")]
+    pub stage: Option<Box<v1::Stage>>,
 }
 
 impl AgentMessage {

@@ -1,34 +1,23 @@
 //! Whether the target of a split does clearly worse than the service whose requests it takes.
 //!
 //! Both versions are compared over the same time, so a trouble that they share, such as a failing database, rolls
-//! nothing back. The test is a likelihood ratio (G-test) over fading counts, at four time scales: a short one for a
+//! nothing back. The test of `comparison.rs` runs over fading counts, at four time scales: a short one for a
 //! target that breaks, and long ones for few requests or small differences.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
-use crate::{AgentId, Timestamp};
+use crate::{
+    AgentId, Timestamp,
+    comparison::{CERTAIN, CONFIRMING, MORE_FAILED, MORE_SLOW, Share, sane, slow_from},
+};
 
 /// Counts fade with these time constants, in seconds.
 const SCALES: [f64; 4] = [1.0, 10.0, 100.0, 1000.0];
 
-/// The logarithm of the likelihood ratio that rules out chance: one in 65 million. It is so high because the test
-/// is repeated for as long as the split runs.
-const CERTAIN: f64 = 18.0;
-
-/// A target is clearly worse with this many times the other version's share of bad requests,
-const WORSE_BY_FACTOR: f64 = 2.0;
-/// and with this much more of its requests failed, or slow.
-const MORE_FAILED: f64 = 0.02;
-const MORE_SLOW: f64 = 0.25;
-
 /// An agent with this share of a target's requests needs no other one to confirm what it sees.
 const ONLY_WITNESS: f64 = 0.75;
 
-/// A request is slow after this many times the median of the route's own version, and never before the least time.
-const SLOW_FACTOR: u32 = 3;
-const SLOW_FROM_AT_LEAST: Duration = Duration::from_millis(100);
-
-/// The same until there is a median.
+/// A request is slow after this time until there is a median.
 const SLOW_FROM_AT_FIRST: Duration = Duration::from_secs(1);
 
 /// Outcomes of one version's requests.
@@ -46,13 +35,6 @@ pub struct Outcomes {
 impl Outcomes {
     /// Figures that are negative or no numbers count as 0.
     pub fn new([requests, failed, slow]: [f64; 3]) -> Self {
-        let sane = |count: f64| {
-            if count.is_finite() {
-                count.clamp(0.0, 1e12)
-            } else {
-                0.0
-            }
-        };
         Self {
             requests: sane(requests),
             failed: sane(failed),
@@ -141,7 +123,7 @@ impl Comparison {
             [Trouble::Fails, Trouble::Slow]
                 .into_iter()
                 .find_map(|trouble| {
-                    let is_confirmed = is_alone || trouble.evidence(others) >= CERTAIN / 3.0;
+                    let is_confirmed = is_alone || trouble.evidence(others) >= CONFIRMING;
                     (trouble.evidence(all) >= CERTAIN && is_confirmed).then_some(Verdict {
                         trouble,
                         outcomes: all,
@@ -216,33 +198,19 @@ impl Trouble {
         bad.min(outcomes.requests)
     }
 
-    /// The logarithm of how much better two rates explain the outcomes than one; 0 unless the target is clearly worse.
-    fn evidence(self, [own, target]: [Outcomes; 2]) -> f64 {
-        let rate = |outcomes: Outcomes| self.bad(outcomes) / outcomes.requests;
-        let margin = if self == Self::Fails {
-            MORE_FAILED
-        } else {
-            MORE_SLOW
-        };
-        let is_worse = rate(target) >= (WORSE_BY_FACTOR * rate(own)).max(rate(own) + margin);
-        if own.requests <= 0.0 || !is_worse {
-            return 0.0;
-        }
-        let likelihood = |bad: f64, all: f64| {
-            let part = |count: f64| {
-                if count > 0.0 {
-                    count * (count / all).ln()
-                } else {
-                    0.0
-                }
-            };
-            part(bad) + part(all - bad)
-        };
-        likelihood(self.bad(own), own.requests) + likelihood(self.bad(target), target.requests)
-            - likelihood(
-                self.bad(own) + self.bad(target),
-                own.requests + target.requests,
-            )
+    fn evidence(self, both: [Outcomes; 2]) -> f64 {
+        let [own, target] = both.map(|outcomes| Share {
+            bad: self.bad(outcomes),
+            all: outcomes.requests,
+        });
+        target.evidence(
+            own,
+            if self == Self::Fails {
+                MORE_FAILED
+            } else {
+                MORE_SLOW
+            },
+        )
     }
 }
 
@@ -290,7 +258,6 @@ impl UsualLatency {
 
     /// A request without an answer's header after this time is slow.
     pub fn slow_from(self) -> Duration {
-        let from = |median: Duration| SLOW_FROM_AT_LEAST.max(median * SLOW_FACTOR);
-        self.0.map_or(SLOW_FROM_AT_FIRST, from)
+        self.0.map_or(SLOW_FROM_AT_FIRST, slow_from)
     }
 }

@@ -10,6 +10,7 @@ mod guard;
 pub(crate) mod makers;
 mod metrics;
 mod oidc;
+mod owners;
 mod peer;
 mod pki;
 mod refusals;
@@ -31,6 +32,7 @@ pub(crate) use self::{
     ending::until_ended,
     guard::LearnKeys,
     oidc::{MAX_NAME, aliases},
+    owners::{OnlyOwners, OwnerRoles},
     revoking::{REVOKED_FOR, change_here, lift, restore, sync, until_lifted},
 };
 pub use self::{

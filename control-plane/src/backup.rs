@@ -198,7 +198,8 @@ async fn restore(plane: &Plane, agent: &AgentId, backup: &v1::Backup) {
         .as_ref()
         .is_some_and(|own| own.fleet == backup.fleet);
     if !is_named
-        && !kinds::config_of(backup).is_some_and(|copy| config::is_same_fleet(plane, &copy))
+        && !kinds::config_with_staged(backup)
+            .is_some_and(|copy| config::is_same_fleet(plane, &copy))
     {
         return;
     }

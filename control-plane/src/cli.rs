@@ -41,7 +41,7 @@ Exit codes:
     after_help = AFTER_HELP
 )]
 pub struct Args {
-    /// Fleet file, YAML or JSON; watched and applied when it changes. Without it
+    /// Fleet file, YAML or JSON, or a folder of them; watched and applied when it changes. Without it
     /// the store's configuration is used, or one from ApplyConfig
     #[arg(long, value_name = "FILE", env = "RAMPMETER_CONFIG")]
     pub config: Option<PathBuf>,
@@ -180,7 +180,8 @@ pub struct Args {
     )]
     pub oidc_audience: String,
 
-    /// Who has which role: viewer, operator or admin, for example groups=sre=operator. Rules are
+    /// Who has which role: viewer, operator or admin, for example groups=sre=operator, or
+    /// groups=pay=admin:payments for one owner's services. Rules are
     /// for the first provider, unless they begin with ISSUER#
     #[arg(
         long,

@@ -2,8 +2,11 @@
 //! whole by compare-and-swap, or refused whole.
 
 mod candidate;
+mod change;
+mod commit;
 mod file;
 mod history;
+mod impact;
 mod in_force;
 mod leaving;
 mod merge;
@@ -12,28 +15,27 @@ mod steering;
 mod sync;
 mod warnings;
 
-use std::{borrow::Cow, collections::BTreeMap};
+use std::{collections::BTreeMap, sync::Mutex};
 
-use breaker_core::{Timestamp, shed::ShedKey};
-use bytes::Bytes;
-use fleet_config::{ConfigErrors, FleetConfig, FleetFile};
-use prost::Message;
-use rampmeter_api::v1;
+use breaker_core::{Timestamp, ids::ServiceName, shed::ShedKey};
+use fleet_config::{ConfigErrors, FleetConfig, files::File};
 
+pub(crate) use candidate::not_judged;
 pub use candidate::{drop_candidate, set_candidate};
+pub(crate) use change::{Change, ChangeError};
+pub(crate) use commit::Revision;
 pub use file::{ConfigFile, watch};
-pub(crate) use history::is_plausible;
+pub(crate) use history::{digest, is_plausible};
 pub(crate) use in_force::InForce;
 pub use leaving::InUse;
 pub use steering::settings;
 pub use sync::refresh;
-pub(crate) use sync::{is_same_fleet, lacks, restore};
+pub(crate) use sync::{is_same_fleet, lacks, last_change, restore};
 
 use crate::{
-    backup::losses,
-    events::{self, Caller},
+    events::Caller,
     plane::Plane,
-    store::{self, ConfigChange, ConfigRecord, PutConfig, StoreError},
+    store::{self, ConfigChange, ConfigRecord, StoreError},
 };
 
 /// A configuration in force.
@@ -61,13 +63,37 @@ pub struct Fleet {
     pub backends_since: BTreeMap<String, Timestamp>,
 }
 
-/// A file to apply.
-struct Submission<'a> {
-    yaml: &'a str,
-    /// Where it comes from, for people.
-    source: &'a str,
-    /// Without an actor for a file on a control plane's disk.
-    caller: Caller,
+/// Files of more bytes are read on a thread of their own.
+const LARGE: usize = 8 << 10;
+
+/// A replica's work on configurations.
+#[derive(Debug, Default)]
+pub(crate) struct Work {
+    /// Held during a change, and during a dry run.
+    changes: [tokio::sync::Mutex<()>; 2],
+    /// Held while a stored file is read, so that only one task does that.
+    reading: tokio::sync::Mutex<()>,
+    /// Held while the configuration in force is compared and replaced. It has the last revision that affected each service.
+    replacing: Mutex<BTreeMap<ServiceName, (u64, Timestamp)>>,
+}
+
+/// Does work on so many bytes of files where it delays no heartbeat.
+pub(crate) async fn off_runtime<T: Send + 'static>(
+    bytes: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    if bytes < LARGE {
+        return work();
+    }
+    match tokio::task::spawn_blocking(work)
+        .await
+        .map_err(tokio::task::JoinError::try_into_panic)
+    {
+        Ok(done) => done,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime ends.
+        Err(Err(_)) => std::future::pending().await,
+    }
 }
 
 /// A configuration that runs beside the one in force.
@@ -149,37 +175,6 @@ impl Fleet {
     }
 }
 
-impl Submission<'_> {
-    /// It is a file on a control plane's disk.
-    fn is_on_disk(&self) -> bool {
-        self.caller.actor.is_empty()
-    }
-
-    /// A control plane has found it there as it started.
-    fn is_at_start(&self) -> bool {
-        self.is_on_disk() && self.caller.reason == merge::AT_START
-    }
-
-    /// Reads it. Messages name a file on a disk; a file from an operator is named by the caller.
-    fn parse(&self) -> Result<(FleetFile, Cow<'_, str>), ConfigErrors> {
-        let name = match self.is_on_disk() {
-            true => self.source,
-            false => "the file",
-        };
-        FleetFile::parse_respelled(self.yaml, name)
-    }
-
-    /// Its actor or its source, as it follows "was applied".
-    fn by(&self, plane: &Plane) -> String {
-        let Caller { actor, reason, .. } = &self.caller;
-        match (actor.as_str(), reason.as_str()) {
-            ("", _) => format!("from {} on {}", self.source, plane.name),
-            (actor, "") => format!("by {actor}"),
-            (actor, reason) => format!("by {actor} ({reason})"),
-        }
-    }
-}
-
 impl Candidate {
     fn of(record: store::Candidate, config: FleetConfig) -> Self {
         Self {
@@ -215,7 +210,7 @@ impl From<&Fleet> for ConfigRecord {
     }
 }
 
-/// Puts a file in force. `expected` 0 means whatever runs now; the caller is empty for a
+/// Puts a file in force, or begins its rollout. `expected` 0 means whatever runs now; the caller is empty for a
 /// file on a control plane's disk.
 pub async fn apply(
     plane: &Plane,
@@ -225,175 +220,35 @@ pub async fn apply(
     expected: u64,
     validate_only: bool,
 ) -> Result<Applied, ApplyError> {
-    let submission = Submission {
-        yaml,
-        source,
-        caller: caller.into(),
+    let caller = caller.into();
+    let name = if caller.actor.is_empty() {
+        source
+    } else {
+        "the file"
     };
-    let (mut file, text) = submission.parse()?;
-    refresh(plane).await?;
-    let in_force = plane.in_force();
-    let current = in_force.as_deref();
-    let revision = current.map_or(0, |f| f.revision);
-    if expected != 0 && expected != revision {
-        return Err(ApplyError::Conflict {
-            current: revision,
-            expected,
-        });
-    }
-    requires::check(plane, in_force.as_ref(), &file)?;
-    let mut text = text.into_owned();
-    let digest = history::digest(&text);
-    // The store got its history back after the replica had looked at it.
-    if submission.is_at_start()
-        && current.is_some_and(|f| f.yaml != text && f.digests.contains(&digest))
-    {
-        return Err(ApplyError::Conflict {
-            current: revision,
-            expected,
-        });
-    }
-    let mut warnings = warnings::all(plane, current, &file);
-    let mut kept = InUse::default();
-    if let Some(live) = current {
-        let in_use = InUse::dropped(plane, &live.config, &file.config);
-        let agreed = in_use.is_empty() || submission.caller.broke_glass;
-        match (agreed, submission.is_on_disk(), validate_only) {
-            (true, ..) => {}
-            (_, true, _) => match in_use.kept_in((&file, &text), live) {
-                Some(with_them) => ((file, text), kept) = (with_them, in_use),
-                None => return Err(ApplyError::InUse(in_use)),
-            },
-            (.., true) => {
-                let why = ApplyError::InUse(in_use);
-                warnings.push(format!(
-                    "{why}: applying it needs break_glass (rampctl: --break-glass)"
-                ));
-            }
-            (.., false) => return Err(ApplyError::InUse(in_use)),
-        }
-    }
-    let changes = changes(in_force.as_ref(), &file);
-    let done = |revision, applied| Applied {
-        revision,
-        changes: changes.clone(),
-        applied,
-        digest,
-        warnings: warnings.clone(),
-        kept,
+    let change = Change {
+        files: vec![File::new(name, yaml)],
+        source: source.to_owned(),
+        caller,
+        expected,
+        is_dry_run: validate_only,
+        ..Change::default()
     };
-    if validate_only || current.is_some_and(|f| f.yaml == text) {
-        return Ok(done(revision, false));
-    }
-    let summed_up = in_words(&changes);
-    let next = record(plane, current, &submission, &file.config, text, summed_up);
-    let mut summary = summary(plane, current, &next, &submission, &changes);
-    // Whoever saves a file gets no answer.
-    if submission.is_on_disk() && !warnings.is_empty() {
-        let warnings = in_words(&warnings);
-        tracing::warn!(source, "{warnings}");
-        summary = format!("{summary}. Warning: {warnings}");
-    }
-    let mut event = events::of_config(plane, v1::EventKind::ConfigApplied, summary, source);
-    if !submission.is_at_start() {
-        submission.caller.sign(&mut event);
-    }
-    let news = vec![Bytes::from(event.encode_to_vec())];
-    let put = plane.store.put_config(revision, next.clone(), news);
-    match plane.ask("put_config", put).await? {
-        PutConfig::Done => {
-            if current.is_none() {
-                losses::note_beginning(plane, next.applied);
-            }
-            let revision = next.revision;
-            sync::stored(plane, in_force.as_ref(), InForce::of(next, file)).await;
-            Ok(done(revision, true))
-        }
-        PutConfig::Lost(other) => Err(ApplyError::Conflict {
-            current: other.map_or(0, |o| o.revision),
-            expected: revision,
-        }),
-    }
+    let mut changed = change.make(plane).await.map_err(|error| match error {
+        ChangeError::Apply(error) => error,
+        other => ConfigErrors::of(name, other.to_string()).into(),
+    })?;
+    let note = |rollout: rampmeter_api::v1::Rollout| {
+        format!(
+            "rollout {} has begun, and applies it in stages: `rampctl rollout` of a newer version shows it",
+            rollout.id
+        )
+    };
+    changed.applied.warnings.extend(changed.rollout.map(note));
+    Ok(changed.applied)
 }
 
-/// One line about a change: revision, actor, and the change by hand that it undoes.
-fn summary(
-    plane: &Plane,
-    current: Option<&Fleet>,
-    next: &ConfigRecord,
-    submission: &Submission<'_>,
-    changes: &[String],
-) -> String {
-    let digest = next.digests.first().map(String::as_str);
-    let before = current.zip(digest);
-    let again = match before.and_then(|(live, digest)| live.had(digest)) {
-        Some(earlier) => format!(", which is revision {earlier} again,"),
-        None => String::new(),
-    };
-    let by_hand = current.and_then(|live| live.changes.first());
-    let by_hand = by_hand.filter(|last| submission.is_on_disk() && !last.actor.is_empty());
-    let undone = match by_hand {
-        Some(last) => format!(
-            " (in place of revision {}, which {} applied by hand)",
-            last.revision, last.actor
-        ),
-        None => String::new(),
-    };
-    format!(
-        "revision {}{again} was applied {}{undone}: {}",
-        next.revision,
-        submission.by(plane),
-        in_words(changes)
-    )
-}
-
-/// The text as the next revision.
-fn record(
-    plane: &Plane,
-    current: Option<&Fleet>,
-    submission: &Submission<'_>,
-    config: &FleetConfig,
-    text: String,
-    summary: String,
-) -> ConfigRecord {
-    let Submission { source, caller, .. } = submission;
-    let (revision, applied) = (current.map_or(0, |f| f.revision) + 1, plane.clock.now());
-    let replica = match submission.is_on_disk() {
-        true => plane.name.as_str().to_owned(),
-        false => String::new(),
-    };
-    let change = ConfigChange {
-        replica,
-        ..history::change(revision, &text, source, caller, applied, summary)
-    };
-    let digests = current.map(|f| f.digests.as_slice()).unwrap_or_default();
-    let changes = current.map(|f| f.changes.as_slice()).unwrap_or_default();
-    let beside = current.and_then(|fleet| ConfigRecord::from(fleet).candidate);
-    ConfigRecord {
-        revision,
-        applied,
-        source: (*source).to_owned(),
-        digests: history::digests(&change.digest, digests),
-        // A candidate that is in force now is no candidate any more.
-        candidate: beside.filter(|candidate| candidate.yaml != text),
-        changes: history::changes(change, changes),
-        backends_since: history::backends_since(current, config, applied),
-        yaml: text,
-    }
-}
-
-fn changes(current: Option<&InForce>, next: &FleetFile) -> Vec<String> {
-    match current {
-        Some(fleet) => fleet.changes_by(next),
-        None => next
-            .config
-            .backends()
-            .map(|(name, ..)| format!("+ {name}"))
-            .collect(),
-    }
-}
-
-fn in_words(changes: &[String]) -> String {
+pub(crate) fn in_words(changes: &[String]) -> String {
     const NAMED: usize = 5;
     let named = changes
         .iter()

@@ -1,4 +1,4 @@
-//! Records that replicas share and merge: drained endpoints, splits, orders, losses, outages, peaks, SHADOW's estimates, hosts and tokens.
+//! Records that replicas share and merge: drained endpoints, splits, rollouts, orders, losses, outages, peaks, SHADOW's estimates, hosts and tokens.
 //!
 //! Every replica has all of them in memory. Once a second it appends those that it changed to the store's journal,
 //! removes their older entries, and merges what others appended. There is no compare-and-set: two copies of a
@@ -58,6 +58,9 @@ pub(crate) struct Journal {
 pub(crate) struct Tables {
     pub(crate) endpoint_drains: Table<v1::EndpointDrain>,
     pub(crate) splits: Table<v1::Split>,
+    pub(crate) staged_files: Table<v1::StagedFile>,
+    pub(crate) rollouts: Table<v1::Rollout>,
+    pub(crate) traffic: Table<v1::ReplicaTraffic>,
     pub(crate) orders: Table<Order>,
     pub(crate) losses: Table<Loss>,
     pub(crate) tokens: Table<v1::Token>,
@@ -82,10 +85,13 @@ impl Tables {
         self.all().into_iter().filter(|table| table.has_decisions())
     }
 
-    fn all(&mut self) -> [&mut dyn AnyTable; 10] {
+    fn all(&mut self) -> [&mut dyn AnyTable; 13] {
         [
             &mut self.endpoint_drains,
             &mut self.splits,
+            &mut self.staged_files,
+            &mut self.rollouts,
+            &mut self.traffic,
             &mut self.orders,
             &mut self.losses,
             &mut self.tokens,

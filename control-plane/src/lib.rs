@@ -14,6 +14,7 @@
 //! | `decide` | backends, services, drills, the candidate, and the health checks of each agent |
 //! | `store` | what replicas share: in memory or in Redis |
 //! | `config` | the fleet file, its revisions and its candidate |
+//! | `rollouts`, `traffic` | a new file in stages; the requests that it is held against |
 //! | `quota` | rate limits over the fleet |
 //! | `journal` | records that replicas share and merge: rollbacks, drains, `orders`, outages, hosts, tokens |
 //! | `backup` | what agents keep for a store that loses its data; what is lost all the same |
@@ -45,12 +46,14 @@ pub mod peers;
 pub mod plane;
 pub mod quota;
 mod released;
+mod rollouts;
 pub mod serve;
 #[cfg(feature = "simulation")]
 pub mod simulation;
 mod splits;
 pub mod status;
 pub mod store;
+mod traffic;
 mod usage;
 mod what_if;
 

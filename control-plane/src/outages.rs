@@ -32,6 +32,9 @@ use crate::{
 /// Time between two looks at all backends.
 const EVERY: Duration = Duration::from_secs(1);
 
+/// An outage names a revision of its service that came within this time before it.
+const JUST_AFTER: Duration = Duration::from_mins(2);
+
 /// Failed trials that this replica has committed since the last look, by backend.
 #[derive(Debug, Default)]
 pub(crate) struct FailedTrials(Mutex<BTreeMap<BackendName, u64>>);
@@ -86,9 +89,15 @@ pub(crate) fn observe(plane: &Plane, fleet: &Fleet, name: &BackendName) {
         return;
     };
     let trials = (plane.name.as_str(), plane.failed_trials.take(name));
+    let change = crate::config::last_change(plane, name.service());
     let outages = &mut plane.journal.lock().outages;
     let latest = latest(outages, name.as_str());
-    for next in record::advance(latest.clone(), name.as_str(), &situation, trials, now) {
+    for mut next in record::advance(latest.clone(), name.as_str(), &situation, trials, now) {
+        if let Some((revision, at)) = change.filter(|(_, at)| {
+            (*at..*at + JUST_AFTER).contains(&start(&next)) && next.drill_id.is_empty()
+        }) {
+            (next.revision, next.revision_ms) = (revision, at.as_millis());
+        }
         match latest
             .as_ref()
             .is_none_or(|latest| record::is_news(latest, &next))
@@ -176,6 +185,7 @@ pub(crate) fn wire(record: &OutageRecord, now: Timestamp) -> v1::Outage {
         (record.state, record.first_cause, record.cause);
     outage.start_time = Some(timestamp(start(record)));
     outage.end_time = end(record).map(timestamp);
+    outage.after_revision = record.revision;
     outage.failed_trials = failed_trials(record);
     [
         outage.failed_requests,

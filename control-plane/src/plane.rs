@@ -123,9 +123,10 @@ pub struct Plane {
     pub ending: watch::Sender<bool>,
     /// Links from the dashboard to others.
     pub links: Vec<Link>,
-    /// Held while `fleet` is compared and replaced.
-    pub(crate) replacing_config: Mutex<()>,
-    /// `fleet` with its options.
+    pub(crate) config_work: crate::config::Work,
+    pub(crate) rollouts: crate::rollouts::Rollouts,
+    pub(crate) traffic: crate::traffic::Traffic,
+    /// `fleet` with its model.
     in_force: watch::Sender<Option<InForce>>,
     /// When `store_up` last changed, and how long it had been as before.
     store_changed: Mutex<(Instant, Duration)>,
@@ -170,7 +171,9 @@ impl Plane {
             news: watch::Sender::new(0),
             ending: watch::Sender::new(false),
             links: Vec::new(),
-            replacing_config: Mutex::default(),
+            config_work: Default::default(),
+            rollouts: Default::default(),
+            traffic: Default::default(),
             in_force: watch::Sender::new(None),
             store_changed: Mutex::new((Instant::now(), Duration::ZERO)),
             unreadable: Mutex::default(),
@@ -188,12 +191,12 @@ impl Plane {
         self.fleet.borrow().clone()
     }
 
-    /// The same with its options.
+    /// The same with its model.
     pub(crate) fn in_force(&self) -> Option<InForce> {
         self.in_force.borrow().clone()
     }
 
-    /// The options come first: whoever sees the new configuration finds them.
+    /// The model comes first: whoever sees the new configuration finds it.
     pub(crate) fn set_in_force(&self, next: InForce) {
         let fleet = next.fleet.clone();
         self.in_force.send_replace(Some(next));

@@ -137,6 +137,8 @@ pub async fn serve_adapters(
     spawn(&mut tasks, &plane, options.config);
     // A simulated replica has no operators, and needs none of these.
     tasks.spawn(journal::run(plane.clone()));
+    tasks.spawn(crate::rollouts::run(plane.clone()));
+    tasks.spawn(crate::traffic::run(plane.clone()));
     tasks.spawn(orders::run(plane.clone()));
     tasks.spawn(backup::run(plane.clone()));
     tasks.spawn(backup::losses::run(plane.clone()));

@@ -47,13 +47,32 @@ pub(crate) fn get(plane: &Plane, (service, target): &SplitName) -> v1::Split {
 
 /// The splits of the fleet file, with their shares.
 pub(crate) fn all(plane: &Plane) -> Vec<(SplitName, v1::Split)> {
-    let configured = plane.in_force().map(|fleet| fleet.options.splits());
+    let configured = plane.in_force().map(|fleet| fleet.file.splits());
     let with_share = |(name, share)| {
         let mut split = get(plane, &name);
         split.share = share;
         (name, split)
     };
     configured.into_iter().flatten().map(with_share).collect()
+}
+
+/// The same with how both versions do.
+pub(crate) fn with_outcomes(plane: &Plane) -> Vec<v1::Split> {
+    let mut splits = Vec::new();
+    for (name, mut split) in all(plane) {
+        let outcomes = plane.usage.split_outcomes(&name, plane.clock.now());
+        [split.service_outcomes, split.target_outcomes] = outcomes.map(|outcomes| {
+            let mut wire = v1::SplitOutcomes::default();
+            (wire.requests, wire.failed, wire.slow) = (
+                outcomes.requests.round(),
+                outcomes.failed.round(),
+                outcomes.slow.round(),
+            );
+            (!split.rolled_back).then_some(wire)
+        });
+        splits.push(split);
+    }
+    splits
 }
 
 /// The message for agents.
@@ -214,7 +233,7 @@ fn removed(plane: &Plane) -> Vec<SplitName> {
     else {
         return Vec::new();
     };
-    let configured = fleet.options.splits();
+    let configured = fleet.file.splits();
     names.retain(|name| !configured.contains_key(name));
     names
 }

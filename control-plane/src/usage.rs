@@ -23,6 +23,7 @@ use std::{
 };
 
 use breaker_core::{BackendName, Timestamp, ids::ServiceName, split::Outcomes};
+use prost::Message;
 use rampmeter_api::{store::UsageRegister, v1};
 use tokio::sync::Notify;
 
@@ -111,13 +112,19 @@ impl Usage {
             let name = BackendName::parse(name).ok()?;
             fleet.config.backend(&name).is_some().then_some(name)
         };
+        for wire in &report.traffic {
+            plane.traffic.record(&fleet, session, wire, now);
+        }
+        for wire in &report.stages {
+            plane.rollouts.record(&fleet, session, wire);
+        }
         let mut state = self.lock();
         for wire in &report.slots {
             state.slots.record(session, wire);
         }
         for wire in &report.loads {
             if let Some(name) = backend(&wire.backend)
-                && let Some(settings) = &fleet.options.of(name.service()).load_report
+                && let Some(settings) = &fleet.file.service(name.service()).load_report
             {
                 state
                     .loads
@@ -156,6 +163,18 @@ impl Usage {
                 session.allowances.put_heavy(heavy);
             }
         }
+    }
+
+    /// Reads from the other replicas' registers.
+    pub(crate) fn of_others<T>(
+        &self,
+        read: impl Fn(&UsageRegister) -> Option<T>,
+    ) -> Vec<(ReplicaId, T)> {
+        self.lock()
+            .others
+            .iter()
+            .filter_map(|(replica, register)| Some((replica.clone(), read(register)?)))
+            .collect()
     }
 
     /// Brings the next pass forward.
@@ -268,18 +287,16 @@ impl Configured {
         }
         *self = Self::default();
         self.revision = fleet.revision;
-        self.splits = fleet.options.splits().into_keys().collect();
-        for (name, service, backend) in fleet.config.backends() {
-            if let Some(options) = fleet.options.of_backend(name)
-                && let Some(each) = options.capacity_rps_per_endpoint
-            {
-                let listed = (!options.is_discovered()).then_some(backend.endpoints.len() as u32);
+        self.splits = fleet.file.splits().into_keys().collect();
+        for backend in fleet.file.backends() {
+            let (name, service) = (&backend.name, fleet.file.service(backend.name.service()));
+            if let Some(each) = backend.capacity_rps_per_endpoint {
+                let listed = (!backend.is_discovered()).then_some(backend.endpoints.len() as u32);
                 self.per_endpoint.insert(name.clone(), (each, listed));
             }
-            let options = fleet.options.of(name.service());
-            let limit = options.fleet_concurrency;
-            self.limits.extend(limit.map(|limit| (name.clone(), limit)));
-            self.has_quotas_or_loads |= service.throttle.is_some() || options.load_report.is_some();
+            self.limits
+                .extend(service.fleet_concurrency.map(|limit| (name.clone(), limit)));
+            self.has_quotas_or_loads |= service.quota.is_some() || service.load_report.is_some();
         }
     }
 }
@@ -299,6 +316,7 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
         now,
     };
     let mut own = UsageRegister::default();
+    own.stage = plane.rollouts.register();
     own.split_changes = rollbacks::urgent_changes(plane);
     let splits = configured.splits.iter().filter_map(|name| {
         let record = rollbacks::get(plane, name);
@@ -321,6 +339,7 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
         || !configured.splits.is_empty()
         || own != UsageRegister::default();
     let is_quick = !own.slots.is_empty() || !own.quotas.is_empty() || !own.splits.is_empty();
+    own.unrouted = plane.traffic.unrouted(now).encode_to_vec();
     let is_limiting;
     (own.limits, is_limiting) = plane.usage.limits.register();
     let others = match plane.peers.has_others(&plane.name) {

@@ -30,6 +30,12 @@ groups:
             label_replace(rampmeter_control_outage_requests, "what", "requests $1", "fate", "(.*)")
               or label_replace(rampmeter_control_outage_failed_trials, "what", "trials failed", "", ""))
 
+      # One owner a service. It keeps the last ones while no control planes answer, as agents' alerts go on.
+      - record: service:rampmeter_owner:info
+        expr: |
+          topk by (service) (1, group by (service, owner) (rampmeter_control_service_owner))
+            or on (service) (service:rampmeter_owner:info unless on () rampmeter_control_agents)
+
       - record: region:rampmeter_outage:seconds
         expr: max by (region) (round(time() - rampmeter_control_region_outage_start_seconds))
       - record: region:rampmeter_outage:services
@@ -55,7 +61,9 @@ groups:
         # The second condition spares services that hardly anybody calls.
         expr: service:rampmeter_requests_bad:ratio_rate2m > 0.05 and service:rampmeter_requests_bad:rate2m > 0.1
         for: 2m
-        labels: {severity: critical}
+        labels:
+          severity: critical
+          owner: &owner '{{ range printf "service:rampmeter_owner:info{service=%q}" $labels.service | query }}{{ .Labels.owner }}{{ else }}none{{ end }}'
         annotations:
           summary: >-
             {{ range printf "backend:rampmeter_outage:seconds{service='%s'}" $labels.service | query -}}
@@ -65,6 +73,19 @@ groups:
             {{ $value | humanizePercentage }} of the requests to {{ $labels.service }} fail, are refused or are given up
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#requests-fail"
 
+      - alert: RampmeterRequestsLostTheirRoute
+        # Scanners find no route either, but they take no requests from services.
+        expr: |
+          max(rampmeter_control_unrouted_per_second)
+            > max(avg_over_time(rampmeter_control_unrouted_per_second[10m] offset 30m)) + 0.2 * sum(service:rampmeter_requests:rate2m offset 30m)
+            > 1
+          unless sum(service:rampmeter_requests:rate2m) > 0.8 * sum(service:rampmeter_requests:rate2m offset 30m)
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: '{{ printf "%.0f" $value }} requests a second match no route and get 404, while services get fewer than half an hour ago'
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#no-route"
+
       - alert: RampmeterNoRoomElsewhere
         # Refusals come in bursts and a breaker may close for a moment, so both sides look back two minutes.
         # `for` is longer, so that the refusals of one moment page nobody.
@@ -72,7 +93,7 @@ groups:
           max_over_time(backend:rampmeter_out:bool[2m]) == 1
             and on (service) sum by (service) (rate(rampmeter_agent_service_requests_total{fate="refused"}[2m])) > 0.1
         for: 150s
-        labels: {severity: critical}
+        labels: {severity: critical, owner: *owner}
         annotations:
           summary: >-
             {{ range printf "backend:rampmeter_outage:seconds{backend_name='%s'}" $labels.backend_name | query -}}
@@ -87,7 +108,7 @@ groups:
           max by (service) (rampmeter_control_plan_proposed) == 1
             and service:rampmeter_requests_bad:ratio_rate2m > 0.05 and service:rampmeter_requests_bad:rate2m > 0.1
         for: 1m
-        labels: {severity: critical}
+        labels: {severity: critical, owner: *owner}
         annotations:
           summary: >-
             {{ range printf "backend:rampmeter_outage:seconds{service='%s'}" $labels.service | query -}}
@@ -100,7 +121,7 @@ groups:
       - alert: RampmeterPlanNotApproved
         expr: max by (service) (rampmeter_control_plan_proposed) == 1
         for: 15m
-        labels: {severity: warning}
+        labels: {severity: warning, owner: *owner}
         annotations:
           summary: "A plan for {{ $labels.service }} has waited 15 minutes for approval"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#plan-waits"
@@ -108,7 +129,7 @@ groups:
       - alert: RampmeterBackendOpen
         expr: backend:rampmeter_out:bool == 1
         for: 10m
-        labels: {severity: warning}
+        labels: {severity: warning, owner: *owner}
         annotations:
           summary: >-
             {{ range printf "backend:rampmeter_outage:seconds{backend_name='%s'}" $labels.backend_name | query -}}
@@ -121,7 +142,7 @@ groups:
       - alert: RampmeterBackendSlow
         expr: max by (service, backend_name) (avg_over_time(rampmeter_control_backend_slow[1m])) > 0.5
         for: 5m
-        labels: {severity: warning}
+        labels: {severity: warning, owner: *owner}
         annotations:
           summary: "{{ $labels.backend_name }} has been much slower than usual for 5 minutes"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#backend-slow"
@@ -197,10 +218,17 @@ groups:
 
       - alert: RampmeterSplitRolledBack
         expr: max by (service, target) (rampmeter_control_split_rolled_back) == 1
-        labels: {severity: warning}
+        labels: {severity: warning, owner: *owner}
         annotations:
           summary: "{{ $labels.target }} is rolled back, and gets no users of {{ $labels.service }}"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#split-rolled-back"
+
+      - alert: RampmeterRolloutTakenBack
+        expr: max by (rollout, owner, why) (rampmeter_control_rollout_taken_back) == 1
+        labels: {severity: warning, owner: '{{ or $labels.owner "none" }}'}
+        annotations:
+          summary: "Rollout {{ $labels.rollout }} was taken back: {{ $labels.why }}"
+          runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#rollout-taken-back"
 
       - alert: RampmeterDecisionsLost
         expr: max(rampmeter_control_decisions_lost) == 1

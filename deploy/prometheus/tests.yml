@@ -52,7 +52,7 @@ tests:
       - alertname: RampmeterRequestsFail
         eval_time: 5m
         exp_alerts:
-          - exp_labels: {severity: critical, service: pay}
+          - exp_labels: {severity: critical, service: pay, owner: none}
             exp_annotations:
               summary: 10% of the requests to pay fail, are refused or are given up
               runbook_url: /consoles/rampmeter-runbook.html#requests-fail
@@ -67,7 +67,7 @@ tests:
       - alertname: RampmeterRequestsFail
         eval_time: 5m
         exp_alerts:
-          - exp_labels: {severity: critical, service: pay}
+          - exp_labels: {severity: critical, service: pay, owner: none}
             exp_annotations:
               summary: 100% of the requests to pay fail, are refused or are given up
               runbook_url: /consoles/rampmeter-runbook.html#requests-fail
@@ -94,13 +94,13 @@ tests:
     promql_expr_test:
       - expr: count_over_time(ALERTS{alertname="RampmeterNoRoomElsewhere",alertstate="firing"}[9m:15s]) >= bool 36
         eval_time: 12m
-        exp_samples: [{labels: '{alertname="RampmeterNoRoomElsewhere",alertstate="firing",backend_name="pay/us-east",service="pay",severity="critical"}', value: 1}]
+        exp_samples: [{labels: '{alertname="RampmeterNoRoomElsewhere",alertstate="firing",backend_name="pay/us-east",service="pay",owner="none",severity="critical"}', value: 1}]
     alert_rule_test:
       - {alertname: RampmeterNoRoomElsewhere, eval_time: 15m, exp_alerts: []}
       - alertname: RampmeterNoRoomElsewhere
         eval_time: 3m
         exp_alerts:
-          - exp_labels: {severity: critical, service: pay, backend_name: pay/us-east}
+          - exp_labels: {severity: critical, service: pay, owner: none, backend_name: pay/us-east}
             exp_annotations:
               summary: >-
                 pay/us-east has had an outage for 3m 0s: connections fail; 1200 requests moved; 3 trials failed.
@@ -110,13 +110,13 @@ tests:
       - alertname: RampmeterBackendOpen
         eval_time: 11m
         exp_alerts:
-          - exp_labels: {severity: warning, service: pay, backend_name: pay/us-east}
+          - exp_labels: {severity: warning, service: pay, owner: none, backend_name: pay/us-east}
             exp_annotations:
               summary: >-
                 pay/us-east has had an outage for 11m 0s: connections fail; 4400 requests moved; 3 trials failed.
                 pay/us-east has been open for 10 minutes
               runbook_url: /consoles/rampmeter-runbook.html#backend-open
-          - exp_labels: {severity: warning, service: search, backend_name: search/us-east}
+          - exp_labels: {severity: warning, service: search, owner: none, backend_name: search/us-east}
             exp_annotations:
               summary: search/us-east has been open for 10 minutes
               runbook_url: /consoles/rampmeter-runbook.html#backend-open
@@ -131,7 +131,7 @@ tests:
       - alertname: RampmeterBackendSlow
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {severity: warning, service: pay, backend_name: pay/us-east}
+          - exp_labels: {severity: warning, service: pay, owner: none, backend_name: pay/us-east}
             exp_annotations:
               summary: pay/us-east has been much slower than usual for 5 minutes
               runbook_url: /consoles/rampmeter-runbook.html#backend-slow
@@ -145,7 +145,7 @@ tests:
       - alertname: RampmeterBackendOpen
         eval_time: 11m
         exp_alerts:
-          - exp_labels: {severity: warning, service: pay, backend_name: pay/us-east}
+          - exp_labels: {severity: warning, service: pay, owner: none, backend_name: pay/us-east}
             exp_annotations:
               summary: pay/us-east has been open for 10 minutes
               runbook_url: /consoles/rampmeter-runbook.html#backend-open
@@ -163,7 +163,7 @@ tests:
       - alertname: RampmeterPlanWaits
         eval_time: 3m
         exp_alerts:
-          - exp_labels: {severity: critical, service: pay}
+          - exp_labels: {severity: critical, service: pay, owner: none}
             exp_annotations:
               summary: Traffic of pay moves only when somebody approves the new plan
               runbook_url: /consoles/rampmeter-runbook.html#plan-waits
@@ -172,7 +172,7 @@ tests:
       - alertname: RampmeterPlanNotApproved
         eval_time: 26m
         exp_alerts:
-          - exp_labels: {severity: warning, service: pay}
+          - exp_labels: {severity: warning, service: pay, owner: none}
             exp_annotations:
               summary: A plan for pay has waited 15 minutes for approval
               runbook_url: /consoles/rampmeter-runbook.html#plan-waits
@@ -348,7 +348,7 @@ tests:
       - alertname: RampmeterSplitRolledBack
         eval_time: 1m
         exp_alerts:
-          - exp_labels: {severity: warning, service: pay, target: v2}
+          - exp_labels: {severity: warning, service: pay, owner: none, target: v2}
             exp_annotations:
               summary: v2 is rolled back, and gets no users of pay
               runbook_url: /consoles/rampmeter-runbook.html#split-rolled-back
@@ -409,3 +409,39 @@ tests:
               summary: No agent in POP fra1 answers
               runbook_url: /consoles/rampmeter-runbook.html#pop-without-agent
       - {alertname: RampmeterPopWithoutAgent, eval_time: 8m, exp_alerts: []}
+
+  - name: alerts carry the owner, also after all control planes have died
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_agents{instance="c"}', values: "2x8 stale"}
+      - {series: 'rampmeter_control_service_owner{service="pay",owner="payments",instance="c"}', values: "1x8 stale"}
+      - {series: 'rampmeter_control_rollout_taken_back{rollout="7",owner="payments",why="9 of 9 requests for pay got a 4xx",instance="c"}', values: "1x8 stale"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="failed",instance="a"}', values: "0+90x80"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="drilled",instance="a"}', values: "0x80"}
+    alert_rule_test:
+      - alertname: RampmeterRolloutTakenBack
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {severity: warning, rollout: "7", owner: payments, why: 9 of 9 requests for pay got a 4xx}
+            exp_annotations:
+              summary: "Rollout 7 was taken back: 9 of 9 requests for pay got a 4xx"
+              runbook_url: /consoles/rampmeter-runbook.html#rollout-taken-back
+    promql_expr_test:
+      - expr: count by (alertname, owner) (ALERTS{alertstate="firing"})
+        eval_time: 19m
+        exp_samples: [{labels: '{alertname="RampmeterRequestsFail",owner="payments"}', value: 1}]
+
+  - name: a scanner alerts nobody, but requests that services have lost do
+    interval: 1m
+    input_series:
+      - {series: 'rampmeter_control_unrouted_per_second{instance="c"}', values: "0x40 90x20"}
+      - {series: 'rampmeter_agent_service_requests_total{service="pay",fate="succeeded",instance="a"}', values: "0+6000x50 300600+600x10"}
+    alert_rule_test:
+      - {alertname: RampmeterRequestsLostTheirRoute, eval_time: 49m, exp_alerts: []}
+      - alertname: RampmeterRequestsLostTheirRoute
+        eval_time: 56m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: 90 requests a second match no route and get 404, while services get fewer than half an hour ago
+              runbook_url: /consoles/rampmeter-runbook.html#no-route

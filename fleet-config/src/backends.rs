@@ -8,11 +8,11 @@ use std::{
 use breaker_core::ids::{BackendName, RegionName, ServiceName};
 
 use crate::{
-    discovery::BackendOptions,
     model::{Backend, Endpoint, Scheme},
     naming::{host_header, path_in_front},
     read::At,
     routes::{self, is_host},
+    slips,
     values::positive_number,
 };
 
@@ -24,7 +24,6 @@ const MAX_ENDPOINTS: usize = 1000;
 pub(crate) fn read<'a>(
     at: &At<'a>,
     service: &ServiceName,
-    options: &mut BTreeMap<RegionName, BackendOptions>,
 ) -> BTreeMap<RegionName, (At<'a>, Option<Backend>)> {
     let entries = at.fields().into_iter().flat_map(|fields| fields.named());
     let mut backends = BTreeMap::new();
@@ -32,45 +31,30 @@ pub(crate) fn read<'a>(
         match RegionName::new(name) {
             Ok(region) => {
                 let name = BackendName::of(service, &region);
-                let (backend, own) = backend(&at, name).unzip();
-                let own = own.filter(|own| *own != BackendOptions::default());
-                options.extend(own.map(|own| (region.clone(), own)));
+                let backend = backend(&at, name);
                 backends.insert(region, (at, backend));
             }
             Err(error) => at.error(error),
         }
     }
+    slips::shared_endpoints(&backends);
     backends
 }
 
-fn backend(at: &At<'_>, name: BackendName) -> Option<(Backend, BackendOptions)> {
-    let mut fields = at.fields()?;
-    let mut endpoints = None;
-    let given = fields.read("endpoints", &mut endpoints, |at| list(at).map(Some));
-    if !given {
+fn backend(at: &At<'_>, name: BackendName) -> Option<Backend> {
+    let (mut fields, mut backend) = (at.fields()?, Backend::new(name));
+    if !fields.read("endpoints", &mut backend.endpoints, list) {
         at.error("endpoints is missing: give a list, for example [\"http://10.0.0.10:8080\"]");
     }
-    let mut capacity_rps = None;
-    fields.read("capacity_rps", &mut capacity_rps, |at| {
-        positive_number(1e9)(at).map(Some)
-    });
-    let mut host = None;
-    fields.read("host_header", &mut host, |at| host_header(at).map(Some));
-    let mut path = None;
-    fields.read("path", &mut path, path_in_front);
-    let options = BackendOptions::read(&mut fields, endpoints.as_deref());
+    backend.capacity_rps = fields.optional("capacity_rps", positive_number(1e9));
+    backend.host_header = fields.optional("host_header", host_header);
+    fields.read("path", &mut backend.path, path_in_front);
+    backend.read_discovery(&mut fields);
     fields.finish();
-    if capacity_rps.is_some() && options.capacity_rps_per_endpoint.is_some() {
+    if backend.capacity_rps.is_some() && backend.capacity_rps_per_endpoint.is_some() {
         at.error("capacity_rps and capacity_rps_per_endpoint are both given: use one of them");
     }
-    let backend = Backend {
-        name,
-        endpoints: endpoints?,
-        capacity_rps,
-        host_header: host,
-        path,
-    };
-    Some((backend, options))
+    (!backend.endpoints.is_empty()).then_some(backend)
 }
 
 fn list(at: &At<'_>) -> Option<Vec<Endpoint>> {
@@ -114,6 +98,7 @@ fn endpoint(at: &At<'_>) -> Option<Endpoint> {
     let Some((host, port)) = host_and_port(&authority, default_port) else {
         return at.refuse("an endpoint", SHAPE);
     };
+    slips::port(at, scheme, port);
     Some(Endpoint { scheme, host, port })
 }
 

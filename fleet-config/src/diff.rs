@@ -1,62 +1,93 @@
 //! Changes from one fleet to another, one line each.
 
-mod options;
+mod sections;
+mod service;
 
-pub use self::options::route_settings;
-use std::{collections::BTreeMap, ops::RangeInclusive, path::PathBuf};
+use std::collections::{BTreeMap, BTreeSet};
 
-use breaker_core::policy::{BreakerPolicy, Mode};
+use breaker_core::ids::ServiceName;
 
-use crate::{
-    cors,
-    model::{Backend, FleetConfig, Route, Service},
-    options::{FleetFile, FleetOptions},
-    secrets,
-    sections::{PRIORITIES, PROTOCOLS},
-    settings::{
-        Ejection, Failover, FailoverMode, Fallback, HealthCheck, Limits, Priority, PriorityRule,
-        Probe, Quota, RequestKey, Retry, Timeouts, UpstreamProtocol, UpstreamTls,
-    },
-    units::{show_bytes, show_duration, show_share},
-    values::GRPC_CODES,
-};
+use crate::{model::Fleet, secrets, units::show_duration};
 
-/// What `new` adds to (`+`), removes from (`-`) and changes in (`~`) `old`, by key:
-/// `~ services.pay.breaker.open_duration: 30s → 2s`. Empty if they mean the same,
-/// however they are written. Secrets are hidden.
-pub fn diff(old: &FleetConfig, new: &FleetConfig) -> Vec<String> {
-    let none = FleetOptions::default();
-    diff_with_options((old, &none), (new, &none))
-}
-
-/// As [`diff`], with the changes of options.
-pub fn diff_with_options(
-    old: (&FleetConfig, &FleetOptions),
-    new: (&FleetConfig, &FleetOptions),
-) -> Vec<String> {
-    let mut lines = Vec::new();
-    compare("", &fleet(old.0, old.1), &fleet(new.0, new.1), &mut lines);
-    lines.extend(options::changed_order(old.1, new.1));
-    secrets::hide_in_diff(&mut lines, [old.0, new.0]);
-    lines
-}
-
-/// Every setting that has a value, defaults too: `services.pay.breaker.open_duration`, `30s`.
-/// What is off or not limited has none, such as `throttle` or `capacity_rps`.
-pub fn settings(config: &FleetConfig) -> Vec<(String, String)> {
-    settings_with_options(config.clone().into())
-}
-
-/// As [`settings`], with the options.
-pub fn settings_with_options(file: FleetFile) -> Vec<(String, String)> {
-    let FleetFile {
-        mut config,
-        options,
-    } = file;
-    for service in config.services.values_mut() {
-        service.failover.get_or_insert_default();
+impl Fleet {
+    /// What `new` adds (`+`), removes (`-`) and changes (`~`), by key: `~ services.pay.breaker.open_duration: 30s → 2s`.
+    /// Empty if they mean the same, however they are written. Secrets are hidden.
+    pub(crate) fn diff(&self, new: &Self) -> Vec<String> {
+        let mut lines = Vec::new();
+        compare("", &fleet(self), &fleet(new), &mut lines);
+        lines.extend(changed_order(self, new));
+        secrets::hide_in_diff(&mut lines, [self, new]);
+        lines
     }
-    list_settings(&Shown::Branch(fleet(&config, &options)))
+
+    /// What `new` changes, one line each. A default that several services inherit is one line.
+    pub fn changes_to(&self, new: &Self) -> Vec<String> {
+        let (mut lines, mut of_defaults, mut folded) = (self.diff(new), Vec::new(), Vec::new());
+        let [was, is] = [self, new]
+            .map(|fleet| [("defaults".to_owned(), service::show(&fleet.defaults))].into());
+        compare("", &was, &is, &mut of_defaults);
+        secrets::hide_in_diff(&mut of_defaults, [self, new]);
+        let [was, is] = [self, new].map(|fleet| show_duration(fleet.defaults.timeouts.total));
+        for line in of_defaults {
+            let (sign, rest) = line.split_once(" defaults.").unwrap_or_default();
+            let is_inherited = |line: &String| {
+                let name = line.strip_prefix(sign).and_then(|line| {
+                    line.strip_prefix(" services.")?
+                        .strip_suffix(rest)?
+                        .strip_suffix('.')
+                });
+                name.is_some_and(|name| new.services.contains_key(name))
+            };
+            let count = lines.iter().filter(|line| is_inherited(line)).count();
+            // These are cut to the total.
+            let follows_total = was != is
+                && ["timeouts.connect:", "timeouts.response_headers:"]
+                    .iter()
+                    .any(|key| rest.starts_with(key))
+                && (rest.ends_with(&format!("→ {is}")) || rest.contains(&format!(": {was} →")));
+            if count > 1 {
+                lines.retain(|line| !is_inherited(line));
+                folded.extend((!follows_total).then(|| format!("{line} ({count} services)")));
+            }
+        }
+        [folded, lines].concat()
+    }
+
+    /// The services that `new` adds, removes or changes.
+    pub fn changed_services<'f>(&'f self, new: &'f Self) -> BTreeSet<&'f ServiceName> {
+        let names = self.services.keys().chain(new.services.keys());
+        names
+            .filter(|name| self.services.get(*name) != new.services.get(*name))
+            .collect()
+    }
+
+    /// The services whose backends `new` may get other requests to, or treat in another way. A service can get the requests
+    /// of any route that goes.
+    pub fn affected_services<'f>(&'f self, new: &'f Self) -> BTreeSet<&'f ServiceName> {
+        let keys = BTreeSet::from_iter(new.routes().map(|entry| entry.route.key()));
+        if self.pops != new.pops
+            || self
+                .routes()
+                .any(|entry| !keys.contains(&entry.route.key()))
+        {
+            return self.services.keys().chain(new.services.keys()).collect();
+        }
+        let changed = self.changed_services(new);
+        let routes = new.routes().filter(|entry| changed.contains(entry.name));
+        routes
+            .flat_map(|entry| entry.services())
+            .chain(changed.clone())
+            .collect()
+    }
+
+    /// Every setting that has a value, defaults too: `services.pay.breaker.open_duration`, `30s`.
+    pub fn settings(&self) -> Vec<(String, String)> {
+        let mut all = self.clone();
+        for service in all.services.values_mut() {
+            service.failover.get_or_insert_default();
+        }
+        list_settings(&Shown::Branch(fleet(&all)))
+    }
 }
 
 /// By key, each with its value.
@@ -94,6 +125,32 @@ pub(crate) enum Shown {
     /// Compared, and never printed.
     Secret(String),
     Branch(BTreeMap<String, Shown>),
+}
+
+impl Shown {
+    /// A branch with more entries.
+    fn with(mut self, more: impl IntoIterator<Item = (&'static str, Self)>) -> Self {
+        if let Self::Branch(parts) = &mut self {
+            parts.extend(more.into_iter().map(|(key, shown)| (key.to_owned(), shown)));
+        }
+        self
+    }
+
+    /// The same with one that may have no value.
+    fn and(self, key: &'static str, shown: Option<Self>) -> Self {
+        self.with(shown.map(|shown| (key, shown)))
+    }
+
+    fn fixed(mut self, key: &str, is_fixed: bool) -> Self {
+        if is_fixed
+            && let Self::Branch(parts) = &mut self
+            && let Some(shown) = parts.get_mut(key)
+            && let Self::Leaf(value) = shown
+        {
+            *shown = Self::Fixed(std::mem::take(value));
+        }
+        self
+    }
 }
 
 fn compare(
@@ -168,325 +225,47 @@ pub(crate) fn list<T: ToString>(items: &[T]) -> String {
     format!("[{}]", items.join(", "))
 }
 
-fn fleet(config: &FleetConfig, options: &FleetOptions) -> BTreeMap<String, Shown> {
-    let pops = config.pops.iter().map(|(name, pop)| {
+fn fleet(fleet: &Fleet) -> BTreeMap<String, Shown> {
+    let pops = fleet.pops.iter().map(|(name, pop)| {
         (
             name,
             branch([("region_order", leaf(list(&pop.region_order)))]),
         )
     });
-    let services = config.services.iter().map(|(name, settings)| {
-        let mut shown = service(settings);
-        options::add(options.of(name.as_str()), settings, &mut shown);
-        (name, shown)
-    });
-    let parts = [("pops", branch(pops)), ("services", branch(services))];
-    parts.map(|(key, shown)| (key.to_owned(), shown)).into()
-}
-
-fn service(service: &Service) -> Shown {
-    let tls = (service.tls != UpstreamTls::default()).then(|| tls(&service.tls));
-    let optional = [
-        ("tls", tls),
-        ("host_header", service.host_header.as_ref().map(leaf)),
-        ("affinity", service.affinity.as_ref().map(leaf)),
-        ("retry", service.retry.as_ref().map(retry)),
-        ("throttle", service.throttle.as_ref().map(throttle)),
-        ("fallback", service.fallback.as_ref().map(fallback)),
-        ("cors", service.cors.as_ref().map(cors::show)),
-        ("failover", service.failover.as_ref().map(failover)),
-        (
-            "health_check",
-            service.health_check.as_ref().map(health_check),
-        ),
-    ];
-    let optional = optional
-        .into_iter()
-        .filter_map(|(key, shown)| Some((key, shown?)));
-    let backends = service
-        .backends
+    let services = fleet
+        .services
         .iter()
-        .map(|(region, b)| (region, backend(b)));
-    let always = [
-        ("routes", branch(service.routes.iter().map(route))),
-        ("backends", branch(backends)),
-        ("timeouts", timeouts(&service.timeouts)),
-        ("breaker", breaker(&service.breaker)),
-        ("limits", limits(&service.limits)),
-        ("protocol", leaf(protocol(service.protocol))),
-        ("preserve_header_case", leaf(service.preserve_header_case)),
-        ("upgrades", leaf(list(&service.upgrades))),
-        ("ejection", ejection(&service.ejection)),
-        ("priority", priority(&service.priority)),
-    ];
-    branch(always.into_iter().chain(optional))
-}
-
-/// Routes have no names, so their conditions identify them.
-fn route(route: &Route) -> (String, Shown) {
-    let mut key = route.path.to_string();
-    if !route.hosts.is_empty() {
-        key += &format!(" hosts {}", list(&route.hosts));
-    }
-    if !route.methods.is_empty() {
-        key += &format!(" methods {}", list(&route.methods));
-    }
-    for (name, value) in &route.headers {
-        key += &format!(" {name}={value:?}");
-    }
+        .map(|(name, settings)| (name, service::show(settings)));
+    let owners = fleet.owners.iter().map(|(name, owner)| {
+        let routes = Vec::from_iter(owner.routes.iter().map(service::route_key));
+        let files = Vec::from_iter(owner.files.iter().map(|path| path.display()));
+        (
+            name,
+            branch([
+                ("routes", leaf(list(&routes))),
+                ("files", leaf(list(&files))),
+            ]),
+        )
+    });
     let parts = [
-        ("normalize_path", Some(leaf(route.normalize_path))),
-        ("priority", route.priority.map(|p| leaf(word(p)))),
-        (
-            "max_request_bytes",
-            route.max_request_bytes.map(|b| leaf(show_bytes(b))),
-        ),
-        ("prefix_rewrite", route.prefix_rewrite.as_ref().map(leaf)),
+        ("pops", branch(pops)),
+        ("services", branch(services)),
+        ("owners", branch(owners)),
     ];
-    (format!("[{key}]"), given(parts))
+    let parts = parts
+        .into_iter()
+        .chain(fleet.rollout.map(|rollout| ("rollout", rollout.show())));
+    parts.map(|(key, shown)| (key.to_owned(), shown)).collect()
 }
 
-fn backend(backend: &Backend) -> Shown {
-    let capacity = backend.capacity_rps.map(|rps| ("capacity_rps", leaf(rps)));
-    let endpoints = ("endpoints", leaf(list(&backend.endpoints)));
-    let host = backend.host_header.as_ref();
-    let host = host.map(|host| ("host_header", leaf(host)));
-    let path = backend.path.as_ref().map(|path| ("path", leaf(path)));
-    let optional = capacity.into_iter().chain(host).chain(path);
-    branch([endpoints].into_iter().chain(optional))
-}
-
-fn timeouts(timeouts: &Timeouts) -> Shown {
-    let per_try = timeouts
-        .per_try
-        .map(|per_try| ("per_try", leaf(show_duration(per_try))));
-    let always = [
-        ("connect", leaf(show_duration(timeouts.connect))),
-        (
-            "response_headers",
-            leaf(show_duration(timeouts.response_headers)),
-        ),
-        ("total", leaf(show_duration(timeouts.total))),
-    ];
-    branch(always.into_iter().chain(per_try))
-}
-
-fn breaker(policy: &BreakerPolicy) -> Shown {
-    // Every field by name, so that a new one cannot be forgotten here.
-    let BreakerPolicy {
-        mode,
-        failure_rate_threshold,
-        overload_rate_threshold,
-        overload_throttle,
-        slow_call_rate_threshold,
-        slow_call_duration,
-        min_request_volume,
-        window,
-        open_duration,
-        max_open_duration,
-        half_open_max_trials,
-        half_open_successes,
-        ramp_duration,
-        quorum,
-        min_coverage,
-        slow_call_factor,
-        when_alone,
-        // Follows from timeouts.total.
-        trial_timeout: _,
-        // Follows from the other regions.
-        is_alone: _,
-    } = policy;
-    // Without a setting in the file, another value holds while no other region can serve.
-    let either = |always: String, alone: String| match always == alone {
-        true => leaf(always),
-        false => leaf(format!(
-            "{always} ({alone} while no other region can serve)"
-        )),
-    };
-    let either_duration = |always, alone| either(show_duration(always), show_duration(alone));
-    let mode = match mode {
-        Mode::Enforce => "ENFORCE",
-        Mode::Shadow => "SHADOW",
-        Mode::ForcedOpen => "FORCED_OPEN",
-        Mode::ForcedClosed => "FORCED_CLOSED",
-        Mode::Disabled => "DISABLED",
-    };
-    let slow = slow_call_duration.map(|slow| ("slow_call_duration", leaf(show_duration(slow))));
-    let always = [
-        ("mode", leaf(mode)),
-        (
-            "failure_rate_threshold",
-            either(
-                show_share(*failure_rate_threshold),
-                show_share(when_alone.failure_rate_threshold),
-            ),
-        ),
-        (
-            "overload_rate_threshold",
-            leaf(show_share(*overload_rate_threshold)),
-        ),
-        (
-            "slow_call_rate_threshold",
-            leaf(show_share(*slow_call_rate_threshold)),
-        ),
-        ("overload_throttle", leaf(overload_throttle)),
-        ("min_request_volume", leaf(min_request_volume)),
-        ("window", leaf(show_duration(*window))),
-        ("slow_call_factor", leaf(slow_call_factor)),
-        (
-            "open_duration",
-            either_duration(*open_duration, when_alone.open_duration),
-        ),
-        ("max_open_duration", leaf(show_duration(*max_open_duration))),
-        ("half_open_max_trials", leaf(half_open_max_trials)),
-        ("half_open_successes", leaf(half_open_successes)),
-        (
-            "ramp_duration",
-            either_duration(*ramp_duration, when_alone.ramp_duration),
-        ),
-        ("quorum", leaf(show_share(*quorum))),
-        ("min_coverage", leaf(show_share(*min_coverage))),
-    ];
-    branch(always.into_iter().chain(slow))
-}
-
-fn limits(limits: &Limits) -> Shown {
-    branch([
-        ("max_concurrency", leaf(limits.max_concurrency)),
-        ("max_queue", leaf(limits.max_queue)),
-        ("queue_timeout", leaf(show_duration(limits.queue_timeout))),
-        ("max_connections", leaf(limits.max_connections)),
-    ])
-}
-
-fn protocol(protocol: UpstreamProtocol) -> &'static str {
-    let found = PROTOCOLS.iter().find(|(_, value)| *value == protocol);
-    found.map_or("", |(word, _)| word)
-}
-
-fn tls(tls: &UpstreamTls) -> Shown {
-    let file = |path: &PathBuf| leaf(path.display());
-    let pair = tls.client.as_ref();
-    let parts = [
-        ("server_name", tls.server_name.as_ref().map(leaf)),
-        ("ca_file", tls.ca_file.as_ref().map(file)),
-        ("cert_file", pair.map(|pair| file(&pair.cert_file))),
-        ("key_file", pair.map(|pair| file(&pair.key_file))),
-    ];
-    given(parts)
-}
-
-fn ejection(ejection: &Ejection) -> Shown {
-    branch([
-        ("consecutive_failures", leaf(ejection.consecutive_failures)),
-        (
-            "base_ejection_time",
-            leaf(show_duration(ejection.base_ejection_time)),
-        ),
-        ("max_ejection", leaf(show_share(ejection.max_ejection))),
-    ])
-}
-
-fn priority(rule: &PriorityRule) -> Shown {
-    let header = rule.header.as_ref().map(|header| ("header", leaf(header)));
-    let shed_key = rule
-        .shed_key
-        .as_ref()
-        .map(|key| ("shed_key", request_key(key)));
-    let default = ("default", leaf(word(rule.default)));
-    branch([default].into_iter().chain(header).chain(shed_key))
-}
-
-fn word(priority: Priority) -> &'static str {
-    let found = PRIORITIES.iter().find(|(_, value)| *value == priority);
-    found.map_or("UNSPECIFIED", |(word, _)| word)
-}
-
-fn request_key(key: &RequestKey) -> Shown {
-    match key {
-        _ if key.is_client_address() => leaf("client_address"),
-        RequestKey::Header(name) => leaf(format_args!("header:{name}")),
-    }
-}
-
-fn retry(retry: &Retry) -> Shown {
-    let name = |code: &u8| GRPC_CODES.get(usize::from(*code).wrapping_sub(1));
-    let codes: Vec<_> = retry.grpc_codes.iter().filter_map(name).collect();
-    branch([
-        ("max_retries", leaf(retry.max_retries)),
-        ("budget_percent", leaf(retry.budget_percent)),
-        ("base_backoff", leaf(show_duration(retry.base_backoff))),
-        ("grpc_codes", leaf(list(&codes))),
-    ])
-}
-
-fn throttle(throttle: &Quota) -> Shown {
-    let key = throttle.key.as_ref().map(|key| ("key", request_key(key)));
-    let always = [
-        ("rate", leaf(throttle.rate)),
-        ("burst", leaf(throttle.burst)),
-    ];
-    branch(always.into_iter().chain(key))
-}
-
-fn fallback(fallback: &Fallback) -> Shown {
-    branch([
-        ("serve_fresh", leaf(fallback.serve_fresh)),
-        (
-            "stale_if_error",
-            leaf(show_duration(fallback.stale_if_error)),
-        ),
-        (
-            "max_entry_bytes",
-            leaf(show_bytes(fallback.max_entry_bytes)),
-        ),
-    ])
-}
-
-fn failover(failover: &Failover) -> Shown {
-    let mode = match failover.mode {
-        FailoverMode::Automatic => "automatic",
-        FailoverMode::Manual => "manual",
-    };
-    branch([
-        ("mode", leaf(mode)),
-        (
-            "target_utilization",
-            leaf(show_share(failover.target_utilization)),
-        ),
-        (
-            "failback_percent_per_second",
-            leaf(failover.failback_percent_per_second),
-        ),
-    ])
-}
-
-fn health_check(check: &HealthCheck) -> Shown {
-    let (protocol, asked) = match &check.probe {
-        Probe::Http { path } => ("http", ("path", leaf(path))),
-        Probe::Grpc { service } => ("grpc", ("grpc_service", leaf(service))),
-    };
-    let host = check.host.as_ref().map(|host| ("host", leaf(host)));
-    let field = |(name, value): &(String, String)| format!("{name}: {value}");
-    let headers: Vec<_> = check.headers.iter().map(field).collect();
-    let always = [
-        ("protocol", leaf(protocol)),
-        asked,
-        ("headers", leaf(list(&headers))),
-        ("expected_status", leaf(statuses(&check.expected_status))),
-        ("interval", leaf(show_duration(check.interval))),
-        ("timeout", leaf(show_duration(check.timeout))),
-        ("rise", leaf(check.rise)),
-        ("fall", leaf(check.fall)),
-        ("probers_per_pop", leaf(check.probers_per_pop)),
-    ];
-    branch(always.into_iter().chain(host))
-}
-
-fn statuses(ranges: &[RangeInclusive<u16>]) -> String {
-    let range = |range: &RangeInclusive<u16>| match (range.start(), range.end()) {
-        (first, last) if first == last => first.to_string(),
-        (first, last) => format!("{first}-{last}"),
-    };
-    list(&ranges.iter().map(range).collect::<Vec<_>>())
+/// The line for services that changed places, where that can decide a tie of their routes.
+fn changed_order(old: &Fleet, new: &Fleet) -> Option<String> {
+    let [old, new] = [(old, new), (new, old)].map(|(own, other)| {
+        let other = BTreeSet::from_iter(&other.route_order);
+        Vec::from_iter(own.route_order.iter().filter(|name| other.contains(name)))
+    });
+    let (was, is) = old.iter().zip(&new).find(|(was, is)| was != is)?;
+    Some(format!(
+        "~ services: {is} now comes before {was}, and wins where their routes tie"
+    ))
 }

@@ -4,34 +4,12 @@ use std::{collections::BTreeMap, fmt};
 
 use crate::{
     diff::{Shown, given, leaf},
-    model::{Endpoint, Scheme},
+    model::{Backend, Scheme},
     read::{At, Fields},
     routes::is_host,
     tree::Value,
     values::{count, list, one_of, positive_number},
 };
-
-/// A backend's settings beside its [`Backend`](crate::Backend).
-#[derive(Debug, Clone, Default, PartialEq)]
-#[non_exhaustive]
-pub struct BackendOptions {
-    /// `kubernetes`: for agents in the cluster of its region.
-    pub kubernetes: Option<KubernetesService>,
-    /// `srv`: the name of SRV records.
-    pub srv: Option<String>,
-    /// Requests a second that each ready endpoint takes.
-    pub capacity_rps_per_endpoint: Option<f64>,
-    /// Its names at Envoys, besides `SERVICE-REGION`.
-    pub envoy_clusters: Vec<String>,
-    envoy_weights: BTreeMap<String, u32>,
-}
-
-impl BackendOptions {
-    /// `envoy_weights`: the proportion among its clusters at one Envoy.
-    pub const fn envoy_weights(&self) -> &BTreeMap<String, u32> {
-        &self.envoy_weights
-    }
-}
 
 fn envoy_weights(at: &At<'_>) -> Option<BTreeMap<String, u32>> {
     let weights = at
@@ -65,56 +43,38 @@ impl fmt::Display for KubernetesService {
     }
 }
 
-impl BackendOptions {
-    /// How to speak to the targets of its SRV records.
-    pub fn srv_scheme(&self) -> Scheme {
-        match self
+impl Backend {
+    /// Call it once its endpoints are read.
+    pub(crate) fn read_discovery(&mut self, fields: &mut Fields<'_>) {
+        self.capacity_rps_per_endpoint =
+            fields.optional("capacity_rps_per_endpoint", positive_number(1e9));
+        self.kubernetes = fields.optional("kubernetes", kubernetes);
+        self.srv = fields.optional("srv", srv);
+        if self
             .srv
             .as_ref()
             .is_some_and(|name| name.starts_with("_https."))
         {
-            true => Scheme::Https,
-            false => Scheme::Http,
+            self.srv_scheme = Scheme::Https;
         }
-    }
-
-    /// Whether its endpoints come and go.
-    pub fn is_discovered(&self) -> bool {
-        self.kubernetes.is_some() || self.srv.is_some()
-    }
-
-    pub(crate) fn read(fields: &mut Fields<'_>, endpoints: Option<&[Endpoint]>) -> Self {
-        let options = Self {
-            capacity_rps_per_endpoint: fields
-                .optional("capacity_rps_per_endpoint", positive_number(1e9)),
-            kubernetes: fields.optional("kubernetes", kubernetes),
-            srv: fields.optional("srv", srv),
-            envoy_weights: fields
-                .optional("envoy_weights", envoy_weights)
-                .unwrap_or_default(),
-            envoy_clusters: fields
-                .optional("envoy_clusters", |at| {
-                    list(at, |item: &At<'_>| item.text().map(str::to_owned))
-                })
-                .unwrap_or_default(),
-        };
+        fields.read("envoy_weights", &mut self.envoy_weights, envoy_weights);
+        fields.read("envoy_clusters", &mut self.envoy_clusters, |at| {
+            list(at, |item: &At<'_>| item.text().map(str::to_owned))
+        });
         let at = &fields.at;
-        if options.kubernetes.is_some() && options.srv.is_some() {
+        if self.kubernetes.is_some() && self.srv.is_some() {
             at.error("kubernetes and srv are both given: use one of them");
         }
-        let scheme = options.kubernetes.as_ref().map(|service| service.scheme);
-        let is_plain = |all: &[Endpoint]| all.iter().all(|one| one.scheme == Scheme::Http);
-        if scheme.unwrap_or(options.srv_scheme()) == Scheme::Https
-            && endpoints.is_some_and(is_plain)
-        {
+        let scheme = self.kubernetes.as_ref().map(|service| service.scheme);
+        let best = self.endpoints.iter().map(|one| one.scheme).max();
+        if scheme.unwrap_or(self.srv_scheme) == Scheme::Https && best == Some(Scheme::Http) {
             at.error(
                 "discovered endpoints speak TLS, but `endpoints` do not: give one with https://",
             );
         }
-        options
     }
 
-    pub(crate) fn show(&self) -> [(&'static str, Option<Shown>); 5] {
+    pub(crate) fn show_discovery(&self) -> [(&'static str, Option<Shown>); 5] {
         let kubernetes = self.kubernetes.as_ref().map(|service| {
             given([
                 ("service", Some(leaf(service))),

@@ -15,6 +15,8 @@ const MAX_ERRORS: usize = 1000;
 pub struct ConfigErrors {
     source: String,
     errors: Vec<ConfigError>,
+    /// The file of each error, if there are several.
+    files: Vec<String>,
     left_out: usize,
 }
 
@@ -40,13 +42,25 @@ impl ConfigErrors {
                 key: String::new(),
                 message,
             }],
+            files: Vec::new(),
             left_out: 0,
         }
+    }
+
+    /// One error about a file as a whole.
+    pub fn of(source: &str, message: String) -> Self {
+        Self::single(source, 0, message)
     }
 
     /// The errors by line; at least one.
     pub fn errors(&self) -> &[ConfigError] {
         &self.errors
+    }
+
+    /// The same, each with the name of its file.
+    pub fn with_files(&self) -> impl Iterator<Item = (&str, &ConfigError)> {
+        let files = self.files.iter().chain(std::iter::repeat(&self.source));
+        files.map(String::as_str).zip(&self.errors)
     }
 }
 
@@ -54,11 +68,11 @@ impl std::error::Error for ConfigErrors {}
 
 impl fmt::Display for ConfigErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (index, error) in self.errors.iter().enumerate() {
+        for (index, (file, error)) in self.with_files().enumerate() {
             if index > 0 {
                 f.write_str("\n")?;
             }
-            f.write_str(&escape(&self.source))?;
+            f.write_str(&escape(file))?;
             if error.line > 0 {
                 write!(f, ":{}", error.line)?;
             }
@@ -82,6 +96,10 @@ pub(crate) struct Report<'t> {
     pub(crate) text: &'t str,
     /// Unknown keys are warnings.
     pub(crate) lenient: bool,
+    /// Other files have the rest of the fleet.
+    pub(crate) is_partial: bool,
+    /// If `text` is several files: the lines before each, and its name.
+    pub(crate) files: Vec<(u64, String)>,
     errors: RefCell<Vec<ConfigError>>,
     left_out: RefCell<usize>,
     warnings: RefCell<Vec<String>>,
@@ -94,6 +112,8 @@ impl<'t> Report<'t> {
             source: source.to_owned(),
             text,
             lenient,
+            is_partial: false,
+            files: Vec::new(),
             errors: RefCell::default(),
             left_out: RefCell::default(),
             warnings: RefCell::default(),
@@ -112,6 +132,14 @@ impl<'t> Report<'t> {
             key: key.to_owned(),
             message,
         });
+    }
+
+    /// `line 7`, or `pay.yaml:7` if there are several files.
+    pub(crate) fn line(&self, line: u64) -> String {
+        locate(&self.files, line).map_or_else(
+            || format!("line {line}"),
+            |(file, line)| format!("{file}:{line}"),
+        )
     }
 
     /// How many errors there are so far.
@@ -138,7 +166,14 @@ impl<'t> Report<'t> {
         let mut errors = self.errors.into_inner();
         if !errors.is_empty() {
             errors.sort_by_key(|error| error.line);
+            let files = errors.iter_mut().map(|error| {
+                let (file, line) =
+                    locate(&self.files, error.line).unwrap_or((&self.source, error.line));
+                error.line = line;
+                file.to_owned()
+            });
             return Err(ConfigErrors {
+                files: files.collect(),
                 source: self.source,
                 errors,
                 left_out: self.left_out.into_inner(),
@@ -146,4 +181,10 @@ impl<'t> Report<'t> {
         }
         Ok((self.warnings.into_inner(), self.respelled.into_inner()))
     }
+}
+
+/// The file that has this line of [several](Report::files), and the line in it.
+pub(crate) fn locate(files: &[(u64, String)], line: u64) -> Option<(&str, u64)> {
+    let (before, name) = files.iter().rfind(|(before, _)| *before < line)?;
+    Some((name, line - before))
 }

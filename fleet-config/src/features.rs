@@ -8,7 +8,7 @@
 
 mod older;
 
-pub use self::older::file_for;
+pub use self::older::{file_for, files_by_level};
 use crate::{
     ConfigErrors, cors,
     read::At,
@@ -17,13 +17,13 @@ use crate::{
 };
 
 /// The level of this version. An agent knows all features up to its level; e8bd73a has level 0.
-pub const LEVEL: usize = 5;
+pub const LEVEL: usize = 6;
 
 /// The level that has filters, splits and discovery.
 const EDGE_LEVEL: usize = 4;
 
 /// Each feature with its level.
-const FEATURES: [(&str, usize); 19] = [
+const FEATURES: [(&str, usize); 20] = [
     ("access", EDGE_LEVEL),
     ("cookie_affinity", EDGE_LEVEL),
     ("cors", EDGE_LEVEL),
@@ -38,6 +38,7 @@ const FEATURES: [(&str, usize); 19] = [
     ("repeatable", 5),
     ("request_headers", EDGE_LEVEL),
     ("response_headers", EDGE_LEVEL),
+    (ROLLOUT, 6),
     ("route_order", 1),
     ("route_patterns", EDGE_LEVEL),
     ("route_timeouts", EDGE_LEVEL),
@@ -50,6 +51,9 @@ pub const ENDPOINT_DRAIN: &str = "endpoint_drain";
 
 /// Agents with this feature split and mirror requests, and obey rollbacks.
 pub const SPLIT: &str = "split";
+
+/// Gateways with this feature take part in the stages of a rollout.
+pub const ROLLOUT: &str = "rollout";
 
 /// Stands between an agent's version and its level. Control planes of all versions pass a version on.
 const IN_VERSION: &str = "+features.";

@@ -8,16 +8,17 @@ use crate::{
     backends,
     error::{ConfigErrors, Report},
     features, guard,
-    model::{Backend, FleetConfig, Pop, Route, Scheme, Service},
+    model::{Backend, Fleet, Pop, Route, Scheme, Service},
     naming::warn_of_names,
-    options::{FleetFile, FleetOptions, RouteOptions, ServiceOptions},
+    owners,
     read::{At, Fields},
     redirect,
     references::{check_regions, check_routes},
-    routes,
+    rollout, routes,
     sections::Settings,
     settings::UpstreamProtocol,
-    spelling::{plain_spaces, respell},
+    slips,
+    spelling::{Respelled, plain_spaces, respell},
     split, ties, tree,
 };
 
@@ -27,90 +28,49 @@ const MAX_POPS: usize = 1_000;
 /// Most regions in one POP's order.
 const MAX_REGIONS: usize = 100;
 
-impl FleetConfig {
-    /// Reads a fleet file, YAML or JSON. `source` names it in messages.
-    ///
-    /// # Errors
-    /// Everything that is wrong with it, at once.
-    pub fn parse(text: &str, source: &str) -> Result<Self, ConfigErrors> {
-        FleetFile::parse(text, source).map(|file| file.config)
-    }
-
-    /// Like [`parse`](Self::parse), with the text in the spelling that agents and
-    /// control planes of every version read: `"20"` as `20`, `1m30s` as `90s`.
-    ///
-    /// # Errors
-    /// Everything that is wrong with it, at once.
-    pub fn parse_respelled<'t>(
-        text: &'t str,
-        source: &str,
-    ) -> Result<(Self, Cow<'t, str>), ConfigErrors> {
-        FleetFile::parse_respelled(text, source).map(|(file, text)| (file.config, text))
-    }
-
-    /// Like [`parse`](Self::parse), but unknown keys are warnings: an agent must
-    /// survive a file that a newer control plane has accepted.
+impl Fleet {
+    /// Reads a file that a control plane has accepted. Unknown keys are warnings, as that one may be newer.
     ///
     /// # Errors
     /// Everything else that is wrong with it, at once.
-    pub fn parse_lenient(text: &str, source: &str) -> Result<(Self, Vec<String>), ConfigErrors> {
-        let config = FleetFile::parse_lenient(text, source)?.config;
-        let warnings = config.warnings.clone();
-        Ok((config, warnings))
-    }
-}
-
-impl FleetFile {
-    /// As [`FleetConfig::parse`].
-    ///
-    /// # Errors
-    /// Everything that is wrong with it, at once.
-    pub fn parse(text: &str, source: &str) -> Result<Self, ConfigErrors> {
-        read(text, source, false).map(|(file, _)| file)
-    }
-
-    /// As [`FleetConfig::parse_respelled`].
-    ///
-    /// # Errors
-    /// Everything that is wrong with it, at once.
-    pub fn parse_respelled<'t>(
-        text: &'t str,
-        source: &str,
-    ) -> Result<(Self, Cow<'t, str>), ConfigErrors> {
-        read(text, source, false)
-    }
-
-    /// As [`FleetConfig::parse_lenient`]; the warnings are in `config`.
-    ///
-    /// # Errors
-    /// Everything but unknown keys that is wrong with it, at once.
     pub fn parse_lenient(text: &str, source: &str) -> Result<Self, ConfigErrors> {
-        read(text, source, true).map(|(file, _)| file)
+        read(text, source, true).map(|(fleet, _)| fleet)
     }
 }
 
-fn read<'t>(
+/// Also returns the text in the spelling that every version reads.
+pub(crate) fn read<'t>(
     text: &'t str,
     source: &str,
     lenient: bool,
-) -> Result<(FleetFile, Cow<'t, str>), ConfigErrors> {
+) -> Result<(Fleet, Cow<'t, str>), ConfigErrors> {
     let text = plain_spaces(text);
-    let root = tree::read(&text, source)?;
-    let report = Report::new(&text, source, lenient);
-    let file = sections(&At::root(&root, &report));
-    let (warnings, respelled) = report.finish()?;
-    let mut file =
-        file.ok_or_else(|| ConfigErrors::single(source, 0, "it is no fleet file".to_owned()))?;
-    file.config.warnings = warnings;
-    Ok((file, respell(text, respelled)))
+    let (fleet, respelled) = read_tree(
+        &tree::read(&text, source)?,
+        Report::new(&text, source, lenient),
+    )?;
+    Ok((fleet, respell(text, respelled)))
 }
 
-fn sections(root: &At<'_>) -> Option<FleetFile> {
+pub(crate) fn read_tree(
+    root: &tree::Node,
+    report: Report<'_>,
+) -> Result<(Fleet, Respelled), ConfigErrors> {
+    let fleet = sections(&At::root(root, &report)).unwrap_or_default();
+    let (warnings, respelled) = report.finish()?;
+    Ok((Fleet { warnings, ..fleet }, respelled))
+}
+
+/// `None` after an error.
+fn sections(root: &At<'_>) -> Option<Fleet> {
     let mut fields = root.fields()?;
     fields.skip_extensions();
-    let pops = fields.get("pops");
-    let defaults = fields.get("defaults");
-    let services = fields.get("services");
+    let [pops, defaults, services] = ["pops", "defaults", "services"].map(|key| fields.get(key));
+    let rollout = fields.optional("rollout", rollout::read);
+    // A bare `rollout:` asks for stages, too.
+    let rollout = rollout.or(root.value.get("rollout").map(|_| Default::default()));
+    let owners = fields.optional("owners", owners::read).unwrap_or_default();
+    let owner = fields.optional("owner", owners::name);
     fields.finish();
     for (key, given, example) in [
         ("pops", &pops, "pops: {fra1: {region_order: [eu-west]}}"),
@@ -120,7 +80,7 @@ fn sections(root: &At<'_>) -> Option<FleetFile> {
             "services: {payments: {routes: […], backends: {…}}}",
         ),
     ] {
-        if given.is_none() {
+        if given.is_none() && !root.report.is_partial {
             root.error(format_args!(
                 "{key} is missing: give at least one, for example {example}"
             ));
@@ -128,6 +88,7 @@ fn sections(root: &At<'_>) -> Option<FleetFile> {
     }
     let defaults = Defaults {
         settings: defaults.as_ref().map(read_defaults).unwrap_or_default(),
+        owner,
         written: defaults.map(|at| at.value),
     };
     let pops = pops.map(|at| read_pops(&at)).unwrap_or_default();
@@ -136,13 +97,12 @@ fn sections(root: &At<'_>) -> Option<FleetFile> {
         .unwrap_or_default();
     check_routes(&services);
     split::check(&services);
-    check_regions(&pops, &services);
+    if !root.report.is_partial {
+        check_regions(&pops, &services);
+    }
+    slips::catch_all_regexes(&services);
     let route_order = ties::order(&services);
     ties::warn(&services, &route_order);
-    let options = services
-        .iter()
-        .map(|(name, read)| (name.clone(), read.options()));
-    let options = FleetOptions::new(options, route_order);
     let places = services.iter().map(|(name, read)| {
         (
             name.clone(),
@@ -151,27 +111,31 @@ fn sections(root: &At<'_>) -> Option<FleetFile> {
     });
     let places = places.collect();
     let without_places = |(name, read): (ServiceName, ServiceRead<'_>)| (name, read.into_service());
-    let config = FleetConfig {
+    let fleet = Fleet {
         pops: pops
             .into_iter()
             .map(|(name, (_, pop))| (name, pop))
             .collect(),
         services: services.into_iter().map(without_places).collect(),
+        defaults: defaults.settings.service,
+        route_order,
+        rollout,
+        owners,
         warnings: Vec::new(),
     };
-    let file = FleetFile { config, options };
     // A route with an error is missing, and may be the one that ends a redirect.
     if root.report.count() == 0 {
-        redirect::loops::check(&file, &places);
-        guard::warnings::check(&file, &places);
+        redirect::loops::check(&fleet, &places);
+        guard::warnings::check(&fleet, &places);
     }
-    Some(file)
+    Some(fleet)
 }
 
-/// The section `defaults`.
+/// What services inherit.
 struct Defaults<'a> {
     settings: Settings,
     written: Option<&'a tree::Value>,
+    owner: Option<String>,
 }
 
 fn read_defaults(at: &At<'_>) -> Settings {
@@ -260,10 +224,9 @@ pub(crate) struct ServiceRead<'a> {
     /// How many services come before it.
     pub(crate) place: usize,
     pub(crate) routes: Vec<(At<'a>, Route)>,
-    /// One for each route.
-    pub(crate) route_options: Vec<RouteOptions>,
     pub(crate) backends: Backends<'a>,
-    pub(crate) settings: Settings,
+    /// Without its routes and backends.
+    pub(crate) settings: Service,
 }
 
 impl ServiceRead<'_> {
@@ -273,20 +236,7 @@ impl ServiceRead<'_> {
         written.is_some_and(|routes| routes.items().len() > self.routes.len())
     }
 
-    fn options(&self) -> ServiceOptions {
-        let mut options = self.settings.options.clone();
-        if self
-            .route_options
-            .iter()
-            .any(|route| *route != RouteOptions::default())
-        {
-            options.routes.clone_from(&self.route_options);
-        }
-        options
-    }
-
     fn into_service(self) -> Service {
-        let settings = self.settings;
         let mut routes: Vec<_> = self.routes.into_iter().map(|(_, route)| route).collect();
         routes.shrink_to_fit();
         Service {
@@ -296,23 +246,7 @@ impl ServiceRead<'_> {
                 .into_iter()
                 .filter_map(|(region, (_, backend))| Some((region, backend?)))
                 .collect(),
-            breaker: settings.thresholds.policy(settings.timeouts.total),
-            timeouts: settings.timeouts,
-            limits: settings.limits,
-            protocol: settings.protocol,
-            host_header: settings.host_header,
-            preserve_header_case: settings.preserve_header_case,
-            tls: settings.tls,
-            upgrades: settings.upgrades,
-            ejection: settings.ejection,
-            affinity: settings.affinity,
-            priority: settings.priority,
-            retry: settings.retry,
-            throttle: settings.throttle,
-            fallback: settings.fallback,
-            cors: settings.cors,
-            failover: settings.failover,
-            health_check: settings.health_check,
+            ..self.settings
         }
     }
 }
@@ -349,22 +283,23 @@ fn service<'a>(
         at.error("is empty: give at least one route, for example [{path_prefix: /}]");
     }
     let backends = required(&mut fields, "backends", "one region with its endpoints");
-    let mut settings = defaults.settings.clone().read(&mut fields);
-    let (routes, route_options) = routes
+    let mut settings = defaults.settings.clone().read(&mut fields).service;
+    let routes = routes
         .map(|at| routes::read(&at, &settings))
         .unwrap_or_default();
-    let options = &mut settings.options;
     let backends = backends
-        .map(|at| backends::read(&at, name, &mut options.backends))
+        .map(|at| backends::read(&at, name))
         .unwrap_or_default();
-    fields.read("requires", &mut options.requires, features::read);
-    options
-        .requires
-        .extend(features::implied(at.value, defaults.written).map(str::to_owned));
-    options.requires.sort_unstable();
-    options.requires.dedup();
+    let requires = &mut settings.requires;
+    fields.read("requires", requires, features::read);
+    requires.extend(features::implied(at.value, defaults.written).map(str::to_owned));
+    requires.sort_unstable();
+    requires.dedup();
+    settings.owner = fields
+        .optional("owner", owners::name)
+        .or(defaults.owner.clone());
     fields.finish();
-    if backends.len() == 1 && settings.failover != defaults.settings.failover {
+    if backends.len() == 1 && settings.failover != defaults.settings.service.failover {
         at.report.warn(format!(
             "{}.failover has no effect: there is no other region than {}",
             at.path,
@@ -377,7 +312,6 @@ fn service<'a>(
         at,
         place,
         routes,
-        route_options,
         backends,
         settings,
     })
@@ -385,7 +319,7 @@ fn service<'a>(
 
 /// Upgrades are HTTP/1.1's, also at a backend that gets all else over HTTP/2. With TLS it picks
 /// the protocol; in plain text it may support only one of the two.
-fn warn_of_upgrades(at: &At<'_>, backends: &Backends<'_>, settings: &Settings) {
+fn warn_of_upgrades(at: &At<'_>, backends: &Backends<'_>, settings: &Service) {
     let plain = |backend: &Backend| backend.endpoints.iter().any(|e| e.scheme == Scheme::Http);
     let mut regions = backends.iter();
     let plain = regions.find(|(_, (_, backend))| backend.as_ref().is_some_and(plain));

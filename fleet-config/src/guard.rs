@@ -11,7 +11,7 @@ pub(crate) mod warnings;
 
 use std::sync::Arc;
 
-use crate::{access::Access, options::RouteOptions};
+use crate::{access::Access, model::Route};
 
 /// How a route keeps callers out.
 #[derive(Debug, PartialEq)]
@@ -22,10 +22,10 @@ pub(crate) enum Guard {
 }
 
 impl Guard {
-    pub(crate) fn of(options: &RouteOptions) -> Option<Self> {
-        match &options.respond {
+    pub(crate) fn of(route: &Route) -> Option<Self> {
+        match &route.respond {
             Some(respond) if respond.status >= 400 => Some(Self::Blocked),
-            _ => options.filters.access.clone().map(Self::Access),
+            _ => route.filters.access.clone().map(Self::Access),
         }
     }
 

@@ -179,7 +179,9 @@ fn value(at: &At<'_>) -> Option<FieldValue> {
         fields.finish();
         return path.map(FieldValue::File);
     }
-    text_value(at).map(FieldValue::Text)
+    text_value(at)
+        .inspect(|text| crate::slips::proxy_variable(at, text))
+        .map(FieldValue::Text)
 }
 
 /// A field's value that the file has itself.

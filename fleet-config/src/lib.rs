@@ -1,12 +1,12 @@
 //! The fleet file, and the file of an agent's host: read as typed, then validated
 //! once.
 //!
-//! A [`FleetConfig`] has valid settings only: every reference resolves, every number is in its
+//! A [`model::Fleet`] has valid settings only: every reference resolves, every number is in its
 //! range, and nothing downstream checks again. An invalid file is refused whole, with every
 //! mistake named at once, because an operator who fixes one error per attempt makes the outage
 //! longer.
 //!
-//! A [`FleetFile`] is a [`FleetConfig`] with the settings that it has no field for.
+//! [`FleetConfig`] and [`FleetOptions`] are its released views.
 
 mod access;
 mod backends;
@@ -17,6 +17,7 @@ mod encoding;
 mod envoy;
 mod error;
 pub mod features;
+pub mod files;
 mod filters;
 mod fleet;
 mod guard;
@@ -25,17 +26,19 @@ mod host;
 mod kind;
 mod log;
 mod matcher;
-mod model;
+pub mod model;
 mod naming;
-mod options;
+pub mod owners;
 pub mod paths;
 mod pattern;
 mod read;
 mod redirect;
 mod references;
+mod released;
 mod repeatable;
 mod respond;
 mod rewrite;
+mod rollout;
 mod router;
 mod routes;
 pub mod secrets;
@@ -52,8 +55,7 @@ mod values;
 
 pub use access::{Access, ForwardAuth, Jwt};
 pub use cors::{Cors, CorsOptions};
-pub use diff::{diff, diff_with_options, route_settings, settings, settings_with_options};
-pub use discovery::{BackendOptions, KubernetesService};
+pub use discovery::KubernetesService;
 pub use encoding::decode;
 pub use envoy::EnvoyBootstrap;
 pub use error::{ConfigError, ConfigErrors};
@@ -66,22 +68,24 @@ pub use host::{
 pub use kind::{Capabilities, Kind};
 pub use log::log_filter;
 pub use matcher::PathMatcher;
-pub use model::{
-    Backend, Endpoint, FleetConfig, HostPattern, PathMatch, Pop, Route, Scheme, Service,
-};
+pub use model::{Endpoint, HostPattern, LoadReport, Pop, Scheme};
 pub use naming::HostHeader;
-pub use options::{FleetFile, FleetOptions, LoadReport, RouteOptions, ServiceOptions};
 pub use redirect::{Location, Redirect};
+pub use released::{
+    Affinity, Backend, BackendOptions, FleetConfig, FleetFile, FleetOptions, PathMatch, Route,
+    RouteEntry, RouteOptions, Service, ServiceOptions, diff, diff_with_options, route_settings,
+    settings, settings_with_options,
+};
 pub use repeatable::Repeatable;
 pub use respond::Respond;
 pub use rewrite::with_services_of;
-pub use router::{RouteEntry, RouteRequest, Router};
+pub use router::{RouteRequest, Router};
 #[doc(hidden)]
 pub use settings::Quota as Throttle;
 pub use settings::{
-    Affinity, Ejection, Failover, FailoverMode, Fallback, HealthCheck, KeyPair, Limits, Priority,
+    Ejection, Failover, FailoverMode, Fallback, HealthCheck, KeyPair, Limits, Priority,
     PriorityRule, Probe, Quota, RequestKey, Retry, Timeouts, UpstreamProtocol, UpstreamTls,
 };
 pub use split::Shares;
 pub use tree::MAX_FILE_BYTES;
-pub use units::{duration as parse_duration, share as parse_share};
+pub use units::{duration as parse_duration, share as parse_share, show_duration};

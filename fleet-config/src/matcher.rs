@@ -3,7 +3,7 @@
 use regex_lite::{Regex, RegexBuilder};
 
 use crate::{
-    model::{PathMatch, REGEX_MARK, Route},
+    model::{PathMatch, Route},
     paths, pattern,
     read::At,
     tree::Value,
@@ -19,15 +19,27 @@ const MAX_COMPILED_BYTES: usize = 64 << 10;
 pub struct PathMatcher {
     path: PathMatch,
     regex: Option<Regex>,
+    /// Of the expression. Looking for them is much quicker than matching.
+    literals: pattern::Literals,
 }
 
 impl PathMatcher {
-    /// That of a route.
-    pub fn new(route: &Route) -> Self {
+    /// Compiles a condition.
+    pub fn of(path: &PathMatch) -> Self {
         Self {
-            path: route.path.clone(),
-            regex: route.regex().and_then(|regex| whole(regex).ok()),
+            path: path.clone(),
+            regex: path.regex().and_then(|regex| whole(regex).ok()),
+            literals: path.regex().map(pattern::literals).unwrap_or_default(),
         }
+    }
+
+    /// What all paths that it matches begin with.
+    pub(crate) fn start(&self) -> &str {
+        match &self.path {
+            PathMatch::Regex(_) => &self.literals.start,
+            path => path.as_str(),
+        }
+        .trim_end_matches('/')
     }
 
     /// For paths in lower case without a trailing slash: it ignores those differences.
@@ -39,8 +51,17 @@ impl PathMatcher {
         let path = match path {
             PathMatch::Exact(path) => PathMatch::Exact(paths::fold(path)),
             PathMatch::Prefix(path) => PathMatch::Prefix(paths::fold(path)),
+            PathMatch::Regex(_) => path.clone(),
         };
-        Self { path, regex }
+        let mut literals = path.regex().map(pattern::literals).unwrap_or_default();
+        for text in literals.later.iter_mut().chain([&mut literals.start]) {
+            *text = text.trim_end_matches('/').to_ascii_lowercase();
+        }
+        Self {
+            path,
+            regex,
+            literals,
+        }
     }
 
     /// Likewise for the paths that a route's `path_rewrite` gives.
@@ -64,20 +85,39 @@ impl PathMatcher {
             }
             regex.extend([group, regex_lite::escape(&paths::decode(rest))]);
         }
-        Self::loose(&PathMatch::Exact(format!("{REGEX_MARK}{regex}")))
+        Self::loose(&PathMatch::Regex(regex))
     }
 
     /// Whether it matches a path without repeated slashes.
     #[inline]
     pub fn matches(&self, path: &str) -> bool {
-        match &self.regex {
-            None => self.path.matches(path),
-            Some(regex) => regex.is_match(path),
+        match &self.path {
+            PathMatch::Prefix(prefix) => paths::has_prefix(path, prefix),
+            PathMatch::Exact(exact) => path == exact,
+            PathMatch::Regex(_) => self
+                .regex_for(path)
+                .is_some_and(|regex| regex.is_match(path)),
         }
     }
 
+    /// The expression, if the path has its literals.
+    fn regex_for(&self, path: &str) -> Option<&Regex> {
+        let (regex, rest) = (
+            self.regex.as_ref()?,
+            path.strip_prefix(&self.literals.start)?,
+        );
+        self.literals
+            .later
+            .iter()
+            .all(|text| rest.contains(text))
+            .then_some(regex)
+    }
+
     pub(crate) fn matches_loosely(&self, path: &str) -> bool {
-        self.matches(path) || (self.regex.is_some() && self.matches(&format!("{path}/")))
+        self.matches(path)
+            || self
+                .regex_for(path)
+                .is_some_and(|regex| regex.is_match(&format!("{path}/")))
     }
 
     /// The path that `template` gives, with the groups of a regular expression for `$1` to `$9`.
@@ -99,9 +139,12 @@ impl PathMatcher {
 
     /// The path with its matching part replaced. Repeated slashes behind that part stay.
     pub fn replace_prefix(&self, path: &str, to: &str) -> String {
-        match self.path.matches(path) {
-            true => self.path.rewrite(path, to),
-            false => self.path.rewrite(&paths::merged(path), to),
+        match &self.path {
+            PathMatch::Prefix(prefix) if self.matches(path) => {
+                paths::replace_prefix(path, prefix, to)
+            }
+            PathMatch::Prefix(prefix) => paths::replace_prefix(&paths::merged(path), prefix, to),
+            PathMatch::Exact(_) | PathMatch::Regex(_) => to.to_owned(),
         }
     }
 }
@@ -146,7 +189,7 @@ pub(crate) fn template(at: &At<'_>, route: &Route) -> Option<String> {
             );
         }
     };
-    let groups = PathMatcher::new(route).regex;
+    let groups = PathMatcher::of(&route.path).regex;
     let groups = groups.map_or(0, |regex| regex.captures_len() - 1);
     let is_group = |part| group_number(part).is_some_and(|(number, _)| number <= groups);
     if text.len() > MAX_REGEX_BYTES || paths::has_dot_segment(text) {

@@ -4,11 +4,9 @@ use std::ops::RangeInclusive;
 
 use crate::{
     fleet::Backends,
-    model::{Backend, Endpoint, HostPattern, PathMatch, Route, Scheme, Service},
+    model::{Endpoint, HostPattern, Route, Scheme, Service},
     read::{At, Fields},
     routes::{host_and_port, is_host},
-    sections::Settings,
-    settings::UpstreamTls,
     tree::Value,
     values::{boolean, items, path},
 };
@@ -27,7 +25,7 @@ pub enum HostHeader {
 
 impl HostHeader {
     /// The name without a port, if it is a fixed one.
-    fn name(&self) -> Option<&str> {
+    pub(crate) fn name(&self) -> Option<&str> {
         match self {
             Self::Name(name) => Some(host_and_port(name).map_or(name, |(host, _)| host)),
             Self::Client | Self::Endpoint => None,
@@ -43,28 +41,6 @@ impl std::fmt::Display for HostHeader {
             Self::Name(name) => name,
         })
     }
-}
-
-impl Service {
-    /// The `Host` that one of its backends gets.
-    pub fn host_header_of(&self, backend: &Backend) -> HostHeader {
-        let chosen = backend.host_header.as_ref().or(self.host_header.as_ref());
-        chosen.cloned().unwrap_or_default()
-    }
-
-    /// How TLS to one of its backends is verified: for the name that it is asked for.
-    pub fn tls_of(&self, backend: &Backend) -> UpstreamTls {
-        let named = || self.host_header_of(backend).name().map(plain_host);
-        UpstreamTls {
-            server_name: self.tls.server_name.clone().or_else(named),
-            ..self.tls.clone()
-        }
-    }
-}
-
-/// Without the brackets that an IPv6 address has in a `Host`.
-fn plain_host(host: &str) -> String {
-    host.trim_matches(['[', ']']).to_owned()
 }
 
 /// `client`, `endpoint`, or a name.
@@ -159,7 +135,7 @@ pub(crate) fn warn_of_names(
     at: &At<'_>,
     routes: &[(At<'_>, Route)],
     backends: &Backends<'_>,
-    settings: &Settings,
+    settings: &Service,
 ) {
     if settings.host_header.is_some() {
         return;
@@ -186,23 +162,6 @@ pub(crate) fn warn_of_names(
              to client if this is meant",
             at.path
         ));
-    }
-}
-
-impl PathMatch {
-    /// `path`, which matches, with its matching part replaced by `to`.
-    pub fn rewrite(&self, path: &str, to: &str) -> String {
-        let rest = match self {
-            Self::Exact(_) => "",
-            Self::Prefix(prefix) => path
-                .strip_prefix(prefix.trim_end_matches('/'))
-                .unwrap_or(path),
-        };
-        // Avoids `//host`, which names another host if a backend returns it in a redirect.
-        match to {
-            "/" => format!("/{}", rest.trim_start_matches('/')),
-            to => format!("{to}{rest}"),
-        }
     }
 }
 
@@ -233,6 +192,7 @@ impl Endpoint {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::PathMatch;
 
     #[test]
     fn a_prefix_is_taken_off_in_whole_segments_and_leaves_a_path() {

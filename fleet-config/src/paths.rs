@@ -74,6 +74,27 @@ pub(crate) fn any_reading(path: &str, holds: impl Fn(&str) -> bool) -> bool {
     readings.iter().any(|path| holds(&fold(path)))
 }
 
+/// Whether a path starts with these whole segments.
+#[inline]
+pub fn has_prefix(path: &str, prefix: &str) -> bool {
+    prefix == "/"
+        || path
+            .strip_prefix(prefix)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+/// A path that has this prefix, with `to` in its place.
+pub fn replace_prefix(path: &str, prefix: &str, to: &str) -> String {
+    let rest = path
+        .strip_prefix(prefix.trim_end_matches('/'))
+        .unwrap_or(path);
+    // Avoids `//host`, which names another host if a backend returns it in a redirect.
+    match to {
+        "/" => format!("/{}", rest.trim_start_matches('/')),
+        to => format!("{to}{rest}"),
+    }
+}
+
 /// Whether all servers read it alike, but for repeated slashes.
 pub(crate) fn is_plain(path: &str) -> bool {
     let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'/' | b'-' | b'_');

@@ -76,6 +76,54 @@ fn least(kind: &RepetitionKind) -> u32 {
     }
 }
 
+/// Texts that every match of an expression has.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Literals {
+    /// At its start.
+    pub(crate) start: String,
+    /// The longest, anywhere.
+    pub(crate) longest: String,
+    /// Those after the start.
+    pub(crate) later: Vec<String>,
+}
+
+pub(crate) fn literals(regex: &str) -> Literals {
+    let mut runs = vec![String::new()];
+    if let Ok(ast) = Parser::new().parse(regex) {
+        add_runs(&ast, &mut runs);
+    }
+    let longest = runs
+        .iter()
+        .max_by_key(|run| run.len())
+        .cloned()
+        .unwrap_or_default();
+    let start = runs.remove(0);
+    runs.retain(|run| run.len() > 1);
+    Literals {
+        start,
+        longest,
+        later: runs,
+    }
+}
+
+/// Returns false at the first flag, which may change what the rest matches.
+fn add_runs(part: &Ast, runs: &mut Vec<String>) -> bool {
+    match part {
+        Ast::Flags(_) => return false,
+        Ast::Empty(_) | Ast::Assertion(_) => {}
+        Ast::Literal(literal) => runs
+            .last_mut()
+            .into_iter()
+            .for_each(|run| run.push(literal.c)),
+        Ast::Concat(all) => return all.asts.iter().all(|part| add_runs(part, runs)),
+        Ast::Group(group) if group.flags().is_none_or(|flags| flags.items.is_empty()) => {
+            return add_runs(&group.ast, runs);
+        }
+        _ => runs.push(String::new()),
+    }
+    true
+}
+
 /// An expression for what `$number` can stand for.
 pub(crate) fn group(regex: &str, number: usize) -> Option<String> {
     find_group(regex, &Parser::new().parse(regex).ok()?, number)
@@ -118,6 +166,25 @@ mod tests {
             (r"/a\?b=1", ""),
         ] {
             assert_eq!(examples(regex).join(" "), expected, "{regex}");
+        }
+    }
+
+    #[test]
+    fn literals_are_in_every_match() {
+        for (regex, start, later) in [
+            ("^/v1/(users)/[0-9]+/cart$", "/v1/users/", "/cart"),
+            ("/abc?", "/ab", ""),
+            ("/a|/b", "", ""),
+            (".*[.]csv", "", "csv"),
+            ("/a(?i)/bc", "/a", ""),
+            ("/a(?i:bc)de", "/a", "de"),
+        ] {
+            let found = literals(regex);
+            assert_eq!(
+                (&*found.start, &*found.later.join(" ")),
+                (start, later),
+                "{regex}"
+            );
         }
     }
 

@@ -35,6 +35,11 @@ impl<'a> At<'a> {
         }
     }
 
+    /// For messages about another place: `services.pay.routes[0] (line 7)`.
+    pub(crate) fn place(&self) -> String {
+        format!("{} ({})", self.path, self.report.line(self.line))
+    }
+
     /// Reports an error here.
     pub(crate) fn error(&self, message: impl fmt::Display) {
         self.report

@@ -35,9 +35,11 @@ pub(crate) fn check_routes(services: &Services<'_>) {
             });
             if let Some((first, owner)) = clash {
                 at.error(format_args!(
-                    "{} is already the route {} of service {owner} (line {}): a request could go \
+                    "{} is already the route {} of service {owner} ({}): a request could go \
                      to either",
-                    route.path, first.path, first.line
+                    route.path,
+                    first.path,
+                    first.report.line(first.line)
                 ));
             }
         }
@@ -51,7 +53,7 @@ fn match_keys(route: &Route) -> impl Iterator<Item = impl Eq + std::hash::Hash +
         let methods = or_any(&route.methods);
         methods
             .into_iter()
-            .map(move |method| (host, &route.path, method, &route.headers))
+            .map(move |method| (host, &route.path, method, &route.headers, &route.query))
     })
 }
 

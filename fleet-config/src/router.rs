@@ -4,65 +4,20 @@
 //! exact path beats a regular expression, that a prefix, and a longer prefix a shorter one. Then more header fields
 //! beat fewer, a method beats none, and more query parameters beat fewer. Then the first in the file wins.
 
+mod index;
+
 use std::{cmp::Reverse, collections::HashMap, fmt, rc::Rc};
 
-use breaker_core::ids::ServiceName;
-
+use self::index::Index;
 use crate::{
     guard::{
         Guard,
         reach::{Area, Reach, Roots},
     },
     matcher::PathMatcher,
-    model::{FleetConfig, HostPattern, PathMatch, Route, Service},
-    options::{FleetOptions, RouteOptions, ServiceOptions},
+    model::{Fleet, HostPattern, Route, RouteEntry},
     paths,
 };
-
-/// One route with its service.
-#[derive(Debug, Clone, Copy)]
-#[non_exhaustive]
-pub struct RouteEntry<'f> {
-    /// The service's name.
-    pub name: &'f ServiceName,
-    /// The service.
-    pub service: &'f Service,
-    /// The service's options.
-    pub service_options: &'f ServiceOptions,
-    /// The route's place among the service's, from 0.
-    pub index: usize,
-    /// The route.
-    pub route: &'f Route,
-    /// The route's options.
-    pub options: &'f RouteOptions,
-}
-
-impl<'f> RouteEntry<'f> {
-    /// All routes of a fleet, in the order that decides ties.
-    pub fn all(config: &'f FleetConfig, options: &'f FleetOptions) -> impl Iterator<Item = Self> {
-        let places: HashMap<_, _> = options.route_order().iter().zip(0_usize..).collect();
-        let mut services = Vec::from_iter(&config.services);
-        services.sort_by_key(|(name, _)| places.get(name));
-        services.into_iter().flat_map(|(name, service)| {
-            let service_options = options.of(name.as_str());
-            let routes = service.routes.iter().enumerate();
-            routes.map(move |(index, route)| Self {
-                name,
-                service,
-                service_options,
-                index,
-                route,
-                options: service_options.route(index),
-            })
-        })
-    }
-
-    /// The services that get its requests: its own, and the targets of its split and its mirror.
-    pub fn services(self) -> impl Iterator<Item = &'f ServiceName> {
-        let targets = self.options.split.iter().chain(&self.options.mirror);
-        [self.name].into_iter().chain(targets.map(|(name, _)| name))
-    }
-}
 
 /// What routes look at besides the path.
 #[derive(Clone, Copy)]
@@ -107,10 +62,52 @@ pub struct Router<T> {
     any: Rules<T>,
     /// Some route keeps callers out.
     has_guards: bool,
+    /// And some backend gets another path than its client sent.
+    has_rewrites: bool,
 }
 
-/// The routes of one host, the most specific first.
-type Rules<T> = Vec<Rc<Rule<T>>>;
+/// The routes of one host.
+#[derive(Debug)]
+struct Rules<T> {
+    /// The most specific first.
+    all: Vec<Rc<Rule<T>>>,
+    by_path: Index,
+    by_loose_path: Index,
+    /// Those that keep callers out: by their loose paths, and all under no path.
+    guards_by_path: Index,
+    guards: Index,
+}
+
+impl<T> Default for Rules<T> {
+    fn default() -> Self {
+        let [by_path, by_loose_path, guards_by_path, guards] = Default::default();
+        Self {
+            all: Vec::new(),
+            by_path,
+            by_loose_path,
+            guards_by_path,
+            guards,
+        }
+    }
+}
+
+impl<T> Rules<T> {
+    fn sort(&mut self) {
+        self.all.sort_by_key(|rule| Reverse(rule.specificity));
+        let loose = self
+            .all
+            .iter()
+            .flat_map(|rule| &rule.loose_path)
+            .map(PathMatcher::start)
+            .enumerate();
+        let guards = loose
+            .clone()
+            .filter(|(at, _)| self.all[*at].guard.is_some());
+        self.by_path = Index::new(self.all.iter().map(|rule| rule.path.start()).enumerate());
+        self.guards = Index::new(guards.clone().map(|(at, _)| (at, "")));
+        (self.by_loose_path, self.guards_by_path) = (Index::new(loose), Index::new(guards));
+    }
+}
 
 #[derive(Debug)]
 struct Rule<T> {
@@ -131,7 +128,8 @@ impl<T> Default for Router<T> {
         Self {
             exact: HashMap::new(),
             suffixes: Vec::new(),
-            any: Vec::new(),
+            any: Rules::default(),
+            has_rewrites: false,
             has_guards: false,
         }
     }
@@ -139,18 +137,15 @@ impl<T> Default for Router<T> {
 
 impl<T> Router<T> {
     /// The routes of a fleet for which there is a target.
-    pub fn new<'f>(
-        config: &'f FleetConfig,
-        options: &'f FleetOptions,
-        mut target: impl FnMut(RouteEntry<'f>) -> Option<T>,
-    ) -> Self {
+    pub fn of<'f>(fleet: &'f Fleet, mut target: impl FnMut(RouteEntry<'f>) -> Option<T>) -> Self {
+        let has_guards = fleet.routes().any(|entry| Guard::of(entry.route).is_some());
         let mut router = Self {
-            has_guards: RouteEntry::all(config, options).any(|e| Guard::of(e.options).is_some()),
+            has_guards,
+            has_rewrites: has_guards && has_rewrites(fleet),
             ..Self::default()
         };
-        let roots =
-            (router.has_guards && has_rewrites(config, options)).then(|| Roots::new(config));
-        for entry in RouteEntry::all(config, options) {
+        let roots = router.has_rewrites.then(|| Roots::new(fleet));
+        for entry in fleet.routes() {
             if let Some(target) = target(entry) {
                 router.add(entry, roots.as_ref(), target);
             }
@@ -162,28 +157,29 @@ impl<T> Router<T> {
             .chain(router.exact.values_mut())
             .chain([&mut router.any])
         {
-            rules.sort_by_key(|rule| Reverse(rule.specificity));
+            rules.sort();
         }
         router
     }
 
     fn add(&mut self, entry: RouteEntry<'_>, roots: Option<&Roots<'_>>, target: T) {
         let route = entry.route;
-        let has_conditions = !route.methods.is_empty() || !route.headers.is_empty();
+        let has_conditions =
+            !route.methods.is_empty() || !route.headers.is_empty() || !route.query.is_empty();
         let rule = Rc::new(Rule {
-            path: PathMatcher::new(route),
+            path: PathMatcher::of(&route.path),
             loose_path: self.has_guards.then(|| PathMatcher::loose(&route.path)),
             conditions: has_conditions.then(|| Box::new(route.clone())),
-            specificity: specificity(route),
-            guard: Guard::of(entry.options),
+            specificity: route.specificity(),
+            guard: Guard::of(route),
             reach: roots.map(|roots| Box::new(Reach::new(entry, roots))),
             target,
         });
         if route.hosts.is_empty() {
-            self.any.push(rule.clone());
+            self.any.all.push(rule.clone());
         }
         for host in &route.hosts {
-            self.rules_for(host).push(rule.clone());
+            self.rules_for(host).all.push(rule.clone());
         }
     }
 
@@ -193,7 +189,8 @@ impl<T> Router<T> {
             HostPattern::Suffix(suffix) => {
                 let known = self.suffixes.iter().position(|(s, _)| **s == **suffix);
                 let at = known.unwrap_or_else(|| {
-                    self.suffixes.push((suffix.as_str().into(), Vec::new()));
+                    self.suffixes
+                        .push((suffix.as_str().into(), Rules::default()));
                     self.suffixes.len() - 1
                 });
                 &mut self.suffixes[at].1
@@ -204,7 +201,7 @@ impl<T> Router<T> {
     /// The target of the most specific route. `path` is normalised, without query and repeated slashes.
     #[inline]
     pub fn route(&self, request: &RouteRequest<'_>, path: &str) -> Option<&T> {
-        let rule = self.find(request, |rule| rule.path.matches(path))?;
+        let rule = self.find_exactly(request, path)?;
         Some(&rule.target)
     }
 
@@ -215,7 +212,20 @@ impl<T> Router<T> {
         if !self.has_guards {
             return false;
         }
-        let own = self.find(request, |rule| rule.path.matches(path));
+        let has_guard = |path: &str| {
+            self.find(
+                request,
+                path,
+                |rules| &rules.guards_by_path,
+                |rule| rule.matches_loosely(path),
+            )
+            .is_some()
+        };
+        let is_near_guard = paths::any_reading(sent, has_guard);
+        if !is_near_guard && !self.has_rewrites {
+            return false;
+        }
+        let own = self.find_exactly(request, path);
         let met = own.and_then(|rule| rule.guard.as_ref());
         let is_guarded = |reading: &str| {
             self.find_loosely(request, reading)
@@ -224,7 +234,7 @@ impl<T> Router<T> {
         let reach = own
             .and_then(|rule| rule.reach.as_deref())
             .filter(|reach| reach.forwards);
-        paths::any_reading(sent, is_guarded)
+        (is_near_guard && paths::any_reading(sent, is_guarded))
             || reach.is_some_and(|reach| self.evades_at_backend(request, reach, met, sent))
     }
 
@@ -243,7 +253,8 @@ impl<T> Router<T> {
                 let guards = |rule: &Rule<T>| {
                     rule.asks_more_than(met) && self.guards(request, rule, own, reading)
                 };
-                self.find(request, guards).is_some()
+                self.find(request, "", |rules| &rules.guards, guards)
+                    .is_some()
             };
             (path != sent || !paths::is_plain(sent)) && paths::any_reading(&path, is_guarded)
         })
@@ -281,30 +292,63 @@ impl<T> Router<T> {
 
     /// The route of a folded path.
     fn find_loosely(&self, request: &RouteRequest<'_>, path: &str) -> Option<&Rule<T>> {
-        let matches = |matcher: &PathMatcher| matcher.matches_loosely(path);
-        self.find(request, |rule| {
-            rule.loose_path.as_ref().is_some_and(matches)
-        })
+        self.find(
+            request,
+            path,
+            |rules| &rules.by_loose_path,
+            |rule| rule.matches_loosely(path),
+        )
+    }
+
+    #[inline]
+    fn find_exactly(&self, request: &RouteRequest<'_>, path: &str) -> Option<&Rule<T>> {
+        self.find(
+            request,
+            path,
+            |rules| &rules.by_path,
+            |rule| rule.path.matches(path),
+        )
     }
 
     #[inline]
     fn find(
         &self,
         request: &RouteRequest<'_>,
+        path: &str,
+        index: impl Fn(&Rules<T>) -> &Index,
         has_path: impl Fn(&Rule<T>) -> bool,
     ) -> Option<&Rule<T>> {
         let host = request.host;
-        let exact = self.exact.get(host).map_or(&[][..], Vec::as_slice);
-        let suffixes = self.suffixes.iter();
-        let suffixes = suffixes.filter(|(s, _)| host.len() > s.len() && host.ends_with(&**s));
-        let rules = exact.iter().chain(suffixes.flat_map(|(_, rules)| rules));
-        let mut rules = rules.chain(&self.any).map(Rc::as_ref);
-        let meets = |route: &Route| meets_conditions(request, route);
-        rules.find(|rule| has_path(rule) && rule.conditions.as_deref().is_none_or(meets))
+        let suffixes = self
+            .suffixes
+            .iter()
+            .filter(|(s, _)| host.len() > s.len() && host.ends_with(&**s));
+        let mut hosts = self
+            .exact
+            .get(host)
+            .into_iter()
+            .chain(suffixes.map(|(_, rules)| rules))
+            .chain([&self.any]);
+        let matches = |rule: &Rule<T>| {
+            has_path(rule)
+                && rule
+                    .conditions
+                    .as_deref()
+                    .is_none_or(|route| meets_conditions(request, route))
+        };
+        hosts.find_map(|rules| {
+            Some(&*rules.all[index(rules).first(path, |at| matches(&rules.all[at]))?])
+        })
     }
 }
 
 impl<T> Rule<T> {
+    fn matches_loosely(&self, path: &str) -> bool {
+        self.loose_path
+            .as_ref()
+            .is_some_and(|matcher| matcher.matches_loosely(path))
+    }
+
     fn asks_more_than(&self, met: Option<&Guard>) -> bool {
         self.guard
             .as_ref()
@@ -313,40 +357,22 @@ impl<T> Rule<T> {
 }
 
 /// Whether any backend gets another path than its client sent.
-fn has_rewrites(config: &FleetConfig, options: &FleetOptions) -> bool {
+fn has_rewrites(fleet: &Fleet) -> bool {
     let rewrites = |entry: RouteEntry<'_>| {
-        entry.route.prefix_rewrite.is_some() || entry.options.path_rewrite.is_some()
+        entry.route.prefix_rewrite.is_some() || entry.route.path_rewrite.is_some()
     };
-    RouteEntry::all(config, options).any(rewrites)
-        || config
-            .backends()
-            .any(|(.., backend)| backend.path.is_some())
+    fleet.routes().any(rewrites) || fleet.backends().any(|backend| backend.path.is_some())
 }
 
 /// Of a repeated query parameter, the first counts.
 fn meets_conditions(request: &RouteRequest<'_>, route: &Route) -> bool {
-    let has_parameter = |(name, value): (&str, &str)| {
+    let has_parameter = |(name, value): &(String, String)| {
         let mut parameters = form_urlencoded::parse(request.query.as_bytes());
         let first = parameters.find(|(sent, _)| sent == name);
-        first.is_some_and(|(_, sent)| sent == value)
+        first.is_some_and(|(_, sent)| sent == *value)
     };
-    let has_header = |(name, value)| (request.has_header)(name, value);
+    let has_header = |(name, value): &(String, String)| (request.has_header)(name, value);
     (route.methods.is_empty() || route.methods.iter().any(|method| method == request.method))
-        && route.header_fields().all(has_header)
-        && route.query().all(has_parameter)
-}
-
-fn specificity(route: &Route) -> [usize; 5] {
-    let (kind, length) = match &route.path {
-        _ if route.regex().is_some() => (1, 0),
-        PathMatch::Exact(path) => (2, path.len()),
-        PathMatch::Prefix(path) => (0, path.len()),
-    };
-    [
-        kind,
-        length,
-        route.header_fields().count(),
-        usize::from(!route.methods.is_empty()),
-        route.query().count(),
-    ]
+        && route.headers.iter().all(has_header)
+        && route.query.iter().all(has_parameter)
 }

@@ -5,14 +5,13 @@ use std::net::IpAddr;
 use crate::{
     headers::text_value,
     matcher,
-    model::{HostPattern, PathMatch, QUERY_MARK, REGEX_MARK, Route},
+    model::{HostPattern, PathMatch, Route, Service},
     naming::prefix_rewrite,
-    options::RouteOptions,
     read::{At, Fields},
     redirect,
     repeatable::Repeatable,
     respond,
-    sections::{PRIORITIES, Settings, route_timeouts},
+    sections::{PRIORITIES, route_timeouts},
     slips, split,
     tree::Value,
     values::{boolean, bytes, header_name, is_token, one_of, path},
@@ -24,10 +23,7 @@ const MAX_ROUTES: usize = 1000;
 const MAX_CONDITIONS: usize = 100;
 
 /// The routes with their places in the file, for messages about pairs of them.
-pub(crate) fn read<'a>(
-    at: &At<'a>,
-    service: &Settings,
-) -> (Vec<(At<'a>, Route)>, Vec<RouteOptions>) {
+pub(crate) fn read<'a>(at: &At<'a>, service: &Service) -> Vec<(At<'a>, Route)> {
     let items = at.items().unwrap_or_default();
     if items.len() > MAX_ROUTES {
         at.error(format_args!(
@@ -36,36 +32,23 @@ pub(crate) fn read<'a>(
         ));
         return Default::default();
     }
-    let read = |at: At<'a>| route(&at, service).map(|(route, options)| ((at, route), options));
+    let read = |at: At<'a>| route(&at, service).map(|route| (at, route));
     items.into_iter().filter_map(read).collect()
 }
 
 /// `None` for a route with errors, as its matches are not known.
-fn route(at: &At<'_>, service: &Settings) -> Option<(Route, RouteOptions)> {
+fn route(at: &At<'_>, service: &Service) -> Option<Route> {
     let errors = at.report.count();
     let mut fields = at.fields()?;
-    let mut route = Route {
-        hosts: Vec::new(),
-        path: PathMatch::Prefix("/".to_owned()),
-        methods: Vec::new(),
-        headers: Vec::new(),
-        priority: None,
-        max_request_bytes: None,
-        prefix_rewrite: None,
-        normalize_path: true,
-    };
-    fields.read("hosts", &mut route.hosts, |at| distinct(at, "host", host));
-    path_match(&mut fields, &mut route.path);
+    let mut route = hosts_and_path(&mut fields);
     fields.read("methods", &mut route.methods, |at| {
         distinct(at, "method", method)
     });
     fields.read("headers", &mut route.headers, |at| {
         headers(at).inspect(|fields| slips::conditions(at, fields))
     });
-    route
-        .headers
-        .extend(fields.optional("query", query).unwrap_or_default());
-    route.headers.sort_unstable();
+    fields.read("query", &mut route.query, query);
+    route.query.sort_unstable();
     fields.read("priority", &mut route.priority, |at| {
         one_of(&PRIORITIES)(at).map(Some)
     });
@@ -74,42 +57,37 @@ fn route(at: &At<'_>, service: &Settings) -> Option<(Route, RouteOptions)> {
     });
     prefix_rewrite(&mut fields, &mut route.prefix_rewrite);
     fields.read("normalize_path", &mut route.normalize_path, boolean);
-    let options = options(&mut fields, &route, service);
+    route.path_rewrite = fields.optional("path_rewrite", |at| matcher::template(at, &route));
+    route.redirect = fields.optional("redirect", |at| redirect::read(at, &route));
+    route.respond = fields.optional("respond", respond::read);
+    route.timeouts = fields.optional("timeouts", |at| route_timeouts(at, service.timeouts));
+    fields.read("split", &mut route.split, split::read);
+    fields.read("mirror", &mut route.mirror, split::shares);
+    fields.read("repeatable", &mut route.repeatable, Repeatable::read);
+    route.filters = service.filters.clone();
+    route.filters.read(&mut fields);
     fields.finish();
-    check_combination(at, &route, &options);
-    slips::path_regex(at, &route, &options);
-    (at.report.count() == errors).then_some((route, options))
+    check_combination(at, &route);
+    slips::path_regex(at, &route);
+    (at.report.count() == errors).then_some(route)
 }
 
-fn options(fields: &mut Fields<'_>, route: &Route, service: &Settings) -> RouteOptions {
-    let mut options = RouteOptions {
-        filters: service.options.filters.clone(),
-        path_rewrite: fields.optional("path_rewrite", |at| matcher::template(at, route)),
-        redirect: fields.optional("redirect", |at| redirect::read(at, route)),
-        respond: fields.optional("respond", respond::read),
-        timeouts: fields.optional("timeouts", |at| route_timeouts(at, service.timeouts)),
-        split: fields.optional("split", split::read).unwrap_or_default(),
-        mirror: fields.optional("mirror", split::shares).unwrap_or_default(),
-        repeatable: fields
-            .optional("repeatable", Repeatable::read)
-            .unwrap_or_default(),
+/// A route with only these conditions.
+pub(crate) fn hosts_and_path(fields: &mut Fields<'_>) -> Route {
+    let mut route = Route {
+        normalize_path: true,
+        ..Route::default()
     };
-    options.filters.read(fields);
-    options
+    fields.read("hosts", &mut route.hosts, |at| distinct(at, "host", host));
+    path_match(fields, &mut route.path);
+    route
 }
 
 /// Refuses keys that contradict each other.
-fn check_combination(at: &At<'_>, route: &Route, options: &RouteOptions) {
-    let (by_prefix, whole) = (
-        route.prefix_rewrite.is_some(),
-        options.path_rewrite.is_some(),
-    );
-    let forwards = by_prefix || whole || !options.split.is_empty() || !options.mirror.is_empty();
-    let ends = [
-        options.redirect.is_some(),
-        options.respond.is_some(),
-        forwards,
-    ];
+fn check_combination(at: &At<'_>, route: &Route) {
+    let (by_prefix, whole) = (route.prefix_rewrite.is_some(), route.path_rewrite.is_some());
+    let forwards = by_prefix || whole || !route.split.is_empty() || !route.mirror.is_empty();
+    let ends = [route.redirect.is_some(), route.respond.is_some(), forwards];
     at.error(match () {
         () if !route.normalize_path && (by_prefix || whole) => {
             "normalize_path: false passes the path as it came, so no part of it can be replaced: \
@@ -130,7 +108,7 @@ fn path_match(fields: &mut Fields<'_>, out: &mut PathMatch) {
     let exact = fields.read("path", out, |at| path(at).map(PathMatch::Exact));
     let prefix = fields.read("path_prefix", out, |at| path(at).map(prefix));
     let regex = fields.read("path_regex", out, |at| {
-        matcher::regex(at).map(|regex| PathMatch::Exact(format!("{REGEX_MARK}{regex}")))
+        matcher::regex(at).map(PathMatch::Regex)
     });
     fields.at.error(match (exact, prefix, regex) {
         (true, true, _) => "path and path_prefix are both given: use one of them",
@@ -148,7 +126,7 @@ fn path_match(fields: &mut Fields<'_>, out: &mut PathMatch) {
 fn query(at: &At<'_>) -> Option<Vec<(String, String)>> {
     let parameter = |(name, at): &(&str, At<'_>)| {
         let value = at.text().filter(|text| !at.is_hidden(text))?;
-        Some((format!("{QUERY_MARK}{name}"), value.to_owned()))
+        Some(((*name).to_owned(), value.to_owned()))
     };
     Some(conditions(at)?.iter().filter_map(parameter).collect())
 }

@@ -9,7 +9,7 @@ use std::{
 };
 
 use crate::{
-    model::FleetConfig,
+    model::Fleet,
     rewrite,
     tree::{self, Entry, Value},
 };
@@ -121,7 +121,7 @@ fn hide_below(path: &str, value: &mut Value, hidden: &mut HashMap<String, usize>
 }
 
 /// Hides the secrets of two fleets in the lines of their diff.
-pub(crate) fn hide_in_diff(lines: &mut [String], fleets: [&FleetConfig; 2]) {
+pub(crate) fn hide_in_diff(lines: &mut [String], fleets: [&Fleet; 2]) {
     // The longest first: one secret may begin with another.
     let mut secrets = BTreeSet::new();
     let mut add = |name: String, value: &str| {
@@ -131,11 +131,17 @@ pub(crate) fn hide_in_diff(lines: &mut [String], fleets: [&FleetConfig; 2]) {
             name + HIDDEN,
         ))
     };
-    for service in fleets.iter().flat_map(|fleet| fleet.services.values()) {
+    for service in fleets
+        .iter()
+        .flat_map(|fleet| fleet.services.values().chain([&fleet.defaults]))
+    {
         for (name, value) in service.health_check.iter().flat_map(|check| &check.headers) {
             add(format!("{name}: "), value);
         }
-        let headers = service.routes.iter().flat_map(|route| &route.headers);
+        let headers = service
+            .routes
+            .iter()
+            .flat_map(|route| route.headers.iter().chain(&route.query));
         for (name, value) in headers.filter(|(name, _)| is_secret_name(name)) {
             add(format!("{name}="), &format!("{value:?}"));
         }

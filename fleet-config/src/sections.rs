@@ -4,16 +4,16 @@
 use std::time::Duration;
 
 use crate::{
-    cors::{self, Cors},
-    naming::{HostHeader, host_header, host_with_port, statuses},
-    options::{LoadReport, ServiceOptions},
+    cors,
+    model::{LoadReport, Service},
+    naming::{host_header, host_with_port, statuses},
     read::{At, Fields},
     routes::headers,
     settings::{
-        Affinity, Ejection, Failover, FailoverMode, Fallback, HealthCheck, KeyPair, Limits,
-        Priority, PriorityRule, Probe, Quota, RequestKey, Retry, Timeouts, UpstreamProtocol,
-        UpstreamTls,
+        Ejection, Failover, FailoverMode, Fallback, HealthCheck, KeyPair, Priority, PriorityRule,
+        Probe, Quota, RequestKey, Retry, Timeouts, UpstreamProtocol, UpstreamTls,
     },
+    slips,
     thresholds::{self, Thresholds},
     units::show_duration,
     values::{
@@ -55,86 +55,80 @@ const FULL_AT: f64 = 0.9;
 /// Everything about a service but its routes and backends.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Settings {
-    pub(crate) timeouts: Timeouts,
+    pub(crate) service: Service,
+    /// Its breaker as written.
     pub(crate) thresholds: Thresholds,
-    pub(crate) limits: Limits,
-    pub(crate) protocol: UpstreamProtocol,
-    pub(crate) host_header: Option<HostHeader>,
-    pub(crate) preserve_header_case: bool,
-    pub(crate) tls: UpstreamTls,
-    pub(crate) upgrades: Vec<String>,
-    pub(crate) ejection: Ejection,
-    pub(crate) affinity: Option<Affinity>,
-    pub(crate) priority: PriorityRule,
-    pub(crate) retry: Option<Retry>,
-    pub(crate) throttle: Option<Quota>,
-    pub(crate) fallback: Option<Fallback>,
-    pub(crate) cors: Option<Cors>,
-    pub(crate) failover: Option<Failover>,
-    pub(crate) health_check: Option<HealthCheck>,
-    pub(crate) options: ServiceOptions,
 }
 
 impl Settings {
     pub(crate) fn has_quota_by_address(&self) -> bool {
-        let key = self.throttle.as_ref().and_then(|quota| quota.key.as_ref());
+        let key = self
+            .service
+            .quota
+            .as_ref()
+            .and_then(|quota| quota.key.as_ref());
         key.is_some_and(RequestKey::is_client_address)
     }
 
     /// Reads the settings among `fields` on top of `self`.
     pub(crate) fn read(mut self, fields: &mut Fields<'_>) -> Self {
         section(fields, "timeouts", |f| {
-            timeouts(f, &mut self.timeouts, &mut self.options);
+            timeouts(f, &mut self.service);
         });
         section(fields, "breaker", |f| {
-            thresholds::read(f, &mut self.thresholds, &mut self.options.tuning);
+            thresholds::read(f, &mut self.thresholds, &mut self.service.tuning);
         });
         thresholds::check_slow_call(fields, &self);
-        section(fields, "limits", |f| limits(f, &mut self));
+        self.service.breaker = self.thresholds.clone().policy(self.service.timeouts.total);
+        section(fields, "limits", |f| limits(f, &mut self.service));
         section(fields, "load_report", |f| {
-            load_report(f, &mut self.options.load_report);
+            load_report(f, &mut self.service.load_report);
         });
-        fields.read("protocol", &mut self.protocol, one_of(&PROTOCOLS));
-        fields.read("host_header", &mut self.host_header, |at| {
+        fields.read("protocol", &mut self.service.protocol, one_of(&PROTOCOLS));
+        fields.read("host_header", &mut self.service.host_header, |at| {
             host_header(at).map(Some)
         });
-        let preserve = &mut self.preserve_header_case;
+        let preserve = &mut self.service.preserve_header_case;
         fields.read("preserve_header_case", preserve, boolean);
-        section(fields, "tls", |f| tls(f, &mut self.tls));
-        fields.read("upgrades", &mut self.upgrades, |at| list(at, token));
-        section(fields, "ejection", |f| ejection(f, &mut self.ejection));
-        if let Some(read) = fields.optional("affinity", affinity) {
-            (self.affinity, self.options.affinity_cookie) = read;
-        }
+        section(fields, "tls", |f| tls(f, &mut self.service.tls));
+        fields.read("upgrades", &mut self.service.upgrades, |at| list(at, token));
+        section(fields, "ejection", |f| {
+            ejection(f, &mut self.service.ejection);
+        });
+        fields.read("affinity", &mut self.service.affinity, |at| {
+            affinity(at).map(Some)
+        });
         section(fields, "retry", |f| {
-            retry(f, self.retry.get_or_insert_default());
-            f.read("statuses", &mut self.options.retry_statuses, |at| {
+            retry(f, self.service.retry.get_or_insert_default());
+            f.read("statuses", &mut self.service.retry_statuses, |at| {
                 list(at, |at| count(500..=599)(at).map(|status| status as u16))
             });
         });
         fields.respell_key("quota", "throttle");
         for name in ["quota", "throttle"] {
-            section(fields, name, |f| quota(f, &mut self.throttle));
+            section(fields, name, |f| quota(f, &mut self.service.quota));
         }
-        section(fields, "priority", |f| priority(f, &mut self.priority));
+        section(fields, "priority", |f| {
+            priority(f, &mut self.service.priority);
+        });
         section(fields, "fallback", |f| {
-            fallback(f, self.fallback.get_or_insert_default());
+            fallback(f, self.service.fallback.get_or_insert_default());
             f.read(
                 "credential_headers",
-                &mut self.options.credential_headers,
+                &mut self.service.credential_headers,
                 |at| list(at, header_name),
             );
         });
         section(fields, "cors", |f| {
-            cors::read(f, &mut self.cors, &mut self.options.cors);
+            cors::read(f, &mut self.service.cors, &mut self.service.cors_answers);
         });
         section(fields, "failover", |f| {
-            failover(f, self.failover.get_or_insert_default());
+            failover(f, self.service.failover.get_or_insert_default());
         });
         section(fields, "health_check", |f| {
-            health_check(f, self.health_check.get_or_insert_default());
+            health_check(f, self.service.health_check.get_or_insert_default());
         });
-        self.options.own_headers = self.options.filters.read(fields);
+        self.service.own_headers = self.service.filters.read(fields);
         self
     }
 }
@@ -151,12 +145,13 @@ pub(crate) fn section<'a>(
     section.finish();
 }
 
-fn timeouts(fields: &mut Fields<'_>, out: &mut Timeouts, options: &mut ServiceOptions) {
+fn timeouts(fields: &mut Fields<'_>, service: &mut Service) {
+    let out = &mut service.timeouts;
     if fields.read("total", &mut out.total, duration(ms(1)..=secs(3600))) {
         out.total_ends_bodies = true;
         out.call_headers = out.call_headers.min(out.total);
     }
-    options.fixed_connect |=
+    service.fixed_connect |=
         part_of_total(fields, "connect", &mut out.connect, out.total, secs(300));
     let headers = &mut out.response_headers;
     if part_of_total(fields, "response_headers", headers, out.total, secs(3600)) {
@@ -168,12 +163,12 @@ fn timeouts(fields: &mut Fields<'_>, out: &mut Timeouts, options: &mut ServiceOp
         within_total(at, part, total).map(Some)
     });
     out.per_try = out.per_try.filter(|part| *part <= total);
-    let mut wait = options.wait_for_endpoint.unwrap_or_default();
+    let mut wait = service.wait_for_endpoint.unwrap_or_default();
     fields.read("wait_for_endpoint", &mut wait, |at| {
         within_total(at, duration(ms(0)..=secs(3600))(at)?, total)
     });
-    options.wait_for_endpoint = Some(wait.min(total)).filter(|wait| !wait.is_zero());
-    fields.read("drain", &mut options.drain, |at| {
+    service.wait_for_endpoint = Some(wait.min(total)).filter(|wait| !wait.is_zero());
+    fields.read("drain", &mut service.drain, |at| {
         duration(ms(0)..=secs(24 * 3600))(at).map(Some)
     });
 }
@@ -231,9 +226,9 @@ fn within_total(at: &At<'_>, part: Duration, total: Duration) -> Option<Duration
     None
 }
 
-fn limits(fields: &mut Fields<'_>, settings: &mut Settings) {
-    let (out, options) = (&mut settings.limits, &mut settings.options);
-    let for_fleet = &mut options.fleet_concurrency;
+fn limits(fields: &mut Fields<'_>, service: &mut Service) {
+    let out = &mut service.limits;
+    let for_fleet = &mut service.fleet_concurrency;
     fields.read("fleet_concurrency", for_fleet, |at| {
         count(1..=1_000_000)(at).map(Some)
     });
@@ -242,8 +237,8 @@ fn limits(fields: &mut Fields<'_>, settings: &mut Settings) {
         &mut out.max_concurrency,
         count(1..=1_000_000),
     );
-    options.fixed_max_queue |= fields.read("max_queue", &mut out.max_queue, count(0..=100_000));
-    options.fixed_queue_timeout |= fields.read(
+    service.fixed_max_queue |= fields.read("max_queue", &mut out.max_queue, count(0..=100_000));
+    service.fixed_queue_timeout |= fields.read(
         "queue_timeout",
         &mut out.queue_timeout,
         duration(ms(1)..=secs(60)),
@@ -254,10 +249,10 @@ fn limits(fields: &mut Fields<'_>, settings: &mut Settings) {
         count(1..=60_000),
     );
     // The free slot may be at another agent.
-    if for_fleet.is_some() && !options.fixed_max_queue {
+    if for_fleet.is_some() && !service.fixed_max_queue {
         out.max_queue = FLEET_QUEUE.0;
     }
-    if for_fleet.is_some() && !options.fixed_queue_timeout {
+    if for_fleet.is_some() && !service.fixed_queue_timeout {
         out.queue_timeout = FLEET_QUEUE.1;
     }
 }
@@ -271,7 +266,9 @@ fn load_report(fields: &mut Fields<'_>, out: &mut Option<LoadReport>) {
     fields.read("metric", &mut metric, load_metric);
     full_at = full_at.filter(|_| metric == before);
     let written = fields.read("full_at", &mut full_at, |at| {
-        positive_number(1e6)(at).map(Some)
+        positive_number(1e6)(at)
+            .inspect(|full| slips::utilisation(at, &metric, *full))
+            .map(Some)
     });
     if full_at.is_none() && !written && metric.starts_with("named_metrics.") {
         let example = "for example full_at: 8";
@@ -317,11 +314,9 @@ fn ejection(fields: &mut Fields<'_>, out: &mut Ejection) {
 
 fn retry(fields: &mut Fields<'_>, out: &mut Retry) {
     fields.read("max_retries", &mut out.max_retries, count(0..=10));
-    fields.read(
-        "budget_percent",
-        &mut out.budget_percent,
-        positive_number(100.0),
-    );
+    fields.read("budget_percent", &mut out.budget_percent, |at| {
+        positive_number(100.0)(at).inspect(|percent| slips::percent(at, *percent))
+    });
     fields.read(
         "base_backoff",
         &mut out.base_backoff,

@@ -120,24 +120,6 @@ impl RequestKey {
     }
 }
 
-/// Which requests go to the same endpoint of a backend.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Affinity {
-    /// Those that come from the same address.
-    ClientAddress,
-    /// Those with the same value of this header field, name in lower case.
-    Header(String),
-}
-
-impl std::fmt::Display for Affinity {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::ClientAddress => f.write_str("client_address"),
-            Self::Header(name) => write!(f, "header:{name}"),
-        }
-    }
-}
-
 /// How a request gets its priority.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PriorityRule {

@@ -1,7 +1,14 @@
 //! Warns of valid values that mean something else than their writer probably thinks.
 
+use std::collections::HashMap;
+
 use crate::{
-    guard::Guard, matcher::PathMatcher, model::Route, options::RouteOptions, pattern, read::At,
+    fleet::{Backends, Services},
+    guard::Guard,
+    matcher::PathMatcher,
+    model::{PathMatch, Route, Scheme},
+    pattern,
+    read::At,
 };
 
 /// `${TOKEN}`. The text may be a secret, so the warning leaves it out.
@@ -63,9 +70,9 @@ pub(crate) fn conditions(at: &At<'_>, fields: &[(String, String)]) {
 }
 
 /// `\.php$` and `^/admin/`, which nginx would search for in a path.
-pub(crate) fn path_regex(at: &At<'_>, route: &Route, options: &RouteOptions) {
+pub(crate) fn path_regex(at: &At<'_>, route: &Route) {
     let Some(regex) = route.regex() else { return };
-    let guard = Guard::of(options);
+    let guard = Guard::of(route);
     let Some(path) = pattern::examples(regex).pop() else {
         let effect = guard.map(|guard| format!(", so its {} guards nothing", guard.key()));
         return at.warn(format_args!(
@@ -76,11 +83,113 @@ pub(crate) fn path_regex(at: &At<'_>, route: &Route, options: &RouteOptions) {
     let is_like_prefix = regex.ends_with('/') || (regex.starts_with('^') && !regex.ends_with('$'));
     let below = format!("{}/x", path.trim_end_matches('/'));
     if let Some(guard) =
-        guard.filter(|_| is_like_prefix && !PathMatcher::new(route).matches(&below))
+        guard.filter(|_| is_like_prefix && !PathMatcher::of(&route.path).matches(&below))
     {
         at.warn(format_args!(
             "path_regex must match the whole path, so its {} does not guard {below}: use path_prefix, or end it with .* (or with $ if that is meant)",
             guard.key()
         ));
+    }
+}
+
+/// `/.*`, which wins over every prefix of its hosts.
+pub(crate) fn catch_all_regexes(services: &Services<'_>) {
+    let routes = || services.values().flat_map(|service| &service.routes);
+    let matches_all = |route: &Route| {
+        let is_open =
+            route.methods.is_empty() && route.headers.is_empty() && route.query.is_empty();
+        is_open
+            && route
+                .regex()
+                .is_some_and(|regex| pattern::literals(regex).longest.len() <= 1)
+            && ["/a", "/7/B-c/d.e"]
+                .iter()
+                .all(|path| PathMatcher::of(&route.path).matches(path))
+    };
+    for (at, route) in routes().filter(|(_, route)| matches_all(route)) {
+        let shares_host = |other: &Route| {
+            other.hosts == route.hosts || other.hosts.iter().any(|host| route.hosts.contains(host))
+        };
+        if let Some((beaten, _)) = routes()
+            .find(|(_, other)| matches!(other.path, PathMatch::Prefix(_)) && shares_host(other))
+        {
+            at.warn(format_args!("path_regex matches every path and wins over every path_prefix, such as {}: use path_prefix: /", beaten.place()));
+        }
+    }
+}
+
+/// One server as the standby of itself.
+pub(crate) fn shared_endpoints(backends: &Backends<'_>) {
+    let mut regions = HashMap::new();
+    for (region, (at, backend)) in backends {
+        // The endpoints of a discovered backend are only its fallback.
+        let Some(backend) = backend.as_ref().filter(|backend| !backend.is_discovered()) else {
+            continue;
+        };
+        let mut endpoints = backend.endpoints.iter();
+        let shared = endpoints.find_map(|endpoint| {
+            Some((
+                endpoint,
+                regions.insert(
+                    (
+                        endpoint,
+                        &backend.path,
+                        backend.host_header.as_ref().map(ToString::to_string),
+                    ),
+                    region,
+                )?,
+            ))
+        });
+        if let Some((endpoint, other)) = shared {
+            at.warn(format_args!(
+                "{endpoint} is also an endpoint of {other}, so a failover leads to the same server"
+            ));
+        }
+    }
+}
+
+/// `http://HOST:443`.
+pub(crate) fn port(at: &At<'_>, scheme: Scheme, port: u16) {
+    match (scheme, port) {
+        (Scheme::Http, 443) => {
+            at.warn("http:// sends plain text to port 443, which is for TLS: use https://");
+        }
+        (Scheme::Https, 80) => {
+            at.warn("https:// speaks TLS to port 80, which is for plain text: use http://");
+        }
+        _ => {}
+    }
+}
+
+/// `0.2` for 20 %.
+pub(crate) fn percent(at: &At<'_>, percent: f64) {
+    if percent < 1.0 {
+        at.warn(format_args!(
+            "{percent} means {percent} %: write {:.0} for {0:.0} %",
+            100.0 * percent
+        ));
+    }
+}
+
+/// `90` for 0.9. A utilisation may be a little above 1.
+pub(crate) fn utilisation(at: &At<'_>, metric: &str, full_at: f64) {
+    if full_at >= 5.0 && !metric.starts_with("named_metrics.") {
+        at.warn(format_args!("{metric} is 1 for a full backend, so it never reaches {full_at}: write {} for {full_at} %", full_at / 100.0));
+    }
+}
+
+/// `$remote_addr` of nginx, `%[src]` of HAProxy, `%REQ(host)%` of Envoy. The text may be a secret.
+pub(crate) fn proxy_variable(at: &At<'_>, value: &str) {
+    let is_name = |name: &str| {
+        name.len() > 2
+            && name
+                .bytes()
+                .all(|byte| byte.is_ascii_lowercase() || b"_$:/".contains(&byte))
+    };
+    if value.strip_prefix('$').is_some_and(is_name)
+        || value.starts_with("%[")
+        || (value.len() > 4 && value.starts_with('%') && value.ends_with('%'))
+    {
+        at.warn("the value is sent as it is written, as there are no variables: backends get X-Forwarded-For, -Host and -Proto without a setting");
     }
 }

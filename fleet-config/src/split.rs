@@ -5,7 +5,7 @@ use breaker_core::ids::ServiceName;
 use crate::{
     diff::{Shown, branch, leaf},
     fleet::Services,
-    options::RouteOptions,
+    model::Route,
     read::At,
     units::show_share,
     values::share,
@@ -59,18 +59,16 @@ pub(crate) fn show(shares: &Shares) -> Option<Shown> {
 pub(crate) fn check(services: &Services<'_>) {
     let mut targets = std::collections::BTreeSet::new();
     for (name, service) in services {
-        for ((at, _), options) in service.routes.iter().zip(&service.route_options) {
-            let splits = options.split.iter().map(|(target, _)| ("split", target));
-            let mirrors = options.mirror.iter().map(|(target, _)| ("mirror", target));
+        for (at, route) in &service.routes {
+            let splits = route.split.iter().map(|(target, _)| ("split", target));
+            let mirrors = route.mirror.iter().map(|(target, _)| ("mirror", target));
             for (key, target) in splits.chain(mirrors) {
                 targets.insert(target);
-                check_target(at, key, [name, target], options, services);
+                check_target(at, key, [name, target], route, services);
             }
             let settings = &service.settings;
-            let knows_users = settings.priority.shed_key.is_some()
-                || settings.affinity.is_some()
-                || settings.options.affinity_cookie.is_some();
-            if !options.split.is_empty() && !knows_users {
+            let knows_users = settings.priority.shed_key.is_some() || settings.affinity.is_some();
+            if !route.split.is_empty() && !knows_users {
                 at.warn("split draws each request anew, as the service does not say who a user is: set priority.shed_key or affinity to keep users on one version");
             }
         }
@@ -84,6 +82,7 @@ pub(crate) fn check(services: &Services<'_>) {
             .is_none_or(|routes| routes.is_null())
             && !targets.contains(name)
             && !has_errors
+            && !service.at.report.is_partial
         {
             service.at.error(
                 "routes is missing: give at least one route, for example [{path_prefix: /}]",
@@ -96,11 +95,12 @@ fn check_target(
     at: &At<'_>,
     key: &str,
     [name, target]: [&ServiceName; 2],
-    options: &RouteOptions,
+    route: &Route,
     services: &Services<'_>,
 ) {
-    let access_of = |name| &services[name].settings.options.filters.access;
+    let access_of = |name| &services[name].settings.filters.access;
     match services.get(target) {
+        None if at.report.is_partial => {}
         // The target may need a newer agent.
         None if at.report.lenient => at.warn(format_args!("{key} leaves out {target}")),
         None => at.error(format_args!(
@@ -112,7 +112,7 @@ fn check_target(
             ));
         }
         Some(_)
-            if ![&None, access_of(name), &options.filters.access].contains(&access_of(target)) =>
+            if ![&None, access_of(name), &route.filters.access].contains(&access_of(target)) =>
         {
             at.error(format_args!(
                 "{key} would bypass the access of {target}: give both services the same"

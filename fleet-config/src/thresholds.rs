@@ -228,7 +228,7 @@ fn check_overload(fields: &Fields<'_>, asked_for: bool, read: &Thresholds) {
 
 /// A call that a time-out ends can never be slow.
 pub(crate) fn check_slow_call(service: &Fields<'_>, settings: &Settings) {
-    let total = settings.timeouts.total;
+    let total = settings.service.timeouts.total;
     match settings.thresholds.policy.slow_call_duration {
         Some(slow) if slow >= total => service.at.error(format_args!(
             "breaker.slow_call_duration ({}) is not below timeouts.total ({}), so no call could be \

@@ -22,10 +22,9 @@ type Rivals<'a> = BTreeMap<Vec<&'a str>, Vec<&'a (At<'a>, Route)>>;
 /// `path_regex` can: two others that match alike are an error.
 pub(crate) fn order(services: &Services<'_>) -> Vec<ServiceName> {
     let can_tie = |service: &ServiceRead<'_>| {
-        service
-            .routes
-            .iter()
-            .any(|(_, route)| !route.headers.is_empty() || route.regex().is_some())
+        service.routes.iter().any(|(_, route)| {
+            !route.headers.is_empty() || !route.query.is_empty() || route.regex().is_some()
+        })
     };
     let mut order = Vec::from_iter(services.iter().filter(|(_, service)| can_tie(service)));
     order.sort_by_key(|(_, service)| service.place);
@@ -36,7 +35,13 @@ pub(crate) fn order(services: &Services<'_>) -> Vec<ServiceName> {
 pub(crate) fn warn(services: &Services<'_>, order: &[ServiceName]) {
     let mut earlier: HashMap<_, Rivals<'_>> = HashMap::new();
     for placed @ (at, route) in order.iter().flat_map(|name| &services[name].routes) {
-        let names = Vec::from_iter(route.headers.iter().map(|(name, _)| name.as_str()));
+        let names = Vec::from_iter(
+            route
+                .headers
+                .iter()
+                .chain(&route.query)
+                .map(|(name, _)| name.as_str()),
+        );
         let mut winner = None;
         for host in or_any(&route.hosts) {
             let rivals = earlier
@@ -44,7 +49,7 @@ pub(crate) fn warn(services: &Services<'_>, order: &[ServiceName]) {
                     host,
                     &route.path,
                     names.len(),
-                    route.query().count(),
+                    route.query.len(),
                     route.methods.is_empty(),
                 ))
                 .or_default();
@@ -55,9 +60,9 @@ pub(crate) fn warn(services: &Services<'_>, order: &[ServiceName]) {
         }
         if let Some((first, _)) = winner {
             at.warn(format_args!(
-                "ties with {} (line {}), which gets the requests that match both, as it comes first \
+                "ties with {}, which gets the requests that match both, as it comes first \
                  in the file",
-                first.path, first.line
+                first.place()
             ));
         }
     }
@@ -68,8 +73,13 @@ fn overlap(one: &Route, other: &Route) -> bool {
         .methods
         .iter()
         .any(|method| other.methods.contains(method));
-    let differs = |(name, value): &(String, String)| {
-        other.headers.iter().any(|(n, v)| n == name && v != value)
-    };
-    (one.methods.is_empty() || shares_method) && !one.headers.iter().any(differs)
+    (one.methods.is_empty() || shares_method)
+        && !contradict(&one.headers, &other.headers)
+        && !contradict(&one.query, &other.query)
+}
+
+/// Whether two lists of conditions want different values for one name.
+pub(crate) fn contradict(one: &[(String, String)], other: &[(String, String)]) -> bool {
+    one.iter()
+        .any(|(name, value)| other.iter().any(|(n, v)| n == name && v != value))
 }

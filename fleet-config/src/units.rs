@@ -81,7 +81,7 @@ pub(crate) fn number(text: &str) -> Option<f64> {
 }
 
 /// The shortest exact spelling.
-pub(crate) fn show_duration(duration: Duration) -> String {
+pub fn show_duration(duration: Duration) -> String {
     match duration.as_millis() {
         0 => "0s".to_owned(),
         ms if ms % 3_600_000 == 0 => format!("{}h", ms / 3_600_000),

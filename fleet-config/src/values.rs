@@ -5,9 +5,10 @@ use std::{net::SocketAddr, ops::RangeInclusive, path::PathBuf, time::Duration};
 
 use crate::{
     host::AddressRange,
+    model::Affinity,
     read::At,
     routes::is_host,
-    settings::{Affinity, RequestKey},
+    settings::RequestKey,
     tree::Value,
     units::{self, show_bytes, show_duration, show_share},
 };
@@ -274,16 +275,16 @@ pub(crate) fn load_metric(at: &At<'_>) -> Option<String> {
     }
 }
 
-/// `client_address` or `header:NAME`; or else the name of `cookie:NAME`.
-pub(crate) fn affinity(at: &At<'_>) -> Option<(Option<Affinity>, Option<String>)> {
+/// `client_address`, `header:NAME` or `cookie:NAME`.
+pub(crate) fn affinity(at: &At<'_>) -> Option<Affinity> {
     match at.text()? {
-        "client_address" => Some((Some(Affinity::ClientAddress), None)),
+        "client_address" => Some(Affinity::ClientAddress),
         text if text.starts_with("header:") => {
             let RequestKey::Header(name) = request_key(at)?;
-            Some((Some(Affinity::Header(name)), None))
+            Some(Affinity::Header(name))
         }
         text => match text.strip_prefix("cookie:").filter(|name| is_token(name)) {
-            Some(name) => Some((None, Some(name.to_owned()))),
+            Some(name) => Some(Affinity::Cookie(name.to_owned())),
             None => at.refuse(
                 "an affinity",
                 "use client_address, cookie:NAME of a cookie that the gateway sets, or header:NAME of a field \

@@ -44,6 +44,9 @@ fn the_fleet_schema_and_the_reader_know_the_same_keys() {
     for (pointer, file) in [
         ("", "{HERE}"),
         ("/$defs/pop", "pops: {p: {HERE}}"),
+        ("/$defs/rollout", "rollout: {HERE}"),
+        ("/$defs/owner", "owners: {o: {HERE}}"),
+        ("/$defs/owner_route", "owners: {o: {routes: [{HERE}]}}"),
         ("/$defs/service", "services: {s: {HERE}}"),
         ("/$defs/route", "services: {s: {routes: [{HERE}]}}"),
         ("/$defs/backend", "services: {s: {backends: {r: {HERE}}}}"),

@@ -93,7 +93,7 @@ impl Extension for Proxy {
 
     fn configure(&self, next: &Snapshot, before: Option<&Snapshot>) {
         let before = before.map(External::of).cloned().unwrap_or_default();
-        next.attachment.get_or_init(|| before.next(&next.options));
+        next.attachment.get_or_init(|| before.next(next.fleet()));
     }
 
     fn problems(&self, table: &Snapshot) -> Vec<String> {

@@ -41,8 +41,8 @@ use crate::{
     config::host::SharedHost,
     limits::{LEAST_REQUESTS, REQUESTS_PER_CONNECTION},
     request::{
-        agent_error::AgentError, body::BoxedResponse, destination, destination::Destination,
-        headers::Via, rewrite::Naming, trip::Trip,
+        agent_error::AgentError, body::BoxedResponse, counting::Counting, destination,
+        destination::Destination, headers::Via, rewrite::Naming, trip::Trip,
     },
     serve::{activity::RequestLimit, connection_limit::ConnectionLimit, drain::Drain},
     telemetry::setup::{CoreTelemetry, Telemetry},
@@ -91,6 +91,7 @@ pub(crate) struct Core {
 pub(crate) struct Table {
     snapshot: Arc<Snapshot>,
     pub(crate) router: Router<Rc<Destination>>,
+    pub(crate) counting: Counting,
     upstreams: BTreeMap<BackendIndex, Upstream>,
     /// Some backend needs field names in the client's case.
     pub(crate) keeps_case: bool,
@@ -238,9 +239,8 @@ impl Table {
         let upstreams = config.map(|config| upstreams(&snapshot, config, connections, before));
         let mut services = config.iter().flat_map(|config| config.services.values());
         Self {
-            router: config
-                .map(|config| destination::router(&snapshot, config, connections))
-                .unwrap_or_default(),
+            router: destination::router(&snapshot, connections),
+            counting: Counting::new(&snapshot),
             upstreams: upstreams.unwrap_or_default(),
             keeps_case: services.any(|service| service.preserve_header_case),
             snapshot,
@@ -277,10 +277,13 @@ fn upstreams(
     let upstream = |shared: &Arc<Backend>| {
         let (service, backend) = config.backend(&shared.name)?;
         let known = before.and_then(|table| table.upstream(shared.index));
-        let options = snapshot.options.of(shared.name.service());
         let upstream = Upstream {
             name: shared.name.clone(),
-            reports_load: options.load_report.is_some(),
+            reports_load: snapshot
+                .fleet()
+                .service(shared.name.service())
+                .load_report
+                .is_some(),
             retries: retries.get(shared.name.service()).cloned().flatten(),
             endpoints: match known {
                 Some(known) => known.endpoints.clone(),

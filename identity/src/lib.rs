@@ -23,6 +23,6 @@ pub use self::{
     holder::{Holder, HolderError, Role},
     stream::{Stream, TLS_STARTS_WITH},
     tls::{Connection, Own, Trust, client, connect, server},
-    token::{Claims, JoinToken, PersonToken, Signed, TokenError},
+    token::{Claims, JoinToken, OwnerToken, PersonToken, Signed, TokenError},
     trust::{Refusal, Roots, Use},
 };

@@ -299,6 +299,62 @@ impl Claims for PersonToken {
     }
 }
 
+/// A person's or a script's token whose role holds for some owners' services only. It is of a kind of its own, which
+/// older control planes refuse.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OwnerToken {
+    /// Who has it, and the role.
+    pub person: PersonToken,
+    /// Names without commas and spaces.
+    pub owners: Vec<String>,
+}
+
+impl PersonToken {
+    /// Its secret, limited to these owners if there are any.
+    ///
+    /// # Errors
+    /// The authority cannot sign.
+    pub fn sign_for(
+        self,
+        owners: &[String],
+        authority: &Authority,
+    ) -> Result<String, AuthorityError> {
+        Ok(match owners {
+            [] => self.sign(authority)?.text,
+            owners => {
+                OwnerToken {
+                    person: self,
+                    owners: owners.to_vec(),
+                }
+                .sign(authority)?
+                .text
+            }
+        })
+    }
+}
+
+impl Claims for OwnerToken {
+    const KIND: &'static str = "rmo1";
+    const MADE_BY: &'static str = PersonToken::MADE_BY;
+
+    fn until(&self) -> SystemTime {
+        self.person.until
+    }
+
+    fn body(&self) -> String {
+        format!("{} {}", self.owners.join(","), self.person.body())
+    }
+
+    fn read(words: &[&str]) -> Option<Self> {
+        let (owners, rest) = words.split_first()?;
+        Some(Self {
+            person: PersonToken::read(rest)?,
+            owners: owners.split(',').map(str::to_owned).collect(),
+        })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

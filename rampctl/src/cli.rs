@@ -23,7 +23,7 @@ use clap_complete::Shell;
 use rampmeter_api::v1::Version;
 
 use crate::login::Login;
-pub(crate) use added::{Added, AddedFlags, Endpoint, Envoy, Route, Split, Target};
+pub(crate) use added::{Added, AddedFlags, Endpoint, Envoy, Rollout, Route, Split, Target};
 pub(crate) use config::{Apply, Candidate};
 pub(crate) use drill::{Drill, Failover, Fault};
 pub use identity::Proof;
@@ -40,7 +40,8 @@ Exit codes:
   4  there is no such backend, service or agent
   5  the control plane refused: the file or the request is wrong, or it is not
      the time for it
-  6  a drill did not pass, or callers would not be served without a region";
+  6  a drill or a rollout did not pass, --strict found a warning, or callers
+     would not be served without a region";
 
 /// Heads the options that each command has.
 const EVERY_COMMAND: &str = "Options of every command";
@@ -289,15 +290,18 @@ pub enum Command {
         limit: Option<u32>,
     },
     /// Check fleet files and agents' host files, without a control plane
-    #[command(after_help = "Example:\n  rampctl validate fleet.yaml host.yaml")]
+    #[command(
+        after_help = "Examples:\n  rampctl validate fleet.yaml host.yaml\n  rampctl validate --strict -o json fleet/"
+    )]
     Validate {
-        /// Fleet or host files, YAML or JSON; - for standard input
+        /// Fleet, team or host files, YAML or JSON, or a folder of them; - for standard input
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
     },
-    /// Put a fleet file into force, whole or not at all
+    /// Put a fleet file, a folder or a team's file into force, whole or not at all
     #[command(after_help = "Examples:
   rampctl apply fleet.yaml --dry-run
+  rampctl apply teams/payments/ --staged
   rampctl apply fleet.yaml --expected-revision 7 --reason 'CHG-7: more capacity'
   rampctl apply --revision 6 --reason 'INC-42: back to what worked'
   rampctl config | sed 's/open_duration: 30s/open_duration: 2s/' | rampctl apply -f -")]

@@ -5,14 +5,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-use identity::{Claims, Own, PersonToken, Roots, Trust};
+use identity::{Claims, Own, OwnerToken, PersonToken, Roots, Trust};
 use rampmeter_api::v1::{
-    endpoint_service_client::EndpointServiceClient, fleet_service_client::FleetServiceClient,
-    history_service_client::HistoryServiceClient, host_service_client::HostServiceClient,
-    identity_service_client::IdentityServiceClient, operator_service_client::OperatorServiceClient,
+    config_service_client::ConfigServiceClient, endpoint_service_client::EndpointServiceClient,
+    fleet_service_client::FleetServiceClient, history_service_client::HistoryServiceClient,
+    host_service_client::HostServiceClient, identity_service_client::IdentityServiceClient,
+    operator_service_client::OperatorServiceClient,
+    owner_token_service_client::OwnerTokenServiceClient,
     region_service_client::RegionServiceClient, revocation_service_client::RevocationServiceClient,
-    shadow_service_client::ShadowServiceClient, split_service_client::SplitServiceClient,
-    token_service_client::TokenServiceClient,
+    rollout_service_client::RolloutServiceClient, shadow_service_client::ShadowServiceClient,
+    split_service_client::SplitServiceClient, token_service_client::TokenServiceClient,
 };
 use rustls::ClientConfig;
 use tonic::{
@@ -142,6 +144,18 @@ impl Client {
         OperatorServiceClient::new(self.channel.clone())
             .max_decoding_message_size(MAX_MESSAGE_BYTES)
             .max_encoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    pub(crate) fn configs(&self) -> ConfigServiceClient<Wire> {
+        ConfigServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
+    }
+
+    pub(crate) fn rollouts(&self) -> RolloutServiceClient<Wire> {
+        RolloutServiceClient::new(self.channel.clone())
+    }
+
+    pub(crate) fn owner_tokens(&self) -> OwnerTokenServiceClient<Wire> {
+        OwnerTokenServiceClient::new(self.channel.clone())
     }
 
     pub(crate) fn identity(&self) -> IdentityServiceClient<Wire> {
@@ -305,7 +319,9 @@ fn trust(proof: &Proof) -> Result<Trust, String> {
         let why = "https:// needs a token (rampctl login, or --token) or --ca FILE";
         return Err(why.to_owned());
     };
-    let read = PersonToken::unchecked(token);
+    let read = OwnerToken::unchecked(token)
+        .map(|(limited, authority)| (limited.person, authority))
+        .or_else(|_| PersonToken::unchecked(token));
     let (_, authority) = read.map_err(|why| {
         format!("--token: {why}; with a token of an identity provider add --ca FILE")
     })?;

@@ -1,5 +1,6 @@
 //! One function for each command: ask, then print.
 
+mod apply;
 mod config;
 pub(crate) mod drill;
 mod endpoint;
@@ -7,9 +8,11 @@ pub(crate) mod history;
 mod identity;
 pub(crate) mod read;
 mod region;
+mod rollout;
 mod route;
 mod split;
 pub(crate) mod steer;
+mod validate;
 
 use std::{io::Write, pin::Pin, time::SystemTime};
 
@@ -124,6 +127,10 @@ impl Invocation {
                 history::list(client, cli.output, io, name, limit).await
             }
             Added::Outage { id } => history::show(client, cli.output, io, id).await,
+            Added::Rollout { action } => rollout::run(client, cli.output, io, action).await,
+            Added::Revert { break_glass, by } => {
+                apply::revert(client, cli.output, io, break_glass, by).await
+            }
             Added::Regions => region::list(client, cli.output, io).await,
             Added::Survive {
                 region,
@@ -154,7 +161,7 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
         return Ok(io.out.write_all(&script)?);
     }
     if let Command::Validate { files } = &cli.command {
-        return config::validate(io, files);
+        return validate::run(cli.output, io, files, flags.strict);
     }
     if let Command::Authority(step) = &cli.command {
         return identity::replace_authority(io, step);
@@ -167,18 +174,18 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
         ..
     }) = &cli.command
     {
-        return identity::sign_token(io, pki, (name, (*role).into()), *ttl);
+        return identity::sign_token(io, pki, (name, (*role).into()), &flags.owners, *ttl);
     }
     if let Command::Top { .. } = &cli.command {
         top::check()?;
     }
-    let yaml = match &cli.command {
+    let files = match &cli.command {
         Command::Apply(apply) => match apply.file() {
-            Some(file) => config::read_file(file)?,
-            None => String::new(),
+            Some(file) => config::read_files(file)?,
+            None => Vec::new(),
         },
-        Command::Candidate(Candidate::Set { file, .. }) => config::read_file(file)?,
-        _ => String::new(),
+        Command::Candidate(Candidate::Set { file, .. }) => config::read_files(file)?,
+        _ => Vec::new(),
     };
     let mut proof = cli.proof;
     match cli.command {
@@ -238,7 +245,7 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
                 false => follow::past(client, output, io, &wanted).await,
             }
         }
-        Command::Apply(apply) => config::apply_config(client, output, io, &apply, yaml).await,
+        Command::Apply(apply) => apply::run(client, output, io, apply, &flags, files).await,
         Command::Config {
             revision,
             history,
@@ -269,8 +276,8 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
         }
         Command::Drill(Drill::Show { id }) => drill::show(client, output, io, id).await,
         Command::Drill(Drill::Stop { id, why }) => drill::stop(client, output, io, id, why).await,
-        Command::Candidate(Candidate::Set { file, dry_run, by }) => {
-            config::set_candidate(client, output, io, &file, yaml, dry_run, by).await
+        Command::Candidate(Candidate::Set { dry_run, by, .. }) => {
+            config::set_candidate(client, output, io, files, dry_run, by).await
         }
         Command::Candidate(Candidate::Show { service }) => {
             config::show_candidate(client, output, io, service).await
@@ -279,7 +286,7 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
             config::drop_candidate(client, output, io, why).await
         }
         Command::Join(join) => identity::join(client, output, io, join).await,
-        Command::Token(token) => identity::token(client, output, io, token).await,
+        Command::Token(token) => identity::token(client, output, io, token, flags.owners).await,
         Command::Revoke(revoke) => identity::revoke(client, output, io, revoke).await,
         Command::Whoami => identity::whoami(client, output, io).await,
         Command::Login => {

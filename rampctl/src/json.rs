@@ -29,6 +29,7 @@ named! {
     OverrideBackendResponse WatchBackendsResponse
     ClearEndpointDrainResponse DrainEndpointResponse GetOutageResponse ListEndpointDrainsResponse
     ListHostsResponse ListOutagesResponse ListTokensResponse
+    ChangeConfigResponse ListRolloutsResponse Rollout
     ListSplitsResponse ResumeSplitResponse RollBackSplitResponse
     GetShadowReportResponse ListRegionsResponse PredictLossResponse
 }

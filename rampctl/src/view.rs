@@ -15,6 +15,7 @@ pub(crate) mod history;
 pub(crate) mod outages;
 pub(crate) mod plans;
 pub(crate) mod regions;
+pub(crate) mod rollouts;
 pub(crate) mod services;
 pub(crate) mod splits;
 pub(crate) mod status;

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use breaker_core::AgentId;
 use http::HeaderMap;
-use identity::{Certificate, Claims, Holder, JoinToken, PersonToken, Role};
+use identity::{Certificate, Claims, Holder, JoinToken, OwnerToken, PersonToken, Role};
 use tonic::Status;
 
 use super::{
@@ -152,7 +152,14 @@ impl Access {
             }
             return Ok(Who::Known(known));
         }
-        let checked = PersonToken::check(token, &pki.current().roots, now);
+        let roots = &pki.current().roots;
+        let checked = match token.starts_with(OwnerToken::KIND) {
+            true => OwnerToken::check(token, roots, now).map(|limited| PersonToken {
+                role: Role::Viewer,
+                ..limited.person
+            }),
+            false => PersonToken::check(token, roots, now),
+        };
         let token = checked.map_err(|error| error.to_string())?;
         let known = Known {
             holder: token.holder(),

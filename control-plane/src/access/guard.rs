@@ -60,8 +60,12 @@ where
         });
         let path = request.uri().path();
         let access = &self.plane.access;
-        match access.authorise(path, request.headers(), &peer, SystemTime::now()) {
-            Ok(who) => {
+        match access.authorise_with_owners(path, request.headers(), &peer, SystemTime::now()) {
+            Ok((who, roles, only)) => {
+                request.extensions_mut().insert(roles);
+                if let Some(owners) = only {
+                    request.extensions_mut().insert(owners);
+                }
                 request.extensions_mut().insert(who.clone());
                 let aliases = who
                     .known()

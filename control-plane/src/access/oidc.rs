@@ -4,10 +4,10 @@
 mod claims;
 mod roles;
 
-use std::{path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use identity::{
-    Holder,
+    Holder, Role,
     expiry::Expiry,
     jwt::{KeySource, Keys, TokenFault},
 };
@@ -25,6 +25,8 @@ pub struct Oidc {
     issuer: String,
     audience: String,
     roles: Vec<RoleRule>,
+    /// Roles that hold for one owner only.
+    pub(crate) of_owners: Vec<(RoleRule, String)>,
     keys: Keys,
 }
 
@@ -41,6 +43,7 @@ impl Oidc {
             issuer: issuer.to_owned(),
             audience: audience.to_owned(),
             roles,
+            of_owners: Vec::new(),
             keys,
         })
     }
@@ -100,7 +103,15 @@ impl Oidc {
         let name = claims::names(claims).into_iter().next();
         let name = name.unwrap_or_else(|| "unnamed".to_owned());
         let met = self.roles.iter().filter(|rule| rule.is_met_by(claims));
-        let Some(role) = met.map(|rule| rule.role).max() else {
+        let has_owner = self
+            .of_owners
+            .iter()
+            .any(|(rule, _)| rule.is_met_by(claims));
+        let Some(role) = met
+            .map(|rule| rule.role)
+            .max()
+            .or(has_owner.then_some(Role::Viewer))
+        else {
             let why = match claims.get("_claim_names") {
                 Some(_) => {
                     ": the provider left the groups out, as there are too many; use its app roles"
@@ -116,6 +127,20 @@ impl Oidc {
             made: claims::time(&claims["iat"]).min(std::time::SystemTime::now()),
             until: claims::time(&claims["exp"]),
         })
+    }
+
+    /// The highest role of a token for each owner.
+    pub(super) fn owner_roles(&self, token: &str) -> BTreeMap<String, Role> {
+        let (claims, mut roles) = (claims::read(token).unwrap_or_default(), BTreeMap::new());
+        for (rule, owner) in self
+            .of_owners
+            .iter()
+            .filter(|(rule, _)| rule.is_met_by(&claims))
+        {
+            let role = roles.entry(owner.clone()).or_insert(rule.role);
+            *role = rule.role.max(*role);
+        }
+        roles
     }
 
     /// Reads the keys again if none of them has signed this token: providers use a new key at once.

@@ -46,11 +46,18 @@ pub(super) fn need(path: &str) -> Need {
         | ("rampmeter.v1.ShadowService", "GetShadowReport")
         | ("rampmeter.v1.SplitService", "ListSplits")
         | ("rampmeter.v1.OperatorService", "GetConfig")
+        | ("rampmeter.v1.ConfigService", "CheckConfig" | "ListOwners" | "GetUnrouted")
+        | ("rampmeter.v1.RolloutService", "ListRollouts")
         | ("rampmeter.v1.IdentityService", "ListRevocations") => Need::Role(Role::Viewer),
         (
             "rampmeter.v1.OperatorService",
             "OverrideBackend" | "ClearOverride" | "DrainRegion" | "ClearDrain" | "ApprovePlan"
             | "StartDrill" | "StopDrill",
+        )
+        | ("rampmeter.v1.ConfigService", "RevertConfig")
+        | (
+            "rampmeter.v1.RolloutService",
+            "PauseRollout" | "ResumeRollout" | "PromoteRollout" | "AbortRollout",
         )
         | ("rampmeter.v1.RegionService", "DrainMovableServices")
         | ("rampmeter.v1.SplitService", "RollBackSplit" | "ResumeSplit")
@@ -59,6 +66,14 @@ pub(super) fn need(path: &str) -> Need {
         }
         _ => Need::Role(Role::Admin),
     }
+}
+
+/// A call that needs a viewer.
+pub(super) const VIEWERS_CALL: &str = "/rampmeter.v1.FleetService/GetFleet";
+
+/// Whether a role for some owners is enough. The test of every call against every token checks their handlers.
+pub(super) fn is_open_to_owners(path: &str) -> bool {
+    need(path) == Need::Role(Role::Operator) || path == "/rampmeter.v1.ConfigService/ChangeConfig"
 }
 
 /// Whether this call is a health check.

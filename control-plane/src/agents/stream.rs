@@ -102,6 +102,9 @@ fn leave(plane: &Plane, session: &Session, end: &reading::End) {
 /// Removes an agent whose stream has ended, with its figures.
 pub(crate) fn forget(plane: &Plane, session: &Session, goodbye: bool) {
     plane.agents.leave(session, goodbye);
+    if goodbye {
+        plane.rollouts.note_goodbye(session);
+    }
     // Unless it has a newer stream already.
     if plane.agents.get(&session.who.agent).is_none() {
         plane.figures.forget(&session.who.agent);

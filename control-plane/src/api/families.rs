@@ -1,5 +1,6 @@
 //! All metrics of a replica, for `/metrics` and for a collector.
 
+mod changes;
 mod regions;
 mod services;
 
@@ -18,6 +19,7 @@ pub fn all(plane: &Plane) -> Families {
     replica(plane, &mut all);
     backends(plane, &mut all);
     add_outages(plane, &mut all);
+    changes::add(plane, &mut all);
     regions::add(plane, &mut all);
     services::add(plane, &mut all);
     quota::add_metrics(plane, &mut all);

@@ -1,5 +1,6 @@
 //! gRPC services for readers and operators.
 
+pub(super) mod configs;
 mod endpoints;
 pub mod fleet;
 mod history;
@@ -8,6 +9,7 @@ pub mod identity;
 pub mod operator;
 mod paging;
 mod regions;
+mod rollouts;
 mod splits;
 
 #[doc(hidden)]
@@ -15,18 +17,20 @@ pub use crate::status;
 use std::sync::Arc;
 
 use rampmeter_api::v1::{
-    endpoint_service_server::EndpointServiceServer, fleet_service_server::FleetServiceServer,
-    history_service_server::HistoryServiceServer, host_service_server::HostServiceServer,
-    identity_service_server::IdentityServiceServer, operator_service_server::OperatorServiceServer,
+    config_service_server::ConfigServiceServer, endpoint_service_server::EndpointServiceServer,
+    fleet_service_server::FleetServiceServer, history_service_server::HistoryServiceServer,
+    host_service_server::HostServiceServer, identity_service_server::IdentityServiceServer,
+    operator_service_server::OperatorServiceServer,
+    owner_token_service_server::OwnerTokenServiceServer,
     region_service_server::RegionServiceServer, revocation_service_server::RevocationServiceServer,
-    shadow_service_server::ShadowServiceServer, split_service_server::SplitServiceServer,
-    token_service_server::TokenServiceServer,
+    rollout_service_server::RolloutServiceServer, shadow_service_server::ShadowServiceServer,
+    split_service_server::SplitServiceServer, token_service_server::TokenServiceServer,
 };
 use tonic::service::Routes;
 
 use self::{
-    endpoints::Endpoints, fleet::Reader, history::History, hosts::Hosts, identity::Identities,
-    operator::Operator, regions::Regions, splits::Splits,
+    configs::Configs, endpoints::Endpoints, fleet::Reader, history::History, hosts::Hosts,
+    identity::Identities, operator::Operator, regions::Regions, rollouts::Rollouts, splits::Splits,
 };
 use crate::plane::Plane;
 
@@ -41,6 +45,12 @@ pub fn all(plane: &Arc<Plane>) -> Routes {
         .add_service(IdentityServiceServer::new(Identities::new(plane.clone())))
         .add_service(RevocationServiceServer::new(Identities::new(plane.clone())))
         .add_service(TokenServiceServer::new(Identities::new(plane.clone())))
+        .add_service(OwnerTokenServiceServer::new(Identities::new(plane.clone())))
+        .add_service(
+            ConfigServiceServer::new(Configs(plane.clone()))
+                .max_decoding_message_size(OPERATOR_MESSAGE),
+        )
+        .add_service(RolloutServiceServer::new(Rollouts(plane.clone())))
         .add_service(EndpointServiceServer::new(Endpoints(plane.clone())))
         .add_service(SplitServiceServer::new(Splits(plane.clone())))
         .add_service(HistoryServiceServer::new(History(plane.clone())))

@@ -2,11 +2,12 @@
 
 use std::{fmt, time::SystemTime};
 
+use prost::Message;
 use rampmeter_api::v1;
 
 use crate::{
     access, config,
-    journal::AnyTable,
+    journal::{AnyTable, Record},
     plane::Plane,
     store::{AccessRecord, ConfigRecord, codec},
 };
@@ -112,6 +113,21 @@ pub(super) fn in_words(kinds: &[Kind]) -> String {
 pub(super) fn config_of(backup: &v1::Backup) -> Option<ConfigRecord> {
     let record = codec::decode_config(Kind::Config.records(backup).first()?).ok();
     record.filter(config::is_plausible)
+}
+
+/// The same with the digests of rollouts, whose files a restart may have found on its disk.
+pub(super) fn config_with_staged(backup: &v1::Backup) -> Option<ConfigRecord> {
+    let (mut record, rollouts) = (
+        config_of(backup)?,
+        Kind::Journal(v1::Rollout::KIND).records(backup),
+    );
+    record.digests.extend(
+        rollouts
+            .iter()
+            .flat_map(|bytes| v1::Rollout::decode(&bytes[..]))
+            .map(|rollout| rollout.input_digest),
+    );
+    Some(record)
 }
 
 fn revocations_of(backup: &v1::Backup) -> AccessRecord {

@@ -43,7 +43,15 @@ impl Providers {
     /// Adds its flags, and lets the released ones take lists. `Args` gets the first of each.
     pub(super) fn augment(command: Command) -> Command {
         let several = |arg: Arg| arg.action(ArgAction::Append).value_delimiter(',');
-        let first = |text: &str| RoleRule::parse_list(text).map(|mut rules| rules.swap_remove(0));
+        let first = |text: &str| {
+            RoleRule::parse_list(text).map(|mut rules| match rules.swap_remove(0) {
+                (rule, None) => rule,
+                (rule, Some(_)) => RoleRule {
+                    role: identity::Role::Viewer,
+                    ..rule
+                },
+            })
+        };
         Self::augment_args(command)
             .mut_arg("oidc_issuer", several)
             .mut_arg("oidc_audience", several)
@@ -83,13 +91,17 @@ impl Providers {
             let (of, rest) = self.split(value);
             (of.unwrap_or(&self.issuers[0]) == issuer).then(|| rest.to_owned())
         };
-        let mut roles = Vec::new();
+        let (mut roles, mut of_owners) = (Vec::new(), Vec::new());
         for list in &self.roles {
-            for rule in RoleRule::parse_list(list)? {
-                roles.extend(own(&rule.claim).map(|claim| RoleRule { claim, ..rule }));
+            for (rule, owner) in RoleRule::parse_list(list)? {
+                let rule = own(&rule.claim).map(|claim| RoleRule { claim, ..rule });
+                match owner {
+                    None => roles.extend(rule),
+                    owner => of_owners.extend(rule.zip(owner)),
+                }
             }
         }
-        if roles.is_empty() {
+        if roles.is_empty() && of_owners.is_empty() {
             tracing::warn!(
                 "nobody of {issuer} has a role: add --oidc-role '{issuer}#CLAIM=VALUE=ROLE'"
             );
@@ -106,8 +118,9 @@ impl Providers {
             .or(audience(None)?)
             .unwrap_or(DEFAULT_AUDIENCE);
         let token = self.oidc_token_file.iter().find_map(|value| own(value));
-        Ok(Oidc::new(issuer, audience, roles)?
-            .with_files(self.oidc_ca.clone(), token.map(PathBuf::from)))
+        let mut provider = Oidc::new(issuer, audience, roles)?;
+        provider.of_owners = of_owners;
+        Ok(provider.with_files(self.oidc_ca.clone(), token.map(PathBuf::from)))
     }
 
     /// The issuer that a value names, if any, and the rest.

@@ -1,15 +1,20 @@
 //! A configuration beside the one in force: checked as if it were to be applied,
 //! kept in the same record, and without effect.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
 use breaker_core::BackendName;
 use bytes::Bytes;
-use fleet_config::{FleetConfig, FleetFile};
+use fleet_config::{
+    files::{File, Files},
+    model,
+};
 use prost::Message;
 use rampmeter_api::v1;
 
-use super::{Applied, ApplyError, InForce, InUse, Submission, history, in_words, refresh, sync};
+use super::{
+    Applied, ApplyError, InForce, InUse, commit::by, history, in_words, off_runtime, refresh, sync,
+};
 use crate::{
     events::{self, Caller},
     plane::Plane,
@@ -29,12 +34,7 @@ pub async fn set_candidate(
     expected: u64,
     validate_only: bool,
 ) -> Result<Applied, ApplyError> {
-    let submission = Submission {
-        yaml,
-        source,
-        caller: caller.into(),
-    };
-    let (file, text) = submission.parse()?;
+    let (caller, files): (Caller, _) = (caller.into(), [File::new("the file", yaml)]);
     refresh(plane).await?;
     let live = plane.in_force().ok_or(ApplyError::NothingLive)?;
     if expected != 0 && expected != live.revision {
@@ -43,8 +43,14 @@ pub async fn set_candidate(
             expected,
         });
     }
-    check_backends(&live.config, &file.config)?;
-    let changes = live.changes_by(&file);
+    let known = live.clone();
+    let read = move || {
+        let (file, text) = Files::parse(&files)?.assemble(Some(&known.yaml))?;
+        check_backends(&known.file, &file)
+            .map(|()| (known.file.changes_to(&file), Arc::new(file), text))
+    };
+    let (changes, file, text) = off_runtime(yaml.len() + live.yaml.len(), read).await?;
+    let warnings = Vec::from_iter(not_judged(&changes));
     if !validate_only {
         let record = store::Candidate {
             yaml: text.to_string(),
@@ -54,12 +60,12 @@ pub async fn set_candidate(
         let summary = format!(
             "a candidate was set beside revision {} {}: {}",
             live.revision,
-            submission.by(plane),
+            by(plane, source, &caller),
             in_words(&changes)
         );
         let kind = v1::EventKind::CandidateSet;
         let mut event = events::of_config(plane, kind, summary, source);
-        submission.caller.sign(&mut event);
+        caller.sign(&mut event);
         put(plane, &live, Some((record, file)), event).await?;
     }
     Ok(Applied {
@@ -67,10 +73,20 @@ pub async fn set_candidate(
         changes,
         applied: !validate_only,
         digest: history::digest(&text),
-        // It cuts no agent off.
-        warnings: Vec::new(),
+        warnings,
         kept: InUse::default(),
     })
+}
+
+/// A sentence about the changes that a candidate says nothing of.
+pub(crate) fn not_judged(changes: &[String]) -> Option<String> {
+    let others = Vec::from_iter(
+        changes
+            .iter()
+            .filter(|line| !line.contains(".breaker."))
+            .cloned(),
+    );
+    (!others.is_empty()).then(|| format!("a candidate judges only breaker settings, so this is not judged (`rampctl apply --dry-run` and `--staged` do that): {}", in_words(&others)))
 }
 
 /// Ends the candidate.
@@ -94,7 +110,7 @@ pub async fn drop_candidate(plane: &Plane, caller: &Caller) -> Result<(), ApplyE
 async fn put(
     plane: &Plane,
     live: &InForce,
-    candidate: Option<(store::Candidate, FleetFile)>,
+    candidate: Option<(store::Candidate, Arc<model::Fleet>)>,
     event: v1::Event,
 ) -> Result<(), ApplyError> {
     let next = live.beside(candidate);
@@ -114,9 +130,12 @@ async fn put(
 }
 
 /// It is judged by what the live backends do, so it must have them, and no others.
-fn check_backends(live: &FleetConfig, candidate: &FleetConfig) -> Result<(), ApplyError> {
-    let names = |config: &FleetConfig| -> BTreeSet<BackendName> {
-        config.backends().map(|(name, ..)| name.clone()).collect()
+fn check_backends(live: &model::Fleet, candidate: &model::Fleet) -> Result<(), ApplyError> {
+    let names = |config: &model::Fleet| -> BTreeSet<BackendName> {
+        config
+            .backends()
+            .map(|backend| backend.name.clone())
+            .collect()
     };
     let (live, candidate) = (names(live), names(candidate));
     let missing: Vec<_> = live.difference(&candidate).collect();

@@ -1,4 +1,4 @@
-//! `--config FILE`: read at the start, then watched.
+//! `--config`, a file or a folder: read at the start, then watched.
 //!
 //! At the start the store may hold another configuration. A file that the fleet
 //! has replaced since is an old one, left on a host that missed a change, or put
@@ -8,23 +8,31 @@
 //! with those of other replicas.
 
 use std::{
-    cell::LazyCell,
     path::{Path, PathBuf},
     time::Duration,
 };
 
 use breaker_core::Timestamp;
 use bytes::Bytes;
+use fleet_config::{
+    ConfigErrors,
+    files::{self, File, Files},
+};
 use prost::Message;
 use rampmeter_api::v1;
 
 use super::{
-    Applied, ApplyError, InForce, InUse, apply, history::digest, merge::AT_START, refresh,
+    ApplyError, Change, ChangeError, InForce, InUse,
+    change::{Changed, digest_of_parts},
+    history::{digest, input_digest},
+    merge::{self, AT_START},
+    off_runtime, refresh, sync,
 };
 use crate::{
     events::{self, Caller},
     plane::{Plane, pause},
-    store::{About, FileStanding},
+    rollouts,
+    store::{About, ConfigChange, ConfigRecord, FileStanding},
 };
 
 /// How often the file is looked at.
@@ -38,8 +46,8 @@ const REFRESH_EVERY: u32 = 5;
 #[derive(Debug, Clone)]
 pub struct ConfigFile {
     path: PathBuf,
-    yaml: String,
-    /// The digest of the text as it would be in force; empty if it is invalid.
+    files: Vec<File>,
+    /// Empty if it is invalid.
     digest: String,
 }
 
@@ -49,50 +57,53 @@ impl ConfigFile {
     /// # Errors
     /// Why it cannot be read, or everything that is wrong in it.
     pub fn read(path: &Path) -> Result<Self, String> {
-        let yaml = read(path)?;
-        let name = path.display().to_string();
-        let read = fleet_config::FleetConfig::parse_respelled(&yaml, &name);
-        let digest = read.map(|(_, text)| digest(&text));
+        let files = read(path)?;
         Ok(Self {
             path: path.to_owned(),
-            digest: digest.map_err(|errors| errors.to_string())?,
-            yaml,
+            digest: digest_of(&files).map_err(|errors| errors.to_string())?,
+            files,
         })
+    }
+
+    fn size(&self) -> usize {
+        self.files.iter().map(|file| file.text.len()).sum()
     }
 
     fn source(&self) -> String {
         format!("file:{}", self.path.display())
     }
 
-    async fn apply(&self, plane: &Plane, at_start: bool) -> Result<Applied, ApplyError> {
+    async fn apply(&self, plane: &Plane, at_start: bool) -> Result<Changed, ChangeError> {
         let reason = if at_start { AT_START } else { "" }.to_owned();
         let caller = Caller {
             reason,
             ..Caller::default()
         };
-        match apply(plane, &self.yaml, &self.source(), &caller, 0, false).await {
+        let change = Change {
+            files: self.files.clone(),
+            source: self.source(),
+            caller,
+            ..Change::default()
+        };
+        match change.clone().make(plane).await {
             // Another replica was faster, perhaps with the same file.
-            Err(ApplyError::Conflict { .. }) => {
-                apply(plane, &self.yaml, &self.source(), &caller, 0, false).await
-            }
+            Err(ChangeError::Apply(ApplyError::Conflict { .. })) => change.make(plane).await,
             done => done,
         }
     }
 }
 
-fn read(path: &Path) -> Result<String, String> {
-    let name = path.display();
-    let size = std::fs::metadata(path)
-        .map_err(|e| format!("{name}: {e}"))?
-        .len();
-    if size > fleet_config::MAX_FILE_BYTES as u64 {
-        let allowed = fleet_config::MAX_FILE_BYTES;
-        return Err(format!(
-            "{name}: {size} bytes: at most {allowed} are allowed"
-        ));
+fn read(path: &Path) -> Result<Vec<File>, String> {
+    files::read(path).map_err(|(path, why)| format!("{}: {why}", path.display()))
+}
+
+/// Checks them, and returns what identifies them in the history.
+fn digest_of(files: &[File]) -> Result<String, ConfigErrors> {
+    let parsed = Files::parse(files)?;
+    match parsed.are_partial() {
+        true => parsed.check().map(|_| digest_of_parts(files)),
+        false => parsed.assemble(None).map(|(_, text)| digest(&text)),
     }
-    let bytes = std::fs::read(path).map_err(|e| format!("{name}: {e}"))?;
-    fleet_config::decode(bytes).map_err(|e| format!("{name}: {e}"))
 }
 
 /// Keeps the configuration in force up to date until the process ends: from the
@@ -122,13 +133,17 @@ struct WatchedFile {
     file: ConfigFile,
     /// What the last look found: a file is taken when it is the same at two looks, so
     /// that none is taken while it is written.
-    seen: Result<String, String>,
+    seen: Result<Vec<File>, String>,
     /// The file's content was put in force, or refused for good.
     settled: bool,
     /// The start is over: what comes now is a change.
     started: bool,
     /// When the fleet applied the last file that this disk had.
     reached: Option<Timestamp>,
+    /// The change that it made in an empty store, while a backup may still replace that.
+    provisional: Option<ConfigChange>,
+    /// The rollout that it waits for.
+    waits_for: Option<String>,
     /// Why it is refused; empty if it is not. Reported once.
     refused: String,
     /// Services that it drops and that were kept, with the revision that has them.
@@ -140,11 +155,13 @@ struct WatchedFile {
 impl WatchedFile {
     fn new(file: ConfigFile) -> Self {
         Self {
-            seen: Ok(file.yaml.clone()),
+            seen: Ok(file.files.clone()),
             file,
             settled: false,
             started: false,
             reached: None,
+            provisional: None,
+            waits_for: None,
             refused: String::new(),
             kept: Default::default(),
             means_the_same: None,
@@ -159,20 +176,47 @@ impl WatchedFile {
             self.take(plane).await;
         }
         plane.config_refused.send_replace(!self.refused.is_empty());
-        let fleet = plane.in_force();
-        let problem = fleet.and_then(|fleet| self.problem(&fleet));
+        let mut problem = None;
+        if let Some(fleet) = plane.in_force() {
+            self.follow_backup(plane, &fleet);
+            problem = self.problem(plane, &fleet).await;
+        }
         plane.config_file.send_replace(FileStanding {
             path: self.file.path.display().to_string(),
             problem: problem.unwrap_or_default(),
         });
     }
 
+    /// A provisional file that has given way is a change like any other, unless the fleet has run it before.
+    fn follow_backup(&mut self, plane: &Plane, fleet: &InForce) {
+        if let Some(own) = self.provisional.take_if(|own| fleet.applied < own.applied) {
+            let mut earlier = ConfigRecord {
+                digests: Vec::new(),
+                ..(&**fleet).into()
+            };
+            earlier
+                .changes
+                .retain(|change| change.applied < own.applied);
+            self.settled = merge::ran_before(&earlier, &own, sync::disks(plane));
+        }
+    }
+
     /// Acts on what is on the disk.
     async fn take(&mut self, plane: &Plane) {
         match &self.seen {
             Err(error) => return self.refuse(plane, error.clone()).await,
-            Ok(yaml) if *yaml != self.file.yaml => {
-                self.file.yaml.clone_from(yaml);
+            Ok(files) if *files != self.file.files => {
+                self.file.files.clone_from(files);
+                let files = files.clone();
+                let digest = off_runtime(self.file.size(), move || {
+                    digest_of(&files).unwrap_or_default()
+                })
+                .await;
+                let before = std::mem::replace(&mut self.file.digest, digest);
+                if before != self.file.digest {
+                    rollouts::abort_file(plane, &before).await;
+                }
+                self.waits_for = None;
                 self.settled = false;
                 self.started = true;
             }
@@ -185,18 +229,32 @@ impl WatchedFile {
             }
             return;
         }
+        self.waits_for
+            .take_if(|id| rollouts::open(plane).iter().all(|open| open.id != *id));
+        if self.waits_for.is_some() {
+            return;
+        }
         if !self.settled && self.is_old(plane).await {
             self.settled = true;
             return;
         }
         match self.file.apply(plane, !self.started).await {
-            Ok(applied) => {
+            Ok(Changed {
+                applied, rollout, ..
+            }) => {
+                self.provisional = plane
+                    .fleet()
+                    .and_then(|fleet| fleet.changes.first().cloned())
+                    .filter(merge::is_provisional);
                 self.settled = true;
                 self.started = true;
                 self.refused.clear();
                 self.file.digest = applied.digest;
                 self.reached = plane.fleet().map(|fleet| fleet.applied);
-                let (revision, kept) = (applied.revision, applied.kept);
+                let (revision, kept) = (
+                    rollout.map_or(applied.revision, |rollout| rollout.revision),
+                    applied.kept,
+                );
                 let is_news = !kept.is_empty() && self.kept.1.names().ne(kept.names());
                 if is_news {
                     let text = format!(
@@ -210,7 +268,8 @@ impl WatchedFile {
                 }
                 self.kept = (revision, kept);
             }
-            Err(error @ (ApplyError::Invalid(_) | ApplyError::InUse(_))) => {
+            Err(ChangeError::Busy(rollout)) => self.waits_for = Some(rollout),
+            Err(ChangeError::Apply(error @ (ApplyError::Invalid(_) | ApplyError::InUse(_)))) => {
                 self.settled = matches!(error, ApplyError::Invalid(_));
                 self.file.digest.clear();
                 self.refuse(plane, error.to_string()).await;
@@ -223,8 +282,8 @@ impl WatchedFile {
     /// A kept service may go now, and the configuration has not changed since.
     fn may_have_all(&self, plane: &Plane) -> bool {
         let (revision, kept) = &self.kept;
-        let fleet = plane.fleet().filter(|fleet| fleet.revision == *revision);
-        fleet.is_some_and(|fleet| kept.may_one_go(plane, &fleet.config))
+        let fleet = plane.in_force().filter(|fleet| fleet.revision == *revision);
+        fleet.is_some_and(|fleet| kept.may_one_go(plane, &fleet.file))
     }
 
     /// The fleet has run this file before the start, or before it reached this disk. One that it has replaced since
@@ -241,12 +300,12 @@ impl WatchedFile {
                 let run = fleet
                     .changes
                     .iter()
-                    .find(|change| change.digest == self.file.digest);
+                    .find(|change| input_digest(change) == self.file.digest);
                 self.reached = run.map(|change| change.applied);
-                fleet.digests.contains(&self.file.digest)
+                fleet.has_run(&self.file.digest)
             }
         };
-        if let Some(problem) = self.problem(&fleet).filter(|_| is_old) {
+        if is_old && let Some(problem) = self.problem(plane, &fleet).await {
             let text = format!(
                 "{} {problem}; revision {} stays in force",
                 self.file.source(),
@@ -263,12 +322,7 @@ impl WatchedFile {
         let replaced = fleet.changes.iter().skip(1).rev();
         let mut missed = replaced
             .filter(|change| change.actor.is_empty() && Some(change.applied) > self.reached);
-        // Parsing takes long, and mostly no file was missed.
-        let own = LazyCell::new(|| {
-            let read = fleet_config::FleetConfig::parse_respelled(&self.file.yaml, "");
-            read.map(|(_, text)| digest(&text)).unwrap_or_default()
-        });
-        let Some(change) = missed.find(|change| change.digest == *own) else {
+        let Some(change) = missed.find(|change| input_digest(change) == self.file.digest) else {
             return false;
         };
         // It may have left out files, up to one that was put back.
@@ -278,13 +332,12 @@ impl WatchedFile {
         } else {
             change.applied
         });
-        self.file.digest.clone_from(&change.digest);
         self.refused.clear();
         true
     }
 
     /// Why the file is not what is in force, as it follows its name.
-    fn problem(&mut self, fleet: &InForce) -> Option<String> {
+    async fn problem(&mut self, plane: &Plane, fleet: &InForce) -> Option<String> {
         let (revision, kept) = &self.kept;
         if !self.refused.is_empty() {
             return Some("is refused: `rampctl events` says why".to_owned());
@@ -292,8 +345,16 @@ impl WatchedFile {
         if *revision == fleet.revision && !kept.is_empty() {
             return Some(format!("drops {kept}, which callers use: that stays"));
         }
-        if fleet.digests.first() == Some(&self.file.digest) || self.means(fleet) {
+        if fleet.digests.first() == Some(&self.file.digest) || self.means(fleet).await {
             return None;
+        }
+        if let Some(other) = &self.waits_for {
+            return Some(format!("waits for the end of rollout {other}"));
+        }
+        if let Some(rollout) = rollouts::of_input(plane, &self.file.digest)
+            .filter(|last| last.state() != v1::RolloutState::Done)
+        {
+            return (!rollout.is_open()).then(|| format!("is not in force, as its rollout {} did not finish: mend it, or try again with `rampctl apply`", rollout.id));
         }
         Some(match fleet.had(&self.file.digest) {
             Some(earlier) => format!(
@@ -308,7 +369,7 @@ impl WatchedFile {
     }
 
     /// Whether the file means the configuration in force. Parsing takes long, so it is done once.
-    fn means(&mut self, fleet: &InForce) -> bool {
+    async fn means(&mut self, fleet: &InForce) -> bool {
         let known = self.means_the_same.as_ref();
         let known = known.filter(|(digest, revision, _)| {
             (digest, *revision) == (&self.file.digest, fleet.revision)
@@ -316,10 +377,13 @@ impl WatchedFile {
         if let Some((.., same)) = known {
             return *same;
         }
-        let path = self.file.path.display().to_string();
-        let read = fleet_config::FleetFile::parse_respelled(&self.file.yaml, &path);
-        let same = read
-            .is_ok_and(|(file, _)| file.config == fleet.config && file.options == fleet.options);
+        let (files, live) = (self.file.files.clone(), fleet.clone());
+        let compare = move || {
+            Files::parse(&files)
+                .and_then(|files| files.assemble(Some(&live.yaml)))
+                .is_ok_and(|(file, _)| live.file.changes_to(&file).is_empty())
+        };
+        let same = off_runtime(self.file.size() + fleet.yaml.len(), compare).await;
         self.means_the_same = Some((self.file.digest.clone(), fleet.revision, same));
         same
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use breaker_core::{BackendName, Timestamp};
-use fleet_config::FleetConfig;
+use fleet_config::model;
 
 use super::Fleet;
 use crate::{
@@ -19,7 +19,7 @@ const DIGESTS_KEPT: usize = 32;
 const CHANGES_KEPT: usize = crate::store::FILES_KEPT.0;
 
 /// Identifies a file, not against a forger: FNV-1a, 128 bits.
-pub(super) fn digest(yaml: &str) -> String {
+pub(crate) fn digest(yaml: &str) -> String {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
     let hash = yaml.bytes().fold(OFFSET, |hash, byte| {
@@ -81,17 +81,36 @@ pub(super) fn change(
     }
 }
 
+/// Stands before an input's digest. A file on disk has no reason of its own, and older control planes keep that field.
+const INPUT: &str = "; input ";
+
+/// Notes which files on disk led to a change, if they were only a part of its file.
+pub(super) fn set_input_digest(change: &mut ConfigChange, digest: &str) {
+    if change.digest != digest {
+        change.reason.extend([INPUT, digest]);
+    }
+}
+
+/// The digest of what was handed in for a change.
+pub(super) fn input_digest(change: &ConfigChange) -> &str {
+    let noted = change
+        .reason
+        .split_once(INPUT)
+        .filter(|_| change.actor.is_empty());
+    noted.map_or(&change.digest, |(_, digest)| digest)
+}
+
 /// Since when each backend of the file that is put in force `now` is configured.
 pub(super) fn backends_since(
     current: Option<&Fleet>,
-    next: &FleetConfig,
+    next: &model::Fleet,
     now: Timestamp,
 ) -> BTreeMap<String, Timestamp> {
     let since = |name| {
         let known = current.filter(|fleet| fleet.config.backend(name).is_some());
         known.map_or(now, |fleet| fleet.since(name))
     };
-    let names = next.backends().map(|(name, ..)| name);
+    let names = next.backends().map(|backend| &backend.name);
     names
         .map(|name| (name.as_str().to_owned(), since(name)))
         .collect()
@@ -112,9 +131,16 @@ impl Fleet {
             .any(|change| change.revision == record.revision && change.digest != digest)
     }
 
+    pub(super) fn has_run(&self, digest: &String) -> bool {
+        self.digests.contains(digest) || self.had(digest).is_some()
+    }
+
     /// The last revision that had this file.
     pub(super) fn had(&self, digest: &str) -> Option<u64> {
-        let same = self.changes.iter().find(|change| change.digest == digest);
+        let same = self
+            .changes
+            .iter()
+            .find(|change| change.digest == digest || input_digest(change) == digest);
         same.map(|change| change.revision)
     }
 }

@@ -1,13 +1,13 @@
-//! The configuration in force together with the options of its services, which [`Fleet`] has no
-//! field for.
+//! The configuration in force: its model, and the released [`Fleet`].
 
 use std::{
+    collections::HashSet,
     ops::Deref,
     sync::{Arc, OnceLock},
 };
 
 use breaker_core::{BackendName, Tuning};
-use fleet_config::{FleetFile, FleetOptions, diff_with_options, features};
+use fleet_config::{features, model};
 
 use super::{Candidate, Fleet};
 use crate::{
@@ -15,13 +15,14 @@ use crate::{
     store::{self, ConfigRecord},
 };
 
-/// A [`Fleet`] with its options; cheap to clone.
+/// A [`Fleet`] with its model; cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct InForce {
     pub(crate) fleet: Arc<Fleet>,
-    pub(crate) options: FleetOptions,
-    /// The defaults where there is no candidate.
-    pub(crate) candidate_options: FleetOptions,
+    pub(crate) file: Arc<model::Fleet>,
+    /// Empty where there is no candidate.
+    pub(crate) candidate_file: Arc<model::Fleet>,
+    pub(crate) route_keys: Arc<HashSet<u64>>,
     /// By feature level, the file for agents that lack what a service requires.
     for_older_agents: Arc<[Option<String>]>,
     /// Made for the first Envoy.
@@ -38,32 +39,35 @@ impl Deref for InForce {
 
 impl InForce {
     /// A record whose text means `file`.
-    pub(super) fn of(mut record: ConfigRecord, file: FleetFile) -> Self {
+    pub(super) fn of(mut record: ConfigRecord, file: Arc<model::Fleet>) -> Self {
         let candidate = record.candidate.take().and_then(read_candidate);
-        Self::new(Fleet::of(record, file.config), file.options, candidate)
+        let alone = Self {
+            for_older_agents: features::files_by_level(&record.yaml).into(),
+            fleet: Arc::new(Fleet::of(record, file.view())),
+            route_keys: Arc::new(file.routes().map(|entry| entry.route.key()).collect()),
+            clusters: Arc::default(),
+            candidate_file: Arc::default(),
+            file,
+        };
+        if candidate.is_some() {
+            alone.beside(candidate)
+        } else {
+            alone
+        }
     }
 
     /// The same beside another candidate, or none.
-    pub(super) fn beside(&self, candidate: Option<(store::Candidate, FleetFile)>) -> Self {
-        Self::new(Fleet::clone(self), self.options.clone(), candidate)
-    }
-
-    fn new(
-        fleet: Fleet,
-        options: FleetOptions,
-        candidate: Option<(store::Candidate, FleetFile)>,
-    ) -> Self {
-        let (candidate, candidate_options) = candidate
-            .map(|(record, file)| (Candidate::of(record, file.config), file.options))
+    pub(super) fn beside(&self, candidate: Option<(store::Candidate, Arc<model::Fleet>)>) -> Self {
+        let (candidate, file) = candidate
+            .map(|(record, file)| (Candidate::of(record, file.view()), file))
             .unzip();
         Self {
-            for_older_agents: (0..=features::LEVEL)
-                .map(|level| features::file_for(level, &fleet.yaml))
-                .collect(),
-            fleet: Arc::new(Fleet { candidate, ..fleet }),
-            clusters: Arc::default(),
-            options,
-            candidate_options: candidate_options.unwrap_or_default(),
+            fleet: Arc::new(Fleet {
+                candidate,
+                ..Fleet::clone(self)
+            }),
+            candidate_file: file.unwrap_or_default(),
+            ..self.clone()
         }
     }
 
@@ -76,18 +80,17 @@ impl InForce {
 
     /// Its backends by what Envoys call them.
     pub(crate) fn clusters(&self) -> &ClusterIndex {
-        self.clusters
-            .get_or_init(|| ClusterIndex::of(&self.config, &self.options))
+        self.clusters.get_or_init(|| ClusterIndex::of(&self.file))
     }
 
     /// What tunes a backend's breaker.
     pub(crate) fn tuning(&self, name: &BackendName) -> Tuning {
-        self.options.of(name.service()).tuning
+        self.file.service(name.service()).tuning
     }
 
     /// The same by the candidate.
     pub(crate) fn candidate_tuning(&self, name: &BackendName) -> Tuning {
-        self.candidate_options.of(name.service()).tuning
+        self.candidate_file.service(name.service()).tuning
     }
 
     /// The candidate has other breaker settings for a backend.
@@ -96,17 +99,12 @@ impl InForce {
         let live = (self.config.policy(name), self.tuning(name));
         policy.is_some() && (policy, self.candidate_tuning(name)) != live
     }
-
-    /// What a file would change, one line each.
-    pub(super) fn changes_by(&self, next: &FleetFile) -> Vec<String> {
-        diff_with_options((&self.config, &self.options), (&next.config, &next.options))
-    }
 }
 
 /// Another replica, perhaps a newer one, has checked it strictly.
-fn read_candidate(record: store::Candidate) -> Option<(store::Candidate, FleetFile)> {
-    match FleetFile::parse_lenient(&record.yaml, &record.source) {
-        Ok(file) => Some((record, file)),
+fn read_candidate(record: store::Candidate) -> Option<(store::Candidate, Arc<model::Fleet>)> {
+    match model::Fleet::parse_lenient(&record.yaml, &record.source) {
+        Ok(file) => Some((record, Arc::new(file))),
         Err(errors) => {
             tracing::error!(%errors, "the store's candidate cannot be read: it is not judged");
             None

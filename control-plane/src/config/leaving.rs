@@ -1,12 +1,15 @@
 //! Services that a file drops while callers use them: removing one must be deliberate, and a
 //! file that was cut short does not.
 
-use std::fmt;
+use std::{collections::HashSet, fmt, sync::Arc};
 
 use breaker_core::ids::ServiceName;
-use fleet_config::{FleetConfig, FleetFile, Route, Service};
+use fleet_config::{
+    files::{File, Files},
+    model::{self, Route, Service},
+};
 
-use super::Fleet;
+use super::{Fleet, Revision};
 use crate::plane::Plane;
 
 /// Services that callers use, and how many requests a second they want.
@@ -15,9 +18,10 @@ pub struct InUse(Vec<(ServiceName, f64)>);
 
 impl InUse {
     /// Services in use of which `next` has neither the name nor all routes.
-    pub(super) fn dropped(plane: &Plane, live: &FleetConfig, next: &FleetConfig) -> Self {
+    pub(super) fn dropped(plane: &Plane, live: &model::Fleet, next: &model::Fleet) -> Self {
+        let keys: HashSet<_> = next.routes().map(|entry| entry.route.key()).collect();
         let dropped = live.services.iter().filter(|(name, service)| {
-            let gone = |route: &Route| !next.services.values().any(|s| has_route(s, route));
+            let gone = |route: &Route| !keys.contains(&route.key());
             !next.services.contains_key(*name) && service.routes.iter().any(gone)
         });
         let used = dropped.filter_map(|(name, service)| {
@@ -36,7 +40,7 @@ impl InUse {
     }
 
     /// Callers left one of them, or an operator drained it: it may go now.
-    pub(super) fn may_one_go(&self, plane: &Plane, live: &FleetConfig) -> bool {
+    pub(super) fn may_one_go(&self, plane: &Plane, live: &model::Fleet) -> bool {
         let is_used = |name: &ServiceName| {
             let service = live.services.get(name);
             service.is_some_and(|service| wanted(plane, name, service).is_some())
@@ -45,18 +49,20 @@ impl InUse {
     }
 
     /// A file with these services as they are in force; `None` if they do not fit in.
-    pub(super) fn kept_in(
-        &self,
-        next: (&FleetFile, &str),
-        live: &Fleet,
-    ) -> Option<(FleetFile, String)> {
-        let (FleetFile { config, .. }, text) = next;
+    pub(super) fn kept_in(&self, next: Revision, live: &Fleet) -> Option<Revision> {
         let names = Vec::from_iter(self.0.iter().map(|(name, _)| name.as_str()));
-        let text = fleet_config::with_services_of(text, &live.yaml, &names)?;
-        let kept = FleetFile::parse(&text, "the file with the services kept").ok()?;
-        let same = |(name, service): (_, &Service)| kept.config.services.get(name) == Some(service);
-        let rest_is_same = kept.config.pops == config.pops && config.services.iter().all(same);
-        rest_is_same.then_some((kept, text))
+        let text = fleet_config::with_services_of(&next.text, &live.yaml, &names)?;
+        let kept = Files::parse(&[File::new("", &text)])
+            .and_then(|files| files.assemble(None))
+            .ok()?
+            .0;
+        let same = |(name, service): (_, &Service)| kept.services.get(name) == Some(service);
+        let rest_is_same = kept.pops == next.file.pops && next.file.services.iter().all(same);
+        rest_is_same.then(|| Revision {
+            file: Arc::new(kept),
+            text,
+            ..next
+        })
     }
 }
 
@@ -80,11 +86,4 @@ fn wanted(plane: &Plane, name: &ServiceName, service: &Service) -> Option<f64> {
     let drained = service.backends.keys().all(|r| drains.contains_key(r));
     let wanted = seen.figures.demand().total() + seen.figures.rates.over_quota;
     (wanted > 0.0 && !drained).then_some(wanted)
-}
-
-/// It matches the same requests.
-fn has_route(service: &Service, route: &Route) -> bool {
-    let conditions = |r: &Route| (r.hosts.clone(), r.path.clone(), r.methods.clone());
-    let mut routes = service.routes.iter();
-    routes.any(|own| conditions(own) == conditions(route) && own.headers == route.headers)
 }

@@ -7,11 +7,15 @@ use std::time::Duration;
 
 use breaker_core::Timestamp;
 
-use super::history;
+use super::history::{self, input_digest};
 use crate::store::{ConfigChange, ConfigRecord};
 
 /// Marks a change that a replica makes as it starts. It is stored as the reason, which older control planes keep.
 pub(super) const AT_START: &str = "found at the start";
+
+/// Marks the first file of an empty store, if it has `rollout` or `owners`. It gives way to any earlier copy, and is then
+/// applied to that as a change: in stages, and with the teams' services.
+pub(super) const PROVISIONAL: &str = "found at the start, provisional";
 
 /// For so long after an emptied store got its first file, agents may show which fleet it was.
 const RECOGNISED_WITHIN: Duration = Duration::from_mins(10);
@@ -30,7 +34,7 @@ pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -
     let rank = |one: &ConfigRecord, other| {
         (
             follows(one, other),
-            decided(one, other, disks),
+            decided(one, other, disks).filter(|_| !gives_way(one, other)),
             one.revision,
         )
     };
@@ -68,6 +72,14 @@ fn follows(one: &ConfigRecord, other: &ConfigRecord) -> bool {
     one.changes.iter().any(is_it)
 }
 
+fn gives_way(one: &ConfigRecord, other: &ConfigRecord) -> bool {
+    one.changes.first().is_some_and(is_provisional) && other.applied < one.applied
+}
+
+pub(super) fn is_provisional(change: &ConfigChange) -> bool {
+    change.actor.is_empty() && change.reason.starts_with(PROVISIONAL)
+}
+
 /// When somebody last decided about `one`.
 fn decided(one: &ConfigRecord, other: &ConfigRecord, disks: Disks) -> Option<Timestamp> {
     // The first release kept no changes.
@@ -84,18 +96,21 @@ fn decided(one: &ConfigRecord, other: &ConfigRecord, disks: Disks) -> Option<Tim
 
 /// Older control planes give no reason.
 fn is_at_start(change: &ConfigChange) -> bool {
-    change.actor.is_empty() && (change.reason == AT_START || change.revision == 1)
+    change.actor.is_empty() && (change.reason.starts_with(AT_START) || change.revision == 1)
 }
 
-fn ran_before(record: &ConfigRecord, change: &ConfigChange, disks: Disks) -> bool {
+pub(super) fn ran_before(record: &ConfigRecord, change: &ConfigChange, disks: Disks) -> bool {
     let mut changes = record.changes.iter();
     let run = match disks {
         Disks::One => changes.find(|run| run.actor.is_empty()),
-        Disks::Several => changes.rfind(|run| run.digest == change.digest),
+        Disks::Several => changes.rfind(|run| input_digest(run) == input_digest(change)),
     };
     match run {
-        Some(run) => run.digest == change.digest && run.applied < change.applied,
-        None => record.digests.contains(&change.digest),
+        Some(run) => input_digest(run) == input_digest(change) && run.applied < change.applied,
+        None => record
+            .digests
+            .iter()
+            .any(|known| known == input_digest(change)),
     }
 }
 
@@ -104,7 +119,7 @@ mod tests {
     use super::*;
     use crate::events::Caller;
 
-    /// From changes, oldest first: a file's letter; `s` at a start, `d` on disk later, or `h` by hand; the minute.
+    /// From changes, oldest first: a file's letter; `s` at a start, `p` provisional, `d` on disk later, or `h` by hand; the minute.
     fn record(changes: &str) -> ConfigRecord {
         changes
             .split(' ')
@@ -112,6 +127,7 @@ mod tests {
                 let (yaml, mut caller) = (change[..1].to_owned(), Caller::default());
                 match &change[1..2] {
                     "s" => caller.reason = AT_START.to_owned(),
+                    "p" => caller.reason = PROVISIONAL.to_owned(),
                     "h" => caller.actor = "ana".to_owned(),
                     _ => {}
                 }
@@ -137,6 +153,8 @@ mod tests {
     fn the_later_decision_stands_in_any_order_and_merging_again_changes_nothing() {
         use Disks::{One, Several};
         for (what, one, other, disks, expected) in [
+            ("a provisional file", "Ap1 Bh2", "Cp3", One, "B2"),
+            ("two of them", "Ap1", "Cp3", Several, "A2"),
             ("an older dump", "As1 Bh2", "As1", Several, "B2"),
             ("a clock that went back", "As5 Bh2", "As5", Several, "B2"),
             (

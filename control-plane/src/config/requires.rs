@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use fleet_config::{ConfigErrors, FleetConfig, FleetFile, FleetOptions, Kind, features};
+use fleet_config::{ConfigErrors, Kind, features, model::Fleet};
 
 use super::InForce;
 use crate::plane::Plane;
@@ -14,12 +14,10 @@ const NAMED: usize = 20;
 pub(super) fn check(
     plane: &Plane,
     live: Option<&InForce>,
-    next: &FleetFile,
+    next: &Fleet,
 ) -> Result<(), ConfigErrors> {
-    let before = live
-        .map(|live| needs(&live.config, &live.options))
-        .unwrap_or_default();
-    let needs = needs(&next.config, &next.options);
+    let before = live.map(|live| needs(&live.file)).unwrap_or_default();
+    let needs = needs(next);
     match needs
         .difference(&before)
         .find_map(|(feature, _)| old_replicas(plane, feature))
@@ -32,13 +30,9 @@ pub(super) fn check(
 }
 
 /// A sentence for each feature that agents lack, and one for old control planes.
-pub(crate) fn unmet(plane: &Plane, config: &FleetConfig, options: &FleetOptions) -> Vec<String> {
-    let users = users(config, options);
-    let needed = BTreeSet::from_iter(
-        needs(config, options)
-            .into_iter()
-            .map(|(feature, _)| feature),
-    );
+pub(crate) fn unmet(plane: &Plane, fleet: &Fleet) -> Vec<String> {
+    let users = users(fleet);
+    let needed = BTreeSet::from_iter(needs(fleet).into_iter().map(|(feature, _)| feature));
     let old = needed
         .iter()
         .find_map(|feature| old_replicas(plane, feature));
@@ -74,12 +68,12 @@ pub(crate) fn unmet(plane: &Plane, config: &FleetConfig, options: &FleetOptions)
 
 /// The features that every control plane must have, each with what uses it. An agent may lack splits, and then sends
 /// their targets nothing.
-fn needs(config: &FleetConfig, options: &FleetOptions) -> BTreeSet<(String, String)> {
-    let splits = options.splits().into_keys();
+fn needs(fleet: &Fleet) -> BTreeSet<(String, String)> {
+    let splits = fleet.splits().into_keys();
     let mut needs = BTreeSet::from_iter(
         splits.map(|(service, target)| (features::SPLIT.to_owned(), format!("{service} {target}"))),
     );
-    for (feature, services) in users(config, options) {
+    for (feature, services) in users(fleet) {
         needs.extend(
             services
                 .into_iter()
@@ -90,13 +84,10 @@ fn needs(config: &FleetConfig, options: &FleetOptions) -> BTreeSet<(String, Stri
 }
 
 /// The services that require each feature.
-fn users<'c>(
-    config: &'c FleetConfig,
-    options: &FleetOptions,
-) -> BTreeMap<String, BTreeSet<&'c str>> {
+fn users(fleet: &Fleet) -> BTreeMap<String, BTreeSet<&str>> {
     let mut users = BTreeMap::<_, BTreeSet<_>>::new();
-    for service in config.services.keys() {
-        for feature in &options.of(service.as_str()).requires {
+    for service in fleet.services.keys() {
+        for feature in &fleet.service(service.as_str()).requires {
             users
                 .entry(feature.clone())
                 .or_default()
@@ -162,6 +153,6 @@ mod tests {
         let why = "`split`: upgrade old";
         assert!(split("v3", 5).await.unwrap_err().to_string().contains(why));
         let live = plane.in_force().unwrap();
-        assert!(unmet(&plane, &live.config, &live.options)[0].contains(why));
+        assert!(unmet(&plane, &live.file)[0].contains(why));
     }
 }

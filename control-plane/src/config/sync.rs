@@ -5,12 +5,13 @@
 
 use std::sync::{Arc, PoisonError};
 
-use breaker_core::ids::ServiceName;
-use fleet_config::FleetFile;
+use breaker_core::{Timestamp, ids::ServiceName};
+use fleet_config::model;
 
 use super::{
     Fleet, InForce,
     merge::{self, Disks, merge},
+    off_runtime,
 };
 use crate::{
     backup,
@@ -34,7 +35,7 @@ pub async fn refresh(plane: &Plane) -> Result<(), StoreError> {
             (None, Some(own)) => own.into(),
         };
         let is_stored = stored.as_ref() == Some(&next) || repair(plane, stored, &next).await?;
-        if is_stored && take(plane, before.as_ref(), next) {
+        if is_stored && take(plane, before.as_ref(), next).await {
             return Ok(());
         }
     }
@@ -56,7 +57,7 @@ pub(crate) async fn restore(plane: &Plane, copy: &ConfigRecord) {
             Some(own) => merge(&own.into(), copy, disks(plane)),
             None => copy.clone(),
         };
-        if take(plane, before.as_ref(), next) {
+        if take(plane, before.as_ref(), next).await {
             break;
         }
     }
@@ -71,7 +72,7 @@ pub(crate) fn is_same_fleet(plane: &Plane, copy: &ConfigRecord) -> bool {
         .is_some_and(|own| merge::is_same_fleet(&(&*own).into(), copy, plane.clock.now()))
 }
 
-fn disks(plane: &Plane) -> Disks {
+pub(super) fn disks(plane: &Plane) -> Disks {
     match plane.store_name.as_str() {
         "memory" => Disks::One,
         _ => Disks::Several,
@@ -79,15 +80,23 @@ fn disks(plane: &Plane) -> Disks {
 }
 
 /// Puts a record in force, if it is news and can be read. Returns false if `before` is no longer in force.
-fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) -> bool {
+async fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) -> bool {
     if before.is_some_and(|own| is_known(own, &record)) {
         return true;
     }
+    let _only_reader = plane.config_work.reading.lock().await;
+    if !is_in_force(plane, before) {
+        return false;
+    }
+    let (revision, size) = (record.revision, record.yaml.len());
     // Another replica, perhaps a newer one, has checked it strictly.
-    match FleetFile::parse_lenient(&record.yaml, &record.source) {
-        Ok(file) => replace(plane, before, InForce::of(record, file)),
+    let read = move || {
+        model::Fleet::parse_lenient(&record.yaml, &record.source)
+            .map(|file| InForce::of(record, Arc::new(file)))
+    };
+    match off_runtime(size, read).await {
+        Ok(next) => replace(plane, before, next),
         Err(errors) => {
-            let revision = record.revision;
             tracing::error!(revision, %errors, "the store's configuration cannot be read; the one before stays");
             true
         }
@@ -132,13 +141,38 @@ async fn repair(
 
 /// Does nothing, and returns false, if `before` is no longer in force.
 fn replace(plane: &Plane, before: Option<&Arc<Fleet>>, next: InForce) -> bool {
-    let lock = plane.replacing_config.lock();
-    let _lock = lock.unwrap_or_else(PoisonError::into_inner);
-    let unchanged = plane.fleet().as_ref().map(Arc::as_ptr) == before.map(Arc::as_ptr);
-    if unchanged {
-        put_in_force(plane, next);
+    let mut affected = plane
+        .config_work
+        .replacing
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    if !is_in_force(plane, before) {
+        return false;
     }
-    unchanged
+    if let Some(live) = plane.in_force() {
+        affected.extend(
+            live.file
+                .affected_services(&next.file)
+                .into_iter()
+                .map(|name| (name.clone(), (next.revision, next.applied))),
+        );
+        affected.retain(|name, _| next.file.services.contains_key(name));
+    }
+    put_in_force(plane, next);
+    true
+}
+
+fn is_in_force(plane: &Plane, fleet: Option<&Arc<Fleet>>) -> bool {
+    plane.fleet().as_ref().map(Arc::as_ptr) == fleet.map(Arc::as_ptr)
+}
+
+/// The last revision that affected a service since this replica started, and its time.
+pub(crate) fn last_change(plane: &Plane, service: &str) -> Option<(u64, Timestamp)> {
+    let affected = plane.config_work.replacing.lock();
+    affected
+        .unwrap_or_else(PoisonError::into_inner)
+        .get(service)
+        .copied()
 }
 
 fn put_in_force(plane: &Plane, fleet: InForce) {

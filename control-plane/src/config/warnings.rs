@@ -3,20 +3,21 @@
 use std::collections::BTreeMap;
 
 use breaker_core::{PopId, ids::ServiceName};
-use fleet_config::{FleetConfig, FleetFile};
+use fleet_config::model::Fleet;
 
-use super::Fleet;
+use super::InForce;
 use crate::{
     plane::Plane,
     store::{AgentPresence, ReplicaId},
 };
 
 /// A sentence for each.
-pub(super) fn all(plane: &Plane, live: Option<&Fleet>, file: &FleetFile) -> Vec<String> {
-    let (agents, next) = (plane.peers.agents(), &file.config);
+pub(super) fn all(plane: &Plane, live: Option<&InForce>, next: &Fleet) -> Vec<String> {
+    let agents = plane.peers.agents();
     let mut warnings = stranded(&agents, next);
-    warnings.extend(super::requires::unmet(plane, next, &file.options));
-    if let Some(live) = live {
+    warnings.extend(super::requires::unmet(plane, next));
+    if let Some(live) = live.map(|live| &*live.file) {
+        warnings.extend(over_quota(plane, live, next));
         warnings.extend(undrained(plane, live, next));
         warnings.extend(too_small(plane, live, next));
     }
@@ -24,7 +25,7 @@ pub(super) fn all(plane: &Plane, live: Option<&Fleet>, file: &FleetFile) -> Vec<
 }
 
 /// Agents that a file would cut off, as it does not have their POP.
-fn stranded(agents: &[(ReplicaId, AgentPresence)], next: &FleetConfig) -> Vec<String> {
+fn stranded(agents: &[(ReplicaId, AgentPresence)], next: &Fleet) -> Vec<String> {
     let mut pops = BTreeMap::<&PopId, usize>::new();
     for (_, agent) in agents {
         if !next.pops.contains_key(&agent.pop) {
@@ -43,7 +44,7 @@ fn stranded(agents: &[(ReplicaId, AgentPresence)], next: &FleetConfig) -> Vec<St
 
 /// New backends in a region that is drained: a drain holds for the services that it was set for, so
 /// not for one that is added or renamed.
-fn undrained(plane: &Plane, live: &Fleet, next: &FleetConfig) -> Vec<String> {
+fn undrained(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
     let services = plane.board.services.all();
     let drains: BTreeMap<_, _> = services
         .iter()
@@ -51,8 +52,9 @@ fn undrained(plane: &Plane, live: &Fleet, next: &FleetConfig) -> Vec<String> {
         .collect();
     let new = next
         .backends()
-        .filter(|(name, ..)| live.config.backend(name).is_none());
-    let warnings = new.filter_map(|(name, ..)| {
+        .map(|backend| &backend.name)
+        .filter(|name| live.backend(name).is_none());
+    let warnings = new.filter_map(|name| {
         let (region, drain) = drains.iter().find(|(r, _)| r.as_str() == name.region())?;
         Some(format!(
             "{} drains {region}, but {name} is new and gets requests: \
@@ -65,18 +67,23 @@ fn undrained(plane: &Plane, live: &Fleet, next: &FleetConfig) -> Vec<String> {
 }
 
 /// Services whose new capacity is below what callers want now.
-fn too_small(plane: &Plane, live: &Fleet, next: &FleetConfig) -> Vec<String> {
-    let capacity = |config: &FleetConfig, name: &ServiceName| {
+fn too_small(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
+    let capacity = |config: &Fleet, name: &ServiceName| {
         let regions = config.services.get(name)?.backends.values();
         regions
-            .map(|region| region.capacity_rps)
+            .map(|region| {
+                region.capacity_rps.or(region
+                    .capacity_rps_per_endpoint
+                    .filter(|_| !region.is_discovered())
+                    .map(|each| each * region.endpoints.len() as f64))
+            })
             .sum::<Option<f64>>()
     };
     let shrunk = next.services.keys().filter_map(|name| {
         let takes = capacity(next, name)?;
         let seen = plane.board.services.get(name.as_str())?;
         let wanted = seen.figures.demand().total();
-        let is_new = capacity(&live.config, name) != Some(takes);
+        let is_new = capacity(live, name) != Some(takes);
         (is_new && takes < wanted).then(|| {
             format!(
                 "callers want {wanted:.0} requests/s of {name}, and its capacity_rps add up to \
@@ -85,4 +92,32 @@ fn too_small(plane: &Plane, live: &Fleet, next: &FleetConfig) -> Vec<String> {
         })
     });
     shrunk.collect()
+}
+
+/// Services whose new quota is below what callers want now. Callers are known only by the key that is in force.
+fn over_quota(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
+    let lowered = next.services.iter().filter_map(|(name, service)| {
+        let before = live.service(name.as_str()).quota.as_ref();
+        let quota = service.quota.as_ref()?;
+        let before = before.filter(|before| before.key == quota.key);
+        let seen = plane
+            .board
+            .services
+            .get(name.as_str())
+            .filter(|_| before.is_none_or(|before| quota.rate < before.rate))?;
+        let (who, wanted) = match quota.key {
+            None => (
+                "callers want",
+                seen.figures.demand().total() + seen.figures.rates.over_quota,
+            ),
+            Some(_) => ("one caller wants", before.and(plane.quotas.busiest(name))?),
+        };
+        (quota.rate < wanted).then(|| {
+            format!(
+                "{who} {wanted:.0} requests/s of {name}, and its quota is {}: the rest gets 429",
+                quota.rate
+            )
+        })
+    });
+    lowered.collect()
 }

@@ -48,6 +48,8 @@ impl Record for OutageRecord {
         if (other.update_ms, other.end_ms) > (self.update_ms, self.end_ms) {
             std::mem::swap(self, &mut other);
         }
+        (self.revision, self.revision_ms) =
+            (self.revision, self.revision_ms).max((other.revision, other.revision_ms));
         self.failed = self.failed.max(other.failed);
         self.refused = self.refused.max(other.refused);
         self.moved = self.moved.max(other.moved);

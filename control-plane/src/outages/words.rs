@@ -48,6 +48,15 @@ pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
         trials => parts.push(format!("{} trials failed", whole(trials as f64))),
     }
     parts.push(cost(outage));
+    if outage.revision > 0 {
+        let after =
+            Duration::from_millis(outage.start_ms.saturating_sub(outage.revision_ms).max(1000));
+        parts.push(format!(
+            "it began {} after revision {}",
+            span(after),
+            outage.revision
+        ));
+    }
     if outage.shadow {
         parts.push("the mode is SHADOW, so the breaker only watches".to_owned());
     }

@@ -81,6 +81,21 @@ impl Quotas {
         Some(keys)
     }
 
+    /// Requests a second that a service's busiest caller wants.
+    pub(crate) fn busiest(&self, service: &ServiceName) -> Option<f64> {
+        let (quotas, mut keys) = (self.lock(), BTreeMap::<u64, f64>::new());
+        let ShownService { own, others, .. } = quotas.get(service)?;
+        for (key, view) in others
+            .iter()
+            .flat_map(BTreeMap::values)
+            .chain([own])
+            .flatten()
+        {
+            *keys.entry(*key).or_default() += view.wanted;
+        }
+        keys.into_values().reduce(f64::max)
+    }
+
     /// Shows what this replica saw and granted.
     pub(super) fn show(&self, service: &ServiceName, own: Views, granted: f64, reserved: f64) {
         let mut quotas = self.lock();

@@ -27,7 +27,12 @@ use crate::{
 const OVERRIDE: &str = "/rampmeter.v1.OperatorService/OverrideBackend";
 
 /// A call as a script makes it. Other `headers` replace the usual ones.
-async fn call(address: SocketAddr, path: &str, headers: &[&str], body: &Value) -> (u16, Value) {
+pub(crate) async fn call(
+    address: SocketAddr,
+    path: &str,
+    headers: &[&str],
+    body: &Value,
+) -> (u16, Value) {
     let mut head = format!("POST {path} HTTP/1.1\r\nconnection: close\r\n");
     for usual in ["host: 127.0.0.1", "content-type: application/json"] {
         let name = usual.split(':').next().expect("a name");

@@ -13,6 +13,7 @@ mod fleets;
 mod harness;
 mod loops;
 mod operators;
+mod owners;
 mod ports;
 mod probes;
 mod quotas;

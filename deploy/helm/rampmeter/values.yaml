@@ -102,5 +102,6 @@ publicMetrics: false
 # The fleet file, such as the one in docs/install.md; docs/keys.md has every key. It is in force a minute after
 # `helm upgrade` at the latest. Empty: `rampctl apply` puts one into force. Helm sorts the services by name, which then
 # decides between routes that tie. A `helm rollback` that replaces the pods does not bring an earlier file back: use
-# `rampctl apply --revision`.
+# `rampctl apply --revision`. Give it `rollout: {stage_time: 30s}`: a change then takes a minute longer, and is taken back
+# if it hurts callers (docs/rollouts.md). `rampctl rollout` tells, as Helm does not wait for that.
 fleet: {}

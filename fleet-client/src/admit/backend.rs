@@ -207,7 +207,6 @@ pub struct SharedState {
     /// Requests that wait for a slot or a place.
     pub queue: Queue,
     pub stall: Stall,
-    /// Requests that go on to the next standby.
     pub round_trip: RoundTrip,
     /// The released view of the learned limit.
     pub failover: FailoverRoom,

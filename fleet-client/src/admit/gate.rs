@@ -395,12 +395,6 @@ impl Admission<'_> {
         stance.mix.position(self.info.priority, place)
     }
 
-    /// Uniform in [0, 1) over requests, and the same each time for this one.
-    pub(super) fn luck(&self) -> f64 {
-        let nanos = self.gate.clock.nanos_at(self.started);
-        ShedKey::of(&nanos.to_le_bytes()).place(self.regions[0].shared.salt, self.info.client)
-    }
-
     /// Its place within its priority.
     fn place(&self, salt: ShedKey, places: &ByPriority) -> f64 {
         let (priority, next) = (self.info.priority, || places.next(self.info.priority));

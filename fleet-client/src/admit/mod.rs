@@ -1,6 +1,7 @@
 //! What requests and the control side share, without a lock: the admission rule and
 //! the routing that are read, the leases that are claimed, the counts that are written.
 
+pub mod answers;
 pub mod avoid;
 pub mod backend;
 pub mod backpressure;

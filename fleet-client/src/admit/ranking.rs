@@ -1,7 +1,7 @@
 //! A request's priority, shed key, quota key and kind.
 
 use breaker_core::{Priority, shed::ShedKey};
-use fleet_config::{RequestKey, Service};
+use fleet_config::{PriorityRule, Quota, RequestKey, model::Service};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::admit::{request_class::RequestClass, service::RequestInfo};
@@ -21,10 +21,17 @@ pub struct Ranking {
 
 impl Ranking {
     /// For a route with this priority of its own.
-    pub fn new(route: Option<Priority>, service: &Service) -> Self {
-        let rule = &service.priority;
-        let throttle = service.throttle.as_ref();
-        let caller = throttle.and_then(|throttle| throttle.key.as_ref());
+    pub fn of(route: Option<Priority>, service: &Service) -> Self {
+        Self::by(route, &service.priority, service.quota.as_ref())
+    }
+
+    /// The same for a service's released view.
+    pub fn new(route: Option<Priority>, service: &fleet_config::Service) -> Self {
+        Self::by(route, &service.priority, service.throttle.as_ref())
+    }
+
+    fn by(route: Option<Priority>, rule: &PriorityRule, quota: Option<&Quota>) -> Self {
+        let caller = quota.and_then(|quota| quota.key.as_ref());
         Self {
             route,
             header: rule.header.as_deref().and_then(field),

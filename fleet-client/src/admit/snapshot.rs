@@ -4,13 +4,14 @@
 use std::{collections::HashMap, sync::Arc};
 
 use breaker_core::ids::{BackendName, PopId, ServiceName};
-use fleet_config::{FleetConfig, FleetOptions};
+use fleet_config::{FleetConfig, FleetOptions, model::Fleet};
 #[cfg(feature = "cache")]
 use response_cache::store::Store;
 use tokio::sync::Notify;
 
 use crate::{
     admit::{
+        answers::Answers,
         backend::{Backend, BackendIndex},
         dirty_set::DirtySet,
         service::Service,
@@ -24,7 +25,10 @@ use crate::{
 pub struct Snapshot {
     /// Its revision; 0 when it came from a file of this host.
     pub revision: u64,
-    /// The fleet file as validated; `None` until there is one.
+    fleet: Arc<Fleet>,
+    /// What callers get. During a stage they are those of the file in force.
+    pub(crate) answers: Arc<Answers>,
+    /// The released view of the fleet file; `None` until there is one.
     pub config: Option<Arc<FleetConfig>>,
     /// The settings that `config` has no field for.
     pub options: FleetOptions,
@@ -50,6 +54,8 @@ impl Snapshot {
             #[cfg(feature = "cache")]
             cache: Store::new(fleet_config::CacheBytes::default().0),
             revision: 0,
+            fleet: Arc::default(),
+            answers: Arc::default(),
             config: None,
             options: FleetOptions::default(),
             attachment: Attachment::default(),
@@ -79,6 +85,22 @@ impl Snapshot {
         wake: &Arc<Notify>,
     ) -> Self {
         self.next_with(None, revision, config, pop, cores, wake)
+            .with_options(FleetOptions::default())
+    }
+
+    /// The fleet file that requests follow.
+    pub fn fleet(&self) -> &Fleet {
+        &self.fleet
+    }
+
+    /// Where answers are counted.
+    pub fn answers(&self) -> &Arc<Answers> {
+        &self.answers
+    }
+
+    /// Whether its file is that of a rollout, and not the one in force.
+    pub fn is_staged(&self) -> bool {
+        self.config.is_some() && !Arc::ptr_eq(&self.fleet, &self.answers.fleet)
     }
 
     /// The same, with a proxy's settings of backends.
@@ -119,6 +141,8 @@ impl Snapshot {
         });
         Self {
             revision,
+            fleet: Arc::default(),
+            answers: self.answers.clone(),
             services: services.collect(),
             config: Some(config.clone()),
             options: FleetOptions::default(),
@@ -133,8 +157,13 @@ impl Snapshot {
 
     /// The same with the options of its file.
     pub fn with_options(self, options: FleetOptions) -> Self {
+        let fleet = self
+            .config
+            .as_ref()
+            .map(|config| Fleet::of_views(config, &options))
+            .unwrap_or_default();
         for backend in self.backends() {
-            let of_service = options.of(backend.name.service());
+            let of_service = fleet.service(backend.name.service());
             let metric = of_service
                 .load_report
                 .as_ref()
@@ -153,7 +182,7 @@ impl Snapshot {
             .backends
             .first()
             .map_or(1, |backend| backend.shards.len());
-        let splits = options.splits().into_keys().map(|name| {
+        let splits = fleet.splits().into_keys().map(|name| {
             let known = self.splits.get(&name).cloned();
             (
                 name,
@@ -162,6 +191,11 @@ impl Snapshot {
         });
         Self {
             splits: splits.collect(),
+            answers: match Arc::ptr_eq(&fleet, &self.answers.fleet) {
+                true => self.answers.clone(),
+                false => Arc::new(Answers::new(fleet.clone(), cores)),
+            },
+            fleet,
             options,
             ..self
         }

@@ -12,11 +12,8 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use breaker_core::{
-    BackendName, Steering, Timestamp, breaker::TrialOutcome, endpoints::are_replaced,
-    ids::ServiceName,
-};
-use fleet_config::{FleetConfig, FleetFile, Kind};
+use breaker_core::{BackendName, Steering, Timestamp, breaker::TrialOutcome, ids::ServiceName};
+use fleet_config::Kind;
 use rampmeter_api::{
     convert::{decision::Decision, duration_up_to},
     v1,
@@ -26,7 +23,7 @@ use tokio::sync::Notify;
 use crate::{
     admit::{backend::BackendIndex, gate::CoreGate, snapshot::Snapshot},
     clock::{Clock, unix_ms},
-    config::configuration::{ConfigSource, FleetText},
+    config::configuration::ConfigSource,
     extension::{Attachment, Extension, ExtensionSlot},
     fleet::{
         apply::Decisions,
@@ -39,6 +36,8 @@ use crate::{
         report::Pace,
         service_state::ServiceState,
         splits::Splits,
+        stage::Stage,
+        traffic::Traffic,
         usage::Usage,
     },
     health::findings::Findings,
@@ -101,6 +100,8 @@ pub struct Control {
     pub(super) usage: Usage,
     pub(super) endpoint_drains: EndpointDrains,
     pub splits: Splits,
+    pub(super) stage: Stage,
+    pub(super) traffic: Traffic,
     pub(crate) backup: HeldBackup,
     /// Of the backends whose endpoints this agent discovers.
     pub discovery: BTreeMap<BackendName, Discovery>,
@@ -176,6 +177,8 @@ impl Control {
             usage: Usage::default(),
             endpoint_drains: EndpointDrains::default(),
             splits: Splits::default(),
+            stage: Stage::default(),
+            traffic: Traffic::default(),
             backup: HeldBackup::default(),
             discovery: BTreeMap::new(),
             pace: Pace::default(),
@@ -235,166 +238,6 @@ impl Control {
         self.table.load().revision
     }
 
-    // Configuration.
-
-    /// Applies a fleet file from the control plane or the disk, or keeps the current one and
-    /// records why.
-    pub fn install_text(
-        &mut self,
-        source: ConfigSource,
-        text: FleetText,
-        now: Timestamp,
-    ) -> Result<(), String> {
-        let FleetText {
-            revision,
-            yaml,
-            parsed,
-        } = text;
-        let installed = parsed.and_then(|file| self.install_file(source, revision, file, now));
-        self.config_error = installed.clone().err();
-        if installed.is_ok() {
-            self.yaml = Some((revision, yaml));
-            self.unsaved.config |= source == ConfigSource::ControlPlane;
-        }
-        installed
-    }
-
-    /// Whether this text is the configuration in force, and if so takes over its revision. The
-    /// revision alone proves nothing, as a lost store starts again at 1.
-    pub fn keeps(&mut self, config: &v1::Config) -> bool {
-        let running = self.yaml.as_ref();
-        let same = running
-            .is_some_and(|(revision, yaml)| (*revision, yaml) == (config.revision, &config.yaml));
-        if same {
-            self.source = ConfigSource::ControlPlane;
-            self.config_error = None;
-        }
-        same
-    }
-
-    /// Puts a configuration into force, with default options.
-    pub fn install(
-        &mut self,
-        source: ConfigSource,
-        revision: u64,
-        config: FleetConfig,
-        now: Timestamp,
-    ) -> Result<(), String> {
-        self.install_file(source, revision, config.into(), now)
-    }
-
-    /// Puts a fleet file into force.
-    pub fn install_file(
-        &mut self,
-        source: ConfigSource,
-        revision: u64,
-        file: FleetFile,
-        now: Timestamp,
-    ) -> Result<(), String> {
-        let FleetFile {
-            config, options, ..
-        } = file;
-        self.check_pop(&config)?;
-        let slot = self.extension.clone();
-        let extension = slot.lock();
-        let table = self.table.load();
-        let config = Arc::new(config);
-        let next = table
-            .next_with(
-                *extension,
-                revision,
-                config.clone(),
-                &self.identity.pop,
-                self.cores,
-                &self.wake,
-            )
-            .with_options(options);
-        if let Some(proxy) = *extension {
-            proxy.configure(&next, Some(&table));
-        }
-        let mut before = std::mem::take(&mut self.backends);
-        for backend in next.backends() {
-            let Some((service, configured)) = config.backend(&backend.name) else {
-                continue;
-            };
-            let mut watched = match before.remove(&backend.name) {
-                Some(mut watched) => {
-                    watched.set_policy(service);
-                    let old = table
-                        .config
-                        .as_ref()
-                        .and_then(|old| old.backend(&backend.name));
-                    if old
-                        .is_some_and(|(_, old)| are_replaced(&old.endpoints, &configured.endpoints))
-                    {
-                        watched.forget_evidence(now);
-                    }
-                    watched
-                }
-                None => Box::new(BackendState::new(backend.clone(), service, now)),
-            };
-            watched.tuning = next.options.of(backend.name.service()).tuning;
-            let first = next
-                .services
-                .get(backend.name.service())
-                .and_then(|service| service.regions.first());
-            watched.limit_settings.is_standby =
-                first.is_some_and(|first| first.name != backend.name);
-            self.backends.insert(backend.name.clone(), watched);
-        }
-        for gone in before.values_mut() {
-            gone.retire();
-        }
-        self.install_services(&next, now);
-        self.usage.configure(&next);
-        self.splits.configure(&next);
-        self.refresh_all(now);
-        self.table.store(Arc::new(next));
-        self.source = source;
-        self.configure_probes(now);
-        self.apply_endpoint_drains(now);
-        // A backend that returns to the file may have its list of then.
-        for name in Vec::from_iter(self.backends.keys().cloned()) {
-            self.apply_list(&name);
-        }
-        tracing::info!(
-            revision,
-            source = source.as_str(),
-            backends = self.backends.len(),
-            "configuration in force"
-        );
-        Ok(())
-    }
-
-    fn install_services(&mut self, next: &Snapshot, now: Timestamp) {
-        let mut before = std::mem::take(&mut self.services);
-        for (name, service) in &next.services {
-            let steered = match before.remove(name) {
-                Some(mut steered) => {
-                    steered.renew(service.clone());
-                    steered
-                }
-                None => Box::new(ServiceState::new(service.clone(), now)),
-            };
-            self.services.insert(name.clone(), steered);
-        }
-        // A service that returns later with this name is a new one.
-        self.steerings
-            .retain(|name| next.services.contains_key(name));
-    }
-
-    fn check_pop(&self, config: &FleetConfig) -> Result<(), String> {
-        let pop = &self.identity.pop;
-        if config.pops.contains_key(pop.as_str()) {
-            return Ok(());
-        }
-        let known: Vec<&str> = config.pops.keys().map(|pop| pop.as_str()).collect();
-        let known = known.join(", ");
-        Err(format!(
-            "POP {pop:?} of this agent is not in the fleet file: it has {known}"
-        ))
-    }
-
     // Decisions.
 
     /// A stream is up: Welcome came.
@@ -422,6 +265,7 @@ impl Control {
     /// The stream is down, or could not be made.
     pub fn disconnected(&mut self, why: Option<String>) {
         self.link = None;
+        self.enter_stage(v1::Stage::default(), None, self.clock.now());
         self.usage.disconnected();
         self.status.connected = None;
         self.status.last_error = why.or(self.status.last_error.take());
@@ -480,6 +324,7 @@ impl Control {
         self.flush(now);
         self.report_usage(now);
         self.watch_splits(now);
+        self.watch_traffic(now);
     }
 
     /// Adds backends with requests since the last turn, and some others.
@@ -524,7 +369,8 @@ impl Control {
         let alone = alone || !self.fits_elsewhere(name, now);
         self.note_refusing(name, alone, now);
         let (valid_for, stay) = (self.valid_for(name.service()), self.stay_elsewhere(name));
-        let obeys_fleet = self.usage.grants_limits && !self.is_silent();
+        let obeys_fleet =
+            self.usage.grants_limits && !self.is_silent() && !self.stage.isolates(name.service());
         let Some(watched) = self.backends.get_mut(name) else {
             return;
         };
@@ -618,9 +464,13 @@ impl Control {
         if !due.is_empty() {
             link.calm_round.told(now, link.calm);
         }
-        let mut sources = Sources { backends, services };
+        let mut sources = Sources {
+            backends,
+            services,
+            stage: &self.stage,
+        };
         let reported = link.report(due, &mut sources, now);
-        for sent in [reported, link.probes(&mut self.probing, now)] {
+        for sent in [reported, link.probes(&mut self.probing, &self.stage, now)] {
             self.status.report_bytes += sent.bytes;
             self.status.reports += sent.reports;
         }

@@ -167,7 +167,7 @@ impl Control {
     pub(super) fn endpoint_reports(&mut self, now: Timestamp) -> Vec<v1::EndpointsReport> {
         let table = self.table.load();
         let due = self.discovery.iter_mut().filter_map(|(name, discovery)| {
-            table.options.of_backend(name)?.capacity_rps_per_endpoint?;
+            table.fleet().backend(name)?.capacity_rps_per_endpoint?;
             let count = discovery
                 .list
                 .as_ref()

@@ -16,7 +16,10 @@ use rampmeter_api::{
 use tokio::sync::mpsc;
 
 use crate::{
-    fleet::{backend_state::BackendState, report::MAX_REPORT_BYTES, service_state::ServiceState},
+    fleet::{
+        backend_state::BackendState, report::MAX_REPORT_BYTES, service_state::ServiceState,
+        stage::Stage,
+    },
     health::findings::Findings,
 };
 
@@ -89,6 +92,7 @@ pub(crate) enum Due {
 pub(crate) struct Sources<'a> {
     pub(crate) backends: &'a mut BTreeMap<BackendName, Box<BackendState>>,
     pub(crate) services: &'a mut BTreeMap<ServiceName, Box<ServiceState>>,
+    pub(super) stage: &'a Stage,
 }
 
 /// Messages that were queued.
@@ -189,6 +193,9 @@ impl Sources<'_> {
                     return 0;
                 };
                 let (part, its_waits) = (watched.report(now, calm), watched.report_waits(now));
+                if self.stage.isolates(name.service()) {
+                    return 0;
+                }
                 let bytes = part.encoded_len() + its_waits.encoded_len();
                 report.backends.push(part);
                 waits.push(its_waits);
@@ -211,9 +218,17 @@ impl Sources<'_> {
 impl Link {
     /// Reports findings of health checks if due. Findings without room are dropped, as the next
     /// probe follows soon.
-    pub(crate) fn probes(&mut self, findings: &mut Findings, now: Timestamp) -> Sent {
+    pub(super) fn probes(
+        &mut self,
+        findings: &mut Findings,
+        stage: &Stage,
+        now: Timestamp,
+    ) -> Sent {
         let mut sent = Sent::default();
         for mut report in findings.reports(now, self.calm) {
+            report.probes.retain(|probe| {
+                !stage.isolates(probe.backend.split('/').next().unwrap_or_default())
+            });
             self.sequence += 1;
             report.sequence = self.sequence;
             let bytes = report.encoded_len() as u64;

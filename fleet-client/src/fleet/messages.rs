@@ -166,7 +166,10 @@ impl Control {
 
     /// Accepts a trial lease, or returns it at once if it cannot be used.
     pub fn grant(&mut self, grant: &v1::TrialGrant, now: Timestamp) {
-        let watched = self.backends.get_mut(grant.backend.as_str());
+        let watched = self
+            .backends
+            .get_mut(grant.backend.as_str())
+            .filter(|of| !self.stage.isolates(of.backend.name.service()));
         let expires_in = duration_up_to("expires_in", grant.expires_in.as_ref(), MAX_LEASE);
         let held = self.decisions.get(grant.backend.as_str());
         let usable = match (watched, expires_in, held) {

@@ -10,6 +10,7 @@ pub mod discovery;
 mod diversions;
 pub mod drive;
 mod endpoint_drains;
+mod install;
 mod limit;
 pub mod link;
 pub mod local;
@@ -21,7 +22,9 @@ pub mod report;
 pub mod service_state;
 mod session;
 mod splits;
+mod stage;
 pub mod stream;
+mod traffic;
 mod usage;
 
 /// Now [`service_state`].

@@ -247,6 +247,15 @@ impl<'a> Session<'a> {
             let mut control = self.control.lock();
             control.unsaved.decisions |= control.splits.take_rollbacks(list);
         }
+        if let Some(mut stage) = message.stage {
+            let file = match std::mem::take(&mut stage.yaml) {
+                yaml if yaml.is_empty() => None,
+                yaml => Some(self.read(0, yaml).await.parsed),
+            };
+            let mut control = self.control.lock();
+            let now = control.clock.now();
+            control.enter_stage(*stage, file, now);
+        }
         if let Some(backup) = message.backup {
             self.control.lock().backup.replace(*backup);
         }
@@ -329,21 +338,11 @@ impl<'a> Session<'a> {
         if self.control.lock().keeps(&config) {
             return self.acknowledge();
         }
-        // Parsing a large fleet file is slow and must not delay reports. It also needs many times the
-        // file's memory, which can be used again once the thread has ended.
-        let read = move || FleetText::read(config.revision, config.yaml);
-        let read = move || std::thread::spawn(read).join();
-        let installed = match tokio::task::spawn_blocking(read).await {
-            Err(_) | Ok(Err(_)) => {
-                let error = "cannot be read: this agent's log says why".to_owned();
-                self.control.lock().config_error = Some(error.clone());
-                Err(error)
-            }
-            Ok(Ok(text)) => {
-                let mut control = self.control.lock();
-                let now = control.clock.now();
-                control.install_text(ConfigSource::ControlPlane, text, now)
-            }
+        let text = self.read(revision, config.yaml).await;
+        let installed = {
+            let mut control = self.control.lock();
+            let now = control.clock.now();
+            control.install_text(ConfigSource::ControlPlane, text, now)
         };
         if let Err(error) = &installed {
             tracing::error!(
@@ -352,6 +351,31 @@ impl<'a> Session<'a> {
             );
         }
         self.acknowledge()
+    }
+
+    /// Parsing a large fleet file is slow, and must delay neither reports nor heartbeats. It also needs many times the
+    /// file's memory, which can be used again once the thread has ended.
+    async fn read(&mut self, revision: u64, yaml: String) -> FleetText {
+        let read = move || std::thread::spawn(move || FleetText::read(revision, yaml)).join();
+        let mut reading = tokio::task::spawn_blocking(read);
+        loop {
+            match timeout(HEARTBEAT, &mut reading).await {
+                Ok(Ok(Ok(text))) => return text,
+                Ok(_) => {
+                    return FleetText {
+                        revision,
+                        yaml: String::new(),
+                        parsed: Err("cannot be read: this agent's log says why".to_owned()),
+                    };
+                }
+                Err(_) => {
+                    // Its answer is read later, and a full queue is noticed then.
+                    let beat = self.activity.next();
+                    self.activity.unanswered = 0;
+                    let _ = self.say(Up::Heartbeat(beat));
+                }
+            }
+        }
     }
 
     /// Names all that this agent applied, and why it refuses a configuration, if it does.

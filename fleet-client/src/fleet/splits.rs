@@ -156,7 +156,11 @@ impl Control {
                 Some(link) if link.has_room() => {
                     has_changed |= split.local_rollback.take().is_some();
                     split.alone = Comparison::default();
-                    report.splits.extend(split.report(link.hot, now));
+                    report.splits.extend(
+                        split
+                            .report(link.hot, now)
+                            .filter(|of| !self.stage.isolates(&of.target)),
+                    );
                 }
                 Some(_) => {}
             }

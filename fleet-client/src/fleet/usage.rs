@@ -52,8 +52,8 @@ impl Usage {
     pub(super) fn configure(&mut self, table: &Snapshot) {
         (self.limited, self.loaded) = Default::default();
         for backend in table.backends() {
-            let options = table.options.of(backend.name.service());
-            match options.fleet_concurrency {
+            let service = table.fleet().service(backend.name.service());
+            match service.fleet_concurrency {
                 None => backend.shared.set_slots(u32::MAX),
                 Some(limit) => self.limited.push(Limited {
                     backend: backend.clone(),
@@ -62,12 +62,13 @@ impl Usage {
                     reported: v1::SlotsReport::default(),
                 }),
             }
-            if options.load_report.is_some() {
+            if service.load_report.is_some() {
                 self.loaded.push((backend.clone(), served(backend)));
             }
         }
         let is_limited = |name: &str| self.limited.iter().any(|l| l.backend.name.as_str() == name);
-        self.grants.retain(|name, _| is_limited(name));
+        self.grants
+            .retain(|name, _| table.is_staged() || is_limited(name));
         self.apply_slots();
         let services = table.config.iter().flat_map(|config| &config.services);
         let keyed = services.filter(|(_, service)| service.priority.shed_key.is_some());

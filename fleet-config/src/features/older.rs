@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{EDGE_LEVEL, has_cookie_affinity, has_origin_pattern, implied, lacks};
+use super::{EDGE_LEVEL, LEVEL, has_cookie_affinity, has_origin_pattern, implied, lacks};
 use crate::{rewrite, tree::Value};
 
 /// The name of a region that no agent uses, and of its POP.
@@ -43,10 +43,25 @@ const CONDITIONS: [&str; 7] = [
 
 /// The fleet file for agents of a level. `None`: they can use it as it is, or it is no fleet file.
 pub fn file_for(level: usize, text: &str) -> Option<String> {
-    if !SIGNS.iter().any(|sign| text.contains(sign)) {
-        return None;
-    }
-    let whole = rewrite::read(text)?;
+    reduced(level, &read(text)?)
+}
+
+/// The same for each level up to this version's. The file is read once.
+pub fn files_by_level(text: &str) -> Vec<Option<String>> {
+    let whole = read(text);
+    (0..=LEVEL)
+        .map(|level| reduced(level, whole.as_ref()?))
+        .collect()
+}
+
+fn read(text: &str) -> Option<Value> {
+    SIGNS
+        .iter()
+        .any(|sign| text.contains(sign))
+        .then(|| rewrite::read(text))?
+}
+
+fn reduced(level: usize, whole: &Value) -> Option<String> {
     let (mut file, mut closed) = (whole.clone(), 0);
     for (nth, entry) in file
         .get_mut("services")?
@@ -77,7 +92,7 @@ pub fn file_for(level: usize, text: &str) -> Option<String> {
     if closed > 0 {
         add_references(&mut file)?;
     }
-    (file != whole).then(|| rewrite::write(&file))?
+    (file != *whole).then(|| rewrite::write(&file))?
 }
 
 /// The conditions of a service's routes. A route that the agents could not match is left out, as a wider one would

@@ -6,10 +6,9 @@ use breaker_core::ids::ServiceName;
 
 use crate::{
     matcher::PathMatcher,
-    model::{FleetConfig, PathMatch},
+    model::{Fleet, PathMatch, RouteEntry},
     naming::HostHeader,
-    paths, pattern,
-    router::RouteEntry,
+    paths,
 };
 
 /// Where a backend's paths begin.
@@ -43,9 +42,9 @@ impl Root {
 pub(crate) struct Roots<'f>(HashMap<&'f ServiceName, Vec<Root>>);
 
 impl<'f> Roots<'f> {
-    pub(crate) fn new(config: &'f FleetConfig) -> Self {
+    pub(crate) fn new(fleet: &'f Fleet) -> Self {
         let (mut servers, mut all) = (HashMap::new(), HashMap::new());
-        for (nth, (name, service)) in config.services.iter().enumerate() {
+        for (nth, (name, service)) in fleet.services.iter().enumerate() {
             let mut roots = Vec::new();
             for backend in service.backends.values() {
                 let base = backend.path.as_deref().map(paths::fold).unwrap_or_default();
@@ -94,8 +93,8 @@ enum Rewrite {
 
 impl Reach {
     pub(crate) fn new(entry: RouteEntry<'_>, roots: &Roots<'_>) -> Self {
-        let (route, options) = (entry.route, entry.options);
-        let rewrite = options.path_rewrite.clone().map(Rewrite::Whole);
+        let route = entry.route;
+        let rewrite = route.path_rewrite.clone().map(Rewrite::Whole);
         let rewrite = rewrite.or(route.prefix_rewrite.clone().map(Rewrite::Prefix));
         let paths = match (&rewrite, &route.path) {
             (None, path) => PathMatcher::loose(path),
@@ -111,13 +110,10 @@ impl Reach {
         };
         Self {
             roots: roots.of(entry),
-            forwards: options.respond.is_none()
-                && options
-                    .redirect
-                    .as_ref()
-                    .is_none_or(|to| !to.changes_path()),
-            matcher: PathMatcher::new(route),
-            examples: examples(&route.path),
+            forwards: route.respond.is_none()
+                && route.redirect.as_ref().is_none_or(|to| !to.changes_path()),
+            matcher: PathMatcher::of(&route.path),
+            examples: route.path.examples(),
             rewrite,
             paths,
         }
@@ -145,16 +141,6 @@ impl Reach {
     /// It at each of its roots.
     pub(crate) fn areas(&self) -> impl Iterator<Item = Area<'_>> {
         self.roots.iter().map(|root| Area { reach: self, root })
-    }
-}
-
-fn examples(path: &PathMatch) -> Vec<String> {
-    match (path.regex(), path) {
-        (Some(regex), _) => pattern::examples(regex),
-        (None, PathMatch::Exact(path)) => vec![path.clone()],
-        (None, PathMatch::Prefix(path)) => {
-            vec![path.clone(), format!("{}/x/y", path.trim_end_matches('/'))]
-        }
     }
 }
 

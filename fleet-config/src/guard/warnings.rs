@@ -9,12 +9,11 @@ use super::{
     reach::{Area, Reach, Roots},
 };
 use crate::{
-    model::{HostPattern, Route},
+    model::{Fleet, HostPattern, Route, RouteEntry},
     naming::HostHeader,
-    options::FleetFile,
     paths,
     read::At,
-    router::{RouteEntry, RouteRequest, Router},
+    router::Router,
 };
 
 /// Most comparisons of a route with a guard that it lacks, so that a large file is read quickly.
@@ -30,7 +29,7 @@ struct Placed<'f> {
 
 impl Placed<'_> {
     fn identity_headers(&self) -> impl Iterator<Item = &str> {
-        let access = self.entry.options.filters.access.iter();
+        let access = self.entry.route.filters.access.iter();
         access
             .flat_map(|access| access.identity_headers())
             .map(String::as_str)
@@ -41,23 +40,20 @@ impl Placed<'_> {
 type Side<'p> = (&'p Placed<'p>, Area<'p>);
 
 /// `places`: of each service's routes.
-pub(crate) fn check(file: &FleetFile, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
-    let entries = || RouteEntry::all(&file.config, &file.options);
-    if entries().all(|entry| Guard::of(entry.options).is_none()) {
+pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
+    let entries = || fleet.routes();
+    if entries().all(|entry| Guard::of(entry.route).is_none()) {
         return;
     }
-    let roots = Roots::new(&file.config);
+    let roots = Roots::new(fleet);
     let routes = Vec::from_iter(entries().map(|entry| Placed {
         entry,
         at: &places[entry.name][entry.index],
-        guard: Guard::of(entry.options),
+        guard: Guard::of(entry.route),
         reach: Reach::new(entry, &roots),
     }));
     check_conditions(&routes);
-    let (guards, router) = (
-        by_server(&routes),
-        Router::new(&file.config, &file.options, Some),
-    );
+    let (guards, router) = (by_server(&routes), Router::of(fleet, Some));
     let mut compared = 0;
     for open in routes.iter().filter(|route| route.reach.forwards) {
         let pairs = open.reach.areas().flat_map(|area| {
@@ -88,13 +84,18 @@ fn check_conditions(routes: &[Placed<'_>]) {
         set_at.extend(route.identity_headers().map(|name| (name, route.at)));
     }
     for route in routes {
-        let matched = route.entry.route.header_fields().map(|(name, _)| name);
+        let matched = route
+            .entry
+            .route
+            .headers
+            .iter()
+            .map(|(name, _)| name.as_str());
         let mut unverified =
             matched.filter(|name| route.identity_headers().all(|own| own != *name));
         if let Some((name, other)) = unverified.find_map(|name| set_at.get_key_value(name)) {
             route.at.warn(format_args!(
-                "matches {name}, which the access of {} (line {}) sets, but its own does not: give it that access, so that the value is always verified",
-                other.path, other.line
+                "matches {name}, which the access of {} sets, but its own does not: give it that access, so that the value is always verified",
+                other.place()
             ));
         }
     }
@@ -130,7 +131,7 @@ fn warning(
     );
     let redirects_to = open
         .entry
-        .options
+        .route
         .redirect
         .as_ref()
         .and_then(|to| to.host.as_ref());
@@ -143,21 +144,18 @@ fn warning(
     if is_inside && has_own_access {
         return None;
     }
-    let has_header =
-        |name: &str, value: &str| route.header_fields().any(|own| own == (name, value));
-    let query = route.example_query();
-    let request = RouteRequest::new(&host, method, &query, &has_header);
     let path = candidates(area, behind).into_iter().find(|path| {
         let wins = |winner: &RouteEntry<'_>| std::ptr::eq(winner.route, route);
         open.reach.matcher.matches(path)
             && behind.has(&area.path_for(path))
-            && router.route(&request, path).is_some_and(wins)
+            && route.with_request(&host, method, |request| {
+                router.route(request, path).is_some_and(wins)
+            })
     })?;
     let guard = format!(
-        "the {} of {} (line {})",
+        "the {} of {}",
         guarded.guard.as_ref()?.key(),
-        guarded.at.path,
-        guarded.at.line
+        guarded.at.place()
     );
     let advice = match is_inside {
         true => "give this route its own access, or access: none if that is meant",
@@ -169,14 +167,18 @@ fn warning(
         ([], _) => "ANOTHER-HOST",
         _ => &host,
     };
-    Some(match router.evades_guard(&request, &path, &path) {
-        true => format!(
-            "{method} {shown}{path} would reach the backend as {sent} without {guard}, so agents answer 400: {advice}"
-        ),
-        false => format!(
-            "{method} {shown}{path} reaches the backend as {sent} without {guard}: {advice}"
-        ),
-    })
+    Some(
+        match route.with_request(&host, method, |request| {
+            router.evades_guard(request, &path, &path)
+        }) {
+            true => format!(
+                "{method} {shown}{path} would reach the backend as {sent} without {guard}, so agents answer 400: {advice}"
+            ),
+            false => format!(
+                "{method} {shown}{path} reaches the backend as {sent} without {guard}: {advice}"
+            ),
+        },
+    )
 }
 
 /// Paths of clients that may lead from `open` into `guarded`: the examples of both, alone and joined.

@@ -7,28 +7,27 @@ use breaker_core::ids::ServiceName;
 use super::{Location, Redirect};
 use crate::{
     matcher::PathMatcher,
-    model::{HostPattern, PathMatch, Route, Scheme},
-    options::FleetFile,
+    model::{Fleet, HostPattern, Route, RouteEntry, Scheme},
     read::At,
     references::or_any,
-    router::{RouteEntry, RouteRequest, Router},
+    router::Router,
 };
 
 /// Browsers give up after about so many redirects.
 const MAX_HOPS: usize = 20;
 
 /// Reports each redirect that is part of a loop. `places`: of each service's routes.
-pub(crate) fn check(file: &FleetFile, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
-    let entries = RouteEntry::all(&file.config, &file.options);
-    let redirects = Vec::from_iter(entries.filter(|entry| entry.options.redirect.is_some()));
+pub(crate) fn check(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
+    let entries = fleet.routes();
+    let redirects = Vec::from_iter(entries.filter(|entry| entry.route.redirect.is_some()));
     if redirects.is_empty() {
         return;
     }
-    let router = Router::new(&file.config, &file.options, |entry| {
-        Some((entry, PathMatcher::new(entry.route)))
+    let router = Router::of(fleet, |entry| {
+        Some((entry, PathMatcher::of(&entry.route.path)))
     });
     for entry in redirects {
-        let Some(redirect) = &entry.options.redirect else {
+        let Some(redirect) = &entry.route.redirect else {
             continue;
         };
         let at = &places[entry.name][entry.index];
@@ -56,9 +55,8 @@ fn changes_nothing(redirect: &Redirect, route: &Route) -> bool {
 
 /// URLs that the route may match. For a regular expression that is its own target.
 fn starts(route: &Route, redirect: &Redirect) -> Vec<Location> {
-    let (PathMatch::Exact(path) | PathMatch::Prefix(path)) = &route.path;
     let path = match route.regex() {
-        None => path.clone(),
+        None => route.path.as_str().to_owned(),
         Some(_) => redirect.path.as_deref().unwrap_or("/").replace('$', ""),
     };
     let hosts = or_any(&route.hosts).into_iter().map(HostPattern::example);
@@ -72,22 +70,20 @@ fn follow(
     route: &Route,
     start: Location,
 ) -> Option<Vec<String>> {
-    let has_header =
-        |name: &str, value: &str| route.header_fields().any(|own| own == (name, value));
-    let query = route.example_query();
     let mut method = route.methods.first().map_or("GET", String::as_str);
     let mut urls = vec![start];
     while urls.len() <= MAX_HOPS {
         let (start, url) = (urls.first()?, urls.last()?);
-        let request = RouteRequest::new(&url.host, method, &query, &has_header);
-        let (entry, matcher) = router.route(&request, &url.path)?;
+        let (entry, matcher) = route.with_request(&url.host, method, |request| {
+            router.route(request, &url.path)
+        })?;
         // Another port, or a host that no route names, may be another server.
         if url.port.is_some() || (url.host != start.host && entry.route.hosts.is_empty()) {
             return None;
         }
-        let to_https = entry.options.filters.https_redirect.as_ref();
+        let to_https = entry.route.filters.https_redirect.as_ref();
         let to_https = to_https.filter(|_| url.scheme == Scheme::Http);
-        let redirect = to_https.or(entry.options.redirect.as_ref())?;
+        let redirect = to_https.or(entry.route.redirect.as_ref())?;
         let next = redirect.target(url, matcher)?;
         if next.path.len() > 1 << 16 {
             break;

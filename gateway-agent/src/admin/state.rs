@@ -48,6 +48,7 @@ pub fn state(control: &Control) -> Value {
         "ready": control.is_ready(),
         "config": {
             "revision": control.config_revision(),
+            "rollout": control.rollout(),
             "source": control.source.as_str(),
             "error": control.config_error,
         },

@@ -95,8 +95,8 @@ pub(crate) fn count(table: &Snapshot, host: &HostOptions) -> usize {
 /// Pods' addresses are of use only inside their own cluster.
 fn sources(table: &Snapshot, host: &HostOptions) -> BTreeMap<BackendName, Source> {
     let sources = table.backends().filter_map(|backend| {
-        let (name, options) = (&backend.name, table.options.of_backend(&backend.name)?);
-        let source = match (&options.kubernetes, &options.srv) {
+        let (name, settings) = (&backend.name, table.fleet().backend(&backend.name)?);
+        let source = match (&settings.kubernetes, &settings.srv) {
             (Some(service), _) => {
                 let cluster = host
                     .kubernetes
@@ -104,9 +104,7 @@ fn sources(table: &Snapshot, host: &HostOptions) -> BTreeMap<BackendName, Source
                     .filter(|own| own.region.as_str() == name.region())?;
                 Source::Kubernetes(cluster.clone(), service.clone())
             }
-            (None, srv) => {
-                Source::Srv(srv.clone()?, options.srv_scheme(), host.dns_servers.clone())
-            }
+            (None, srv) => Source::Srv(srv.clone()?, settings.srv_scheme, host.dns_servers.clone()),
         };
         Some((name.clone(), source))
     });

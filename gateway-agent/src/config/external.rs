@@ -9,7 +9,7 @@ use std::{
 };
 
 use arc_swap::ArcSwapOption;
-use fleet_config::{FleetOptions, ForwardAuth, Jwt};
+use fleet_config::{ForwardAuth, Jwt, model::Fleet};
 use http::HeaderValue;
 use identity::jwt::{KeySource, Keys};
 use network::fetch::Authorities;
@@ -25,16 +25,16 @@ pub(crate) struct External {
 }
 
 impl External {
-    /// Those that `options` name. What `self` has is kept, and new files are read.
-    pub(crate) fn next(&self, options: &FleetOptions) -> Self {
+    /// Those that a fleet names. What `self` has is kept, and new files are read.
+    pub(crate) fn next(&self, fleet: &Fleet) -> Self {
         let mut next = Self::default();
-        for path in options.value_files() {
+        for path in fleet.value_files() {
             let file = path.clone();
             let new = || FileValue::new(move || header_value(&file));
             next.values
                 .insert(path.clone(), self.value(path).unwrap_or_else(new));
         }
-        for access in options.filters().flat_map(|filters| &filters.access) {
+        for access in fleet.filters().flat_map(|filters| &filters.access) {
             if let Some(auth) = access.forward_auth.as_ref().filter(|auth| speaks_tls(auth)) {
                 let file = auth.ca_file.clone();
                 let new = || FileValue::new(move || Authorities::read(file.as_deref()));

@@ -2,7 +2,7 @@
 
 use breaker_core::shed::ShedKey;
 use fleet_client::admit::ranking::{field, hashed};
-use fleet_config::{Service, ServiceOptions};
+use fleet_config::model::{self, Service};
 use http::{HeaderMap, HeaderName, header};
 
 use crate::request::client_request::Client;
@@ -16,14 +16,11 @@ pub(crate) enum Affinity {
 }
 
 impl Affinity {
-    pub(crate) fn new(service: &Service, options: &ServiceOptions) -> Option<Self> {
-        match &service.affinity {
-            Some(fleet_config::Affinity::ClientAddress) => Some(Self::Address),
-            Some(fleet_config::Affinity::Header(name)) => field(name).map(Self::Field),
-            None => options
-                .affinity_cookie
-                .as_deref()
-                .map(|name| Self::Cookie(name.into())),
+    pub(crate) fn new(service: &Service) -> Option<Self> {
+        match service.affinity.as_ref()? {
+            model::Affinity::Header(name) => field(name).map(Self::Field),
+            model::Affinity::Cookie(name) => Some(Self::Cookie(name.as_str().into())),
+            _ => Some(Self::Address),
         }
     }
 

@@ -6,7 +6,10 @@ use std::{
 };
 
 use fleet_client::admit::ranking::field;
-use fleet_config::{Affinity, RequestKey, RouteEntry, Scheme, Service, ServiceOptions};
+use fleet_config::{
+    RequestKey, Scheme,
+    model::{Affinity, RouteEntry, Service},
+};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use http_body::Body as _;
 use response_cache::{
@@ -30,17 +33,17 @@ pub(crate) struct Sharing {
 
 impl Sharing {
     /// For the requests of a route that go to `target`: its own service, or that of a split.
-    pub(crate) fn new(entry: RouteEntry<'_>, target: (&Service, &ServiceOptions)) -> Self {
-        if target.0.fallback.is_none() {
+    pub(crate) fn new(entry: RouteEntry<'_>, target: &Service) -> Self {
+        if target.fallback.is_none() {
             return Self::default();
         }
-        let access = entry.options.filters.access.as_deref();
+        let access = entry.route.filters.access.as_deref();
         let mut identifies_all = access.is_some_and(|access| {
             access.jwt.is_some() || access.forward_auth.is_some() || !access.allow.is_empty()
         });
         let mut names = Vec::new();
-        for (service, options) in [(entry.service, entry.service_options), target] {
-            let quota_key = service.throttle.iter().flat_map(|quota| &quota.key);
+        for service in [entry.service, target] {
+            let quota_key = service.quota.iter().flat_map(|quota| &quota.key);
             for key @ RequestKey::Header(name) in quota_key.chain(&service.priority.shed_key) {
                 identifies_all |= key.is_client_address();
                 names.push(name);
@@ -48,7 +51,7 @@ impl Sharing {
             if let Some(Affinity::Header(name)) = &service.affinity {
                 names.push(name);
             }
-            names.extend(&options.credential_headers);
+            names.extend(&service.credential_headers);
         }
         names.sort_unstable();
         names.dedup();
@@ -71,17 +74,13 @@ impl Sharing {
 }
 
 /// Hashes which requests a route has, and what the backends of `service` get for them.
-fn hash_route(
-    entry: RouteEntry<'_>,
-    (service, options): (&Service, &ServiceOptions),
-    hasher: &mut impl Hasher,
-) {
+fn hash_route(entry: RouteEntry<'_>, service: &Service, hasher: &mut impl Hasher) {
     let route = entry.route;
     (entry.name, &route.hosts, &route.path).hash(hasher);
-    (&route.methods, &route.headers).hash(hasher);
-    (&route.prefix_rewrite, &entry.options.path_rewrite).hash(hasher);
-    entry.options.filters.request_headers.hash(hasher);
-    options.own_headers[0].hash(hasher);
+    (&route.methods, &route.headers, &route.query).hash(hasher);
+    (&route.prefix_rewrite, &entry.route.path_rewrite).hash(hasher);
+    entry.route.filters.request_headers.hash(hasher);
+    service.own_headers[0].hash(hasher);
     let names = service
         .backends
         .values()

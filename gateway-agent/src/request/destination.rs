@@ -5,7 +5,8 @@ use std::{rc::Rc, sync::Arc, time::Duration};
 use breaker_core::ids::ServiceName;
 use fleet_client::admit::{ranking::Ranking, service::Service, snapshot::Snapshot};
 use fleet_config::{
-    FleetConfig, HostHeader, PathMatch, Repeatable, Route, RouteEntry, Router, Timeouts,
+    HostHeader, Repeatable, Router, Timeouts,
+    model::{PathMatch, Route, RouteEntry},
 };
 
 use crate::{
@@ -26,6 +27,8 @@ pub(crate) struct Destination {
     pub(crate) service: Arc<Service>,
     /// The route's path, for spans: `/login`, or `/api/*` for a prefix.
     pub(crate) route: Arc<str>,
+    /// The route's place among those of the fleet.
+    pub(crate) number: usize,
     /// `None`: it has none.
     pub(crate) filters: Option<Filters>,
     /// Its requests are compared with those of another version.
@@ -57,21 +60,18 @@ pub(crate) struct Destination {
 /// The routes of a configuration.
 pub(crate) fn router(
     snapshot: &Snapshot,
-    config: &FleetConfig,
     connections: &Rc<Connections>,
 ) -> Router<Rc<Destination>> {
     let mut builder = Builder {
         snapshot,
-        config,
-        parts: Parts::new(External::of(snapshot), &snapshot.options, connections),
-        routed_by: IdentityFields::routed_by(config, &snapshot.options),
+        parts: Parts::new(External::of(snapshot), snapshot.fleet(), connections),
+        routed_by: IdentityFields::routed_by(snapshot.fleet()),
     };
-    Router::new(config, &snapshot.options, |entry| builder.of_route(entry))
+    Router::of(snapshot.fleet(), |entry| builder.of_route(entry))
 }
 
 struct Builder<'a> {
     snapshot: &'a Snapshot,
-    config: &'a FleetConfig,
     parts: Parts<'a>,
     routed_by: Vec<&'a str>,
 }
@@ -82,15 +82,15 @@ impl Builder<'_> {
             let target = |(name, share): &(ServiceName, f64)| {
                 let filters = self
                     .parts
-                    .of_target(entry, self.snapshot.options.of(name.as_str()));
+                    .of_target(entry, self.snapshot.fleet().service(name.as_str()));
                 let destination = self.destination(entry, name, filters, is_split)?;
                 Some((Rc::new(destination), *share))
             };
             Vec::from_iter(shares.iter().filter_map(target))
         };
         let (splits, mirrors) = (
-            targets(&entry.options.split, true),
-            targets(&entry.options.mirror, false),
+            targets(&entry.route.split, true),
+            targets(&entry.route.mirror, false),
         );
         let split = Split::new(entry, splits, &self.snapshot.splits);
         let is_split = split.is_some();
@@ -107,41 +107,39 @@ impl Builder<'_> {
         filters: Option<Filters>,
         is_split: bool,
     ) -> Option<Destination> {
-        let (route, settings) = (entry.route, self.config.services.get(name)?);
-        let options = self.snapshot.options.of(name.as_str());
-        let timeouts = entry.options.timeouts.unwrap_or(settings.timeouts);
+        let (route, settings) = (entry.route, self.snapshot.fleet().services.get(name)?);
+        let timeouts = entry.route.timeouts.unwrap_or(settings.timeouts);
         let named = |backend| settings.host_header_of(backend) != HostHeader::Client;
         let mut backends = settings.backends.values();
         let renames = backends.any(|backend| backend.path.is_some() || named(backend));
         Some(Destination {
             service: self.snapshot.services.get(name)?.clone(),
+            number: entry.number,
             route: span_name(route),
             renames: renames || filters.as_ref().is_some_and(|all| all.rewrite().is_some()),
             filters,
             is_split,
-            ranking: Ranking::new(route.priority, settings),
-            affinity: Affinity::new(settings, options)
-                .or_else(|| Affinity::new(entry.service, entry.service_options)),
+            ranking: Ranking::of(route.priority, settings),
+            affinity: Affinity::new(settings).or_else(|| Affinity::new(entry.service)),
             timeouts,
-            fixed_connect: options.fixed_connect || timeouts.per_try.is_some(),
-            wait_for_endpoint: options
+            fixed_connect: settings.fixed_connect || timeouts.per_try.is_some(),
+            wait_for_endpoint: settings
                 .wait_for_endpoint
                 .map(|wait| wait.min(timeouts.total)),
-            retry_statuses: options.retry_statuses.as_slice().into(),
+            retry_statuses: settings.retry_statuses.as_slice().into(),
             max_request_bytes: route.max_request_bytes,
             upgrades: entry.service.upgrades.as_slice().into(),
             as_it_came: !route.normalize_path,
-            repeatable: entry.options.repeatable,
-            sharing: Sharing::new(entry, (settings, options)),
-            identity: IdentityFields::new(entry, &self.snapshot.options, &self.routed_by),
+            repeatable: entry.route.repeatable,
+            sharing: Sharing::new(entry, settings),
+            identity: IdentityFields::new(entry, self.snapshot.fleet(), &self.routed_by),
         })
     }
 }
 
 fn span_name(route: &Route) -> Arc<str> {
-    match (&route.path, route.regex()) {
-        (_, Some(regex)) => regex.into(),
-        (PathMatch::Exact(path), None) => path.as_str().into(),
-        (PathMatch::Prefix(path), None) => format!("{}/*", path.trim_end_matches('/')).into(),
+    match &route.path {
+        PathMatch::Prefix(path) => format!("{}/*", path.trim_end_matches('/')).into(),
+        path => path.as_str().into(),
     }
 }

@@ -12,6 +12,7 @@ mod cached;
 mod client_address;
 pub(crate) mod client_request;
 pub(crate) mod context;
+pub(crate) mod counting;
 pub(crate) mod deadline;
 pub(crate) mod destination;
 mod drill;

@@ -3,6 +3,7 @@
 
 use std::{panic::AssertUnwindSafe, rc::Rc};
 
+use breaker_core::rollout::Answer;
 use fleet_client::admit::service::Service;
 use futures_util::FutureExt;
 use http::{Method, StatusCode, Version, header};
@@ -17,6 +18,7 @@ use crate::{
         cached,
         client_request::{Client, ClientRequest},
         context::Context,
+        counting::answer_of,
         deadline::{Deadline, bound_pushback},
         filter::{Notes, Stop},
         max_forwards,
@@ -109,11 +111,23 @@ async fn handle(
     record: &mut RequestRecord,
 ) -> Result<BoxedResponse, AgentError> {
     let (table, grpc) = (core.table(), asked.grpc);
-    let (destination, mut checked) = routing::route(core, &table, &client, &mut asked)?;
+    let routed = routing::route(core, &table, &client, &mut asked);
+    let count = |route| {
+        table
+            .counting
+            .begin(core.gate.core(), &client, &asked.parts, route)
+    };
+    if let Err(AgentError::NoRoute) = routed
+        && let Some(counted) = count(None)
+    {
+        counted.end(Answer::Unrouted);
+    }
+    let (destination, mut checked) = routed?;
+    let counted = count(Some(destination.number));
     record.routed(&destination.service.name, &destination.route);
     let mut context = Context {
         core: core.clone(),
-        table,
+        table: table.clone(),
         client,
         destination,
         split_from: None,
@@ -176,6 +190,9 @@ async fn handle(
         Err(Stop::Refuse(fault)) => Err(fault.into()),
     };
     is_ours |= answered.is_err();
+    let is_refused = answered
+        .as_ref()
+        .is_err_and(|rejection| rejection.fault().is_none());
     let mut response = answered.unwrap_or_else(|rejection| {
         let mut refusal = reject(core, Some(context.service()), &rejection, grpc, record);
         if let Some(deadline) = deadline {
@@ -183,6 +200,13 @@ async fn handle(
         }
         refusal
     });
+    if let Some(counted) = counted {
+        counted.end(if is_refused {
+            Answer::Refused
+        } else {
+            answer_of(&response, grpc)
+        });
+    }
     match is_ours {
         true => record.ours(),
         false => mark_as_passed_on(core, &mut response),

@@ -224,17 +224,11 @@ mod tests {
 
     fn renamed(rewrite: Option<(&str, &str)>) -> Renamed {
         let rewrite = rewrite.and_then(|(from, to)| {
-            let route = fleet_config::Route {
-                hosts: Vec::new(),
-                path: PathMatch::Prefix(from.to_owned()),
-                methods: Vec::new(),
-                headers: Vec::new(),
-                prefix_rewrite: Some(to.to_owned()),
-                priority: None,
-                max_request_bytes: None,
-                normalize_path: false,
-            };
-            Rewrite::new(&route, None)
+            let file = format!(
+                "services:\n  s:\n    routes: [{{path_prefix: '{from}', prefix_rewrite: '{to}'}}]\n    backends: {{r: {{endpoints: ['http://a:1']}}}}"
+            );
+            let fleet = fleet_config::model::Fleet::parse_lenient(&file, "test").expect("a good fleet file");
+            Rewrite::new(&fleet.service("s").routes[0])
         });
         Renamed {
             host: HeaderValue::from_static("shop.example:8080"),

@@ -5,7 +5,11 @@
 
 use std::{borrow::Cow, collections::BTreeSet, rc::Rc};
 
-use fleet_config::{FleetConfig, FleetOptions, RouteEntry, RouteRequest, paths};
+use fleet_config::{
+    RouteRequest,
+    model::{Fleet, RouteEntry},
+    paths,
+};
 use http::{HeaderMap, request::Parts};
 use http_body::Body as _;
 
@@ -34,27 +38,27 @@ pub(crate) struct IdentityFields {
 
 impl IdentityFields {
     /// All such fields of a fleet.
-    pub(crate) fn routed_by<'f>(config: &'f FleetConfig, options: &FleetOptions) -> Vec<&'f str> {
-        let set = identity_headers::of_services(config.services.keys(), options);
-        let routes = config.services.values().flat_map(|service| &service.routes);
+    pub(crate) fn routed_by(fleet: &Fleet) -> Vec<&str> {
+        let set = identity_headers::of_services(fleet.services.keys(), fleet);
+        let routes = fleet.services.values().flat_map(|service| &service.routes);
         let matched = routes
-            .flat_map(|route| route.header_fields())
-            .map(|(name, _)| name);
+            .flat_map(|route| &route.headers)
+            .map(|(name, _)| name.as_str());
         let both = matched
             .filter(|name| set.contains(name) && !identity_headers::is_sent_by_clients(name));
         Vec::from_iter(BTreeSet::from_iter(both))
     }
 
-    pub(crate) fn new(entry: RouteEntry<'_>, options: &FleetOptions, routed_by: &[&str]) -> Self {
+    pub(crate) fn new(entry: RouteEntry<'_>, fleet: &Fleet, routed_by: &[&str]) -> Self {
         if routed_by.is_empty() {
             return Self::default();
         }
-        let access = entry.options.filters.access.as_deref();
+        let access = entry.route.filters.access.as_deref();
         let sets = |name: &str| {
             access.is_some_and(|access| access.identity_headers().any(|own| own == name))
         };
-        let matched = entry.route.header_fields().map(|(name, _)| name);
-        let removed = identity_headers::of_services(entry.services(), options).into_iter();
+        let matched = entry.route.headers.iter().map(|(name, _)| name.as_str());
+        let removed = identity_headers::of_services(entry.services(), fleet).into_iter();
         Self {
             unverified: matched
                 .filter(|name| routed_by.contains(name) && !sets(name))

@@ -3,8 +3,9 @@
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, Subcommand, builder::BoolishValueParser};
+use fleet_config::owners;
 
-use super::{Why, duration};
+use super::{By, Why, duration};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Added {
@@ -74,14 +75,37 @@ pub(crate) enum Added {
     /// Canaries and other splits: how they do; roll one back or resume it
     #[command(subcommand, display_order = 14)]
     Split(Split),
+    /// The fleet file that goes out in stages: how it does; pause, promote or abort it
+    #[command(display_order = 10)]
+    Rollout {
+        #[command(subcommand)]
+        action: Option<Rollout>,
+    },
+    /// Go back to the previous revision of the fleet file, at once; operators may
+    #[command(
+        display_order = 10,
+        after_help = "Example:\n  rampctl revert --reason 'INC-42: began with revision 7'"
+    )]
+    Revert {
+        /// Remove services that it lacks even if callers use them
+        #[arg(long, env = "RAMPMETER_CTL_BREAK_GLASS", value_parser = BoolishValueParser::new())]
+        break_glass: bool,
+        #[command(flatten)]
+        by: By,
+    },
     /// Make an Envoy an agent of the fleet
     #[command(subcommand, display_order = 20)]
     Envoy(Envoy),
 }
 
 /// Flags that released commands have gained.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct AddedFlags {
+    pub(crate) strict: bool,
+    /// `None`: as the file says.
+    pub(crate) staged: Option<bool>,
+    pub(crate) no_wait: bool,
+    pub(crate) owners: Vec<String>,
     pub(crate) dry_run: bool,
     pub(crate) only_movable: bool,
     pub(crate) all_services: bool,
@@ -130,7 +154,35 @@ impl AddedFlags {
                 )
                 .mut_arg("service", unless("all-services", "-"))
         };
+        let strict = |help| flag("strict", "RAMPMETER_CTL_STRICT", help);
+        let apply = |apply: Command| {
+            apply.args([
+            flag("staged", "RAMPMETER_CTL_STAGED", "Roll it out in stages, also without `rollout` in the file"),
+            flag("skip-stages", "RAMPMETER_CTL_SKIP_STAGES", "To all agents at once, also with `rollout` in the file; a rollout that runs ends"),
+            flag("no-wait", "RAMPMETER_CTL_NO_WAIT", "Return when its rollout has begun"),
+            strict("Apply nothing, and exit with 6, if there is a warning"),
+        ])
+        };
+        let owner = Arg::new("owner")
+            .long("owner")
+            .env("RAMPMETER_CTL_OWNER")
+            .value_name("OWNER")
+            .action(ArgAction::Append)
+            .value_delimiter(',')
+            .value_parser(|name: &str| {
+                owners::is_name(name)
+                    .then(|| name.to_owned())
+                    .ok_or(owners::NAME_RULE)
+            })
+            .help("Its role holds only for this owner's services; may be repeated");
         all.mut_subcommand("drain", drain)
+            .mut_subcommand("apply", apply)
+            .mut_subcommand("validate", |validate| {
+                validate.arg(strict("Exit with 6 if there is a warning"))
+            })
+            .mut_subcommand("token", |token| {
+                token.mut_subcommand("create", |create| create.arg(owner))
+            })
             .mut_subcommand("drill", |drill| drill.mut_subcommand("failover", failover))
     }
 
@@ -140,11 +192,42 @@ impl AddedFlags {
         }
         let is_set = |name: &str| matches!(matches.try_get_one(name), Ok(Some(true)));
         Self {
+            strict: is_set("strict"),
+            staged: is_set("skip-stages")
+                .then_some(false)
+                .or(is_set("staged").then_some(true)),
+            no_wait: is_set("no-wait"),
+            owners: matches
+                .try_get_many("owner")
+                .ok()
+                .flatten()
+                .into_iter()
+                .flatten()
+                .cloned()
+                .collect(),
             dry_run: is_set("dry-run"),
             only_movable: is_set("only-movable"),
             all_services: is_set("all-services"),
         }
     }
+}
+
+/// `rollout`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum Rollout {
+    /// The last hundred
+    List,
+    /// Follow the latest to its end; exits with 6 unless its file is in force then
+    Wait,
+    /// Stay in this stage; it is still taken back if it hurts callers
+    Pause(Why),
+    /// Go on after a pause
+    Resume(Why),
+    /// Put its file in force now
+    Promote(Why),
+    /// Return its agents to the file in force
+    #[command(after_help = "Example:\n  rampctl rollout abort --reason 'wrong totals'")]
+    Abort(Why),
 }
 
 /// `envoy`.

@@ -9,7 +9,7 @@ use super::{By, Why};
 /// `apply`.
 #[derive(Debug, Args)]
 pub struct Apply {
-    /// The fleet file, YAML or JSON; - for standard input
+    /// The fleet file or a team's, YAML or JSON, or a folder of them; - for standard input
     #[arg(
         value_name = "FILE",
         required_unless_present_any = ["file", "revision"],

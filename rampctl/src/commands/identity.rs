@@ -9,9 +9,9 @@ use std::{
 use identity::{AUTHORITY_KEY, Authority, Claims, Folder, Holder, PersonToken, Role, rotation};
 use prost_types::Timestamp;
 use rampmeter_api::v1::{
-    CreateJoinTokenRequest, CreateTokenRequest, GetCallerRequest, GetCallerResponse,
-    LiftRevocationRequest, ListRevocationsRequest, ListTokensRequest, RevokeRequest,
-    revoke_request::What,
+    CreateJoinTokenRequest, CreateOwnerTokenRequest, CreateTokenRequest, GetCallerRequest,
+    GetCallerResponse, LiftRevocationRequest, ListOwnersRequest, ListRevocationsRequest,
+    ListTokensRequest, RevokeRequest, revoke_request::What,
 };
 
 use super::Io;
@@ -78,6 +78,7 @@ pub(super) async fn token(
     output: Output,
     io: &mut Io<'_>,
     command: Token,
+    owners: Vec<String>,
 ) -> Result<(), Failure> {
     let Token::Create {
         name,
@@ -98,7 +99,16 @@ pub(super) async fn token(
         reason: by.reason.unwrap_or_default(),
         actor: client.actor(by.actor),
     });
-    let answer = client.answer(client.identity().create_token(request).await)?;
+    let answer = if owners.is_empty() {
+        client.answer(client.identity().create_token(request).await)?
+    } else {
+        let request = request.map(|token| {
+            let mut limited = CreateOwnerTokenRequest::default();
+            (limited.token, limited.owners) = (Some(token), owners);
+            limited
+        });
+        client.newer(client.owner_tokens().create_owner_token(request).await)?
+    };
     io.answer(output, &answer, |answer, _| format!("{}\n", answer.token))?;
     match output {
         Output::Table => describe_token(io, &answer.id, answer.expire_time),
@@ -120,6 +130,7 @@ pub(super) fn sign_token(
     io: &mut Io<'_>,
     pki: &Path,
     (name, role): (&str, Role),
+    owners: &[String],
     ttl: Duration,
 ) -> Result<(), Failure> {
     let authority = open_authority(pki)?;
@@ -127,9 +138,12 @@ pub(super) fn sign_token(
     let token = PersonToken::new(name, role, until);
     let holder = token.holder().to_string().parse::<Holder>();
     holder.map_err(|why| refused(&why))?;
-    let signed = token.sign(&authority).map_err(|why| refused(&why))?;
+    let signed = token
+        .clone()
+        .sign_for(owners, &authority)
+        .map_err(|why| refused(&why))?;
     io.print(&format!("{signed}\n"))?;
-    describe_token(io, &signed.token.id, Some(until.into()))
+    describe_token(io, &token.id, Some(until.into()))
 }
 
 /// Makes an admin's proof from `--local-pki`: a token where the authority's key is there, else the
@@ -260,7 +274,23 @@ pub(super) async fn whoami(
     output: Output,
     io: &mut Io<'_>,
 ) -> Result<(), Failure> {
-    io.answer(output, &caller(client).await?, access::caller)
+    let (who, roles) = (caller(client).await?, owner_roles(client).await);
+    io.answer(output, &who, |who, eye| access::caller(who, eye) + &roles)
+}
+
+/// A line for each owner that the caller has a role for. Older control planes know none.
+async fn owner_roles(client: &Client) -> String {
+    let answer = client
+        .configs()
+        .list_owners(client.request(ListOwnersRequest::default()))
+        .await;
+    let owners = answer
+        .into_iter()
+        .flat_map(|answer| answer.into_inner().owners)
+        .filter(|owner| !owner.role.is_empty());
+    owners
+        .map(|owner| format!("{} for the services of {}\n", owner.role, owner.name))
+        .collect()
 }
 
 pub(super) async fn login(client: &Client, io: &mut Io<'_>, login: Login) -> Result<(), Failure> {
@@ -270,7 +300,7 @@ pub(super) async fn login(client: &Client, io: &mut Io<'_>, login: Login) -> Res
         return Err(Failure::Refused(why.to_owned()));
     }
     let path = login.keep()?;
-    let text = access::caller(&who, io.eye());
+    let text = access::caller(&who, io.eye()) + &owner_roles(client).await;
     io.print(&text)?;
     writeln!(io.notes, "Kept in {}.", path.display())?;
     Ok(())

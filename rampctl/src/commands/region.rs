@@ -30,7 +30,7 @@ pub(super) async fn predict(
     client: &Client,
     region: &str,
     service: Option<String>,
-    drain: Option<AddedFlags>,
+    drain: Option<&AddedFlags>,
 ) -> Result<PredictLossResponse, Failure> {
     let mut request = PredictLossRequest::default();
     (request.region, request.service) = (region.to_owned(), service.unwrap_or_default());
@@ -77,7 +77,7 @@ pub(super) async fn drain(
     flags: AddedFlags,
 ) -> Result<(), Failure> {
     let region = drain.region.clone();
-    let predicted = predict(client, &region, drain.service.clone(), Some(flags)).await;
+    let predicted = predict(client, &region, drain.service.clone(), Some(&flags)).await;
     if flags.dry_run {
         let answer = predicted?;
         io.answer(output, &answer, |answer, eye| {

@@ -2,13 +2,16 @@
 
 use breaker_core::text::escape_json;
 use fleet_config::{
-    FleetFile, Location, PathMatcher, RouteEntry, RouteRequest, Router, Scheme, paths,
+    Location, PathMatcher, RouteRequest, Router, Scheme,
+    files::Files,
+    model::{Fleet, RouteEntry},
+    paths,
 };
 use rampmeter_api::v1::{GetConfigRequest, GetServiceRequest};
 use serde_json::{Map, Value, json};
 use tonic::codegen::http::Uri;
 
-use super::{Io, config::read_file};
+use super::{Io, config::read_files};
 use crate::{
     cli::{Output, Route},
     client::Client,
@@ -53,20 +56,20 @@ pub(super) async fn run(
         (Some(client), _) => {
             let asked = client.request(GetConfigRequest::default());
             let found = client.answer(client.operator().get_config(asked).await)?;
-            FleetFile::parse_lenient(&found.yaml, &format!("revision {}", found.revision))
+            Fleet::parse_lenient(&found.yaml, &format!("revision {}", found.revision))
         }
         (None, path) => {
             let path = path.clone().unwrap_or_default();
-            FleetFile::parse(&read_file(&path)?, &path.to_string_lossy())
+            Files::parse(&read_files(&path)?).and_then(Files::check)
         }
     };
     let file = file.map_err(|errors| Failure::Refused(format!("the file is wrong\n{errors}")))?;
     if let Some(pop) = route
         .pop
         .as_ref()
-        .filter(|pop| !file.config.pops.contains_key(pop.as_str()))
+        .filter(|pop| !file.pops.contains_key(pop.as_str()))
     {
-        let known = Vec::from_iter(file.config.pops.keys().map(|pop| pop.as_str())).join(", ");
+        let known = Vec::from_iter(file.pops.keys().map(|pop| pop.as_str())).join(", ");
         return Err(Failure::NotFound(format!(
             "there is no POP {pop:?}: the fleet file has {known}"
         )));
@@ -124,7 +127,7 @@ impl Request {
     }
 }
 
-fn find(file: &FleetFile, request: &Request, asked: &Route) -> Result<Found, Failure> {
+fn find(file: &Fleet, request: &Request, asked: &Route) -> Result<Found, Failure> {
     let uri = &request.uri;
     let path = paths::normalise(uri.path());
     let path = path.map_err(|_| Failure::Refused("the path has a malformed escape".to_owned()))?;
@@ -145,10 +148,7 @@ fn find(file: &FleetFile, request: &Request, asked: &Route) -> Result<Found, Fai
         uri.query().unwrap_or_default(),
         &has_header,
     );
-    let (router, merged) = (
-        Router::new(&file.config, &file.options, Some),
-        paths::merged(&path),
-    );
+    let (router, merged) = (Router::of(file, Some), paths::merged(&path));
     let entry = router.route(&routed, &merged);
     let entry = entry
         .ok_or_else(|| Failure::NotFound("no route matches: gateways answer 404".to_owned()))?;
@@ -170,17 +170,17 @@ fn find(file: &FleetFile, request: &Request, asked: &Route) -> Result<Found, Fai
         ..Found::default()
     };
     if found.answer.is_none() {
-        let matcher = PathMatcher::new(entry.route);
+        let matcher = PathMatcher::of(&entry.route.path);
         found.path = Some(
-            match (&entry.options.path_rewrite, &entry.route.prefix_rewrite) {
+            match (&entry.route.path_rewrite, &entry.route.prefix_rewrite) {
                 (Some(template), _) => matcher.replace(sent, template),
                 (None, Some(prefix)) => matcher.replace_prefix(sent, prefix),
                 (None, None) => sent.to_owned(),
             },
         );
-        let pops = file.config.pops.keys();
+        let pops = file.pops.keys();
         for pop in pops.filter(|pop| asked.pop.as_ref().is_none_or(|name| name == pop.as_str())) {
-            let regions = file.config.region_order(pop, entry.name);
+            let regions = file.region_order(pop.as_str(), entry.name.as_str());
             found.regions.push((
                 pop.to_string(),
                 regions.map(|of| of.name.region().to_owned()).collect(),
@@ -197,24 +197,14 @@ fn filters(entry: &RouteEntry<'_>) -> Vec<(String, String)> {
         .as_ref()
         .map(|cors| ("cors.origins", cors.origins.join(", ")));
     let cookie = entry
-        .service_options
-        .affinity_cookie
-        .as_ref()
+        .service
+        .affinity_cookie()
         .map(|name| ("affinity", format!("cookie:{name}")));
-    let prefix = entry
-        .route
-        .prefix_rewrite
-        .clone()
-        .map(|prefix| ("prefix_rewrite", prefix));
-    let others = [cors, cookie, prefix]
+    let others = [cors, cookie]
         .into_iter()
         .flatten()
         .map(|(key, value)| (key.to_owned(), value));
-    let mut all = Vec::from_iter(
-        fleet_config::route_settings(entry.options)
-            .into_iter()
-            .chain(others),
-    );
+    let mut all = Vec::from_iter(entry.route.settings().into_iter().chain(others));
     all.sort();
     all
 }
@@ -226,22 +216,22 @@ fn own_answer(
     path: &str,
     asked: &Route,
 ) -> Option<String> {
-    let (options, uri) = (entry.options, &request.uri);
+    let (route, uri) = (entry.route, &request.uri);
     let from = Location::new(request.scheme, uri.authority()?.as_str(), path);
     let redirect = |redirect: &fleet_config::Redirect| {
-        let to = redirect.target(&from, &PathMatcher::new(entry.route))?;
+        let to = redirect.target(&from, &PathMatcher::of(&entry.route.path))?;
         let query = uri
             .query()
             .map(|query| format!("?{query}"))
             .unwrap_or_default();
         Some(format!("{} to {to}{query}", redirect.status))
     };
-    let to_https = options
+    let to_https = route
         .filters
         .https_redirect
         .as_ref()
         .filter(|_| request.scheme == Scheme::Http);
-    let refused = options
+    let refused = route
         .filters
         .access
         .as_ref()
@@ -250,8 +240,8 @@ fn own_answer(
     to_https
         .and_then(redirect)
         .or(refused.map(|(_, client)| format!("403: access does not admit {client}")))
-        .or(options.redirect.as_ref().and_then(redirect))
-        .or(options
+        .or(route.redirect.as_ref().and_then(redirect))
+        .or(route
             .respond
             .as_ref()
             .map(|respond| format!("{}, by respond", respond.status)))

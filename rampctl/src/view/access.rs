@@ -41,7 +41,10 @@ pub(crate) fn tokens(all: &ListTokensResponse, eye: Eye) -> String {
         table.row([
             Word::plain(&token.id),
             Word::plain(&token.name),
-            Word::plain(&token.role),
+            Word::plain(match &token.owners[..] {
+                [] => token.role.clone(),
+                owners => format!("{}:{}", token.role, owners.join(",")),
+            }),
             match token.revoked {
                 true => Word::new("revoked", Tone::Bad),
                 false => words::until(token.expire_time, eye.now)

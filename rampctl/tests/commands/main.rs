@@ -434,6 +434,30 @@ async fn an_earlier_revision_is_read_and_applied_again_with_a_reason() {
 }
 
 #[tokio::test]
+async fn a_script_reads_warnings_and_errors_as_json_and_strict_fails_on_a_warning() {
+    let nowhere: SocketAddr = ([127, 0, 0, 1], 1).into();
+    let team = "owner: a\nservices: {s: {routes: [{path: /}], backends: {r: {endpoints: ['http://a:443']}}}}";
+    for (text, code, pointer, expected) in [
+        (team.replace("443", "80"), 0, "kind", "team"),
+        (team.to_owned(), 6, "warnings/0", "use https://"),
+        (team.replace("443", "x"), 5, "errors/0/line", "2"),
+    ] {
+        let file = file_with(&text);
+        let outcome = rampctl(
+            nowhere,
+            &["validate", "--strict", "-o", "json", path(&file)],
+        )
+        .await;
+        let all: serde_json::Value = outcome.out.parse().unwrap();
+        let found = all.pointer(&format!("/files/0/{pointer}")).unwrap();
+        assert!(
+            outcome.exit_code() == code && found.to_string().contains(expected),
+            "{all}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn files_are_checked_without_a_control_plane_in_the_words_of_their_readers() {
     let nowhere: SocketAddr = ([127, 0, 0, 1], 1).into();
     let (fleet, host) = (file_with(RIGHT), file_with("limits: {drain_delay: 5s}\n"));

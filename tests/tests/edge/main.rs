@@ -5,6 +5,7 @@ mod fields;
 mod gateway;
 mod isolation;
 mod logins;
+mod rollouts;
 mod routes;
 mod sharing;
 mod splits;

@@ -97,6 +97,26 @@ async fn each_provider_has_its_own_rules_and_a_new_key_works_at_the_first_call()
 }
 
 #[tokio::test]
+async fn a_group_can_have_its_role_for_one_owner_only() {
+    let site = Site::new();
+    let (_nginx, port) = web_server(&site).await;
+    let people = Provider::publish(&site, port, "people");
+    let flags = format!(
+        "--pki pki --oidc-issuer {} --oidc-role groups=a:b=admin:ads",
+        people.url
+    );
+    let plane = site.control_plane(&flags).await;
+    let token = people.token(json!({"sub": "ana", "groups": ["a:b"]}));
+    for owner in ["ads", "shop"] {
+        site.write(owner, format!("owner: {owner}\nservices: {{}}"));
+    }
+    says(call(&site, &plane, &token, "apply ads"), "in force");
+    for command in ["apply shop", "token create --name x --role admin"] {
+        refuses(call(&site, &plane, &token, command), "acts only for ads");
+    }
+}
+
+#[tokio::test]
 async fn a_provider_is_reached_through_the_proxy_of_the_environment() {
     let mut site = Site::new();
     let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -36,15 +36,16 @@ impl std::str::FromStr for RoleRule {
         });
         parsed.ok_or_else(|| {
             "use CLAIM=VALUE=ROLE with a role of viewer, operator or admin, for example \
-             groups=sre=operator"
+             groups=sre=operator; or ROLE:OWNER for one owner's services"
                 .to_owned()
         })
     }
 }
 
 impl RoleRule {
-    /// Reads rules with commas between them. The commas of an LDAP name belong to it, as does `\,`.
-    pub(crate) fn parse_list(text: &str) -> Result<Vec<Self>, String> {
+    /// Reads rules with commas between them. The commas of an LDAP name belong to it, as does `\,`. Each comes with the
+    /// owner of `ROLE:OWNER`.
+    pub(crate) fn parse_list(text: &str) -> Result<Vec<(Self, Option<String>)>, String> {
         let mut rules: Vec<String> = Vec::new();
         for part in text.split(',') {
             match rules.last_mut() {
@@ -56,7 +57,14 @@ impl RoleRule {
                 _ => rules.push(part.to_owned()),
             }
         }
-        rules.iter().map(|rule| rule.parse()).collect()
+        let read = |text: &String| match text
+            .rsplit_once(':')
+            .filter(|(_, owner)| fleet_config::owners::is_name(owner))
+        {
+            Some((rule, owner)) => Ok((rule.parse()?, Some(owner.to_owned()))),
+            None => Ok((text.parse()?, None)),
+        };
+        rules.iter().map(read).collect()
     }
 
     pub(super) fn is_met_by(&self, claims: &Value) -> bool {

@@ -175,7 +175,12 @@ async fn claims_count_in_the_shapes_that_providers_have() {
             false,
         ),
     ] {
-        let rules = RoleRule::parse_list(&format!("{rule}=admin")).unwrap();
+        let rules = vec![
+            RoleRule::parse_list(&format!("{rule}=admin"))
+                .unwrap()
+                .remove(0)
+                .0,
+        ];
         let oidc = Oidc::new(&provider.url, "rampmeter", rules).unwrap();
         oidc.keys.update().await;
         let known = oidc.check(&provider.token(claims.clone()));
@@ -191,7 +196,7 @@ async fn claims_count_in_the_shapes_that_providers_have() {
 fn the_commas_of_an_ldap_name_do_not_end_its_rule() {
     let list = r"g=CN=admin,OU=Groups,DC=com=viewer,ou=sre=operator,team=a\,b=admin";
     let rules = RoleRule::parse_list(list).unwrap();
-    let values = Vec::from_iter(rules.iter().map(|rule| rule.value.as_str()));
+    let values = Vec::from_iter(rules.iter().map(|(rule, _)| rule.value.as_str()));
     assert_eq!(values, ["CN=admin,OU=Groups,DC=com", "sre", "a,b"]);
     assert!(RoleRule::parse_list("groups=sre=oprator,groups=all=viewer").is_err());
 }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use breaker_core::{BackendName, endpoints::key_of};
-use fleet_config::{FleetConfig, FleetOptions};
+use fleet_config::model::Fleet;
 use rampmeter_api::envoy::{ClusterStats, UpstreamEndpointStats, UpstreamLocalityStats};
 
 use crate::adapters::outcomes::Outcomes;
@@ -37,7 +37,7 @@ pub(crate) struct ClusterIndex {
 }
 
 impl ClusterIndex {
-    pub(crate) fn of(config: &FleetConfig, options: &FleetOptions) -> Self {
+    pub(crate) fn of(fleet: &Fleet) -> Self {
         fn add<K: Eq + std::hash::Hash, V: Clone + PartialEq>(
             map: &mut HashMap<K, Option<V>>,
             key: K,
@@ -48,29 +48,20 @@ impl ClusterIndex {
                 .take_if(|known| known != name);
         }
         let (mut index, mut by_file) = (Self::default(), HashMap::new());
-        for (name, _, backend) in config.backends() {
-            for joint in ['-', '.', '_', '/'] {
+        for backend in fleet.backends() {
+            let name = &backend.name;
+            for cluster in backend.usual_clusters() {
+                add(&mut index.names, cluster, name);
+            }
+            for cluster in backend.named_clusters() {
+                add(&mut by_file, cluster.clone(), name);
                 add(
-                    &mut index.names,
-                    format!("{}{joint}{}", name.service(), name.region()),
-                    name,
+                    &mut index.services,
+                    cluster.clone(),
+                    &name.service().to_owned(),
                 );
             }
-            if let Some(options) = options.of_backend(name) {
-                for cluster in options
-                    .envoy_clusters
-                    .iter()
-                    .chain(options.envoy_weights().keys())
-                {
-                    add(&mut by_file, cluster.clone(), name);
-                    add(
-                        &mut index.services,
-                        cluster.clone(),
-                        &name.service().to_owned(),
-                    );
-                }
-                index.weights.extend(options.envoy_weights().clone());
-            }
+            index.weights.extend(backend.envoy_weights.clone());
             for endpoint in &backend.endpoints {
                 if let Ok(ip) = endpoint.host.parse() {
                     add(
@@ -155,7 +146,7 @@ impl Clusters {
     /// Reads a report. Also returns whether the clusters have changed.
     pub(super) fn read(
         &mut self,
-        (index, config): (&ClusterIndex, &FleetConfig),
+        (index, config): (&ClusterIndex, &Fleet),
         stats: &[ClusterStats],
     ) -> (BTreeMap<BackendName, Outcomes>, bool) {
         let stats = &stats[..stats.len().min(CLUSTERS_LIMIT)];
@@ -240,7 +231,7 @@ impl Clusters {
 }
 
 fn add_cluster(
-    (index, config): (&ClusterIndex, &FleetConfig),
+    (index, config): (&ClusterIndex, &Fleet),
     (cluster, stats): (&mut Cluster, &ClusterStats),
     outcomes: &mut BTreeMap<BackendName, Outcomes>,
 ) {

@@ -189,8 +189,7 @@ impl Envoy {
         if is_new {
             self.clusters = Clusters::default();
         }
-        let (mut counts, has_changed) =
-            self.clusters.read((fleet.clusters(), &fleet.config), stats);
+        let (mut counts, has_changed) = self.clusters.read((fleet.clusters(), &fleet.file), stats);
         if has_changed || is_new {
             self.map_clusters(fleet);
         }

@@ -35,7 +35,7 @@ const CONFIRMED: Duration = Duration::from_secs(4);
 const HEARTBEAT: Duration = Duration::from_secs(1);
 
 pub(super) enum Trigger {
-    /// The configuration or the fleet's identity changed, decisions may be sent, or the agent must go.
+    /// The configuration, a rollout or the fleet's identity changed, decisions may be sent, or the agent must go.
     State,
     /// The certificate authorities changed.
     Authority,
@@ -93,6 +93,7 @@ pub(super) fn all(
     let end = refused.map(|status| Trigger::End(status.ok().map(Box::new)));
     let mut all = Triggers::from_iter([
         state(&plane.fleet),
+        state(&plane.rollouts.changed),
         state(&plane.settled),
         state(&plane.identity),
         state(&plane.ending),

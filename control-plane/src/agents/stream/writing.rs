@@ -77,6 +77,8 @@ pub(crate) struct Writer {
     config_sent: (u64, u64),
     /// Hash of the fleet file that the agent had when it came; 0: none, or another was sent.
     config_hash: u64,
+    /// Its part in a rollout, as it was sent.
+    stage: v1::Stage,
     nonce: u64,
 }
 
@@ -135,6 +137,7 @@ impl Writer {
             // its revisions anew, so equal numbers may be different files.
             config_sent: (0, 0),
             config_hash: accepted.config_hash,
+            stage: v1::Stage::default(),
             nonce: OUR_NONCES,
         };
         writer
@@ -209,6 +212,7 @@ impl Writer {
         if let Some(fleet) = in_force.as_deref().or(fleet.as_deref()) {
             self.send_config(fleet, reduced);
         }
+        self.send_stage();
         self.send_identity();
         let identified = !self.returns || !self.fleet.is_empty();
         self.is_settled = identified && fleet.is_some() && *self.plane.settled.borrow();
@@ -253,6 +257,8 @@ impl Writer {
             return;
         }
         self.config_sent = (current.revision, current.yaml_hash);
+        // The agent ends its stage with a new file.
+        self.stage = v1::Stage::default();
         let held = std::mem::take(&mut self.config_hash);
         let unchanged = held != 0 && held == current.yaml_hash && reduced.is_none();
         let config = v1::Config {
@@ -274,6 +280,18 @@ impl Writer {
         self.sent = Some(sent);
         self.session.told().send(sent.sequence());
         Some(message)
+    }
+
+    fn send_stage(&mut self) {
+        let (mut message, (_, base)) = (PlaneMessage::default(), self.config_sent);
+        message.stage = self
+            .plane
+            .rollouts
+            .news(&self.plane, &self.session, base, &mut self.stage)
+            .map(Box::new);
+        if message.stage.is_some() {
+            self.waiting.push_back(message.encode_to_vec().into());
+        }
     }
 
     fn send_allowances(&mut self) {

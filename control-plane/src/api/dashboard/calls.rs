@@ -93,7 +93,7 @@ async fn call(
 ) -> Result<Vec<u8>, Status> {
     let (parts, body) = request.into_parts();
     let limit = match method.name() {
-        "ApplyConfig" => FILE_BODY,
+        "ApplyConfig" | "ChangeConfig" | "CheckConfig" => FILE_BODY,
         _ => BODY,
     };
     let input = method.input();

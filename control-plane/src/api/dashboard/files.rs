@@ -11,7 +11,7 @@ use super::calls;
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// Path, type and content.
-static FILES: [(&str, &str, &[u8]); 20] = [
+static FILES: [(&str, &str, &[u8]); 21] = [
     (
         "/",
         "text/html; charset=utf-8",
@@ -42,6 +42,11 @@ static FILES: [(&str, &str, &[u8]); 20] = [
         "/dashboard/regions.js",
         SCRIPT,
         include_bytes!("page/regions.js"),
+    ),
+    (
+        "/dashboard/rollouts.js",
+        SCRIPT,
+        include_bytes!("page/rollouts.js"),
     ),
     ("/dashboard/main.js", SCRIPT, include_bytes!("page/main.js")),
     ("/dashboard/draw.js", SCRIPT, include_bytes!("page/draw.js")),

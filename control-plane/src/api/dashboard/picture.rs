@@ -12,10 +12,17 @@ use serde_json::{Map, Value};
 use tokio::{sync::watch, time::Instant};
 
 use crate::{
-    api::services::fleet::{Overview, Reader},
-    endpoint_drains, outages,
+    api::services::{
+        configs,
+        fleet::{Overview, Reader},
+    },
+    endpoint_drains,
+    journal::Record,
+    outages,
     plane::Plane,
+    rollouts, splits,
     store::EventQuery,
+    traffic,
 };
 
 /// Events that a new reader gets; the page asks for older ones.
@@ -127,6 +134,30 @@ impl Picture {
         let drains = endpoint_drains::in_force(plane);
         let drained = |d: &v1::EndpointDrain| format!("{} {}", d.backend, d.endpoint);
         compare("endpointDrains", "EndpointDrain", named(drains, drained));
+        compare(
+            "rollouts",
+            "Rollout",
+            named(rollouts::problems(plane), |one| one.id.clone()),
+        );
+        compare(
+            "splits",
+            "Split",
+            named(splits::with_outcomes(plane), Record::key),
+        );
+        compare(
+            "owners",
+            "Owner",
+            named(configs::owners(plane, &Default::default()), |one| {
+                one.name.clone()
+            }),
+        );
+        let mut unrouted = traffic::unrouted(plane);
+        unrouted.requests_per_second = two_digits(unrouted.requests_per_second);
+        compare(
+            "unrouted",
+            "Unrouted",
+            named([unrouted], |_| "all".to_owned()),
+        );
         let events = self.new_events(plane).await;
         if !events.is_empty() {
             changes.insert("events".to_owned(), events.into());

@@ -31,6 +31,7 @@ impl EndpointService for Endpoints {
         let request = request.into_inner();
         let fleet = plane.fleet().ok_or_else(status::no_config)?;
         let mut drains = targets(&fleet, &request.endpoint, &request.backend)?;
+        from.keep_own(plane, &mut drains, |drain| &drain.backend)?;
         let caller = fields::caller(&request.actor, &request.reason, from)?;
         let lasting = fields::expiry(request.expires_in.as_ref())?;
         let in_force = self.in_force().await?;
@@ -55,13 +56,14 @@ impl EndpointService for Endpoints {
     ) -> Result<Response<v1::ClearEndpointDrainResponse>, Status> {
         let from = fields::origin(&request);
         let request = request.into_inner();
-        let caller = fields::caller(&request.actor, &request.reason, from)?;
         // The endpoint may have left the fleet file since.
         let mut drains = self.in_force().await?;
         drains.retain(|drain| {
             is_meant(&drain.endpoint, &request.endpoint)
                 && (request.backend.is_empty() || request.backend == drain.backend)
         });
+        from.keep_own(&self.0, &mut drains, |drain| &drain.backend)?;
+        let caller = fields::caller(&request.actor, &request.reason, from)?;
         if drains.is_empty() {
             let endpoint = status::shorten(&request.endpoint, 300);
             let message =

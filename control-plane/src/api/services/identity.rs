@@ -11,7 +11,7 @@ use std::{
 
 use breaker_core::PopId;
 use bytes::Bytes;
-use identity::{Authority, AuthorityError, Claims, Holder, JoinToken, PersonToken, Role, Roots};
+use identity::{Authority, AuthorityError, Claims, Holder, JoinToken, Role, Roots};
 use prost::Message;
 use rampmeter_api::v1::{self, identity_service_server::IdentityService};
 use tonic::{Request, Response, Status};
@@ -240,7 +240,7 @@ impl IdentityService for Identities {
         let signed = self.with_authority(sign)?;
         let JoinToken { id, pop, .. } = &signed.token;
         self.note_maker(&maker, id, until).await?;
-        self.list_token(id, (pop.as_str(), "join"), until, &caller)
+        self.list_token(id, (pop.as_str(), "join"), Vec::new(), until, &caller)
             .await;
         let summary = format!("join token {id} was made for POP {pop}");
         self.report(summary, Some(&caller)).await;
@@ -256,31 +256,7 @@ impl IdentityService for Identities {
         &self,
         request: Request<v1::CreateTokenRequest>,
     ) -> Result<Response<v1::CreateTokenResponse>, Status> {
-        let maker = maker(&request);
-        let from = fields::origin(&request);
-        let request = request.into_inner();
-        let caller = fields::caller_with_any_reason(&request.actor, &request.reason, from)?;
-        let role = Role::parse(&request.role).ok_or_else(|| {
-            let given = &request.role;
-            let message = format!("is {given:?}: allowed are viewer, operator and admin");
-            status::invalid("role", message)
-        })?;
-        check_person(&request.name)?;
-        let until = SystemTime::now() + life(request.expires_in.as_ref(), PERSON_FOR)?;
-        let token = PersonToken::new(&request.name, role, until);
-        let sign = |authority: &Authority, _: &Roots| token.sign(authority).map_err(cannot_sign);
-        let signed = self.with_authority(sign)?;
-        let PersonToken { id, name, .. } = &signed.token;
-        self.note_maker(&maker, id, until).await?;
-        self.list_token(id, (name, &role.to_string()), until, &caller)
-            .await;
-        let summary = format!("token {id} was made for {role} {name}");
-        self.report(summary, Some(&caller)).await;
-        Ok(Response::new(v1::CreateTokenResponse {
-            id: id.clone(),
-            token: signed.to_string(),
-            expire_time: Some(until.into()),
-        }))
+        self.make_token(request, Vec::new()).await
     }
 
     async fn revoke(

@@ -1,7 +1,7 @@
 //! `OperatorService`: changes by people. Each is an event with actor, reason and address, and a
 //! line in the audit log.
 
-mod configs;
+pub(super) mod configs;
 pub(super) mod drains;
 mod drills;
 pub(super) mod fields;

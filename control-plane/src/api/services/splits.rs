@@ -18,19 +18,7 @@ impl SplitService for Splits {
         _: Request<v1::ListSplitsRequest>,
     ) -> Result<Response<v1::ListSplitsResponse>, Status> {
         let mut response = v1::ListSplitsResponse::default();
-        for (name, mut split) in splits::all(&self.0) {
-            let outcomes = self.0.usage.split_outcomes(&name, self.0.clock.now());
-            [split.service_outcomes, split.target_outcomes] = outcomes.map(|outcomes| {
-                let mut wire = v1::SplitOutcomes::default();
-                (wire.requests, wire.failed, wire.slow) = (
-                    outcomes.requests.round(),
-                    outcomes.failed.round(),
-                    outcomes.slow.round(),
-                );
-                (!split.rolled_back).then_some(wire)
-            });
-            response.splits.push(split);
-        }
+        response.splits = splits::with_outcomes(&self.0);
         Ok(Response::new(response))
     }
 
@@ -39,6 +27,7 @@ impl SplitService for Splits {
         request: Request<v1::RollBackSplitRequest>,
     ) -> Result<Response<v1::RollBackSplitResponse>, Status> {
         let (from, asked) = (fields::origin(&request), request.into_inner());
+        self.check_owns(&from, &asked.name)?;
         let caller = fields::caller(&asked.actor, &asked.reason, from)?;
         let mut response = v1::RollBackSplitResponse::default();
         response.splits = self.change(&asked.name, true, &caller).await?;
@@ -50,6 +39,7 @@ impl SplitService for Splits {
         request: Request<v1::ResumeSplitRequest>,
     ) -> Result<Response<v1::ResumeSplitResponse>, Status> {
         let (from, asked) = (fields::origin(&request), request.into_inner());
+        self.check_owns(&from, &asked.name)?;
         let caller = fields::caller(&asked.actor, &asked.reason, from)?;
         let mut response = v1::ResumeSplitResponse::default();
         response.splits = self.change(&asked.name, false, &caller).await?;
@@ -58,6 +48,14 @@ impl SplitService for Splits {
 }
 
 impl Splits {
+    /// A split belongs to the service whose routes have it.
+    fn check_owns(&self, from: &fields::Origin, name: &str) -> Result<(), Status> {
+        let mut meant = splits::all(&self.0)
+            .into_iter()
+            .filter(|(_, split)| split.service == name || split.target == name);
+        meant.try_for_each(|(_, split)| from.check_owns(&self.0, &split.service))
+    }
+
     /// Changes the splits that have this service or target. Those that are in that state already stay as they are.
     async fn change(
         &self,

@@ -1,7 +1,10 @@
 use std::sync::Arc;
 
 use super::*;
-use crate::store::{ReplicaId, memory::MemoryStore};
+use crate::{
+    config::apply,
+    store::{ReplicaId, memory::MemoryStore},
+};
 
 #[tokio::test]
 async fn a_file_that_means_what_is_in_force_is_no_problem_however_it_is_written() {

@@ -14,7 +14,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use breaker_core::{Priority, Timestamp, backpressure::Grant};
-use fleet_config::{Limits, Service, ServiceOptions};
+use fleet_config::{Limits, Service, model};
 
 use super::lines::Lines;
 use crate::admit::backend::{Backend, SharedState};
@@ -69,7 +69,7 @@ impl Queue {
     }
 
     /// Call it after [`configure`](Self::configure).
-    pub(crate) fn set_options(&self, options: &ServiceOptions) {
+    pub(crate) fn set_options(&self, options: &model::Service) {
         let Settings { limits, total, .. } = **self.settings.load();
         self.settings.store(Arc::new(Settings {
             limits,

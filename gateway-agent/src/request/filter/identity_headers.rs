@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, rc::Rc};
 
 use breaker_core::ids::ServiceName;
 use fleet_client::admit::ranking::field;
-use fleet_config::{Access, FleetOptions};
+use fleet_config::{Access, model::Fleet};
 use http::{HeaderMap, HeaderName, header};
 
 use crate::request::{field_lists::remove_connection_options, header_aliases::strip_aliases};
@@ -13,9 +13,9 @@ use crate::request::{field_lists::remove_connection_options, header_aliases::str
 /// The fields that `access` sets at any of these services.
 pub(crate) fn of_services<'n, 'f>(
     services: impl Iterator<Item = &'n ServiceName>,
-    options: &'f FleetOptions,
+    fleet: &'f Fleet,
 ) -> BTreeSet<&'f str> {
-    let names = services.flat_map(|name| options.of(name.as_str()).identity_headers());
+    let names = services.flat_map(|name| fleet.service(name.as_str()).identity_headers());
     names.map(String::as_str).collect()
 }
 

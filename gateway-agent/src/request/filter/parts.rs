@@ -3,7 +3,10 @@
 use std::{collections::HashMap, rc::Rc, sync::Arc};
 
 use breaker_core::ids::ServiceName;
-use fleet_config::{FleetOptions, HeaderChanges, RouteEntry, ServiceOptions};
+use fleet_config::{
+    HeaderChanges,
+    model::{Fleet, RouteEntry, Service},
+};
 
 use super::{
     Filter, Filters,
@@ -26,7 +29,7 @@ use crate::{
 /// The shared parts of one configuration's filters.
 pub(crate) struct Parts<'a> {
     external: &'a External,
-    options: &'a FleetOptions,
+    fleet: &'a Fleet,
     pools: AuthPools,
     /// By address, as routes that inherit changes share them. The `Arc` keeps the address taken.
     changes: HashMap<*const HeaderChanges, (Arc<HeaderChanges>, Rc<Changes>)>,
@@ -36,12 +39,12 @@ pub(crate) struct Parts<'a> {
 impl<'a> Parts<'a> {
     pub(crate) fn new(
         external: &'a External,
-        options: &'a FleetOptions,
+        fleet: &'a Fleet,
         connections: &Rc<Connections>,
     ) -> Self {
         Self {
             external,
-            options,
+            fleet,
             pools: AuthPools::new(connections),
             changes: HashMap::new(),
             identity_headers: HashMap::new(),
@@ -55,7 +58,7 @@ impl<'a> Parts<'a> {
         split: Option<Split>,
         mirror: Option<Mirror>,
     ) -> Option<Filters> {
-        let (options, filters) = (entry.options, &entry.options.filters);
+        let (route, filters) = (entry.route, &entry.route.filters);
         let redirect = |settings| Box::new(Redirect::new(settings, entry.route));
         let access = filters.access.as_ref();
         let access =
@@ -65,13 +68,10 @@ impl<'a> Parts<'a> {
             .entry(entry.services().cloned().collect());
         let identity_headers = identity_headers
             .or_insert_with(|| {
-                IdentityHeaders::new(&identity_headers::of_services(
-                    entry.services(),
-                    self.options,
-                ))
+                IdentityHeaders::new(&identity_headers::of_services(entry.services(), self.fleet))
             })
             .clone();
-        let cookie = entry.service_options.affinity_cookie.as_deref();
+        let cookie = entry.service.affinity_cookie();
         let [cors, rewrite, request_headers, response_headers, gzip] =
             self.for_any_service(entry, filters);
         let identifying = [
@@ -88,12 +88,8 @@ impl<'a> Parts<'a> {
         all(
             identifying,
             [
-                options
-                    .redirect
-                    .as_ref()
-                    .map(redirect)
-                    .map(Filter::Redirect),
-                options
+                route.redirect.as_ref().map(redirect).map(Filter::Redirect),
+                route
                     .respond
                     .as_ref()
                     .map(Respond::new)
@@ -110,12 +106,8 @@ impl<'a> Parts<'a> {
     }
 
     /// The filters for a route's requests once a split or mirror has sent them to `target`.
-    pub(crate) fn of_target(
-        &mut self,
-        entry: RouteEntry<'_>,
-        target: &ServiceOptions,
-    ) -> Option<Filters> {
-        let mut filters = entry.options.filters.clone();
+    pub(crate) fn of_target(&mut self, entry: RouteEntry<'_>, target: &Service) -> Option<Filters> {
+        let mut filters = entry.route.filters.clone();
         filters.change_headers(&target.own_headers);
         all([], self.for_any_service(entry, &filters))
     }
@@ -128,8 +120,8 @@ impl<'a> Parts<'a> {
     ) -> [Option<Filter>; 5] {
         let cors = entry.service.cors.as_ref();
         [
-            cors.map(|cors| Filter::Cors(Cors::new(cors, entry.service_options.cors.as_ref()))),
-            Rewrite::new(entry.route, entry.options.path_rewrite.as_deref()).map(Filter::Rewrite),
+            cors.map(|cors| Filter::Cors(Cors::new(cors, entry.service.cors_answers.as_ref()))),
+            Rewrite::new(entry.route).map(Filter::Rewrite),
             self.changes(&filters.request_headers)
                 .map(Filter::RequestHeaders),
             self.changes(&filters.response_headers)

@@ -1,6 +1,6 @@
 //! `redirect` and `https_redirect`.
 
-use fleet_config::{Location, PathMatcher, Route, Scheme};
+use fleet_config::{Location, PathMatcher, Scheme, model::Route};
 use http::{HeaderValue, StatusCode, header};
 
 use super::{Stop, respond::own_answer};
@@ -18,7 +18,7 @@ impl Redirect {
     pub(super) fn new(settings: &fleet_config::Redirect, route: &Route) -> Self {
         Self {
             settings: settings.clone(),
-            matcher: PathMatcher::new(route),
+            matcher: PathMatcher::of(&route.path),
         }
     }
 

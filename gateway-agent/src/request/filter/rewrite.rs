@@ -2,7 +2,11 @@
 
 use std::rc::Rc;
 
-use fleet_config::{PathMatch, PathMatcher, Route, paths};
+use fleet_config::{
+    PathMatcher,
+    model::{PathMatch, Route},
+    paths,
+};
 use http::{HeaderValue, Request, Uri};
 
 use crate::{
@@ -22,11 +26,12 @@ pub(crate) struct Rewrite {
 
 impl Rewrite {
     /// `None`: the route leaves paths as they are.
-    pub(crate) fn new(route: &Route, path_rewrite: Option<&str>) -> Option<Rc<Self>> {
+    pub(crate) fn new(route: &Route) -> Option<Rc<Self>> {
+        let path_rewrite = route.path_rewrite.as_deref();
         Some(Rc::new(Self {
             to: path_rewrite.or(route.prefix_rewrite.as_deref())?.to_owned(),
             from: route.path.clone(),
-            matcher: PathMatcher::new(route),
+            matcher: PathMatcher::of(&route.path),
             is_whole: path_rewrite.is_some(),
         }))
     }
@@ -69,17 +74,16 @@ impl Rewrite {
     /// The client's path for the backend's `path`; `None`: unchanged, or not reachable through
     /// this route.
     pub(crate) fn undo(&self, path: &str) -> Option<String> {
-        let (PathMatch::Prefix(from) | PathMatch::Exact(from)) = &self.from;
+        let from = self.from.as_str();
         // Backends that know `X-Forwarded-Prefix` have added the prefix.
-        let known = from != "/" && PathMatch::Prefix(from.clone()).matches(path);
+        let known = from != "/" && paths::has_prefix(path, from);
         if known || self.is_whole {
             return None;
         }
         if let PathMatch::Exact(from) = &self.from {
             return (path == self.to).then(|| from.clone());
         }
-        let to = PathMatch::Prefix(self.to.clone());
-        to.matches(path).then(|| to.rewrite(path, from))
+        paths::has_prefix(path, &self.to).then(|| paths::replace_prefix(path, &self.to, from))
     }
 
     /// The prefix that is removed, if nothing replaces it.

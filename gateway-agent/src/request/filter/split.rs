@@ -15,7 +15,7 @@ use fleet_client::{
     },
     classify, clock,
 };
-use fleet_config::{RequestKey, RouteEntry};
+use fleet_config::{RequestKey, model::RouteEntry};
 use http::HeaderName;
 use tokio::time::{Instant, timeout};
 

@@ -29,9 +29,9 @@ fn service(host: &str, path: &str, method: Method, canary: Option<&'static str>)
     let config = FleetConfig::parse(FLEET, "test").expect("a good fleet file");
     let config = Arc::new(config);
     let pop = PopId::new("p").expect("a name");
-    let snapshot = Snapshot::empty().next(1, config.clone(), &pop, 1, &Arc::default());
+    let snapshot = Snapshot::empty().next(1, config, &pop, 1, &Arc::default());
     let connections = Connections::new(Share { core: 0, cores: 1 }, Default::default(), None);
-    let router = router(&snapshot, &config, &connections);
+    let router = router(&snapshot, &connections);
     let has_header = |name: &str, value: &str| name == "x-canary" && Some(value) == canary;
     let request = RouteRequest::new(host, method.as_str(), "", &has_header);
     let found = router.route(&request, path)?;

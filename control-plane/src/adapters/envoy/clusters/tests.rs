@@ -1,5 +1,3 @@
-use fleet_config::FleetFile;
-
 use super::*;
 
 const FLEET: &str = "
@@ -48,12 +46,9 @@ fn cluster(name: &str, endpoints: &[(u32, &str, &str)]) -> ClusterStats {
 
 /// The backends that the requests count for, and the one whose weight the cluster takes.
 fn read(name: &str, endpoints: &[(u32, &str, &str)]) -> (String, String) {
-    let file = FleetFile::parse(FLEET, "test").unwrap();
-    let (index, mut clusters) = (
-        ClusterIndex::of(&file.config, &file.options),
-        Clusters::default(),
-    );
-    let (outcomes, _) = clusters.read((&index, &file.config), &[cluster(name, endpoints)]);
+    let file = Fleet::parse_lenient(FLEET, "test").unwrap();
+    let (index, mut clusters) = (ClusterIndex::of(&file), Clusters::default());
+    let (outcomes, _) = clusters.read((&index, &file), &[cluster(name, endpoints)]);
     let counted = Vec::from_iter(
         outcomes
             .iter()
@@ -125,15 +120,12 @@ fn a_cluster_over_two_regions_counts_and_takes_no_weight() {
 
 #[test]
 fn clusters_that_an_envoy_no_longer_has_are_forgotten() {
-    let file = FleetFile::parse(FLEET, "test").unwrap();
-    let (index, mut clusters) = (
-        ClusterIndex::of(&file.config, &file.options),
-        Clusters::default(),
-    );
+    let file = Fleet::parse_lenient(FLEET, "test").unwrap();
+    let (index, mut clusters) = (ClusterIndex::of(&file), Clusters::default());
     let mut changes = |names: &[&str]| {
         clusters
             .read(
-                (&index, &file.config),
+                (&index, &file),
                 &Vec::from_iter(names.iter().map(|name| cluster(name, &[]))),
             )
             .1
@@ -163,11 +155,8 @@ fn localities_decide_in_a_cluster_that_the_file_lists_at_one_region_or_at_both()
 
 #[test]
 fn clusters_of_one_backend_share_its_weight_as_the_file_says_or_their_service_gets_none() {
-    let file = FleetFile::parse(FLEET, "test").unwrap();
-    let (index, mut clusters) = (
-        ClusterIndex::of(&file.config, &file.options),
-        Clusters::default(),
-    );
+    let file = Fleet::parse_lenient(FLEET, "test").unwrap();
+    let (index, mut clusters) = (ClusterIndex::of(&file), Clusters::default());
     let names = [
         "shop-east",
         "canary",
@@ -176,10 +165,7 @@ fn clusters_of_one_backend_share_its_weight_as_the_file_says_or_their_service_ge
         "outbound|80||pay",
         "pay_west",
     ];
-    clusters.read(
-        (&index, &file.config),
-        &names.map(|name| cluster(name, &[])),
-    );
+    clusters.read((&index, &file), &names.map(|name| cluster(name, &[])));
     let steered = clusters.steered(&index);
     let parts = Vec::from_iter(
         steered

@@ -94,7 +94,7 @@ function actions(backend) {
   const act = (kind, text, grave) => h('button', {
     key: kind, type: 'button', class: grave && 'grave', onclick: () => change(kind, target),
   }, text);
-  return h('footer', {}, mayChange() && [
+  return h('footer', {}, mayChange(service) && [
     target.plan && act('approve', 'Approve the plan…'),
     backend.override ? act('clear', 'End the override…') : [
       act('open', 'Force open…', true), act('close', 'Let traffic in…'), act('shadow', 'Only watch…')],
@@ -159,7 +159,7 @@ function endpoints({ name, endpoints: all = [], endpointStatus: status = [] }) {
       const tone = !one ? '' : ill ? 'bad' : 'good';
       const drain = fleet.endpointDrains[`${name} ${endpoint}`];
       const drained = [drain && `by ${drain.actor}, ends ${until(drain.expireTime, now())}: ${drain.reason} `,
-        mayChange() && (drain || all.length > 1) && h('button', {
+        mayChange(name.split('/')[0]) && (drain || all.length > 1) && h('button', {
           type: 'button', onclick: () => change(drain ? 'undrainEndpoint' : 'drainEndpoint', { backend: name, endpoint }),
         }, drain ? 'Put back…' : 'Take out…')];
       return { key: endpoint, cells: [endpoint, h('span', { class: `badge ${tone}` }, one && shape(ill ? 'OPEN' : 'CLOSED', tone), word), one?.error || '–', drained] };

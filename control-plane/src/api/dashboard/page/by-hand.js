@@ -4,10 +4,10 @@ import { change } from './change.js';
 import { h } from './draw.js';
 import { fleet, now } from './live.js';
 import { mayChange, shape, table, toBackend } from './parts.js';
-import { clock, drilled, modeOf, until } from './words.js';
+import { clock, drilled, modeOf, serviceOf, until } from './words.js';
 
-const end = (kind, target, text) =>
-  mayChange() && h('button', { type: 'button', onclick: () => change(kind, target) }, text);
+const end = (kind, target, text) => mayChange(target.service ?? serviceOf(target.backend ?? target.drill.backend))
+  && h('button', { type: 'button', onclick: () => change(kind, target) }, text);
 
 /** Everything in force, as rows by kind. */
 export function byHand() {

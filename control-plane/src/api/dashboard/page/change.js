@@ -13,6 +13,11 @@ const elsewhere = (backend) => (fleet.services[serviceOf(backend)]?.service?.bac
   ? 'Other regions take what they have room for.'
   : `${serviceOf(backend)} has no other region, so all its requests are refused.`);
 
+const rollout = (verb, effect, isGrave) => ({
+  title: ({ id }) => `${verb} rollout ${id}`, effect: () => effect,
+  call: ({ id }) => [`${verb}Rollout`, { id }], service: 'RolloutService', button: verb, isGrave,
+});
+
 /** Each change: its title, what it does, its call, and what else it asks for. */
 const CHANGES = {
   open: {
@@ -73,6 +78,20 @@ const CHANGES = {
     title: ({ drill }) => `Stop the drill at ${drill.backend}`,
     effect: () => 'Gateways send requests there again.',
     call: ({ drill }) => ['StopDrill', { id: drill.id }], button: 'Stop the drill',
+  },
+  pause: rollout('Pause', 'It stays in its stage, and is still taken back if it hurts callers.'),
+  resume: rollout('Resume', 'It goes on to its next stage when that is due.'),
+  promote: rollout('Promote', 'Every agent gets its file now, and nothing takes it back by itself.', true),
+  abort: rollout('Abort', 'Its agents return to the file in force.'),
+  rollBackSplit: {
+    title: ({ target }) => `Roll ${target} back`,
+    effect: ({ service }) => `All its users return to ${service}.`,
+    call: ({ target }) => ['RollBackSplit', { name: target }], service: 'SplitService', button: 'Roll back',
+  },
+  resumeSplit: {
+    title: ({ target }) => `Resume the split to ${target}`,
+    effect: () => 'It gets its share again, and is judged anew.',
+    call: ({ target }) => ['ResumeSplit', { name: target }], service: 'SplitService', button: 'Resume',
   },
   approve: {
     title: ({ service }) => `Approve the plan of ${service}`,

@@ -5,8 +5,9 @@ import { h, remember } from './draw.js';
 import { flows } from './flows.js';
 import { fleet, now } from './live.js';
 import {
-  badge, condition, drillAt, hurt, linksOf, lostBy, mayChange, next, shape, toBackend, withCommands,
+  badge, condition, drillAt, hurt, isOf, linksOf, lostBy, mayChange, next, shape, toBackend, withCommands,
 } from './parts.js';
+import { changeCards, changeHeadline } from './rollouts.js';
 import { byName, callers, count, drilled, percent, rate, regionOf, serviceOf, since, span, total } from './words.js';
 
 /** Broken backends that are described; the table has all. */
@@ -20,31 +21,35 @@ const pain = (service) => Math.ceil(Math.log2(1 + lostBy(service)));
 
 let filter = '';
 
-export function fleetPage(redraw) {
-  const backends = Object.values(fleet.backends);
+export function fleetPage(redraw, _, query) {
+  const owner = query.get('owner') ?? '';
+  const backends = Object.values(fleet.backends).filter(({ name }) => isOf(owner, serviceOf(name)));
+  const isOthers = (name) => name in fleet.services && !isOf(owner, name);
   const worst = backends.map((backend) => ({ backend, is: condition(backend) }))
     .filter(({ is }) => is.rank < 9)
     .sort((a, b) => pain(serviceOf(b.backend.name)) - pain(serviceOf(a.backend.name))
       || a.is.rank - b.is.rank || byName(a.backend.name, b.backend.name));
-  // An outage has a card.
+  // Outages, rollouts and splits have cards.
   const problems = (fleet.all.problems ?? []).filter((text) => !text.endsWith(OF_REGION))
+    .filter((text) => !/`rampctl (rollout|split resume)/.test(text) && !isOthers(serviceOf(text.split(' ')[0])))
     .filter((text) => !fleet.outages[text.split(' ')[0]] || text.includes(' is slow, '));
   return [
-    headline(worst, backends),
+    headline(worst, backends, owner),
     worst.length > 0 && h('section', { key: 'worst', class: 'cards', 'aria-label': 'What is broken' },
       worst.slice(0, DESCRIBED).map(({ backend }) => card(backend))),
     worst.length > DESCRIBED && h('p', { key: 'more', class: 'faint' },
       `${worst.length - DESCRIBED} more are marked below.`),
+    changeCards(owner),
     problems.length > 0 && h('ul', { key: 'problems', class: 'problems', 'aria-label': 'Problems' },
       problems.map((text) => h('li', {}, shape('PART', 'warn'), h('span', {}, withCommands(text))))),
-    h('div', { key: 'board', class: 'board' }, services(redraw), flows()),
+    h('div', { key: 'board', class: 'board' }, services(redraw, owner), flows(owner)),
   ];
 }
 
-function headline(worst, backends) {
+function headline(worst, backends, owner) {
   const { all } = fleet;
   const open = worst.filter(({ backend, is }) => is.rank === 0 || (is.rank === 1 && fleet.outages[backend.name]));
-  let text = `All ${count(backends.length, 'backend')} take traffic`;
+  let text = `All ${count(backends.length, 'backend')}${owner && ` of ${owner}`} take traffic`;
   let tone = 'good';
   const [region, ...more] = (all.problems ?? []).filter((one) => one.endsWith(OF_REGION));
   if (region) [text, tone] = [region.split(': ')[0], region.includes(' in a drill ') ? 'hand' : 'bad'];
@@ -54,14 +59,18 @@ function headline(worst, backends) {
   else if (worst.length === 1 && worst[0].is.word === 'drill') [text, tone] = [`A drill runs at ${worst[0].backend.name}`, 'hand'];
   else if (worst.length === 1) [text, tone] = [`${worst[0].backend.name} needs a look`, 'warn'];
   else if (worst.length) [text, tone] = [`${worst.length} of ${backends.length} backends need a look`, 'warn'];
-  const traffic = Object.values(fleet.services).map((service) => service.traffic ?? {});
+  else if (changeHeadline(owner)) [text, tone] = [changeHeadline(owner), 'warn'];
+  const traffic = Object.entries(fleet.services).filter(([name]) => isOf(owner, name)).map(([, one]) => one.traffic ?? {});
+  const unrouted = (!owner && fleet.unrouted.all?.requestsPerSecond) || 0;
   const sum = (of) => traffic.reduce((all, one) => all + (of(one) || 0), 0);
   const lost = sum((one) => one.failedPerSecond) + sum((one) => one.refusedPerSecond)
-    + sum((one) => one.overQuotaPerSecond);
+    + sum((one) => one.overQuotaPerSecond) + unrouted;
   const wanted = sum((one) => one.succeededPerSecond) + lost;
+  if (tone === 'good' && unrouted > wanted / 20) [text, tone] = [`${percent(unrouted / wanted)} of the requests have no route`, 'warn'];
   const figures = [
     ['requests/s', rate(wanted)],
     ['not served', lost ? percent(lost / wanted) : '0%', lost > 0],
+    ...(unrouted ? [['no route', `${rate(unrouted)}/s`, true]] : []),
     ['agents in sync', `${all.agentsInSync ?? 0} of ${all.agents ?? 0}`, all.agentsInSync !== all.agents],
     ['store', all.storeAvailable ? 'available' : 'NOT available', !all.storeAvailable],
   ];
@@ -93,20 +102,20 @@ function card(backend) {
       h('dt', {}, 'Why'), h('dd', {}, why || (backend.throttle === undefined ? 'some of its requests fail' : 'it takes less than is wanted')),
       h('dt', {}, 'Hurt now'), h('dd', {}, hurt(service)),
       h('dt', {}, 'Next'), h('dd', {}, plan ? `a plan waits for approval: ${plan.summary}` : next(backend))),
-    h('footer', {}, mayChange() && [plan && act('approve', 'Approve…', 'main'), drill && act('stop', 'Stop…', 'main')],
+    h('footer', {}, mayChange(service) && [plan && act('approve', 'Approve…', 'main'), drill && act('stop', 'Stop…', 'main')],
       h('a', { class: 'button', href: toBackend(name) }, 'Explain'),
-      mayChange() && !drill && (forced
+      mayChange(service) && !drill && (forced
         ? act(backend.override ? 'clear' : 'undrain', 'End it…')
         : [act('close', 'Let traffic in…'), act('drain', 'Drain…')]),
       linksOf(name)));
 }
 
-function services(redraw) {
+function services(redraw, owner) {
   const regions = [...new Set(Object.keys(fleet.backends).map(regionOf))].sort();
   const wanted = filter.toLowerCase();
   const rank = (service) => Math.min(...backendsOf(service).map((b) => condition(b).rank), 10);
   const names = Object.keys(fleet.services)
-    .filter((name) => name.toLowerCase().includes(wanted))
+    .filter((name) => name.toLowerCase().includes(wanted) && isOf(owner, name))
     .map((name) => ({ name, rank: rank(name) }))
     .map((one) => ({ ...one, pain: one.rank < 9 ? pain(one.name) : 0 }))
     .sort((a, b) => b.pain - a.pain || a.rank - b.rank || byName(a.name, b.name));
@@ -115,7 +124,10 @@ function services(redraw) {
       h('input', {
         type: 'search', placeholder: 'Find a service', 'aria-label': 'Find a service', class: 'find',
         oninput: (event) => { filter = event.target.value; redraw(); },
-      })),
+      }),
+      Object.keys(fleet.owners).length > 0 && h('select', {
+        key: `owner ${owner}`, 'aria-label': 'Owner', onchange: ({ target: { value } }) => { location.hash = value ? `#/?owner=${value}` : '#/'; },
+      }, ['', ...Object.keys(fleet.owners).sort()].map((name) => h('option', { value: name, selected: name === owner }, name || 'All owners')))),
     h('table', { class: 'matrix' },
       h('thead', {}, h('tr', {}, h('th', { scope: 'col' }, 'Service'),
         regions.map((region) => h('th', { scope: 'col', key: region }, region)))),

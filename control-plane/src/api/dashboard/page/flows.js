@@ -2,6 +2,7 @@
 
 import { h } from './draw.js';
 import { fleet } from './live.js';
+import { isOf } from './parts.js';
 import { byName, percent, rate, regionOf, serviceOf } from './words.js';
 
 /** POPs that are drawn, those with the most traffic. */
@@ -11,10 +12,10 @@ const DRAWN = 16;
 const [WIDTH, ROW, GAP, BAR, TEXT] = [420, 30, 30, 7, 92];
 
 /** Requests a second by POP and region. They spill where the POP prefers another region. */
-function all() {
+function all(owner) {
   const order = Object.fromEntries((fleet.all.pops ?? []).map((pop) => [pop.pop, pop.regionOrder ?? []]));
   const found = new Map();
-  for (const backend of Object.values(fleet.backends)) {
+  for (const backend of Object.values(fleet.backends).filter(({ name }) => isOf(owner, serviceOf(name)))) {
     const region = regionOf(backend.name);
     for (const { pop, requestsPerSecond } of backend.popTraffic ?? []) {
       const has = (name) => fleet.backends[`${serviceOf(backend.name)}/${name}`];
@@ -45,9 +46,9 @@ function side(flows, name, rows) {
   return new Map(ends.map((end) => [end.of, end]));
 }
 
-export function flows() {
-  const found = all();
-  const shed = Object.entries(fleet.services)
+export function flows(owner) {
+  const found = all(owner);
+  const shed = Object.entries(fleet.services).filter(([name]) => isOf(owner, name))
     .filter(([, { traffic }]) => traffic?.refusedPerSecond > 0 || traffic?.overQuotaPerSecond > 0);
   return h('section', { class: 'flows' },
     h('header', {}, h('h2', {}, 'From POP to region'),

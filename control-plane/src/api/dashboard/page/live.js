@@ -12,7 +12,7 @@ const SILENCE = 10000;
 const HIDDEN = 30000;
 
 /** What the feed sends by name. */
-const KINDS = ['services', 'backends', 'agents', 'refused', 'outages', 'hosts', 'endpointDrains'];
+const KINDS = ['services', 'backends', 'agents', 'refused', 'outages', 'hosts', 'endpointDrains', 'rollouts', 'splits', 'owners', 'unrouted'];
 
 /** The newest events that are kept. */
 const EVENTS = 5000;
@@ -20,6 +20,7 @@ const EVENTS = 5000;
 /** The fleet as of the last message. Its messages are the API's, by name. */
 export const fleet = {
   all: {}, services: {}, backends: {}, agents: {}, refused: {}, outages: {}, hosts: {}, endpointDrains: {}, events: [], links: [],
+  rollouts: {}, splits: {}, owners: {}, unrouted: {},
 };
 
 /** How this page stands to the control plane. */
@@ -32,6 +33,8 @@ export const link = {
   error: '',
   /** Whose token it is, and the role. */
   caller: {},
+  /** The owners whose services the caller may change, if not all. */
+  owns: [],
   /** The control plane has another version of this page. */
   isOld: false,
 };
@@ -129,6 +132,10 @@ async function read() {
     if (!response.ok) throw await refusal(response);
     link.login = '';
     call('IdentityService/GetCaller').then((caller) => { link.caller = caller; tell(); }, tell);
+    call('ConfigService/ListOwners').then(({ owners }) => {
+      link.owns = owners.filter(({ role }) => ['operator', 'admin'].includes(role)).map(({ name }) => name);
+      tell();
+    }, tell);
     const texts = response.body.pipeThrough(new TextDecoderStream()).getReader();
     let text = '';
     for (;;) {

@@ -113,8 +113,12 @@ export const linksOf = (backend) => links({
   backend, service: serviceOf(backend), region: regionOf(backend),
 });
 
-/** Whether the caller may change the fleet. */
-export const mayChange = () => ['operator', 'admin'].includes(link.caller.role);
+/** Whether a service belongs to an owner; without one, all do. */
+export const isOf = (owner, service) => !owner || (fleet.owners[owner]?.services ?? []).includes(service);
+
+/** Whether the caller may change this service, or without one anything. */
+export const mayChange = (service) => ['operator', 'admin'].includes(link.caller.role)
+  || link.owns.some((owner) => !service || isOf(owner, service));
 
 /** What happens to a backend next by itself. */
 export function next(backend) {

@@ -27,14 +27,13 @@ pub(super) fn render(plane: &Plane, fleet: &InForce, service: &str) -> v1::GetCa
         .into_iter()
         .map(|name| backend(plane, fleet, candidate, name, now))
         .collect();
+    let changes = fleet.file.changes_to(&fleet.candidate_file);
+    let rest = crate::config::not_judged(&changes).map(|rest| format!("; but {rest}"));
     v1::GetCandidateResponse {
         source: candidate.source.clone(),
         apply_time: Some(timestamp(candidate.applied)),
-        changes: fleet_config::diff_with_options(
-            (&fleet.config, &fleet.options),
-            (&candidate.config, &fleet.candidate_options),
-        ),
-        summary: summary(fleet, &backends, candidate, now),
+        changes,
+        summary: summary(fleet, &backends, candidate, now) + &rest.unwrap_or_default(),
         backends,
     }
 }

@@ -12,7 +12,7 @@ use crate::{
     config::{Fleet, requires},
     outages,
     plane::Plane,
-    splits,
+    rollouts, splits, traffic,
 };
 
 /// Problems of one kind that are named.
@@ -47,12 +47,17 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
         losses::sentences(plane),
         "decisions are lost: `rampctl events`",
     );
+    add(Vec::from_iter(traffic::problem(plane)), "");
+    add(
+        rollouts::problems(plane)
+            .iter()
+            .map(|one| format!("{}: `rampctl rollout`", one.summary))
+            .collect(),
+        "rollouts were taken back",
+    );
     add(refusing(plane), "services refuse requests");
     if let Some(live) = plane.in_force() {
-        add(
-            requires::unmet(plane, &live.config, &live.options),
-            "features are lacking",
-        );
+        add(requires::unmet(plane, &live.file), "features are lacking");
     }
     add(
         splits::sentences(plane, None),

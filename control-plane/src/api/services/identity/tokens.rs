@@ -3,14 +3,19 @@
 use std::time::{Duration, SystemTime};
 
 use breaker_core::Timestamp;
-use rampmeter_api::v1::{self, token_service_server::TokenService};
+use fleet_config::owners;
+use identity::{Authority, PersonToken, Role, Roots};
+use rampmeter_api::v1::{
+    self, owner_token_service_server::OwnerTokenService, token_service_server::TokenService,
+};
 use tonic::{Request, Response, Status};
 
-use super::Identities;
+use super::{Identities, PERSON_FOR, cannot_sign, check_person, fields, life, maker};
 use crate::{
     access::Subject,
     events::Caller,
     journal::{self, Record, time},
+    status,
 };
 
 impl Record for v1::Token {
@@ -28,18 +33,77 @@ impl Record for v1::Token {
     }
 }
 
+#[tonic::async_trait]
+impl OwnerTokenService for Identities {
+    async fn create_owner_token(
+        &self,
+        request: Request<v1::CreateOwnerTokenRequest>,
+    ) -> Result<Response<v1::CreateTokenResponse>, Status> {
+        let owners = request.get_ref().owners.clone();
+        if !(1..=20).contains(&owners.len()) || !owners.iter().all(|name| owners::is_name(name)) {
+            return Err(status::invalid(
+                "owners",
+                format!("must be 1 to 20 names: {}", owners::NAME_RULE),
+            ));
+        }
+        self.make_token(request.map(|asked| asked.token.unwrap_or_default()), owners)
+            .await
+    }
+}
+
 impl Identities {
+    /// Without owners, its role holds for the whole fleet.
+    pub(super) async fn make_token(
+        &self,
+        request: Request<v1::CreateTokenRequest>,
+        owners: Vec<String>,
+    ) -> Result<Response<v1::CreateTokenResponse>, Status> {
+        let maker = maker(&request);
+        let from = fields::origin(&request);
+        let request = request.into_inner();
+        let caller = fields::caller_with_any_reason(&request.actor, &request.reason, from)?;
+        let role = Role::parse(&request.role).ok_or_else(|| {
+            let given = &request.role;
+            let message = format!("is {given:?}: allowed are viewer, operator and admin");
+            status::invalid("role", message)
+        })?;
+        check_person(&request.name)?;
+        let until = SystemTime::now() + life(request.expires_in.as_ref(), PERSON_FOR)?;
+        let token = PersonToken::new(&request.name, role, until);
+        let sign = |authority: &Authority, _: &Roots| {
+            token
+                .clone()
+                .sign_for(&owners, authority)
+                .map_err(cannot_sign)
+        };
+        let signed = self.with_authority(sign)?;
+        let PersonToken { id, name, .. } = &token;
+        self.note_maker(&maker, id, until).await?;
+        let of = String::from_iter(owners.iter().map(|owner| format!(", owner {owner}")));
+        self.list_token(id, (name, &role.to_string()), owners, until, &caller)
+            .await;
+        let summary = format!("token {id} was made for {role} {name}{of}");
+        self.report(summary, Some(&caller)).await;
+        Ok(Response::new(v1::CreateTokenResponse {
+            id: id.clone(),
+            token: signed,
+            expire_time: Some(until.into()),
+        }))
+    }
+
     /// Adds a new token to the list.
     pub(super) async fn list_token(
         &self,
         id: &str,
         (name, role): (&str, &str),
+        owners: Vec<String>,
         until: SystemTime,
         caller: &Caller,
     ) {
         let mut token = v1::Token::default();
         (token.id, token.name, token.role) = (id.to_owned(), name.to_owned(), role.to_owned());
         (token.actor, token.reason) = (caller.actor.clone(), caller.reason.clone());
+        token.owners = owners;
         token.create_time = Some(SystemTime::now().into());
         token.expire_time = Some(until.into());
         self.plane.journal.lock().tokens.put(token);

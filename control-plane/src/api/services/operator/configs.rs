@@ -106,7 +106,7 @@ pub(super) async fn get(
     })
 }
 
-fn is_admin<T>(plane: &Plane, request: &Request<T>) -> bool {
+pub(in crate::api) fn is_admin<T>(plane: &Plane, request: &Request<T>) -> bool {
     let extensions = request.extensions();
     match (
         extensions.get::<Who>().and_then(Who::holder),
@@ -125,7 +125,11 @@ fn is_admin<T>(plane: &Plane, request: &Request<T>) -> bool {
     }
 }
 
-async fn earlier(plane: &Plane, fleet: &Fleet, revision: u64) -> Result<ConfigRecord, Status> {
+pub(in crate::api) async fn earlier(
+    plane: &Plane,
+    fleet: &Fleet,
+    revision: u64,
+) -> Result<ConfigRecord, Status> {
     let found = plane.store.earlier_config(revision);
     let found = plane.look("earlier_config", found).await;
     let found = found.map_err(|e| status::of_store(&e))?;
@@ -157,7 +161,7 @@ fn change(mut change: ConfigChange) -> v1::ConfigChange {
     }
 }
 
-fn apply_status(error: ApplyError) -> Status {
+pub(in crate::api) fn apply_status(error: ApplyError) -> Status {
     match error {
         ApplyError::Invalid(errors) => invalid_config(&errors),
         ApplyError::Conflict { .. } => {

@@ -32,7 +32,8 @@ pub(in crate::api) async fn set(
     let from = fields::origin(&request);
     let request = request.into_inner();
     let fleet = plane.fleet().ok_or_else(status::no_config)?;
-    let (region, services) = targets(&fleet, &request.region, &request.service)?;
+    let (region, mut services) = targets(&fleet, &request.region, &request.service)?;
+    from.keep_own(plane, &mut services, |name| name.as_str())?;
     let (services, left): (Vec<_>, Vec<_>) = services
         .into_iter()
         .partition(|name| !only_movable || fleet.config.services[*name].backends.len() > 1);
@@ -104,7 +105,8 @@ pub(super) async fn clear(
     let from = fields::origin(&request);
     let request = request.into_inner();
     let fleet = plane.fleet().ok_or_else(status::no_config)?;
-    let (region, services) = targets(&fleet, &request.region, &request.service)?;
+    let (region, mut services) = targets(&fleet, &request.region, &request.service)?;
+    from.keep_own(plane, &mut services, |name| name.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
     let standings = ServiceStanding::of_services(plane, &fleet, &services).await?;
     let known = standings.into_iter().map(|standing| standing.known);

@@ -46,6 +46,7 @@ pub(super) async fn start(
     let request = request.into_inner();
     let fleet = plane.fleet().ok_or_else(status::no_config)?;
     let asked = CheckedDrill::read(&fleet, &request)?;
+    from.check_owns(plane, asked.backend.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
     let (service, settings) = service(&fleet, &asked.backend)?;
     let agents = plane.peers.agents();
@@ -98,6 +99,7 @@ pub(super) async fn stop(
     let request = request.into_inner();
     let fleet = plane.fleet().ok_or_else(status::no_config)?;
     let backend = backend_of(plane, &request.id)?;
+    from.check_owns(plane, backend.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
     let drill = end(plane, &fleet, &backend, &request.id, &caller).await?;
     fields::audit("StopDrill", &format!("{backend} {}", drill.id), &caller);

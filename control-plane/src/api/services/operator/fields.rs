@@ -6,8 +6,9 @@ use identity::Holder;
 use tonic::{Request, Status};
 
 use crate::{
-    access::{Peer, Who},
+    access::{OnlyOwners, Peer, Who},
     events::Caller,
+    plane::Plane,
     status,
 };
 
@@ -25,6 +26,39 @@ pub(in crate::api) struct Origin {
     address: String,
     /// The name of the caller's token or certificate.
     verified: Option<String>,
+    /// Set if it acts for some owners only.
+    pub(in crate::api) only: Option<OnlyOwners>,
+}
+
+impl Origin {
+    /// Refuses a service, or its backend, that belongs to another owner.
+    pub(in crate::api) fn check_owns(&self, plane: &Plane, name: &str) -> Result<(), Status> {
+        let (Some(only), Some(service)) = (&self.only, name.split('/').next()) else {
+            return Ok(());
+        };
+        match plane
+            .in_force()
+            .and_then(|live| live.file.service(service).owner.clone())
+        {
+            Some(owner) if only.0.contains(&owner) => Ok(()),
+            Some(owner) => Err(only.refusal(format_args!("{service} belongs to {owner}"))),
+            None => Err(only.refusal(format_args!("{service} has no owner"))),
+        }
+    }
+
+    /// Leaves out what belongs to other owners, and refuses if that is all.
+    pub(in crate::api) fn keep_own<T>(
+        &self,
+        plane: &Plane,
+        all: &mut Vec<T>,
+        name: impl Fn(&T) -> &str,
+    ) -> Result<(), Status> {
+        let first = all
+            .first()
+            .map_or(Ok(()), |one| self.check_owns(plane, name(one)));
+        all.retain(|one| self.check_owns(plane, name(one)).is_ok());
+        if all.is_empty() { first } else { Ok(()) }
+    }
 }
 
 /// Where a call came from.
@@ -33,6 +67,7 @@ pub(in crate::api) fn origin<T>(request: &Request<T>) -> Origin {
     let peer = extensions.get::<Peer>();
     let holder = extensions.get::<Who>().and_then(Who::holder);
     Origin {
+        only: extensions.get().cloned(),
         address: peer.map_or_else(|| "unknown".to_owned(), Peer::shown),
         verified: holder.map(|holder| match holder {
             Holder::Person { name, .. } => name.clone(),
@@ -58,7 +93,9 @@ pub(in crate::api) fn caller_with_any_reason(
     reason: &str,
     from: Origin,
 ) -> Result<Caller, Status> {
-    let Origin { address, verified } = from;
+    let Origin {
+        address, verified, ..
+    } = from;
     let claimed = bounded("actor", name.trim())?;
     let is_verified = verified.is_some();
     let actor = match (verified, &claimed[..]) {

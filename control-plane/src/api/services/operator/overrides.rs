@@ -24,6 +24,7 @@ pub(super) async fn set(
     let request = request.into_inner();
     let fleet = plane.fleet().ok_or_else(status::no_config)?;
     let name = status::backend(&fleet, &request.name)?;
+    from.check_owns(plane, name.as_str())?;
     let mode = words::mode("mode", request.mode)
         .ok()
         .filter(|mode| *mode != Mode::Enforce)
@@ -69,6 +70,7 @@ pub(super) async fn clear(
     let request = request.into_inner();
     let fleet = plane.fleet().ok_or_else(status::no_config)?;
     let name = status::backend(&fleet, &request.name)?;
+    from.check_owns(plane, name.as_str())?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
     let standing = ServiceStanding::of_backend(plane, &fleet, &name).await?;
     let known = standing.backend(name.region())?;

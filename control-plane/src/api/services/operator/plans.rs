@@ -23,6 +23,7 @@ pub(super) async fn approve(
     let request = request.into_inner();
     let fleet = plane.fleet().ok_or_else(status::no_config)?;
     status::known_service(&fleet, &request.service)?;
+    from.check_owns(plane, &request.service)?;
     let found = fleet
         .config
         .services

@@ -1,0 +1,47 @@
+//! The metrics of rollouts, owners, and requests without a route.
+
+use std::collections::BTreeSet;
+
+use program::metrics::{Families, Labels};
+
+use crate::{plane::Plane, rollouts, traffic};
+
+pub(super) fn add(plane: &Plane, all: &mut Families) {
+    let open = rollouts::open(plane);
+    all.gauge(
+        "rampmeter_control_rollout_stage",
+        "Stage of the rollout that runs or is paused; 0: none has agents.",
+    )
+    .set(open.first().map_or(0, |one| u64::from(one.stage)));
+    let taken_back = rollouts::lately_taken_back(plane)
+        .into_iter()
+        .flat_map(|one| {
+            let owners = if one.owners.is_empty() {
+                BTreeSet::from([String::new()])
+            } else {
+                one.owners.into_iter().collect()
+            };
+            owners
+                .into_iter()
+                .map(move |owner| (Labels::of([one.id.as_str(), &owner, &one.reason]), true))
+        });
+    all.gauge(
+        "rampmeter_control_rollout_taken_back",
+        "A rollout was taken back within the last hour, and its owners have begun no other.",
+    )
+    .by(&["rollout", "owner", "why"], taken_back);
+    all.gauge(
+        "rampmeter_control_unrouted_per_second",
+        "Requests of all gateways that match no route, per second.",
+    )
+    .set(traffic::unrouted(plane).requests_per_second);
+    let file = plane.in_force().map(|live| live.file).unwrap_or_default();
+    let owners = file.services.iter().filter_map(|(name, service)| {
+        Some((Labels::of([name.as_str(), service.owner.as_ref()?]), true))
+    });
+    all.gauge(
+        "rampmeter_control_service_owner",
+        "The owner of a service; always 1.",
+    )
+    .by(&["service", "owner"], owners);
+}

@@ -1,0 +1,192 @@
+//! `ConfigService`.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use breaker_core::text::escape;
+use fleet_config::{MAX_FILE_BYTES, files::File};
+use rampmeter_api::v1::{self, config_service_server::ConfigService};
+use tonic::{Request, Response, Status};
+
+use super::operator::{
+    configs::{apply_status, earlier, is_admin},
+    fields,
+};
+use crate::{
+    access::{OnlyOwners, OwnerRoles},
+    config::{self, Change, ChangeError},
+    plane::Plane,
+    status, traffic,
+};
+
+/// Most objections that a refusal names.
+const NAMED: usize = 5;
+
+pub(super) struct Configs(pub(super) Arc<Plane>);
+
+type Answer = Result<Response<v1::ChangeConfigResponse>, Status>;
+
+#[tonic::async_trait]
+impl ConfigService for Configs {
+    async fn change_config(&self, request: Request<v1::ChangeConfigRequest>) -> Answer {
+        self.change(request, false).await
+    }
+
+    async fn check_config(&self, mut request: Request<v1::ChangeConfigRequest>) -> Answer {
+        // A team's job learns what its own apply would be refused.
+        let OwnerRoles(roles) = request.extensions().get().cloned().unwrap_or_default();
+        if !roles.is_empty() && !is_admin(&self.0, &request) {
+            request
+                .extensions_mut()
+                .insert(OnlyOwners(roles.into_keys().collect()));
+        }
+        self.change(request, true).await
+    }
+
+    async fn revert_config(&self, mut request: Request<v1::ChangeConfigRequest>) -> Answer {
+        let plane = &self.0;
+        config::refresh(plane)
+            .await
+            .map_err(|error| status::of_store(&error))?;
+        let (current, is_admin) = (
+            plane.fleet().ok_or_else(status::no_config)?.revision,
+            is_admin(plane, &request),
+        );
+        let (asked, previous) = (request.get_mut(), current - 1);
+        if !is_admin && ![0, previous].contains(&asked.revision) {
+            return Err(Status::permission_denied(format!(
+                "an operator may go back only to the previous revision, {previous}: others need the role admin"
+            )));
+        }
+        for (given, default) in [
+            (&mut asked.revision, previous),
+            (&mut asked.expected_revision, current),
+        ] {
+            *given = if *given == 0 { default } else { *given };
+        }
+        if asked.revision == 0 {
+            return Err(status::precondition(
+                "NO_PREVIOUS_REVISION",
+                "revision 1 is the first",
+            ));
+        }
+        self.change(request, false).await
+    }
+
+    async fn list_owners(
+        &self,
+        request: Request<v1::ListOwnersRequest>,
+    ) -> Result<Response<v1::ListOwnersResponse>, Status> {
+        let mut response = v1::ListOwnersResponse::default();
+        response.owners = owners(
+            &self.0,
+            &request.extensions().get().cloned().unwrap_or_default(),
+        );
+        Ok(Response::new(response))
+    }
+
+    async fn get_unrouted(
+        &self,
+        _: Request<v1::GetUnroutedRequest>,
+    ) -> Result<Response<v1::Unrouted>, Status> {
+        Ok(Response::new(traffic::unrouted(&self.0)))
+    }
+}
+
+impl Configs {
+    async fn change(&self, request: Request<v1::ChangeConfigRequest>, is_dry_run: bool) -> Answer {
+        let (plane, from, mut asked) = (&self.0, fields::origin(&request), request.into_inner());
+        let only = from.only.clone();
+        let mut caller = fields::caller_with_any_reason(&asked.actor, &asked.reason, from)?;
+        caller.broke_glass = asked.break_glass;
+        let change = Change {
+            files: self.files(&mut asked).await?,
+            is_earlier: asked.revision > 0,
+            source: format!("{} at {}", caller.actor, caller.address),
+            caller: caller.clone(),
+            expected: asked.expected_revision,
+            is_dry_run,
+            staged: asked.staged.or((asked.revision > 0).then_some(false)),
+            only: only.as_ref().map(|only| only.0.clone()),
+        };
+        let changed = change
+            .make(plane)
+            .await
+            .map_err(|error| match (error, only) {
+                (ChangeError::Apply(error), _) => apply_status(error),
+                (ChangeError::Forbidden(all), Some(only)) => {
+                    only.refusal(all[..all.len().min(NAMED)].join("; "))
+                }
+                (error, _) => status::precondition("ROLLOUT_RUNNING", error.to_string()),
+            })?;
+        let (mut response, applied) = (v1::ChangeConfigResponse::default(), changed.applied);
+        match &changed.rollout {
+            Some(rollout) => {
+                fields::audit("ApplyConfig", &format!("rollout {}", rollout.id), &caller);
+            }
+            None if applied.applied => fields::audit(
+                "ApplyConfig",
+                &format!("revision {}", applied.revision),
+                &caller,
+            ),
+            None => {}
+        }
+        (response.revision, response.changes, response.applied) =
+            (applied.revision, applied.changes, applied.applied);
+        (response.warnings, response.file_warnings, response.rollout) =
+            (applied.warnings, changed.file_warnings, changed.rollout);
+        Ok(Response::new(response))
+    }
+
+    async fn files(&self, asked: &mut v1::ChangeConfigRequest) -> Result<Vec<File>, Status> {
+        let (size, revision) = (
+            asked
+                .files
+                .iter()
+                .map(|file| file.text.len())
+                .sum::<usize>(),
+            asked.revision,
+        );
+        if asked.files.is_empty() == (revision == 0) || size > MAX_FILE_BYTES {
+            return Err(status::invalid(
+                "files",
+                "give either files of 4 MiB together at most, or a revision",
+            ));
+        }
+        if revision == 0 {
+            return Ok(asked
+                .files
+                .drain(..)
+                .map(|file| File::new(escape(&file.name), file.text))
+                .collect());
+        }
+        let text = match self.0.fleet().ok_or_else(status::no_config)? {
+            fleet if fleet.revision == revision => fleet.yaml.clone(),
+            fleet => earlier(&self.0, &fleet, revision).await?.yaml,
+        };
+        Ok(vec![File::new(format!("revision {revision}"), text)])
+    }
+}
+
+/// Those of the fleet file, and those that a caller has a role for.
+pub(in crate::api) fn owners(plane: &Plane, roles: &OwnerRoles) -> Vec<v1::Owner> {
+    let (file, mut all) = (
+        plane.in_force().map(|live| live.file).unwrap_or_default(),
+        BTreeMap::<_, v1::Owner>::new(),
+    );
+    for (name, owner) in file
+        .services
+        .iter()
+        .filter_map(|(name, service)| Some((name, service.owner.as_ref()?)))
+    {
+        all.entry(owner)
+            .or_default()
+            .services
+            .push(name.to_string());
+    }
+    for (owner, role) in &roles.0 {
+        all.entry(owner).or_default().role = role.to_string();
+    }
+    all.iter_mut()
+        .for_each(|(name, owner)| owner.name.clone_from(name));
+    all.into_values().collect()
+}

@@ -1,0 +1,90 @@
+//! `RolloutService`.
+
+use std::sync::Arc;
+
+use rampmeter_api::v1::{self, RolloutState, rollout_service_server::RolloutService};
+use tonic::{Request, Response, Status};
+
+use super::operator::{configs::apply_status, fields};
+use crate::{journal, plane::Plane, rollouts, status};
+
+pub(super) struct Rollouts(pub(super) Arc<Plane>);
+
+type Asked = Request<v1::ControlRolloutRequest>;
+type Answer = Result<Response<v1::Rollout>, Status>;
+
+#[tonic::async_trait]
+impl RolloutService for Rollouts {
+    async fn list_rollouts(
+        &self,
+        _: Request<v1::ListRolloutsRequest>,
+    ) -> Result<Response<v1::ListRolloutsResponse>, Status> {
+        let mut response = v1::ListRolloutsResponse::default();
+        response.rollouts = rollouts::shown(&self.0);
+        Ok(Response::new(response))
+    }
+
+    async fn pause_rollout(&self, request: Asked) -> Answer {
+        self.control("PauseRollout", request, RolloutState::Paused)
+            .await
+    }
+
+    async fn resume_rollout(&self, request: Asked) -> Answer {
+        self.control("ResumeRollout", request, RolloutState::Running)
+            .await
+    }
+
+    async fn promote_rollout(&self, request: Asked) -> Answer {
+        self.control("PromoteRollout", request, RolloutState::Done)
+            .await
+    }
+
+    async fn abort_rollout(&self, request: Asked) -> Answer {
+        self.control("AbortRollout", request, RolloutState::Aborted)
+            .await
+    }
+}
+
+impl Rollouts {
+    async fn control(&self, call: &str, request: Asked, state: RolloutState) -> Answer {
+        let (plane, from, asked) = (&self.0, fields::origin(&request), request.into_inner());
+        let (only, caller) = (
+            from.only.clone(),
+            fields::caller(&asked.actor, &asked.reason, from)?,
+        );
+        let _turn = plane.rollouts.turn.lock().await;
+        // Without the store, this replica's agents still obey.
+        let is_shared = journal::catch_up(plane).await;
+        let rollout = rollouts::open(plane)
+            .into_iter()
+            .next()
+            .filter(|open| asked.id.is_empty() || asked.id == open.id);
+        let rollout = rollout.ok_or_else(|| {
+            status::precondition(
+                "NO_ROLLOUT",
+                "no such rollout runs: `rampctl rollout list` has those that have ended",
+            )
+        })?;
+        if let Some(only) = only.filter(|only| {
+            rollout.owners.is_empty() || !rollout.owners.iter().all(|owner| only.0.contains(owner))
+        }) {
+            return Err(only.refusal(format_args!("rollout {} is not theirs", rollout.id)));
+        }
+        let why = format!("by {} ({})", caller.actor, caller.reason);
+        let mut rollout = match state {
+            RolloutState::Done => {
+                rollouts::finish(plane, rollout, format!("promoted {why}"), Some(&caller))
+                    .await
+                    .map_err(apply_status)?
+            }
+            state => rollouts::set_state(plane, rollout, state, why, Some(&caller)).await,
+        };
+        fields::audit(call, &rollout.id, &caller);
+        rollout
+            .notes
+            .extend((!is_shared).then(|| {
+                "the store is away: other replicas learn this when it is back".to_owned()
+            }));
+        Ok(Response::new(rollout))
+    }
+}

@@ -1,0 +1,279 @@
+//! From files to a revision or a rollout: joins them with the file in force, and holds the result against the fleet.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use fleet_config::{
+    ConfigErrors,
+    files::{File, Files},
+    model, owners,
+};
+use rampmeter_api::v1;
+
+use super::{
+    Applied, ApplyError, InForce, InUse, Revision, history, impact, in_words, merge, off_runtime,
+    refresh, requires, warnings,
+};
+use crate::{events::Caller, plane::Plane, rollouts, store::StoreError, traffic};
+
+/// Each attempt that fails means that another change was made.
+const ATTEMPTS: usize = 20;
+
+/// Files to apply.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Change {
+    pub(crate) files: Vec<File>,
+    /// They are an earlier revision, so nothing of the one in force stays.
+    pub(crate) is_earlier: bool,
+    pub(crate) source: String,
+    /// Without an actor for files on a control plane's disk.
+    pub(crate) caller: Caller,
+    /// The revision that must be in force; 0: any.
+    pub(crate) expected: u64,
+    pub(crate) is_dry_run: bool,
+    /// `None`: as the file says.
+    pub(crate) staged: Option<bool>,
+    /// Set if the caller acts for these owners only.
+    pub(crate) only: Option<BTreeSet<String>>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Changed {
+    pub(crate) applied: Applied,
+    pub(crate) file_warnings: Vec<String>,
+    pub(crate) rollout: Option<v1::Rollout>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ChangeError {
+    #[error(transparent)]
+    Apply(#[from] ApplyError),
+    #[error("{}", .0.join("; "))]
+    Forbidden(Vec<String>),
+    #[error("rollout {0} runs: wait for its end, abort it, or skip the stages")]
+    Busy(String),
+}
+
+impl From<ConfigErrors> for ChangeError {
+    fn from(errors: ConfigErrors) -> Self {
+        Self::Apply(errors.into())
+    }
+}
+
+impl From<StoreError> for ChangeError {
+    fn from(error: StoreError) -> Self {
+        Self::Apply(error.into())
+    }
+}
+
+/// Identifies files that are only a part of the fleet's.
+pub(super) fn digest_of_parts(files: &[File]) -> String {
+    history::digest(&String::from_iter(
+        files.iter().map(|file| file.text.as_str()),
+    ))
+}
+
+impl Change {
+    /// Teams' files are joined anew with a change that came first.
+    pub(crate) async fn make(self, plane: &Plane) -> Result<Changed, ChangeError> {
+        // One at a time, for the other work of this replica. Dry runs keep nobody else waiting.
+        let _turn = plane.config_work.changes[usize::from(self.is_dry_run)]
+            .lock()
+            .await;
+        let change = Arc::new(self);
+        let own = change.clone();
+        let files = Arc::new(off_runtime(change.size(), move || Files::parse(&own.files)).await?);
+        if let Some(only) = change.only.as_ref().filter(|_| !change.is_earlier) {
+            let why = match files.teams() {
+                Some(teams) => teams
+                    .difference(only)
+                    .next()
+                    .map(|other| format!("the files are those of {other}")),
+                None => Some("its files must have owner and services, and no pops".to_owned()),
+            };
+            why.map_or(Ok(()), |why| Err(ChangeError::Forbidden(vec![why])))?;
+        }
+        let mut left = if files.are_partial() && change.expected == 0 {
+            ATTEMPTS
+        } else {
+            0
+        };
+        loop {
+            match change.attempt(plane, &files).await {
+                Err(ChangeError::Apply(ApplyError::Conflict { .. })) if left > 0 => left -= 1,
+                done => return done,
+            }
+        }
+    }
+
+    fn size(&self) -> usize {
+        self.files.iter().map(|file| file.text.len()).sum()
+    }
+
+    async fn attempt(
+        self: &Arc<Self>,
+        plane: &Plane,
+        files: &Arc<Files>,
+    ) -> Result<Changed, ChangeError> {
+        let refreshed = refresh(plane).await;
+        let live = plane.in_force();
+        let (revision, size) = (
+            live.as_ref().map_or(0, |live| live.revision),
+            self.size() + live.as_ref().map_or(0, |live| live.yaml.len()),
+        );
+        let (own, parts, known) = (self.clone(), files.clone(), live.clone());
+        let mut next = off_runtime(size, move || own.assemble(&parts, known.as_ref())).await?;
+        refreshed?;
+        // The store got its history back after the replica had looked at it.
+        let is_old = |live: &InForce| {
+            next.is_on_disk()
+                && self.caller.reason == merge::AT_START
+                && live.yaml != next.text
+                && live.has_run(&next.input_digest)
+        };
+        if ![0, revision].contains(&self.expected) || live.as_ref().is_some_and(is_old) {
+            return Err(ApplyError::Conflict {
+                current: revision,
+                expected: self.expected,
+            }
+            .into());
+        }
+        requires::check(plane, live.as_ref(), &next.file)?;
+        let mut changed = Changed {
+            applied: Applied {
+                revision,
+                changes: Vec::new(),
+                applied: false,
+                digest: next.input_digest.clone(),
+                warnings: warnings::all(plane, live.as_ref(), &next.file),
+                kept: InUse::default(),
+            },
+            file_warnings: next.file.warnings.clone(),
+            rollout: None,
+        };
+        let applied = &mut changed.applied;
+        applied.changes = match &live {
+            None => next
+                .file
+                .backends()
+                .map(|backend| format!("+ {}", backend.name))
+                .collect(),
+            Some(live) => {
+                self.guard_services(plane, live, &mut next, applied).await?;
+                let (routes, old, new) = (
+                    traffic::by_route(plane, live),
+                    live.file.clone(),
+                    next.file.clone(),
+                );
+                let (changes, warnings) = off_runtime(size, move || {
+                    (old.changes_to(&new), impact::warnings(&old, &new, &routes))
+                })
+                .await;
+                applied.warnings.extend(warnings);
+                changes
+            }
+        };
+        next.changes = in_words(&applied.changes);
+        if self.is_dry_run || live.as_ref().is_some_and(|live| live.yaml == next.text) {
+            return Ok(changed);
+        }
+        let is_staged = |live: &&InForce| {
+            self.staged.unwrap_or(next.file.rollout.is_some())
+                && concerns_callers(&live.file, &next.file)
+        };
+        match live.as_ref().filter(is_staged) {
+            Some(live) => {
+                changed.rollout = Some(
+                    rollouts::begin(plane, live, next, files.teams(), &applied.warnings).await?,
+                );
+            }
+            None => {
+                (applied.revision, applied.applied) = (
+                    next.commit(plane, live.as_ref(), &applied.warnings).await?,
+                    true,
+                );
+            }
+        }
+        Ok(changed)
+    }
+
+    fn assemble(&self, files: &Files, live: Option<&InForce>) -> Result<Revision, ChangeError> {
+        if live.is_none() && files.teams().is_some() {
+            return Err(ApplyError::NothingLive.into());
+        }
+        let (file, text) = files.clone().assemble(
+            live.filter(|_| !self.is_earlier)
+                .map(|live| live.yaml.as_str()),
+        )?;
+        let objections = self
+            .only
+            .as_ref()
+            .zip(live)
+            .map(|(only, live)| owners::objections(&live.file, &file, only));
+        if let Some(objections) = objections.filter(|all| !all.is_empty()) {
+            return Err(ChangeError::Forbidden(objections));
+        }
+        Ok(Revision {
+            input_digest: if files.are_partial() {
+                digest_of_parts(&self.files)
+            } else {
+                history::digest(&text)
+            },
+            file: Arc::new(file),
+            text,
+            changes: String::new(),
+            source: self.source.clone(),
+            caller: self.caller.clone(),
+        })
+    }
+
+    /// A service in use goes only with break-glass. A file on disk is applied with that service kept.
+    async fn guard_services(
+        &self,
+        plane: &Plane,
+        live: &InForce,
+        next: &mut Revision,
+        applied: &mut Applied,
+    ) -> Result<(), ApplyError> {
+        let in_use = InUse::dropped(plane, &live.file, &next.file);
+        if in_use.is_empty() || self.caller.broke_glass {
+            return Ok(());
+        }
+        if next.is_on_disk() {
+            applied.kept = in_use.clone();
+            let (without, live) = (next.clone(), live.clone());
+            *next = off_runtime(live.yaml.len(), move || {
+                in_use
+                    .kept_in(without, &live)
+                    .ok_or(ApplyError::InUse(in_use))
+            })
+            .await?;
+        } else if self.is_dry_run {
+            let why = ApplyError::InUse(in_use);
+            applied.warnings.push(format!(
+                "{why}: applying it needs break_glass (rampctl: --break-glass)"
+            ));
+        } else {
+            return Err(ApplyError::InUse(in_use));
+        }
+        Ok(())
+    }
+}
+
+/// Comments, owners, new POPs and `rollout` itself need no stages.
+fn concerns_callers(live: &model::Fleet, next: &model::Fleet) -> bool {
+    let differs = |name| {
+        let [old, new] = [live, next].map(|fleet| {
+            fleet.services.get(name).cloned().map(|mut service| {
+                service.owner = None;
+                service
+            })
+        });
+        old != new
+    };
+    live.route_order != next.route_order
+        || live
+            .pops
+            .iter()
+            .any(|(name, pop)| next.pops.get(name) != Some(pop))
+        || live.changed_services(next).into_iter().any(differs)
+}

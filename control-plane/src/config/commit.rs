@@ -1,0 +1,155 @@
+//! Stores a checked file as the next revision, with its event.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use fleet_config::model;
+use prost::Message;
+use rampmeter_api::v1;
+
+use super::{ApplyError, Fleet, InForce, history, in_words, merge, off_runtime, sync};
+use crate::{
+    backup::losses,
+    events::{self, Caller},
+    plane::Plane,
+    store::{ConfigRecord, PutConfig},
+};
+
+/// A checked file, and who wants it.
+#[derive(Debug, Clone)]
+pub(crate) struct Revision {
+    pub(crate) file: Arc<model::Fleet>,
+    pub(crate) text: String,
+    /// Of what was handed in, which may be a part of `text`.
+    pub(crate) input_digest: String,
+    /// In words.
+    pub(crate) changes: String,
+    pub(crate) source: String,
+    /// Without an actor for a file on a control plane's disk.
+    pub(crate) caller: Caller,
+}
+
+/// An actor or a source, as it follows "was applied".
+pub(super) fn by(plane: &Plane, source: &str, caller: &Caller) -> String {
+    match (caller.actor.as_str(), caller.reason.as_str()) {
+        ("", _) => format!("from {source} on {}", plane.name),
+        (actor, "") => format!("by {actor}"),
+        (actor, reason) => format!("by {actor} ({reason})"),
+    }
+}
+
+impl Revision {
+    pub(crate) fn is_on_disk(&self) -> bool {
+        self.caller.actor.is_empty()
+    }
+
+    /// Replaces `in_force`, unless another change was first. Returns the new revision.
+    pub(crate) async fn commit(
+        self,
+        plane: &Plane,
+        in_force: Option<&InForce>,
+        warnings: &[String],
+    ) -> Result<u64, ApplyError> {
+        let current = in_force.map(|live| &**live);
+        let (record, expected) = (
+            self.record(plane, current),
+            current.map_or(0, |live| live.revision),
+        );
+        let mut summary = self.summary(plane, current, &record);
+        // Whoever saves a file gets no answer.
+        if self.is_on_disk() && !warnings.is_empty() {
+            let warnings = in_words(warnings);
+            tracing::warn!(source = self.source, "{warnings}");
+            summary = format!("{summary}. Warning: {warnings}");
+        }
+        let mut event =
+            events::of_config(plane, v1::EventKind::ConfigApplied, summary, &self.source);
+        if !self.is_on_disk() {
+            self.caller.sign(&mut event);
+        }
+        let copy = record.clone();
+        let next = off_runtime(self.text.len(), move || InForce::of(copy, self.file)).await;
+        let put =
+            plane
+                .store
+                .put_config(expected, record, vec![Bytes::from(event.encode_to_vec())]);
+        if let PutConfig::Lost(other) = plane.ask("put_config", put).await? {
+            return Err(ApplyError::Conflict {
+                current: other.map_or(0, |other| other.revision),
+                expected,
+            });
+        }
+        if current.is_none() {
+            losses::note_beginning(plane, next.applied);
+        }
+        sync::stored(plane, in_force, next).await;
+        Ok(expected + 1)
+    }
+
+    /// One line about a change: revision, actor, and the change by hand that it undoes.
+    fn summary(&self, plane: &Plane, current: Option<&Fleet>, next: &ConfigRecord) -> String {
+        let digest = next.digests.first().map(String::as_str);
+        let before = current.zip(digest);
+        let again = match before.and_then(|(live, digest)| live.had(digest)) {
+            Some(earlier) => format!(", which is revision {earlier} again,"),
+            None => String::new(),
+        };
+        let by_hand = current.and_then(|live| live.changes.first());
+        let by_hand = by_hand.filter(|last| self.is_on_disk() && !last.actor.is_empty());
+        let undone = match by_hand {
+            Some(last) => format!(
+                " (in place of revision {}, which {} applied by hand)",
+                last.revision, last.actor
+            ),
+            None => String::new(),
+        };
+        format!(
+            "revision {}{again} was applied {}{undone}: {}",
+            next.revision,
+            by(plane, &self.source, &self.caller),
+            self.changes
+        )
+    }
+
+    fn record(&self, plane: &Plane, current: Option<&Fleet>) -> ConfigRecord {
+        let Self {
+            text,
+            source,
+            caller,
+            file,
+            ..
+        } = self;
+        let (revision, applied) = (current.map_or(0, |f| f.revision) + 1, plane.clock.now());
+        let mut change = history::change(
+            revision,
+            text,
+            source,
+            caller,
+            applied,
+            self.changes.clone(),
+        );
+        if self.is_on_disk() {
+            change.replica = plane.name.to_string();
+            if current.is_none() && (file.rollout.is_some() || !file.owners.is_empty()) {
+                merge::PROVISIONAL.clone_into(&mut change.reason);
+            }
+            if !file.owners.is_empty() {
+                history::set_input_digest(&mut change, &self.input_digest);
+            }
+        }
+        let digests = current.map(|f| f.digests.as_slice()).unwrap_or_default();
+        let changes = current.map(|f| f.changes.as_slice()).unwrap_or_default();
+        let beside = current.and_then(|fleet| ConfigRecord::from(fleet).candidate);
+        ConfigRecord {
+            revision,
+            applied,
+            source: source.clone(),
+            digests: history::digests(&change.digest, digests),
+            // A candidate that is in force now is no candidate any more.
+            candidate: beside.filter(|candidate| candidate.yaml != *text),
+            changes: history::changes(change, changes),
+            backends_since: history::backends_since(current, file, applied),
+            yaml: text.clone(),
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Holds a new file against the requests of the last minutes. Pure.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use breaker_core::rollout::quantile;
+use fleet_config::{
+    Router,
+    model::{Fleet, HostPattern, Route, RouteEntry},
+    show_duration,
+};
+use rampmeter_api::v1::{RequestSample, RouteTraffic};
+
+use super::in_words;
+
+/// A time-out needs this margin over the latency of 99 % of the answers.
+const MARGIN: u32 = 2;
+
+/// `routes`: by their keys, in requests a second.
+pub(super) fn warnings(
+    live: &Fleet,
+    next: &Fleet,
+    routes: &BTreeMap<u64, RouteTraffic>,
+) -> Vec<String> {
+    let [before, after] = [live, next].map(|fleet| Router::of(fleet, Some));
+    // By what happens to them: routes, with their requests a second.
+    let mut found = BTreeMap::<String, BTreeMap<String, f64>>::new();
+    // A service that leaves has a check of its own.
+    for old in live
+        .routes()
+        .filter(|old| next.services.contains_key(old.name))
+    {
+        let Some(used) = routes.get(&old.route.key()) else {
+            continue;
+        };
+        let is_own = |sample: &RequestSample| {
+            route(&before, old.route, sample).is_some_and(|to| to.number == old.number)
+        };
+        let mut samples =
+            Vec::from_iter(used.samples.iter().filter(|sample| is_own(sample)).cloned());
+        if samples.is_empty() {
+            samples.extend(examples(old.route).filter(is_own));
+        }
+        let latencies = Vec::from_iter(used.latencies.iter().copied().map(f64::from));
+        let p99 = (!latencies.is_empty()).then(|| {
+            Duration::from_millis(quantile(&latencies, 0.99).as_micros().div_ceil(1000) as u64)
+        });
+        for sample in &samples {
+            let mut name = format!("{} ({})", old.name, old.route.conditions());
+            let what = match (route(&after, old.route, sample), p99) {
+                (None, _) => "would find no route, and get 404".to_owned(),
+                (Some(new), _) if new.name != old.name => format!(
+                    "would go to {} ({}) instead",
+                    new.name,
+                    new.route.conditions()
+                ),
+                (Some(new), Some(p99)) if time_out(new) < time_out(old).min(MARGIN * p99) => {
+                    name += &format!(", whose p99 is {},", show_duration(p99));
+                    format!(
+                        "would get a time-out of {}, which is below or near their latency",
+                        show_duration(time_out(new))
+                    )
+                }
+                _ => continue,
+            };
+            *found.entry(what).or_default().entry(name).or_default() +=
+                used.requests / samples.len() as f64;
+        }
+    }
+    let sentences = found.into_iter().map(|(what, routes)| {
+        let (all, mut routes) = (routes.values().sum::<f64>(), Vec::from_iter(routes));
+        routes.sort_by(|a, b| b.1.total_cmp(&a.1));
+        let named = Vec::from_iter(
+            routes
+                .iter()
+                .map(|(name, rate)| format!("{name} with {:.1}/s", rate.max(0.1))),
+        );
+        format!(
+            "{:.1} requests/s {what}: {}",
+            all.max(0.1),
+            in_words(&named)
+        )
+    });
+    sentences.collect()
+}
+
+/// Samples have no fields and no query, so a request has just those that its route asks for.
+fn route<'f>(
+    router: &Router<RouteEntry<'f>>,
+    of: &Route,
+    sample: &RequestSample,
+) -> Option<RouteEntry<'f>> {
+    of.with_request(&sample.host, &sample.method, |request| {
+        router.route(request, &sample.path).copied()
+    })
+}
+
+fn examples(route: &Route) -> impl Iterator<Item = RequestSample> {
+    route.path.examples().into_iter().map(|path| {
+        let mut sample = RequestSample::default();
+        (sample.host, sample.path) = (HostPattern::example(route.hosts.first()), path);
+        sample.method = route
+            .methods
+            .first()
+            .map_or("GET", String::as_str)
+            .to_owned();
+        sample
+    })
+}
+
+/// For an answer's header.
+fn time_out(entry: RouteEntry<'_>) -> Duration {
+    let timeouts = entry.route.timeouts.unwrap_or(entry.service.timeouts);
+    timeouts
+        .response_headers
+        .min(timeouts.per_try.unwrap_or(timeouts.total))
+}

@@ -1,0 +1,367 @@
+//! Staged rollouts. The store's configuration stays as it is until the last stage has passed, so a file that is taken back
+//! was never in force, and nothing that restarts or is older can bring it back.
+//!
+//! A rollout is a record of the journal, and its file another. Any replica can go on with it.
+//!
+//! | module | what |
+//! |---|---|
+//! | `stage` | which agent has which part, and what they report |
+//! | `drive` | takes a rollout back, or on to its next stage |
+//! | `scope` | which requests can show what a change does |
+//! | `words` | rollouts for people |
+
+mod drive;
+mod scope;
+mod stage;
+mod words;
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use breaker_core::{Timestamp, shed::ShedKey};
+use fleet_config::model;
+use prost::Message;
+use rampmeter_api::{
+    convert::{duration, timestamp},
+    v1::{self, RolloutState},
+};
+
+pub(crate) use self::{
+    drive::run,
+    stage::Rollouts,
+    words::{lately_taken_back, problems, shown},
+};
+use crate::{
+    config::{self, ApplyError, ChangeError, InForce, Revision},
+    events::{self, Caller},
+    journal::{self, Record, time},
+    plane::Plane,
+    status::shorten,
+    store::About,
+};
+
+/// Most bytes of a text in a record: agents keep all records as a backup.
+const LONGEST: usize = 400;
+
+impl Record for v1::Rollout {
+    const KIND: &'static str = "rollout";
+    const MOST: usize = 100;
+    const KEPT_FOR: Duration = Duration::from_hours(10 * 365 * 24);
+
+    fn key(&self) -> String {
+        self.id.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        time(self.update_time)
+    }
+
+    /// An end holds for good. Until then the later stage holds, and the later state.
+    fn merge_copy(&mut self, mut other: Self) {
+        let end = |of: &Self| if of.is_open() { 0 } else { of.state };
+        let rank = |of: &Self| {
+            (
+                end(of),
+                of.stage,
+                time(of.stage_start_time),
+                of.encode_to_vec(),
+            )
+        };
+        if rank(&other) > rank(self) {
+            std::mem::swap(self, &mut other);
+        }
+        if self.is_open() && (other.time(), other.state) > (self.time(), self.state) {
+            (self.state, self.reason, self.update_time) =
+                (other.state, other.reason, other.update_time);
+        }
+    }
+}
+
+impl Record for v1::StagedFile {
+    const KIND: &'static str = "staged-file";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 8;
+    const KEPT_FOR: Duration = Duration::from_hours(30 * 24);
+
+    fn key(&self) -> String {
+        self.rollout.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
+}
+
+/// Oldest first.
+fn all(plane: &Plane, is_meant: impl Fn(&v1::Rollout) -> bool) -> Vec<v1::Rollout> {
+    let mut all = Vec::from_iter(
+        plane
+            .journal
+            .lock()
+            .rollouts
+            .all()
+            .filter(|one| is_meant(one))
+            .cloned(),
+    );
+    all.sort_by_key(|one| time(one.start_time));
+    all
+}
+
+/// Those that run or are paused. Only the first counts: others were begun at the same moment.
+pub(crate) fn open(plane: &Plane) -> Vec<v1::Rollout> {
+    all(plane, v1::Rollout::is_open)
+}
+
+/// The latest rollout of these files.
+pub(crate) fn of_input(plane: &Plane, digest: &str) -> Option<v1::Rollout> {
+    all(plane, |one| one.input_digest == digest).pop()
+}
+
+/// Begins a rollout, or returns the one that has this file. A file on disk is not tried twice.
+pub(crate) async fn begin(
+    plane: &Plane,
+    live: &InForce,
+    next: Revision,
+    teams: Option<BTreeSet<String>>,
+    warnings: &[String],
+) -> Result<v1::Rollout, ChangeError> {
+    let _turn = plane.rollouts.turn.lock().await;
+    while journal::exchange(plane).await? {}
+    let (digest, now) = (config::digest(&next.text), plane.clock.now());
+    let tried = of_input(plane, &next.input_digest)
+        .filter(|last| next.is_on_disk() && !last.is_open() && last.state() != RolloutState::Done);
+    match (open(plane).into_iter().next(), tried) {
+        (_, Some(ended)) => return Ok(ended),
+        (Some(other), _) if other.digest != digest => return Err(ChangeError::Busy(other.id)),
+        (Some(same), _) => {
+            keep_file(plane, &same, &next);
+            return Ok(words::with_summary(plane, same));
+        }
+        (None, None) => {}
+    }
+    // Replicas that find the same file on their disks begin the same rollout.
+    let last = all(plane, |_| true).pop().unwrap_or_default();
+    let (hash, mut rollout) = (
+        ShedKey::of(format!("{digest} {}", last.id).as_bytes()).bits(),
+        v1::Rollout::default(),
+    );
+    (rollout.revision, rollout.id) = (
+        live.revision + 1,
+        format!("{}-{:06x}", live.revision + 1, hash & 0xff_ffff),
+    );
+    (rollout.base_digest, rollout.digest, rollout.input_digest) = (
+        config::digest(&live.yaml),
+        digest,
+        next.input_digest.clone(),
+    );
+    (rollout.actor, rollout.source, rollout.changes) = (
+        next.caller.actor.clone(),
+        next.source.clone(),
+        shorten(&next.changes, LONGEST),
+    );
+    rollout.owners.extend(teams.into_iter().flatten());
+    rollout
+        .notes
+        .extend(scope::unstaged(plane, &live.file, &next.file));
+    rollout.stage_time = Some(duration(next.file.rollout.unwrap_or_default().stage_time));
+    [
+        rollout.start_time,
+        rollout.stage_start_time,
+        rollout.update_time,
+    ] = [Some(timestamp(now)); 3];
+    rollout.set_state(RolloutState::Running);
+    keep_file(plane, &rollout, &next);
+    let warned = if warnings.is_empty() {
+        String::new()
+    } else {
+        format!(". Warning: {}", config::in_words(warnings))
+    };
+    let said = format!(
+        "rollout {} from {} begins: {}{warned}",
+        rollout.id, next.source, next.changes
+    );
+    store(
+        plane,
+        &rollout,
+        said,
+        (!next.is_on_disk()).then_some(&next.caller),
+    )
+    .await;
+    Ok(words::with_summary(plane, rollout))
+}
+
+fn keep_file(plane: &Plane, rollout: &v1::Rollout, next: &Revision) {
+    let (mut file, caller) = (v1::StagedFile::default(), next.caller.clone());
+    (file.rollout, file.time_ms, file.yaml) = (
+        rollout.id.clone(),
+        plane.clock.now().as_millis(),
+        next.text.clone(),
+    );
+    if !next.is_on_disk() {
+        (
+            file.reason,
+            file.address,
+            file.is_verified,
+            file.broke_glass,
+        ) = (
+            caller.reason,
+            caller.address,
+            caller.is_verified,
+            caller.broke_glass,
+        );
+    }
+    let files = &mut plane.journal.lock().staged_files;
+    if files.get(&rollout.id).is_none() {
+        files.put(file);
+    }
+}
+
+/// A rollout's file, if this replica has it and can read it.
+async fn revision_of(plane: &Plane, rollout: &v1::Rollout) -> Option<Revision> {
+    let v1::StagedFile {
+        yaml,
+        reason,
+        address,
+        is_verified,
+        broke_glass,
+        ..
+    } = plane.journal.lock().staged_files.get(&rollout.id)?.clone();
+    let (file, text) = config::off_runtime(yaml.len(), move || {
+        (model::Fleet::parse_lenient(&yaml, ""), yaml)
+    })
+    .await;
+    let v1::Rollout {
+        input_digest,
+        changes,
+        source,
+        actor,
+        ..
+    } = rollout.clone();
+    Some(Revision {
+        file: Arc::new(file.ok()?),
+        text,
+        input_digest,
+        changes,
+        source,
+        caller: Caller {
+            actor,
+            reason,
+            address,
+            broke_glass,
+            is_verified,
+        },
+    })
+}
+
+/// Puts a rollout's file in force. Hold [`Rollouts::turn`].
+pub(crate) async fn finish(
+    plane: &Plane,
+    mut rollout: v1::Rollout,
+    why: String,
+    caller: Option<&Caller>,
+) -> Result<v1::Rollout, ApplyError> {
+    let live = plane.in_force().ok_or(ApplyError::NothingLive)?;
+    let next = revision_of(plane, &rollout)
+        .await
+        .filter(|_| config::digest(&live.yaml) == rollout.base_digest);
+    let next = next.ok_or(ApplyError::Conflict {
+        current: live.revision,
+        expected: rollout.revision.saturating_sub(1),
+    })?;
+    rollout.revision = next.commit(plane, Some(&live), &[]).await?;
+    Ok(set_state(plane, rollout, RolloutState::Done, why, caller).await)
+}
+
+/// Ends the rollout of a file on disk that has changed since.
+pub(crate) async fn abort_file(plane: &Plane, digest: &str) {
+    let _turn = plane.rollouts.turn.lock().await;
+    if let Some(rollout) =
+        of_input(plane, digest).filter(|one| one.is_open() && one.actor.is_empty())
+    {
+        set_state(
+            plane,
+            rollout,
+            RolloutState::Aborted,
+            "as its file has changed".to_owned(),
+            None,
+        )
+        .await;
+    }
+}
+
+/// Hold [`Rollouts::turn`].
+pub(crate) async fn set_state(
+    plane: &Plane,
+    mut rollout: v1::Rollout,
+    state: RolloutState,
+    why: String,
+    caller: Option<&Caller>,
+) -> v1::Rollout {
+    plane.rollouts.add_counts(&mut rollout);
+    rollout.set_state(state);
+    rollout.reason = if state == RolloutState::Running {
+        String::new()
+    } else {
+        shorten(&why, LONGEST)
+    };
+    // Later than the copy that it replaces, whatever the clocks say.
+    rollout.update_time = Some(timestamp(
+        plane
+            .clock
+            .now()
+            .max(rollout.time() + Duration::from_millis(1)),
+    ));
+    store(plane, &rollout, words::sentence(&rollout), caller).await;
+    words::with_summary(plane, rollout)
+}
+
+/// Tells this replica's agents, the other replicas, and people. Released clients know no kinds of events for rollouts.
+async fn store(plane: &Plane, rollout: &v1::Rollout, said: String, caller: Option<&Caller>) {
+    plane.journal.lock().rollouts.merge(rollout.clone());
+    journal::announce(plane);
+    plane.rollouts.follow(plane);
+    // While the store is away, the record waits in memory.
+    let _ = journal::exchange(plane).await;
+    let kind = match rollout.state() {
+        RolloutState::TakenBack => v1::EventKind::ConfigRefused,
+        RolloutState::Aborted | RolloutState::Superseded => v1::EventKind::CandidateDropped,
+        _ => v1::EventKind::CandidateSet,
+    };
+    tracing::warn!("{said}");
+    let mut event = events::of_config(plane, kind, said, plane.name.as_str());
+    if let Some(caller) = caller {
+        caller.sign(&mut event);
+    }
+    plane
+        .append(About::Fleet, vec![event.encode_to_vec().into()])
+        .await;
+}
+
+#[cfg(test)]
+mod tests {
+    use RolloutState::{Aborted, Done, Paused, Running, TakenBack};
+
+    use super::*;
+
+    #[test]
+    fn copies_merge_in_any_order_and_lose_neither_a_pause_nor_an_end() {
+        let copy = |(state, stage, at): (RolloutState, u32, u64)| {
+            let mut rollout = v1::Rollout::default();
+            (rollout.state, rollout.stage, rollout.update_time) = (
+                state.into(),
+                stage,
+                Some(timestamp(Timestamp::from_millis(at))),
+            );
+            rollout
+        };
+        for (one, other, expected) in [
+            ((Paused, 1, 5), (Running, 2, 1), (Paused, 2, 5)),
+            ((TakenBack, 1, 2), (Running, 2, 9), (TakenBack, 1, 2)),
+            ((Aborted, 2, 9), (Done, 2, 8), (Done, 2, 8)),
+        ] {
+            for [mut own, theirs] in [[one, other], [other, one]].map(|both| both.map(copy)) {
+                own.merge_copy(theirs);
+                assert_eq!(own, copy(expected));
+            }
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Takes a rollout back, or on to its next stage. Every replica gathers and judges, and the first by name acts. Without the
+//! store each takes a file back by its own agents' reports, and none goes on.
+
+use std::{sync::Arc, time::Duration};
+
+use breaker_core::rollout::{Candidate, EVERY, Evidence, Judge, Stages};
+use prost::Message;
+use rampmeter_api::{
+    convert::timestamp,
+    v1::{self, RolloutState},
+};
+use tokio::time::Instant;
+
+use super::{finish, open, revision_of, scope::Scope, set_state, stage::takes_part, store, words};
+use crate::{
+    config::{self, InForce},
+    journal::{self, Record, time},
+    plane::{Plane, pause},
+};
+
+/// Time for agents' first reports; it takes twice as long until other replicas have theirs.
+const REPORTED_WITHIN: Duration = Duration::from_millis(1100);
+
+/// Time for agents to find a replica that has just started.
+const CONNECTED_WITHIN: Duration = Duration::from_secs(30);
+
+/// Time for another replica's records to arrive.
+const ARRIVES_WITHIN: Duration = Duration::from_secs(10);
+
+/// The last stage waits for requests up to so many times its length.
+const MOST_STAGE_TIMES: u32 = 5;
+
+struct Driver {
+    plane: Arc<Plane>,
+    started: Instant,
+    /// Of the open rollout, once its file is read.
+    scope: Option<Scope>,
+    /// Its id and stage, and since when this replica has watched that.
+    watched: (String, u32),
+    since: Instant,
+    judge: Judge,
+}
+
+/// Drives rollouts until the process ends.
+pub(crate) async fn run(plane: Arc<Plane>) {
+    let (mut decisions, now) = (plane.journal.decisions_changed.subscribe(), Instant::now());
+    let mut driver = Driver {
+        plane: plane.clone(),
+        started: now,
+        scope: None,
+        watched: Default::default(),
+        since: now,
+        judge: Judge::default(),
+    };
+    loop {
+        tokio::select! {
+            goes_on = pause(&plane, EVERY) => if !goes_on { return },
+            _ = decisions.changed() => {}
+        }
+        let _turn = plane.rollouts.turn.lock().await;
+        let is_shared = !open(&plane).is_empty() && journal::catch_up(&plane).await;
+        plane.rollouts.follow(&plane);
+        remove_files(&plane);
+        let mut open = open(&plane).into_iter();
+        let Some((first, live)) = open.next().zip(plane.in_force()) else {
+            driver.scope = None;
+            continue;
+        };
+        for later in open.filter(|_| is_shared) {
+            set_state(
+                &plane,
+                later,
+                RolloutState::Superseded,
+                format!("by rollout {}", first.id),
+                None,
+            )
+            .await;
+        }
+        driver.turn(first, &live, is_shared).await;
+    }
+}
+
+/// Those of rollouts that have ended.
+fn remove_files(plane: &Plane) {
+    let mut tables = plane.journal.lock();
+    let ended = tables.staged_files.all().filter(|file| {
+        tables
+            .rollouts
+            .get(&file.rollout)
+            .is_some_and(|of| !of.is_open())
+    });
+    for key in Vec::from_iter(ended.map(Record::key)) {
+        tables.staged_files.remove(&key);
+    }
+}
+
+impl Driver {
+    async fn turn(&mut self, rollout: v1::Rollout, live: &InForce, is_shared: bool) {
+        let plane = &*self.plane.clone();
+        self.scope.take_if(|_| self.watched.0 != rollout.id);
+        if self.watched != (rollout.id.clone(), rollout.stage) {
+            (self.watched, self.since, self.judge) = (
+                (rollout.id.clone(), rollout.stage),
+                Instant::now(),
+                Judge::default(),
+            );
+        }
+        if self.scope.is_none() && config::digest(&live.yaml) == rollout.base_digest {
+            self.scope = revision_of(plane, &rollout)
+                .await
+                .map(|next| Scope::new(live.file.clone(), next.file));
+        }
+        let gathered = self
+            .scope
+            .as_ref()
+            .and_then(|scope| Some((scope, plane.rollouts.gather(plane, &rollout, scope)?)));
+        let Some((scope, own)) = gathered else {
+            return self.end_if_outdated(rollout, live, is_shared).await;
+        };
+        plane.usage.hurry();
+        let others = plane.usage.of_others(|usage| {
+            v1::StageRegister::decode(&*usage.stage)
+                .ok()
+                .filter(|theirs| theirs.rollout == rollout.id)
+        });
+        let acts = !is_shared || others.iter().all(|(replica, _)| *replica > plane.name);
+        let (mut evidence, mut candidates) = (Evidence::default(), Vec::new());
+        for mut register in others
+            .into_iter()
+            .map(|(_, theirs)| theirs)
+            .chain([own])
+            .filter(|of| of.stage == rollout.stage)
+        {
+            candidates.extend(register.candidates.drain(..).map(Candidate::from));
+            evidence.merge(register.into());
+        }
+        plane.rollouts.show(evidence.sum(|_, _| true));
+        for (_, removed) in evidence
+            .services
+            .iter_mut()
+            .filter(|(name, _)| scope.is_removed(name))
+        {
+            removed.staged.unrouted = 0.0;
+        }
+        let verdict = self.judge.verdict(&evidence, plane.clock.now());
+        let has_heard = self.since.elapsed()
+            >= REPORTED_WITHIN * (1 + u32::from(plane.peers.has_others(&plane.name)));
+        if let Some(why) = verdict.filter(|_| acts) {
+            set_state(plane, rollout, RolloutState::TakenBack, why, None).await;
+        } else if acts
+            && is_shared
+            && has_heard
+            && !self.judge.suspects()
+            && rollout.state() == RolloutState::Running
+        {
+            match rollout.stage {
+                0 => self.choose(rollout, candidates).await,
+                _ => self.go_on(rollout, scope, &evidence).await,
+            }
+        }
+    }
+
+    /// Its file is in force already, another one is, or it is lost.
+    async fn end_if_outdated(&self, rollout: v1::Rollout, live: &InForce, is_shared: bool) {
+        let (plane, digest) = (&*self.plane, config::digest(&live.yaml));
+        let (state, why) = match () {
+            () if !is_shared => return,
+            // The replica that has put it in force says so itself, unless it has died.
+            () if digest == rollout.digest
+                && plane.clock.now().since(live.applied) < 2 * REPORTED_WITHIN =>
+            {
+                return;
+            }
+            () if digest == rollout.digest => {
+                (RolloutState::Done, "its file was applied".to_owned())
+            }
+            () if digest != rollout.base_digest && live.revision >= rollout.revision => (
+                RolloutState::Superseded,
+                format!("by revision {}", live.revision),
+            ),
+            () if self.since.elapsed() > ARRIVES_WITHIN => (
+                RolloutState::Superseded,
+                "by a restart that lost its file".to_owned(),
+            ),
+            () => return,
+        };
+        set_state(plane, rollout, state, why, None).await;
+    }
+
+    async fn choose(&self, mut rollout: v1::Rollout, mut candidates: Vec<Candidate>) {
+        let plane = &*self.plane;
+        if candidates.is_empty() {
+            let may_come = self.started.elapsed() < CONNECTED_WITHIN
+                || !plane.peers.missing().is_empty()
+                || (self.since.elapsed() < CONNECTED_WITHIN
+                    && plane
+                        .peers
+                        .agents()
+                        .iter()
+                        .any(|(_, agent)| takes_part(&agent.version)));
+            if !may_come {
+                rollout
+                    .notes
+                    .push("not proven: no agent can try a file".to_owned());
+                // The next turn tries again.
+                let _ = finish(plane, rollout, "it had no stages".to_owned(), None).await;
+            }
+            return;
+        }
+        if candidates.iter().all(|agent| agent.affected < 1.0) {
+            candidates
+                .iter_mut()
+                .for_each(|agent| agent.affected = agent.requests);
+        }
+        let stages = Stages::choose(&candidates);
+        (rollout.agents, rollout.pop) = (stages.agents, stages.pop.unwrap_or_default());
+        self.next_stage(rollout).await;
+    }
+
+    async fn go_on(&self, mut rollout: v1::Rollout, scope: &Scope, evidence: &Evidence) {
+        let (plane, settings, requests) =
+            (&*self.plane, scope.settings(), scope.requests(evidence));
+        let lasted = plane.clock.now().since(time(rollout.stage_start_time));
+        if lasted < settings.stage_time {
+            return;
+        }
+        if rollout.stage < words::stages(&rollout) {
+            self.next_stage(rollout).await;
+        } else if requests >= settings.min_requests.into() {
+            rollout.notes.extend(scope.unproven(evidence));
+            let _ = finish(
+                plane,
+                rollout,
+                format!("{requests:.0} requests in its last stage showed no harm"),
+                None,
+            )
+            .await;
+        } else if self.since.elapsed() >= MOST_STAGE_TIMES * settings.stage_time {
+            let why = format!(
+                "too little traffic to judge it, {requests:.0} of {} requests: lower rollout.min_requests, or apply it with --skip-stages",
+                settings.min_requests
+            );
+            set_state(plane, rollout, RolloutState::TakenBack, why, None).await;
+        }
+    }
+
+    async fn next_stage(&self, mut rollout: v1::Rollout) {
+        rollout.stage += 1;
+        rollout.stage_start_time = Some(timestamp(self.plane.clock.now()));
+        store(&self.plane, &rollout, words::sentence(&rollout), None).await;
+    }
+}

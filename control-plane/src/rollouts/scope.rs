@@ -1,0 +1,146 @@
+//! Which requests can show what a change does, and what none can.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use breaker_core::rollout::{Evidence, Witness};
+use fleet_config::model::{Fleet, Rollout, Service};
+use rampmeter_api::v1;
+
+use super::stage::takes_part;
+use crate::{config::in_words, plane::Plane};
+
+#[derive(Debug)]
+pub(super) struct Scope {
+    live: Arc<Fleet>,
+    next: Arc<Fleet>,
+    /// The services that stay and change, or send requests to one that changes. If there are none, all requests count.
+    changed: BTreeSet<String>,
+    /// Those of them that change at every POP, and not just in a region.
+    everywhere: BTreeSet<String>,
+}
+
+impl Scope {
+    pub(super) fn new(live: Arc<Fleet>, next: Arc<Fleet>) -> Self {
+        let all = live.changed_services(&next);
+        let routes = live.routes().filter(|entry| {
+            next.services.contains_key(entry.name)
+                && entry.services().any(|name| all.contains(name))
+        });
+        let changed = BTreeSet::from_iter(routes.map(|entry| entry.name.to_string()));
+        let is_everywhere = |name: &&String| {
+            let (mut old, new) = (live.service(name).clone(), next.service(name));
+            std::mem::replace(&mut old.backends, new.backends.clone()) == new.backends
+                || old != *new
+        };
+        Self {
+            everywhere: changed.iter().filter(is_everywhere).cloned().collect(),
+            changed,
+            live,
+            next,
+        }
+    }
+
+    pub(super) fn settings(&self) -> Rollout {
+        self.next.rollout.unwrap_or_default()
+    }
+
+    /// Whether a service is removed on purpose, so that its callers are meant to find no route.
+    pub(super) fn is_removed(&self, service: &str) -> bool {
+        !self.next.services.contains_key(service)
+    }
+
+    pub(super) fn candidate(&self, name: &str, witness: &Witness) -> v1::StageCandidate {
+        let mut agent = v1::StageCandidate::default();
+        (agent.name, agent.pop) = (name.to_owned(), witness.pop.clone());
+        for (service, windows) in &witness.services {
+            let [old, new] = [&self.live, &self.next]
+                .map(|fleet| fleet.region_order(&witness.pop, service).next());
+            agent.requests += windows.before.requests;
+            agent.affected += f64::from(old != new || self.everywhere.contains(service))
+                * windows.before.requests;
+        }
+        agent
+    }
+
+    /// The requests that have tried the change.
+    pub(super) fn requests(&self, evidence: &Evidence) -> f64 {
+        evidence
+            .sum(|name, _| self.changed.is_empty() || self.changed.contains(name))
+            .staged
+            .requests
+    }
+
+    /// What the last stage has not shown.
+    pub(super) fn unproven(&self, evidence: &Evidence) -> impl Iterator<Item = String> {
+        let (of, least) = (
+            |name: &String| evidence.services.get(name).copied().unwrap_or_default(),
+            self.settings().min_requests.max(1),
+        );
+        let quiet = Vec::from_iter(
+            self.changed
+                .iter()
+                .filter(|name| of(name).staged.requests < least.into())
+                .cloned(),
+        );
+        let troubled = Vec::from_iter(
+            self.changed
+                .iter()
+                .filter(|name| of(name).has_outage())
+                .cloned(),
+        );
+        let new = Vec::from_iter(
+            self.next
+                .services
+                .keys()
+                .filter(|name| !self.live.services.contains_key(*name))
+                .map(ToString::to_string),
+        );
+        let all = [
+            ("too little traffic", quiet),
+            ("an outage at other agents, too", troubled),
+            ("new, so there is nothing to compare with", new),
+        ];
+        all.into_iter()
+            .filter(|(_, names)| !names.is_empty())
+            .map(|(why, names)| format!("not proven ({why}): {}", in_words(&names)))
+    }
+}
+
+/// What takes effect only when a file is in force.
+pub(super) fn unstaged(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
+    let of_fleet = |service: &Service| {
+        let capacities = Vec::from_iter(
+            service
+                .backends
+                .values()
+                .map(|of| (of.capacity_rps, of.capacity_rps_per_endpoint)),
+        );
+        let mut breaker = service.breaker.clone();
+        breaker.trial_timeout = Default::default();
+        (
+            capacities,
+            breaker,
+            service.quota.clone(),
+            service.fleet_concurrency,
+            service.failover,
+            service.health_check.clone(),
+        )
+    };
+    let names = live.services.iter().filter(|(name, old)| {
+        next.services
+            .get(*name)
+            .is_some_and(|new| of_fleet(old) != of_fleet(new))
+    });
+    let names = Vec::from_iter(names.map(|(name, _)| name.to_string()));
+    let others = plane
+        .peers
+        .agents()
+        .iter()
+        .filter(|(_, agent)| !takes_part(&agent.version))
+        .count();
+    let notes = [
+        (!names.is_empty()).then(|| format!("the control plane follows new breakers, capacities, quotas and health checks only at the end: {}", in_words(&names))),
+        (others > 0).then(|| format!("{others} older agents, layers, Envoys or HAProxys get it only at the end")),
+    ];
+    notes.into_iter().flatten().collect()
+}

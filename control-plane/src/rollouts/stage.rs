@@ -1,0 +1,262 @@
+//! This replica's agents in the current stage: their parts, and their reports. Each report is whole, so none is kept elsewhere.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use breaker_core::{
+    rollout::{Evidence, ServiceEvidence, Witness},
+    text::escape,
+};
+use fleet_config::{Kind, features};
+use prost::Message;
+use rampmeter_api::v1::{self, RolloutState};
+use tokio::sync::watch;
+
+use super::{LONGEST, scope::Scope};
+use crate::{
+    agents::Session,
+    config::{self, InForce},
+    plane::Plane,
+    status::shorten,
+};
+
+/// About so many agents of a replica report for comparison.
+const COMPARED: usize = 200;
+
+/// An agent whose stream broke has this long to connect again.
+const RETURNS_WITHIN: Duration = Duration::from_secs(4);
+
+/// A replica's part in rollouts.
+#[derive(Debug, Default)]
+pub(crate) struct Rollouts {
+    /// Held while a rollout is changed.
+    pub(crate) turn: tokio::sync::Mutex<()>,
+    /// Streams follow it.
+    pub(crate) changed: watch::Sender<()>,
+    stage: Mutex<Option<Stage>>,
+}
+
+#[derive(Debug, Default)]
+struct Stage {
+    rollout: v1::Rollout,
+    /// The hash of the file that it is a change of.
+    base: u64,
+    yaml: String,
+    /// By the number of their session; without that session after a goodbye.
+    witnesses: BTreeMap<u64, (Option<Arc<Session>>, Witness)>,
+    own: Evidence,
+    /// For other replicas.
+    register: Vec<u8>,
+    /// Of all replicas, for people.
+    shown: ServiceEvidence,
+}
+
+/// Whether an agent of this version can try a file.
+pub(super) fn takes_part(version: &str) -> bool {
+    Kind::of(version) == Kind::Gateway
+        && !features::lacks(features::level_of(version), features::ROLLOUT)
+}
+
+impl Stage {
+    fn is(&self, rollout: &str, stage: u32) -> bool {
+        (&*self.rollout.id, self.rollout.stage) == (rollout, stage)
+    }
+}
+
+impl Rollouts {
+    fn lock(&self) -> MutexGuard<'_, Option<Stage>> {
+        self.stage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Brings agents in line with the journal. One that is done goes on until its revision has arrived here.
+    pub(super) fn follow(&self, plane: &Plane) {
+        let (mut stage, Some(live)) = (self.lock(), plane.fleet()) else {
+            return;
+        };
+        let is_arriving = |one: &v1::Rollout| {
+            one.state() == RolloutState::Done
+                && stage
+                    .as_ref()
+                    .is_some_and(|own| own.rollout.id == one.id && own.base == live.yaml_hash)
+                && live.revision < one.revision
+        };
+        let rollout = super::all(plane, |one| one.is_open() || is_arriving(one))
+            .into_iter()
+            .next();
+        let is_same = |(own, new): (&Stage, &v1::Rollout)| {
+            own.is(&new.id, new.stage)
+                && own.base == live.yaml_hash
+                && (&own.rollout.agents, &own.rollout.pop) == (&new.agents, &new.pop)
+        };
+        if stage.as_ref().zip(rollout.as_ref()).is_some_and(is_same) {
+            return;
+        }
+        let next = rollout
+            .filter(|new| new.base_digest == config::digest(&live.yaml))
+            .and_then(|rollout| {
+                let yaml = plane
+                    .journal
+                    .lock()
+                    .staged_files
+                    .get(&rollout.id)?
+                    .yaml
+                    .clone();
+                Some(Stage {
+                    rollout,
+                    base: live.yaml_hash,
+                    yaml,
+                    ..Stage::default()
+                })
+            });
+        if std::mem::replace(&mut *stage, next).is_some() || stage.is_some() {
+            self.changed.send_replace(());
+        }
+    }
+
+    /// The message for an agent that has the file with the hash `base`, and was last `told` this; `None`: nothing is new.
+    pub(crate) fn news(
+        &self,
+        plane: &Plane,
+        session: &Arc<Session>,
+        base: u64,
+        told: &mut v1::Stage,
+    ) -> Option<v1::Stage> {
+        let (mut stage, mut part, who) = (self.lock(), v1::Stage::default(), &session.who);
+        let mut yaml = String::new();
+        if let Some(stage) = stage
+            .as_mut()
+            .filter(|stage| stage.base == base && takes_part(&who.version))
+        {
+            let rollout = &stage.rollout;
+            let has_file = rollout.agents.iter().any(|name| name == who.agent.as_str())
+                || (rollout.stage > 1 && rollout.pop == who.pop.as_str());
+            if has_file
+                || session
+                    .number
+                    .is_multiple_of(plane.agents.count().div_ceil(COMPARED) as u64)
+            {
+                (part.rollout, part.stage, part.has_file) =
+                    (rollout.id.clone(), rollout.stage, has_file);
+                // In a fleet of one there is nobody to protect, and nobody else to report.
+                part.is_isolated = has_file
+                    && plane
+                        .peers
+                        .coverage(plane.clock.now())
+                        .0
+                        .max(plane.agents.count() as u32)
+                        > 1;
+                let (_, witness) = stage
+                    .witnesses
+                    .entry(session.number)
+                    .or_insert_with(|| (Some(session.clone()), Witness::default()));
+                (witness.pop, witness.has_file) = (who.pop.to_string(), has_file);
+            }
+            if has_file && !(told.has_file && told.rollout == rollout.id) {
+                yaml.clone_from(&stage.yaml);
+            }
+        }
+        let is_new = std::mem::replace(told, part.clone()) != part;
+        part.yaml = yaml;
+        is_new.then_some(part)
+    }
+
+    /// Takes in one agent's report.
+    pub(crate) fn record(&self, live: &InForce, session: &Session, report: &v1::StageReport) {
+        let mut stage = self.lock();
+        let stage = stage
+            .as_mut()
+            .filter(|stage| stage.is(&report.rollout, report.stage));
+        if let Some((_, witness)) = stage.and_then(|stage| stage.witnesses.get_mut(&session.number))
+        {
+            let known = report
+                .services
+                .iter()
+                .filter(|of| live.file.services.contains_key(of.service.as_str()));
+            witness.services = known.map(|of| (of.service.clone(), of.windows())).collect();
+            if !report.refusal.is_empty() {
+                witness.refusal = format!(
+                    "agent {} rejects it: {}",
+                    session.who.agent,
+                    escape(&shorten(&report.refusal, LONGEST))
+                );
+            }
+        }
+    }
+
+    /// An agent that leaves on purpose has not vanished.
+    pub(crate) fn note_goodbye(&self, session: &Session) {
+        if let Some((own, _)) = self
+            .lock()
+            .as_mut()
+            .and_then(|stage| stage.witnesses.get_mut(&session.number))
+        {
+            *own = None;
+        }
+    }
+
+    /// Sums up what this replica's agents show.
+    pub(super) fn gather(
+        &self,
+        plane: &Plane,
+        rollout: &v1::Rollout,
+        scope: &Scope,
+    ) -> Option<v1::StageRegister> {
+        let (mut stage, now) = (self.lock(), plane.clock.now());
+        let stage = stage
+            .as_mut()
+            .filter(|stage| stage.is(&rollout.id, rollout.stage))?;
+        let (mut connected, mut candidates) = (None, Vec::new());
+        for (session, witness) in stage.witnesses.values_mut() {
+            let Some(session) = session else { continue };
+            // Without the store, nobody knows who is at other replicas.
+            witness.has_vanished = session.is_gone()
+                && now.since(session.heard()) > RETURNS_WITHIN
+                && *plane.store_up.borrow()
+                && connected
+                    .get_or_insert_with(|| plane.peers.agents())
+                    .iter()
+                    .all(|(_, agent)| agent.instance != session.who.instance);
+            if rollout.stage == 0 && !session.is_gone() {
+                candidates.push(scope.candidate(session.who.agent.as_str(), witness));
+            }
+        }
+        stage
+            .own
+            .update(stage.witnesses.values().map(|(_, witness)| witness));
+        let mut register = v1::StageRegister::from(&stage.own);
+        (register.rollout, register.stage, register.candidates) =
+            (rollout.id.clone(), rollout.stage, candidates);
+        stage.register = register.encode_to_vec();
+        Some(register)
+    }
+
+    /// That sum, encoded; empty without a rollout.
+    pub(crate) fn register(&self) -> Vec<u8> {
+        self.lock()
+            .as_ref()
+            .map(|stage| stage.register.clone())
+            .unwrap_or_default()
+    }
+
+    pub(super) fn show(&self, sum: ServiceEvidence) {
+        if let Some(stage) = &mut *self.lock() {
+            stage.shown = sum;
+        }
+    }
+
+    pub(super) fn add_counts(&self, rollout: &mut v1::Rollout) {
+        if let Some(stage) = self
+            .lock()
+            .as_ref()
+            .filter(|stage| stage.is(&rollout.id, rollout.stage))
+        {
+            (rollout.staged, rollout.others) = (
+                Some(stage.shown.staged.into()),
+                Some(stage.shown.others.into()),
+            );
+        }
+    }
+}

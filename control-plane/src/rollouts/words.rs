@@ -1,0 +1,102 @@
+//! Rollouts for people.
+
+use std::time::Duration;
+
+use rampmeter_api::v1::{Rollout, RolloutState};
+
+use crate::{
+    journal::{Record, time},
+    plane::Plane,
+};
+
+/// A rollout that was taken back is a problem for this long, unless its owners begin another.
+const LATELY: Duration = Duration::from_hours(1);
+
+/// A stage ends within this time after it is due.
+const DUE_WITHIN: Duration = Duration::from_secs(3);
+
+/// How many come before all agents get its file.
+pub(super) fn stages(rollout: &Rollout) -> u32 {
+    1 + u32::from(!rollout.pop.is_empty())
+}
+
+pub(super) fn sentence(rollout: &Rollout) -> String {
+    let Rollout {
+        id,
+        reason,
+        stage,
+        revision,
+        pop,
+        ..
+    } = rollout;
+    let place = match stage {
+        0 => "before its first stage".to_owned(),
+        1 => format!(
+            "in stage 1 of {} ({})",
+            stages(rollout),
+            rollout.agents.join(", ")
+        ),
+        _ => format!("in stage 2 of 2 (POP {pop})"),
+    };
+    let what = match rollout.state() {
+        RolloutState::Running if *stage == 0 => "chooses its first agents".to_owned(),
+        RolloutState::Running => format!("is {place}"),
+        RolloutState::Paused => format!("is paused {place} {reason}"),
+        RolloutState::Superseded => format!("was superseded {reason}"),
+        RolloutState::Aborted => format!("was aborted {place} {reason}"),
+        RolloutState::Done => format!("is in force as revision {revision}: {reason}"),
+        _ => format!("was taken back {place}: {reason}"),
+    };
+    format!("rollout {id} {what}")
+}
+
+pub(super) fn with_summary(plane: &Plane, mut rollout: Rollout) -> Rollout {
+    rollout.summary = sentence(&rollout);
+    let stage_time = rollout
+        .stage_time
+        .and_then(|time| Duration::try_from(time).ok())
+        .unwrap_or_default();
+    if rollout.state() == RolloutState::Running
+        && rollout.stage > 0
+        && plane.clock.now().since(time(rollout.stage_start_time)) > stage_time + DUE_WITHIN
+    {
+        rollout.summary += if *plane.store_up.borrow() {
+            ", and has had too little traffic to go on"
+        } else {
+            ", and waits for the store"
+        };
+    }
+    if rollout.is_open() {
+        plane.rollouts.add_counts(&mut rollout);
+    }
+    rollout
+}
+
+/// All of them, newest first.
+pub(crate) fn shown(plane: &Plane) -> Vec<Rollout> {
+    super::all(plane, |_| true)
+        .into_iter()
+        .rev()
+        .map(|one| with_summary(plane, one))
+        .collect()
+}
+
+pub(crate) fn lately_taken_back(plane: &Plane) -> Vec<Rollout> {
+    let recent = super::all(plane, |one| plane.clock.now().since(one.time()) < LATELY);
+    let found = recent.iter().enumerate().filter(|(at, one)| {
+        one.state() == RolloutState::TakenBack
+            && recent[at + 1..]
+                .iter()
+                .all(|later| later.owners != one.owners)
+    });
+    found.map(|(_, one)| one.clone()).collect()
+}
+
+/// Those that an operator should know of.
+pub(crate) fn problems(plane: &Plane) -> Vec<Rollout> {
+    super::open(plane)
+        .into_iter()
+        .chain(lately_taken_back(plane))
+        .map(|one| with_summary(plane, one))
+        .collect()
+}

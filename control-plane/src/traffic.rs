@@ -1,0 +1,276 @@
+//! Which routes are in use, by which requests, and how many requests have no route. No decision reads it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use breaker_core::{Timestamp, rollout::LATENCY_BUCKETS, text::escape};
+use prost::Message;
+use rampmeter_api::v1;
+
+use crate::{
+    agents::Session,
+    config::InForce,
+    journal::Record,
+    plane::{Plane, pause},
+};
+
+/// Seconds in which requests fade.
+const FADES: f64 = 120.0;
+
+/// A route with fewer faded requests is not in use.
+const LEAST: f64 = 0.05;
+
+/// The latest samples of a route that are kept, and the most bytes of each.
+const SAMPLES: usize = 32;
+const SAMPLE_BYTES: usize = 700;
+
+/// Other replicas are told this often, and a second later for so many bytes.
+const SHARED_EVERY: Duration = Duration::from_secs(5);
+const BYTES_A_SECOND: usize = 10_000;
+
+/// Agents report at least this often.
+const SELDOM: Duration = Duration::from_secs(65);
+
+#[derive(Debug, Default)]
+pub(crate) struct Traffic(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    routes: BTreeMap<u64, Used>,
+    /// By session: requests a second without a route, and until when that holds.
+    unrouted: BTreeMap<u64, (f64, Timestamp)>,
+    example: String,
+}
+
+#[derive(Debug)]
+struct Used {
+    /// As of `at`.
+    faded: v1::RouteTraffic,
+    at: Timestamp,
+    since: Timestamp,
+}
+
+impl Record for v1::ReplicaTraffic {
+    const KIND: &'static str = "traffic";
+    const IS_DECISION: bool = false;
+    const MOST: usize = 32;
+    const KEPT_FOR: Duration = Duration::from_mins(10);
+
+    fn key(&self) -> String {
+        self.replica.clone()
+    }
+
+    fn time(&self) -> Timestamp {
+        Timestamp::from_millis(self.time_ms)
+    }
+}
+
+/// What is left after a time.
+fn kept(time: Duration) -> f64 {
+    (-time.as_secs_f64() / FADES).exp()
+}
+
+/// Adds `new` to this share of `sum`.
+fn add(sum: &mut v1::RouteTraffic, share: f64, new: &v1::RouteTraffic) {
+    let sane = |count: f64| if count > 0.0 { count.min(1e12) } else { 0.0 };
+    (sum.route, sum.requests) = (new.route, share * sum.requests + sane(new.requests));
+    sum.latencies.resize(
+        new.latencies
+            .len()
+            .clamp(sum.latencies.len(), LATENCY_BUCKETS),
+        0.0,
+    );
+    for (at, count) in sum.latencies.iter_mut().enumerate() {
+        *count = share as f32 * *count
+            + new
+                .latencies
+                .get(at)
+                .map_or(0.0, |new| sane((*new).into()) as f32);
+    }
+    sum.samples.extend(
+        new.samples
+            .iter()
+            .take(SAMPLES)
+            .filter(|sample| sample.encoded_len() < SAMPLE_BYTES)
+            .cloned(),
+    );
+}
+
+impl Traffic {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes in one agent's report.
+    pub(crate) fn record(
+        &self,
+        live: &InForce,
+        session: &Session,
+        report: &v1::TrafficReport,
+        now: Timestamp,
+    ) {
+        let (mut state, covers) = (
+            self.lock(),
+            Duration::from_millis(report.covers_ms.max(1000).into()).min(SELDOM),
+        );
+        state.unrouted.remove(&session.number);
+        for new in report
+            .routes
+            .iter()
+            .filter(|new| (1.0..1e12).contains(&new.requests))
+        {
+            if new.route == 0 {
+                state.unrouted.insert(
+                    session.number,
+                    (
+                        new.requests / covers.as_secs_f64(),
+                        now + covers.mul_f64(1.5),
+                    ),
+                );
+                if let Some(sample) = new.samples.first() {
+                    let start = Vec::from_iter(sample.path.split('/').take(3)).join("/");
+                    state.example =
+                        escape(&format!("{:.80}{start:.80}", sample.host)).replace('`', "");
+                }
+            } else if live.route_keys.contains(&new.route) {
+                let used = state.routes.entry(new.route).or_insert_with(|| Used {
+                    faded: Default::default(),
+                    at: now,
+                    since: now - covers,
+                });
+                add(
+                    &mut used.faded,
+                    kept(now.since(std::mem::replace(&mut used.at, now))),
+                    new,
+                );
+                used.faded
+                    .samples
+                    .drain(..used.faded.samples.len().saturating_sub(SAMPLES));
+            }
+        }
+    }
+
+    /// At this replica's agents, in requests a second.
+    fn routes(&self, now: Timestamp) -> Vec<v1::RouteTraffic> {
+        let (routes, left) = (&mut self.lock().routes, |used: &Used| {
+            used.faded.requests * kept(now.since(used.at))
+        });
+        routes.retain(|_, used| left(used) >= LEAST);
+        let rates = routes.values().map(|used| {
+            let mut route = used.faded.clone();
+            route.requests = left(used) / (FADES * (1.0 - kept(now.since(used.since)))).max(1.0);
+            route
+        });
+        rates.collect()
+    }
+
+    /// At this replica's agents.
+    pub(crate) fn unrouted(&self, now: Timestamp) -> v1::Unrouted {
+        let (mut state, mut own) = (self.lock(), v1::Unrouted::default());
+        state.unrouted.retain(|_, (_, until)| now < *until);
+        if !state.unrouted.is_empty() {
+            (own.requests_per_second, own.example) = (
+                state.unrouted.values().map(|(rate, _)| rate).sum(),
+                state.example.clone(),
+            );
+        }
+        own
+    }
+}
+
+/// The routes in use over all replicas, by their keys. Where agents are too old to say, a service's routes share its demand.
+pub(crate) fn by_route(plane: &Plane, live: &InForce) -> BTreeMap<u64, v1::RouteTraffic> {
+    let mut all = BTreeMap::from_iter(
+        plane
+            .traffic
+            .routes(plane.clock.now())
+            .into_iter()
+            .map(|route| (route.route, route)),
+    );
+    let replicas = plane.usage.of_others(|_| Some(()));
+    for (replica, ()) in replicas {
+        for route in plane
+            .journal
+            .lock()
+            .traffic
+            .get(replica.as_str())
+            .iter()
+            .flat_map(|theirs| &theirs.routes)
+        {
+            add(all.entry(route.route).or_default(), 1.0, route);
+        }
+    }
+    for (name, seen) in plane.board.services.all() {
+        let (routes, demand) = (
+            &live.file.service(name.as_str()).routes,
+            seen.figures.demand().total(),
+        );
+        if demand > 0.0 && routes.iter().all(|route| !all.contains_key(&route.key())) {
+            for route in routes {
+                all.entry(route.key()).or_default().requests = demand / routes.len() as f64;
+            }
+        }
+    }
+    all
+}
+
+/// Requests without a route, over all replicas.
+pub(crate) fn unrouted(plane: &Plane) -> v1::Unrouted {
+    let mut all = plane.traffic.unrouted(plane.clock.now());
+    for (_, theirs) in plane
+        .usage
+        .of_others(|register| v1::Unrouted::decode(&*register.unrouted).ok())
+    {
+        all.requests_per_second += theirs.requests_per_second;
+        all.example = all.example.max(theirs.example);
+    }
+    all
+}
+
+/// A sentence for `status`, from one request in a hundred on: scanners always find no route.
+pub(crate) fn problem(plane: &Plane) -> Option<String> {
+    let v1::Unrouted {
+        requests_per_second: lost,
+        example,
+        ..
+    } = unrouted(plane);
+    let all = lost
+        + plane
+            .board
+            .services
+            .all()
+            .iter()
+            .map(|(_, seen)| seen.figures.demand().total())
+            .sum::<f64>();
+    (100.0 * lost > all).then(|| format!("{lost:.1} requests/s have no route and get 404, such as {example}: `rampctl config --history`"))
+}
+
+/// Tells the other replicas, until the process ends.
+pub(crate) async fn run(plane: Arc<Plane>) {
+    let mut size = 0;
+    while pause(
+        &plane,
+        SHARED_EVERY + Duration::from_secs((size / BYTES_A_SECOND).min(240) as u64),
+    )
+    .await
+    {
+        let (mut own, now) = (v1::ReplicaTraffic::default(), plane.clock.now());
+        (own.replica, own.time_ms, own.routes) = (
+            plane.name.to_string(),
+            now.as_millis(),
+            plane.traffic.routes(now),
+        );
+        // Many routes share the room for samples.
+        let each = (200 * SAMPLES / own.routes.len().max(1)).max(1);
+        own.routes
+            .iter_mut()
+            .for_each(|route| route.samples.truncate(each));
+        size = own.encoded_len();
+        if !own.routes.is_empty() && plane.peers.has_others(&plane.name) {
+            plane.journal.lock().traffic.put(own);
+        }
+    }
+}

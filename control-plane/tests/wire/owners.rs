@@ -1,0 +1,242 @@
+//! Every call against every kind of token, and teams that apply at once.
+
+use std::{
+    collections::BTreeSet,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use control_plane::{
+    access::{Access, AccessOptions, PlainText},
+    store::{ReplicaId, memory::MemoryStore},
+};
+use futures_util::future::join_all;
+use identity::{Authority, Claims, PersonToken, Role};
+use serde_json::{Value, json};
+
+use crate::{
+    dashboard::call,
+    harness::{Replica, soon},
+};
+
+const PLATFORM: &str = "pops: {p: {region_order: [east, west]}}\nowners: {pay: {}}";
+const SHOP: &str = "owner: shop\nservices: {shop: {routes: [{path_prefix: /shop}], request_headers: {set: {x-key: hush}}, backends: {west: {endpoints: ['http://shop']}}}}";
+const PAY: &str = "owner: pay
+services:
+  pay: {routes: [{path_prefix: /pay, split: {pay-v2: 1%}}], backends: {east: {endpoints: ['http://a', 'http://b']}, west: {endpoints: ['http://c']}}}
+  pay-v2: {backends: {west: {endpoints: ['http://d']}}}";
+
+/// The columns of [`CALLS`]. Each call is about the services of `pay`.
+const TOKENS: [(Role, &str); 7] = [
+    (Role::Viewer, ""),
+    (Role::Viewer, "pay"),
+    (Role::Admin, "shop"),
+    (Role::Operator, "pay"),
+    (Role::Operator, ""),
+    (Role::Admin, "pay"),
+    (Role::Admin, ""),
+];
+
+/// `+`: it may. The others of these services only read, and are open to all.
+const READERS: [&str; 4] = [
+    "FleetService",
+    "HistoryService",
+    "HostService",
+    "ShadowService",
+];
+const CALLS: &str = r#"
++++++++ GetConfig ListOwners GetUnrouted ListRollouts ListSplits ListRegions PredictLoss ListEndpointDrains ListRevocations GetCaller {}
+++-++++ CheckConfig {"files": [PAY]}
+-----++ ChangeConfig {"files": [CHANGED]}
+---++++ RevertConfig {}
+------+ RevertConfig {"revision": 1}
+------+ ChangeConfig {"files": [PLATFORM, SHOP]}
+-----++ ChangeConfig {"files": [CHANGED], "staged": true}
+---++++ PauseRollout ResumeRollout AbortRollout {"reason": "x"}
+-----++ ChangeConfig {"files": [CHANGED], "staged": true}
+---++++ PromoteRollout {"reason": "x"}
+---++++ StartDrill {"backend": "pay/east", "fault": "DRILL_FAULT_DEAD", "duration": "60s", "reason": "x"}
+---++++ StopDrill {"id": DRILL, "reason": "x"}
+---++++ OverrideBackend {"name": "pay/east", "mode": "MODE_SHADOW", "expiresIn": "60s", "reason": "x"}
+---++++ ClearOverride {"name": "pay/east", "reason": "x"}
+---++++ DrainRegion DrainMovableServices {"region": "east", "expiresIn": "60s", "reason": "x"}
+---++++ ClearDrain {"region": "east", "reason": "x"}
+---++++ DrainEndpoint {"endpoint": "a:80", "expiresIn": "60s", "reason": "x"}
+---++++ ClearEndpointDrain {"endpoint": "a:80", "reason": "x"}
+---++++ RollBackSplit ResumeSplit {"name": "pay-v2", "reason": "x"}
+---++++ ApprovePlan {"service": "pay", "reason": "x"}
+------+ ApplyConfig DropCandidate CreateToken CreateOwnerToken CreateJoinToken ListTokens Revoke LiftRevocation {}
+------- Renew {}"#;
+
+struct Site {
+    replicas: Vec<Replica>,
+    authority: Authority,
+    _dir: tempfile::TempDir,
+}
+
+impl Site {
+    async fn start(names: &[&str]) -> Self {
+        let (dir, store) = (
+            tempfile::tempdir().expect("a folder"),
+            MemoryStore::new(ReplicaId::new("store")),
+        );
+        for (name, text) in [
+            ("fleet.yaml", PLATFORM),
+            ("shop.yaml", SHOP),
+            ("pay.yml", PAY),
+        ] {
+            std::fs::write(dir.path().join(name), text).expect("written");
+        }
+        let (pki, mut replicas) = (dir.path().join(".pki"), Vec::new());
+        for name in names {
+            let options = AccessOptions {
+                pki: Some(&pki),
+                name,
+                addresses: Vec::new(),
+                listen: [127, 0, 0, 1].into(),
+                plain_text: PlainText::ThisMachine,
+                requires_login: true,
+                oidc: None,
+            };
+            let (store, access) = (
+                Arc::new(store.join(ReplicaId::new(name))),
+                Access::open(options).expect("an authority"),
+            );
+            let replica = Replica::start_with(name, store, Some(dir.path()), access).await;
+            soon("it is ready", async || {
+                crate::ports::send(replica.http, "GET /readyz HTTP/1.0\r\n\r\n")
+                    .await
+                    .contains(" 200 ")
+                    .then_some(())
+            })
+            .await;
+            replicas.push(replica);
+        }
+        let read = |name: &str| std::fs::read_to_string(pki.join(name)).expect("made");
+        Self {
+            replicas,
+            authority: Authority::open(&read("ca.pem"), &read("ca.key")).expect("it fits"),
+            _dir: dir,
+        }
+    }
+
+    fn token(&self, (role, owner): (Role, &str)) -> String {
+        let token = PersonToken::new("ana", role, SystemTime::now() + Duration::from_hours(1));
+        token
+            .sign_for(
+                &Vec::from_iter(owner.split_terminator(',').map(str::to_owned)),
+                &self.authority,
+            )
+            .expect("signed")
+    }
+
+    async fn call(
+        &self,
+        replica: usize,
+        who: (Role, &str),
+        name: &str,
+        body: &Value,
+    ) -> (u16, Value) {
+        let (service, _) = methods().find(|(_, method)| method == name).expect(name);
+        call(
+            self.replicas[replica].http,
+            &format!("/rampmeter.v1.{service}/{name}"),
+            &[&format!("authorization: Bearer {}", self.token(who))],
+            body,
+        )
+        .await
+    }
+}
+
+fn methods() -> impl Iterator<Item = (String, String)> {
+    let services = rampmeter_api::json::pool().services();
+    services.flat_map(|service| {
+        Vec::from_iter(
+            service
+                .methods()
+                .map(|method| (service.name().to_owned(), method.name().to_owned())),
+        )
+    })
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_call_is_open_to_just_these_tokens() {
+    let (site, mut drill) = (Site::start(&["one"]).await, Value::Null);
+    let readers = String::from_iter(
+        methods()
+            .filter(|(service, _)| READERS.contains(&service.as_str()))
+            .map(|(_, name)| name + " "),
+    );
+    // They take an agent's certificate or join token.
+    let mut tried = BTreeSet::from(["Connect", "Join"].map(str::to_owned));
+    for line in format!("+++++++ {readers}{{}}{CALLS}").lines() {
+        let (head, body) = line.split_at(line.find('{').unwrap());
+        let files = [
+            ("PLATFORM", PLATFORM),
+            ("SHOP", SHOP),
+            ("PAY", PAY),
+            ("CHANGED", &PAY.replace("1%", "2%")),
+        ];
+        let body = files.iter().fold(
+            body.replace("DRILL,", &format!("{drill},")),
+            |body, (name, text)| body.replace(name, &json!({"text": text}).to_string()),
+        );
+        for name in head.split_whitespace().skip(1) {
+            tried.insert(name.to_owned());
+            for (who, may) in TOKENS.into_iter().zip(head.chars()) {
+                let (status, answer) = site.call(0, who, name, &body.parse().unwrap()).await;
+                assert_eq!(
+                    ![401, 403].contains(&status),
+                    may == '+',
+                    "{name} by {who:?}: {answer}"
+                );
+                assert!(
+                    who == TOKENS[6] || !answer.to_string().contains("hush"),
+                    "{name} by {who:?}: {answer}"
+                );
+                drill = answer.pointer("/drill/id").cloned().unwrap_or(drill);
+            }
+        }
+    }
+    assert_eq!(tried, methods().map(|(_, name)| name).collect());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_limited_token_does_not_pass_for_a_full_one() {
+    let site = Site::start(&["one"]).await;
+    let limited = site.token((Role::Admin, "pay"));
+    // This is all that older control planes read.
+    assert!(
+        PersonToken::unchecked(&limited).is_err()
+            && PersonToken::unchecked(&limited.replacen("rmo1", PersonToken::KIND, 1)).is_err()
+    );
+    let drain = json!({"region": "west", "expiresIn": "60s", "reason": "x", "breakGlass": true});
+    assert_eq!(
+        site.call(0, (Role::Operator, "shop"), "DrainRegion", &drain)
+            .await
+            .1["services"],
+        json!(["shop"])
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn teams_that_apply_at_once_through_two_replicas_lose_nothing() {
+    let site = &Site::start(&["one", "two"]).await;
+    let apply = async |nth: usize| {
+        let owner = format!("team{nth}");
+        let body = json!({"files": [{"text": SHOP.replace("shop", &owner)}]});
+        let (status, answer) = site
+            .call(nth % 2, (Role::Admin, &owner), "ChangeConfig", &body)
+            .await;
+        assert_eq!(status, 200, "{answer}");
+    };
+    join_all((0..12).map(apply)).await;
+    soon("all are there", async || {
+        (site.call(0, TOKENS[0], "ListOwners", &json!({})).await.1["owners"]
+            .as_array()?
+            .len()
+            == 14)
+            .then_some(())
+    })
+    .await;
+}

@@ -1,0 +1,190 @@
+//! Counts what callers get, by route, and keeps a sample of their requests. Each core writes its own counts.
+
+use std::{
+    sync::{
+        Arc, Mutex, OnceLock, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Instant,
+};
+
+use breaker_core::rollout::{Answer, LATENCY_BUCKETS, Totals, bucket_of};
+use fleet_config::model::Fleet;
+use rampmeter_api::v1::RequestSample;
+
+use crate::clock;
+
+/// Characters of a host or a path that a sample keeps.
+const LONGEST: usize = 200;
+
+/// The counts of one fleet file.
+#[derive(Debug, Default)]
+pub struct Answers {
+    pub(crate) fleet: Arc<Fleet>,
+    cores: usize,
+    /// By core, within each route; those of no route first. Each is made with its first request.
+    counts: Box<[OnceLock<Box<Counts>>]>,
+}
+
+#[derive(Debug)]
+struct Counts {
+    started: AtomicU64,
+    answers: [AtomicU64; 5],
+    latencies: [AtomicU64; LATENCY_BUCKETS],
+    has_sample: AtomicBool,
+    /// Requests never wait for it.
+    sample: Mutex<Option<RequestSample>>,
+}
+
+fn add_one(count: &AtomicU64) {
+    count.store(count.load(Relaxed) + 1, Relaxed);
+}
+
+impl Answers {
+    pub(crate) fn new(fleet: Arc<Fleet>, cores: usize) -> Self {
+        let counts = (0..cores * (1 + fleet.routes().count()))
+            .map(|_| OnceLock::new())
+            .collect();
+        Self {
+            fleet,
+            cores,
+            counts,
+        }
+    }
+
+    /// The file whose routes these are.
+    pub fn fleet(&self) -> &Fleet {
+        &self.fleet
+    }
+
+    #[inline]
+    fn of(&self, route: Option<usize>) -> &[OnceLock<Box<Counts>>] {
+        let first = route.map_or(0, |number| self.cores * (number + 1));
+        &self.counts[first..first + self.cores]
+    }
+
+    /// Counts a request for the route of this number. Now and then `describe` is asked for its host, method and path.
+    #[inline]
+    pub fn begin(
+        &self,
+        core: usize,
+        route: Option<usize>,
+        describe: impl FnOnce() -> Option<[String; 3]>,
+    ) -> Option<Counted<'_>> {
+        let counts = self.of(route).get(core)?.get_or_init(|| {
+            Box::new(Counts {
+                started: AtomicU64::new(0),
+                answers: Default::default(),
+                latencies: [const { AtomicU64::new(0) }; _],
+                has_sample: AtomicBool::new(false),
+                sample: Mutex::default(),
+            })
+        });
+        add_one(&counts.started);
+        if !counts.has_sample.load(Relaxed)
+            && let Ok(mut sample) = counts.sample.try_lock()
+        {
+            counts.has_sample.store(true, Relaxed);
+            *sample = describe().map(sample_of);
+        }
+        Some(Counted {
+            counts,
+            started: clock::instant(),
+            answer: Answer::Failed,
+        })
+    }
+
+    /// `None`: it has had no request.
+    pub(crate) fn totals(&self, route: Option<usize>) -> Option<Totals> {
+        let each = self
+            .of(route)
+            .iter()
+            .filter_map(OnceLock::get)
+            .map(|counts| {
+                let mut totals = Totals::default();
+                totals.started = counts.started.load(Relaxed);
+                totals.answers = counts.answers.each_ref().map(|count| count.load(Relaxed));
+                totals.latencies = counts.latencies.each_ref().map(|count| count.load(Relaxed));
+                totals
+            });
+        each.reduce(|sum, one| sum.with(&one, u64::wrapping_add))
+    }
+
+    /// One of the first requests since the last call.
+    pub(crate) fn take_sample(&self, route: Option<usize>) -> Option<RequestSample> {
+        self.of(route)
+            .iter()
+            .filter_map(OnceLock::get)
+            .fold(None, |found, counts| {
+                let sample = counts
+                    .sample
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .take();
+                counts.has_sample.store(false, Relaxed);
+                found.or(sample)
+            })
+    }
+}
+
+/// A request without an answer yet. If it is dropped so, its caller has left.
+#[derive(Debug)]
+pub struct Counted<'a> {
+    counts: &'a Counts,
+    started: Instant,
+    answer: Answer,
+}
+
+impl Counted<'_> {
+    /// The answer's header is ready.
+    #[inline]
+    pub fn end(mut self, answer: Answer) {
+        self.answer = answer;
+        if answer == Answer::Served {
+            add_one(&self.counts.latencies[bucket_of(clock::elapsed(self.started))]);
+        }
+    }
+}
+
+impl Drop for Counted<'_> {
+    #[inline]
+    fn drop(&mut self) {
+        add_one(&self.counts.answers[self.answer as usize]);
+    }
+}
+
+#[cold]
+fn sample_of([host, method, path]: [String; 3]) -> RequestSample {
+    let mut sample = RequestSample::default();
+    [sample.host, sample.method, sample.path] =
+        [host, method, masked(&path)].map(|text| text.chars().take(LONGEST).collect());
+    sample
+}
+
+/// Identifiers, tokens and addresses keep only their shape, which regular expressions look at.
+fn masked(path: &str) -> String {
+    let segments = path.split('/').map(|segment| {
+        let digits = segment.bytes().filter(u8::is_ascii_digit).count();
+        let is_personal = digits > 2
+            || segment.contains(['@', '%'])
+            || (segment.len() >= 20 && !segment.contains('.'));
+        String::from_iter(segment.chars().map(|char| match char {
+            '0'..='9' if is_personal => '1',
+            'a'..='z' if is_personal => 'a',
+            'A'..='Z' if is_personal => 'A',
+            other => other,
+        }))
+    });
+    Vec::from_iter(segments).join("/")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_sample_has_no_identifiers() {
+        assert_eq!(
+            super::masked("/v2/users/40721/ed@x.io/pay.v1.PaymentsService/9f-3C2"),
+            "/v2/users/11111/aa@a.aa/pay.v1.PaymentsService/1a-1A1"
+        );
+    }
+}

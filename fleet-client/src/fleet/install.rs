@@ -1,0 +1,192 @@
+//! Puts a fleet file in force at this agent.
+
+use std::sync::Arc;
+
+use breaker_core::{Timestamp, endpoints::are_replaced};
+use fleet_config::{FleetConfig, FleetFile};
+use rampmeter_api::v1;
+
+use super::{
+    backend_state::BackendState, control::Control, service_state::ServiceState, stage::Stage,
+};
+use crate::{
+    admit::snapshot::Snapshot,
+    config::configuration::{ConfigSource, FleetText},
+};
+
+impl Control {
+    /// Applies a fleet file from the control plane or the disk, or keeps the current one and
+    /// records why.
+    pub fn install_text(
+        &mut self,
+        source: ConfigSource,
+        text: FleetText,
+        now: Timestamp,
+    ) -> Result<(), String> {
+        let FleetText {
+            revision,
+            yaml,
+            parsed,
+        } = text;
+        let installed = parsed.and_then(|file| self.install_file(source, revision, file, now));
+        self.config_error = installed.clone().err();
+        if installed.is_ok() {
+            self.yaml = Some((revision, yaml));
+            self.unsaved.config |= source == ConfigSource::ControlPlane;
+        }
+        installed
+    }
+
+    /// Whether this text is the configuration in force, and if so takes over its revision. The
+    /// revision alone proves nothing, as a lost store starts again at 1.
+    pub fn keeps(&mut self, config: &v1::Config) -> bool {
+        let running = self.yaml.as_ref();
+        let same = running
+            .is_some_and(|(revision, yaml)| (*revision, yaml) == (config.revision, &config.yaml));
+        if same {
+            self.source = ConfigSource::ControlPlane;
+            self.config_error = None;
+        }
+        same
+    }
+
+    /// Puts a configuration into force, with default options.
+    pub fn install(
+        &mut self,
+        source: ConfigSource,
+        revision: u64,
+        config: FleetConfig,
+        now: Timestamp,
+    ) -> Result<(), String> {
+        self.install_file(source, revision, config.into(), now)
+    }
+
+    /// Puts a fleet file into force.
+    pub fn install_file(
+        &mut self,
+        source: ConfigSource,
+        revision: u64,
+        file: FleetFile,
+        now: Timestamp,
+    ) -> Result<(), String> {
+        self.read_traffic(now);
+        self.switch_to(file, revision, false, now)?;
+        (self.source, self.stage) = (source, Stage::default());
+        tracing::info!(
+            revision,
+            source = source.as_str(),
+            backends = self.backends.len(),
+            "configuration in force"
+        );
+        Ok(())
+    }
+
+    /// Requests follow this file from now on.
+    pub(super) fn switch_to(
+        &mut self,
+        file: FleetFile,
+        revision: u64,
+        is_staged: bool,
+        now: Timestamp,
+    ) -> Result<(), String> {
+        let FleetFile {
+            config, options, ..
+        } = file;
+        self.check_pop(&config)?;
+        let slot = self.extension.clone();
+        let extension = slot.lock();
+        let table = self.table.load();
+        let config = Arc::new(config);
+        let mut next = table
+            .next_with(
+                *extension,
+                revision,
+                config.clone(),
+                &self.identity.pop,
+                self.cores,
+                &self.wake,
+            )
+            .with_options(options);
+        if is_staged {
+            next.answers = table.answers.clone();
+        }
+        self.traffic.configure(&next.answers, now);
+        if let Some(proxy) = *extension {
+            proxy.configure(&next, Some(&table));
+        }
+        let mut before = std::mem::take(&mut self.backends);
+        for backend in next.backends() {
+            let Some((service, configured)) = config.backend(&backend.name) else {
+                continue;
+            };
+            let mut watched = match before.remove(&backend.name) {
+                Some(mut watched) => {
+                    watched.set_policy(service);
+                    let old = table
+                        .config
+                        .as_ref()
+                        .and_then(|old| old.backend(&backend.name));
+                    if old
+                        .is_some_and(|(_, old)| are_replaced(&old.endpoints, &configured.endpoints))
+                    {
+                        watched.forget_evidence(now);
+                    }
+                    watched
+                }
+                None => Box::new(BackendState::new(backend.clone(), service, now)),
+            };
+            watched.tuning = next.fleet().service(backend.name.service()).tuning;
+            let first = next
+                .services
+                .get(backend.name.service())
+                .and_then(|service| service.regions.first());
+            watched.limit_settings.is_standby =
+                first.is_some_and(|first| first.name != backend.name);
+            self.backends.insert(backend.name.clone(), watched);
+        }
+        for gone in before.values_mut() {
+            gone.retire();
+        }
+        self.install_services(&next, now);
+        self.usage.configure(&next);
+        self.splits.configure(&next);
+        self.refresh_all(now);
+        self.table.store(Arc::new(next));
+        self.configure_probes(now);
+        self.apply_endpoint_drains(now);
+        // A backend that returns to the file may have its list of then.
+        for name in Vec::from_iter(self.backends.keys().cloned()) {
+            self.apply_list(&name);
+        }
+        Ok(())
+    }
+
+    fn install_services(&mut self, next: &Snapshot, now: Timestamp) {
+        let mut before = std::mem::take(&mut self.services);
+        for (name, service) in &next.services {
+            let steered = match before.remove(name) {
+                Some(mut steered) => {
+                    steered.renew(service.clone());
+                    steered
+                }
+                None => Box::new(ServiceState::new(service.clone(), now)),
+            };
+            self.services.insert(name.clone(), steered);
+        }
+        // A service that returns later with this name is a new one.
+        self.steerings
+            .retain(|name| next.is_staged() || next.services.contains_key(name));
+    }
+
+    fn check_pop(&self, config: &FleetConfig) -> Result<(), String> {
+        let pop = &self.identity.pop;
+        if config.pops.contains_key(pop.as_str()) {
+            return Ok(());
+        }
+        let known: Vec<&str> = config.pops.keys().map(|pop| pop.as_str()).collect();
+        let known = known.join(", ");
+        Err(format!(
+            "POP {pop:?} of this agent is not in the fleet file: it has {known}"
+        ))
+    }
+}

@@ -1,0 +1,175 @@
+//! This agent's part in a rollout. A staged file is never saved, and ends with the stream: nobody else would take it back.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use breaker_core::{Timestamp, ids::ServiceName, rollout};
+use fleet_config::FleetFile;
+use rampmeter_api::v1;
+
+use super::{control::Control, traffic};
+use crate::config::configuration::cut;
+
+/// Requests of a staged file may still fail for this long after it.
+const LINGERS: Duration = Duration::from_secs(3);
+
+/// Most services of one report, which must stay below 256 KiB: the busiest.
+const MOST_SERVICES: usize = 1200;
+
+#[derive(Debug, Default)]
+pub(super) struct Stage {
+    /// Without its file.
+    told: v1::Stage,
+    refusal: String,
+    /// The services that a staged file affects, and until when if it has ended.
+    affected: BTreeSet<ServiceName>,
+    until: Option<Timestamp>,
+    is_isolated: bool,
+}
+
+impl Stage {
+    /// Whether the fleet must not hear how a service's backends answer here.
+    pub(super) fn isolates(&self, service: &str) -> bool {
+        self.is_isolated && self.affected.contains(service)
+    }
+}
+
+impl Control {
+    /// The rollout whose file this agent serves by.
+    pub fn rollout(&self) -> Option<&str> {
+        self.table
+            .load()
+            .is_staged()
+            .then_some(&self.stage.told.rollout)
+    }
+
+    /// `file`: what the message had, as it was read.
+    pub(super) fn enter_stage(
+        &mut self,
+        told: v1::Stage,
+        file: Option<Result<FleetFile, String>>,
+        now: Timestamp,
+    ) {
+        self.read_traffic(now);
+        if !told.has_file || file.is_some() {
+            self.withdraw(now);
+            self.stage.refusal = file
+                .and_then(|file| file.and_then(|file| self.try_file(file, now)).err())
+                .unwrap_or_default();
+        }
+        if told.has_file {
+            self.stage.is_isolated = told.is_isolated;
+        }
+        self.traffic
+            .meters
+            .values_mut()
+            .for_each(|meter| meter.begin_stage());
+        self.stage.told = told;
+    }
+
+    fn try_file(&mut self, file: FleetFile, now: Timestamp) -> Result<(), String> {
+        let known = self.problems();
+        self.switch_to(file, self.config_revision(), true, now)?;
+        let table = self.table.load_full();
+        self.stage.affected = table
+            .answers
+            .fleet
+            .affected_services(table.fleet())
+            .into_iter()
+            .cloned()
+            .collect();
+        self.stage.until = None;
+        tracing::info!("this agent tries the file of a rollout");
+        let Some(problem) = self
+            .problems()
+            .into_iter()
+            .find(|problem| !known.contains(problem))
+        else {
+            return Ok(());
+        };
+        self.withdraw(now);
+        Err(cut(problem))
+    }
+
+    /// Returns to the file in force.
+    fn withdraw(&mut self, now: Timestamp) {
+        let table = self.table.load_full();
+        if !table.is_staged() {
+            return;
+        }
+        // It has served by that file before.
+        let _ = self.switch_to(
+            table.answers.fleet.clone().into(),
+            table.revision,
+            false,
+            now,
+        );
+        for (_, backend) in self
+            .backends
+            .iter_mut()
+            .filter(|(name, _)| self.stage.affected.contains(name.service()))
+        {
+            backend.drain(now);
+            backend.forget_evidence(now);
+        }
+        self.refresh_all(now);
+        self.stage.until = Some(now + LINGERS);
+        tracing::info!(
+            revision = table.revision,
+            "this agent returns to the file in force"
+        );
+    }
+
+    pub(super) fn read_traffic(&mut self, now: Timestamp) {
+        self.traffic.read(!self.stage.affected.is_empty(), now);
+    }
+
+    /// Reads and reports what callers get, when that is due.
+    pub(super) fn watch_traffic(&mut self, now: Timestamp) {
+        let has_part = !self.stage.told.rollout.is_empty();
+        if now.since(self.traffic.read_at)
+            < if has_part {
+                rollout::EVERY
+            } else {
+                traffic::EVERY
+            }
+        {
+            return;
+        }
+        self.read_traffic(now);
+        if self.stage.until.take_if(|until| *until <= now).is_some() {
+            self.stage.affected.clear();
+        }
+        let Some(link) = &self.link else { return };
+        let [mut of_routes, mut of_stage] = <[v1::UsageReport; 2]>::default();
+        of_routes.traffic.extend(self.traffic.report(link.hot, now));
+        of_stage
+            .stages
+            .extend(has_part.then(|| self.stage_report()));
+        for report in [of_routes, of_stage] {
+            if report != v1::UsageReport::default() {
+                link.usage(report);
+            }
+        }
+    }
+
+    fn stage_report(&self) -> v1::StageReport {
+        let (mut report, told) = (v1::StageReport::default(), &self.stage.told);
+        (report.rollout, report.stage, report.refusal) =
+            (told.rollout.clone(), told.stage, self.stage.refusal.clone());
+        let mut all = Vec::from_iter(
+            self.traffic
+                .meters
+                .iter()
+                .map(|(name, meter)| (name, meter.windows())),
+        );
+        all.sort_by_key(|(_, of)| {
+            std::cmp::Reverse((of.before.requests + of.stage.requests) as u64)
+        });
+        report.services.extend(
+            all.iter()
+                .take(MOST_SERVICES)
+                .map(|(name, of)| v1::StageAnswers::new(name.as_str(), *of)),
+        );
+        report
+    }
+}

@@ -1,0 +1,115 @@
+//! Reads what callers get: by service for rollouts, and by route for the checks of `rampctl apply`.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use breaker_core::{
+    Timestamp,
+    ids::ServiceName,
+    reporting::HOT,
+    rollout::{Meter, Totals},
+};
+use rampmeter_api::v1;
+
+use crate::admit::answers::Answers;
+
+/// Counts are read this often in calm times, and in a small fleet reported.
+pub(super) const EVERY: Duration = Duration::from_secs(2);
+
+/// In the largest fleet they are reported this often.
+const SELDOM: Duration = Duration::from_secs(60);
+
+/// Most routes of one report, which must stay below 256 KiB.
+const MOST_ROUTES: usize = 250;
+
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    answers: Arc<Answers>,
+    /// The key and the service of each route.
+    routes: Vec<(u64, ServiceName)>,
+    pub(super) meters: BTreeMap<ServiceName, Box<Meter>>,
+    pub(super) read_at: Timestamp,
+    /// By the number of the route.
+    reported: BTreeMap<Option<usize>, Box<Totals>>,
+    reported_at: Timestamp,
+}
+
+impl Traffic {
+    /// Goes on with the counts of a new file.
+    pub(super) fn configure(&mut self, answers: &Arc<Answers>, now: Timestamp) {
+        if Arc::ptr_eq(answers, &self.answers) {
+            return;
+        }
+        self.routes = Vec::from_iter(
+            answers
+                .fleet
+                .routes()
+                .map(|entry| (entry.route.key(), entry.name.clone())),
+        );
+        self.meters
+            .retain(|name, _| answers.fleet.services.contains_key(name));
+        self.meters.values_mut().for_each(|meter| meter.restart());
+        (self.answers, self.reported, self.reported_at) = (answers.clone(), BTreeMap::new(), now);
+    }
+
+    pub(super) fn read(&mut self, is_staged: bool, now: Timestamp) {
+        let mut sums = BTreeMap::<_, Totals>::new();
+        for (number, (_, service)) in self.routes.iter().enumerate() {
+            if let Some(totals) = self.answers.totals(Some(number)) {
+                let sum = sums.entry(service).or_default();
+                *sum = sum.with(&totals, u64::wrapping_add);
+            }
+        }
+        for (service, totals) in sums {
+            self.meters
+                .entry(service.clone())
+                .or_default()
+                .observe(&totals, is_staged, now);
+        }
+        self.read_at = now;
+    }
+
+    /// The routes with new requests, if that is due. `hot` grows with the fleet. Routes without room wait for the next report.
+    pub(super) fn report(&mut self, hot: Duration, now: Timestamp) -> Option<v1::TrafficReport> {
+        let covers = now.since(self.reported_at);
+        if covers
+            < EVERY
+                .mul_f64(hot.div_duration_f64(HOT).powi(2))
+                .clamp(EVERY, SELDOM)
+        {
+            return None;
+        }
+        self.reported_at = now;
+        let new = (0..self.routes.len())
+            .map(Some)
+            .chain([None])
+            .filter_map(|route| {
+                let totals = self.answers.totals(route)?;
+                let new = self
+                    .reported
+                    .get(&route)
+                    .map_or(totals, |before| totals.with(before, u64::saturating_sub));
+                (new.started > 0).then_some((route, totals, new))
+            });
+        let (mut new, mut report) = (Vec::from_iter(new), v1::TrafficReport::default());
+        new.sort_by_key(|(route, _, new)| (route.is_some(), std::cmp::Reverse(new.started)));
+        for (route, totals, new) in new.into_iter().take(MOST_ROUTES) {
+            self.reported.insert(route, Box::new(totals));
+            let mut wire = v1::RouteTraffic::default();
+            (wire.route, wire.requests) = (
+                route.map_or(0, |number| self.routes[number].0),
+                new.started as f64,
+            );
+            let used = new
+                .latencies
+                .iter()
+                .rposition(|count| *count > 0)
+                .map_or(0, |last| last + 1);
+            wire.latencies
+                .extend(new.latencies[..used].iter().map(|count| *count as f32));
+            wire.samples.extend(self.answers.take_sample(route));
+            report.routes.push(wire);
+        }
+        report.covers_ms = u32::try_from(covers.as_millis()).unwrap_or(u32::MAX);
+        (!report.routes.is_empty()).then_some(report)
+    }
+}

@@ -1,0 +1,198 @@
+//! Shows a service under the keys that the file has.
+
+use std::time::Duration;
+
+use super::{Shown, branch, given, leaf, list, list_settings, sections};
+use crate::{
+    cors,
+    filters::Filters,
+    model::{Backend, Route, Service},
+    sections::UNLIMITED,
+    settings::UpstreamTls,
+    split,
+    units::{show_bytes, show_duration},
+};
+
+pub(super) fn show(service: &Service) -> Shown {
+    // Every field by name, so that a new one cannot be forgotten here.
+    let Service {
+        owner,
+        routes,
+        backends,
+        timeouts,
+        fixed_connect,
+        wait_for_endpoint,
+        drain,
+        breaker,
+        tuning,
+        limits,
+        fixed_max_queue,
+        fixed_queue_timeout,
+        fleet_concurrency,
+        load_report,
+        protocol,
+        host_header,
+        preserve_header_case,
+        tls,
+        upgrades,
+        ejection,
+        affinity,
+        priority,
+        retry,
+        retry_statuses,
+        quota,
+        fallback,
+        credential_headers,
+        cors,
+        cors_answers,
+        failover,
+        health_check,
+        requires,
+        filters,
+        own_headers: _,
+    } = service;
+    let time = |time: Option<Duration>| time.map(|time| leaf(show_duration(time)));
+    let timeouts = sections::timeouts(timeouts)
+        .and("wait_for_endpoint", time(*wait_for_endpoint))
+        .and("drain", time(*drain))
+        .fixed("connect", *fixed_connect);
+    let breaker = sections::breaker(breaker)
+        .and("latency_target", time(tuning.latency_target))
+        .fixed("open_duration", tuning.fixed_open_duration)
+        .fixed("half_open_max_trials", tuning.fixed_trials)
+        .fixed("half_open_successes", tuning.fixed_successes)
+        .fixed("min_request_volume", tuning.fixed_volume);
+    let limits = sections::limits(limits)
+        .and("fleet_concurrency", fleet_concurrency.map(leaf))
+        .fixed("max_queue", *fixed_max_queue)
+        .fixed("queue_timeout", *fixed_queue_timeout);
+    let routes = routes
+        .iter()
+        .map(|route| (route_key(route), show_route(route, filters)));
+    let backends = backends
+        .iter()
+        .map(|(region, backend)| (region, show_backend(backend)));
+    let retry = retry
+        .as_ref()
+        .map(|retry| sections::retry(retry).and("statuses", any(retry_statuses)));
+    let fallback = fallback
+        .as_ref()
+        .map(|kept| sections::fallback(kept).and("credential_headers", any(credential_headers)));
+    let cors = cors
+        .as_ref()
+        .map(|cors| cors::show(cors).with(cors_answers.iter().flat_map(|all| all.show())));
+    let load_report = load_report.as_ref().map(|report| {
+        branch([
+            ("metric", leaf(&report.metric)),
+            ("full_at", leaf(report.full_at)),
+        ])
+    });
+    branch([
+        ("routes", branch(routes)),
+        ("backends", branch(backends)),
+        ("timeouts", timeouts),
+        ("breaker", breaker),
+        ("limits", limits),
+        ("protocol", leaf(sections::protocol(*protocol))),
+        ("preserve_header_case", leaf(preserve_header_case)),
+        ("upgrades", leaf(list(upgrades))),
+        ("ejection", sections::ejection(ejection)),
+        ("priority", sections::priority(priority)),
+    ])
+    .with(filters.show(&Filters::default()))
+    .and("owner", owner.as_ref().map(leaf))
+    .and(
+        "tls",
+        (*tls != UpstreamTls::default()).then(|| sections::tls(tls)),
+    )
+    .and("host_header", host_header.as_ref().map(leaf))
+    .and("affinity", affinity.as_ref().map(leaf))
+    .and("retry", retry)
+    .and("throttle", quota.as_ref().map(sections::throttle))
+    .and("fallback", fallback)
+    .and("cors", cors)
+    .and("failover", failover.as_ref().map(sections::failover))
+    .and(
+        "health_check",
+        health_check.as_ref().map(sections::health_check),
+    )
+    .and("load_report", load_report)
+    .and("requires", any(requires))
+}
+
+fn any<T: ToString>(items: &[T]) -> Option<Shown> {
+    (!items.is_empty()).then(|| leaf(list(items)))
+}
+
+/// Routes have no names, so their conditions identify them.
+pub(super) fn route_key(route: &Route) -> String {
+    let mut key = route.path.to_string();
+    if !route.hosts.is_empty() {
+        key += &format!(" hosts {}", list(&route.hosts));
+    }
+    if !route.methods.is_empty() {
+        key += &format!(" methods {}", list(&route.methods));
+    }
+    for (mark, conditions) in [("?", &route.query), ("", &route.headers)] {
+        key.extend(
+            conditions
+                .iter()
+                .map(|(name, value)| format!(" {mark}{name}={value:?}")),
+        );
+    }
+    format!("[{key}]")
+}
+
+fn show_route(route: &Route, inherited: &Filters) -> Shown {
+    actions(route, inherited)
+        .with([("normalize_path", leaf(route.normalize_path))])
+        .and("priority", route.priority.map(sections::word).map(leaf))
+        .and(
+            "max_request_bytes",
+            route.max_request_bytes.map(show_bytes).map(leaf),
+        )
+}
+
+impl Route {
+    /// What applies to its requests, inherited filters too, by key: `access.allow`, `[10.0.0.0/8]`.
+    pub fn settings(&self) -> Vec<(String, String)> {
+        list_settings(&actions(self, &Filters::default()))
+    }
+}
+
+/// What a route does with requests, with the filters that it does not inherit.
+fn actions(route: &Route, inherited: &Filters) -> Shown {
+    let timeouts = route.timeouts.map(|timeouts| {
+        let limit = |time| {
+            leaf(if time == UNLIMITED {
+                "none".to_owned()
+            } else {
+                show_duration(time)
+            })
+        };
+        given([
+            ("total", Some(limit(timeouts.total))),
+            ("response_headers", Some(limit(timeouts.response_headers))),
+            ("per_try", timeouts.per_try.map(limit)),
+        ])
+    });
+    given([
+        ("redirect", route.redirect.as_ref().map(|to| to.show())),
+        ("respond", route.respond.as_ref().map(|with| with.show())),
+        ("prefix_rewrite", route.prefix_rewrite.as_ref().map(leaf)),
+        ("path_rewrite", route.path_rewrite.as_ref().map(leaf)),
+        ("timeouts", timeouts),
+        ("split", split::show(&route.split)),
+        ("mirror", split::show(&route.mirror)),
+        ("repeatable", route.repeatable.written().map(leaf)),
+    ])
+    .with(route.filters.show(inherited))
+}
+
+fn show_backend(backend: &Backend) -> Shown {
+    given(backend.show_discovery())
+        .and("endpoints", any(&backend.endpoints))
+        .and("capacity_rps", backend.capacity_rps.map(leaf))
+        .and("host_header", backend.host_header.as_ref().map(leaf))
+        .and("path", backend.path.as_ref().map(leaf))
+}

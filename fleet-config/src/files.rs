@@ -1,0 +1,346 @@
+//! A fleet from several files, or from a team's files and the file in force. Control planes store and send one file.
+
+mod folder;
+
+use std::collections::{BTreeSet, HashMap};
+
+pub use self::folder::read;
+use crate::{
+    error::{ConfigErrors, Report, locate},
+    fleet,
+    model::Fleet,
+    rewrite,
+    spelling::{Span, plain_spaces, respell},
+    tree::{self, Entry, Node, Value},
+};
+
+/// Names the file in force in messages.
+const IN_FORCE: &str = "the file in force";
+
+/// One file as it was typed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct File {
+    /// For messages.
+    pub name: String,
+    /// YAML or JSON.
+    pub text: String,
+}
+
+impl File {
+    /// A file of this name.
+    pub fn new(name: impl Into<String>, text: impl Into<String>) -> Self {
+        Self {
+            name: name.into(),
+            text: text.into(),
+        }
+    }
+}
+
+/// Files whose syntax is right.
+#[derive(Debug, Clone, Default)]
+pub struct Files {
+    /// All of them, one after the other. Lines and spans are those in here.
+    text: String,
+    /// The lines before each, and its name.
+    starts: Vec<(u64, String)>,
+    roots: Vec<Node>,
+}
+
+impl Files {
+    /// Reads their syntax.
+    ///
+    /// # Errors
+    /// The first that is no YAML.
+    pub fn parse(files: &[File]) -> Result<Self, ConfigErrors> {
+        let (mut all, mut lines) = (Self::default(), 0);
+        for file in files {
+            let root = all.add(&file.name, &file.text, lines)?;
+            all.roots.push(root);
+            lines += file.text.len() as u64 + 1;
+        }
+        Ok(all)
+    }
+
+    /// `lines`: more than all files so far have.
+    fn add(&mut self, name: &str, text: &str, lines: u64) -> Result<Node, ConfigErrors> {
+        let text = plain_spaces(text);
+        let mut root = tree::read(&text, name)?;
+        shift(&mut root, lines, self.text.len() as u32);
+        self.starts.push((lines, name.to_owned()));
+        self.text += &text;
+        Ok(root)
+    }
+
+    /// Their owners, if they are teams' files: without `pops`, and with an owner for every service.
+    pub fn teams(&self) -> Option<BTreeSet<String>> {
+        let is_team = |root: &Node| {
+            root.value.get("pops").is_none()
+                && (owner(&root.value).is_some()
+                    || services(root)
+                        .iter()
+                        .all(|one| owner(&one.node.value).is_some()))
+        };
+        Some(self.owners()).filter(|owners| !owners.is_empty() && self.roots.iter().all(is_team))
+    }
+
+    fn owners(&self) -> BTreeSet<String> {
+        let nodes = self
+            .roots
+            .iter()
+            .flat_map(|root| services(root).iter().map(|one| &one.node).chain([root]));
+        nodes
+            .filter_map(|node| owner(&node.value))
+            .map(str::to_owned)
+            .collect()
+    }
+
+    /// Those under `owners` that have no file here. Their services stay as they are.
+    fn absent_owners(&self) -> BTreeSet<String> {
+        let listed = self
+            .roots
+            .iter()
+            .filter_map(|root| root.value.get("owners"))
+            .flat_map(Value::entries);
+        &listed.map(|entry| entry.key.clone()).collect() - &self.owners()
+    }
+
+    /// Whether the file in force has a part of what they mean.
+    pub fn are_partial(&self) -> bool {
+        self.teams().is_some() || !self.absent_owners().is_empty()
+    }
+
+    /// Checks them as far as that is possible without the file in force.
+    ///
+    /// # Errors
+    /// Everything that is wrong with them, at once.
+    pub fn check(self) -> Result<Fleet, ConfigErrors> {
+        self.read(None, self.are_partial()).map(|(fleet, _)| fleet)
+    }
+
+    /// The fleet that they make of the file in force, and its one file in the spelling that every version reads.
+    ///
+    /// # Errors
+    /// Everything that is wrong with it, at once.
+    pub fn assemble(mut self, in_force: Option<&str>) -> Result<(Fleet, String), ConfigErrors> {
+        let in_force = in_force.filter(|_| self.are_partial());
+        let live = in_force
+            .map(|text| self.add(IN_FORCE, text, u32::MAX.into()))
+            .transpose()?;
+        self.read(live, false)
+    }
+
+    fn read(&self, live: Option<Node>, is_partial: bool) -> Result<(Fleet, String), ConfigErrors> {
+        let source = self.starts.first().map_or("", |(_, name)| name);
+        let mut report = Report::new(&self.text, source, false);
+        report.is_partial = is_partial;
+        self.check_team_keys(&report);
+        if let ([root], None) = (&self.roots[..], &live) {
+            let (fleet, respelled) = fleet::read_tree(root, report)?;
+            return Ok((
+                fleet,
+                respell(self.text.as_str().into(), respelled).into_owned(),
+            ));
+        }
+        report.files.clone_from(&self.starts);
+        let mut parts = Parts::default();
+        self.roots.iter().for_each(|root| parts.add(root, &report));
+        if let Some(root) = live {
+            let mut live = Parts::default();
+            live.add(&root, &report);
+            parts = self.with_live(parts, live);
+        }
+        let root = parts.into_root(&report);
+        let mut checked = fleet::read_tree(&root, report)?.0;
+        checked.warnings = self.with_places(checked.warnings, &root);
+        if is_partial {
+            return Ok((checked, String::new()));
+        }
+        let text = rewrite::write(&root.value).unwrap_or_default();
+        let (fleet, text) = fleet::read(&text, "the files together", false)?;
+        Ok((
+            Fleet {
+                warnings: checked.warnings,
+                ..fleet
+            },
+            text.into_owned(),
+        ))
+    }
+
+    /// A team's `defaults` would hold for all services.
+    fn check_team_keys(&self, report: &Report<'_>) {
+        let are_teams = self.teams().is_some();
+        let of_teams = self.roots.iter().filter(|root| {
+            are_teams || (owner(&root.value).is_some() && root.value.get("pops").is_none())
+        });
+        for entry in of_teams.flat_map(|root| root.value.entries()) {
+            if ["defaults", "rollout", "owners"].contains(&entry.key.as_str()) {
+                report.error(entry.line, &entry.key, "holds for the whole fleet, so a team's file cannot have it: share settings with a YAML anchor".to_owned());
+            }
+        }
+    }
+
+    /// Services that stay keep their places, as those decide ties.
+    fn with_live(&self, mut own: Parts, live: Parts) -> Parts {
+        let (teams, absent) = (self.teams(), self.absent_owners());
+        let names = BTreeSet::from_iter(own.services.iter().map(|entry| entry.key.clone()));
+        let stays = |entry: &Entry| match (owner(&entry.node.value), &teams) {
+            (Some(owner), Some(teams)) => !teams.contains(owner),
+            (None, Some(_)) => !names.contains(&entry.key),
+            (owner, None) => {
+                owner.is_some_and(|owner| absent.contains(owner)) && !names.contains(&entry.key)
+            }
+        };
+        let known = BTreeSet::from_iter(live.services.iter().map(|entry| entry.key.clone()));
+        let mut new = std::mem::take(&mut own.services).into_iter().peekable();
+        for entry in live.services {
+            if stays(&entry) {
+                own.services.push(entry);
+            } else if names.contains(&entry.key) {
+                own.services.extend(std::iter::from_fn(|| {
+                    new.next_if(|entry| !known.contains(&entry.key))
+                }));
+                own.services.extend(new.next());
+            }
+        }
+        own.services.extend(new);
+        if teams.is_some() {
+            own.sections
+                .retain(|entry| live.sections.iter().all(|known| known.key != entry.key));
+            own.sections.extend(live.sections);
+        }
+        own
+    }
+
+    /// Puts its file before each warning, and leaves out those about the file in force.
+    fn with_places(&self, warnings: Vec<String>, root: &Node) -> Vec<String> {
+        let placed = warnings.into_iter().filter_map(|warning| {
+            let (rest, entries) = warning
+                .strip_prefix("services.")
+                .map_or((&*warning, root.value.entries()), |rest| {
+                    (rest, services(root))
+                });
+            let about = entries.iter().find(|entry| {
+                rest.strip_prefix(&entry.key)
+                    .is_some_and(|rest| rest.starts_with(['.', ' ', ':']))
+            });
+            match about.and_then(|entry| locate(&self.starts, entry.line)) {
+                Some((IN_FORCE, _)) => None,
+                Some((file, _)) => Some(format!("{file}: {warning}")),
+                None => Some(warning),
+            }
+        });
+        placed.collect()
+    }
+}
+
+/// The services of files, each with its owner, and their other sections.
+#[derive(Default)]
+struct Parts {
+    sections: Vec<Entry>,
+    services: Vec<Entry>,
+}
+
+impl Parts {
+    fn add(&mut self, root: &Node, report: &Report<'_>) {
+        let inner = root
+            .value
+            .entries()
+            .iter()
+            .filter(|entry| entry.key == "services");
+        for (key, node) in inner
+            .map(|entry| ("services", &entry.node))
+            .chain([("", root)])
+        {
+            if !matches!(node.value, Value::Map(_) | Value::Null) {
+                report.error(
+                    node.line,
+                    key,
+                    "is not a mapping: use keys with values, one a line".to_owned(),
+                );
+            }
+        }
+        let of_file = root
+            .value
+            .entries()
+            .iter()
+            .find(|entry| entry.key == "owner");
+        for entry in root
+            .value
+            .entries()
+            .iter()
+            .filter(|entry| entry.key != "owner" && !entry.key.starts_with("x-"))
+        {
+            if entry.key != "services" {
+                self.sections.push(entry.clone());
+                continue;
+            }
+            for mut service in entry.node.value.entries().iter().cloned() {
+                if service.node.value.get("owner").is_none()
+                    && let Value::Map(keys) = &mut service.node.value
+                {
+                    keys.splice(..0, of_file.cloned());
+                }
+                self.services.push(service);
+            }
+        }
+    }
+
+    fn into_root(mut self, report: &Report<'_>) -> Node {
+        for (entries, prefix) in [(&mut self.sections, ""), (&mut self.services, "services.")] {
+            let mut seen = HashMap::new();
+            entries.retain(|entry| {
+                let other = seen.insert(entry.key.clone(), entry.line);
+                if let Some(other) = other {
+                    report.error(
+                        entry.line.min(other),
+                        &format!("{prefix}{}", entry.key),
+                        format!("is also given at {}", report.line(entry.line.max(other))),
+                    );
+                }
+                other.is_none()
+            });
+        }
+        let mut value = Value::Map(self.sections);
+        if !self.services.is_empty() {
+            value.push("services", Value::Map(self.services));
+        }
+        Node {
+            line: 0,
+            span: Span::default(),
+            value,
+        }
+    }
+}
+
+fn services(root: &Node) -> &[Entry] {
+    root.value.get("services").map_or(&[], Value::entries)
+}
+
+fn owner(of: &Value) -> Option<&str> {
+    match of.get("owner")? {
+        Value::Text(owner) => Some(owner),
+        _ => None,
+    }
+}
+
+/// Moves a tree behind other files.
+fn shift(node: &mut Node, lines: u64, bytes: u32) {
+    let shifted = |line: u64, span: Span| {
+        (
+            line + lines,
+            Span {
+                start: span.start + bytes,
+                end: span.end + bytes,
+            },
+        )
+    };
+    (node.line, node.span) = shifted(node.line, node.span);
+    if let Value::List(items) = &mut node.value {
+        items.iter_mut().for_each(|item| shift(item, lines, bytes));
+    }
+    for entry in node.value.entries_mut() {
+        (entry.line, entry.span) = shifted(entry.line, entry.span);
+        shift(&mut entry.node, lines, bytes);
+    }
+}

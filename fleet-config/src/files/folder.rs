@@ -1,0 +1,72 @@
+//! Reads a file, or the files of a folder.
+
+use std::{
+    fs,
+    io::{self, Read},
+    path::{Path, PathBuf},
+};
+
+use super::File;
+use crate::{MAX_FILE_BYTES, decode};
+
+/// Folders may be nested so deeply; a link to a parent would never end.
+const MAX_DEPTH: usize = 8;
+
+/// The file at `path`, or the YAML and JSON files below that folder, by name. Hidden ones are left out, such as the
+/// second copy that Kubernetes mounts.
+///
+/// # Errors
+/// The path that cannot be read, and why.
+pub fn read(path: &Path) -> Result<Vec<File>, (PathBuf, String)> {
+    let (mut paths, mut left) = (Vec::new(), MAX_FILE_BYTES);
+    list(path, 0, &mut paths).map_err(|error| (path.to_owned(), error.to_string()))?;
+    if paths.is_empty() {
+        return Err((
+            path.to_owned(),
+            "the folder has no .yaml, .yml or .json file".to_owned(),
+        ));
+    }
+    paths.sort();
+    let files = paths.into_iter().map(|file| {
+        let mut bytes = Vec::new();
+        let read = fs::File::open(&file)
+            .and_then(|open| open.take(left as u64 + 1).read_to_end(&mut bytes));
+        let size = read.map_err(|error| (file.clone(), error.to_string()))?;
+        left = left.checked_sub(size).ok_or_else(|| {
+            (
+                path.to_owned(),
+                "it is larger than the 4 MiB a fleet file may have".to_owned(),
+            )
+        })?;
+        Ok(File::new(
+            file.to_string_lossy(),
+            decode(bytes).map_err(|why| (file.clone(), why))?,
+        ))
+    });
+    files.collect()
+}
+
+fn list(path: &Path, depth: usize, found: &mut Vec<PathBuf>) -> io::Result<()> {
+    if !path.is_dir() {
+        let is_config = path.extension().is_some_and(|end| {
+            ["yaml", "yml", "json"]
+                .iter()
+                .any(|known| end.eq_ignore_ascii_case(known))
+        });
+        found.extend((depth == 0 || is_config).then(|| path.to_owned()));
+        return Ok(());
+    }
+    if depth > MAX_DEPTH {
+        return Err(io::Error::other(format!(
+            "{} is more than {MAX_DEPTH} folders deep",
+            path.display()
+        )));
+    }
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        if !entry.file_name().to_string_lossy().starts_with('.') {
+            list(&entry.path(), depth + 1, found)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,138 @@
+//! Finds an owner's routes that could win requests of others. It reads only the files, so it also protects a service that
+//! is idle now; where it cannot be sure, as between two regular expressions, it objects.
+
+use std::cmp::Reverse;
+
+use super::{Change, whose};
+use crate::{
+    matcher::PathMatcher,
+    model::{HostPattern, PathMatch, Route, RouteEntry},
+    paths, pattern,
+    references::or_any,
+    ties::contradict,
+};
+
+/// A route at one of its hosts.
+struct Claim<'f> {
+    route: &'f Route,
+    host: Option<&'f HostPattern>,
+    /// Its place in its file, which decides ties.
+    number: usize,
+    /// Guards also hold for other spellings of their paths.
+    loose: PathMatcher,
+}
+
+fn claims(route: &Route, number: usize) -> impl Iterator<Item = Claim<'_>> {
+    or_any(&route.hosts).into_iter().map(move |host| Claim {
+        route,
+        host,
+        number,
+        loose: PathMatcher::loose(&route.path),
+    })
+}
+
+impl Change<'_> {
+    pub(super) fn takeovers(&self) -> Vec<String> {
+        let is_own = |entry: &RouteEntry<'_>| self.owns(entry.service);
+        let granted = self
+            .grants()
+            .flat_map(|owner| &owner.routes)
+            .flat_map(|route| claims(route, usize::MAX));
+        let held = Vec::from_iter(
+            self.live
+                .routes()
+                .filter(is_own)
+                .flat_map(|own| claims(own.route, own.number))
+                .chain(granted),
+        );
+        // Others' routes are the same in both files, but for their numbers.
+        let [before, after] =
+            [self.live, self.next].map(|fleet| fleet.routes().filter(|entry| !is_own(entry)));
+        let others = Vec::from_iter(before.zip(after).flat_map(|(before, after)| {
+            claims(after.route, after.number).map(move |claim| (before, claim))
+        }));
+        let found = self.next.routes().filter(is_own).filter_map(|entry| {
+            let (victim, _) = claims(entry.route, entry.number).find_map(|new| {
+                let covering = Vec::from_iter(held.iter().filter(|old| old.covers(&new)));
+                others.iter().find(|(before, other)| new.beats(other, other.number) && !covering.iter().any(|old| old.beats(other, before.number)) && new.overlaps(other))
+            })?;
+            Some(format!(
+                "services.{}.routes[{}] could take requests of {} from its route {}: narrow it, or have an admin list it under owners.{}.routes",
+                entry.name, entry.index, whose(victim.name, victim.service), victim.route.conditions(), entry.service.owner.as_ref()?
+            ))
+        });
+        found.collect()
+    }
+}
+
+impl Claim<'_> {
+    /// As the router ranks them, if the other has this number.
+    fn beats(&self, other: &Self, number: usize) -> bool {
+        let rank = |claim: &Self| {
+            let of_host = match claim.host {
+                Some(HostPattern::Exact(_)) => usize::MAX,
+                Some(HostPattern::Suffix(suffix)) => suffix.len(),
+                None => 0,
+            };
+            (of_host, claim.route.specificity())
+        };
+        (rank(self), Reverse(self.number)) > (rank(other), Reverse(number))
+    }
+
+    fn has_hosts_of(&self, other: &Self) -> bool {
+        match (self.host, other.host) {
+            (Some(own), Some(theirs @ (HostPattern::Exact(text) | HostPattern::Suffix(text)))) => {
+                own == theirs || own.matches(text)
+            }
+            (own, _) => own.is_none(),
+        }
+    }
+
+    /// Whether it surely matches all requests of the other.
+    fn covers(&self, other: &Self) -> bool {
+        let (own, theirs) = (self.route, other.route);
+        let has_path = match (&own.path, &theirs.path) {
+            (PathMatch::Prefix(prefix), PathMatch::Regex(regex)) => {
+                paths::has_prefix(&(pattern::literals(regex).start + "?"), prefix)
+            }
+            (PathMatch::Prefix(prefix), path) => paths::has_prefix(path.as_str(), prefix),
+            (own, theirs) => own == theirs,
+        };
+        let has_methods = own.methods.is_empty()
+            || (!theirs.methods.is_empty()
+                && theirs.methods.iter().all(|one| own.methods.contains(one)));
+        has_path
+            && has_methods
+            && self.has_hosts_of(other)
+            && own.headers.iter().all(|one| theirs.headers.contains(one))
+            && own.query.iter().all(|one| theirs.query.contains(one))
+    }
+
+    /// Whether one request may match both.
+    fn overlaps(&self, other: &Self) -> bool {
+        let (own, theirs) = (self.route, other.route);
+        let shares_method = own.methods.is_empty()
+            || theirs.methods.is_empty()
+            || own.methods.iter().any(|one| theirs.methods.contains(one));
+        (self.may_have_start_of(other) || other.may_have_start_of(self))
+            && (self.has_hosts_of(other) || other.has_hosts_of(self))
+            && shares_method
+            && !contradict(&own.headers, &theirs.headers)
+            && !contradict(&own.query, &theirs.query)
+    }
+
+    fn may_have_start_of(&self, other: &Self) -> bool {
+        let start = other.loose.start();
+        start.starts_with(self.loose.start())
+            && match (&self.route.path, &other.route.path) {
+                (PathMatch::Regex(regex), PathMatch::Prefix(_) | PathMatch::Regex(_)) => {
+                    format!("{start}/")
+                        .starts_with(&pattern::literals(regex).start.to_ascii_lowercase())
+                }
+                (PathMatch::Exact(_), PathMatch::Regex(_)) => false,
+                _ => self
+                    .loose
+                    .matches_loosely(if start.is_empty() { "/" } else { start }),
+            }
+    }
+}

@@ -1,0 +1,219 @@
+//! The types of the first release. Their fields are those of the [model](crate::model).
+
+use std::{collections::BTreeMap, fmt};
+
+use breaker_core::{
+    ids::{BackendName, PopId, RegionName, ServiceName},
+    policy::BreakerPolicy,
+};
+
+use crate::{
+    cors::Cors,
+    model::{self, Endpoint, HostPattern, Pop},
+    naming::HostHeader,
+    paths,
+    settings::{
+        Ejection, Failover, Fallback, HealthCheck, Limits, Priority, PriorityRule, Quota, Retry,
+        Timeouts, UpstreamProtocol, UpstreamTls,
+    },
+};
+
+/// A view of [`model::Fleet`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct FleetConfig {
+    pub pops: BTreeMap<PopId, Pop>,
+    pub services: BTreeMap<ServiceName, Service>,
+    pub warnings: Vec<String>,
+}
+
+/// A view of [`model::Service`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct Service {
+    pub routes: Vec<Route>,
+    pub backends: BTreeMap<RegionName, Backend>,
+    pub timeouts: Timeouts,
+    pub breaker: BreakerPolicy,
+    pub limits: Limits,
+    pub protocol: UpstreamProtocol,
+    pub host_header: Option<HostHeader>,
+    pub preserve_header_case: bool,
+    pub tls: UpstreamTls,
+    pub upgrades: Vec<String>,
+    pub ejection: Ejection,
+    pub affinity: Option<Affinity>,
+    pub priority: PriorityRule,
+    pub retry: Option<Retry>,
+    pub throttle: Option<Quota>,
+    pub fallback: Option<Fallback>,
+    pub cors: Option<Cors>,
+    pub failover: Option<Failover>,
+    pub health_check: Option<HealthCheck>,
+}
+
+/// A view of [`model::Route`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct Route {
+    pub hosts: Vec<HostPattern>,
+    pub path: PathMatch,
+    pub methods: Vec<String>,
+    pub headers: Vec<(String, String)>,
+    pub priority: Option<Priority>,
+    pub max_request_bytes: Option<u64>,
+    pub prefix_rewrite: Option<String>,
+    pub normalize_path: bool,
+}
+
+/// A view of [`model::Backend`].
+#[derive(Debug, Clone, PartialEq)]
+pub struct Backend {
+    pub name: BackendName,
+    pub endpoints: Vec<Endpoint>,
+    pub capacity_rps: Option<f64>,
+    pub host_header: Option<HostHeader>,
+    pub path: Option<String>,
+}
+
+/// Which requests go to the same endpoint of a backend.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Affinity {
+    ClientAddress,
+    Header(String),
+}
+
+impl std::fmt::Display for Affinity {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Self::ClientAddress => f.write_str("client_address"),
+            Self::Header(name) => write!(f, "header:{name}"),
+        }
+    }
+}
+
+/// A condition on the path.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum PathMatch {
+    Prefix(String),
+    Exact(String),
+}
+
+/// `Route` and `PathMatch` are released, and gain nothing. So a regular expression is kept as an exact path behind
+/// [`REGEX_MARK`], and a query parameter as a header field behind [`QUERY_MARK`]. No request has such a path or
+/// field, so code that knows neither never matches the route.
+pub(super) const REGEX_MARK: char = '~';
+pub(super) const QUERY_MARK: char = '?';
+
+impl Route {
+    /// Its `path_regex`, which must match the whole path.
+    pub fn regex(&self) -> Option<&str> {
+        self.path.regex()
+    }
+
+    /// The header fields that a request must have, as name and value.
+    pub fn header_fields(&self) -> impl Iterator<Item = (&str, &str)> {
+        let fields = self
+            .headers
+            .iter()
+            .filter(|(name, _)| !name.starts_with(QUERY_MARK));
+        fields.map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+
+    /// The query parameters that it must have.
+    pub fn query(&self) -> impl Iterator<Item = (&str, &str)> {
+        let all = self.headers.iter();
+        all.filter_map(|(name, value)| Some((name.strip_prefix(QUERY_MARK)?, value.as_str())))
+    }
+
+    /// See [`model::Route::conditions`].
+    pub fn conditions(&self) -> String {
+        self.over(model::Route::default()).conditions()
+    }
+}
+
+impl PathMatch {
+    pub(super) fn regex(&self) -> Option<&str> {
+        match self {
+            Self::Exact(text) => text.strip_prefix(REGEX_MARK),
+            Self::Prefix(_) => None,
+        }
+    }
+
+    /// Whether a normalised path, without query, matches.
+    pub fn matches(&self, path: &str) -> bool {
+        match self {
+            Self::Exact(exact) => path == exact,
+            Self::Prefix(prefix) => paths::has_prefix(path, prefix),
+        }
+    }
+
+    /// `path`, which matches, with its matching part replaced by `to`.
+    pub fn rewrite(&self, path: &str, to: &str) -> String {
+        match self {
+            Self::Exact(_) => to.to_owned(),
+            Self::Prefix(prefix) => paths::replace_prefix(path, prefix, to),
+        }
+    }
+}
+
+impl fmt::Display for PathMatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_model().fmt(f)
+    }
+}
+
+impl Service {
+    /// The `Host` that one of its backends gets.
+    pub fn host_header_of(&self, backend: &Backend) -> HostHeader {
+        let chosen = backend.host_header.as_ref().or(self.host_header.as_ref());
+        chosen.cloned().unwrap_or_default()
+    }
+
+    /// How TLS to one of its backends is verified: for the name that it is asked for.
+    pub fn tls_of(&self, backend: &Backend) -> UpstreamTls {
+        let named = || self.host_header_of(backend).name().map(plain_host);
+        UpstreamTls {
+            server_name: self.tls.server_name.clone().or_else(named),
+            ..self.tls.clone()
+        }
+    }
+}
+
+/// Without the brackets that an IPv6 address has in a `Host`.
+fn plain_host(host: &str) -> String {
+    host.trim_matches(['[', ']']).to_owned()
+}
+
+impl FleetConfig {
+    /// Every backend with its service, by service, then by region.
+    pub fn backends(&self) -> impl Iterator<Item = (&BackendName, &Service, &Backend)> {
+        self.services.values().flat_map(|service| {
+            let backends = service.backends.values();
+            backends.map(move |backend| (&backend.name, service, backend))
+        })
+    }
+
+    /// One backend with its service.
+    pub fn backend(&self, name: &BackendName) -> Option<(&Service, &Backend)> {
+        let service = self.services.get(name.service())?;
+        Some((service, service.backends.get(name.region())?))
+    }
+
+    /// The policy that judges a backend.
+    pub fn policy(&self, name: &BackendName) -> Option<&BreakerPolicy> {
+        self.backend(name).map(|(service, _)| &service.breaker)
+    }
+
+    /// A service's backends in the order `pop` prefers them: regions of its
+    /// order that the service is in. Empty for an unknown POP or service.
+    pub fn region_order<'a>(
+        &'a self,
+        pop: &PopId,
+        service: &ServiceName,
+    ) -> impl Iterator<Item = &'a Backend> + use<'a> {
+        let order = self.pops.get(pop).map(|pop| pop.region_order.as_slice());
+        let service = self.services.get(service);
+        order
+            .unwrap_or_default()
+            .iter()
+            .filter_map(move |region| service?.backends.get(region))
+    }
+}

@@ -1,0 +1,55 @@
+//! `rollout`: how a change goes out.
+
+use std::time::Duration;
+
+use crate::{
+    diff::{Shown, branch, leaf},
+    read::At,
+    sections::secs,
+    units::show_duration,
+    values::{count, duration},
+};
+
+/// The settings of staged rollouts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Rollout {
+    /// How long each stage is watched.
+    pub stage_time: Duration,
+    /// Requests for the changed services that the last stage must have served.
+    pub min_requests: u32,
+}
+
+impl Default for Rollout {
+    fn default() -> Self {
+        Self {
+            stage_time: secs(30),
+            min_requests: 20,
+        }
+    }
+}
+
+impl Rollout {
+    pub(crate) fn show(self) -> Shown {
+        branch([
+            ("stage_time", leaf(show_duration(self.stage_time))),
+            ("min_requests", leaf(self.min_requests)),
+        ])
+    }
+}
+
+pub(crate) fn read(at: &At<'_>) -> Option<Rollout> {
+    let (mut fields, mut rollout) = (at.fields()?, Rollout::default());
+    fields.read(
+        "stage_time",
+        &mut rollout.stage_time,
+        duration(secs(3)..=secs(3600)),
+    );
+    fields.read(
+        "min_requests",
+        &mut rollout.min_requests,
+        count(0..=1_000_000),
+    );
+    fields.finish();
+    Some(rollout)
+}

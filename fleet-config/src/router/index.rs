@@ -1,0 +1,72 @@
+//! Finds the few routes whose paths begin as a request's does, so that the others are not tried.
+
+use std::collections::BTreeMap;
+
+/// Numbers of routes, by what their paths begin with.
+#[derive(Debug, Default)]
+pub(super) struct Index(Vec<Start>);
+
+#[derive(Debug)]
+struct Start {
+    text: Box<str>,
+    /// The longest other one that it begins with.
+    parent: Option<usize>,
+    /// In rising order.
+    routes: Vec<usize>,
+}
+
+impl Index {
+    pub(super) fn new<'a>(routes: impl Iterator<Item = (usize, &'a str)>) -> Self {
+        let (mut sorted, mut index) = (BTreeMap::<_, Vec<_>>::new(), Self::default());
+        routes.for_each(|(number, text)| sorted.entry(text).or_default().push(number));
+        for (text, routes) in sorted {
+            let parent = index.starts_of(text).next();
+            index.0.push(Start {
+                text: text.into(),
+                parent,
+                routes,
+            });
+        }
+        index
+    }
+
+    /// Those that a path begins with, the longest first. Each is also a start of the last text that sorts before the path.
+    #[inline]
+    fn starts_of(&self, path: &str) -> impl Iterator<Item = usize> {
+        let nearest = self
+            .0
+            .partition_point(|start| &*start.text <= path)
+            .checked_sub(1);
+        std::iter::successors(nearest, |at| self.0[*at].parent)
+            .skip_while(move |at| !path.starts_with(&*self.0[*at].text))
+    }
+
+    /// The lowest number that `matches`.
+    #[inline]
+    pub(super) fn first(&self, path: &str, matches: impl Fn(usize) -> bool) -> Option<usize> {
+        self.starts_of(path).fold(None, |best, at| {
+            let mut better = self.0[at]
+                .routes
+                .iter()
+                .copied()
+                .take_while(|number| best.is_none_or(|best| *number < best));
+            better.find(|number| matches(*number)).or(best)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn it_finds_what_trying_all_routes_finds(routes in prop::collection::vec(("[ab/]{0,4}", any::<bool>()), 0..30), path in "[ab/]{0,6}") {
+            let index = Index::new(routes.iter().map(|(text, _)| text.as_str()).enumerate());
+            let expected = routes.iter().position(|(text, matches)| *matches && path.starts_with(text));
+            assert_eq!(index.first(&path, |at| routes[at].1), expected);
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Counts each request under the route that the file in force gives it, whatever a staged file does with it. So a service
+//! whose requests are swallowed or lost shows that itself.
+
+use std::sync::Arc;
+
+use breaker_core::{OutcomeClass, rollout::Answer};
+use fleet_client::{
+    admit::{
+        answers::{Answers, Counted},
+        snapshot::Snapshot,
+    },
+    classify,
+};
+use fleet_config::{RouteRequest, Router, paths};
+use http::request::Parts;
+
+use super::{agent_error::GRPC_STATUS, body::BoxedResponse, client_request::Client, validate};
+
+#[derive(Debug)]
+pub(crate) struct Counting {
+    answers: Arc<Answers>,
+    /// Only while another file is staged.
+    in_force: Option<Router<usize>>,
+}
+
+impl Counting {
+    pub(crate) fn new(snapshot: &Snapshot) -> Self {
+        let answers = snapshot.answers().clone();
+        let in_force = snapshot
+            .is_staged()
+            .then(|| Router::of(answers.fleet(), |entry| Some(entry.number)));
+        Self { answers, in_force }
+    }
+
+    /// `route`: the number of the one that the request takes.
+    #[inline]
+    pub(super) fn begin(
+        &self,
+        core: usize,
+        client: &Client,
+        parts: &Parts,
+        mut route: Option<usize>,
+    ) -> Option<Counted<'_>> {
+        let target = || validate::inspect(parts, &client.host.limits).ok();
+        if let Some(router) = &self.in_force {
+            let has_header = |name: &str, value: &str| {
+                parts.headers.get_all(name).iter().any(|sent| sent == value)
+            };
+            let (target, query) = (target()?, parts.uri.query().unwrap_or_default());
+            let request =
+                RouteRequest::new(&target.host, parts.method.as_str(), query, &has_header);
+            route = router
+                .route(&request, &paths::merged(&target.path))
+                .copied();
+        }
+        self.answers.begin(core, route, || {
+            target().map(|target| {
+                [
+                    target.host.to_string(),
+                    parts.method.to_string(),
+                    paths::merged(&target.path).into_owned(),
+                ]
+            })
+        })
+    }
+}
+
+/// What an answer is that is no refusal of ours.
+#[inline]
+pub(super) fn answer_of(response: &BoxedResponse, grpc: bool) -> Answer {
+    let (status, fields) = (response.status(), response.headers());
+    if status.as_u16() < 400 && !(grpc && fields.get(GRPC_STATUS).is_some_and(|code| code != "0")) {
+        return Answer::Served;
+    }
+    match status.is_server_error()
+        || classify::at_header(grpc, status, fields)
+            .is_some_and(|verdict| verdict.class != OutcomeClass::Success)
+    {
+        true => Answer::Failed,
+        false => Answer::ClientError,
+    }
+}

@@ -1,0 +1,243 @@
+//! `rampctl apply` and `rampctl revert`.
+
+use std::time::Duration;
+
+use fleet_config::files::File;
+use rampmeter_api::v1::{
+    ApplyConfigRequest, ChangeConfigRequest, ChangeConfigResponse, ConfigFile, RolloutState,
+};
+use tonic::{Code, Status};
+use tonic_types::StatusExt;
+
+use super::{
+    Io,
+    config::{as_one, file_warnings, lines, read_config, refusal},
+    rollout,
+    validate::check_warnings,
+};
+use crate::{
+    cli::{AddedFlags, Apply, By, Output},
+    client::Client,
+    failure::Failure,
+};
+
+/// The longest wait for other rollouts.
+const PATIENCE: Duration = Duration::from_hours(1);
+
+struct Job<'a> {
+    client: Client,
+    output: Output,
+    flags: &'a AddedFlags,
+    files: Vec<File>,
+    request: ChangeConfigRequest,
+}
+
+pub(super) async fn run(
+    client: &Client,
+    output: Output,
+    io: &mut Io<'_>,
+    apply: Apply,
+    flags: &AddedFlags,
+    files: Vec<File>,
+) -> Result<(), Failure> {
+    let mut request = signed(client, apply.break_glass, apply.by);
+    (request.expected_revision, request.staged) = (apply.expected_revision, flags.staged);
+    request.revision = match apply.revision {
+        Some(0) => read_config(client, 0).await?.revision,
+        revision => revision.unwrap_or_default(),
+    };
+    request.files.extend(files.iter().map(|file| {
+        let mut wire = ConfigFile::default();
+        (wire.name, wire.text) = (file.name.clone(), file.text.clone());
+        wire
+    }));
+    let job = Job {
+        client: client.clone(),
+        output,
+        flags,
+        files,
+        request,
+    };
+    if apply.dry_run || flags.strict {
+        let answer = job.ask(io, true).await?;
+        let checked = check_warnings(
+            flags.strict,
+            answer.warnings.len() + answer.file_warnings.len(),
+        );
+        if apply.dry_run || checked.is_err() {
+            job.print_changes(io, &answer)?;
+            return job.print_end(io, &answer).and(checked);
+        }
+    }
+    job.apply(io).await
+}
+
+pub(super) async fn revert(
+    client: &Client,
+    output: Output,
+    io: &mut Io<'_>,
+    break_glass: bool,
+    by: By,
+) -> Result<(), Failure> {
+    Job {
+        client: client.clone(),
+        output,
+        flags: &AddedFlags::default(),
+        files: Vec::new(),
+        request: signed(client, break_glass, by),
+    }
+    .apply(io)
+    .await
+}
+
+fn signed(client: &Client, break_glass: bool, by: By) -> ChangeConfigRequest {
+    let mut request = ChangeConfigRequest::default();
+    (request.break_glass, request.reason, request.actor) = (
+        break_glass,
+        by.reason.unwrap_or_default(),
+        client.actor(by.actor),
+    );
+    request
+}
+
+impl Job<'_> {
+    async fn apply(mut self, io: &mut Io<'_>) -> Result<(), Failure> {
+        let mut answer = self.ask(io, false).await?;
+        self.print_changes(io, &answer)?;
+        while let Some(open) = answer
+            .rollout
+            .take_if(|one| one.is_open() && !self.flags.no_wait)
+        {
+            let ended = rollout::follow(&mut self.client, io, open).await?;
+            if ended.state() == RolloutState::Superseded
+                && self.is_unchanged(&answer.changes, io).await
+            {
+                writeln!(io.notes, "{}: applying it again", ended.summary)?;
+                answer = self.ask(io, false).await?;
+                continue;
+            }
+            if ended.state() == RolloutState::Done {
+                (answer.applied, answer.revision) = (true, ended.revision);
+            }
+            answer.rollout = Some(ended);
+        }
+        self.print_end(io, &answer)?;
+        answer
+            .rollout
+            .map_or(Ok(()), |ended| rollout::outcome(io, &ended))
+    }
+
+    /// Whether it would still make just these changes, and so undo nothing of a change that came first.
+    async fn is_unchanged(&self, changes: &[String], io: &mut Io<'_>) -> bool {
+        self.ask(io, true)
+            .await
+            .is_ok_and(|now| now.changes == changes)
+    }
+
+    /// Waits while another rollout runs.
+    async fn ask(
+        &self,
+        io: &mut Io<'_>,
+        is_dry_run: bool,
+    ) -> Result<ChangeConfigResponse, Failure> {
+        let (client, until) = (&self.client, tokio::time::Instant::now() + PATIENCE);
+        loop {
+            let (request, mut configs) = (client.request(self.request.clone()), client.configs());
+            let answer = match (is_dry_run, self.files.is_empty()) {
+                (true, _) => configs.check_config(request).await,
+                (false, true) => configs.revert_config(request).await,
+                (false, false) => configs.change_config(request).await,
+            };
+            let status = match answer {
+                Ok(answer) => return Ok(answer.into_inner()),
+                Err(status) if status.code() == Code::Unimplemented => {
+                    return self.ask_older(is_dry_run).await;
+                }
+                Err(status) => status,
+            };
+            let is_busy = status
+                .get_details_error_info()
+                .is_some_and(|info| info.reason == "ROLLOUT_RUNNING");
+            if !is_busy || self.flags.no_wait {
+                return Err(self.failure(&status, is_dry_run));
+            }
+            let waited = tokio::time::timeout_at(until, rollout::wait_for_others(client, io)).await;
+            waited.map_err(|_| client.failure(&status))??;
+        }
+    }
+
+    /// Older control planes take one file, for all agents at once.
+    async fn ask_older(&self, validate_only: bool) -> Result<ChangeConfigResponse, Failure> {
+        let (client, asked) = (&self.client, self.request.clone());
+        let yaml = match (asked.revision, asked.staged) {
+            (0, None | Some(false)) if !self.files.is_empty() => as_one(&self.files)?,
+            (revision @ 1.., None | Some(false)) => read_config(client, revision).await?.yaml,
+            _ => return client.newer(Err(Status::unimplemented(""))),
+        };
+        let mut answer = ChangeConfigResponse::default();
+        answer.file_warnings = file_warnings(&yaml);
+        let request = ApplyConfigRequest {
+            yaml,
+            validate_only,
+            expected_revision: asked.expected_revision,
+            candidate: false,
+            reason: asked.reason,
+            actor: asked.actor,
+            break_glass: asked.break_glass,
+        };
+        let older = client
+            .operator()
+            .apply_config(client.request(request))
+            .await;
+        let older = older
+            .map_err(|status| self.failure(&status, validate_only))?
+            .into_inner();
+        (
+            answer.revision,
+            answer.changes,
+            answer.applied,
+            answer.warnings,
+        ) = (older.revision, older.changes, older.applied, older.warnings);
+        Ok(answer)
+    }
+
+    fn failure(&self, status: &Status, is_dry_run: bool) -> Failure {
+        let mut failure = refusal(&self.client, &self.files, status);
+        if !is_dry_run
+            && let Failure::Unreachable { reason, .. }
+            | Failure::Server {
+                message: reason, ..
+            } = &mut failure
+        {
+            reason.push_str("\nthe outcome is unknown: the file may have been applied. `rampctl config --history` and `rampctl rollout` tell");
+        }
+        failure
+    }
+
+    fn print_changes(&self, io: &mut Io<'_>, answer: &ChangeConfigResponse) -> Result<(), Failure> {
+        if self.output == Output::Table {
+            io.print(&lines(&answer.changes))?;
+        }
+        answer
+            .file_warnings
+            .iter()
+            .chain(&answer.warnings)
+            .try_for_each(|warning| io.warn(warning))
+    }
+
+    fn print_end(&self, io: &mut Io<'_>, answer: &ChangeConfigResponse) -> Result<(), Failure> {
+        let revision = answer.revision;
+        io.answer(self.output, answer, |answer, _| match &answer.rollout {
+            _ if answer.applied => format!("applied: revision {revision} is in force\n"),
+            Some(open) if open.is_open() => format!(
+                "rollout {} has begun: `rampctl rollout wait` follows it\n",
+                open.id
+            ),
+            Some(_) => "not applied\n".to_owned(),
+            None if answer.changes.is_empty() => {
+                format!("nothing changes: revision {revision} stays in force\n")
+            }
+            None => format!("not applied (dry run): revision {revision} stays in force\n"),
+        })
+    }
+}

@@ -1,0 +1,125 @@
+//! Rollouts: showing, following and steering them.
+
+use std::time::{Duration, Instant};
+
+use breaker_core::{rollout::EVERY, text::escape};
+use rampmeter_api::v1::{
+    ControlRolloutRequest, ListRolloutsRequest, ListRolloutsResponse, Rollout, RolloutState,
+};
+
+use super::Io;
+use crate::{
+    cli::{self, Output, Why},
+    client::Client,
+    failure::Failure,
+    view::rollouts,
+};
+
+/// A rollout is followed through a restart of this length.
+const PATIENCE: Duration = Duration::from_secs(60);
+
+pub(super) async fn run(
+    client: &Client,
+    output: Output,
+    io: &mut Io<'_>,
+    action: Option<cli::Rollout>,
+) -> Result<(), Failure> {
+    let asked = |why: Why| {
+        let mut request = ControlRolloutRequest::default();
+        (request.reason, request.actor) = (why.reason, client.actor(why.actor));
+        client.request(request)
+    };
+    let latest = async || {
+        let all = list(client).await?.rollouts;
+        all.iter().find(|one| one.is_open()).or(all.first()).cloned().ok_or_else(|| Failure::NotFound("there has been no rollout: `rollout` in the fleet file, or `rampctl apply --staged`, begins one".to_owned()))
+    };
+    let rollout = match action {
+        None => latest().await?,
+        Some(cli::Rollout::List) => return io.answer(output, &list(client).await?, rollouts::list),
+        Some(cli::Rollout::Wait) => {
+            let mut ended = follow(&mut client.clone(), io, latest().await?).await?;
+            io.answer(output, &ended, rollouts::one)?;
+            ended.notes.clear();
+            return outcome(io, &ended);
+        }
+        Some(cli::Rollout::Pause(why)) => {
+            client.newer(client.rollouts().pause_rollout(asked(why)).await)?
+        }
+        Some(cli::Rollout::Resume(why)) => {
+            client.newer(client.rollouts().resume_rollout(asked(why)).await)?
+        }
+        Some(cli::Rollout::Promote(why)) => {
+            client.newer(client.rollouts().promote_rollout(asked(why)).await)?
+        }
+        Some(cli::Rollout::Abort(why)) => {
+            client.newer(client.rollouts().abort_rollout(asked(why)).await)?
+        }
+    };
+    io.answer(output, &rollout, rollouts::one)
+}
+
+async fn list(client: &Client) -> Result<ListRolloutsResponse, Failure> {
+    client.newer(
+        client
+            .rollouts()
+            .list_rollouts(client.request(ListRolloutsRequest::default()))
+            .await,
+    )
+}
+
+/// Prints its progress until it ends, also through another replica.
+pub(super) async fn follow(
+    client: &mut Client,
+    io: &mut Io<'_>,
+    mut rollout: Rollout,
+) -> Result<Rollout, Failure> {
+    let (mut said, mut heard) = (String::new(), Instant::now());
+    while rollout.is_open() {
+        if said != rollout.summary {
+            writeln!(io.notes, "{}", escape(&rollout.summary))?;
+            said.clone_from(&rollout.summary);
+        }
+        tokio::time::sleep(EVERY / 2).await;
+        let listed = list(client).await.unwrap_or_default().rollouts;
+        if let Some(now) = listed.into_iter().find(|one| one.id == rollout.id) {
+            (rollout, heard) = (now, Instant::now());
+        } else if heard.elapsed() > PATIENCE {
+            return Err(Failure::Unreachable {
+                address: client.hosts().join(","),
+                reason: format!(
+                    "the outcome of rollout {} is unknown: `rampctl rollout list` tells",
+                    rollout.id
+                ),
+            });
+        } else if let Ok(other) = client.again().await {
+            *client = other;
+        }
+    }
+    Ok(rollout)
+}
+
+pub(super) async fn wait_for_others(client: &Client, io: &mut Io<'_>) -> Result<(), Failure> {
+    if let Some(other) = list(client)
+        .await?
+        .rollouts
+        .into_iter()
+        .find(Rollout::is_open)
+    {
+        writeln!(
+            io.notes,
+            "waiting for rollout {} from {}",
+            other.id,
+            escape(&other.source)
+        )?;
+        follow(&mut client.clone(), io, other).await?;
+    }
+    Ok(())
+}
+
+/// Fails if it has ended without its file in force.
+pub(super) fn outcome(io: &mut Io<'_>, rollout: &Rollout) -> Result<(), Failure> {
+    match rollout.is_open() || rollout.state() == RolloutState::Done {
+        true => rollout.notes.iter().try_for_each(|note| io.warn(note)),
+        false => Err(Failure::NotPassed(rollout.summary.clone())),
+    }
+}

@@ -1,0 +1,151 @@
+//! `rampctl validate`: checks files without a control plane.
+
+use std::{collections::BTreeSet, path::PathBuf};
+
+use breaker_core::text::{escape, escape_json};
+use fleet_config::{
+    ConfigErrors, HostConfig,
+    files::{File, Files},
+    model::Fleet,
+};
+use identity::{
+    expiry::Expiry,
+    jwt::{KeySource, Keys},
+};
+use serde_json::{Value, json};
+
+use super::{Io, config::read_files};
+use crate::{cli::Output, failure::Failure};
+
+/// Begins the warnings that `--strict` lets pass: a CI job has no secrets of agents.
+const HERE: &str = "on this machine";
+
+/// The kind of a file, and its warnings.
+type Checked = Result<(&'static str, Vec<String>), ConfigErrors>;
+
+/// Checks each file or folder by itself.
+pub(super) fn run(
+    output: Output,
+    io: &mut Io<'_>,
+    paths: &[PathBuf],
+    strict: bool,
+) -> Result<(), Failure> {
+    let (mut wrong, mut warned, mut results) = (Vec::new(), 0, Vec::new());
+    for path in paths {
+        let (name, checked) = (path.to_string_lossy(), check(&read_files(path)?));
+        results.push(as_json(&name, &checked));
+        match checked {
+            Err(errors) => wrong.push(errors.to_string()),
+            Ok((kind, warnings)) => {
+                warned += warnings
+                    .iter()
+                    .filter(|warning| !warning.starts_with(HERE))
+                    .count();
+                if output == Output::Table {
+                    io.print(&format!(
+                        "{}: a valid {kind} {}\n",
+                        escape(&name),
+                        if path.is_dir() { "folder" } else { "file" }
+                    ))?;
+                    warnings.iter().try_for_each(|warning| io.warn(warning))?;
+                }
+            }
+        }
+    }
+    if output == Output::Json {
+        io.print(&escape_json(&format!(
+            "{:#}\n",
+            json!({"valid": wrong.is_empty(), "files": results})
+        )))?;
+    }
+    match wrong.is_empty() {
+        true => check_warnings(strict, warned),
+        false => Err(Failure::Refused(format!(
+            "the file is wrong\n{}",
+            wrong.join("\n")
+        ))),
+    }
+}
+
+pub(super) fn check_warnings(strict: bool, warnings: usize) -> Result<(), Failure> {
+    match strict && warnings > 0 {
+        true => Err(Failure::NotPassed(format!(
+            "--strict: {}",
+            crate::words::count(warnings as u32, "warning")
+        ))),
+        false => Ok(()),
+    }
+}
+
+fn as_json(name: &str, checked: &Checked) -> Value {
+    let errors = checked
+        .as_ref()
+        .err()
+        .into_iter()
+        .flat_map(ConfigErrors::with_files);
+    let errors = Vec::from_iter(errors.map(|(file, error)| json!({"file": file, "line": error.line, "key": error.key, "message": error.message})));
+    let (kind, warnings) = checked.clone().ok().unzip();
+    json!({"name": name, "kind": kind, "errors": errors, "warnings": warnings.unwrap_or_default()})
+}
+
+fn check(files: &[File]) -> Checked {
+    let parsed = Files::parse(files)?;
+    let kind = if parsed.teams().is_some() {
+        "team"
+    } else {
+        "fleet"
+    };
+    let (of_fleet, file) = match (parsed.check(), files) {
+        (Ok(fleet), _) => return Ok((kind, [unreadable_files(&fleet), fleet.warnings].concat())),
+        (Err(_), [file]) if file.text.trim().is_empty() => {
+            return Err(ConfigErrors::of(&file.name, "the file is empty".to_owned()));
+        }
+        (Err(errors), [file]) => (errors, file),
+        (Err(errors), _) => return Err(errors),
+    };
+    match HostConfig::parse(&file.text, &file.name) {
+        Ok(config) => Ok((
+            "host",
+            [invalid_certificates(&config), config.warnings].concat(),
+        )),
+        // A key that only fleet files have makes it a fleet file.
+        Err(of_host) => match of_host.errors().iter().any(|e| is_of_fleet(&e.key)) {
+            true => Err(of_fleet),
+            false => Err(of_host),
+        },
+    }
+}
+
+/// Files that agents need and this machine cannot read.
+fn unreadable_files(fleet: &Fleet) -> Vec<String> {
+    let values = fleet.value_files().into_iter();
+    let values = values.filter_map(|path| fleet_config::read_value(path).err());
+    let checks = fleet.filters().flat_map(|filters| &filters.access);
+    let keys =
+        BTreeSet::from_iter(checks.filter_map(|access| access.jwt.as_ref()?.jwks_file.clone()));
+    let keys = keys
+        .into_iter()
+        .filter_map(|path| Keys::new(KeySource::File(path)).problem());
+    let warning =
+        |why| format!("{HERE}, {why}; an agent that lacks it answers 503 where it is needed");
+    values.chain(keys).map(warning).collect()
+}
+
+/// Listeners' certificates that are not valid now, as far as their files are on this machine.
+fn invalid_certificates(config: &HostConfig) -> Vec<String> {
+    let listeners = config.listeners.iter().flat_map(|listener| &listener.tls);
+    let files = listeners
+        .flat_map(|tls| &tls.certificates)
+        .map(|pair| &pair.cert_file);
+    files
+        .filter_map(|file| {
+            Expiry::of_chain(file, &std::fs::read(file).ok()?)?
+                .check()
+                .err()
+        })
+        .collect()
+}
+
+fn is_of_fleet(key: &str) -> bool {
+    ["pops", "defaults", "services", "owner", "owners", "rollout"].contains(&key)
+}

@@ -1,0 +1,87 @@
+//! Rollouts.
+
+use breaker_core::text::escape;
+use rampmeter_api::v1::{ListRolloutsResponse, Rollout};
+
+use crate::{style::Word, table::Table, view::Eye, words};
+
+pub(crate) fn list(all: &ListRolloutsResponse, eye: Eye) -> String {
+    let mut table = Table::new(&["ID", "STATE", "BEGAN (UTC)", "FROM", "WHY"]);
+    for one in &all.rollouts {
+        let state = one
+            .state()
+            .as_str_name()
+            .trim_start_matches("ROLLOUT_STATE_");
+        table.row(
+            [
+                &one.id,
+                state,
+                &words::clock(one.start_time),
+                &one.source,
+                &one.reason,
+            ]
+            .map(Word::plain),
+        );
+    }
+    table.render(eye.colour)
+}
+
+pub(crate) fn one(rollout: &Rollout, eye: Eye) -> String {
+    let mut facts = Table::plain();
+    let mut fact = |name: &str, text: &str| facts.row([name, text].map(Word::plain));
+    fact("changes", &rollout.changes);
+    fact(
+        "began",
+        &format!(
+            "{} UTC, from {}",
+            words::clock(rollout.start_time),
+            rollout.source
+        ),
+    );
+    if rollout.is_open() {
+        fact(
+            "stage",
+            &format!(
+                "{} of {}",
+                words::ago(rollout.stage_start_time, eye.now),
+                words::wire_duration(rollout.stage_time)
+            ),
+        );
+    }
+    rollout.notes.iter().for_each(|note| fact("note", note));
+    let mut sides = Table::new(&[
+        "AGENTS", "REQUESTS", "FAILED", "REFUSED", "NO ROUTE", "4XX", "SLOW",
+    ]);
+    for (name, counts) in [
+        ("with the file", rollout.staged),
+        ("others", rollout.others),
+    ] {
+        let of = counts.unwrap_or_default();
+        let [failed, refused, unrouted, errors, slow] = [
+            of.failed,
+            of.refused,
+            of.unrouted,
+            of.client_errors,
+            of.slow,
+        ]
+        .map(|count| words::percent((count / of.requests.max(1.0)).into()));
+        sides.row(
+            [
+                name.to_owned(),
+                of.requests.round().to_string(),
+                failed,
+                refused,
+                unrouted,
+                errors,
+                slow,
+            ]
+            .map(Word::from),
+        );
+    }
+    format!(
+        "{}\n\n{}\n{}",
+        escape(&rollout.summary),
+        facts.render(eye.colour),
+        sides.render(eye.colour)
+    )
+}

@@ -1,0 +1,323 @@
+//! A wrong fleet file reaches few callers, and a right one all.
+
+use std::{
+    fs,
+    time::{Duration, Instant},
+};
+
+use e2e::{Fleet, FleetFile, RedisServer, alone, eventually, settled};
+use rampmeter_demo::{
+    backend::{Behaviour, ScriptedBackend},
+    load::{Answered, Running},
+};
+use serde_json::{Value, json};
+use test_support::until;
+
+const WITHIN: Duration = Duration::from_secs(60);
+
+struct Site {
+    fleet: Fleet,
+    file: Value,
+    load: Running,
+    _backends: [ScriptedBackend; 2],
+}
+
+impl Site {
+    /// `pay` has all callers; `flags` answers 404.
+    async fn start(pops: usize, agents_per_pop: usize, redis: Option<&RedisServer>) -> Self {
+        let (pay, flags) = (
+            ScriptedBackend::local("pay").await.expect("a port"),
+            ScriptedBackend::local("flags").await.expect("a port"),
+        );
+        pay.behave(Behaviour::workers(100, Duration::from_millis(10)));
+        flags.behave(Behaviour::status(404));
+        let file = FleetFile::new(pops, &["r"])
+            .service("pay", &[("r", pay.address())])
+            .service("flags", &[("r", flags.address())]);
+        let (replicas, store) = redis.map_or((1, "memory".to_owned()), |redis| (2, redis.url()));
+        let fleet = Fleet::start_with(&file, agents_per_pop, replicas, &store)
+            .await
+            .expect("it starts");
+        let load = fleet.load("pay", 10.0 * fleet.agents.len() as f64).start();
+        until("there is a time before", || {
+            pay.receipts().count() as usize > 40 * fleet.agents.len()
+        })
+        .await;
+        let mut file: Value = file.text().parse().expect("JSON");
+        file["rollout"] = json!({"stage_time": "30s"});
+        Self {
+            fleet,
+            file,
+            load,
+            _backends: [pay, flags],
+        }
+    }
+
+    /// The file with another value at a path.
+    fn with(&self, path: &str, value: Value) -> String {
+        let mut file = self.file.clone();
+        *path.split('.').fold(&mut file, |at, key| &mut at[key]) = value;
+        file.to_string()
+    }
+
+    /// Its exit code, and all that it printed.
+    async fn rampctl(&self, arguments: &str) -> (i32, String) {
+        let mut command =
+            tokio::process::Command::new(e2e::binary("rampctl").expect("it is built"));
+        command
+            .args(["--control-plane", &self.fleet.urls(0)])
+            .args(arguments.split(' '));
+        let output = command.output().await.expect(arguments);
+        (
+            output.status.code().expect("it exits"),
+            String::from_utf8([output.stdout, output.stderr].concat()).expect("text"),
+        )
+    }
+
+    async fn apply(&self, text: &str, flags: &str) -> (i32, String) {
+        let path = self.fleet.file.with_file_name("next.yaml");
+        fs::write(&path, text).expect("written");
+        self.rampctl(&format!("apply {}{flags}", path.display()))
+            .await
+    }
+
+    async fn until_says(&self, arguments: &str, words: &str) {
+        eventually(words, WITHIN, async || {
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            settled(self.rampctl(arguments).await.1.contains(words))
+        })
+        .await;
+    }
+
+    /// Returns the agents that serve by a rollout's file, once they are so many.
+    async fn until_staged(&self, count: usize) -> Vec<String> {
+        eventually("so many agents have the file", WITHIN, async || {
+            let mut staged = Vec::new();
+            for agent in &self.fleet.agents {
+                staged.extend(
+                    agent.state().await.ok()?["config"]["rollout"]
+                        .as_str()
+                        .map(|_| agent.start.id.clone()),
+                );
+            }
+            (staged.len() == count).then_some(staged)
+        })
+        .await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn twenty_gateways_take_back_four_wrong_files_that_hurt_only_one() {
+    let (_alone, redis) = (alone().await, RedisServer::start(&[]));
+    let site = Site::start(4, 5, Some(&redis)).await;
+    for (path, value, warning, why) in [
+        (
+            "services.flags.routes",
+            json!([{"hosts": ["127.0.0.1"], "path_prefix": "/"}]),
+            "would go to flags",
+            "for pay got a 4xx",
+        ),
+        (
+            "services.pay.routes",
+            json!([{"path_prefix": "/pa"}]),
+            "would find no route",
+            "for pay found no route",
+        ),
+        (
+            "defaults.timeouts.total",
+            json!("1ms"),
+            "would get a time-out of 1ms",
+            "for pay failed",
+        ),
+        (
+            "services.pay.backends.r.endpoints",
+            json!(["http://127.0.0.1:1"]),
+            "",
+            "for pay failed",
+        ),
+    ] {
+        let began = Instant::now();
+        let (code, said) = site.apply(&site.with(path, value), "").await;
+        assert!(
+            code == 6
+                && said.contains(warning)
+                && said.contains(why)
+                && said.contains("taken back in stage 1"),
+            "{said}"
+        );
+        site.until_staged(0).await;
+        let (took, all) = (began.elapsed(), site.load.since(began));
+        let hurt = Vec::from_iter(
+            all.iter()
+                .filter(|one| one.answered != Answered::Status(200)),
+        );
+        println!(
+            "{said}after {took:?}; {} of {} requests were hurt",
+            hurt.len(),
+            all.len()
+        );
+        assert!(
+            hurt.iter().all(|one| one.target == hurt[0].target),
+            "{hurt:?}"
+        );
+    }
+    let (_, events) = site.rampctl("events").await;
+    assert!(
+        events.contains("was taken back") && !events.contains("OPEN"),
+        "{events}"
+    );
+    let metrics = e2e::get(site.fleet.control_planes[0].http, "/metrics")
+        .await
+        .unwrap();
+    assert!(
+        metrics
+            .body
+            .contains("rampmeter_control_rollout_taken_back{")
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_paused_rollout_survives_its_replica_and_an_emptied_store_and_then_reaches_all() {
+    let mut redis = RedisServer::start(&[]);
+    let mut site = Site::start(2, 2, Some(&redis)).await;
+    site.file["rollout"]["stage_time"] = "5s".into();
+    assert_eq!(
+        site.apply(
+            &site.with("services.pay.request_id", true.into()),
+            " --no-wait"
+        )
+        .await
+        .0,
+        0
+    );
+    site.until_staged(1).await;
+    assert_eq!(site.rampctl("rollout pause --reason lunch").await.0, 0);
+    assert_eq!(
+        site.apply(&site.with("defaults.gzip", true.into()), " --no-wait")
+            .await
+            .0,
+        5
+    );
+    // `rampctl` asks the other replica from here on.
+    site.fleet.control_planes.reverse();
+    site.until_says("rollout", "is paused in stage 1 of 2")
+        .await;
+    site.fleet.control_planes[1].process.kill();
+    redis.restart();
+    site.until_staged(1).await;
+    assert_eq!(site.rampctl("rollout resume --reason back").await.0, 0);
+    let (code, said) = site.rampctl("rollout wait").await;
+    assert!(
+        code == 0 && said.contains("stage 2 of 2") && said.contains("in force as revision 2"),
+        "{said}"
+    );
+    for agent in &site.fleet.agents {
+        eventually("it has the file", WITHIN, async || {
+            settled(
+                !agent
+                    .get("/pay")
+                    .await
+                    .ok()?
+                    .header("x-request-id")
+                    .is_empty(),
+            )
+        })
+        .await;
+    }
+    assert!(site.load.stop().await.iter().all(|one| one.is_served()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watched_file_that_was_taken_back_is_not_applied_by_a_restart_without_a_store() {
+    let mut site = Site::start(1, 1, None).await;
+    fs::write(
+        &site.fleet.file,
+        site.with("services.pay.routes", json!([{"path_prefix": "/pa"}])),
+    )
+    .unwrap();
+    site.until_says("status", "is not in force, as its rollout")
+        .await;
+    // By then the agent has its backup, too.
+    let (began, load) = (Instant::now(), &site.load);
+    until("callers are served", || {
+        load.since(began)
+            .iter()
+            .filter(|one| one.is_served())
+            .count()
+            > 10
+    })
+    .await;
+    let restarted = Instant::now();
+    site.fleet.control_planes[0].restart().await.unwrap();
+    site.until_says("status", "is not in force, as its rollout")
+        .await;
+    site.file["rollout"]["stage_time"] = "3s".into();
+    fs::write(&site.fleet.file, site.with("defaults.gzip", true.into())).unwrap();
+    site.until_says("rollout", "not proven (too little traffic): flags")
+        .await;
+    assert!(site.load.since(restarted).iter().all(|one| one.is_served()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_file_is_taken_back_if_its_agent_rejects_it_or_dies_or_nobody_calls() {
+    let mut site = Site::start(1, 2, None).await;
+    let (code, said) = site
+        .apply(
+            &site.with(
+                "services.flags.request_headers.set.x-key.file",
+                "/no/such/key".into(),
+            ),
+            "",
+        )
+        .await;
+    assert!(
+        code == 6 && said.contains("rejects it: /no/such/key"),
+        "{said}"
+    );
+    site.apply(&site.with("defaults.gzip", true.into()), " --no-wait")
+        .await;
+    let staged = site.until_staged(1).await;
+    site.fleet.agent(&staged[0]).process.kill();
+    site.until_says("rollout", "1 of 1 agents vanished").await;
+    site.file["rollout"]["stage_time"] = "3s".into();
+    let (code, said) = site
+        .apply(&site.with("services.flags.gzip", true.into()), "")
+        .await;
+    assert!(
+        code == 6 && said.contains("too little traffic to judge it, 0 of 20"),
+        "{said}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_an_urgent_change_breaks_is_shown_and_reverted() {
+    let site = Site::start(1, 2, None).await;
+    let (code, said) = site
+        .apply(&site.with("services.pay.quota.rate", 1.into()), " --strict")
+        .await;
+    assert!(
+        code == 6 && said.contains("its quota is 1") && said.contains("not applied"),
+        "{said}"
+    );
+    for (path, value, shown) in [
+        (
+            "services.pay.routes",
+            json!([{"path_prefix": "/pa"}]),
+            "have no route and get 404, such as 127.0.0.1/pay",
+        ),
+        ("defaults.timeouts.total", json!("1ms"), "after revision 4"),
+    ] {
+        assert_eq!(
+            site.apply(&site.with(path, value), " --skip-stages")
+                .await
+                .0,
+            0
+        );
+        site.until_says("status", shown).await;
+        assert_eq!(site.rampctl("revert").await.0, 0);
+        eventually("callers are served", WITHIN, async || {
+            settled(site.fleet.agents[0].get("/pay").await.ok()?.status == 200)
+        })
+        .await;
+    }
+}
