@@ -101,7 +101,7 @@ impl Ingest {
         }
         for (unknown, cut) in [(intake.unknown, intake.cut), (taken.unknown, taken.cut)] {
             metrics.unknown_backends.add(unknown.count);
-            self.log_unknown(session, unknown.first);
+            self.log_unknown(plane, session, unknown.first);
             self.count_cuts(plane, session, &cut);
         }
         self.count_cuts(plane, session, &quotas);
@@ -132,7 +132,7 @@ impl Ingest {
         let known = |name: &BackendName| fleet.config.backend(name).is_some();
         let diversions = &plane.figures.diversions;
         let intake = diversions.record(&who.agent, &who.pop, report, known, now);
-        self.log_unknown(session, intake.unknown.first);
+        self.log_unknown(plane, session, intake.unknown.first);
         self.count_cuts(plane, session, &intake.cut);
     }
 
@@ -146,8 +146,13 @@ impl Ingest {
         }
     }
 
-    fn log_unknown(&mut self, session: &Session, name: String) {
-        if name.is_empty() || self.logged.len() >= NAMED_IN_LOG || self.logged.contains(&name) {
+    fn log_unknown(&mut self, plane: &Plane, session: &Session, name: String) {
+        // Agents that try a file report its new services.
+        if name.is_empty()
+            || self.logged.len() >= NAMED_IN_LOG
+            || self.logged.contains(&name)
+            || plane.rollouts.has_stage()
+        {
             return;
         }
         tracing::warn!(

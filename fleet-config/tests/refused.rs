@@ -244,7 +244,7 @@ fn upgrades_that_a_backend_of_http_2_may_not_understand_are_warned_of() {
     for fine in [
         with("    protocol: http2"),
         with("    upgrades: [websocket]"),
-        with(both).replace("http://", "https://"),
+        with(both).replace("http://10.0.0.1:80", "https://10.0.0.1"),
     ] {
         assert_eq!(warnings(&fine), "", "{fine}");
     }

@@ -197,7 +197,7 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
         ),
         (
             "admitted",
-            "Of those, requests that the quota let through, per second.",
+            "Requests that the quota let through, per second.",
             |q| sum(q.own.values()).admitted,
         ),
         (

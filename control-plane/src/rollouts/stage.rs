@@ -71,6 +71,10 @@ impl Rollouts {
         self.stage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(crate) fn has_stage(&self) -> bool {
+        self.lock().is_some()
+    }
+
     /// Brings agents in line with the journal. One that is done goes on until its revision has arrived here.
     pub(super) fn follow(&self, plane: &Plane) {
         let (mut stage, Some(live)) = (self.lock(), plane.fleet()) else {
