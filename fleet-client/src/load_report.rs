@@ -23,9 +23,9 @@ const FORMAT: HeaderName = HeaderName::from_static("endpoint-load-metrics-format
 const MICRO: f64 = 1e6;
 const MOST: f64 = 1e6;
 
-/// Asks for a report: vLLM and Triton send none otherwise.
+/// Asks for a report: vLLM and Triton send none otherwise. Triton knows the format only in lower case.
 pub fn ask(request: &mut HeaderMap) {
-    request.insert(FORMAT, HeaderValue::from_static("TEXT"));
+    request.insert(FORMAT, HeaderValue::from_static("text"));
 }
 
 /// One backend's load reports since the control side last took them.
@@ -52,7 +52,14 @@ impl ReportedLoad {
             let value = fields.remove(name)?;
             let text = value.to_str().ok()?;
             let (format, text) = format.map(|f| (f, text)).or_else(|| text.split_once(' '))?;
-            parse(format, text.trim(), metric)
+            let read = |metric| parse(format, text.trim(), metric);
+            match read(metric) {
+                // As gRPC's own balancers do: many servers set only that.
+                unset @ (None | Some(0.0)) if **metric == "application_utilization" => {
+                    read("cpu_utilization").or(unset)
+                }
+                load => load,
+            }
         };
         let found = [
             take(METRICS, None),
@@ -158,6 +165,7 @@ mod tests {
         ] {
             let read = |metric| load(Some(metric), name.clone(), value);
             assert_eq!(read("cpu_utilization"), (Some(0.5), 0), "{value}");
+            assert_eq!(read("application_utilization"), (Some(0.5), 0), "{value}");
             assert_eq!(read("named_metrics.waiting"), (Some(8.0), 0), "{value}");
             assert_eq!(read("named_metrics.other"), (None, 0), "{value}");
         }

@@ -123,6 +123,7 @@ impl Resolver {
                     .iter()
                     .map(|(host, port)| self.addresses(host, *port)),
             );
+            let mut failures = Vec::new();
             for looked_up in stream::iter(lookups)
                 .buffered(AT_A_TIME)
                 .collect::<Vec<_>>()
@@ -131,8 +132,14 @@ impl Resolver {
                 match looked_up {
                     Ok(target) => answer.add(target),
                     Err(why @ LookupError::NoSuchName(_)) => missing = Some(why),
-                    Err(why) => return Err(why),
+                    Err(why) => failures.push(why),
                 }
+            }
+            // A failing server must not leave all requests to a few targets.
+            if (answer.addresses.is_empty() || 2 * failures.len() > group.len())
+                && let Some(why) = failures.pop()
+            {
+                return Err(why);
             }
             if !answer.addresses.is_empty() {
                 return Ok(answer);

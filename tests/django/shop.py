@@ -12,7 +12,8 @@ from django.views.decorators.csrf import csrf_exempt
 address, database = sys.argv[1:]
 settings.configure(
     SECRET_KEY="of this test",
-    ALLOWED_HOSTS=["*"],
+    ALLOWED_HOSTS=["shop.example.com"],
+    USE_X_FORWARDED_HOST=True,
     ROOT_URLCONF=__name__,
     SECURE_PROXY_SSL_HEADER=("HTTP_X_FORWARDED_PROTO", "https"),
     STATIC_URL="/static/",

@@ -175,9 +175,8 @@ impl Quota {
         let (rate, alone) = (self.granted(bucket, now), self.alone.get());
         let taken = bucket.take(rate.unwrap_or(alone), &self.settings, now);
         // A small part grows with its caller's next requests.
-        let longest = rate.map_or(NEVER, |_| {
-            PART_LASTS.max(Duration::from_nanos(nanos(self.settings.rate.recip())))
-        });
+        let one_request = Duration::from_nanos(nanos(self.settings.rate.recip()));
+        let longest = rate.map_or(NEVER, |_| PART_LASTS).max(one_request);
         taken.map_err(|wait| wait.min(longest))?;
         let admitted = (bucket.admitted.fetch_add(1, Relaxed) + 1) as f64;
         let busy = alone
@@ -302,7 +301,7 @@ impl Bucket {
         });
         taken.map(|_| ()).map_err(|full_at| {
             let next = full_at.max(now).saturating_add(one);
-            Duration::from_nanos(next - latest).min(NEVER)
+            Duration::from_nanos(next - latest)
         })
     }
 
@@ -364,6 +363,13 @@ mod tests {
             until,
             alone,
         }
+    }
+
+    #[test]
+    fn a_slow_quota_names_its_whole_wait() {
+        let quota = quota(0.005, 1, false);
+        assert_eq!(quota.take(None, SECOND), Ok(()));
+        assert_eq!(quota.take(None, 21 * SECOND), Err(Duration::from_secs(180)));
     }
 
     #[test]

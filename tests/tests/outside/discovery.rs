@@ -93,7 +93,9 @@ async fn srv_records_of_the_lowest_priority_are_used_and_kept_while_dns_is_away(
                 pod.address().port()
             )
         };
-        "--host-record=pod.test,127.0.0.1".to_owned()
+        // dnsmasq refuses the first target's name.
+        "--srv-host=_http._tcp.s.test,pod.invalid-zone,1,0 --host-record=pod.test,127.0.0.1"
+            .to_owned()
             + &String::from_iter([a, b].into_iter().zip(priorities).map(record))
     };
     let dns = dnsmasq(&site, port, "").await;

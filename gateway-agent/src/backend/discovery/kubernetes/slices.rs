@@ -123,7 +123,8 @@ impl Slices {
         let Some(mut slices) = ["IPv4", "IPv6"]
             .into_iter()
             .map(of_family)
-            .find(|all| !all.is_empty())
+            .filter(|all| !all.is_empty())
+            .min_by_key(|all| all.iter().all(|slice| slice.pods().next().is_none()))
         else {
             return Finding::Unusable(
                 "it has no EndpointSlice: check its name and namespace".to_owned(),
