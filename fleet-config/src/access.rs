@@ -60,6 +60,12 @@ pub struct Jwt {
     pub issuer: String,
     /// Among their `aud`.
     pub audience: String,
+    /// Further issuers that sign with the same keys.
+    pub other_issuers: Vec<String>,
+    /// Further audiences; a token needs one of all.
+    pub other_audiences: Vec<String>,
+    /// The claim that has the audience; `None`: `aud`.
+    pub audience_claim: Option<String>,
     /// The file with the issuer's public keys.
     pub jwks_file: Option<PathBuf>,
     /// Or their URL. Without both, the issuer is asked by OpenID Connect.
@@ -97,9 +103,14 @@ impl Access {
         let jwt = self.jwt.as_ref().map(|jwt| {
             let claims = jwt.claims_to_headers.iter();
             let claims = branch(claims.map(|(claim, name)| (claim, leaf(name))));
+            let all = |first: &String, others: &[String]| match others {
+                [] => leaf(first),
+                _ => leaf(list(&[std::slice::from_ref(first), others].concat())),
+            };
             given([
-                ("issuer", Some(leaf(&jwt.issuer))),
-                ("audience", Some(leaf(&jwt.audience))),
+                ("issuer", Some(all(&jwt.issuer, &jwt.other_issuers))),
+                ("audience", Some(all(&jwt.audience, &jwt.other_audiences))),
+                ("audience_claim", jwt.audience_claim.as_ref().map(leaf)),
                 ("jwks_file", path(&jwt.jwks_file)),
                 ("jwks_url", jwt.jwks_url.as_ref().map(leaf)),
                 ("ca_file", path(&jwt.ca_file)),
@@ -199,30 +210,50 @@ fn jwt(at: &At<'_>) -> Option<Jwt> {
     let (errors, jwks_file) = (at.report.count(), fields.optional("jwks_file", file));
     let jwks_url = fields.optional("jwks_url", url_of_keys);
     let is_discovered = jwks_file.is_none() && jwks_url.is_none() && at.report.count() == errors;
-    let issuer =
-        fields.required(
-            "issuer",
-            "issuer: https://id.example.com",
-            |at| match is_discovered {
-                true => url_of_keys(at),
-                false => text(at),
-            },
-        );
-    let audience = fields.required("audience", "audience: payments", text);
+    let issuers = fields.required("issuer", "issuer: https://id.example.com", |at| {
+        one_or_more(at, |at| {
+            if is_discovered {
+                url_of_keys(at)
+            } else {
+                text(at)
+            }
+        })
+    });
+    let audiences = fields.required("audience", "audience: payments", |at| one_or_more(at, text));
+    let audience_claim = fields.optional("audience_claim", text);
     let ca_file = fields.optional("ca_file", file);
     let claims_to_headers = fields.optional("claims_to_headers", claims);
     fields.finish();
     if jwks_file.is_some() && jwks_url.is_some() {
         at.error("jwks_file and jwks_url are both given: use one of them");
     }
+    let ((issuer, other_issuers), (audience, other_audiences)) = (issuers?, audiences?);
     Some(Jwt {
-        issuer: issuer?,
-        audience: audience?,
+        issuer,
+        audience,
+        other_issuers,
+        other_audiences,
+        audience_claim,
         jwks_file,
         jwks_url,
         ca_file,
         claims_to_headers: claims_to_headers.unwrap_or_default(),
     })
+}
+
+/// A value, or the first and the others of a list.
+fn one_or_more(
+    at: &At<'_>,
+    item: impl Fn(&At<'_>) -> Option<String>,
+) -> Option<(String, Vec<String>)> {
+    let Value::List(written) = at.value else {
+        return Some((item(at)?, Vec::new()));
+    };
+    if written.is_empty() {
+        at.error("the list is empty: give at least one");
+    }
+    let mut all = values::items(at, item)?.into_iter();
+    Some((all.next()?, all.collect()))
 }
 
 fn claims(at: &At<'_>) -> Option<Vec<(String, String)>> {

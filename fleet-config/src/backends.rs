@@ -49,6 +49,11 @@ fn backend(at: &At<'_>, name: BackendName) -> Option<Backend> {
     backend.capacity_rps = fields.optional("capacity_rps", positive_number(1e9));
     backend.host_header = fields.optional("host_header", host_header);
     fields.read("path", &mut backend.path, path_in_front);
+    fields.read(
+        "request_headers",
+        &mut backend.request_headers,
+        crate::headers::read,
+    );
     backend.read_discovery(&mut fields);
     fields.finish();
     if backend.capacity_rps.is_some() && backend.capacity_rps_per_endpoint.is_some() {

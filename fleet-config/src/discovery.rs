@@ -43,6 +43,8 @@ impl fmt::Display for KubernetesService {
     }
 }
 
+const SCHEMES: [(&str, Scheme); 2] = [("http", Scheme::Http), ("https", Scheme::Https)];
+
 impl Backend {
     /// Call it once its endpoints are read.
     pub(crate) fn read_discovery(&mut self, fields: &mut Fields<'_>) {
@@ -56,6 +58,11 @@ impl Backend {
             .is_some_and(|name| name.starts_with("_https."))
         {
             self.srv_scheme = Scheme::Https;
+        }
+        if fields.read("scheme", &mut self.srv_scheme, one_of(&SCHEMES)) && self.srv.is_none() {
+            fields
+                .at
+                .error("scheme is for the targets of srv: endpoints and kubernetes have their own");
         }
         fields.read("envoy_weights", &mut self.envoy_weights, envoy_weights);
         fields.read("envoy_clusters", &mut self.envoy_clusters, |at| {
@@ -131,8 +138,7 @@ fn kubernetes(at: &At<'_>) -> Option<KubernetesService> {
         ),
         _ => count(1..=65_535)(at).map(|number| number.to_string()),
     });
-    let schemes = [("http", Scheme::Http), ("https", Scheme::Https)];
-    let scheme = fields.optional("scheme", one_of(&schemes));
+    let scheme = fields.optional("scheme", one_of(&SCHEMES));
     fields.finish();
     let (namespace, name) = service?;
     Some(KubernetesService {
@@ -152,9 +158,6 @@ fn srv(at: &At<'_>) -> Option<String> {
     let name = at.text()?.to_ascii_lowercase();
     match is_host(&name) {
         true => Some(name),
-        false => at.refuse(
-            "a DNS name",
-            "use one such as _http._tcp.payments.service.consul",
-        ),
+        false => at.refuse("a DNS name", "use one such as payments.service.consul"),
     }
 }

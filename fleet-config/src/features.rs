@@ -23,7 +23,7 @@ pub const LEVEL: usize = 6;
 const EDGE_LEVEL: usize = 4;
 
 /// Each feature with its level.
-const FEATURES: [(&str, usize); 20] = [
+const FEATURES: [(&str, usize); 23] = [
     ("access", EDGE_LEVEL),
     ("cookie_affinity", EDGE_LEVEL),
     ("cors", EDGE_LEVEL),
@@ -31,10 +31,12 @@ const FEATURES: [(&str, usize); 20] = [
     ("discovery", EDGE_LEVEL),
     (ENDPOINT_DRAIN, 3),
     ("fleet_concurrency", 2),
+    (JWT_LISTS, 6),
     ("latency_target", 1),
     ("load_report", 2),
     ("quota_by_address", 2),
     ("redirect", EDGE_LEVEL),
+    ("region_headers", 6),
     ("repeatable", 5),
     ("request_headers", EDGE_LEVEL),
     ("response_headers", EDGE_LEVEL),
@@ -43,6 +45,7 @@ const FEATURES: [(&str, usize); 20] = [
     ("route_patterns", EDGE_LEVEL),
     ("route_timeouts", EDGE_LEVEL),
     (SPLIT, EDGE_LEVEL),
+    ("srv_scheme", 6),
     ("wait_for_endpoint", 1),
 ];
 
@@ -54,6 +57,9 @@ pub const SPLIT: &str = "split";
 
 /// Gateways with this feature take part in the stages of a rollout.
 pub const ROLLOUT: &str = "rollout";
+
+/// Several issuers or audiences, and `audience_claim`.
+const JWT_LISTS: &str = "jwt_lists";
 
 /// Stands between an agent's version and its level. Control planes of all versions pass a version on.
 const IN_VERSION: &str = "+features.";
@@ -117,7 +123,25 @@ pub(crate) fn implied<'v>(
         || cors::KEYS_OF_ALL
             .iter()
             .any(|key| at(&["cors", key]).is_some());
+    let backends = service.get("backends").map_or(&[][..], Value::entries);
+    let backend_has = |key| {
+        backends
+            .iter()
+            .filter_map(|entry| entry.node.value.get(key))
+            .any(is_on)
+    };
+    let tokens = routes
+        .iter()
+        .filter_map(|route| route.value.get("access")?.get("jwt"));
     let all = [
+        (
+            JWT_LISTS,
+            tokens
+                .chain(at(&["access", "jwt"]).filter(|_| has("access")))
+                .any(has_jwt_lists),
+        ),
+        ("region_headers", backend_has("request_headers")),
+        ("srv_scheme", backend_has("scheme")),
         ("access", has("access")),
         (
             "cookie_affinity",
@@ -156,6 +180,11 @@ fn is_on(value: &Value) -> bool {
             .any(|word| is_word(text, word)),
         _ => true,
     }
+}
+
+fn has_jwt_lists(jwt: &Value) -> bool {
+    let is_list = |key| matches!(jwt.get(key), Some(Value::List(_)));
+    is_list("issuer") || is_list("audience") || jwt.get("audience_claim").is_some()
 }
 
 fn has_cookie_affinity(affinity: &Value) -> bool {

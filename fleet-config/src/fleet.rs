@@ -100,6 +100,7 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
     if !root.report.is_partial {
         check_regions(&pops, &services);
     }
+    slips::srv_targets(&services);
     slips::catch_all_regexes(&services);
     let route_order = ties::order(&services);
     ties::warn(&services, &route_order);

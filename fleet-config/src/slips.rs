@@ -148,6 +148,23 @@ pub(crate) fn shared_endpoints(backends: &Backends<'_>) {
     }
 }
 
+/// What a service's settings cannot do for the targets of SRV records.
+pub(crate) fn srv_targets(services: &Services<'_>) {
+    for read in services.values() {
+        for (at, backend) in read.backends.values() {
+            let Some(backend) = backend.as_ref().filter(|backend| backend.srv.is_some()) else {
+                continue;
+            };
+            if read.settings.health_check.is_some() {
+                at.warn("health_check covers only its endpoints, not the targets of srv: let the registry check those");
+            }
+            if backend.srv_scheme == Scheme::Https && read.settings.tls.server_name.is_none() {
+                at.warn("certificates of the targets of srv must have their IP addresses: set tls.server_name to check a name");
+            }
+        }
+    }
+}
+
 /// `http://HOST:443`.
 pub(crate) fn port(at: &At<'_>, scheme: Scheme, port: u16) {
     match (scheme, port) {

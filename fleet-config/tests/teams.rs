@@ -172,7 +172,7 @@ fn one_changed_default_is_one_line() {
     files[0].text += "defaults: {gzip: true}";
     assert_eq!(
         live.changes_to(&assemble(&files, None).unwrap().0),
-        ["~ defaults.gzip: false → true (3 services)"]
+        ["+ defaults.gzip: true (3 services)"]
     );
 }
 
@@ -206,6 +206,35 @@ fn habits_of_other_proxies_draw_a_warning() {
         assert!(
             warnings.len() == 1 && warnings[0].contains(expected),
             "{keys}: {warnings:?}"
+        );
+    }
+}
+
+#[test]
+fn a_region_s_headers_are_secrets_and_older_agents_do_not_serve_without_new_keys() {
+    let jwt = "access: {jwt: {issuer: [a, b], audience: c, jwks_file: /k}}";
+    for (defaults, backend) in [
+        (jwt, "path: /a"),
+        ("", "request_headers: {set: {x-a: hush}}"),
+        ("", "srv: a, scheme: https"),
+    ] {
+        let text = format!(
+            "pops: {{p: {{region_order: [r]}}}}\ndefaults: {{{defaults}}}\nservices: {{s: {{routes: [{{path: /}}], backends: {{r: {{endpoints: ['https://a'], {backend}}}}}}}}}"
+        );
+        let older = Fleet::parse_lenient(&fleet_config::features::file_for(5, &text).unwrap(), "f")
+            .unwrap();
+        assert!(
+            !older.services.contains_key("s")
+                && older
+                    .filters()
+                    .flat_map(|all| &all.access)
+                    .all(|access| access.jwt.is_none())
+        );
+        assert!(!fleet_config::secrets::hide_in_file(&text).contains("hush"));
+        let warnings = Fleet::parse_lenient(&text, "f").unwrap().warnings.concat();
+        assert_eq!(
+            warnings.contains("tls.server_name"),
+            backend.contains("srv")
         );
     }
 }

@@ -25,7 +25,7 @@ use fleet_client::{
     },
     dice::Dice,
 };
-use fleet_config::{FleetConfig, HostLimits, Retry, Router, Service, UpstreamProtocol};
+use fleet_config::{HostLimits, Retry, Router, UpstreamProtocol, model::Service};
 use response_cache::flight::Flights;
 use tokio::{sync::Notify, time::Instant};
 
@@ -38,6 +38,7 @@ use crate::{
         pool::Pool,
         retry::Budget,
     },
+    config::external::External,
     config::host::SharedHost,
     limits::{LEAST_REQUESTS, REQUESTS_PER_CONNECTION},
     request::{
@@ -235,13 +236,11 @@ impl Core {
 impl Table {
     /// Builds a table; `before` is its predecessor.
     fn new(snapshot: Arc<Snapshot>, connections: &Rc<Connections>, before: Option<&Self>) -> Self {
-        let config = snapshot.config.as_deref();
-        let upstreams = config.map(|config| upstreams(&snapshot, config, connections, before));
-        let mut services = config.iter().flat_map(|config| config.services.values());
+        let mut services = snapshot.fleet().services.values();
         Self {
             router: destination::router(&snapshot, connections),
             counting: Counting::new(&snapshot),
-            upstreams: upstreams.unwrap_or_default(),
+            upstreams: upstreams(&snapshot, connections, before),
             keeps_case: services.any(|service| service.preserve_header_case),
             snapshot,
         }
@@ -260,11 +259,11 @@ impl Table {
 
 fn upstreams(
     snapshot: &Snapshot,
-    config: &FleetConfig,
     connections: &Rc<Connections>,
     before: Option<&Table>,
 ) -> BTreeMap<BackendIndex, Upstream> {
-    let retries: HashMap<_, _> = config
+    let fleet = snapshot.fleet();
+    let retries: HashMap<_, _> = fleet
         .services
         .iter()
         .map(|(name, service)| {
@@ -275,22 +274,21 @@ fn upstreams(
         })
         .collect();
     let upstream = |shared: &Arc<Backend>| {
-        let (service, backend) = config.backend(&shared.name)?;
+        let (service, backend) = (
+            fleet.service(shared.name.service()),
+            fleet.backend(&shared.name)?,
+        );
         let known = before.and_then(|table| table.upstream(shared.index));
         let upstream = Upstream {
             name: shared.name.clone(),
-            reports_load: snapshot
-                .fleet()
-                .service(shared.name.service())
-                .load_report
-                .is_some(),
+            reports_load: service.load_report.is_some(),
             retries: retries.get(shared.name.service()).cloned().flatten(),
             endpoints: match known {
                 Some(known) => known.endpoints.clone(),
                 None => Endpoints::new(shared.shared.clone(), connections.clone()),
             },
             http2: service.protocol == UpstreamProtocol::Http2,
-            naming: Naming::new(service, backend),
+            naming: Naming::new(service, backend, External::of(snapshot)),
             keeps_case: service.preserve_header_case,
             shared: shared.clone(),
         };

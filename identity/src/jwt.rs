@@ -7,7 +7,13 @@ mod signatures;
 use std::{
     fmt,
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{
+            AtomicU64,
+            Ordering::{Acquire, Relaxed, Release},
+        },
+    },
     time::Duration,
 };
 
@@ -21,7 +27,7 @@ use tokio::{
 };
 
 use self::key::Key;
-pub use self::key::TokenFault;
+pub use self::key::{Expected, TokenFault};
 
 /// How often the keys are read.
 const READ_EVERY: Duration = Duration::from_mins(10);
@@ -65,6 +71,9 @@ impl fmt::Display for KeySource {
 /// Sources that a process reads over the network at a time, however many hang. Each needs a descriptor.
 static READS: Semaphore = Semaphore::const_new(16);
 
+/// The next [`Keys::version`].
+static VERSIONS: AtomicU64 = AtomicU64::new(1);
+
 /// One issuer's keys.
 pub struct Keys {
     source: KeySource,
@@ -76,6 +85,7 @@ pub struct Keys {
     pub hint: fn(&str) -> &'static str,
     /// Those of the last read that succeeded.
     keys: ArcSwap<Vec<Key>>,
+    version: AtomicU64,
     state: Mutex<State>,
     wanted: Notify,
     read_ended: Notify,
@@ -106,6 +116,7 @@ impl Keys {
             token_file: None,
             hint: |_| "",
             keys: ArcSwap::default(),
+            version: AtomicU64::new(0),
             state: Mutex::default(),
             wanted: Notify::new(),
             read_ended: Notify::new(),
@@ -128,7 +139,20 @@ impl Keys {
         audience: &str,
         leeway: Duration,
     ) -> Result<Value, TokenFault> {
-        key::verify(&self.keys.load(), token, [issuer, audience], leeway)
+        self.check(token, &Expected::new(issuer, audience, leeway))
+    }
+
+    /// The claims of an expected token.
+    ///
+    /// # Errors
+    /// It does not count.
+    pub fn check(&self, token: &str, expected: &Expected) -> Result<Value, TokenFault> {
+        key::verify(&self.keys.load(), token, expected)
+    }
+
+    /// Changes after each read of the keys, to a value that no other keys have.
+    pub fn version(&self) -> u64 {
+        self.version.load(Acquire)
     }
 
     /// Whether no key is known.
@@ -193,6 +217,7 @@ impl Keys {
     fn finish(&self, read: Result<Vec<Key>, String>) {
         let (mut state, source) = (self.state(), &self.source);
         let problem = read.map(|keys| self.keys.store(Arc::new(keys))).err();
+        self.version.store(VERSIONS.fetch_add(1, Relaxed), Release);
         let problem = problem.map(|why| format!("{source}: {why}{}", (self.hint)(&why)));
         match &problem {
             Some(why) if state.problem != problem => tracing::error!("{why}"),

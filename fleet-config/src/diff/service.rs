@@ -195,4 +195,12 @@ fn show_backend(backend: &Backend) -> Shown {
         .and("capacity_rps", backend.capacity_rps.map(leaf))
         .and("host_header", backend.host_header.as_ref().map(leaf))
         .and("path", backend.path.as_ref().map(leaf))
+        .and(
+            "scheme",
+            backend.srv.as_ref().map(|_| leaf(backend.srv_scheme)),
+        )
+        .and(
+            "request_headers",
+            (!backend.request_headers.is_empty()).then(|| backend.request_headers.show(true)),
+        )
 }

@@ -3,7 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{EDGE_LEVEL, LEVEL, has_cookie_affinity, has_origin_pattern, implied, lacks};
+use super::{
+    EDGE_LEVEL, JWT_LISTS, LEVEL, has_cookie_affinity, has_jwt_lists, has_origin_pattern, implied,
+    lacks,
+};
 use crate::{rewrite, tree::Value};
 
 /// The name of a region that no agent uses, and of its POP.
@@ -13,7 +16,7 @@ const NOWHERE: &str = "needs-newer-agent";
 const NO_BACKEND: &str = "{endpoints: ['http://127.0.0.1:1']}";
 
 /// A file without any of these needs no change, and is not read twice. A key may be spelled with escapes.
-const SIGNS: [&str; 14] = [
+const SIGNS: [&str; 15] = [
     "requires",
     "client_address",
     "\\",
@@ -27,6 +30,7 @@ const SIGNS: [&str; 14] = [
     "redirect",
     "request_headers",
     "respond",
+    "scheme",
     "split",
 ];
 
@@ -88,6 +92,13 @@ fn reduced(level: usize, whole: &Value) -> Option<String> {
     }
     if let Some(defaults) = file.get_mut("defaults").filter(|_| level < EDGE_LEVEL) {
         make_readable(defaults)?;
+    }
+    let jwt = file
+        .get_mut("defaults")
+        .and_then(|all| all.get_mut("access")?.get_mut("jwt"));
+    if let Some(jwt) = jwt.filter(|jwt| lacks(level, JWT_LISTS) && has_jwt_lists(jwt)) {
+        // Services that inherit it are closed.
+        *jwt = Value::Text("none".to_owned());
     }
     if closed > 0 {
         add_references(&mut file)?;

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt};
 
 use breaker_core::ids::BackendName;
 
-use crate::{discovery::KubernetesService, naming::HostHeader};
+use crate::{discovery::KubernetesService, headers::HeaderChanges, naming::HostHeader};
 
 /// One service in one region.
 #[derive(Debug, Clone, PartialEq)]
@@ -20,6 +20,8 @@ pub struct Backend {
     pub host_header: Option<HostHeader>,
     /// In front of every path that it is asked for, without a trailing slash.
     pub path: Option<String>,
+    /// Changes of its requests' fields, after those of their route.
+    pub request_headers: HeaderChanges,
     /// `kubernetes`: for agents in the cluster of its region.
     pub kubernetes: Option<KubernetesService>,
     /// `srv`: the name of SRV records.
@@ -43,6 +45,7 @@ impl Backend {
             capacity_rps: None,
             host_header: None,
             path: None,
+            request_headers: HeaderChanges::default(),
             kubernetes: None,
             srv: None,
             srv_scheme: Scheme::Http,

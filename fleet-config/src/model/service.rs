@@ -108,7 +108,13 @@ impl Service {
     }
 
     pub(crate) fn value_files(&self) -> impl Iterator<Item = &PathBuf> {
-        self.all_filters().flat_map(Filters::value_files)
+        let of_regions = self
+            .backends
+            .values()
+            .flat_map(|backend| backend.request_headers.files());
+        self.all_filters()
+            .flat_map(Filters::value_files)
+            .chain(of_regions)
     }
 
     /// The fields in which `access` tells backends who calls, on any route. No client may send them.

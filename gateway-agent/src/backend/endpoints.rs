@@ -113,11 +113,20 @@ impl Endpoints {
     }
 
     /// The endpoint for this key, the same at every agent (rendezvous hashing). Another one
-    /// only while it cannot be used.
-    pub(crate) fn pick_for(&self, key: ShedKey) -> Option<Rc<Pool>> {
+    /// only while it cannot be used. `is_wanted` narrows the choice, by an endpoint's salt.
+    pub(crate) fn pick_for(
+        &self,
+        key: ShedKey,
+        is_wanted: impl Fn(ShedKey) -> bool,
+    ) -> Option<Rc<Pool>> {
         self.refresh();
         let view = self.view.borrow();
-        let at = choice::for_key(&view.usable, |at| view.pools[*at].target().salt(), key)?;
+        let salt = |at: &usize| view.pools[*at].target().salt();
+        let first = choice::for_key(&view.usable, salt, key);
+        let at = first
+            .into_iter()
+            .chain(&view.usable)
+            .find(|at| is_wanted(salt(at)))?;
         let pool = view.pools.get(*at)?;
         pool.picked_for(key);
         Some(pool.clone())
@@ -386,7 +395,7 @@ mod tests {
         });
         let ports = |core: &Endpoints| -> Vec<u16> {
             let keys = (0..600_u32).map(|client| ShedKey::of(&client.to_be_bytes()));
-            let pools = keys.map(|key| core.pick_for(key).expect("a pool"));
+            let pools = keys.map(|key| core.pick_for(key, |_| true).expect("a pool"));
             pools.map(|pool| pool.endpoint().port).collect()
         };
         configure(&[1, 2, 3]);

@@ -1,25 +1,36 @@
 //! Sends a client's requests to the same endpoint, for services that keep sessions in memory.
 
+pub(crate) mod pins;
+
+use std::rc::Rc;
+
 use breaker_core::shed::ShedKey;
 use fleet_client::admit::ranking::{field, hashed};
-use fleet_config::model::{self, Service};
-use http::{HeaderMap, HeaderName, header};
+use fleet_config::{
+    Scheme,
+    model::{self, Service},
+};
+use http::{HeaderMap, HeaderName, HeaderValue, header};
 
-use crate::request::client_request::Client;
+use self::pins::{NewPins, Pins};
+use crate::{backend::pool::Pool, core::Upstream, request::client_request::Client};
 
 /// What identifies a client.
 #[derive(Debug)]
 pub(crate) enum Affinity {
     Address,
     Field(HeaderName),
-    Cookie(Box<str>),
+    Cookie { name: Box<str>, of_pins: Box<str> },
 }
 
 impl Affinity {
     pub(crate) fn new(service: &Service) -> Option<Self> {
         match service.affinity.as_ref()? {
             model::Affinity::Header(name) => field(name).map(Self::Field),
-            model::Affinity::Cookie(name) => Some(Self::Cookie(name.as_str().into())),
+            model::Affinity::Cookie(name) => Some(Self::Cookie {
+                name: name.as_str().into(),
+                of_pins: format!("{name}{}", pins::SUFFIX).into(),
+            }),
             _ => Some(Self::Address),
         }
     }
@@ -29,9 +40,61 @@ impl Affinity {
         match self {
             Self::Address => Some(client.address_key(headers)),
             Self::Field(name) => hashed(Some(name), headers),
-            Self::Cookie(name) => cookie(headers, name).map(ShedKey::of),
+            Self::Cookie { name, .. } => cookie(headers, name).map(ShedKey::of),
         }
     }
+
+    /// A client's endpoint, and its new pins if that is another one than they name.
+    pub(crate) fn pick(
+        &self,
+        client: &Client,
+        headers: &HeaderMap,
+        upstream: &Upstream,
+    ) -> Option<(Rc<Pool>, Option<Box<NewPins>>)> {
+        let (key, endpoints) = (self.key(client, headers)?, &upstream.endpoints);
+        let Some((name, pins)) = self.pins(headers) else {
+            return Some((endpoints.pick_for(key, |_| true)?, None));
+        };
+        let backend = pins::tag(ShedKey::of(upstream.name.as_str().as_bytes()));
+        let pinned = pins
+            .endpoint_at(backend)
+            .and_then(|tag| endpoints.pick_for(key, |salt| pins::tag(salt) == tag));
+        if let Some(pool) = pinned {
+            return Some((pool, None));
+        }
+        let pool = endpoints.pick_for(key, |_| true)?;
+        let pair = format!(
+            "{name}={}",
+            pins.with(backend, pins::tag(pool.target().salt()))
+        );
+        Some((
+            pool,
+            set_cookie(&pair, client.scheme_of(headers)).map(|set| Box::new(NewPins(set))),
+        ))
+    }
+
+    /// With their cookie's name. A client that does not return that cookie is not sent it again.
+    fn pins<'h>(&self, headers: &'h HeaderMap) -> Option<(&str, Pins<'h>)> {
+        let Self::Cookie { of_pins, .. } = self else {
+            return None;
+        };
+        Some((
+            of_pins,
+            Pins(str::from_utf8(cookie(headers, of_pins)?).ok()?),
+        ))
+    }
+}
+
+/// The `Set-Cookie` for `NAME=VALUE`.
+pub(super) fn set_cookie(pair: &str, scheme: Scheme) -> Option<HeaderValue> {
+    let secure = if scheme == Scheme::Https {
+        "; Secure"
+    } else {
+        ""
+    };
+    format!("{pair}; Path=/; HttpOnly; SameSite=Lax{secure}")
+        .try_into()
+        .ok()
 }
 
 /// The value of a request's first cookie of this name that has one.

@@ -23,10 +23,11 @@ use crate::{
     core::Upstream,
     in_place::in_place,
     request::{
-        agent_error::AgentError, body::BoxedResponse, client_request::ClientRequest,
-        context::Context, deadline::Deadline, drill, filter::split, framed, headers, hints,
-        redirect_port::ClientOrigin, rejection::Rejection, retries::Attempts, rewrite,
-        rewrite::Renamed, trip::Trip, upgrade::Upgrade, validate::Invalid,
+        affinity::pins::NewPins, agent_error::AgentError, body::BoxedResponse,
+        client_request::ClientRequest, context::Context, deadline::Deadline, drill, filter::split,
+        framed, headers, hints, redirect_port::ClientOrigin, rejection::Rejection,
+        retries::Attempts, rewrite, rewrite::Renamed, trip::Trip, upgrade::Upgrade,
+        validate::Invalid,
     },
     serve::client_body::ClientBody,
     telemetry::request_record::RequestRecord,
@@ -69,6 +70,7 @@ pub(crate) async fn forward(
         decision,
         renamed,
         origin,
+        pins,
     } = begin(trip, permit, asked, record)?;
     let mut attempt = attempt.await;
     if let Some(renamed) = &renamed {
@@ -76,6 +78,9 @@ pub(crate) async fn forward(
     }
     record.attempted(&attempt.answer);
     upstream.note_answer(trip, &pool, &attempt.answer);
+    if let (Some(pins), Ok(answer)) = (pins, &mut attempt.answer) {
+        answer.extensions_mut().insert(*pins);
+    }
     let mut answer = match attempt.again.is_some() {
         // Retry: the rare case, so its future is boxed.
         true => {
@@ -99,6 +104,7 @@ struct Begun<'a> {
     /// `None`: all backends get the client's host and path.
     renamed: Option<Box<Renamed>>,
     origin: ClientOrigin,
+    pins: Option<Box<NewPins>>,
 }
 
 /// Sends an admitted request. No `async fn`, as nothing in it waits: what it needs
@@ -116,7 +122,7 @@ fn begin<'a>(
     }
     let upstream = trip.table.upstream(permit.backend());
     let (upstream, decision) = (upstream.ok_or(AgentError::Internal)?, permit.version());
-    let Some(pool) = pick_endpoint(trip, upstream, &asked.parts) else {
+    let Some((pool, pins)) = pick_endpoint(trip, upstream, &asked.parts) else {
         permit.withdraw(RefusalReason::Limit);
         return Err(Rejection::ErrorAt(
             AgentError::NoEndpoints,
@@ -155,20 +161,26 @@ fn begin<'a>(
         decision,
         renamed,
         origin,
+        pins,
     })
 }
 
 /// The endpoint that has the client's own connection, else that of its affinity, else the cheaper of two.
 #[inline]
-fn pick_endpoint(trip: &Trip<'_>, upstream: &Upstream, request: &Parts) -> Option<Rc<Pool>> {
+fn pick_endpoint(
+    trip: &Trip<'_>,
+    upstream: &Upstream,
+    request: &Parts,
+) -> Option<(Rc<Pool>, Option<Box<NewPins>>)> {
     let endpoints = &upstream.endpoints;
     let by_affinity = || {
         let affinity = trip.destination.affinity.as_ref()?;
-        endpoints.pick_for(affinity.key(&trip.client, &request.headers)?)
+        affinity.pick(&trip.client, &request.headers, upstream)
     };
     let own = trip.tie.and_then(|tie| endpoints.pick_own(tie));
-    own.or_else(by_affinity)
-        .or_else(|| endpoints.pick(trip.core.dice.roll()))
+    own.map(|pool| (pool, None))
+        .or_else(by_affinity)
+        .or_else(|| Some((endpoints.pick(trip.core.dice.roll())?, None)))
 }
 
 /// The request for a backend, with the routed path and a cleaned header, and the origin that its client asked for.

@@ -11,7 +11,7 @@ use http_body::{Frame, SizeHint};
 
 use crate::{
     backend::{relay, relay::Broken},
-    request::{cached::fill::Tee, filter::Gzip, read_ahead::ReadAhead},
+    request::{cached::fill::Tee, call_end::CallEnd, filter::Gzip, read_ahead::ReadAhead},
     serve::tunnel::Tunnel,
     telemetry::recorded_body::RecordedBody,
 };
@@ -36,6 +36,8 @@ pub(crate) enum Body {
     ReadAhead(Box<ReadAhead>),
     /// Any body, compressed.
     Gzip(Box<Gzip>),
+    /// A gRPC call's, whose status is awaited.
+    CallEnd(Box<CallEnd>),
     /// None, but a backend that has switched protocols, to be joined to the client.
     Tunnel(Box<Tunnel>),
 }
@@ -76,6 +78,7 @@ impl http_body::Body for Body {
             Self::Recorded(body) => return body.poll_frame(cx),
             Self::Tee(tee) => return tee.poll_frame(cx),
             Self::ReadAhead(body) => return body.poll_frame(cx),
+            Self::CallEnd(call) => return call.poll_frame(cx),
             Self::Gzip(body) => return body.poll_frame(cx),
             Self::Empty | Self::Full(_) | Self::Tunnel(_) => {}
         }
@@ -93,6 +96,7 @@ impl http_body::Body for Body {
             Self::Recorded(body) => body.is_end_stream(),
             Self::Tee(tee) => tee.is_end_stream(),
             Self::ReadAhead(body) => body.is_end_stream(),
+            Self::CallEnd(call) => call.body.is_end_stream(),
             Self::Gzip(body) => body.is_end_stream(),
         }
     }
@@ -104,6 +108,7 @@ impl http_body::Body for Body {
             Self::Relay(relay) => relay.borrow().size_hint(),
             Self::Recorded(body) => body.size_hint(),
             Self::Tee(tee) => tee.size_hint(),
+            Self::CallEnd(call) => call.body.size_hint(),
             Self::ReadAhead(_) | Self::Gzip(_) => SizeHint::default(),
         }
     }

@@ -48,7 +48,7 @@ pub(crate) struct Destination {
     pub(crate) max_request_bytes: Option<u64>,
     /// Protocols that its requests may switch to, in lower case.
     pub(crate) upgrades: Box<[String]>,
-    /// Some backend gets another host or path than the client sent.
+    /// Some backend gets another host, path or fields than the client sent.
     pub(crate) renames: bool,
     /// Paths are passed on unchanged.
     pub(crate) as_it_came: bool,
@@ -111,7 +111,9 @@ impl Builder<'_> {
         let timeouts = entry.route.timeouts.unwrap_or(settings.timeouts);
         let named = |backend| settings.host_header_of(backend) != HostHeader::Client;
         let mut backends = settings.backends.values();
-        let renames = backends.any(|backend| backend.path.is_some() || named(backend));
+        let renames = backends.any(|backend| {
+            backend.path.is_some() || named(backend) || !backend.request_headers.is_empty()
+        });
         Some(Destination {
             service: self.snapshot.services.get(name)?.clone(),
             number: entry.number,

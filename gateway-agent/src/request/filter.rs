@@ -27,7 +27,7 @@ use std::rc::Rc;
 use futures_util::future::LocalBoxFuture;
 use http::{HeaderMap, HeaderValue, Request, header};
 
-pub(crate) use self::{gzip::Gzip, parts::Parts, request_id::REQUEST_ID};
+pub(crate) use self::{gzip::Gzip, headers::Changes, parts::Parts, request_id::REQUEST_ID};
 use crate::{
     backend::upload::Upload,
     request::{
@@ -89,7 +89,7 @@ enum Step<'a> {
 pub(crate) struct Notes {
     /// Few requests have any.
     more: Option<Box<More>>,
-    accepts_gzip: bool,
+    gzip: gzip::Asked,
 }
 
 #[derive(Debug, Default)]
@@ -129,6 +129,16 @@ impl Notes {
         let counts = first.service.name == context.service().name
             || own.is_some_and(|own| access::is_same_login(own, passed));
         counts.then_some(passed)
+    }
+
+    /// Sets a cookie, in place of an earlier one of its name.
+    pub(crate) fn set_cookie(&mut self, cookie: HeaderValue) {
+        fn name(cookie: &HeaderValue) -> Option<&[u8]> {
+            cookie.as_bytes().split(|byte| *byte == b'=').next()
+        }
+        let cookies = &mut self.more().cookies;
+        cookies.retain(|other| name(other) != name(&cookie));
+        cookies.push(cookie);
     }
 
     /// Adds the request's id and its cookies to its answer. Returns whether there was a cookie.
@@ -215,7 +225,7 @@ impl Filters {
             match filter {
                 Filter::Cors(cors) => cors.on_response(response, reader.take(), is_ours),
                 Filter::ResponseHeaders(changes) => changes.apply(response.headers_mut()),
-                Filter::Gzip if gzip::prepare(response) && notes.accepts_gzip => {
+                Filter::Gzip if gzip::prepare(response, notes.gzip) => {
                     Box::pin(gzip::compress(response)).await;
                 }
                 _ => {}
@@ -287,10 +297,10 @@ impl Filter {
                 cookie.on_request(context, &mut asked.parts.headers, notes);
             }
             Self::RequestHeaders(changes) | Self::ResponseHeaders(changes) => {
-                verdict = changes.check_files();
+                verdict = changes.check_files().map_err(Stop::Refuse);
             }
             Self::Mirror(mirror) => return mirror.on_request(context, asked),
-            Self::Gzip => notes.accepts_gzip = gzip::is_accepted(&asked.parts),
+            Self::Gzip => notes.gzip = gzip::on_request(&mut asked.parts),
             Self::Split(_) | Self::Rewrite(_) => {}
         }
         Step::Done(verdict)

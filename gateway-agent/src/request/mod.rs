@@ -9,6 +9,7 @@ pub(crate) mod body;
 pub(crate) mod broken_call;
 mod cacheable;
 mod cached;
+mod call_end;
 mod client_address;
 pub(crate) mod client_request;
 pub(crate) mod context;

@@ -12,6 +12,7 @@ use response_cache::sharing;
 use crate::{
     core::Core,
     request::{
+        affinity::pins::NewPins,
         agent_error::AgentError,
         attempts, body,
         body::BoxedResponse,
@@ -210,6 +211,11 @@ async fn handle(
     match is_ours {
         true => record.ours(),
         false => mark_as_passed_on(core, &mut response),
+    }
+    if context.destination.affinity.is_some()
+        && let Some(NewPins(cookie)) = response.extensions_mut().remove()
+    {
+        notes.set_cookie(cookie);
     }
     let sets_cookie = notes.add_to(response.headers_mut());
     if let Some(filters) = &context.destination.filters {

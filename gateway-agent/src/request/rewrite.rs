@@ -1,29 +1,37 @@
-//! Rewrites host and path for each backend. Regions and endpoints may have their own names, so
+//! Rewrites host, path and fields for each backend. Regions and endpoints may have their own names, so
 //! every attempt does it again. Redirects of a backend to itself are rewritten for the client.
 
-use std::rc::Rc;
+use std::{cell::RefCell, rc::Rc};
 
-use fleet_config::{Backend, Endpoint, HostHeader, PathMatch, Scheme, Service};
+use fleet_config::{
+    Endpoint, HostHeader, PathMatch, Scheme,
+    model::{Backend, Service},
+};
 use http::{
-    HeaderValue, Request, Uri, header,
+    HeaderMap, HeaderName, HeaderValue, Request, Uri, header,
     uri::{Authority, PathAndQuery},
 };
 
 use crate::{
     backend::{pool::Pool, upload::Upload},
+    config::external::External,
     core::Upstream,
     request::{
-        agent_error::AgentError, body::BoxedResponse, filter::rewrite::Rewrite,
-        redirect_port::ClientOrigin, validate::is_same_host,
+        agent_error::AgentError,
+        body::BoxedResponse,
+        filter::{Changes, rewrite::Rewrite},
+        redirect_port::ClientOrigin,
+        validate::is_same_host,
     },
 };
 
-/// One backend's host and path prefix.
+/// One backend's host, path prefix and fields.
 #[derive(Debug, Default)]
 pub(crate) struct Naming {
     host: Host,
     /// A prefix for every path.
     path: Option<String>,
+    fields: Option<Changes>,
 }
 
 #[derive(Debug, Default)]
@@ -35,7 +43,7 @@ enum Host {
 }
 
 impl Naming {
-    pub(crate) fn new(service: &Service, backend: &Backend) -> Self {
+    pub(crate) fn new(service: &Service, backend: &Backend, external: &External) -> Self {
         let host = match service.host_header_of(backend) {
             HostHeader::Client => Host::Client,
             HostHeader::Endpoint => Host::Endpoint,
@@ -45,6 +53,8 @@ impl Naming {
         Self {
             host,
             path: backend.path.clone(),
+            fields: (!backend.request_headers.is_empty())
+                .then(|| Changes::new(&backend.request_headers, external)),
         }
     }
 
@@ -77,6 +87,8 @@ pub(crate) struct Renamed {
     /// Path and query after the route's rewriting.
     target: PathAndQuery,
     rewrite: Option<Rc<Rewrite>>,
+    /// The fields that regions have changed, as they were.
+    changed: RefCell<Vec<(HeaderName, Vec<HeaderValue>)>>,
 }
 
 impl Renamed {
@@ -91,10 +103,11 @@ impl Renamed {
             scheme,
             target: request.uri().path_and_query()?.clone(),
             rewrite,
+            changed: RefCell::default(),
         }))
     }
 
-    /// Sets host and path for this endpoint.
+    /// Sets host, path and fields for this endpoint.
     pub(crate) fn ask(
         &self,
         request: &mut Request<Upload>,
@@ -110,6 +123,35 @@ impl Renamed {
             *request.uri_mut() = Uri::from(target);
             request.headers_mut().insert(header::HOST, host);
         }
+        self.change_fields(request.headers_mut(), upstream.naming.fields.as_ref())
+    }
+
+    /// First undoes the changes of earlier attempts: one provider must not get another's key.
+    fn change_fields(
+        &self,
+        headers: &mut HeaderMap,
+        changes: Option<&Changes>,
+    ) -> Result<(), AgentError> {
+        let mut changed = self.changed.borrow_mut();
+        for (name, values) in &*changed {
+            headers.remove(name);
+            for value in values {
+                headers.append(name, value.clone());
+            }
+        }
+        let Some(changes) = changes else {
+            return Ok(());
+        };
+        changes.check_files()?;
+        for name in changes.names() {
+            if changed.iter().all(|(known, _)| known != name) {
+                changed.push((
+                    name.clone(),
+                    headers.get_all(name).iter().cloned().collect(),
+                ));
+            }
+        }
+        changes.on_attempt(headers);
         Ok(())
     }
 
@@ -225,7 +267,7 @@ mod tests {
     fn renamed(rewrite: Option<(&str, &str)>) -> Renamed {
         let rewrite = rewrite.and_then(|(from, to)| {
             let file = format!(
-                "services:\n  s:\n    routes: [{{path_prefix: '{from}', prefix_rewrite: '{to}'}}]\n    backends: {{r: {{endpoints: ['http://a:1']}}}}"
+                "pops: {{p: {{region_order: [r]}}}}\nservices:\n  s:\n    routes: [{{path_prefix: '{from}', prefix_rewrite: '{to}'}}]\n    backends: {{r: {{endpoints: ['http://a:1']}}}}"
             );
             let fleet = fleet_config::model::Fleet::parse_lenient(&file, "test").expect("a good fleet file");
             Rewrite::new(&fleet.service("s").routes[0])
@@ -234,6 +276,7 @@ mod tests {
             host: HeaderValue::from_static("shop.example:8080"),
             scheme: Scheme::Http,
             target: PathAndQuery::from_static("/"),
+            changed: RefCell::default(),
             rewrite,
         }
     }

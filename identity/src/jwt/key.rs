@@ -29,6 +29,41 @@ pub enum TokenFault {
     Invalid(String),
 }
 
+/// The tokens that count.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Expected {
+    /// `iss` is one of these.
+    pub issuers: Vec<String>,
+    /// One of these is in the claim `audience_claim`.
+    pub audiences: Vec<String>,
+    /// `None`: `aud`.
+    pub audience_claim: Option<String>,
+    /// The issuer's clock may be off by so much.
+    pub leeway: Duration,
+}
+
+impl Expected {
+    /// Those of one issuer for one audience.
+    pub fn new(issuer: &str, audience: &str, leeway: Duration) -> Self {
+        Self {
+            issuers: vec![issuer.to_owned()],
+            audiences: vec![audience.to_owned()],
+            audience_claim: None,
+            leeway,
+        }
+    }
+
+    fn has_audience(&self, claim: &Value) -> bool {
+        let named = claim
+            .as_array()
+            .map_or(std::slice::from_ref(claim), Vec::as_slice);
+        named
+            .iter()
+            .any(|one| self.audiences.iter().any(|own| one == own))
+    }
+}
+
 /// One public key.
 pub(super) struct Key {
     /// `None`: it is tried for every token.
@@ -47,7 +82,9 @@ pub(super) fn from_jwks(set: &Value) -> Result<Vec<Key>, String> {
         let id = jwk.common.key_id;
         Some(Key { id, key })
     });
-    Ok(keys.collect())
+    Some(Vec::from_iter(keys))
+        .filter(|keys| !keys.is_empty())
+        .ok_or_else(|| "it has no public key for signatures".to_owned())
 }
 
 /// The keys of a file: a JWKS document, or `PUBLIC KEY` blocks of PEM.
@@ -66,16 +103,10 @@ pub(super) fn from_file(bytes: &[u8]) -> Result<Vec<Key>, String> {
 }
 
 fn from_der(der: &[u8]) -> Option<Key> {
-    /// DER puts a zero in front of a number whose first bit is set.
-    fn unsigned(number: &[u8]) -> &[u8] {
-        number.strip_prefix(&[0]).unwrap_or(number)
-    }
     let (_, info) = SubjectPublicKeyInfo::from_der(der).ok()?;
     let bits = &info.subject_public_key.data;
     let key = match info.parsed() {
-        Ok(PublicKey::RSA(rsa)) => {
-            DecodingKey::from_rsa_raw_components(unsigned(rsa.modulus), unsigned(rsa.exponent))
-        }
+        Ok(PublicKey::RSA(rsa)) => DecodingKey::from_rsa_raw_components(rsa.modulus, rsa.exponent),
         Ok(PublicKey::EC(_)) => DecodingKey::from_ec_der(bits),
         _ if bits.len() == 32 => DecodingKey::from_ed_der(bits),
         _ => return None,
@@ -84,18 +115,18 @@ fn from_der(der: &[u8]) -> Option<Key> {
 }
 
 /// The claims of a token that one of `keys` has signed.
-pub(super) fn verify(
-    keys: &[Key],
-    token: &str,
-    [issuer, audience]: [&str; 2],
-    leeway: Duration,
-) -> Result<Value, TokenFault> {
+pub(super) fn verify(keys: &[Key], token: &str, expected: &Expected) -> Result<Value, TokenFault> {
     let header = decode_header(token).map_err(fault)?;
     let mut validation = Validation::new(header.alg);
-    validation.set_issuer(&[issuer]);
-    validation.set_audience(&[audience]);
-    validation.set_required_spec_claims(&["exp", "iss", "aud"]);
-    (validation.validate_nbf, validation.leeway) = (true, leeway.as_secs());
+    validation.set_issuer(&expected.issuers);
+    validation.set_audience(&expected.audiences);
+    validation.validate_aud = expected.audience_claim.is_none();
+    validation.set_required_spec_claims(if validation.validate_aud {
+        &["exp", "iss", "aud"]
+    } else {
+        &["exp", "iss"]
+    });
+    (validation.validate_nbf, validation.leeway) = (true, expected.leeway.as_secs());
     let may_have_signed =
         |key: &&Key| header.kid.is_none() || key.id.is_none() || key.id == header.kid;
     let mut verdict = Err(TokenFault::UnknownKey);
@@ -107,7 +138,11 @@ pub(super) fn verify(
             break;
         }
     }
-    verdict
+    let claims: Value = verdict?;
+    match &expected.audience_claim {
+        Some(name) if !expected.has_audience(&claims[name]) => Err(TokenFault::WrongAudience),
+        _ => Ok(claims),
+    }
 }
 
 fn fault(error: Error) -> TokenFault {

@@ -50,7 +50,9 @@ fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerif
     };
     let key = match (key.kind(), rsa, other) {
         (DecodingKeyKind::RsaModulusExponent { n, e }, Some(rsa), _) => {
-            Key::Rsa(rsa, n.clone(), e.clone())
+            // DER, and some makers of JWKs, put a zero in front of a number whose first bit is set.
+            let unsigned = |number: &[u8]| number.strip_prefix(&[0]).unwrap_or(number).to_vec();
+            Key::Rsa(rsa, unsigned(n), unsigned(e))
         }
         (DecodingKeyKind::SecretOrDer(key), _, Some(other)) => Key::Other(other, key.clone()),
         _ => return Err(ErrorKind::InvalidAlgorithm.into()),

@@ -158,6 +158,50 @@ async fn only_a_valid_token_passes_and_nobody_else_writes_its_claims() {
 }
 
 #[tokio::test]
+async fn a_token_that_was_seen_expires_and_counts_only_where_its_issuer_and_audience_do() {
+    let issuer = Issuer::new();
+    let routes = "routes: [{path: /one, access: {jwt: {issuer: id, audience: shop, jwks_file: DIR/keys}}},
+        {path: /more, access: {jwt: {issuer: [id, v2], audience: [shop, app], jwks_file: DIR/keys}}},
+        {path: /cognito, access: {jwt: {issuer: id, audience: shop, audience_claim: client_id, jwks_file: DIR/keys}}}]";
+    let gateway = Gateway::with_files(&[("s", routes)], &[("keys", &issuer.keys())])
+        .await
+        .unwrap();
+    for (claims, expected) in [
+        (json!({}), ["s", "s", "401"]),
+        (json!({"iss": "v2"}), ["401", "s", "401"]),
+        (
+            json!({"aud": ["x", "app"], "client_id": "x"}),
+            ["401", "s", "401"],
+        ),
+        (
+            json!({"aud": null, "client_id": "shop"}),
+            ["401", "401", "s"],
+        ),
+    ] {
+        let token = issuer.request("", &claims);
+        for (path, expected) in ["/one", "/more", "/cognito"]
+            .into_iter()
+            .zip(expected)
+            .cycle()
+            .take(12)
+        {
+            gateway
+                .routes(&[(&format!("{path}{token}"), expected)])
+                .await;
+        }
+    }
+    let brief = issuer.request(
+        "/one",
+        &json!({"exp": UNIX_EPOCH.elapsed().unwrap().as_secs() + 2}),
+    );
+    gateway.routes(&[(brief.as_str(), "s"); 8]).await;
+    soon("it expires", async || {
+        settled(gateway.ask(&brief).await.status == 401)
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn access_comes_before_the_cache_and_a_claim_is_the_key_of_a_quota() {
     let issuer = Issuer::new();
     let keys = "fallback: {serve_fresh: true}, quota: {rate: 0.01, burst: 2, key: 'header:x-user'}";
@@ -209,11 +253,7 @@ async fn the_authenticating_service_decides_and_names_the_user() {
         .await;
     let served = gateway.backends["s"].count();
     for (line, status, location) in [
-        (
-            "/a?b | x-status: 401",
-            302,
-            "/login?rd=http%3A%2F%2Fshop.test%2Fa%3Fb",
-        ),
+        ("/a?b | x-status: 401", 302, "/login?rd=%2Fa%3Fb"),
         ("POST /a | x-status: 401", 401, ""),
         ("/a | x-status: 403", 403, ""),
         (

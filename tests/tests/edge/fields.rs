@@ -170,7 +170,7 @@ async fn text_is_compressed_for_clients_that_take_it_unless_the_backend_has_or_f
     assert!(text == "word ".repeat(12_000) && body.len() < 2000);
     assert_eq!(
         ["content-encoding", "vary", "etag"].map(|name| all(&headers, name)),
-        ["gzip", "accept-encoding", "W/\"1\""]
+        ["gzip", "accept-encoding", "W/\"1+gzip\""]
     );
     for (fields, encoding) in [
         (page.to_owned(), ""),

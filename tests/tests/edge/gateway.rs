@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use e2e::{Agent, AgentStart, Reply};
 use http::{HeaderMap, HeaderName, Request, Response};
-use http_body_util::{BodyExt, Full};
+use http_body_util::{BodyExt, Full, combinators::BoxBody};
 use hyper::{body::Incoming, service::service_fn};
 use hyper_util::{
     rt::{TokioExecutor, TokioIo},
@@ -23,7 +23,8 @@ use tempfile::TempDir;
 use tokio::net::{TcpListener, TcpStream};
 
 /// Answers with `x-backend`, `x-target`, and each field of the request as `got-NAME`. The request's fields script it:
-/// `x-status`, `x-statuses` (one for each request so far), `x-delay-ms`, `x-bytes` of text, and `answer-NAME`.
+/// `x-status`, `x-statuses` (one for each request so far), `x-delay-ms`, `x-bytes` of text, `answer-NAME`, `x-fails-at` (502 if its
+/// name ends so) and `x-grpc-status` (in trailers).
 pub(crate) struct Echo {
     pub(crate) address: SocketAddr,
     /// The bodies that it has got.
@@ -60,7 +61,7 @@ async fn answer(
     name: String,
     bodies: Arc<Mutex<Vec<Bytes>>>,
     request: Request<Incoming>,
-) -> Result<Response<Full<Bytes>>, Infallible> {
+) -> Result<Response<BoxBody<Bytes, Infallible>>, Infallible> {
     let (parts, body) = request.into_parts();
     let body = body.collect().await.unwrap_or_default().to_bytes();
     let nth = {
@@ -75,7 +76,13 @@ async fn answer(
     if let Some(delay) = number("x-delay-ms", 0) {
         tokio::time::sleep(Duration::from_millis(delay.into())).await;
     }
-    let status = number("x-status", 0).or(number("x-statuses", nth));
+    let fails = parts
+        .headers
+        .get("x-fails-at")
+        .is_some_and(|end| name.as_bytes().ends_with(end.as_bytes()));
+    let status = number("x-status", 0)
+        .or(number("x-statuses", nth))
+        .or(fails.then_some(502));
     let target = parts.uri.path_and_query().expect("a path").as_str();
     let mut response = Response::builder()
         .status(status.unwrap_or(200))
@@ -88,7 +95,17 @@ async fn answer(
         };
     }
     let text = "word ".repeat(usize::from(number("x-bytes", 0).unwrap_or(0)) / 5);
-    Ok(response.body(text.into()).expect("an answer"))
+    let body = match number("x-grpc-status", 0) {
+        Some(code) => {
+            let trailers =
+                HeaderMap::from_iter([(HeaderName::from_static("grpc-status"), code.into())]);
+            Full::from(text)
+                .with_trailers(async { Some(Ok(trailers)) })
+                .boxed()
+        }
+        None => Full::from(text).boxed(),
+    };
+    Ok(response.body(body).expect("an answer"))
 }
 
 pub(crate) struct Gateway {
@@ -99,7 +116,8 @@ pub(crate) struct Gateway {
 }
 
 impl Gateway {
-    /// Each service with its keys, as in a YAML map in braces, and an echo of its name unless they have `backends`.
+    /// Each service with its keys, as in a YAML map in braces, and an echo of its name unless they have `backends`. The
+    /// regions are `r` and `second`.
     pub(crate) async fn start(services: &[(&str, &str)]) -> Self {
         Self::with_files(services, &[]).await.expect("it starts")
     }
@@ -110,7 +128,12 @@ impl Gateway {
         files: &[(&str, &str)],
     ) -> anyhow::Result<Self> {
         let dir = TempDir::new()?;
-        let mut fleet = "pops: {p: {region_order: [r]}}\nservices:\n".to_owned();
+        let regions = if services.iter().any(|(_, keys)| keys.contains("second:")) {
+            "r, second"
+        } else {
+            "r"
+        };
+        let mut fleet = format!("pops: {{p: {{region_order: [{regions}]}}}}\nservices:\n");
         let mut backends = BTreeMap::new();
         for (name, keys) in services {
             let echo = Echo::start(name).await;
@@ -208,4 +231,19 @@ pub(crate) fn request(line: &str) -> Request<Full<Bytes>> {
 pub(crate) fn all(headers: &HeaderMap, name: &str) -> String {
     let values = headers.get_all(name).iter();
     Vec::from_iter(values.map(|value| value.to_str().expect("text"))).join(", ")
+}
+
+/// The field in which a browser returns an answer's cookies.
+pub(crate) fn cookies(reply: &Reply) -> String {
+    let set = reply.headers.get_all("set-cookie").into_iter();
+    let pairs = set.filter_map(|value| value.to_str().ok()?.split(';').next());
+    format!("cookie: {}", Vec::from_iter(pairs).join("; "))
+}
+
+/// The key `endpoints` for these.
+pub(crate) fn endpoints(pods: &[Echo]) -> String {
+    format!(
+        "endpoints: {:?}",
+        Vec::from_iter(pods.iter().map(|pod| format!("http://{}", pod.address)))
+    )
 }

@@ -9,3 +9,4 @@ mod rollouts;
 mod routes;
 mod sharing;
 mod splits;
+mod together;

@@ -188,3 +188,21 @@ async fn an_agent_without_a_control_plane_takes_a_failing_canary_back_by_itself(
     .await;
     gateway.routes(&[("/", "old"); 50]).await;
 }
+
+#[tokio::test]
+async fn a_canary_whose_calls_fail_in_their_trailers_is_taken_back() {
+    let new = "request_headers: {set: {x-grpc-status: '13'}}";
+    let gateway = Gateway::start(&[
+        ("old", "routes: [{path_prefix: /, split: {new: 10%}}]"),
+        ("new", new),
+    ])
+    .await;
+    let call = "POST /a.B/C | content-type: application/grpc | te: trailers | x-bytes: 5 | x-grpc-status: 0";
+    soon("it is rolled back", async || {
+        for _ in 0..20 {
+            gateway.over_http2(call).await;
+        }
+        settled(gateway.agent.state().await.ok()?["splits"][0]["rolled_back"] == true)
+    })
+    .await;
+}

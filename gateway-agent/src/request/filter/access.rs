@@ -2,6 +2,7 @@
 
 mod forward_auth;
 mod jwt;
+mod seen;
 
 use std::{net::IpAddr, pin::pin, sync::Arc};
 
@@ -55,11 +56,18 @@ impl Access {
         let is_known = notes
             .passed(context)
             .is_some_and(|passed| is_same_login(passed, &self.settings));
-        match (self.jwt.is_some() || self.forward_auth.is_some()) && !is_known {
-            true => Step::Waits(Box::pin(async {
+        let unchecked = self
+            .jwt
+            .as_ref()
+            .filter(|jwt| !is_known && !jwt.recognises(&mut asked.parts.headers));
+        match (unchecked.is_some() || self.forward_auth.is_some()) && !is_known {
+            true => Step::Waits(Box::pin(async move {
                 let caller = asked.caller.clone();
                 context
-                    .wait_unsent(&caller, pin!(self.authenticate(context, asked, notes)))
+                    .wait_unsent(
+                        &caller,
+                        pin!(self.authenticate(unchecked, context, asked, notes)),
+                    )
                     .await?
             })),
             false => Step::Done(Ok(())),
@@ -68,11 +76,12 @@ impl Access {
 
     async fn authenticate(
         &self,
+        unchecked: Option<&Jwt>,
         context: &Context,
         asked: &mut ClientRequest,
         notes: &mut Notes,
     ) -> Result<(), Stop> {
-        if let Some(jwt) = &self.jwt {
+        if let Some(jwt) = unchecked {
             jwt.check(&mut asked.parts.headers).await?;
         }
         match &self.forward_auth {

@@ -1,10 +1,13 @@
 //! `affinity: cookie:NAME`: gives a client without that cookie a random one, from its first request on.
 
-use fleet_config::Scheme;
 use http::{HeaderMap, HeaderValue, header};
 
 use super::{Notes, request_id::random_id};
-use crate::request::{affinity::cookie, context::Context, headers::join_cookies};
+use crate::request::{
+    affinity::{cookie, pins, set_cookie},
+    context::Context,
+    headers::join_cookies,
+};
 
 /// The cookie's name.
 #[derive(Debug)]
@@ -19,16 +22,21 @@ impl AffinityCookie {
         if cookie(headers, &self.0).is_some() {
             return;
         }
-        let pair = format!("{}={}", self.0, random_id(context));
-        let secure = match context.client.scheme_of(headers) {
-            Scheme::Https => "; Secure",
-            Scheme::Http => "",
-        };
-        let set = HeaderValue::try_from(format!("{pair}; Path=/; HttpOnly; SameSite=Lax{secure}"));
-        if let (Ok(sent), Ok(set)) = (HeaderValue::try_from(pair), set) {
-            headers.append(header::COOKIE, sent);
-            join_cookies(headers);
-            notes.more().cookies.push(set);
+        let (scheme, of_pins) = (
+            context.client.scheme_of(headers),
+            format!("{}{}", self.0, pins::SUFFIX),
+        );
+        let id = format!("{}={}", self.0, random_id(context));
+        let pins = cookie(headers, &of_pins)
+            .is_none()
+            .then(|| format!("{of_pins}={}", pins::NONE));
+        for pair in [id].into_iter().chain(pins) {
+            if let (Some(set), Ok(sent)) = (set_cookie(&pair, scheme), HeaderValue::try_from(pair))
+            {
+                headers.append(header::COOKIE, sent);
+                notes.more().cookies.push(set);
+            }
         }
+        join_cookies(headers);
     }
 }

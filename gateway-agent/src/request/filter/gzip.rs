@@ -19,7 +19,10 @@ use tokio::task::yield_now;
 
 use crate::{
     backend::relay::Broken,
-    request::{body::Body, read_ahead::ReadAhead},
+    request::{
+        body::{self, Body},
+        read_ahead::ReadAhead,
+    },
 };
 
 /// Smaller bodies fit into one packet anyway.
@@ -40,8 +43,67 @@ thread_local! {
     static RUNNING: Rc<()> = Rc::new(());
 }
 
+/// Ends the `ETag` of an answer that we have compressed: `"1"` becomes `W/"1+gzip"`.
+const MARK: &str = "+gzip\"";
+
+/// What a request means for its answer.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Asked {
+    accepts: bool,
+    is_head: bool,
+    /// It asks whether a copy that we have compressed is current.
+    has_copy: bool,
+}
+
+/// Gives the request's conditions the backend's own tags back.
+pub(super) fn on_request(request: &mut Parts) -> Asked {
+    restore_tags(&mut request.headers, header::IF_MATCH);
+    Asked {
+        accepts: is_accepted(request),
+        is_head: request.method == Method::HEAD,
+        has_copy: restore_tags(&mut request.headers, header::IF_NONE_MATCH),
+    }
+}
+
+/// Returns whether the field had a tag of ours.
+fn restore_tags(headers: &mut HeaderMap, name: HeaderName) -> bool {
+    let header::Entry::Occupied(mut fields) = headers.entry(name) else {
+        return false;
+    };
+    let restore = |part: &str| match part
+        .strip_suffix(MARK)
+        .and_then(|rest| rest.rsplit_once('"'))
+    {
+        Some((before, tag)) => format!("{}\"{tag}\"", before.trim_end_matches("W/")),
+        None => part.to_owned(),
+    };
+    let mut had_ours = false;
+    for field in fields.iter_mut() {
+        let marked = field.to_str().ok().filter(|tags| tags.contains(MARK));
+        if let Some(Ok(own)) =
+            marked.map(|tags| String::from_iter(tags.split_inclusive(MARK).map(restore)).try_into())
+        {
+            (*field, had_ours) = (own, true);
+        }
+    }
+    had_ours
+}
+
+/// A strong tag promises other bytes.
+fn mark_tag(headers: &mut HeaderMap) {
+    let strong = headers
+        .get(header::ETAG)
+        .map(HeaderValue::as_bytes)
+        .filter(|tag| !tag.starts_with(b"W/"));
+    let marked =
+        strong.and_then(|tag| Some([b"W/", tag.strip_suffix(b"\"")?, MARK.as_bytes()].concat()));
+    if let Some(Ok(marked)) = marked.map(HeaderValue::try_from) {
+        headers.insert(header::ETAG, marked);
+    }
+}
+
 /// Whether the client takes gzip.
-pub(super) fn is_accepted(request: &Parts) -> bool {
+fn is_accepted(request: &Parts) -> bool {
     let weight = |wanted: &str| {
         tokens(&request.headers, header::ACCEPT_ENCODING).find_map(|token| {
             let (coding, weight) = token.split_once(';').unwrap_or((token, "q=1"));
@@ -55,15 +117,29 @@ pub(super) fn is_accepted(request: &Parts) -> bool {
                 .then(|| weight.unwrap_or_default())
         })
     };
-    request.method != Method::HEAD
-        && weight("gzip")
-            .or_else(|| weight("*"))
-            .is_some_and(|weight| weight > 0.0)
+    weight("gzip")
+        .or_else(|| weight("*"))
+        .is_some_and(|weight| weight > 0.0)
 }
 
-/// Whether an answer may be compressed. If so, it is marked for caches, whatever this client takes.
-pub(super) fn prepare(response: &mut Response<Body>) -> bool {
-    let (headers, length) = (response.headers(), response.body().size_hint().exact());
+/// Whether an answer's body is to be compressed. One that could be is marked for caches, whatever this client takes. A 304
+/// and the answer to HEAD get the header that a GET would have.
+pub(super) fn prepare(response: &mut Response<Body>, asked: Asked) -> bool {
+    let headers = response.headers();
+    let stated = || {
+        headers
+            .get(header::CONTENT_LENGTH)?
+            .to_str()
+            .ok()?
+            .parse()
+            .ok()
+    };
+    let length = asked
+        .is_head
+        .then(stated)
+        .flatten()
+        .or(response.body().size_hint().exact());
+    let is_current = asked.has_copy && response.status() == StatusCode::NOT_MODIFIED;
     let has = |name, token: &str| tokens(headers, name).any(|own| own.eq_ignore_ascii_case(token));
     let may = response.status() != StatusCode::PARTIAL_CONTENT
         && length.is_none_or(|length| length >= MIN_BYTES)
@@ -73,12 +149,19 @@ pub(super) fn prepare(response: &mut Response<Body>) -> bool {
             .is_some_and(is_text)
         && !has(header::CACHE_CONTROL, "no-transform")
         && !has(HeaderName::from_static("x-accel-buffering"), "no");
-    if may && !has(header::VARY, "accept-encoding") {
+    if (may || is_current) && !has(header::VARY, "accept-encoding") {
         response
             .headers_mut()
             .append(header::VARY, HeaderValue::from_static("accept-encoding"));
     }
-    may
+    if is_current {
+        response.headers_mut().remove(header::CONTENT_LENGTH);
+        mark_tag(response.headers_mut());
+    } else if may && asked.accepts && asked.is_head {
+        body::take_off(response);
+        describe_compressed(response.headers_mut());
+    }
+    may && asked.accepts && !asked.is_head && !is_current
 }
 
 /// Compresses an answer that [`prepare`] allows, unless it turns out to be a stream or small.
@@ -111,7 +194,10 @@ pub(super) async fn compress(response: &mut Response<Body>) {
         must_yield: false,
         _running: running,
     }));
-    let headers = response.headers_mut();
+    describe_compressed(response.headers_mut());
+}
+
+fn describe_compressed(headers: &mut HeaderMap) {
     headers.insert(header::CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     for name in [
         "content-length",
@@ -122,15 +208,7 @@ pub(super) async fn compress(response: &mut Response<Body>) {
     ] {
         headers.remove(name);
     }
-    // These are other bytes than the tag promises.
-    let strong = headers
-        .get(header::ETAG)
-        .filter(|tag| !tag.as_bytes().starts_with(b"W/"));
-    if let Some(Ok(weak)) =
-        strong.map(|tag| HeaderValue::try_from([b"W/", tag.as_bytes()].concat()))
-    {
-        headers.insert(header::ETAG, weak);
-    }
+    mark_tag(headers);
 }
 
 fn tokens(headers: &HeaderMap, name: HeaderName) -> impl Iterator<Item = &str> {

@@ -6,14 +6,13 @@ use fleet_client::admit::ranking::field;
 use fleet_config::{FieldValue, HeaderChanges};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use super::Stop;
 use crate::{
     config::external::{External, FileValue},
     request::{agent_error::AgentError, header_aliases::strip_aliases},
 };
 
 #[derive(Debug)]
-pub(super) struct Changes {
+pub(crate) struct Changes {
     set: Vec<(HeaderName, Value)>,
     add: Vec<(HeaderName, Value)>,
     remove: Vec<HeaderName>,
@@ -29,7 +28,7 @@ enum Value {
 }
 
 impl Changes {
-    pub(super) fn new(settings: &HeaderChanges, external: &External) -> Self {
+    pub(crate) fn new(settings: &HeaderChanges, external: &External) -> Self {
         let mut files = Vec::new();
         let mut fields = |fields: &[(String, FieldValue)]| {
             let with_value = |(name, value): &(String, FieldValue)| {
@@ -57,17 +56,26 @@ impl Changes {
         }
     }
 
+    /// The fields that it changes.
+    pub(crate) fn names(&self) -> impl Iterator<Item = &HeaderName> {
+        self.set
+            .iter()
+            .chain(&self.add)
+            .map(|(name, _)| name)
+            .chain(&self.remove)
+    }
+
     /// Refuses a request while a value has never been read.
     #[inline]
-    pub(super) fn check_files(&self) -> Result<(), Stop> {
+    pub(crate) fn check_files(&self) -> Result<(), AgentError> {
         match self.files.iter().all(|file| file.is_read()) {
             true => Ok(()),
-            false => Err(AgentError::UnreadableFile.into()),
+            false => Err(AgentError::UnreadableFile),
         }
     }
 
     /// Changes a request's header. A client cannot keep a replaced field by spelling it with `_`.
-    pub(super) fn on_attempt(&self, headers: &mut HeaderMap) {
+    pub(crate) fn on_attempt(&self, headers: &mut HeaderMap) {
         let replaced = self.set.iter().map(|(name, _)| name).chain(&self.remove);
         strip_aliases(headers, replaced);
         self.apply(headers);

@@ -21,9 +21,9 @@ use tokio::time::{Instant, timeout};
 
 use crate::{
     request::{
-        attempts, body::BoxedResponse, client_request::ClientRequest, context::Context,
-        deadline::Deadline, destination::Destination, outage::is_outage, rejection::Rejection,
-        trip::Trip,
+        attempts, body::BoxedResponse, call_end::CallEnd, client_request::ClientRequest,
+        context::Context, deadline::Deadline, destination::Destination, outage::is_outage,
+        rejection::Rejection, trip::Trip,
     },
     telemetry::request_record::RequestRecord,
 };
@@ -37,7 +37,7 @@ pub(crate) struct FellBack;
 /// One route's split, at one core.
 #[derive(Debug)]
 pub(crate) struct Split {
-    targets: Vec<Target>,
+    targets: Rc<[Target]>,
     /// The field that tells users apart; without it, the service's affinity does.
     key: Option<HeaderName>,
     /// Makes it independent of shedding.
@@ -53,6 +53,34 @@ struct Target {
     /// It has the places from those of the target before it up to this.
     end: f64,
     state: Arc<SplitState>,
+}
+
+/// Counts a request: for its target, or without one for the route's own version beside each target.
+struct Counter {
+    all: Rc<[Target]>,
+    target: Option<usize>,
+    core: usize,
+}
+
+impl Counter {
+    fn count(&self, count: Count) {
+        match self.target {
+            Some(at) => self.all[at].state.count(self.core, Version::Target, count),
+            None => self
+                .all
+                .iter()
+                .for_each(|each| each.state.count(self.core, Version::Own, count)),
+        }
+    }
+
+    fn end(self, has_failed: bool) {
+        if let Some(at) = self.target {
+            self.all[at].state.set_fails(has_failed);
+        }
+        if has_failed {
+            self.count(Count::Failed);
+        }
+    }
 }
 
 impl Split {
@@ -77,7 +105,7 @@ impl Split {
                 })
             });
         let (targets, key) = (
-            Vec::from_iter(targets),
+            Rc::<[Target]>::from_iter(targets),
             entry.service.priority.shed_key.as_ref(),
         );
         (!targets.is_empty()).then(|| Self {
@@ -108,41 +136,40 @@ impl Split {
         (!target.state.is_rolled_back()).then_some(&target.destination)
     }
 
-    /// Waits for an answer, and counts it: for `target`, or without one for the route's own version.
+    /// Waits for an answer, and counts it. `target`: its place in `targets`.
     async fn watch(
         &self,
         context: &Context,
-        target: Option<&Target>,
+        target: Option<usize>,
         grpc: bool,
         answer: impl Future<Output = Answered>,
     ) -> Answered {
-        let count = |count| match target {
-            Some(target) => target
-                .state
-                .count(context.core.gate.core(), Version::Target, count),
-            None => self.targets.iter().for_each(|each| {
-                each.state
-                    .count(context.core.gate.core(), Version::Own, count);
-            }),
+        let counter = Counter {
+            all: self.targets.clone(),
+            target,
+            core: context.core.gate.core(),
         };
         let (started, mut answer) = (Instant::now(), pin!(answer));
         let in_time = timeout(self.usual.get().slow_from(), &mut answer).await;
-        count(Count::Request);
-        let answered = match in_time {
+        counter.count(Count::Request);
+        let mut answered = match in_time {
             Ok(answered) => answered,
             // Counted now, as a request that hangs may never end.
             Err(_) => {
-                count(Count::Slow);
+                counter.count(Count::Slow);
                 answer.await
             }
         };
         let has_failed = has_failed(&answered, grpc);
-        if let Some(target) = target {
-            target.state.set_fails(has_failed);
+        match &mut answered {
+            Ok(call)
+                if grpc && classify::at_header(grpc, call.status(), call.headers()).is_none() =>
+            {
+                CallEnd::watch(call.body_mut(), move |has_failed| counter.end(has_failed));
+            }
+            _ => counter.end(has_failed),
         }
-        if has_failed {
-            count(Count::Failed);
-        } else if target.is_none() && answered.is_ok() {
+        if !has_failed && target.is_none() && answered.is_ok() {
             self.usual.set(self.usual.get().with(started.elapsed()));
         }
         answered
@@ -167,14 +194,15 @@ pub(crate) async fn run(
     let (gate, grpc) = (&context.core.gate, own_trip.grpc);
     // The route's quota is for all its users.
     gate.pay_quota(own.service(), &own_trip.info, clock::instant())?;
-    let chosen = |target: &&Target| Rc::ptr_eq(&target.destination, &context.destination);
-    if let Some(target) = split.targets.iter().find(chosen) {
+    let chosen = |target: &Target| Rc::ptr_eq(&target.destination, &context.destination);
+    if let Some(at) = split.targets.iter().position(chosen) {
+        let target = &split.targets[at];
         let trip = Trip::new(context, &asked, deadline.as_deref());
         let paid = gate.pay_quota(context.service(), &trip.info, clock::instant());
         match paid.and_then(|()| trip.admit(clock::instant())) {
             Ok(permit) => {
                 let answer = attempts::forward(&trip, permit, asked, record);
-                return split.watch(context, Some(target), grpc, answer).await;
+                return split.watch(context, Some(at), grpc, answer).await;
             }
             // Its breaker may open before the verdict is certain, and then hides further failures.
             Err(denied) if target.state.fails() && is_by_breaker(&denied) => {

@@ -152,7 +152,8 @@ impl ForwardAuth {
         let is_page = matches!(asked.parts.method, Method::GET | Method::HEAD);
         let login = self.settings.login_url.as_ref();
         if let Some(login) = login.filter(|_| is_page && reply.status == StatusCode::UNAUTHORIZED) {
-            let back: String = form_urlencoded::byte_serialize(url.as_bytes()).collect();
+            let back: String =
+                form_urlencoded::byte_serialize(way_back(login, url).as_bytes()).collect();
             let joint = if login.contains('?') { '&' } else { '?' };
             keep_cookies(&reply, notes);
             return redirect::answer(302, format!("{login}{joint}rd={back}"), REASON);
@@ -189,6 +190,19 @@ impl ForwardAuth {
             false => Err(AgentError::AuthUnavailable.into()),
         }
     }
+}
+
+/// A login on the same host gets only path and query, as oauth2-proxy ignores URLs that it was not told to trust.
+fn way_back<'u>(login: &str, url: &'u str) -> &'u str {
+    // Browsers read `//x` and `/\x` as another host.
+    let is_path = |text: &str| {
+        text.strip_prefix('/')
+            .is_some_and(|rest| !rest.starts_with(['/', '\\']))
+    };
+    let target = url.match_indices('/').nth(2).map(|(at, _)| &url[at..]);
+    target
+        .filter(|target| is_path(login) && is_path(target))
+        .unwrap_or(url)
 }
 
 /// Passes the service's cookies on to the client.

@@ -1,12 +1,13 @@
 //! `access.jwt`: checks a bearer token, and passes its claims on as fields.
 
-use std::{sync::Arc, time::Duration};
+use std::{rc::Rc, sync::Arc, time::Duration};
 
 use fleet_client::admit::ranking::field;
 use http::{HeaderMap, HeaderName, HeaderValue, header};
-use identity::jwt::{Keys, TokenFault};
+use identity::jwt::{Expected, Keys, TokenFault};
 use serde_json::Value;
 
+use super::seen::{self, Verified};
 use crate::{config::external::External, request::agent_error::AgentError};
 
 /// The issuer's clock may be off by so much.
@@ -14,8 +15,8 @@ const LEEWAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Jwt {
-    issuer: String,
-    audience: String,
+    settings: Rc<fleet_config::Jwt>,
+    expected: Expected,
     keys: Option<Arc<Keys>>,
     /// Each claim with its field.
     claims: Vec<(String, HeaderName)>,
@@ -24,9 +25,15 @@ pub(super) struct Jwt {
 impl Jwt {
     pub(super) fn new(settings: &fleet_config::Jwt, external: &External) -> Self {
         let claims = settings.claims_to_headers.iter();
+        let mut expected = Expected::new(&settings.issuer, &settings.audience, LEEWAY);
+        expected.issuers.extend_from_slice(&settings.other_issuers);
+        expected
+            .audiences
+            .extend_from_slice(&settings.other_audiences);
+        expected.audience_claim.clone_from(&settings.audience_claim);
         Self {
-            issuer: settings.issuer.clone(),
-            audience: settings.audience.clone(),
+            settings: Rc::new(settings.clone()),
+            expected,
             keys: external.keys(settings),
             claims: claims
                 .filter_map(|(claim, name)| Some((claim.clone(), field(name)?)))
@@ -34,12 +41,24 @@ impl Jwt {
         }
     }
 
+    /// Whether the request has a token that has passed before. If so, it gets the token's claims.
+    pub(super) fn recognises(&self, headers: &mut HeaderMap) -> bool {
+        let known = self.keys.as_ref().zip(authorization(headers));
+        let known =
+            known.and_then(|(keys, field)| seen::find(field, &self.settings, keys.version()));
+        known
+            .inspect(|token| self.pass_on(token, headers))
+            .is_some()
+    }
+
     pub(super) async fn check(&self, headers: &mut HeaderMap) -> Result<(), AgentError> {
         let keys = self.keys.as_ref().ok_or(AgentError::AuthUnavailable)?;
         let token = bearer(headers).ok_or(AgentError::Unauthenticated(
             "the request has not exactly one bearer token",
         ))?;
-        let verify = || keys.verify(token, &self.issuer, &self.audience, LEEWAY);
+        // Read first: keys that change meanwhile then only cost another check.
+        let keys_version = keys.version();
+        let verify = || keys.check(token, &self.expected);
         let mut verdict = verify();
         if verdict == Err(TokenFault::UnknownKey) {
             // Issuers use a new key at once.
@@ -50,21 +69,40 @@ impl Jwt {
             TokenFault::UnknownKey if keys.is_empty() => AgentError::AuthUnavailable,
             fault => AgentError::Unauthenticated(why(&fault)),
         })?;
-        for (claim, name) in &self.claims {
-            match find(&claims, claim).and_then(as_field) {
-                Some(value) => headers.insert(name, value),
+        let verified = Rc::new(Verified {
+            settings: self.settings.clone(),
+            keys_version,
+            expires: claims["exp"].as_f64().unwrap_or_default() as u64,
+            values: self
+                .claims
+                .iter()
+                .map(|(claim, _)| find(&claims, claim).and_then(as_field))
+                .collect(),
+        });
+        seen::add(&headers[header::AUTHORIZATION], verified.clone());
+        self.pass_on(&verified, headers);
+        Ok(())
+    }
+
+    fn pass_on(&self, token: &Verified, headers: &mut HeaderMap) {
+        for ((_, name), value) in self.claims.iter().zip(&token.values) {
+            match value {
+                Some(value) => headers.insert(name, value.clone()),
                 None => headers.remove(name),
             };
         }
-        Ok(())
     }
 }
 
-/// The token of the only `Authorization`: a backend might read another one than we have checked.
-fn bearer(headers: &HeaderMap) -> Option<&str> {
+/// The only `Authorization`: a backend might read another one than we have checked.
+fn authorization(headers: &HeaderMap) -> Option<&HeaderValue> {
     let mut values = headers.get_all(header::AUTHORIZATION).iter();
-    let (scheme, token) = values.next()?.to_str().ok()?.split_once(' ')?;
-    (scheme.eq_ignore_ascii_case("bearer") && values.next().is_none()).then(|| token.trim())
+    values.next().filter(|_| values.next().is_none())
+}
+
+fn bearer(headers: &HeaderMap) -> Option<&str> {
+    let (scheme, token) = authorization(headers)?.to_str().ok()?.split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
 fn why(fault: &TokenFault) -> &'static str {
