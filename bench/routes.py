@@ -59,7 +59,8 @@ class Servers(ExitStack):
     def run(self, command: list[str], settings: str, port: int, core: int = 0) -> Server:
         file = Path(f"{port}.conf").resolve()
         file.write_text(settings)
-        process = subprocess.Popen(["taskset", "-c", str(core), *command, file], stderr=subprocess.DEVNULL)
+        pinned = ["taskset", "-c", str(core), *command, str(file)]
+        process = subprocess.Popen(pinned, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         self.callback(process.kill)
         while process.poll() is None:
             with socket.socket() as probe:
