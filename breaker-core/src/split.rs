@@ -17,6 +17,10 @@ const SCALES: [f64; 4] = [1.0, 10.0, 100.0, 1000.0];
 /// An agent with this share of a target's requests needs no other one to confirm what it sees.
 const ONLY_WITNESS: f64 = 0.75;
 
+/// The target's users are counted in this many groups, by their hash. The worst group is left out of the evidence, so
+/// that one user cannot cause a rollback.
+pub const USER_GROUPS: usize = 16;
+
 /// A request is slow after this time until there is a median.
 const SLOW_FROM_AT_FIRST: Duration = Duration::from_secs(1);
 
@@ -113,21 +117,26 @@ impl Comparison {
     /// Why the target should be rolled back, if it should. `worst`: the part of the agent that blames it most, whose
     /// path to the target may be the cause; the others must confirm it.
     pub fn verdict(&self, worst: &Self, now: Timestamp) -> Option<Verdict> {
-        let (all, others) = (
-            self.merged(&Self::default(), now),
-            self.plus(worst, -1.0, now),
-        );
-        let mut scales = all.scales.into_iter().zip(others.scales);
-        scales.find_map(|(all, others)| {
+        self.verdict_without(&Self::default(), worst, now)
+    }
+
+    /// The [`verdict`](Self::verdict), if it is also certain without the outcomes of [these users](UserGroups::worst).
+    pub fn verdict_without(&self, users: &Self, worst: &Self, now: Timestamp) -> Option<Verdict> {
+        let [all, others, other_users] =
+            [&Self::default(), worst, users].map(|part| self.plus(part, -1.0, now).scales);
+        (0..SCALES.len()).find_map(|scale| {
+            let (all, others, other_users) = (all[scale], others[scale], other_users[scale]);
             let is_alone = others[1].requests < (1.0 - ONLY_WITNESS) * all[1].requests;
             [Trouble::Fails, Trouble::Slow]
                 .into_iter()
                 .find_map(|trouble| {
                     let is_confirmed = is_alone || trouble.evidence(others) >= CONFIRMING;
-                    (trouble.evidence(all) >= CERTAIN && is_confirmed).then_some(Verdict {
-                        trouble,
-                        outcomes: all,
-                    })
+                    (trouble.evidence(all).min(trouble.evidence(other_users)) >= CERTAIN
+                        && is_confirmed)
+                        .then_some(Verdict {
+                            trouble,
+                            outcomes: all,
+                        })
                 })
         })
     }
@@ -141,6 +150,38 @@ impl Comparison {
             })
         });
         Self { scales, faded: now }
+    }
+}
+
+/// The target's outcomes in each of the [`USER_GROUPS`]. Requests of no known user are in none.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct UserGroups(Box<[Comparison; USER_GROUPS]>);
+
+impl UserGroups {
+    /// Adds new outcomes, in the order of the groups.
+    pub fn add(&mut self, new: impl IntoIterator<Item = Outcomes>, now: Timestamp) {
+        let none = Outcomes::default();
+        for (group, new) in self.0.iter_mut().zip(new).filter(|(_, new)| *new != none) {
+            group.add([none, new], now);
+        }
+    }
+
+    /// At each time scale, the outcomes of the group with most bad requests.
+    pub fn worst(&self, now: Timestamp) -> Comparison {
+        let bad = |[_, target]: [Outcomes; 2]| target.failed + target.slow;
+        let mut scales = Comparison::default().scales;
+        for group in &*self.0 {
+            for (worst, outcomes) in scales
+                .iter_mut()
+                .zip(group.merged(&Comparison::default(), now).scales)
+            {
+                if bad(outcomes) > bad(*worst) {
+                    *worst = outcomes;
+                }
+            }
+        }
+        Comparison { scales, faded: now }
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use breaker_core::{
     AgentId, Timestamp,
-    split::{Comparison, Outcomes, Verdict, Witnesses},
+    split::{Comparison, Outcomes, UserGroups, Verdict, Witnesses},
 };
 use rampmeter_api::{store::SplitRegister, v1};
 
@@ -13,7 +13,23 @@ use crate::{splits::SplitName, store::ReplicaId};
 
 /// The splits that run, each with the time of its last resume and what this replica's agents have seen since.
 #[derive(Debug, Default)]
-pub(super) struct Splits(BTreeMap<SplitName, (Timestamp, Option<Witnesses>)>);
+pub(super) struct Splits(BTreeMap<SplitName, (Timestamp, Option<Seen>)>);
+
+#[derive(Debug, Default)]
+struct Seen {
+    agents: Witnesses,
+    users: UserGroups,
+}
+
+/// Outcomes over all replicas.
+#[derive(Debug, Default)]
+struct Merged {
+    all: Comparison,
+    /// Of the agent that blames the target most.
+    worst_agent: Comparison,
+    /// Of each replica's worst group of users.
+    worst_users: Comparison,
+}
 
 impl Splits {
     /// Sets the splits that run. Evidence from before a rollback does not count after it.
@@ -33,14 +49,17 @@ impl Splits {
         wire: &v1::SplitReport,
         now: Timestamp,
     ) -> bool {
-        let Some((_, witnesses)) = self.0.get_mut(name) else {
+        let Some((_, seen)) = self.0.get_mut(name) else {
             return false;
         };
-        let new = [wire.service_outcomes, wire.target_outcomes].map(|wire| {
-            let wire = wire.unwrap_or_default();
-            Outcomes::new([wire.requests, wire.failed, wire.slow])
-        });
-        witnesses.get_or_insert_default().add(agent, new, now);
+        let outcomes =
+            |wire: v1::SplitOutcomes| Outcomes::new([wire.requests, wire.failed, wire.slow]);
+        let new = [wire.service_outcomes, wire.target_outcomes]
+            .map(|wire| outcomes(wire.unwrap_or_default()));
+        let seen = seen.get_or_insert_default();
+        seen.agents.add(agent, new, now);
+        seen.users
+            .add(wire.user_groups.iter().copied().map(outcomes), now);
         new[1].failed + new[1].slow > 0.0
     }
 
@@ -48,12 +67,13 @@ impl Splits {
         let registers = self
             .0
             .iter()
-            .filter_map(|((service, target), (resumed, witnesses))| {
-                let (witnesses, mut register) = (witnesses.as_ref()?, SplitRegister::default());
+            .filter_map(|((service, target), (resumed, seen))| {
+                let (seen, mut register) = (seen.as_ref()?, SplitRegister::default());
                 (register.service, register.target) = (service.to_string(), target.to_string());
                 register.resumed_ms = resumed.as_millis();
-                register.all = witnesses.all().figures(now);
-                register.worst = witnesses.worst().figures(now);
+                register.all = seen.agents.all().figures(now);
+                register.worst = seen.agents.worst().figures(now);
+                register.worst_users = seen.users.worst(now).figures(now);
                 Some(register)
             });
         registers.collect()
@@ -66,7 +86,7 @@ impl Splits {
         others: &Others,
         now: Timestamp,
     ) -> [Outcomes; 2] {
-        self.merged(name, others, now).0.recent()
+        self.merged(name, others, now).all.recent()
     }
 
     /// The splits to roll back. Of the replicas that have outcomes of one, the first by name judges it, so that
@@ -77,41 +97,42 @@ impl Splits {
         others: &Others,
         now: Timestamp,
     ) -> Vec<(SplitName, Verdict)> {
-        let seen = self
-            .0
-            .iter()
-            .filter(|(_, (_, witnesses))| witnesses.is_some());
+        let seen = self.0.iter().filter(|(_, (_, seen))| seen.is_some());
         let own = seen.filter(|(name, _)| {
             self.registers(name, others)
                 .all(|(replica, _)| replica > me)
         });
         let verdicts = own.filter_map(|(name, _)| {
-            let (all, worst) = self.merged(name, others, now);
-            Some((name.clone(), all.verdict(&worst, now)?))
+            let Merged {
+                all,
+                worst_agent,
+                worst_users,
+            } = self.merged(name, others, now);
+            Some((
+                name.clone(),
+                all.verdict_without(&worst_users, &worst_agent, now)?,
+            ))
         });
         verdicts.collect()
     }
 
-    /// The outcomes of all agents, and those of the one that blames the target most.
-    fn merged(
-        &self,
-        name: &SplitName,
-        others: &Others,
-        now: Timestamp,
-    ) -> (Comparison, Comparison) {
-        let own = self
-            .0
-            .get(name)
-            .and_then(|(_, witnesses)| witnesses.as_ref());
-        let (mut all, mut worst) = own.map(|own| (own.all(), own.worst())).unwrap_or_default();
+    fn merged(&self, name: &SplitName, others: &Others, now: Timestamp) -> Merged {
+        let own = self.0.get(name).and_then(|(_, seen)| seen.as_ref());
+        let mut merged = own.map_or_else(Merged::default, |own| Merged {
+            all: own.agents.all(),
+            worst_agent: own.agents.worst(),
+            worst_users: own.users.worst(now),
+        });
         for (_, register) in self.registers(name, others) {
-            all = all.merged(&Comparison::from_figures(&register.all, now), now);
-            let theirs = Comparison::from_figures(&register.worst, now);
-            if theirs.blame(now) > worst.blame(now) {
-                worst = theirs;
+            let [all, agent, users] = [&register.all, &register.worst, &register.worst_users]
+                .map(|figures| Comparison::from_figures(figures, now));
+            merged.all = merged.all.merged(&all, now);
+            merged.worst_users = merged.worst_users.merged(&users, now);
+            if agent.blame(now) > merged.worst_agent.blame(now) {
+                merged.worst_agent = agent;
             }
         }
-        (all, worst)
+        merged
     }
 
     fn registers<'a>(

@@ -4,11 +4,11 @@ use std::{
     collections::BTreeMap,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed},
     },
 };
 
-use breaker_core::ids::ServiceName;
+use breaker_core::{ids::ServiceName, shed::ShedKey, split::USER_GROUPS};
 
 /// By service and target.
 pub type SplitStates = BTreeMap<(ServiceName, ServiceName), Arc<SplitState>>;
@@ -32,24 +32,46 @@ pub enum Count {
 /// By [`Version`], then by [`Count`].
 pub(crate) type SplitCounts = [[u64; 3]; 2];
 
+/// The target's counts by [`UserGroup`], then by [`Count`].
+pub(crate) type GroupCounts = [[u64; 3]; USER_GROUPS + 1];
+
+/// One of the [`USER_GROUPS`], or a last one for requests of no known user.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UserGroup(u32);
+
+impl UserGroup {
+    const UNKNOWN: Self = Self(USER_GROUPS as u32);
+
+    /// The same at every agent.
+    pub fn of(user: Option<ShedKey>) -> Self {
+        user.map_or(Self::UNKNOWN, |user| {
+            Self((user.place(ShedKey::of(b"group"), 0) * USER_GROUPS as f64) as u32)
+        })
+    }
+}
+
 #[derive(Debug)]
 pub struct SplitState {
     rolled_back: AtomicBool,
-    /// The target's latest answer since it was resumed was a failure.
-    fails: AtomicBool,
+    /// A bit for each [`UserGroup`] that has failed since the target's last good answer or its resume.
+    failing: AtomicU32,
     cores: Box<[OfCore]>,
 }
 
 /// Has its own cache lines, as only one core writes it.
 #[derive(Debug, Default)]
 #[repr(align(128))]
-struct OfCore([[AtomicU64; 3]; 2]);
+struct OfCore {
+    own: [AtomicU64; 3],
+    target: [[AtomicU64; 3]; USER_GROUPS + 1],
+}
 
 impl SplitState {
     pub(crate) fn new(cores: usize) -> Self {
         Self {
             rolled_back: AtomicBool::new(false),
-            fails: AtomicBool::new(false),
+            failing: AtomicU32::new(0),
             cores: (0..cores).map(|_| OfCore::default()).collect(),
         }
     }
@@ -67,30 +89,95 @@ impl SplitState {
         has_changed
     }
 
+    /// Whether the target's latest answer was a failure.
     pub fn fails(&self) -> bool {
-        self.fails.load(Relaxed)
+        self.failing.load(Relaxed) != 0
     }
 
-    /// Writes only a change, as all cores read it.
+    /// [`answered`](Self::answered), for no known user.
     pub fn set_fails(&self, fails: bool) {
-        if self.fails() != fails {
-            self.fails.store(fails, Relaxed);
+        self.answered(UserGroup::UNKNOWN, fails);
+    }
+
+    /// Notes the target's latest answer. Writes only a change, as all cores read it.
+    pub fn answered(&self, user: UserGroup, has_failed: bool) {
+        let before = self.failing.load(Relaxed);
+        let failing = if has_failed { before | 1 << user.0 } else { 0 };
+        if failing != before {
+            self.failing.store(failing, Relaxed);
+        }
+    }
+
+    /// The target's breaker has refused a request. It may open before the verdict is certain, and then hides further
+    /// failures: so the refusal counts as one more failure of the users whose requests failed last, if any did.
+    pub fn count_refusal(&self, core: usize, user: UserGroup) {
+        let failing = self.failing.load(Relaxed);
+        if failing != 0 {
+            let next =
+                UserGroup((user.0 + failing.rotate_right(user.0).trailing_zeros()) % u32::BITS);
+            self.count_at_target(core, next, Count::Request);
+            self.count_at_target(core, next, Count::Failed);
         }
     }
 
     pub fn count(&self, core: usize, version: Version, count: Count) {
-        let counter = &self.cores[core].0[version as usize][count as usize];
-        counter.store(counter.load(Relaxed) + 1, Relaxed);
+        match version {
+            Version::Own => increment(&self.cores[core].own[count as usize]),
+            Version::Target => self.count_at_target(core, UserGroup::UNKNOWN, count),
+        }
+    }
+
+    pub fn count_at_target(&self, core: usize, user: UserGroup, count: Count) {
+        increment(&self.cores[core].target[user.0 as usize][count as usize]);
     }
 
     /// Counts since the start.
     pub fn counts(&self) -> SplitCounts {
-        let sum = |version: usize, count: usize| {
+        let groups = self.target_counts();
+        [
+            self.own_counts(),
+            [0, 1, 2].map(|count| groups.iter().map(|group| group[count]).sum()),
+        ]
+    }
+
+    pub(crate) fn own_counts(&self) -> [u64; 3] {
+        self.sum(|core| &core.own)
+    }
+
+    pub(crate) fn target_counts(&self) -> GroupCounts {
+        std::array::from_fn(|group| self.sum(|core| &core.target[group]))
+    }
+
+    fn sum(&self, counters: impl Fn(&OfCore) -> &[AtomicU64; 3]) -> [u64; 3] {
+        [0, 1, 2].map(|count| {
             self.cores
                 .iter()
-                .map(|core| core.0[version][count].load(Relaxed))
+                .map(|core| counters(core)[count].load(Relaxed))
                 .sum()
-        };
-        [0, 1].map(|version| [0, 1, 2].map(|count| sum(version, count)))
+        })
+    }
+}
+
+fn increment(counter: &AtomicU64) {
+    counter.store(counter.load(Relaxed) + 1, Relaxed);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_count_against_the_users_whose_failures_opened_the_breaker() {
+        for failed in [&[][..], &[3], &[3, 9], &[16]] {
+            let state = SplitState::new(1);
+            state.answered(UserGroup(1), true);
+            state.answered(UserGroup(2), false);
+            failed
+                .iter()
+                .for_each(|group| state.answered(UserGroup(*group), true));
+            (0..=16).for_each(|group| state.count_refusal(0, UserGroup(group)));
+            let counted = (0..=16).filter(|group| state.target_counts()[*group as usize][1] > 0);
+            assert_eq!(Vec::from_iter(counted), failed);
+        }
     }
 }

@@ -6,14 +6,14 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use breaker_core::{
     Timestamp,
     ids::ServiceName,
-    split::{Comparison, Outcomes},
+    split::{Comparison, Outcomes, USER_GROUPS, UserGroups},
 };
 use rampmeter_api::v1;
 
 use crate::{
     admit::{
         snapshot::Snapshot,
-        split::{SplitCounts, SplitState},
+        split::{GroupCounts, SplitState},
     },
     fleet::control::Control,
 };
@@ -34,11 +34,20 @@ pub struct WatchedSplit {
     pub target: ServiceName,
     pub state: Arc<SplitState>,
     /// The counts that are reported or judged, and when that was.
-    taken: (SplitCounts, Timestamp),
+    taken_own: [u64; 3],
+    taken_target: GroupCounts,
+    taken_at: Timestamp,
     /// Of the time without a control plane.
-    alone: Comparison,
+    alone: Option<(Comparison, UserGroups)>,
     /// Why this agent has rolled it back by itself.
     pub local_rollback: Option<String>,
+}
+
+/// Outcomes since the last report.
+struct NewOutcomes {
+    /// Of the route's own version, and of the target.
+    versions: [Outcomes; 2],
+    user_groups: [Outcomes; USER_GROUPS],
 }
 
 impl Splits {
@@ -51,8 +60,10 @@ impl Splits {
                 service: service.clone(),
                 target: target.clone(),
                 state: state.clone(),
-                taken: (state.counts(), Timestamp::default()),
-                alone: Comparison::default(),
+                taken_own: state.own_counts(),
+                taken_target: state.target_counts(),
+                taken_at: Timestamp::default(),
+                alone: None,
                 local_rollback: None,
             });
         self.all = watched.collect();
@@ -101,20 +112,30 @@ impl Splits {
 impl WatchedSplit {
     /// The new outcomes, if they are due. Trouble of either version is due at once: were only the target's, a
     /// trouble that both share would look like the target's own.
-    fn take(&mut self, least_interval: Duration, now: Timestamp) -> Option<[Outcomes; 2]> {
-        let (counts, (before, at)) = (self.state.counts(), self.taken);
-        let new = [0, 1].map(|version| {
-            Outcomes::new(
-                [0, 1, 2].map(|count| (counts[version][count] - before[version][count]) as f64),
-            )
-        });
-        let has_trouble = new
-            .iter()
-            .any(|outcomes| outcomes.failed + outcomes.slow > 0.0);
-        if counts == before || now.since(at) < if has_trouble { least_interval } else { CALM } {
+    fn take(&mut self, least_interval: Duration, now: Timestamp) -> Option<NewOutcomes> {
+        let (own, target) = (self.state.own_counts(), self.state.target_counts());
+        if (own, target) == (self.taken_own, self.taken_target) {
             return None;
         }
-        self.taken = (counts, now);
+        let outcomes =
+            |new: &dyn Fn(usize) -> u64| Outcomes::new([0, 1, 2].map(|count| new(count) as f64));
+        let of_group =
+            |group: usize, count: usize| target[group][count] - self.taken_target[group][count];
+        let new = NewOutcomes {
+            versions: [
+                outcomes(&|count| own[count] - self.taken_own[count]),
+                outcomes(&|count| (0..target.len()).map(|group| of_group(group, count)).sum()),
+            ],
+            user_groups: std::array::from_fn(|group| outcomes(&|count| of_group(group, count))),
+        };
+        let has_trouble = new
+            .versions
+            .iter()
+            .any(|outcomes| outcomes.failed + outcomes.slow > 0.0);
+        if now.since(self.taken_at) < if has_trouble { least_interval } else { CALM } {
+            return None;
+        }
+        (self.taken_own, self.taken_target, self.taken_at) = (own, target, now);
         Some(new).filter(|_| !self.state.is_rolled_back())
     }
 
@@ -123,23 +144,28 @@ impl WatchedSplit {
         let Some(new) = self.take(Duration::ZERO, now) else {
             return false;
         };
-        self.alone.add(new, now);
-        self.local_rollback = self
-            .alone
-            .verdict(&self.alone, now)
+        let (all, users) = self.alone.get_or_insert_default();
+        all.add(new.versions, now);
+        users.add(new.user_groups, now);
+        self.local_rollback = all
+            .verdict_without(&users.worst(now), all, now)
             .map(|verdict| verdict.to_string());
         self.local_rollback.is_some()
     }
 
     fn report(&mut self, least_interval: Duration, now: Timestamp) -> Option<v1::SplitReport> {
         let mut report = v1::SplitReport::default();
-        [report.service_outcomes, report.target_outcomes] =
-            self.take(least_interval, now)?.map(|outcomes| {
-                let mut wire = v1::SplitOutcomes::default();
-                (wire.requests, wire.failed, wire.slow) =
-                    (outcomes.requests, outcomes.failed, outcomes.slow);
-                Some(wire)
-            });
+        let new = self.take(least_interval, now)?;
+        let wire = |outcomes: Outcomes| {
+            let mut wire = v1::SplitOutcomes::default();
+            (wire.requests, wire.failed, wire.slow) =
+                (outcomes.requests, outcomes.failed, outcomes.slow);
+            wire
+        };
+        [report.service_outcomes, report.target_outcomes] = new.versions.map(wire).map(Some);
+        if new.user_groups != [Outcomes::default(); USER_GROUPS] {
+            report.user_groups = new.user_groups.map(wire).into();
+        }
         (report.service, report.target) = (self.service.to_string(), self.target.to_string());
         Some(report)
     }
@@ -155,7 +181,7 @@ impl Control {
                 None => has_changed |= split.judge_alone(now),
                 Some(link) if link.has_room() => {
                     has_changed |= split.local_rollback.take().is_some();
-                    split.alone = Comparison::default();
+                    split.alone = None;
                     report.splits.extend(
                         split
                             .report(link.hot, now)

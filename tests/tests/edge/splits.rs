@@ -171,6 +171,30 @@ async fn a_canary_that_fails_like_its_sibling_stays_and_a_slow_one_goes() {
     assert!(list.contains("three times as long"), "{list}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn one_user_whose_requests_fail_at_every_gateway_rolls_nothing_back() {
+    let canary = Canary::start("20%", 1).await;
+    let users = canary.new_users(0).await;
+    let others = (0..100).filter(|user| !users.contains(user));
+    canary.new.behave(Behaviour::status(500));
+    let mut failed = 0;
+    for (other, agent) in others
+        .cycle()
+        .zip(canary.fleet.agents.iter().cycle())
+        .take(300)
+    {
+        for user in [other, *users.first().unwrap()] {
+            let reply = e2e::send(agent.address, request(&format!("/pay | x-user: {user}"))).await;
+            failed += u32::from(reply.unwrap().status == 500);
+        }
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+    let list = canary.rampctl("split list");
+    assert!(failed >= 10 && list.contains("RUNNING"), "{failed}: {list}");
+    let _all_users = canary.load(200.0).start();
+    canary.until_rolled_back(true).await;
+}
+
 #[tokio::test]
 async fn an_agent_without_a_control_plane_takes_a_failing_canary_back_by_itself() {
     let new = "request_headers: {set: {x-status: '500'}}";

@@ -11,12 +11,12 @@ use fleet_client::{
         ranking::{field, hashed},
         refusal::{Denied, RefusalReason},
         shed_order::Places,
-        split::{Count, SplitState, SplitStates, Version},
+        split::{Count, SplitState, SplitStates, UserGroup, Version},
     },
     classify, clock,
 };
 use fleet_config::{RequestKey, model::RouteEntry};
-use http::HeaderName;
+use http::{HeaderMap, HeaderName};
 use tokio::time::{Instant, timeout};
 
 use crate::{
@@ -58,14 +58,14 @@ struct Target {
 /// Counts a request: for its target, or without one for the route's own version beside each target.
 struct Counter {
     all: Rc<[Target]>,
-    target: Option<usize>,
+    target: Option<(usize, UserGroup)>,
     core: usize,
 }
 
 impl Counter {
     fn count(&self, count: Count) {
         match self.target {
-            Some(at) => self.all[at].state.count(self.core, Version::Target, count),
+            Some((at, user)) => self.all[at].state.count_at_target(self.core, user, count),
             None => self
                 .all
                 .iter()
@@ -74,8 +74,8 @@ impl Counter {
     }
 
     fn end(self, has_failed: bool) {
-        if let Some(at) = self.target {
-            self.all[at].state.set_fails(has_failed);
+        if let Some((at, user)) = self.target {
+            self.all[at].state.answered(user, has_failed);
         }
         if has_failed {
             self.count(Count::Failed);
@@ -117,30 +117,27 @@ impl Split {
         })
     }
 
+    fn user(&self, own: &Context, headers: &HeaderMap) -> Option<ShedKey> {
+        let by_affinity = || own.destination.affinity.as_ref()?.key(&own.client, headers);
+        hashed(self.key.as_ref(), headers).or_else(by_affinity)
+    }
+
     pub(super) fn choose(
         &self,
         context: &Context,
         asked: &ClientRequest,
     ) -> Option<&Rc<Destination>> {
-        let headers = &asked.parts.headers;
-        let by_affinity = || {
-            context
-                .destination
-                .affinity
-                .as_ref()?
-                .key(&context.client, headers)
-        };
-        let user = hashed(self.key.as_ref(), headers).or_else(by_affinity);
+        let user = self.user(context, &asked.parts.headers);
         let place = user.map_or_else(|| self.places.next(), |user| user.place(self.salt, 0));
         let target = self.targets.iter().find(|target| place < target.end)?;
         (!target.state.is_rolled_back()).then_some(&target.destination)
     }
 
-    /// Waits for an answer, and counts it. `target`: its place in `targets`.
+    /// Waits for an answer, and counts it. `target`: its place in `targets`, and who asks it.
     async fn watch(
         &self,
         context: &Context,
-        target: Option<usize>,
+        target: Option<(usize, UserGroup)>,
         grpc: bool,
         answer: impl Future<Output = Answered>,
     ) -> Answered {
@@ -197,19 +194,15 @@ pub(crate) async fn run(
     let chosen = |target: &Target| Rc::ptr_eq(&target.destination, &context.destination);
     if let Some(at) = split.targets.iter().position(chosen) {
         let target = &split.targets[at];
+        let user = UserGroup::of(split.user(&own, &asked.parts.headers));
         let trip = Trip::new(context, &asked, deadline.as_deref());
         let paid = gate.pay_quota(context.service(), &trip.info, clock::instant());
         match paid.and_then(|()| trip.admit(clock::instant())) {
             Ok(permit) => {
                 let answer = attempts::forward(&trip, permit, asked, record);
-                return split.watch(context, Some(at), grpc, answer).await;
+                return split.watch(context, Some((at, user)), grpc, answer).await;
             }
-            // Its breaker may open before the verdict is certain, and then hides further failures.
-            Err(denied) if target.state.fails() && is_by_breaker(&denied) => {
-                for count in [Count::Request, Count::Failed] {
-                    target.state.count(gate.core(), Version::Target, count);
-                }
-            }
+            Err(denied) if is_by_breaker(&denied) => target.state.count_refusal(gate.core(), user),
             // That says nothing of the version that runs now: after a resume its breaker still ramps up.
             Err(_) => {}
         }
