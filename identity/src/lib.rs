@@ -8,6 +8,7 @@ mod certificate;
 pub mod expiry;
 mod folder;
 mod holder;
+#[cfg(feature = "jwt")]
 pub mod jwt;
 pub mod rotation;
 mod signature;

@@ -1,7 +1,9 @@
 //! How the programs reach others, and which callers are on their own machine.
 
 mod connect;
+#[cfg(feature = "dns")]
 pub mod dns;
+#[cfg(feature = "fetch")]
 pub mod fetch;
 mod local;
 mod race;

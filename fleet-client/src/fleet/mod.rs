@@ -5,6 +5,7 @@ pub mod apply;
 pub mod backend_state;
 mod backup;
 pub mod control;
+#[cfg_attr(not(feature = "tls"), path = "credentials/without_tls.rs")]
 pub mod credentials;
 pub mod discovery;
 mod diversions;

@@ -1,0 +1,41 @@
+//! Replaces `credentials.rs` without the feature `tls`.
+
+use std::{convert::Infallible, path::Path};
+
+use breaker_core::{AgentId, PopId};
+use tonic::transport::{Channel, Endpoint};
+
+use crate::fleet::{local::Identity, stream::End};
+
+/// There are none.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Credentials {}
+
+impl Credentials {
+    /// # Errors
+    /// Always.
+    pub fn open(_: &Path, _: Option<&str>, _: bool) -> Result<Self, String> {
+        Err("join and https:// control planes need the crate's feature `tls`".to_owned())
+    }
+
+    pub fn pop(&self) -> Option<PopId> {
+        match *self {}
+    }
+
+    pub fn agent(&self) -> Option<AgentId> {
+        match *self {}
+    }
+
+    pub(crate) fn trust(&self, _: &str) {
+        match *self {}
+    }
+
+    pub(crate) async fn connect(&self, _: &Endpoint, _: &Identity) -> Result<Channel, End> {
+        match *self {}
+    }
+
+    pub(crate) async fn keep_valid(&self, _: Channel) -> Infallible {
+        match *self {}
+    }
+}
