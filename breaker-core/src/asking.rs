@@ -21,11 +21,12 @@ const AGAIN_AFTER: Duration = Duration::from_secs(5);
 const AGAIN_SOON: Duration = Duration::from_millis(250);
 
 /// So many agents are asked at once.
-const FEW: usize = 300;
+const ASKED_AT_ONCE: usize = 300;
 
 /// Of more, first so many of each POP, and one of so many others: a quarter shows whether a backend
 /// still serves, and thousands of answers would keep the decision waiting.
-const FIRST: (usize, usize) = (4, 3);
+const FIRST_OF_EACH_POP: usize = 4;
+const FIRST_ONE_IN: usize = 3;
 
 /// When the others are asked, if the backend has not opened: the throttle needs all.
 pub const OTHERS_AFTER: Duration = Duration::from_millis(150);
@@ -89,7 +90,7 @@ impl Asking {
         users: Vec<(Agent, PopId)>,
         now: Timestamp,
     ) -> Turns<Agent> {
-        match users.len() <= FEW {
+        match users.len() <= ASKED_AT_ONCE {
             true => self.for_verdict(|| users, now),
             false => Turns {
                 first: Vec::new(),
@@ -157,13 +158,13 @@ fn take_if_due(asked: &mut Option<Timestamp>, again: Duration, now: Timestamp) -
 
 /// Those to ask first, and the others.
 fn in_turns<Agent>(users: Vec<(Agent, PopId)>) -> (Vec<Agent>, Vec<Agent>) {
-    let are_few = users.len() <= FEW;
+    let are_few = users.len() <= ASKED_AT_ONCE;
     let mut of_pop = BTreeMap::<PopId, usize>::new();
     let (mut first, mut others) = (Vec::new(), Vec::new());
     for (agent, pop) in users {
         let number = of_pop.entry(pop).or_default();
         *number += 1;
-        match are_few || *number <= FIRST.0 || *number % FIRST.1 == 1 {
+        match are_few || *number <= FIRST_OF_EACH_POP || *number % FIRST_ONE_IN == 1 {
             true => first.push(agent),
             false => others.push(agent),
         }

@@ -31,7 +31,7 @@ pub use self::{
 };
 
 /// So many requests in flight count as no queue.
-const FEW: f64 = 2.5;
+const NO_QUEUE_IN_FLIGHT: f64 = 2.5;
 
 /// Moves a running mean towards `value`.
 fn blend(mean: &mut f64, value: f64, weight: f64) {

@@ -18,7 +18,7 @@ pub fn is_heavy(requests: f64, all: f64) -> bool {
     requests >= least + BY_CHANCE * least.max(1.0).sqrt()
 }
 
-/// A plan is taken to leave out no more than this share of the demand.
+/// Upper bound of the share of the demand that a plan does not cover.
 const MOST_UNPLANNED: f64 = 0.9;
 
 /// The heavy callers of one origin.

@@ -16,14 +16,16 @@ const NEARLY_FULL: f64 = 0.5;
 const ENDS_AFTER: Duration = Duration::from_secs(10);
 
 /// The limit is within these multiples of the rate that it serves.
-const FACTORS: (f64, f64) = (0.5, 1.5);
+const MIN_FACTOR: f64 = 0.5;
+const MAX_FACTOR: f64 = 1.5;
 
 /// Below full, the limit rises by that square root in this time: longer than a report of the load takes.
 const RISES_IN: Duration = Duration::from_secs(2);
 
 /// The limit stays above this share of the highest rate served under it, and above so many requests a second:
 /// the load may have another cause than our requests.
-const FLOOR: (f64, f64) = (0.1, 1.0);
+const FLOOR_SHARE: f64 = 0.1;
+const FLOOR_RATE: f64 = 1.0;
 
 /// The limit of one backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -50,16 +52,16 @@ impl LoadLimiter {
         }
         self.most_served = self.most_served.max(served);
         let step = now.since(std::mem::replace(&mut self.followed_at, now));
-        let factor = load.recip().sqrt().clamp(FACTORS.0, FACTORS.1);
+        let factor = load.recip().sqrt().clamp(MIN_FACTOR, MAX_FACTOR);
         let (mut limit, before) = (served * factor, self.limit.unwrap_or_default());
         if load < NEARLY_FULL {
             // Less demand is no sign of less capacity.
             limit = limit.max(before);
         } else if load < 1.0 {
             let risen = before * factor.powf(step.min(RISES_IN).div_duration_f64(RISES_IN));
-            limit = limit.max(risen.min(FACTORS.1 * served));
+            limit = limit.max(risen.min(MAX_FACTOR * served));
         }
-        self.limit = Some(limit.max(FLOOR.0 * self.most_served).max(FLOOR.1));
+        self.limit = Some(limit.max(FLOOR_SHARE * self.most_served).max(FLOOR_RATE));
     }
 }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 pub use self::limiter::{Limiter, Terms};
 pub use self::monitor::QueueMonitor;
+#[doc(hidden)]
 pub use self::released::{Flow, Queue, SPAN, Slowness, failover::FailoverLimit};
 
 /// Seconds of delay that a busy host or a longer route explain.
@@ -30,7 +31,8 @@ const OVERTAKES: f64 = 4.0;
 const NEARLY_ALL: f64 = 0.75;
 
 /// A region loses callers if this share more of them leave than in another, of so many of the latest.
-const LOSES: (f64, f64) = (0.03, 128.0);
+const LOSES_SHARE: f64 = 0.03;
+const LOSES_SAMPLE: f64 = 128.0;
 
 /// Callers that wait for this many seconds without any answer may be long polls.
 const LONG_POLL: f64 = 8.0;
@@ -151,7 +153,7 @@ impl QueueState {
     /// Whether more callers leave without an answer than did at `other`, as when it is too far away
     /// for the impatient ones.
     pub fn loses_callers_of(&self, other: &Self) -> bool {
-        self.lost > other.lost + LOSES.0
+        self.lost > other.lost + LOSES_SHARE
     }
 
     /// The same with the requests of other replicas, which make them `factor` times as many.

@@ -20,7 +20,8 @@ const HEARD_LATELY: Duration = Duration::from_millis(2500);
 /// The wait before a reconnect is random: below the first bound until every address was tried,
 /// then below the second. After a restart, a control plane waits a second for its agents before it
 /// trusts an empty store.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
+const FIRST_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Wait after an error that names no time and that a quick retry will not fix, such as a
 /// duplicate name.
@@ -33,18 +34,25 @@ const MAX_WAIT: Duration = Duration::from_secs(300);
 /// the last Welcome, in turn at so many `addresses`.
 pub fn wait_after_loss(attempts: u32, addresses: usize, dice: f64) -> Duration {
     let all_tried = attempts as usize >= addresses;
-    if all_tried { BACKOFF.1 } else { BACKOFF.0 }.mul_f64(dice)
+    if all_tried {
+        MAX_BACKOFF
+    } else {
+        FIRST_BACKOFF
+    }
+    .mul_f64(dice)
 }
 
 /// The wait after the control plane asked to come back in this time. It has spread its agents
 /// already, so little is added.
 pub fn wait_after_go_away(asked: Duration, dice: f64) -> Duration {
-    asked.clamp(BACKOFF.0, MAX_WAIT).mul_f64(1.0 + dice / 10.0)
+    asked
+        .clamp(FIRST_BACKOFF, MAX_WAIT)
+        .mul_f64(1.0 + dice / 10.0)
 }
 
 /// The wait after a refusal that a retry will not fix. `asked` is the time it names, if any.
 pub fn wait_after_refusal(asked: Option<Duration>, dice: f64) -> Duration {
-    let wait = asked.unwrap_or(SLOWLY).clamp(BACKOFF.0, MAX_WAIT);
+    let wait = asked.unwrap_or(SLOWLY).clamp(FIRST_BACKOFF, MAX_WAIT);
     wait.mul_f64(0.5 + dice)
 }
 

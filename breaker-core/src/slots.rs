@@ -1,31 +1,40 @@
-//! Divides a limit on requests in flight into whole slots.
+//! Divides a limit fairly: requests in flight into whole slots, or a quota.
 
 /// Divides `total` by max-min fairness: each gets what it wants, up to an equal part of what the others
 /// leave. Slots that nobody wants are spread evenly, so that first requests find one. Odd slots go to the
 /// first in the list.
 pub fn divide(total: u32, wanted: &[u32]) -> Vec<u32> {
-    let mut parts = vec![0; wanted.len()];
-    let left = fill(&mut parts, total, |at, part| wanted[at] - part);
-    fill(&mut parts, left, |_, _| u32::MAX);
+    let needs = Vec::from_iter(wanted.iter().map(|wanted| (f64::from(*wanted), 1.0)));
+    let spare = f64::from(total) - needs.iter().map(|(need, _)| need).sum::<f64>();
+    let (level, extra) = match spare >= 0.0 {
+        true => (u32::MAX, (spare / wanted.len() as f64) as u32),
+        false => (fair_level(f64::from(total), needs) as u32, 0),
+    };
+    let mut parts = Vec::from_iter(wanted.iter().map(|wanted| level.min(*wanted) + extra));
+    let odd = total - parts.iter().sum::<u32>();
+    let takers = parts
+        .iter_mut()
+        .zip(wanted)
+        .filter(|(part, wanted)| spare >= 0.0 || **part < **wanted);
+    takers.take(odd as usize).for_each(|(part, _)| *part += 1);
     parts
 }
 
-/// Gives out slots in rounds to those that `lack` some. Returns how many are left.
-fn fill(parts: &mut [u32], mut left: u32, lack: impl Fn(usize, u32) -> u32) -> u32 {
-    loop {
-        let lacking = (0..parts.len())
-            .filter(|at| lack(*at, parts[*at]) > 0)
-            .count();
-        if lacking == 0 || left == 0 {
-            return left;
+/// Max-min fairness: what each agent gets of those that need more: so much that all of `rest` is given out.
+/// `needs` are together more than that, each for so many agents.
+pub fn fair_level(rest: f64, mut needs: Vec<(f64, f64)>) -> f64 {
+    needs.retain(|(_, agents)| *agents > 0.0);
+    needs.sort_by(|(a, of_a), (b, of_b)| (a / of_a).total_cmp(&(b / of_b)));
+    let mut agents: f64 = needs.iter().map(|(_, agents)| agents).sum();
+    let mut left = rest;
+    for (need, of) in needs {
+        if need * agents > left * of {
+            break;
         }
-        let each = (left / u32::try_from(lacking).unwrap_or(u32::MAX)).max(1);
-        for (at, part) in parts.iter_mut().enumerate() {
-            let more = each.min(lack(at, *part)).min(left);
-            *part += more;
-            left -= more;
-        }
+        left -= need;
+        agents -= of;
     }
+    left / agents.max(1.0)
 }
 
 /// The slots of each of so many agents when it is cut off: an equal part, and at least one.

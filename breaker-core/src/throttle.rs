@@ -9,13 +9,18 @@
 //! The counts reach back only as far as they need to: a longer span still contains the time
 //! before the overload and reacts late.
 
+mod mix;
+mod witnesses;
+
 use std::time::Duration;
 
+pub(crate) use self::mix::next_mix;
+use self::witnesses::{confirmed, trusted};
 use crate::{
     evidence::Suspect,
-    shed::{ByPriority, Mix},
+    shed::ByPriority,
     time::Timestamp,
-    vantage::{FleetView, PopView},
+    vantage::FleetView,
     window::{Counts, Window},
 };
 
@@ -69,14 +74,6 @@ pub const LONGEST: Duration = Duration::from_secs(10);
 
 /// Overloads needed before the throttle acts, since every restart causes a few.
 const MIN_OVERLOADS: u64 = 5;
-
-/// Share of the requests that must be overloads without the witness that saw most, so that one
-/// broken path does not meter the others.
-const CONFIRMED: f64 = 0.02;
-
-/// Time for that share. Gateways that see only successes report once a second, so they might be
-/// missing in less.
-const CONFIRMED_WITHIN: Duration = Duration::from_millis(2500);
 
 /// Requests for a backend, and what it served, over all gateways.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -176,53 +173,6 @@ fn share(part: u64, whole: u64) -> f64 {
     part as f64 / whole.max(1) as f64
 }
 
-/// A POP's counts without its suspects.
-fn trusted(pop: &PopView, suspects: &[Suspect], from: Timestamp) -> Counts {
-    let mut counts = pop.total.total_since(from);
-    for witness in &pop.worst {
-        let suspect = |s: &Suspect| s.agent == witness.agent && s.pop == pop.pop;
-        if suspects.iter().any(suspect) {
-            counts = counts.saturating_sub(witness.window.total_since(from));
-        }
-    }
-    counts
-}
-
-/// Whether overloads remain without the witness that saw most. A witness that has been the only
-/// one for a while is believed.
-fn confirmed(view: &FleetView, metered: &Window, since: Timestamp, now: Timestamp) -> bool {
-    let active = |pop: &&PopView| pop.total.total_since(now - LONGEST).requests > 0;
-    let pops: Vec<&PopView> = view.pops.iter().filter(active).collect();
-    let lately = now - CONFIRMED_WITHIN;
-    if without_worst(&pops, now - LONGEST).requests == 0 {
-        let all = |from| pops.iter().map(move |pop| pop.total.total_since(from));
-        return all(now - LONGEST).ne(all(lately));
-    }
-    let from = since.max(lately);
-    let rest = without_worst(&pops, from);
-    let limited = metered.total_since(from).overloads;
-    let overloads = rest.overloads.saturating_add(limited);
-    let tried = rest.requests.saturating_add(limited);
-    overloads > 0 && overloads as f64 >= CONFIRMED * tried as f64
-}
-
-/// Counts without the worst of several POPs, or without the worst agent of the only one.
-fn without_worst(pops: &[&PopView], from: Timestamp) -> Counts {
-    let seen: Vec<Counts> = pops.iter().map(|p| p.total.total_since(from)).collect();
-    let agents = |pop: &&PopView| -> Vec<Counts> {
-        let windows = pop.worst.iter().map(|w| w.window.total_since(from));
-        windows.collect()
-    };
-    let worst = match pops {
-        [only] => agents(only),
-        _ => seen.clone(),
-    };
-    let worst = worst.into_iter().max_by_key(|counts| counts.overloads);
-    let mut rest = Counts::default();
-    seen.iter().for_each(|counts| rest += *counts);
-    rest.saturating_sub(worst.unwrap_or_default())
-}
-
 /// The next throttle by `load`; unchanged if the difference is too small to commit.
 pub(crate) fn next(held: Option<Throttle>, load: &Load, now: Timestamp) -> Option<Throttle> {
     if held.is_some_and(|held| now.since(held.changed) < SPACING) {
@@ -301,26 +251,4 @@ fn admission_after(held: Option<Throttle>, load: &Load, now: Timestamp) -> f64 {
         // Something else let fewer requests through.
         false => admission,
     }
-}
-
-/// Change of the mix that is committed: while nothing is shed, and while requests are shed.
-const MIX_STEP: (f64, f64) = (0.05, 0.02);
-
-/// The mix to commit, if it changed by more than a few points and by more than chance explains
-/// for this many requests.
-pub(crate) fn next_mix(held: Mix, directed: ByPriority, admission: f64) -> Option<Mix> {
-    let requests = directed.total() * LONGEST.as_secs_f64();
-    if requests.is_nan() || requests < 1.0 {
-        return None;
-    }
-    let (step, sigmas) = if admission < 1.0 {
-        (MIX_STEP.1, 1.0)
-    } else {
-        (MIX_STEP.0, 2.0)
-    };
-    let least = (sigmas / requests.sqrt()).max(step);
-    let next = Mix::of(directed);
-    let shares = next.shares().0.into_iter().zip(held.shares().0);
-    let moved = shares.map(|(a, b)| (a - b).abs()).fold(0.0, f64::max);
-    (moved > least).then_some(next)
 }

@@ -28,7 +28,8 @@ pub(crate) const HEARD_SHARE: usize = 4;
 
 /// Share of the POPs, and at least how many, that must see failures beyond the quorum where a single
 /// agent in each is enough: some see one by chance.
-const MORE_POPS: (f64, usize) = (0.1, 2);
+const MORE_POPS_SHARE: f64 = 0.1;
+const MIN_MORE_POPS: usize = 2;
 
 /// The verdict on the evidence.
 #[derive(Debug, Clone, PartialEq)]
@@ -181,8 +182,8 @@ fn judge_by(
     let may_convict =
         judged.len() > 1 && score.failing && convicts(rule, &sum, &active, since, now);
     if may_convict && votes(&judged) < needed {
-        let more = (MORE_POPS.0 * judged.len() as f64).ceil() as usize;
-        count_single_witnesses(rule, &mut judged, needed + more.max(MORE_POPS.1), since);
+        let more = (MORE_POPS_SHARE * judged.len() as f64).ceil() as usize;
+        count_single_witnesses(rule, &mut judged, needed + more.max(MIN_MORE_POPS), since);
     }
     let votes = votes(&judged);
     let coverage = coverage(view);

@@ -65,14 +65,15 @@ impl Figures {
         since: Timestamp,
         now: Timestamp,
     ) -> Option<ReplicaView> {
-        self.view_keeping(name, (policy, policy.window), baseline, since, now)
+        self.view_keeping(name, policy, policy.window, baseline, since, now)
     }
 
     /// The same with all outcomes of the time `kept`, which may be longer than the policy's window.
     pub(crate) fn view_keeping(
         &self,
         name: &BackendName,
-        (policy, kept): (&BreakerPolicy, Duration),
+        policy: &BreakerPolicy,
+        kept: Duration,
         baseline: Baseline,
         since: Timestamp,
         now: Timestamp,

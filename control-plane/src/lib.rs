@@ -21,7 +21,7 @@
 //! | `outages`, `graphs` | what happened to each backend, for people |
 //! | `board`, `metrics`, `status` | the state for readers, counters, and errors of calls |
 //! | `api` | gRPC services for people, the dashboard, `/metrics`, `/healthz`, `/readyz` |
-//! | `simulation` | with that feature: a replica without sockets |
+//! | `simulation` | a replica without sockets; the program does not call it |
 
 pub mod access;
 pub mod adapters;
@@ -48,7 +48,6 @@ pub mod quota;
 mod released;
 mod rollouts;
 pub mod serve;
-#[cfg(feature = "simulation")]
 pub mod simulation;
 mod splits;
 pub mod status;

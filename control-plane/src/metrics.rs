@@ -15,6 +15,7 @@ use breaker_core::{BackendName, breaker::StateName};
 use program::metrics::{Families, Histogram, Labels};
 use rampmeter_api::v1::Scope;
 
+#[doc(hidden)]
 pub use self::released::Page;
 
 /// Upper bounds of the buckets of every duration, in microseconds: from a

@@ -180,24 +180,9 @@ pub fn backend(fleet: &Fleet, name: &str) -> Result<BackendName, Status> {
 
 /// The known name that is most alike, if any is alike at all.
 fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let alike = known.map(|k| (distance(name, k), k)).min()?;
+    let alike = known.map(|k| (strsim::levenshtein(name, k), k)).min()?;
     let limit = (name.len().max(alike.1.len()) / 3).max(1);
     (alike.0 <= limit).then_some(alike.1)
-}
-
-/// Edits from one name to the other (Levenshtein). Names are short.
-fn distance(a: &str, b: &str) -> usize {
-    let b: Vec<char> = b.chars().collect();
-    let mut row: Vec<usize> = (0..=b.len()).collect();
-    for (i, from) in a.chars().enumerate() {
-        let mut diagonal = std::mem::replace(&mut row[0], i + 1);
-        for (j, to) in b.iter().enumerate() {
-            let replaced = diagonal + usize::from(from != *to);
-            diagonal = row[j + 1];
-            row[j + 1] = replaced.min(row[j] + 1).min(diagonal + 1);
-        }
-    }
-    row[b.len()]
 }
 
 #[cfg(test)]
@@ -228,20 +213,5 @@ mod tests {
             "no region \"us-esat\" among us-east, us-west: did you mean \"us-east\"?"
         );
         assert_eq!(check("mars"), "no region \"mars\" among us-east, us-west");
-    }
-
-    #[test]
-    fn distance_counts_edits() {
-        let cases = [
-            ("", "", 0),
-            ("abc", "abc", 0),
-            ("abc", "acb", 2),
-            ("abc", "abcd", 1),
-            ("", "xy", 2),
-        ];
-        for (a, b, expected) in cases {
-            assert_eq!(distance(a, b), expected, "{a} {b}");
-            assert_eq!(distance(b, a), expected, "{b} {a}");
-        }
     }
 }

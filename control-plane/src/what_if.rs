@@ -170,11 +170,7 @@ pub(crate) fn service_loss(
     let peak =
         Some(demand::peak(plane, name)).filter(|peak| demand::total(peak) > demand::total(&now));
     let predict = |demand: &Demand| {
-        prediction::predict(
-            input(plane, fleet, (name, service), demand),
-            region,
-            obstacle,
-        )
+        prediction::predict(input(plane, fleet, name, service, demand), region, obstacle)
     };
     let mut loss = v1::ServiceLoss::default();
     loss.service = name.to_string();
@@ -189,7 +185,8 @@ pub(crate) fn service_loss(
 fn input(
     plane: &Plane,
     fleet: &Fleet,
-    (name, service): (&ServiceName, &Service),
+    name: &ServiceName,
+    service: &Service,
     demand: &Demand,
 ) -> PlanInput {
     let (seen, now) = (

@@ -44,7 +44,8 @@ pub(crate) const PROTOCOLS: [(&str, UpstreamProtocol); 2] = [
 ];
 
 /// The default queue with `limits.fleet_concurrency`: its length and its longest wait.
-const FLEET_QUEUE: (u32, Duration) = (100, secs(2));
+const FLEET_QUEUE_LENGTH: u32 = 100;
+const FLEET_QUEUE_TIMEOUT: Duration = secs(2);
 
 /// Stands for a time-out of none.
 pub(crate) const UNLIMITED: Duration = secs(30 * 24 * 3600);
@@ -250,10 +251,10 @@ fn limits(fields: &mut Fields<'_>, service: &mut Service) {
     );
     // The free slot may be at another agent.
     if for_fleet.is_some() && !service.fixed_max_queue {
-        out.max_queue = FLEET_QUEUE.0;
+        out.max_queue = FLEET_QUEUE_LENGTH;
     }
     if for_fleet.is_some() && !service.fixed_queue_timeout {
-        out.queue_timeout = FLEET_QUEUE.1;
+        out.queue_timeout = FLEET_QUEUE_TIMEOUT;
     }
 }
 

@@ -17,10 +17,9 @@ use breaker_core::{
 use fleet_client::{
     admit::{
         backend::{Backend, BackendIndex},
-        diversion::DiversionReason,
+        counts::{diversion::DiversionReason, recorder::Tally},
         gate::CoreGate,
         permit::Permit,
-        recorder::Tally,
         snapshot::Snapshot,
     },
     dice::Dice,

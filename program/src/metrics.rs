@@ -147,7 +147,9 @@ impl Family {
     fn write_line(
         &self,
         out: &mut fmt::Formatter<'_>,
-        (suffix, labels, bound): (&str, &Labels, Option<&str>),
+        suffix: &str,
+        labels: &Labels,
+        bound: Option<&str>,
         value: impl fmt::Display,
     ) -> fmt::Result {
         write!(out, "{}{suffix}", self.name)?;
@@ -261,22 +263,20 @@ impl fmt::Display for Families {
             )?;
             for (labels, value) in &family.samples {
                 match value {
-                    Value::Number(number) => family.write_line(out, ("", labels, None), number)?,
+                    Value::Number(number) => family.write_line(out, "", labels, None, number)?,
                     Value::Histogram(histogram) => {
                         for (bound, below) in &histogram.buckets {
                             family.write_line(
                                 out,
-                                ("_bucket", labels, Some(&bound.to_string())),
+                                "_bucket",
+                                labels,
+                                Some(&bound.to_string()),
                                 below,
                             )?;
                         }
-                        family.write_line(
-                            out,
-                            ("_bucket", labels, Some("+Inf")),
-                            histogram.count,
-                        )?;
-                        family.write_line(out, ("_sum", labels, None), histogram.sum)?;
-                        family.write_line(out, ("_count", labels, None), histogram.count)?;
+                        family.write_line(out, "_bucket", labels, Some("+Inf"), histogram.count)?;
+                        family.write_line(out, "_sum", labels, None, histogram.sum)?;
+                        family.write_line(out, "_count", labels, None, histogram.count)?;
                     }
                 }
             }

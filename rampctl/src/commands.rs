@@ -136,7 +136,7 @@ impl Invocation {
                 region,
                 service,
                 strict,
-            } => region::survive(client, cli.output, io, (region, service), strict).await,
+            } => region::survive(client, cli.output, io, region, service, strict).await,
             Added::Shadow { last } => region::shadow(client, cli.output, io, last).await,
             Added::Endpoint(command) => endpoint::run(client, cli.output, io, command).await,
             Added::Route(asked) => route::run(Some(client), cli.output, io, asked).await,
@@ -174,7 +174,7 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
         ..
     }) = &cli.command
     {
-        return identity::sign_token(io, pki, (name, (*role).into()), &flags.owners, *ttl);
+        return identity::sign_token(io, pki, name, (*role).into(), &flags.owners, *ttl);
     }
     if let Command::Top { .. } = &cli.command {
         top::check()?;

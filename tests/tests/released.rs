@@ -87,7 +87,7 @@ released! {
     use gateway_agent::admit::lease::{Lease};
     use gateway_agent::admit::permit::{Owed, Permit};
     use gateway_agent::admit::quota::{Grant, MAX_KEYS, MAX_REPORTED, Quota, Standing};
-    use gateway_agent::admit::recorder::{Counters, Counts, OUTCOMES, REFUSALS, RETRIES, Recorder, SERVED, TALLIES, Tally};
+    use gateway_agent::admit::counts::recorder::{Counters, Counts, OUTCOMES, REFUSALS, RETRIES, Recorder, SERVED, TALLIES, Tally};
     use gateway_agent::admit::refusal::{Denied, OverQuota, Refusal, RefusalReason, Shed};
     use gateway_agent::admit::service::{Service, Wish};
     use gateway_agent::admit::snapshot::{Snapshot};

@@ -5,7 +5,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use fleet_client::{admit::overdue::NOTICED, clock};
+use fleet_client::{admit::latency::overdue::NOTICED, clock};
 use http::Response;
 use pin_project_lite::pin_project;
 use tokio::time::{Sleep, sleep_until};

@@ -144,8 +144,10 @@ where
                 let ready = std::mem::replace(&mut self.inner, clone);
                 ResponseFuture::waiting(wait_and_send(
                     ready,
-                    (gate.clone(), route.clone()),
-                    (request, info),
+                    gate.clone(),
+                    route.clone(),
+                    request,
+                    info,
                     admitted,
                 ))
             }
@@ -191,8 +193,10 @@ fn send<S: Service<Request<RequestBody>> + Clone, RequestBody, B>(
 /// For a call that the gate holds, or that a drill affects.
 async fn wait_and_send<S, RequestBody, B>(
     mut inner: S,
-    (gate, route): (CoreGate, Arc<Route>),
-    (request, info): (Request<RequestBody>, RequestInfo),
+    gate: CoreGate,
+    route: Arc<Route>,
+    request: Request<RequestBody>,
+    info: RequestInfo,
     admitted: Result<Permit, Denied>,
 ) -> Outcome<B>
 where

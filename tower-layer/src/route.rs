@@ -8,8 +8,8 @@ use fleet_client::{
     addresses::TargetAddress,
     admit::{
         backend::{Backend, BackendIndex},
+        latency::request_class::RequestClass,
         ranking::Ranking,
-        request_class::RequestClass,
         service::{RequestInfo, Service},
         snapshot::Snapshot,
     },

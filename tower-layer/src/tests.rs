@@ -5,7 +5,7 @@ use std::{io, time::Duration};
 use breaker_core::{AgentId, PopId};
 use bytes::Bytes;
 use fleet_client::{
-    admit::recorder::Tally,
+    admit::counts::recorder::Tally,
     config::configuration::{ConfigSource, FleetText},
     fleet::{control::Control, drive::Shared, local::Identity},
 };

@@ -18,7 +18,8 @@ use crate::{
 pub(crate) const ANSWERED_AFTER: Micros = 5 * MS;
 
 /// Of other requests: the least time, and how many a second it is exceeded by on average.
-const USUALLY: (Micros, f64) = (3 * MS, 200.0);
+const MIN_LATENCY: Micros = 3 * MS;
+const EXTRA_LATENCY_RATE: f64 = 200.0;
 
 /// A request that a failure or a trial depends on: it is followed to its answer.
 #[derive(Debug)]
@@ -242,5 +243,5 @@ impl Callers {
 }
 
 fn usual(chance: &mut Chance) -> Micros {
-    USUALLY.0 + chance.gap(USUALLY.1)
+    MIN_LATENCY + chance.gap(EXTRA_LATENCY_RATE)
 }

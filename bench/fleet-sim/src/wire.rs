@@ -23,7 +23,8 @@ use tonic::{Code, Status};
 use crate::socket::{Arrival, Socket};
 
 /// As a real agent's client offers: for one stream, and for the connection.
-const WINDOWS: (u32, u32) = (2 << 20, 5 << 20);
+const STREAM_WINDOW: u32 = 2 << 20;
+const CONNECTION_WINDOW: u32 = 5 << 20;
 
 /// Before each message of gRPC: whether it is compressed, and its length.
 const PREFIX: usize = 5;
@@ -71,8 +72,8 @@ impl Stream {
         let connected = connected.and_then(Socket::new);
         let (stream, arrival) = connected.map_err(|error| error.to_string())?;
         let mut client = h2::client::Builder::new();
-        client.initial_window_size(WINDOWS.0);
-        client.initial_connection_window_size(WINDOWS.1);
+        client.initial_window_size(STREAM_WINDOW);
+        client.initial_connection_window_size(CONNECTION_WINDOW);
         let (mut requests, connection) = client
             .handshake(stream)
             .await

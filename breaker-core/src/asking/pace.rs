@@ -15,7 +15,7 @@ const HOT_REPORTS: Duration = reporting::HOT;
 const HOT_FOR_EACH: Duration = Duration::from_micros(500);
 
 /// Fewer agents may acknowledge decisions at once.
-const FEW: u32 = 100;
+const PACED_FROM_AGENTS: u32 = 100;
 
 /// More of them take so much time for each, and at least the second one, as the first agents are told
 /// this before the others have connected. Agents take no longer time than the third.
@@ -41,7 +41,7 @@ pub fn hot_reports(agents: usize) -> Duration {
 /// The first half of this time is for telling all agents, the second for their acknowledgements.
 pub fn acknowledge_within(agents: usize) -> Duration {
     let [each, least, most] = ACKNOWLEDGED_WITHIN;
-    match agents < FEW as usize {
+    match agents < PACED_FROM_AGENTS as usize {
         true => Duration::ZERO,
         false => for_each(each, agents).clamp(least, most),
     }

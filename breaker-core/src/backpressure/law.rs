@@ -4,7 +4,7 @@
 //! follows the [model](super::model): the backend's workers, and what they serve within the allowed delay.
 
 use super::{
-    Demand, FEW, Limit, Step, blend,
+    Demand, Limit, NO_QUEUE_IN_FLIGHT, Step, blend,
     cohorts::{Cohort, Cohorts, NOISE},
     model::{Estimate, Model, SHARED, WHOLE},
     overload::Overload,
@@ -149,7 +149,7 @@ impl Law {
     /// What it has learned.
     pub fn memory(&self) -> Memory {
         let tested = self.test_since.map_or(f64::INFINITY, |_| {
-            (TESTED_WITH * self.backend.workers).max(FEW)
+            (TESTED_WITH * self.backend.workers).max(NO_QUEUE_IN_FLIGHT)
         });
         Memory {
             places: (self.places + self.swing()).min(tested),
@@ -247,8 +247,8 @@ impl Law {
     /// A limit begins when requests are late and pile up, and holds while they reach it.
     fn is_needed(&self, latency: f64, all: &Demand, terms: &Terms) -> bool {
         let is_late = self.places > 0.0 && latency > self.backend.base + self.allowed(terms) / 2.0;
-        let piles_up =
-            all.in_flight > self.places / 2.0 || (all.in_flight > FEW && self.is_too_late(terms));
+        let piles_up = all.in_flight > self.places / 2.0
+            || (all.in_flight > NO_QUEUE_IN_FLIGHT && self.is_too_late(terms));
         let is_reached = all.waiting > 0.0 || all.in_flight > NEAR * self.places;
         (is_late && piles_up) || (self.needed_at.is_some() && is_reached)
     }
@@ -276,7 +276,7 @@ impl Law {
             || self.turn(TESTED_EVERY, terms.unix) > self.turn(TESTED_EVERY, unix_before);
         let is_settled =
             self.queued_at.is_some() && self.last.in_flight < (1.0 + SWING) * self.places;
-        is_due && is_settled && self.is_exploring() && TESTED_WITH * workers > FEW
+        is_due && is_settled && self.is_exploring() && TESTED_WITH * workers > NO_QUEUE_IN_FLIGHT
     }
 
     /// Whether it refuses requests by a base latency that calm times have not shown.
@@ -349,9 +349,11 @@ impl Law {
         } else if cohort.is_wasted() {
             // Its latency shows only how long callers wait.
             self.queued_at = Some(self.at);
-            self.places = self
-                .places
-                .min((cohort.in_flight / 2.0).max(self.usual.in_flight).max(FEW));
+            self.places = self.places.min(
+                (cohort.in_flight / 2.0)
+                    .max(self.usual.in_flight)
+                    .max(NO_QUEUE_IN_FLIGHT),
+            );
         } else if terms.leader.is_none() {
             self.follow_model(seconds, all, terms);
         }
@@ -378,7 +380,7 @@ impl Law {
             .min(all.rate());
         2.0 * (in_flight - waiting)
             + served * terms.target.map_or(SPARE, |target| target.min(SPARE))
-            + FEW
+            + NO_QUEUE_IN_FLIGHT
     }
 
     /// Requests in flight that the last cohort has not waited for, as they are more than arrive within its latency.
@@ -424,7 +426,10 @@ impl Law {
             _ => {}
         }
         if is_harmful && self.places > most && in_flight > NEAR * most {
-            self.places = self.places.min(most.max(in_flight / MOST_CHANGE)).max(FEW);
+            self.places = self
+                .places
+                .min(most.max(in_flight / MOST_CHANGE))
+                .max(NO_QUEUE_IN_FLIGHT);
         } else {
             let wanted = (2.0 * all.rate() * self.backend.base).min(MOST_CHANGE * in_flight);
             // Only a quick answer shows that those requests are in nobody's way, as long polls are.

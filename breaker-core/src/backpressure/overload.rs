@@ -1,6 +1,6 @@
 //! Tells a lasting overload, in which waiting is of no use, from a burst or a stall.
 
-use super::{Demand, FEW, blend};
+use super::{Demand, NO_QUEUE_IN_FLIGHT, blend};
 
 /// An overload lasts once a backlog has stood for so many seconds beyond the usual latency, at twice the capacity or
 /// more. A milder one takes up to twice as long. It ends after that time without a backlog.
@@ -36,7 +36,8 @@ impl Overload {
     /// `is_busy`: the backend answers, and has a queue. `usual` is its latency of calm times.
     pub(super) fn follow(&mut self, now: &Demand, is_busy: bool, usual: f64, passed: f64) {
         let loses = |share: f64| now.unserved > share * now.rate();
-        let has_backlog = now.waiting > now.answered + FEW && now.rate() > FITS * now.answered;
+        let has_backlog =
+            now.waiting > now.answered + NO_QUEUE_IN_FLIGHT && now.rate() > FITS * now.answered;
         let stands = has_backlog || (now.waiting > 0.0 && loses(SOME));
         let pace = match stands {
             true if self.is_lasting => 1.0,
@@ -52,7 +53,7 @@ impl Overload {
 
         let before = std::mem::replace(&mut self.demand, *now);
         if self.is_lasting {
-            let kept = (-passed * now.answered.max(FEW) / ANSWERS).exp();
+            let kept = (-passed * now.answered.max(NO_QUEUE_IN_FLIGHT) / ANSWERS).exp();
             blend(&mut self.demand.answered, before.answered, kept);
             for (rate, before) in self.demand.wanted.iter_mut().zip(before.wanted) {
                 blend(rate, before, kept);

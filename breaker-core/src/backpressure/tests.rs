@@ -33,12 +33,12 @@ impl Rig {
     /// After calm seconds at 30 requests a second of 0.1 s.
     fn warm() -> Self {
         let mut rig = Self::default();
-        rig.run(20.0, 30.0, (10, 0.1));
+        rig.run(20.0, 30.0, 10, 0.1);
         assert_eq!(rig.limit, None);
         rig
     }
 
-    fn run(&mut self, seconds: f64, rate: f64, (workers, work): (usize, f64)) -> Served {
+    fn run(&mut self, seconds: f64, rate: f64, workers: usize, work: f64) -> Served {
         let (ticks, mut latencies) = ((seconds / TICK) as u64, Vec::new());
         for tick in 0..ticks {
             self.ticks += 1;
@@ -116,10 +116,10 @@ impl Rig {
 #[test]
 fn a_crowd_keeps_the_backend_busy_and_quick_and_the_limit_ends_after_it() {
     let mut rig = Rig::warm();
-    let served = rig.run(600.0, 300.0, (10, 0.1));
+    let served = rig.run(600.0, 300.0, 10, 0.1);
     assert!(served.rate > 98.0 && served.latency < 0.7, "{served:?}");
     assert!((0.2..0.45).contains(&rig.limit.unwrap().share));
-    rig.run(15.0, 30.0, (10, 0.1));
+    rig.run(15.0, 30.0, 10, 0.1);
     assert_eq!(rig.limit, None);
 }
 
@@ -127,7 +127,7 @@ fn a_crowd_keeps_the_backend_busy_and_quick_and_the_limit_ends_after_it() {
 fn the_limit_follows_a_slowdown_and_a_loss_of_workers() {
     let mut rig = Rig::warm();
     for (workers, work) in [(10, 0.5), (10, 2.0), (4, 2.0)] {
-        let served = rig.run(600.0, 30.0, (workers, work));
+        let served = rig.run(600.0, 30.0, workers, work);
         assert!(
             served.rate > 0.9 * workers as f64 / work && served.latency < 3.0 * work,
             "{workers} × {work}: {served:?}"
@@ -138,7 +138,7 @@ fn the_limit_follows_a_slowdown_and_a_loss_of_workers() {
 #[test]
 fn a_slow_backend_with_idle_workers_gets_every_request() {
     for work in [0.55, 1.0, 3.0] {
-        let served = Rig::warm().run(60.0, 30.0, (1000, work));
+        let served = Rig::warm().run(60.0, 30.0, 1000, work);
         assert!(served.rate > 29.5, "{work}: {served:?}");
     }
 }
@@ -147,11 +147,11 @@ fn a_slow_backend_with_idle_workers_gets_every_request() {
 fn no_worker_is_idle_just_after_a_second_slowdown() {
     let mut rig = Rig::default();
     for work in [0.1, 0.5] {
-        rig.run(15.0, 60.0, (48, work));
+        rig.run(15.0, 60.0, 48, work);
     }
-    rig.run(3.0, 60.0, (48, 2.0));
+    rig.run(3.0, 60.0, 48, 2.0);
     for _ in 0..30 {
-        rig.run(1.0, 60.0, (48, 2.0));
+        rig.run(1.0, 60.0, 48, 2.0);
         assert_eq!(rig.working.len(), 48, "{:?}", rig.limit);
     }
 }
@@ -160,7 +160,7 @@ fn no_worker_is_idle_just_after_a_second_slowdown() {
 fn idle_workers_that_slow_down_little_by_little_get_every_request() {
     let mut rig = Rig::warm();
     for second in 0..120 {
-        rig.run(1.0, 30.0, (1000, 0.1 + 0.02 * f64::from(second)));
+        rig.run(1.0, 30.0, 1000, 0.1 + 0.02 * f64::from(second));
         assert!(
             rig.limit.is_none_or(|limit| limit.share == 1.0),
             "{second}: {:?}",
@@ -173,8 +173,8 @@ fn idle_workers_that_slow_down_little_by_little_get_every_request() {
 fn a_queue_that_grows_little_by_little_does_not_become_usual() {
     for rate in [100.5, 102.0, 110.0] {
         let mut rig = Rig::default();
-        rig.run(60.0, 90.0, (10, 0.1));
-        let served = rig.run(1200.0, rate, (10, 0.1));
+        rig.run(60.0, 90.0, 10, 0.1);
+        let served = rig.run(1200.0, rate, 10, 0.1);
         assert!(
             served.rate > 98.0 && served.latency < 1.0,
             "{rate}: {served:?}"
@@ -185,9 +185,9 @@ fn a_queue_that_grows_little_by_little_does_not_become_usual() {
 #[test]
 fn the_limit_rises_with_the_workers() {
     let mut rig = Rig::default();
-    rig.run(60.0, 3.0, (10, 2.0));
-    rig.run(60.0, 30.0, (10, 2.0));
-    let served = rig.run(60.0, 30.0, (50, 2.0));
+    rig.run(60.0, 3.0, 10, 2.0);
+    rig.run(60.0, 30.0, 10, 2.0);
+    let served = rig.run(60.0, 30.0, 50, 2.0);
     assert!(served.rate > 23.0 && served.latency < 5.0, "{served:?}");
 }
 
@@ -195,7 +195,7 @@ fn the_limit_rises_with_the_workers() {
 fn the_law_recovers_from_absurd_reports() {
     for (count, speed) in [(4e9, 0.0), (4e9, 1e30), (1e3, 1e-30)] {
         let mut rig = Rig::warm();
-        rig.run(10.0, 300.0, (10, 0.1));
+        rig.run(10.0, 300.0, 10, 0.1);
         let step = Step {
             sent: count,
             answered: count,
@@ -204,7 +204,7 @@ fn the_law_recovers_from_absurd_reports() {
             ..Step::default()
         };
         rig.law.record(rig.ticks / 10, step);
-        let served = rig.run(60.0, 300.0, (10, 0.1));
+        let served = rig.run(60.0, 300.0, 10, 0.1);
         assert!(
             served.rate > 95.0 && served.latency < 1.0,
             "{step:?}: {served:?}"
@@ -214,7 +214,7 @@ fn the_law_recovers_from_absurd_reports() {
 
 #[test]
 fn the_limit_is_found_without_a_calm_time() {
-    let served = Rig::default().run(120.0, 300.0, (10, 0.1));
+    let served = Rig::default().run(120.0, 300.0, 10, 0.1);
     assert!(served.rate > 95.0 && served.latency < 1.0, "{served:?}");
 }
 
@@ -222,14 +222,14 @@ fn the_limit_is_found_without_a_calm_time() {
 fn a_latency_target_shortens_the_queue() {
     let mut rig = Rig::warm();
     rig.terms.target = Some(0.3);
-    let served = rig.run(60.0, 300.0, (10, 0.1));
+    let served = rig.run(60.0, 300.0, 10, 0.1);
     assert!(served.rate > 95.0 && served.latency < 0.3, "{served:?}");
 }
 
 #[test]
 fn a_stall_is_probed_and_is_no_lasting_overload() {
     let mut rig = Rig::warm();
-    rig.run(8.0, 30.0, (0, 0.1));
+    rig.run(8.0, 30.0, 0, 0.1);
     let grant = rig.limit.unwrap().grant(&rig.meter);
     assert!(
         grant.probes > 0.0 && grant.served == [1.0; 4] && rig.in_flight() < 50.0,
@@ -240,7 +240,7 @@ fn a_stall_is_probed_and_is_no_lasting_overload() {
 #[test]
 fn a_silence_that_callers_bear_ends_the_limit() {
     let mut rig = Rig::warm();
-    rig.run(10.0, 30.0, (10_000, 60.0));
+    rig.run(10.0, 30.0, 10_000, 60.0);
     assert_eq!(rig.limit, None);
 }
 
@@ -252,9 +252,9 @@ fn an_agent_that_was_granted_nothing_goes_on_alone() {
         base: 0.1,
         is_limiting: true,
     });
-    rig.run(3.0, 30.0, (10, 0.1));
+    rig.run(3.0, 30.0, 10, 0.1);
     rig.terms.leader = None;
-    rig.run(0.2, 30.0, (10, 0.1));
+    rig.run(0.2, 30.0, 10, 0.1);
     assert!(rig.limit.unwrap().grant(&rig.meter).places > 0.99);
 }
 
@@ -262,7 +262,7 @@ fn an_agent_that_was_granted_nothing_goes_on_alone() {
 fn waits_that_no_second_agent_confirms_set_no_limit() {
     let mut rig = Rig::warm();
     rig.terms.confirmed = Some(0.1);
-    rig.run(10.0, 300.0, (10, 0.1));
+    rig.run(10.0, 300.0, 10, 0.1);
     assert_eq!(rig.limit, None);
 }
 
@@ -278,7 +278,7 @@ fn a_wave_of_long_polls_beside_quick_answers_sets_no_limit() {
             },
         );
         rig.working.extend([(rig.ticks, u64::MAX); 20]);
-        rig.run(0.1, 30.0, (10_000, 0.1));
+        rig.run(0.1, 30.0, 10_000, 0.1);
         assert!(rig.waiting < 1.0, "{:?}", rig.limit);
     }
 }

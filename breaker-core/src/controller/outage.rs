@@ -23,7 +23,8 @@ const AGE_PARTS: u32 = 50;
 const RELAPSE_VOLUME: u32 = 32;
 
 /// So many requests within this time, with one bad one in so many at most, show that an outage is over.
-const SERVED: (u64, Duration) = (10, Duration::from_secs(5));
+const SERVED_REQUESTS: u64 = 10;
+const SERVED_WITHIN: Duration = Duration::from_secs(5);
 
 impl Controller {
     /// The policy for the next look. `is_alone`: see [`is_alone`](crate::health::is_alone).
@@ -60,7 +61,7 @@ pub(super) fn is_over_for_agents(
     let (Circuit::Open { since, .. } | Circuit::HalfOpen { since, .. }) = breaker.fleet else {
         return false;
     };
-    let from = now - SERVED.1;
+    let from = now - SERVED_WITHIN;
     let (mut seen, mut agents) = (Counts::default(), 0_u32);
     for pop in &view.pops {
         seen += pop.total.total_since(from);
@@ -70,8 +71,8 @@ pub(super) fn is_over_for_agents(
     breaker.mode(policy) == Mode::Enforce
         && since < from
         && agents >= view.agents_known.min(2)
-        && seen.requests >= SERVED.0
-        && bad <= seen.requests / SERVED.0
+        && seen.requests >= SERVED_REQUESTS
+        && bad <= seen.requests / SERVED_REQUESTS
 }
 
 /// Whether it has closed, and requests have been failing ever since.

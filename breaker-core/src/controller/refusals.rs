@@ -19,10 +19,12 @@ use crate::{
 
 /// The throttle starts at this share of refusals, and at so many within this time. A cut for fewer would
 /// cost more callers than it serves before its effect is known.
-const START: (f64, u64, Duration) = (0.2, 20, Duration::from_millis(2400));
+const START_SHARE: f64 = 0.2;
+const START_REFUSALS: u64 = 20;
+const START_WITHIN: Duration = Duration::from_millis(2400);
 
-/// So many URLs or callers are a few.
-const FEW: usize = 6;
+/// Refusals of at most so many URLs or callers are theirs, not the backend's.
+const MAX_OUTLIERS: usize = 6;
 
 /// Time until reports show a cut; also the step in which spans are chosen.
 const LAG: Duration = Duration::from_millis(400);
@@ -47,7 +49,8 @@ const DEEP: f64 = 0.2;
 
 /// After a first failed test, and after later ones, the same demand is not metered for this long. The
 /// first compares with the onset of the trouble, when the backend still served more than it can now.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(30));
+const FIRST_PAUSE: Duration = Duration::from_secs(2);
+const LATER_PAUSE: Duration = Duration::from_secs(30);
 
 /// Tests the throttle of one backend by its effect.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
@@ -138,11 +141,12 @@ impl Figures<'_> {
 
     /// The latest load, if the backend refuses many requests of many URLs and callers.
     fn overload(&self) -> Option<Load> {
-        if !self.load.confirmed || self.load.overloads() < START.1 {
+        if !self.load.confirmed || self.load.overloads() < START_REFUSALS {
             return None;
         }
-        let load = self.latest(|load| load.overloads() >= START.1)?;
-        (load.refused() >= START.0 && load.span <= START.2 && self.is_of_all()).then_some(load)
+        let load = self.latest(|load| load.overloads() >= START_REFUSALS)?;
+        (load.refused() >= START_SHARE && load.span <= START_WITHIN && self.is_of_all())
+            .then_some(load)
     }
 
     fn is_of_all(&self) -> bool {
@@ -158,7 +162,7 @@ impl Figures<'_> {
         let refusals = |one: &Accused| one.window.total_since(Timestamp::default()).overloads;
         accused.retain(|one| one.kind == kind && refusals(one) > 1);
         accused.sort_by_cached_key(|one| std::cmp::Reverse(refusals(one)));
-        (1..=accused.len().min(FEW)).any(|few| self.others_fare_better(&accused[..few]))
+        (1..=accused.len().min(MAX_OUTLIERS)).any(|few| self.others_fare_better(&accused[..few]))
     }
 
     fn others_fare_better(&self, accused: &[Accused]) -> bool {
@@ -190,7 +194,7 @@ impl Refusals {
         // The share was cut for a crowd or a burst of refusals, and would leave the backend idle now. It
         // rests, as retries of refused callers look like the next crowd.
         if is_too_deep || (self.has_surged && !queue.is_in_demand) {
-            self.state = State::paused(figures.now + PAUSES.0, &figures.load);
+            self.state = State::paused(figures.now + FIRST_PAUSE, &figures.load);
             self.throttled.take_if(|_| self.has_surged);
             return Some(figures.not_by_load());
         }
@@ -205,7 +209,7 @@ impl Refusals {
 
     /// The load for a throttle that has just ended, if the backend fares much worse without it.
     fn resume(&mut self, figures: &Figures<'_>) -> Option<Load> {
-        let is_recent = |(at, _): &(Timestamp, Before)| figures.now.since(*at) < PAUSES.0;
+        let is_recent = |(at, _): &(Timestamp, Before)| figures.now.since(*at) < FIRST_PAUSE;
         let (ended, before) = self.throttled.filter(is_recent)?;
         let (load, after) = (figures.overload()?, figures.since(ended));
         let odds = |refused: f64| refused / (1.0 - refused);
@@ -259,7 +263,7 @@ impl State {
                         return Some(not_by_load);
                     }
                 }
-                let is_of_few = figures.load.refused() >= START.0 && !figures.is_of_all();
+                let is_of_few = figures.load.refused() >= START_SHARE && !figures.is_of_all();
                 if accepted_now < LOST * accepted || is_of_few {
                     return Some(not_by_load);
                 }
@@ -283,7 +287,7 @@ impl State {
                 None => {
                     // A failed test counts while the refusals go on, also through a lull.
                     let has_failed =
-                        matches!(*self, Self::Paused { until, .. } if now < until + PAUSES.1);
+                        matches!(*self, Self::Paused { until, .. } if now < until + LATER_PAUSE);
                     if !has_failed || figures.load.overloads() == 0 {
                         *self = Self::Free;
                     }
@@ -296,7 +300,7 @@ impl State {
     /// The first cut lets the usual demand through if there is or was a surge: while a backend works that
     /// off, it accepts less than it can.
     fn start(&mut self, load: Load, figures: &Figures<'_>) -> Option<Load> {
-        let usual = figures.queue.usual_share(START.2).unwrap_or_default();
+        let usual = figures.queue.usual_share(START_WITHIN).unwrap_or_default();
         let accepted = load.accepted.max((usual * load.wanted as f64) as u64);
         self.cut(load, load.per_second(load.accepted));
         Some(Load { accepted, ..load })
@@ -321,8 +325,8 @@ impl State {
             accepted,
             pause: match self {
                 Self::Testing { before, .. } => before.pause,
-                Self::Paused { .. } => PAUSES.1,
-                Self::Free | Self::Metered { .. } => PAUSES.0,
+                Self::Paused { .. } => LATER_PAUSE,
+                Self::Free | Self::Metered { .. } => FIRST_PAUSE,
             },
         };
         *self = Self::Testing {
@@ -338,7 +342,7 @@ impl Before {
         Self {
             refused: load.refused(),
             accepted: load.per_second(load.accepted),
-            pause: PAUSES.0,
+            pause: FIRST_PAUSE,
         }
     }
 
@@ -360,12 +364,12 @@ impl Before {
     fn passed_by_chance(&self, after: &Load) -> bool {
         after.span >= SHORTEST
             && after.per_second(after.accepted) < HELD * self.accepted
-            && after.refused() >= HELD * START.0
+            && after.refused() >= HELD * START_SHARE
     }
 
     /// Whether the share of refusals has risen by more than chance explains.
     fn has_worsened(&self, after: &Load) -> bool {
-        after.overloads() >= START.1
+        after.overloads() >= START_REFUSALS
             && HELD * after.refused() > self.refused
             && self.nats_for(after.refused(), after) >= DECIDES
     }

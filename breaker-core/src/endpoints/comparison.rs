@@ -26,7 +26,8 @@ const TOLERATED: f64 = 5.0;
 
 /// Siblings have a queue when so many answers in a row take so many times as long as the ejected
 /// endpoint's did.
-const QUEUED: (u32, f64) = (8, 1.5);
+const QUEUED_ANSWERS: u32 = 8;
+const QUEUED_FACTOR: f64 = 1.5;
 
 /// An answer within this time is better than the risk of an error, however quick others are.
 const QUICK: Duration = Duration::from_millis(250);
@@ -177,7 +178,7 @@ impl Comparison {
         // The siblings' own latency is no measure: it would grow with their queue, from ejection to
         // ejection.
         let wait = self.waited.as_secs_f64() / self.served as f64;
-        let queued = Duration::try_from_secs_f64(QUEUED.1 * wait);
+        let queued = Duration::try_from_secs_f64(QUEUED_FACTOR * wait);
         Review {
             allowed: errors / MORE_OFTEN,
             queued: queued.map_or(Duration::MAX, |wait| wait.max(QUICK)),
@@ -218,6 +219,7 @@ impl Review {
             self.queued_in_a_row = (self.queued_in_a_row + 1) * u32::from(waited > self.queued);
         }
         let expected = if self.served_some() { 0 } else { in_flight };
-        self.excess < TOLERATED + self.allowed * expected as f64 && self.queued_in_a_row < QUEUED.0
+        self.excess < TOLERATED + self.allowed * expected as f64
+            && self.queued_in_a_row < QUEUED_ANSWERS
     }
 }

@@ -10,7 +10,8 @@ use std::time::Duration;
 pub const AVOIDED_FOR: Duration = Duration::from_secs(10);
 
 /// Answers that make up for one broken connection, and for any number of them.
-const MADE_UP_BY: (u8, u8) = (6, 18);
+const ANSWERS_PER_RESET: u8 = 6;
+const MAX_ANSWERS_OWED: u8 = 18;
 
 /// Connections must break for this long. A restart breaks many at once, and with many requests the
 /// breaker decides sooner.
@@ -29,7 +30,7 @@ impl Resets {
     #[must_use]
     pub fn broke(self, now: Duration) -> Self {
         Self {
-            answers_due: (self.answers_due + MADE_UP_BY.0).min(MADE_UP_BY.1),
+            answers_due: (self.answers_due + ANSWERS_PER_RESET).min(MAX_ANSWERS_OWED),
             since: self.first().unwrap_or(now),
         }
     }

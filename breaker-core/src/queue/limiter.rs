@@ -18,7 +18,8 @@ use crate::{
 const DEFAULT_PATIENCE: f64 = 60.0;
 
 /// The share of callers' patience that is kept as a reserve, and its most seconds.
-const RESERVE: (f64, f64) = (0.2, 2.0);
+const RESERVE_SHARE: f64 = 0.2;
+const MAX_RESERVE_SECONDS: f64 = 2.0;
 
 /// Behind a long queue even quick answers take this multiple of the usual mean latency.
 const QUEUED: f64 = 1.2;
@@ -36,14 +37,16 @@ const WORKING: f64 = 0.5;
 const CAPACITY_SPAN: f64 = 1.5;
 
 /// So many requests may always be in flight.
-const FEW: f64 = 2.0;
+const MIN_IN_FLIGHT: f64 = 2.0;
 
 /// A backend that answers gets at least this share of what it serves: the first while no caller leaves,
 /// the second in any case, so that a fifth of its answers shows how long new requests take.
-const KEPT_BUSY: (f64, f64) = (0.9, 0.3);
+const MIN_SHARE_WHILE_ALL_WAIT: f64 = 0.9;
+const MIN_SHARE: f64 = 0.3;
 
 /// A silent backend gets so many requests a second, or this share of its usual rate if that is less.
-const TRICKLE: (f64, f64) = (1.0, 0.4);
+const TRICKLE_RATE: f64 = 1.0;
+const TRICKLE_SHARE: f64 = 0.4;
 
 /// The least share: its answers show when the backend has room again.
 const FLOOR: f64 = 0.02;
@@ -132,7 +135,7 @@ impl Limiter {
                 since,
                 served,
                 queued_at,
-            } => self.check_effect(&queue, limit, (since, served, queued_at), now),
+            } => self.check_effect(&queue, limit, since, served, queued_at, now),
             // It answers with errors instead, such as a maintenance page.
             State::Draining { .. } if waits.answered.is_empty() && queue.leaving <= 0.5 => {
                 State::Free
@@ -163,8 +166,8 @@ impl Limiter {
             State::Limited { .. } => by_priority(&queue, limit, terms.mix).max(least),
             // More requests would lengthen the drain, fewer would show its end later.
             State::Draining { abandoned } => {
-                let least = TRICKLE.0.min(TRICKLE.1 * queue.usual_rate);
-                least.max(self.capacity / (FEW + abandoned).sqrt()) / queue.wanted
+                let least = TRICKLE_RATE.min(TRICKLE_SHARE * queue.usual_rate);
+                least.max(self.capacity / (MIN_IN_FLIGHT + abandoned).sqrt()) / queue.wanted
             }
         };
         let share = in_time.min(kept_home(&queue, terms.elsewhere).max(least));
@@ -207,7 +210,7 @@ impl Limiter {
 
     /// Whether a few answers that are due are missing.
     fn is_silent(&self, monitor: &QueueMonitor) -> bool {
-        monitor.silent_for() * self.capacity > 2.0 * FEW && !monitor.is_recovering()
+        monitor.silent_for() * self.capacity > 2.0 * MIN_IN_FLIGHT && !monitor.is_recovering()
     }
 
     /// Whether a long wait means that new requests will be late. A backend that serves little or
@@ -235,7 +238,9 @@ impl Limiter {
         &mut self,
         queue: &QueueState,
         limit: f64,
-        (since, served, queued_at): (Timestamp, f64, Timestamp),
+        since: Timestamp,
+        served: f64,
+        queued_at: Timestamp,
         now: Timestamp,
     ) -> State {
         let is_queued = queue.delay > limit / 2.0;
@@ -266,7 +271,7 @@ fn patience_of(queue: &QueueState, learned: Option<f64>) -> f64 {
 fn longest_wait(queue: &QueueState, patience: Option<f64>, target: Option<Duration>) -> f64 {
     let patience = patience_of(queue, patience);
     // Some requests take longer than the mean.
-    let reserve = (RESERVE.0 * patience).min(RESERVE.1) + 1.5 * queue.usual;
+    let reserve = (RESERVE_SHARE * patience).min(MAX_RESERVE_SECONDS) + 1.5 * queue.usual;
     // A limit near the usual latency would leave workers idle.
     let least = (1.5 * queue.usual).min(patience.midpoint(queue.usual));
     let longest = (patience - reserve).max(patience / 2.0).max(least);
@@ -277,14 +282,14 @@ fn longest_wait(queue: &QueueState, patience: Option<f64>, target: Option<Durati
 /// the cut is deep only as far as callers leave.
 fn kept_busy(queue: &QueueState, target: Option<Duration>) -> f64 {
     queue.share_to_serve(match target {
-        Some(_) => KEPT_BUSY.1,
-        None => KEPT_BUSY.1.max(KEPT_BUSY.0 * (1.0 - queue.leaving)),
+        Some(_) => MIN_SHARE,
+        None => MIN_SHARE.max(MIN_SHARE_WHILE_ALL_WAIT * (1.0 - queue.leaving)),
     })
 }
 
 /// Requests a second that bring the wait to `limit`.
 fn rate_for(queue: &QueueState, limit: f64) -> f64 {
-    let room = (queue.outflow() * limit).max(FEW) - queue.ahead();
+    let room = (queue.outflow() * limit).max(MIN_IN_FLIGHT) - queue.ahead();
     // Without a crowd, callers that leave are the rest of an earlier trouble, and make room.
     let steady = match queue.is_in_demand {
         true => queue.served,

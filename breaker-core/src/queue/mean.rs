@@ -4,7 +4,8 @@ use crate::waits::{Ages, BUCKETS, middle};
 
 /// A rate is measured over so many requests, a latency over half as many, and both over at least so
 /// many seconds.
-pub(super) const SAMPLE: (f64, f64) = (16.0, 0.5);
+pub(super) const SAMPLE_REQUESTS: f64 = 16.0;
+pub(super) const SAMPLE_SECONDS: f64 = 0.5;
 
 /// Seconds over which a rate is measured at most.
 pub(super) const LONGEST_SAMPLE: f64 = 10.0;
@@ -20,8 +21,8 @@ impl Mean {
     /// A rate that is assumed until requests show it.
     pub(super) fn of_rate(rate: f64) -> Self {
         Self {
-            sum: rate * SAMPLE.1,
-            weight: SAMPLE.1,
+            sum: rate * SAMPLE_SECONDS,
+            weight: SAMPLE_SECONDS,
         }
     }
 
@@ -41,9 +42,11 @@ impl Mean {
 
     /// Adds the requests of the last `passed` seconds to a rate over `least` seconds or more.
     pub(super) fn add_rate(&mut self, requests: f64, passed: f64, least: f64) {
-        let span = (SAMPLE.0 / self.get()).min(LONGEST_SAMPLE);
+        let span = (SAMPLE_REQUESTS / self.get()).min(LONGEST_SAMPLE);
         // A burst is a sample by itself.
-        let faded = (passed / span).max(requests / SAMPLE.0).min(passed / least);
+        let faded = (passed / span)
+            .max(requests / SAMPLE_REQUESTS)
+            .min(passed / least);
         self.add(requests, passed, (-faded).exp());
     }
 }

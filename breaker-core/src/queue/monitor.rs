@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::{
-    FULL_FOR, LONG_POLL, LOSES, NEARLY_ALL, NOISE, QueueState,
-    mean::{LONGEST_SAMPLE, Mean, SAMPLE, add, mean},
+    FULL_FOR, LONG_POLL, LOSES_SAMPLE, NEARLY_ALL, NOISE, QueueState,
+    mean::{LONGEST_SAMPLE, Mean, SAMPLE_REQUESTS, SAMPLE_SECONDS, add, mean},
     patience::Patience,
 };
 use crate::{
@@ -28,7 +28,8 @@ const WHILE_FULL: f64 = 0.05;
 const BY_CHANCE: f64 = 5.0;
 
 /// A standby is loaded at this multiple of the latency in other regions, or if this share of its callers leaves.
-const LOADED: (f64, f64) = (1.3, 0.1);
+const LOADED_LATENCY_FACTOR: f64 = 1.3;
+const LOADED_LEAVING_SHARE: f64 = 0.1;
 
 /// A crowd's queue shows within this time.
 const CROWDED_FOR: Duration = Duration::from_secs(2);
@@ -130,8 +131,8 @@ impl QueueMonitor {
     /// less evidence than a queue does. Other regions are the measure: a standby that is overrun from its
     /// first request on learns its queue as usual.
     pub fn is_loaded(&self) -> bool {
-        let is_slower = self.state.latency > (LOADED.0 * self.expected()).max(NOISE);
-        self.state.was_full || is_slower || self.state.leaving > LOADED.1
+        let is_slower = self.state.latency > (LOADED_LATENCY_FACTOR * self.expected()).max(NOISE);
+        self.state.was_full || is_slower || self.state.leaving > LOADED_LEAVING_SHARE
     }
 
     /// Seconds without an answer while requests waited, as of the last sample.
@@ -146,14 +147,15 @@ impl QueueMonitor {
         // A caller that does not wait for the usual latency says nothing about the backend.
         let mut gave_up = waits.left.longer_than(self.usual_latency.get());
         let (answered, left) = (waits.answered.total() as f64, gave_up.total() as f64);
-        self.wanted.add_rate(waits.wanted as f64, passed, SAMPLE.1);
+        self.wanted
+            .add_rate(waits.wanted as f64, passed, SAMPLE_SECONDS);
         // A long queue changes slowly, and its length needs a precise rate.
-        let span = SAMPLE.1.max(self.state.delay / 2.0);
+        let span = SAMPLE_SECONDS.max(self.state.delay / 2.0);
         if answered > 0.0 && self.has_stalled() {
             self.served = Mean::of_rate(self.state.usual_rate);
         }
         self.served.add_rate(answered, passed, span);
-        let latest = (SAMPLE.0 / 2.0).max(SAMPLE.1 * self.served.get());
+        let latest = (SAMPLE_REQUESTS / 2.0).max(SAMPLE_SECONDS * self.served.get());
         let failed = waits.failed.total() as f64;
         // Errors say nothing about a queue, unless no other request waits: then it has gone.
         let errors = match waits.waiting.longer_than(NOISE).is_empty() {
@@ -166,7 +168,7 @@ impl QueueMonitor {
         self.overtaken.add(overtaken, left, (-ended / latest).exp());
         let lost = waits.left.total() as f64;
         let all = answered + lost;
-        self.lost.add(lost, all, (-all / LOSES.1).exp());
+        self.lost.add(lost, all, (-all / LOSES_SAMPLE).exp());
         let kept = (-answered / latest).exp() as f32;
         self.latest.iter_mut().for_each(|count| *count *= kept);
         self.assumed_answer *= kept;
@@ -179,7 +181,7 @@ impl QueueMonitor {
             self.served_at = self.served_at.max(waits.answered_at.unwrap_or(now));
         }
         if !waits.failed.is_empty() {
-            let kept = (-failed / SAMPLE.0).exp();
+            let kept = (-failed / SAMPLE_REQUESTS).exp();
             let earlier = self.fails_within.unwrap_or_default() * kept;
             self.fails_within = Some(waits.failed.longest().as_secs_f64().max(earlier));
         }
@@ -202,7 +204,9 @@ impl QueueMonitor {
     /// quickly it goes on.
     fn has_stalled(&self) -> bool {
         let (queue, silent) = (&self.state, self.silent_for());
-        queue.is_slow() && silent > queue.short_wait() && silent * queue.usual_rate > SAMPLE.0 / 2.0
+        queue.is_slow()
+            && silent > queue.short_wait()
+            && silent * queue.usual_rate > SAMPLE_REQUESTS / 2.0
     }
 
     fn measure(&mut self, waits: &Waits, now: Timestamp) {
@@ -299,7 +303,7 @@ impl QueueMonitor {
         let kept = (-passed / USUAL_AFTER).exp();
         let counts = answered.counts().iter().map(|count| *count as f32);
         // Waits of many seconds would outweigh all others.
-        let latency = match self.state.is_full && self.usual_latency.weight >= SAMPLE.0 {
+        let latency = match self.state.is_full && self.usual_latency.weight >= SAMPLE_REQUESTS {
             true => mean(counts).min(self.state.short_wait()),
             false => mean(counts),
         };

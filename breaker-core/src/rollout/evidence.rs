@@ -13,7 +13,7 @@ use crate::{
 const MORE_CLIENT_ERRORS: f64 = 0.1;
 
 /// Fewer requests show nothing.
-const FEW: f64 = 3.0;
+const MIN_REQUESTS: f64 = 3.0;
 
 /// A finding must stand for this long, in which the other agents can report the same trouble.
 const STANDS_FOR: Duration = Duration::from_millis(1400);
@@ -108,7 +108,7 @@ impl ServiceEvidence {
     fn note_outage(&mut self, pop: &Windows) {
         for (symptom, highest) in Symptom::ALL.into_iter().zip(&mut self.outage) {
             for now in [pop.stage, pop.recent].map(|counts| symptom.share(counts)) {
-                if now.bad >= FEW
+                if now.bad >= MIN_REQUESTS
                     && now.evidence(symptom.share(pop.before), symptom.margin()) >= CONFIRMING
                 {
                     *highest = highest.max(now.rate());
@@ -125,7 +125,7 @@ impl ServiceEvidence {
             let margin = symptom.margin();
             let [staged, before, others, both] = [self.staged, self.before, self.others, both].map(|counts| symptom.share(counts));
             let is_worse = staged.evidence(both, margin) >= CERTAIN
-                && [before, others].iter().all(|side| side.all < FEW || staged.evidence(*side, margin) >= CONFIRMING)
+                && [before, others].iter().all(|side| side.all < MIN_REQUESTS || staged.evidence(*side, margin) >= CONFIRMING)
                 && staged.is_clearly_above(outage, margin);
             is_worse.then(|| {
                 let [with, before, others] = [staged, before, others].map(|share| format!("{:.0} of {:.0}", share.bad, share.all));

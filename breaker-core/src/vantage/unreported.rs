@@ -22,7 +22,8 @@ const MOST_NEEDED: f64 = 0.5;
 
 /// The first failure may be so much later than its onset says, but no more than this share of the time
 /// since: both the agent and the control plane round it down to a slot.
-const ROUNDED: (Duration, f64) = (Duration::from_millis(25), 0.7);
+const ROUNDING: Duration = Duration::from_millis(25);
+const MAX_ROUNDING_SHARE: f64 = 0.7;
 
 /// Whether `score` would be below its threshold with the requests that the agents of `pops` have
 /// probably served and not reported.
@@ -44,12 +45,18 @@ pub(super) fn may_outweigh(rule: &Rule, score: &Score, pops: &[&PopView], now: T
 }
 
 /// When the failures of `score` began. Only the first failures of several POPs get the benefit of
-/// [`ROUNDED`]: among many POPs, or in a long time of failures, some slot is bad by chance.
+/// [`ROUNDING`]: among many POPs, or in a long time of failures, some slot is bad by chance.
 fn began(rule: &Rule, score: &Score, pops: &[&PopView], end: Timestamp) -> Timestamp {
     let bad = |pop: &&PopView| rule.bad_of(rule.total(&pop.total, score.onset - MEASURED));
     let before = pops.iter().map(bad).sum::<u64>().saturating_sub(score.bad);
     match pops.len() > 1 && before < score.bad {
-        true => score.onset + end.since(score.onset).mul_f64(ROUNDED.1).min(ROUNDED.0),
+        true => {
+            score.onset
+                + end
+                    .since(score.onset)
+                    .mul_f64(MAX_ROUNDING_SHARE)
+                    .min(ROUNDING)
+        }
         false => score.onset,
     }
 }

@@ -6,19 +6,23 @@ use crate::time::Timestamp;
 
 /// So many failures in a row, over this time, show that a backend serves nobody. One that is only overloaded serves
 /// some request in every second.
-const DOWN: (u64, Duration) = (20, Duration::from_secs(1));
+const DOWN_FAILURES: u64 = 20;
+const DOWN_FOR: Duration = Duration::from_secs(1);
 
 /// A sample of outcomes is judged once it has this size and this length.
-const SAMPLE: (u64, Duration) = (5, Duration::from_secs(1));
+const SAMPLE_SIZE: u64 = 5;
+const SAMPLE_TIME: Duration = Duration::from_secs(1);
 
 /// The share of a sample that a backend which is well serves.
 const WELL: f64 = 0.9;
 
 /// A backend is full if requests take so many times as long as usual, and so many seconds more.
-const FULL: (f64, f64) = (2.0, 0.05);
+const FULL_FACTOR: f64 = 2.0;
+const FULL_EXTRA_SECONDS: f64 = 0.05;
 
 /// The part of its way to a sample's time that the usual time goes: downwards, and upwards.
-const USUAL_FOLLOWS: (f64, f64) = (0.5, 0.01);
+const USUAL_FALLS_BY: f64 = 0.5;
+const USUAL_RISES_BY: f64 = 0.01;
 
 /// How much of its room an overrun backend regains in a second.
 const ROOM_REGAINED: f64 = 0.05;
@@ -82,7 +86,7 @@ impl Recent {
         sum.failed = sum.failed.saturating_add(ends.failed);
         sum.gone = sum.gone.saturating_add(ends.gone);
         sum.waited = sum.waited.saturating_add(ends.waited);
-        if sum.count() >= SAMPLE.0 && now.since(*since) >= SAMPLE.1 {
+        if sum.count() >= SAMPLE_SIZE && now.since(*since) >= SAMPLE_TIME {
             let sample = std::mem::take(sum);
             self.judge(sample, now);
         }
@@ -102,16 +106,16 @@ impl Recent {
         let took = sample.waited.as_secs_f64() / count;
         if self
             .usual
-            .is_some_and(|usual| took > FULL.0 * usual + FULL.1)
+            .is_some_and(|usual| took > FULL_FACTOR * usual + FULL_EXTRA_SECONDS)
         {
             self.full = Some(now);
         }
         if self.is_well {
             let usual = self.usual.get_or_insert(took);
             let follows = if took < *usual {
-                USUAL_FOLLOWS.0
+                USUAL_FALLS_BY
             } else {
-                USUAL_FOLLOWS.1
+                USUAL_RISES_BY
             };
             *usual += follows * (took - *usual);
         }
@@ -125,7 +129,7 @@ impl Recent {
     /// Whether it fails every request, and at once.
     pub(super) fn is_down(&self) -> bool {
         let (count, first, last) = self.failures;
-        count >= DOWN.0 && last.since(first) >= DOWN.1 && !self.keeps_waiting
+        count >= DOWN_FAILURES && last.since(first) >= DOWN_FOR && !self.keeps_waiting
     }
 
     pub(super) fn is_well(&self) -> bool {

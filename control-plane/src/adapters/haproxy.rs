@@ -48,7 +48,8 @@ const LINES_A_SECOND: u32 = 50_000;
 const UNMAPPED_KEPT: usize = 100;
 
 /// Log lines are added up over this time, and over the longer one while none is a failure.
-const REPORT_EVERY: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(200));
+const HOT_REPORT_EVERY: Duration = Duration::from_millis(20);
+const CALM_REPORT_EVERY: Duration = Duration::from_millis(200);
 
 /// Interval of the looks at who has left, and at other replicas' agents.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
@@ -268,7 +269,7 @@ impl HaProxys {
     pub(crate) async fn report(&self) {
         let mut swept = Instant::now();
         loop {
-            sleep(REPORT_EVERY.0).await;
+            sleep(HOT_REPORT_EVERY).await;
             let Some(fleet) = self.plane.fleet() else {
                 continue;
             };
@@ -412,7 +413,7 @@ impl HaProxy {
             .any(|outcomes| outcomes.failed + outcomes.overloads > 0);
         let Some(proxy) = &mut self.proxy else { return };
         let length = self.reported.elapsed();
-        if has_failures || proxy.awaits_trial() || length >= REPORT_EVERY.1 {
+        if has_failures || proxy.awaits_trial() || length >= CALM_REPORT_EVERY {
             self.reported = Instant::now();
             proxy.refresh(fleet);
             proxy.report(

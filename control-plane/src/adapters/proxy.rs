@@ -29,7 +29,8 @@ use crate::{
 const OBEYS_WITHIN: Duration = Duration::from_secs(5);
 
 /// A trial that is not over after this time has not failed at once, if it was sent or so many requests have come.
-const TRIAL_WAITS: (Duration, f64) = (Duration::from_secs(1), 4.0);
+const TRIAL_WAITS_AFTER: Duration = Duration::from_secs(1);
+const TRIAL_WAITS_REQUESTS: f64 = 4.0;
 
 /// At so many requests a second, some seconds without any are no chance.
 const BUSY: f64 = 3.0;
@@ -354,8 +355,8 @@ impl Trial {
     /// Envoy counts no request that waits for its connection.
     fn waits(&self, demand: f64, now: Timestamp) -> bool {
         let waited = now.since(self.sent.unwrap_or(self.granted));
-        let is_sent = self.sent.is_some() || demand * waited.as_secs_f64() >= TRIAL_WAITS.1;
-        !self.is_over && is_sent && waited >= TRIAL_WAITS.0
+        let is_sent = self.sent.is_some() || demand * waited.as_secs_f64() >= TRIAL_WAITS_REQUESTS;
+        !self.is_over && is_sent && waited >= TRIAL_WAITS_AFTER
     }
 
     fn end(&mut self, plane: &Plane, backend: &BackendName, outcome: TrialOutcome) {

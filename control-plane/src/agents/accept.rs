@@ -41,7 +41,8 @@ const PREFACE_WITHIN: Duration = Duration::from_secs(5);
 
 /// The first and the longest pause between two looks at first bytes that are not complete. Few
 /// clients send them in parts.
-const PREFACE_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_secs(1));
+const FIRST_PREFACE_PAUSE: Duration = Duration::from_millis(5);
+const MAX_PREFACE_PAUSE: Duration = Duration::from_secs(1);
 
 /// How long a TLS handshake may take.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
@@ -191,7 +192,7 @@ enum Speaks {
 
 async fn preface(stream: &TcpStream) -> io::Result<Speaks> {
     let mut seen = [0; PREFACE.len()];
-    let (mut before, mut pause) = (0, PREFACE_PAUSES.0);
+    let (mut before, mut pause) = (0, FIRST_PREFACE_PAUSE);
     loop {
         let n = stream.peek(&mut seen).await?;
         let start = &seen[..n];
@@ -211,7 +212,7 @@ async fn preface(stream: &TcpStream) -> io::Result<Speaks> {
         if n == before {
             // An incomplete preface keeps the socket readable, so wait before the next look.
             tokio::time::sleep(pause).await;
-            pause = (2 * pause).min(PREFACE_PAUSES.1);
+            pause = (2 * pause).min(MAX_PREFACE_PAUSE);
         }
         before = n;
     }

@@ -58,7 +58,7 @@ pub(crate) async fn connect_from(
     let digest = first.backup.take().map(|backup| backup.digest);
     let name = hello.agent.clone();
     let known = extensions.get::<Who>().and_then(Who::known);
-    let accepted = hello::accept(&plane, (hello, first), known).await;
+    let accepted = hello::accept(&plane, hello, first, known).await;
     if let (Err(status), Some(peer)) = (&accepted, extensions.get::<Peer>()) {
         // One that shall come back later is not refused.
         if status.get_details_retry_info().is_none() {

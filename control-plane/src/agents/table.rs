@@ -4,6 +4,9 @@
 //! changed since, so that a slow one gets one coalesced message and there is no
 //! queue. A message that several streams ask for at once is encoded once and shared.
 
+mod message;
+mod urgency;
+
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::{Mutex, MutexGuard, PoisonError},
@@ -15,11 +18,10 @@ use breaker_core::{
 };
 use bytes::Bytes;
 use prost::Message;
-use rampmeter_api::{
-    convert::{decision, steering},
-    v1,
-};
+use rampmeter_api::v1;
 use tokio::{sync::watch, time::Instant};
+
+use self::urgency::{Urgency, is_next, tells_the_same, tells_the_same_of, urgency_of};
 
 /// For how long an encoded message is shared. Its times are relative to its
 /// sending: this is how far they may be off.
@@ -95,7 +97,7 @@ struct Inner {
     removed: BTreeMap<BackendName, u64>,
     /// Decisions about services. Those of services that left are not listed: their backends
     /// leave, too.
-    services: BTreeMap<ServiceName, Steered>,
+    services: BTreeMap<ServiceName, ServiceEntry>,
     /// Findings of health checks, with the sequence in which they changed.
     health: BTreeMap<BackendName, (u64, v1::BackendHealth)>,
     /// What changed last in which sequence, so that a change among thousands is found at once.
@@ -104,17 +106,6 @@ struct Inner {
     births: VecDeque<(u64, Instant)>,
     /// The latest messages.
     shared: VecDeque<EncodedMessage>,
-}
-
-/// How long agents may go without a change.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Urgency {
-    /// Until the next heartbeat: every ten seconds.
-    None,
-    /// Two seconds: each stream looks by itself.
-    Soon,
-    /// It wakes all streams.
-    Now,
 }
 
 #[derive(Debug)]
@@ -132,7 +123,7 @@ struct Entry {
 }
 
 #[derive(Debug)]
-struct Steered {
+struct ServiceEntry {
     /// When it changed.
     sequence: u64,
     /// When it last changed so that agents must know soon.
@@ -197,8 +188,8 @@ impl Table {
         let mut inner = self.lock();
         let mut urgency = Urgency::Now;
         let mut urgent = 0;
-        if let Some(steered) = inner.services.get_mut(name) {
-            let held = &mut steered.steering;
+        if let Some(entry) = inner.services.get_mut(name) {
+            let held = &mut entry.steering;
             if held == steering || steering.version < held.version {
                 return;
             }
@@ -208,10 +199,10 @@ impl Table {
             }
             let are_many = self.changed.receiver_count() > MANY;
             urgency = urgency_of(held, steering, are_many);
-            urgent = steered.urgent;
+            urgent = entry.urgent;
         }
         let sequence = inner.advance(urgency);
-        let entry = Steered {
+        let entry = ServiceEntry {
             sequence,
             urgent: match urgency {
                 Urgency::None => urgent,
@@ -220,7 +211,7 @@ impl Table {
             steering: steering.clone(),
         };
         let before = inner.services.insert(name.clone(), entry);
-        let before = before.map(|steered| steered.sequence);
+        let before = before.map(|entry| entry.sequence);
         inner.change(before, Changed::Service(name.clone()));
         drop(inner);
         if urgency == Urgency::Now {
@@ -413,52 +404,6 @@ impl Table {
     }
 }
 
-/// Versions are left out to outdo what agents hold: then they must get the decision again.
-fn is_next(held: Version, new: Version) -> bool {
-    new.epoch == held.epoch && new.revision == held.revision + 1
-}
-
-/// Whether agents get the same by two policies: see [`decision`].
-fn tells_the_same_of(breaker: &Breaker, one: &BreakerPolicy, other: &BreakerPolicy) -> bool {
-    let told = |policy: &BreakerPolicy| (breaker.mode(policy), policy.ramp_duration);
-    told(one) == told(other)
-}
-
-/// Whether agents get the same of two records, but for the version.
-fn tells_the_same(one: &Steering, other: &Steering) -> bool {
-    // Every field is named, so that nobody adds one without a thought to this.
-    let Steering {
-        version: _,
-        plan,
-        proposed: _,
-        drains,
-        drill,
-        mix,
-        learned: _,
-    } = one;
-    (plan, drains, drill, mix) == (&other.plan, &other.drains, &other.drill, &other.mix)
-}
-
-/// How soon agents must know a service's new record. To wake thousands of streams for each change of
-/// demand, or for each step of a return, takes most of a core.
-fn urgency_of(held: &Steering, new: &Steering, are_many: bool) -> Urgency {
-    let is_next = is_next(held.version, new.version);
-    let same = (&held.drains, &held.drill, &held.mix) == (&new.drains, &new.drill, &new.mix);
-    match held.plan.as_ref().zip(new.plan.as_ref()) {
-        // Versions are left out to outdo what an agent holds: see `is_next`.
-        Some((held, new)) if same && is_next && held.only_figures_differ(new) => {
-            // Agents fail over by the headroom when their own or their POP's breaker opens.
-            match (held.headroom_differs(new), are_many) {
-                (false, _) => Urgency::None,
-                (true, true) => Urgency::Soon,
-                (true, false) => Urgency::Now,
-            }
-        }
-        Some((held, new)) if same && are_many && held.only_returns(new) => Urgency::Soon,
-        _ => Urgency::Now,
-    }
-}
-
 impl Default for Table {
     fn default() -> Self {
         Self::new()
@@ -496,79 +441,6 @@ impl Inner {
             self.changes.remove(&before);
         }
         self.changes.insert(self.sequence, what);
-    }
-
-    fn message(
-        &self,
-        since: Option<u64>,
-        changes: Changes,
-        sequence: u64,
-        now: Timestamp,
-    ) -> v1::ConnectResponse {
-        let mut message = v1::Decisions {
-            sequence,
-            complete: since.is_none(),
-            store_unavailable: self.store_unavailable,
-            ..v1::Decisions::default()
-        };
-        match since {
-            None => self.tell_all(&mut message, now),
-            Some(since) => self.tell_since(since, changes, &mut message, now),
-        }
-        v1::ConnectResponse {
-            message: Some(v1::connect_response::Message::Decisions(message)),
-        }
-    }
-
-    /// A snapshot replaces everything, so it need not name what is gone.
-    fn tell_all(&self, message: &mut v1::Decisions, now: Timestamp) {
-        let entries = self.entries.iter();
-        message.decisions = entries.map(|(name, e)| e.wire(name, now)).collect();
-        let services = self.services.iter();
-        message.services = services.map(|(name, s)| s.wire(name, now)).collect();
-        message.health = self.health.values().map(|(_, h)| h.clone()).collect();
-    }
-
-    fn tell_since(
-        &self,
-        since: u64,
-        changes: Changes,
-        message: &mut v1::Decisions,
-        now: Timestamp,
-    ) {
-        for (_, changed) in self.changes.range(since + 1..) {
-            match changed {
-                Changed::Backend(name) => {
-                    let entry = self.entries.get(name);
-                    message.decisions.extend(entry.map(|e| e.wire(name, now)));
-                }
-                Changed::Service(name) => {
-                    let held = self.services.get(name);
-                    let held = held.filter(|s| changes == Changes::All || s.urgent > since);
-                    message.services.extend(held.map(|s| s.wire(name, now)));
-                }
-                Changed::Health(name) => {
-                    let found = self.health.get(name);
-                    message
-                        .health
-                        .extend(found.map(|(_, health)| health.clone()));
-                }
-            }
-        }
-        let removed = self.removed.iter().filter(|(_, at)| **at > since);
-        message.removed = removed.map(|(name, _)| name.as_str().to_owned()).collect();
-    }
-}
-
-impl Steered {
-    fn wire(&self, name: &ServiceName, now: Timestamp) -> v1::ServiceDecision {
-        steering::service_decision(name, &self.steering, now)
-    }
-}
-
-impl Entry {
-    fn wire(&self, name: &BackendName, now: Timestamp) -> v1::Decision {
-        decision::decision(name, &self.breaker, &self.policy, now)
     }
 }
 

@@ -293,7 +293,8 @@ impl Coordinator {
             let figures = &self.plane.figures;
             let view = figures.view_keeping(
                 name,
-                (policy, kept.window),
+                policy,
+                kept.window,
                 memory.controller.baseline(),
                 since,
                 now,

@@ -22,7 +22,8 @@ const MOST_OWED: f64 = 10.0;
 const MOST_UNUSED: f64 = breaker_core::reporting::MAX_AGE.as_secs_f64();
 
 /// The leases add up to between these multiples of the rate. Above 1, as not every lease is used up.
-const FACTORS: (f64, f64) = (0.02, 1.05);
+const MIN_FACTOR: f64 = 0.02;
+const MAX_FACTOR: f64 = 1.05;
 
 /// Demand fades with this time constant.
 const FADES: Duration = Duration::from_millis(500);
@@ -82,7 +83,7 @@ impl Bucket {
     /// The multiple of the rate to split among agents; `None`: each may use all of it.
     pub(super) fn factor(&self, quota: &fleet_config::Quota) -> Option<f64> {
         let factor = 1.0 + (size(quota) - self.spent) / (quota.rate * REPAID_IN);
-        self.is_split.then(|| factor.clamp(FACTORS.0, FACTORS.1))
+        self.is_split.then(|| factor.clamp(MIN_FACTOR, MAX_FACTOR))
     }
 
     /// Nothing would be lost by forgetting it.

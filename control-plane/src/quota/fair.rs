@@ -3,7 +3,10 @@
 //! among those that want more. So no demand, however large, reduces another agent below its
 //! equal part, and a busy agent gets all that others leave.
 
-use breaker_core::quota::{self, Claim, FLOOR};
+use breaker_core::{
+    quota::{self, Claim, FLOOR},
+    slots::fair_level,
+};
 
 use super::shown::claim;
 use crate::store::QuotaView;
@@ -25,7 +28,7 @@ pub(super) fn split(rate: f64, reserved: f64, claims: &[Claim]) -> Vec<f64> {
         let left = (rest - needs) / all;
         return claims.iter().map(|c| need(c) + left * agents(c)).collect();
     }
-    let level = level(rest, claims.iter().map(|c| (need(c), agents(c))).collect());
+    let level = fair_level(rest, claims.iter().map(|c| (need(c), agents(c))).collect());
     let part = |claim: &Claim| need(claim).min(level * agents(claim));
     claims.iter().map(part).collect()
 }
@@ -44,23 +47,6 @@ pub(super) fn of_replica<'a>(
         true => fair,
         false => fair.min(quota::split(rate, 0.0, &claims)[0]),
     }
-}
-
-/// What each agent gets of those that need more: so much that all of `rest` is given out.
-/// `needs` are together more than that, each for so many agents.
-fn level(rest: f64, mut needs: Vec<(f64, f64)>) -> f64 {
-    needs.retain(|(_, agents)| *agents > 0.0);
-    needs.sort_by(|(a, of_a), (b, of_b)| (a / of_a).total_cmp(&(b / of_b)));
-    let mut agents: f64 = needs.iter().map(|(_, agents)| agents).sum();
-    let mut left = rest;
-    for (need, of) in needs {
-        if need * agents > left * of {
-            break;
-        }
-        left -= need;
-        agents -= of;
-    }
-    left / agents.max(1.0)
 }
 
 #[cfg(test)]

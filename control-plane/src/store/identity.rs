@@ -39,13 +39,13 @@ impl Identify {
 
 /// The identity of a store in this process.
 #[derive(Debug, Default)]
-pub(super) struct Ballot {
+pub(super) struct IdentityVotes {
     decided: Option<Identity>,
     /// Votes of each replica's agents, until it is decided.
     votes: BTreeMap<ReplicaId, BTreeMap<String, u32>>,
 }
 
-impl Ballot {
+impl IdentityVotes {
     pub(super) fn ask(&mut self, replica: &ReplicaId, ask: Identify) -> Option<Identity> {
         if self.decided.is_none() {
             self.votes.insert(replica.clone(), ask.votes);

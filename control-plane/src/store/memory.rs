@@ -19,8 +19,8 @@ use super::{
     About, AccessRecord, Answer, Commit, CommitService, ConfigRecord, Current, DiversionView,
     EventCursor, EventPage, EventQuery, EventsKept, FILES_KEPT, HINTS_KEPT, Hint, Hints, Identify,
     Identity, JournalReply, JournalRequest, Presence, PutConfig, REPLICA_TTL, Record, ReplicaId,
-    Store, SyncReply, SyncRequest, events::KeptEvent, identity::Ballot, journal::MemoryJournal,
-    plausible, subject::Subject,
+    Store, SyncReply, SyncRequest, events::KeptEvent, identity::IdentityVotes,
+    journal::MemoryJournal, plausible, subject::Subject,
 };
 
 /// Events kept in memory over all backends: at a KiB each, a hundred MiB at most.
@@ -52,7 +52,7 @@ struct State {
     access: Option<AccessRecord>,
     /// Newest first.
     earlier: VecDeque<ConfigRecord>,
-    identity: Ballot,
+    identity: IdentityVotes,
     journal: MemoryJournal,
     events: VecDeque<KeptEvent>,
     /// How many of them are about each name, or more.

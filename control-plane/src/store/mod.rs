@@ -19,6 +19,7 @@
 
 mod access;
 pub(crate) mod codec;
+mod config;
 mod diversions;
 mod events;
 mod files;
@@ -26,20 +27,26 @@ mod hints;
 mod identity;
 mod journal;
 pub mod memory;
+mod open;
+mod presence;
 pub mod redis;
 mod subject;
 #[cfg(test)]
 mod testing;
 mod views;
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
-use breaker_core::{
-    AgentId, BackendName, Breaker, PopId, Steering, Timestamp, Version, ids::ServiceName,
-};
+use breaker_core::{BackendName, Breaker, Steering, Timestamp, Version, ids::ServiceName};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use rampmeter_api::store::UsageRegister;
+
+pub use self::presence::{AgentPresence, FileStanding, Presence};
+
+pub use self::config::{Candidate, ConfigChange, ConfigRecord, PutConfig};
+
+pub use self::open::{OpenError, StoreTls, open, open_keeping, open_with};
 
 pub(crate) use self::files::StoreFiles;
 pub use self::{
@@ -85,77 +92,6 @@ pub const FILES_KEPT: (usize, usize) = (32, 16 << 20);
 
 /// Hints waiting for a slow reader; more are merged into [`Hint::Everything`].
 pub const HINTS_KEPT: usize = 1024;
-
-/// Certificates for a store that is reached over TLS, in PEM.
-#[derive(Clone, Default)]
-pub struct StoreTls {
-    /// Of the authority that signed the store's certificate; `None`: the system's.
-    pub authority: Option<Vec<u8>>,
-    /// Ours with its key, for a store that wants one.
-    pub client: Option<(Vec<u8>, Vec<u8>)>,
-}
-
-impl StoreTls {
-    /// Whether any is given.
-    pub fn is_given(&self) -> bool {
-        self.authority.is_some() || self.client.is_some()
-    }
-}
-
-/// Opens the store that `url` names, as `replica`: `memory`,
-/// `redis://[USER:PASSWORD@]HOST[:PORT][/DB]`,
-/// `redis+sentinel://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT]/MASTER[/DB]` or
-/// `redis+cluster://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT]`; over TLS with `rediss`.
-///
-/// A Redis that is out of reach is no error: the control plane starts without
-/// it, serves what it knows, and the store comes to life by itself. One that
-/// answers, but not as it must, is an error: waiting will not cure it.
-pub async fn open(url: &str, replica: ReplicaId) -> Result<Arc<dyn Store>, OpenError> {
-    open_with(url, &StoreTls::default(), replica).await
-}
-
-/// [`open`], with certificates.
-pub async fn open_with(
-    url: &str,
-    tls: &StoreTls,
-    replica: ReplicaId,
-) -> Result<Arc<dyn Store>, OpenError> {
-    open_keeping(EventsKept::default(), url, tls, replica).await
-}
-
-/// [`open_with`], with what to keep of the events.
-pub async fn open_keeping(
-    kept: EventsKept,
-    url: &str,
-    tls: &StoreTls,
-    replica: ReplicaId,
-) -> Result<Arc<dyn Store>, OpenError> {
-    match url {
-        "memory" => Ok(Arc::new(memory::MemoryStore::keeping(kept, replica))),
-        _ => Ok(redis::RedisStore::open_keeping(kept, url, tls, replica).await?),
-    }
-}
-
-/// Why a store cannot be used at all.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum OpenError {
-    /// The URL makes no sense.
-    #[error("store {url:?}: {reason}")]
-    Url {
-        /// As given, without its password.
-        url: String,
-        /// What is wrong, and what is allowed.
-        reason: String,
-    },
-    /// It answers, but not as a Redis we can use.
-    #[error("store {url}: {reason}")]
-    Wrong {
-        /// As given, without its password.
-        url: String,
-        /// What it answered, and what to do.
-        reason: String,
-    },
-}
 
 /// An answer of the store, later.
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
@@ -420,119 +356,6 @@ pub enum Commit<R = Record> {
 
 /// How a commit about a service ended.
 pub type CommitService = Commit<Steering>;
-
-/// How a change of the fleet file ended.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum PutConfig {
-    /// It is in force.
-    Done,
-    /// Another change was first: this is in force.
-    Lost(Option<Box<ConfigRecord>>),
-}
-
-/// The fleet file in force.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ConfigRecord {
-    /// Rises with every change.
-    pub revision: u64,
-    /// The file.
-    pub yaml: String,
-    /// When it was put in force.
-    pub applied: Timestamp,
-    /// Where it came from: a file's name or an operator.
-    pub source: String,
-    /// Digests of this and earlier files, newest first.
-    pub digests: Vec<String>,
-    /// Runs beside it, and nothing acts on it.
-    pub candidate: Option<Candidate>,
-    /// This and earlier changes, newest first.
-    pub changes: Vec<ConfigChange>,
-    /// Since when each backend is configured, by its name.
-    pub backends_since: BTreeMap<String, Timestamp>,
-}
-
-/// One change of the fleet file, without the file.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ConfigChange {
-    /// The revision that it led to.
-    pub revision: u64,
-    /// When.
-    pub applied: Timestamp,
-    /// Digest of the file.
-    pub digest: String,
-    /// Where the file came from.
-    pub source: String,
-    /// The operator; empty for a file on a control plane's disk.
-    pub actor: String,
-    /// Why.
-    pub reason: String,
-    /// Where the call came from.
-    pub address: String,
-    /// What changed, in words.
-    pub summary: String,
-    /// The replica with the file on its disk; empty for an operator's change.
-    pub replica: String,
-}
-
-/// A configuration that runs beside the one in force.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Candidate {
-    /// The file.
-    pub yaml: String,
-    /// When it was put beside the other.
-    pub applied: Timestamp,
-    /// Where it came from.
-    pub source: String,
-}
-
-/// A replica's report about itself.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Presence {
-    /// Version of its software.
-    pub version: String,
-    /// The agents it serves.
-    pub agents: Vec<AgentPresence>,
-    /// The fleet file on its disk.
-    pub file: FileStanding,
-    /// Fingerprint of the authority that it signs with; empty without TLS.
-    pub authority: String,
-}
-
-/// How a replica's fleet file stands to the configuration in force.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FileStanding {
-    /// Where it is; empty without one.
-    pub path: String,
-    /// Why it is not what is in force; empty if it is.
-    pub problem: String,
-}
-
-/// One agent, as its replica knows it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AgentPresence {
-    /// Its id.
-    pub agent: AgentId,
-    /// Unique for each start of its process.
-    pub instance: String,
-    /// Its POP.
-    pub pop: PopId,
-    /// Version of its software.
-    pub version: String,
-    /// Where it serves.
-    pub address: String,
-    /// Since when, by the store's clock.
-    pub connected: Timestamp,
-    /// When its last message arrived.
-    pub heard: Timestamp,
-    /// Round trip to it.
-    pub round_trip: Duration,
-    /// It applied all decisions.
-    pub in_sync: bool,
-    /// The fleet file it runs on.
-    pub config_revision: u64,
-    /// Why it did not apply a newer one; empty if it did.
-    pub config_error: String,
-}
 
 /// Could it be the version of a record?
 pub(crate) fn plausible(version: Version) -> bool {

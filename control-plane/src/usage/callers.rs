@@ -19,7 +19,8 @@ const COUNTED: usize = 4096;
 const KEPT: usize = 64;
 
 /// A report may count so many seconds of its agent's believed demand, and so many requests more.
-const BELIEVED: (f64, f64) = (3.0, 50.0);
+const BELIEVED_SECONDS: f64 = 3.0;
+const BELIEVED_EXTRA_REQUESTS: f64 = 50.0;
 
 /// An agent makes up for unplanned demand if this share of its reports is not believed.
 const NOTICED: f64 = 0.02;
@@ -60,7 +61,7 @@ impl Callers {
         let of_origin = self.0.entry(origin).or_default();
         of_origin.fade(now);
         let said: f64 = wire.requests.iter().map(|count| f64::from(*count)).sum();
-        let weight = ((BELIEVED.0 * believed + BELIEVED.1) / said).min(1.0);
+        let weight = ((BELIEVED_SECONDS * believed + BELIEVED_EXTRA_REQUESTS) / said).min(1.0);
         of_origin.unplanned += unbelieved * weight * said;
         let own = &mut of_origin.own;
         for (priority, count) in wire.requests.iter().enumerate().take(own.all.len()) {
@@ -181,7 +182,7 @@ mod tests {
     const NOW: Timestamp = Timestamp::from_millis(1_000_000);
 
     /// Reports so many NORMAL requests, with this share from one caller. Returns the heavy callers' shares.
-    fn report(callers: &mut Callers, requests: u32, (key, share): (u64, f64)) -> Vec<(u64, f64)> {
+    fn report(callers: &mut Callers, requests: u32, key: u64, share: f64) -> Vec<(u64, f64)> {
         let mut caller = v1::Caller::default();
         (caller.priority, caller.key_hash, caller.share) = (2, key, share);
         let mut wire = v1::CallersReport::default();
@@ -194,21 +195,21 @@ mod tests {
     #[test]
     fn a_heavy_caller_at_one_replica_is_known_at_the_other() {
         let (mut one, mut other) = (Callers::default(), Callers::default());
-        report(&mut one, 150, (7, 1.0));
-        report(&mut other, 50, (8, 0.1));
+        report(&mut one, 150, 7, 1.0);
+        report(&mut other, 50, 8, 0.1);
         let mut register = UsageRegister::default();
         register.callers = one.register(NOW);
         other.learn(&[(ReplicaId::new("one"), register)]);
-        assert_eq!(report(&mut other, 0, (8, 0.0)), [(7, 0.75)]);
+        assert_eq!(report(&mut other, 0, 8, 0.0), [(7, 0.75)]);
     }
 
     #[test]
     fn a_report_counts_for_no_more_than_its_agents_demand() {
         let mut callers = Callers::default();
-        report(&mut callers, u32::MAX, (7, f64::INFINITY));
-        report(&mut callers, 200, (8, f64::NAN));
+        report(&mut callers, u32::MAX, 7, f64::INFINITY);
+        report(&mut callers, 200, 8, f64::NAN);
         callers.learn(&[]);
-        let heavy = report(&mut callers, 0, (8, 0.0));
+        let heavy = report(&mut callers, 0, 8, 0.0);
         assert!(
             matches!(heavy[..], [(7, share)] if share < 0.51),
             "{heavy:?}"

@@ -14,7 +14,11 @@ use prost::Message;
 use rampmeter_api::v1;
 
 use self::pool::Pool;
-use super::{FOR_EACH_AGENT, Others, QUICK, lock};
+use super::{
+    Others,
+    exchange::{FOR_EACH_AGENT, QUICK},
+    lock,
+};
 use crate::{
     agents::Session,
     config::Fleet,

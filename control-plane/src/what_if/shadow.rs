@@ -60,7 +60,7 @@ impl Estimator {
         }
         let now = plane.clock.now();
         let plan = plan(
-            &input(plane, fleet, (name, service), &plane.what_if.demand(name)),
+            &input(plane, fleet, name, service, &plane.what_if.demand(name)),
             None,
             now,
         );

@@ -12,7 +12,7 @@ use std::{
 
 use breaker_core::{Timestamp, endpoints::resets};
 
-use crate::admit::diversion::DiversionReason;
+use crate::admit::counts::diversion::DiversionReason;
 
 /// The reasons to avoid a backend. Of several, a moved request is counted for the first.
 pub const AVOID_REASONS: [DiversionReason; 4] = [

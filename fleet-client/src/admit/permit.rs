@@ -1,5 +1,7 @@
 //! One admitted request. Its outcome is recorded exactly once.
 
+pub(super) mod pending_outcome;
+
 use std::{
     cell,
     ops::{Deref, DerefMut},
@@ -17,15 +19,17 @@ use breaker_core::{
 use crate::admit::{
     backend::{BackendIndex, Shard},
     backpressure::places::Ending,
-    diversion::MovedFrom,
+    counts::{
+        diversion::MovedFrom,
+        recorder::{Counts, Tally},
+    },
+    latency::overdue::Waited,
     lease::Lease,
     outliers::endpoints::FailedAt,
-    overdue::Waited,
-    recorder::{Counts, Tally},
     refusal::RefusalReason,
     service::{RequestInfo, ServiceShard},
 };
-pub use crate::{admit::pending_outcome::PendingOutcome, clock};
+pub use crate::{admit::permit::pending_outcome::PendingOutcome, clock};
 
 #[doc(hidden)]
 pub use self::PendingOutcome as Owed;

@@ -54,7 +54,8 @@ const GRACE: Duration = Duration::from_secs(10);
 const SPARE: f64 = 2.0;
 
 /// A caller is busy from this share of the burst in one report, and from so many requests.
-const BUSY: (f64, f64) = (0.05, 2.0);
+const BUSY_SHARE: f64 = 0.05;
+const BUSY_REQUESTS: f64 = 2.0;
 
 /// Nanoseconds on the agent's clock.
 type Nanos = u64;
@@ -180,8 +181,8 @@ impl Quota {
         taken.map_err(|wait| wait.min(longest))?;
         let admitted = (bucket.admitted.fetch_add(1, Relaxed) + 1) as f64;
         let busy = alone
-            .max(BUSY.0 * f64::from(self.settings.burst))
-            .max(BUSY.1);
+            .max(BUSY_SHARE * f64::from(self.settings.burst))
+            .max(BUSY_REQUESTS);
         if admitted >= busy && !self.is_busy() {
             self.is_busy.store(true, Relaxed);
         }

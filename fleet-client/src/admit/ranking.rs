@@ -4,7 +4,7 @@ use breaker_core::{Priority, shed::ShedKey};
 use fleet_config::{PriorityRule, Quota, RequestKey, model::Service};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
-use crate::admit::{request_class::RequestClass, service::RequestInfo};
+use crate::admit::{latency::request_class::RequestClass, service::RequestInfo};
 
 /// A route's way to rank its requests.
 #[derive(Debug)]

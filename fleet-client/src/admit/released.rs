@@ -2,16 +2,20 @@
 
 pub(crate) mod holds;
 
-pub use super::outliers::{counts as blame, samples as accused};
+pub use super::{
+    counts::{dirty_set, diversion, errors, recorder, split},
+    latency::{overdue, request_class, round_trip},
+    outliers::{counts as blame, samples as accused},
+};
 
 /// Retries wait in the queue like other requests.
 pub mod repeats {
     pub use super::holds::Fingerprint;
 }
 
-/// Now [`request_class`](super::request_class).
+/// Now [`request_class`](super::latency::request_class).
 pub mod kind {
-    pub use crate::admit::request_class::RequestClass as Kind;
+    pub use crate::admit::latency::request_class::RequestClass as Kind;
 }
 
 /// Now [`rule`](super::rule) and [`breaker_core::admission`].

@@ -40,7 +40,7 @@ pub struct Injection {
     pub until: Timestamp,
 }
 
-/// Inputs of a way.
+/// Inputs of a routing.
 #[derive(Debug)]
 pub struct Directions<'a> {
     /// The service's decision; `None` if none ever came.
@@ -66,7 +66,7 @@ impl RegionRouting {
         }
     }
 
-    /// Chooses the way for these inputs.
+    /// Chooses the routing for these inputs.
     pub fn of(directions: &Directions<'_>) -> Self {
         let Some(steering) = directions.steering else {
             return Self::in_order(directions.regions.len());

@@ -18,12 +18,14 @@ use response_cache::{kept::ServiceCache, store::Store};
 pub use self::RequestInfo as Wish;
 use crate::admit::{
     backend::Backend,
-    callers::Callers,
-    dirty_set::Mark,
-    errors::{Errors, What},
+    counts::{
+        callers::Callers,
+        dirty_set::Mark,
+        errors::{Errors, What},
+        recorder::{Counters, Counts},
+    },
+    latency::request_class::RequestClass,
     quota::Quota,
-    recorder::{Counters, Counts},
-    request_class::RequestClass,
     routing::RegionRouting,
     shed_order::{ByPriority, Places},
 };

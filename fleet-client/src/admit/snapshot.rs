@@ -1,5 +1,5 @@
 //! The configuration in force with its backends, swapped as a whole. A backend that stays in
-//! the configuration keeps its counts, number and stance.
+//! the configuration keeps its counts, number and admission rule.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -11,11 +11,13 @@ use tokio::sync::Notify;
 
 use crate::{
     admit::{
-        answers::Answers,
         backend::{Backend, BackendIndex},
-        dirty_set::DirtySet,
+        counts::{
+            answers::Answers,
+            dirty_set::DirtySet,
+            split::{SplitState, SplitStates},
+        },
         service::Service,
-        split::{SplitState, SplitStates},
     },
     extension::{Attachment, Extension},
 };

@@ -1,4 +1,4 @@
-//! The control side of an agent: it turns decisions, local breakers and counts into stances and
+//! The control side of an agent: it turns decisions, local breakers and counts into admission rules and
 //! reports. Requests never take its lock. All of it is synchronous and called by `drive.rs` and
 //! `stream.rs`.
 
@@ -113,7 +113,7 @@ pub struct Control {
     /// Number of the next backend to look at without a reason.
     patrol: usize,
     /// The last turn.
-    turned: Timestamp,
+    last_turn: Timestamp,
     /// End and start of the last suspension.
     stood_still: Option<(Timestamp, Timestamp)>,
     results: VecDeque<v1::TrialResult>,
@@ -185,7 +185,7 @@ impl Control {
             awake: BTreeSet::new(),
             awake_services: BTreeSet::new(),
             patrol: 0,
-            turned: clock.now(),
+            last_turn: clock.now(),
             stood_still: None,
             results: VecDeque::new(),
             source: ConfigSource::None,
@@ -253,9 +253,9 @@ impl Control {
         self.status.connected = Some(connected);
         self.status.streams += 1;
         self.status.last_error = None;
-        for watched in self.backends.values_mut() {
-            watched.local.rejoined();
-            if let Some(limit) = &mut watched.limit {
+        for backend_state in self.backends.values_mut() {
+            backend_state.local.rejoined();
+            if let Some(limit) = &mut backend_state.limit {
                 limit.begin_stream();
             }
         }
@@ -275,10 +275,10 @@ impl Control {
     /// The control plane asks for a report on these backends now.
     pub fn report_now(&mut self, ask: &v1::ReportNow, now: Timestamp) {
         for name in &ask.backends {
-            if let Some(watched) = self.backends.get_mut(name.as_str()) {
-                watched.drain(now);
-                watched.pending.asked(now);
-                self.awake.insert(watched.backend.name.clone());
+            if let Some(backend_state) = self.backends.get_mut(name.as_str()) {
+                backend_state.drain(now);
+                backend_state.pending.asked(now);
+                self.awake.insert(backend_state.backend.name.clone());
             }
         }
         self.flush(now);
@@ -290,31 +290,31 @@ impl Control {
     /// reports.
     pub fn turn(&mut self, now: Timestamp) {
         self.hour.store(unix_hour(), Relaxed);
-        let turned = std::mem::replace(&mut self.turned, now);
-        if now.since(turned) > STOOD_STILL {
-            self.stood_still = Some((now, turned));
+        let last_turn = std::mem::replace(&mut self.last_turn, now);
+        if now.since(last_turn) > STOOD_STILL {
+            self.stood_still = Some((now, last_turn));
         }
         self.expire_endpoint_drains(now);
         self.wake_up();
         for name in std::mem::take(&mut self.awake) {
-            let Some(watched) = self.backends.get_mut(&name) else {
+            let Some(backend_state) = self.backends.get_mut(&name) else {
                 continue;
             };
-            if watched.drain(now) || !watched.is_quiet() {
+            if backend_state.drain(now) || !backend_state.is_quiet() {
                 self.refresh(&name, now);
-            } else if watched.is_awake(now) {
+            } else if backend_state.is_awake(now) {
                 self.awake.insert(name);
             }
         }
         for name in std::mem::take(&mut self.awake_services) {
             let valid_for = self.valid_for(name.as_str());
-            let Some(steered) = self.services.get_mut(&name) else {
+            let Some(service_state) = self.services.get_mut(&name) else {
                 continue;
             };
-            steered.drain(now, self.stood_still);
+            service_state.drain(now, self.stood_still);
             let held = self.steerings.get(name.as_str());
-            let outdated = steered.is_outdated(held, valid_for, now);
-            if steered.is_awake() {
+            let outdated = service_state.is_outdated(held, valid_for, now);
+            if service_state.is_awake() {
                 self.awake_services.insert(name.clone());
             }
             if outdated {
@@ -356,9 +356,9 @@ impl Control {
 
     pub(super) fn steer(&mut self, name: &ServiceName, now: Timestamp) {
         let valid_for = self.valid_for(name.as_str());
-        if let Some(steered) = self.services.get_mut(name) {
+        if let Some(service_state) = self.services.get_mut(name) {
             let held = self.steerings.get(name.as_str());
-            steered.refresh(held, valid_for, &self.identity.pop, now);
+            service_state.refresh(held, valid_for, &self.identity.pop, now);
         }
     }
 
@@ -371,13 +371,13 @@ impl Control {
         let (valid_for, stay) = (self.valid_for(name.service()), self.stay_elsewhere(name));
         let obeys_fleet =
             self.usage.grants_limits && !self.is_silent() && !self.stage.isolates(name.service());
-        let Some(watched) = self.backends.get_mut(name) else {
+        let Some(backend_state) = self.backends.get_mut(name) else {
             return;
         };
-        watched.limit_settings.obeys_fleet = obeys_fleet;
-        watched.expect(stay);
+        backend_state.limit_settings.obeys_fleet = obeys_fleet;
+        backend_state.expect(stay);
         if by_drain {
-            watched.local.left_alone_by_drain(now);
+            backend_state.local.left_alone_by_drain(now);
         }
         let context = Context {
             identity: &self.identity,
@@ -386,8 +386,8 @@ impl Control {
             alone,
             now,
         };
-        let ended = watched.refresh(&context);
-        if watched.is_awake(now) {
+        let ended = backend_state.refresh(&context);
+        if backend_state.is_awake(now) {
             self.awake.insert(name.clone());
         }
         for (lease, outcome) in ended {
@@ -432,8 +432,8 @@ impl Control {
                 .iter()
                 .filter_map(|name| services.get(name))
         };
-        let urgent = awake().any(|watched| watched.pending.is_urgent())
-            || awake_services().any(|steered| steered.is_urgent());
+        let urgent = awake().any(|backend_state| backend_state.pending.is_urgent())
+            || awake_services().any(|service_state| service_state.is_urgent());
         let urgent = urgent && self.pace.allow(now);
         let hot = link.hot;
         // Calm ones report together, in one message.
@@ -441,25 +441,30 @@ impl Control {
             true => Duration::ZERO,
             false => Duration::MAX,
         };
-        let calm_of = |watched: &BackendState| {
-            let service = services.get(watched.backend.name.service());
+        let calm_of = |backend_state: &BackendState| {
+            let service = services.get(backend_state.backend.name.service());
             // A region that takes another one's callers may be full any moment.
-            let fails_over = |steered: &ServiceState| {
-                let mut regions = steered.service.regions.iter();
+            let fails_over = |service_state: &ServiceState| {
+                let mut regions = service_state.service.regions.iter();
                 regions.any(|region| region.shared.stance.load().is_shut())
             };
-            match service.is_some_and(|steered| steered.rehearses() || fails_over(steered)) {
+            match service
+                .is_some_and(|service_state| service_state.rehearses() || fails_over(service_state))
+            {
                 true => hot,
                 false => calm,
             }
         };
-        let due = awake().filter(|watched| {
-            (urgent && watched.pending.is_urgent()) || watched.is_due(now, calm_of(watched), hot)
+        let due = awake().filter(|backend_state| {
+            (urgent && backend_state.pending.is_urgent())
+                || backend_state.is_due(now, calm_of(backend_state), hot)
         });
-        let due = due.map(|watched| Due::Backend(watched.backend.name.clone()));
-        let due_services = awake_services()
-            .filter(|steered| (urgent && steered.is_urgent()) || steered.is_due(now, calm, hot));
-        let due_services = due_services.map(|steered| Due::Service(steered.service.name.clone()));
+        let due = due.map(|backend_state| Due::Backend(backend_state.backend.name.clone()));
+        let due_services = awake_services().filter(|service_state| {
+            (urgent && service_state.is_urgent()) || service_state.is_due(now, calm, hot)
+        });
+        let due_services =
+            due_services.map(|service_state| Due::Service(service_state.service.name.clone()));
         let due: Vec<_> = due.chain(due_services).collect();
         if !due.is_empty() {
             link.calm_round.told(now, link.calm);

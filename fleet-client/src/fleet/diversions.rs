@@ -8,7 +8,7 @@ use rampmeter_api::v1;
 use crate::{
     admit::{
         backend::BackendIndex,
-        diversion::{DiversionCounts, DiversionReason, Diverted},
+        counts::diversion::{DiversionCounts, DiversionReason, Diverted},
         service::Service,
     },
     fleet::{control::Control, report::MAX_AGE},
@@ -21,12 +21,12 @@ impl Control {
     /// Takes the diversions of all services for a report; `None` without any.
     pub fn take_diversions(&mut self, now: Timestamp) -> Option<v1::DiversionsReport> {
         let mut report = v1::DiversionsReport::default();
-        for steered in self.services.values_mut() {
-            steered.diversions.expire(&steered.service, now);
-            let Some(since) = steered.diversions.since else {
+        for service_state in self.services.values_mut() {
+            service_state.diversions.expire(&service_state.service, now);
+            let Some(since) = service_state.diversions.since else {
                 continue;
             };
-            let taken = steered.diversions.take(&steered.service);
+            let taken = service_state.diversions.take(&service_state.service);
             if !taken.is_empty() {
                 report.covers_ms = report.covers_ms.max(now.since(since).as_millis() as u32);
                 report.diversions.extend(taken);

@@ -49,7 +49,7 @@ impl Control {
         ends.retain(|backend, endpoints| {
             endpoints.retain(|_, end| *end > now);
             let drained: BTreeSet<_> = endpoints.keys().cloned().collect();
-            let addresses = self.backends.get(backend).map(|watched| &watched.backend.shared.addresses);
+            let addresses = self.backends.get(backend).map(|backend_state| &backend_state.backend.shared.addresses);
             if addresses.is_some_and(|addresses| addresses.set_drained(drained)) {
                 tracing::info!(%backend, endpoints = ?endpoints.keys(), "the drained endpoints have changed");
                 self.apply_health(backend);

@@ -119,9 +119,9 @@ impl Control {
             let Some((service, configured)) = config.backend(&backend.name) else {
                 continue;
             };
-            let mut watched = match before.remove(&backend.name) {
-                Some(mut watched) => {
-                    watched.set_policy(service);
+            let mut backend_state = match before.remove(&backend.name) {
+                Some(mut backend_state) => {
+                    backend_state.set_policy(service);
                     let old = table
                         .config
                         .as_ref()
@@ -129,20 +129,20 @@ impl Control {
                     if old
                         .is_some_and(|(_, old)| are_replaced(&old.endpoints, &configured.endpoints))
                     {
-                        watched.forget_evidence(now);
+                        backend_state.forget_evidence(now);
                     }
-                    watched
+                    backend_state
                 }
                 None => Box::new(BackendState::new(backend.clone(), service, now)),
             };
-            watched.tuning = next.fleet().service(backend.name.service()).tuning;
+            backend_state.tuning = next.fleet().service(backend.name.service()).tuning;
             let first = next
                 .services
                 .get(backend.name.service())
                 .and_then(|service| service.regions.first());
-            watched.limit_settings.is_standby =
+            backend_state.limit_settings.is_standby =
                 first.is_some_and(|first| first.name != backend.name);
-            self.backends.insert(backend.name.clone(), watched);
+            self.backends.insert(backend.name.clone(), backend_state);
         }
         for gone in before.values_mut() {
             gone.retire();
@@ -164,14 +164,14 @@ impl Control {
     fn install_services(&mut self, next: &Snapshot, now: Timestamp) {
         let mut before = std::mem::take(&mut self.services);
         for (name, service) in &next.services {
-            let steered = match before.remove(name) {
-                Some(mut steered) => {
-                    steered.renew(service.clone());
-                    steered
+            let service_state = match before.remove(name) {
+                Some(mut service_state) => {
+                    service_state.renew(service.clone());
+                    service_state
                 }
                 None => Box::new(ServiceState::new(service.clone(), now)),
             };
-            self.services.insert(name.clone(), steered);
+            self.services.insert(name.clone(), service_state);
         }
         // A service that returns later with this name is a new one.
         self.steerings

@@ -165,7 +165,7 @@ impl Link {
             while bytes < MAX_REPORT_BYTES - LARGEST_PART
                 && let Some(due) = due.next()
             {
-                bytes += sources.add(&due, (&mut report, &mut waits), now, self.calm);
+                bytes += sources.add(&due, &mut report, &mut waits, now, self.calm);
             }
             sent.reports += 1;
             let mut message = wrap(Up::Report(report));
@@ -183,16 +183,20 @@ impl Sources<'_> {
     fn add(
         &mut self,
         due: &Due,
-        (report, waits): (&mut v1::Report, &mut Vec<v1::WaitsReport>),
+        report: &mut v1::Report,
+        waits: &mut Vec<v1::WaitsReport>,
         now: Timestamp,
         calm: Duration,
     ) -> usize {
         match due {
             Due::Backend(name) => {
-                let Some(watched) = self.backends.get_mut(name) else {
+                let Some(backend_state) = self.backends.get_mut(name) else {
                     return 0;
                 };
-                let (part, its_waits) = (watched.report(now, calm), watched.report_waits(now));
+                let (part, its_waits) = (
+                    backend_state.report(now, calm),
+                    backend_state.report_waits(now),
+                );
                 if self.stage.isolates(name.service()) {
                     return 0;
                 }
@@ -202,11 +206,13 @@ impl Sources<'_> {
                 bytes
             }
             Due::Service(name) => {
-                let Some(steered) = self.services.get_mut(name) else {
+                let Some(service_state) = self.services.get_mut(name) else {
                     return 0;
                 };
-                let part = steered.report(now);
-                report.covers_ms = report.covers_ms.max(steered.covered().as_millis() as u32);
+                let part = service_state.report(now);
+                report.covers_ms = report
+                    .covers_ms
+                    .max(service_state.covered().as_millis() as u32);
                 let bytes = part.encoded_len();
                 report.services.push(part);
                 bytes

@@ -166,14 +166,14 @@ impl Control {
 
     /// Accepts a trial lease, or returns it at once if it cannot be used.
     pub fn grant(&mut self, grant: &v1::TrialGrant, now: Timestamp) {
-        let watched = self
+        let backend_state = self
             .backends
             .get_mut(grant.backend.as_str())
             .filter(|of| !self.stage.isolates(of.backend.name.service()));
         let expires_in = duration_up_to("expires_in", grant.expires_in.as_ref(), MAX_LEASE);
         let held = self.decisions.get(grant.backend.as_str());
-        let usable = match (watched, expires_in, held) {
-            (Some(watched), Ok(expires_in), Some(held)) => watched.grant(
+        let usable = match (backend_state, expires_in, held) {
+            (Some(backend_state), Ok(expires_in), Some(held)) => backend_state.grant(
                 &grant.lease_id,
                 expires_in,
                 &held.decision,
@@ -206,7 +206,7 @@ impl Control {
             let rates = [quota.rate, quota.rate_alone];
             let sane = rates.iter().all(|rate| rate.is_finite() && *rate >= 0.0);
             match (self.services.get(quota.service.as_str()), left) {
-                (Some(steered), Ok(left)) if sane => steered.lend(&Grant {
+                (Some(service_state), Ok(left)) if sane => service_state.lend(&Grant {
                     key_hash: quota.key_hash,
                     rate: quota.rate,
                     until: nanos(now + left),
@@ -222,8 +222,8 @@ impl Control {
     /// Applies a newer decision, which voids leases of earlier rounds.
     fn decided(&mut self, name: &BackendName, now: Timestamp) {
         let held = self.decisions.get(name.as_str()).map(|held| &held.decision);
-        if let (Some(watched), Some(decision)) = (self.backends.get_mut(name), held) {
-            watched.decided(decision, &self.identity.pop, now);
+        if let (Some(backend_state), Some(decision)) = (self.backends.get_mut(name), held) {
+            backend_state.decided(decision, &self.identity.pop, now);
         }
     }
 }

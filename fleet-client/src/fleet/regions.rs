@@ -32,14 +32,17 @@ impl Control {
         let Some(service) = table.services.get(name.service()) else {
             return true;
         };
-        let queue = |name: &BackendName| self.backends.get(name).map(|watched| watched.queue());
+        let queue = |name: &BackendName| {
+            self.backends
+                .get(name)
+                .map(|backend_state| backend_state.queue())
+        };
         let mut leaving = Leaving::default();
         leaving.queue = queue(name).unwrap_or_default();
         leaving.is_slow =
             leaving.queue.is_slow() || self.backends.get(name).is_some_and(|w| w.is_slow(now));
-        let stance = service.region(name).map(|own| own.shared.stance.load());
-        leaving.has_moved =
-            leaving.is_slow || stance.is_some_and(|stance| stance.admission(now) < 1.0);
+        let rule = service.region(name).map(|own| own.shared.stance.load());
+        leaving.has_moved = leaving.is_slow || rule.is_some_and(|rule| rule.admission(now) < 1.0);
         let mut others = service.regions.iter().filter(|other| other.name != *name);
         others.all(|other| {
             let mut queue = queue(&other.name).unwrap_or_default();
@@ -50,7 +53,7 @@ impl Control {
             let is_failing = self
                 .backends
                 .get(&other.name)
-                .is_some_and(|watched| watched.local.is_failing(now));
+                .is_some_and(|backend_state| backend_state.local.is_failing(now));
             let mut standby = Standby::new(
                 other
                     .availability(now)
@@ -86,8 +89,8 @@ impl Control {
         let Some(service) = table.services.get(name.service()) else {
             return false;
         };
-        let way = service.way.load();
-        way.plan().is_none_or(|(bands, is_fresh)| {
+        let routing = service.way.load();
+        routing.plan().is_none_or(|(bands, is_fresh)| {
             let regions = service.regions.iter().zip(bands.regions());
             let others = regions.filter(|(other, _)| {
                 other.name != *name && other.shared.stance.load().share(now, is_fresh) >= 1.0

@@ -16,8 +16,8 @@ use rampmeter_api::{
 };
 
 use crate::admit::{
+    counts::recorder::{Counters, Tally},
     outliers::counts::Blame,
-    recorder::{Counters, Tally},
 };
 
 /// Older counts are dropped: the control plane's window does not reach further back.

@@ -7,8 +7,8 @@ use rampmeter_api::v1;
 
 use crate::{
     admit::{
+        counts::recorder::{Counters, Reading, Tally},
         quota::Grant,
-        recorder::{Counters, Reading, Tally},
         routing::{Directions, RegionRouting, Strategy},
         service::Service,
     },
@@ -41,7 +41,7 @@ pub struct ServiceState {
     covered: Duration,
     /// When idle callers were last removed from its quota.
     tidied: Timestamp,
-    /// Whether the decision was fresh when the way was computed.
+    /// Whether the decision was fresh when the routing was computed.
     fresh: bool,
     /// When the first of its drains and drills ends.
     until: Option<Timestamp>,
@@ -75,7 +75,7 @@ impl ServiceState {
         self.read.get()
     }
 
-    /// The way in force.
+    /// The routing in force.
     pub fn way(&self) -> Arc<RegionRouting> {
         self.service.way.load_full()
     }
@@ -140,7 +140,7 @@ impl ServiceState {
         fresh != self.fresh || self.until.is_some_and(|until| until <= now)
     }
 
-    /// Computes the way.
+    /// Computes the routing.
     pub fn refresh(
         &mut self,
         held: Option<&Held<Steering>>,
@@ -151,7 +151,7 @@ impl ServiceState {
         self.fresh = held.is_some_and(|held| held.is_fresh(now, valid_for));
         let steering = held.map(|held| &held.decision);
         self.until = steering.and_then(|steering| ends(steering, now));
-        let way = RegionRouting::of(&Directions {
+        let routing = RegionRouting::of(&Directions {
             steering,
             fresh: self.fresh,
             pop,
@@ -163,25 +163,25 @@ impl ServiceState {
             backend
                 .shared
                 .departure
-                .set_drained(is_drained && !way.uses(at));
+                .set_drained(is_drained && !routing.uses(at));
         }
         let before = self.service.way.load();
-        if **before == way {
+        if **before == routing {
             return;
         }
-        self.log(&before, &way);
-        self.service.way.store(Arc::new(way));
+        self.log(&before, &routing);
+        self.service.way.store(Arc::new(routing));
     }
 
-    fn log(&self, before: &RegionRouting, way: &RegionRouting) {
+    fn log(&self, before: &RegionRouting, routing: &RegionRouting) {
         let service = &self.service.name;
-        if matches!(way.course, Strategy::Stale { .. }) && before.course != way.course {
+        if matches!(routing.course, Strategy::Stale { .. }) && before.course != routing.course {
             tracing::warn!(%service, "the fleet's plan is stale: regions in their order, within its shares");
-        } else if before.course != way.course {
-            tracing::debug!(%service, course = ?way.course, "way");
+        } else if before.course != routing.course {
+            tracing::debug!(%service, course = ?routing.course, "routing");
         }
-        let drill = |way: &RegionRouting| way.drill.as_ref().map(|drill| drill.id.clone());
-        let (was, is) = (drill(before), drill(way));
+        let drill = |routing: &RegionRouting| routing.drill.as_ref().map(|drill| drill.id.clone());
+        let (was, is) = (drill(before), drill(routing));
         if was != is {
             tracing::warn!(%service, from = ?was, to = ?is, "drill");
         }

@@ -12,8 +12,8 @@ use rampmeter_api::v1;
 
 use crate::{
     admit::{
+        counts::split::{GroupCounts, SplitState},
         snapshot::Snapshot,
-        split::{GroupCounts, SplitState},
     },
     fleet::control::Control,
 };
@@ -53,7 +53,7 @@ struct NewOutcomes {
 impl Splits {
     /// A new fleet file ends this agent's own rollbacks.
     pub(super) fn configure(&mut self, table: &Snapshot) {
-        let watched = table
+        let all = table
             .splits
             .iter()
             .map(|((service, target), state)| WatchedSplit {
@@ -66,7 +66,7 @@ impl Splits {
                 alone: None,
                 local_rollback: None,
             });
-        self.all = watched.collect();
+        self.all = all.collect();
         self.apply();
     }
 

@@ -37,8 +37,9 @@ use crate::{
     },
 };
 
-/// HTTP/2 keepalive: ping after this long, give up after that.
-const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(15), Duration::from_secs(10));
+/// Of HTTP/2 pings.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Interval of log lines while there is no control plane.
 const LOG_EVERY: Duration = Duration::from_mins(1);
@@ -74,8 +75,8 @@ impl ControlPlane {
         }
         let endpoint = Endpoint::from(uri)
             .connect_timeout(PATIENCE)
-            .http2_keep_alive_interval(KEEPALIVE.0)
-            .keep_alive_timeout(KEEPALIVE.1)
+            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
         Ok(Self {
             address: url.to_owned(),

@@ -10,7 +10,7 @@ use breaker_core::{
 };
 use rampmeter_api::v1;
 
-use crate::admit::answers::Answers;
+use crate::admit::counts::answers::Answers;
 
 /// Counts are read this often in calm times, and in a small fleet reported.
 pub(super) const EVERY: Duration = Duration::from_secs(2);

@@ -1,13 +1,17 @@
 //! Reports what this agent uses of things that the whole fleet shares, and applies its allowances: limits, slots,
 //! heavy callers, backends' own load, and what remains at drained backends.
 
+mod callers;
+mod slots;
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use breaker_core::{Priority, Timestamp, heavy::HeavyCallers};
 use rampmeter_api::v1;
 
+use self::callers::callers;
 use crate::{
-    admit::{backend::Backend, recorder::Tally, service::Service, snapshot::Snapshot},
+    admit::{backend::Backend, counts::recorder::Tally, service::Service, snapshot::Snapshot},
     fleet::{control::Control, link::Link},
 };
 
@@ -19,9 +23,6 @@ const HOT_REPORTS: u32 = 3;
 
 /// Interval of counts at drained backends.
 const DRAINS_EVERY: Duration = Duration::from_secs(1);
-
-/// Callers that a report names, those with most requests.
-const CALLERS_NAMED: usize = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct Usage {
@@ -77,47 +78,6 @@ impl Usage {
             .collect();
     }
 
-    /// The stream has ended: its grants give way to the slots for agents on their own.
-    pub(super) fn disconnected(&mut self) {
-        self.grants_limits = false;
-        for grant in self.grants.values_mut() {
-            (grant.slots, grant.sequence) = (grant.slots_alone, 0);
-        }
-        for limited in &mut self.limited {
-            limited.reported = v1::SlotsReport::default();
-        }
-        self.apply_slots();
-    }
-
-    /// An agent that has never had a grant is the whole fleet.
-    fn apply_slots(&self) {
-        for Limited { backend, limit, .. } in &self.limited {
-            let grant = self.grants.get(backend.name.as_str());
-            backend
-                .shared
-                .set_slots(grant.map_or(*limit, |grant| grant.slots.min(*limit)));
-        }
-    }
-
-    /// What has changed of the slots.
-    fn slots(&mut self) -> Vec<v1::SlotsReport> {
-        let changed = self.limited.iter_mut().filter_map(|limited| {
-            let (name, shared) = (limited.backend.name.as_str(), &limited.backend.shared);
-            let mut report = v1::SlotsReport::default();
-            report.sequence = self.grants.get(name)?.sequence;
-            (report.backend, report.in_flight) = (name.to_owned(), limited.backend.in_flight());
-            report.wanted = std::mem::take(&mut limited.wanted);
-            // Those that were refused, or went elsewhere, are in no queue.
-            if shared.slots.take_short() {
-                let slots = shared.slots.get();
-                report.wanted = report.wanted.max(slots.saturating_add(slots / 2 + 1));
-            }
-            let before = std::mem::replace(&mut limited.reported, report.clone());
-            (before != report).then_some(report)
-        });
-        changed.collect()
-    }
-
     fn loads(&mut self, covers: Duration) -> Vec<v1::LoadReport> {
         let busy = self.loaded.iter_mut().filter_map(|(backend, before)| {
             let (mut report, all) = (v1::LoadReport::default(), served(backend));
@@ -151,8 +111,11 @@ impl Control {
                 Some((*priority, caller.key_hash, caller.share))
             });
             let heavy = Arc::new(HeavyCallers::new(callers).with_unplanned(wire.unplanned));
-            let steered = self.services.get(wire.service.as_str());
-            for shard in steered.iter().flat_map(|steered| &*steered.service.shards) {
+            let service_state = self.services.get(wire.service.as_str());
+            for shard in service_state
+                .iter()
+                .flat_map(|service_state| &*service_state.service.shards)
+            {
                 shard.callers.heavy.store(Some(heavy.clone()));
             }
         }
@@ -200,8 +163,8 @@ impl Control {
             let services = self
                 .services
                 .values()
-                .filter(|steered| steered.has_drain_or_drill());
-            let backends = services.flat_map(|steered| &steered.service.regions);
+                .filter(|service_state| service_state.has_drain_or_drill());
+            let backends = services.flat_map(|service_state| &service_state.service.regions);
             report.drains = backends.filter_map(|backend| remaining(backend)).collect();
         }
         if report != v1::UsageReport::default() {
@@ -221,46 +184,4 @@ fn remaining(backend: &Backend) -> Option<v1::DrainReport> {
     let mut report = v1::DrainReport::default();
     (report.backend, report.remaining) = (backend.name.to_string(), backend.in_flight());
     (backend.shared.departure.is_drained() && report.remaining > 0).then_some(report)
-}
-
-/// A service's busiest callers since the last call. They are counted while its demand is cut anywhere.
-fn callers(service: &Service, now: Timestamp) -> Option<v1::CallersReport> {
-    let is_split = service
-        .way
-        .load()
-        .plan()
-        .is_some_and(|(bands, _)| bands.whole().is_none());
-    let is_cut = is_split
-        || service.regions.iter().any(|region| {
-            let admission = region.shared.stance.load().admission(now);
-            admission > 0.0 && admission < 1.0
-        });
-    let (mut all, mut keys) = ([0_u32; Priority::ALL.len()], BTreeMap::<_, u64>::new());
-    for shard in &*service.shards {
-        shard.callers.set_counting(is_cut);
-        if !is_cut {
-            continue;
-        }
-        let counts = shard.callers.take();
-        for (all, count) in all.iter_mut().zip(counts.all) {
-            *all = all.saturating_add(count);
-        }
-        for (key, count) in counts.keys {
-            *keys.entry(key).or_default() += u64::from(count);
-        }
-    }
-    if all.iter().all(|count| *count == 0) {
-        return None;
-    }
-    let mut keys = Vec::from_iter(keys);
-    keys.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
-    let mut report = v1::CallersReport::default();
-    (report.service, report.requests) = (service.name.to_string(), all.to_vec());
-    for ((priority, key_hash), count) in keys.into_iter().take(CALLERS_NAMED) {
-        let mut caller = v1::Caller::default();
-        (caller.priority, caller.key_hash) = (priority as u32, key_hash);
-        caller.share = count as f64 / f64::from(all[priority as usize]);
-        report.callers.push(caller);
-    }
-    Some(report)
 }

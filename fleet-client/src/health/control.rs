@@ -47,8 +47,8 @@ impl Control {
         now: Timestamp,
     ) {
         let why = answer.as_ref().err().cloned().unwrap_or_default();
-        if let Some(watched) = self.backends.get(&target.backend) {
-            let addresses = &watched.backend.shared.addresses;
+        if let Some(backend_state) = self.backends.get(&target.backend) {
+            let addresses = &backend_state.backend.shared.addresses;
             match answer {
                 Ok(()) => addresses.passed(&target.endpoint, clock::instant()),
                 Err(_) => addresses.check_failed(&target.endpoint),
@@ -72,10 +72,10 @@ impl Control {
         }
         let (mut ejected, mut sooner) = (BTreeSet::new(), Vec::new());
         for backend in &*self.probing.checked() {
-            let Some(watched) = self.backends.get(backend) else {
+            let Some(backend_state) = self.backends.get(backend) else {
                 continue;
             };
-            let addresses = &watched.backend.shared.addresses;
+            let addresses = &backend_state.backend.shared.addresses;
             let target = |endpoint| ProbeTarget {
                 backend: backend.clone(),
                 endpoint,
@@ -95,10 +95,10 @@ impl Control {
     fn look_for_unchecked(&mut self) {
         let mut unchecked = BTreeSet::new();
         for backend in &*self.probing.checked() {
-            let Some(watched) = self.backends.get(backend) else {
+            let Some(backend_state) = self.backends.get(backend) else {
                 continue;
             };
-            let addresses = &watched.backend.shared.addresses;
+            let addresses = &backend_state.backend.shared.addresses;
             let mut endpoints = addresses.unchecked();
             endpoints.retain(|endpoint| !addresses.unhealthy().0.contains(endpoint));
             unchecked.extend(endpoints.into_iter().map(|endpoint| ProbeTarget {
@@ -118,11 +118,11 @@ impl Control {
     /// Excludes unhealthy endpoints from requests. If all are unhealthy, other regions are
     /// preferred.
     pub(crate) fn apply_health(&mut self, backend: &BackendName) {
-        let Some(watched) = self.backends.get(backend) else {
+        let Some(backend_state) = self.backends.get(backend) else {
             return;
         };
         let unhealthy = self.probing.unhealthy(backend);
-        let shared = &watched.backend.shared;
+        let shared = &backend_state.backend.shared;
         for endpoint in shared.addresses.unhealthy().0.difference(&unhealthy) {
             shared.addresses.passed(endpoint, clock::instant());
         }

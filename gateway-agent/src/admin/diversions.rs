@@ -3,7 +3,7 @@
 use breaker_core::Timestamp;
 use fleet_client::admit::{
     backend::Backend,
-    diversion::{DiversionCounts, DiversionReason},
+    counts::diversion::{DiversionCounts, DiversionReason},
 };
 use serde_json::{Value, json};
 

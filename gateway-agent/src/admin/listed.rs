@@ -2,7 +2,7 @@
 //! that this agent has something to say about: the page would have tens of MiB otherwise.
 
 use fleet_client::{
-    admit::{diversion::DiversionCounts, recorder::Counters},
+    admit::counts::{diversion::DiversionCounts, recorder::Counters},
     fleet::{backend_state::BackendState, control::Control, service_state::ServiceState},
 };
 
@@ -13,9 +13,9 @@ const USUAL: usize = 1000;
 pub(super) fn backends(control: &Control, all: bool) -> impl Iterator<Item = &BackendState> {
     let all = all || control.backends.len() <= USUAL;
     let backends = control.backends.values().map(Box::as_ref);
-    backends.filter(move |watched| {
-        let is_diverted = || !DiversionCounts::of(&watched.backend).is_zero();
-        all || is_used(watched.counters()) || !watched.is_quiet() || is_diverted()
+    backends.filter(move |backend_state| {
+        let is_diverted = || !DiversionCounts::of(&backend_state.backend).is_zero();
+        all || is_used(backend_state.counters()) || !backend_state.is_quiet() || is_diverted()
     })
 }
 
@@ -23,7 +23,7 @@ pub(super) fn backends(control: &Control, all: bool) -> impl Iterator<Item = &Ba
 pub(super) fn services(control: &Control, all: bool) -> impl Iterator<Item = &ServiceState> {
     let all = all || control.services.len() <= USUAL;
     let services = control.services.values().map(Box::as_ref);
-    services.filter(move |steered| all || is_used(steered.counters()))
+    services.filter(move |service_state| all || is_used(service_state.counters()))
 }
 
 fn is_used(counters: Counters) -> bool {

@@ -6,7 +6,7 @@ mod services;
 
 use breaker_core::BackendName;
 use fleet_client::{
-    admit::errors::What,
+    admit::counts::errors::What,
     fleet::{control::Control, drive::Shared},
 };
 use identity::Certificate;
@@ -114,8 +114,8 @@ fn telemetry(control: &Control, all: &mut Families) {
     let labels = |service: &str, (reason, detail): What| Labels::of([service, reason, detail]);
     let unrouted = counts.errors.read();
     let unrouted = unrouted.map(|(what, count)| (labels("", what), count));
-    let services = control.services.values().flat_map(|steered| {
-        let service = &steered.service;
+    let services = control.services.values().flat_map(|service_state| {
+        let service = &service_state.service;
         let errors = service.errors().into_iter();
         errors.map(move |(what, count)| (labels(service.name.as_str(), what), count))
     });

@@ -216,8 +216,8 @@ pub(crate) fn families(
     );
     let mut files = credentials.map(Credentials::expiries).unwrap_or_default();
     files.extend(host.iter().flat_map(|host| host.load().expiries.clone()));
-    for watched in control.lock().backends.values() {
-        let tls = Dialing::of(&watched.backend.shared).tls.load();
+    for backend_state in control.lock().backends.values() {
+        let tls = Dialing::of(&backend_state.backend.shared).tls.load();
         files.extend(tls.iter().flat_map(|tls| tls.expiries.clone()));
     }
     all.certificate_files("rampmeter_agent", &identity::expiry::by_file(files));

@@ -9,15 +9,16 @@ use breaker_core::{
 use fleet_client::{
     addresses::TargetAddress,
     admit::{
-        errors::What,
+        counts::{
+            errors::What,
+            recorder::{Counters, OUTCOMES, REFUSALS, RETRIES, Tally, fates},
+        },
         outliers::counts::{Accused, By},
-        recorder::{Counters, OUTCOMES, REFUSALS, RETRIES, Tally, fates},
         refusal::RefusalReason,
         routing::{Injection, RegionRouting, Strategy},
         rule::{AdmissionRule, Rule, ruling},
     },
-    clock,
-    clock::nanos,
+    clock::{self, nanos},
     fleet::{
         apply::Held,
         backend_state::{BackendState, Change},
@@ -56,7 +57,7 @@ pub fn state(control: &Control) -> Value {
         "problems": control.problems(),
         "control_plane": link(control),
         "errors": errors(control),
-        "services": services.map(|steered| service(control, steered, now)).collect::<Vec<_>>(),
+        "services": services.map(|service_state| service(control, service_state, now)).collect::<Vec<_>>(),
         "splits": edge::splits(control),
         "cache": {
             "bytes": control.store().bytes(),
@@ -64,7 +65,7 @@ pub fn state(control: &Control) -> Value {
             "entries": control.store().entries(),
         },
         "probing": probing(control, now),
-        "backends": backends.map(|watched| backend(control, watched, now)).collect::<Vec<_>>(),
+        "backends": backends.map(|backend_state| backend(control, backend_state, now)).collect::<Vec<_>>(),
     })
 }
 
@@ -72,7 +73,7 @@ pub fn state(control: &Control) -> Value {
 /// once, by reason.
 fn errors(control: &Control) -> Value {
     let services = control.services.values();
-    let of_services = services.flat_map(|steered| steered.service.errors());
+    let of_services = services.flat_map(|service_state| service_state.service.errors());
     sums(
         Serving::of(control)
             .telemetry
@@ -108,11 +109,11 @@ fn link(control: &Control) -> Value {
     })
 }
 
-fn service(control: &Control, steered: &ServiceState, now: Timestamp) -> Value {
-    let way = steered.way();
-    let service = &steered.service;
+fn service(control: &Control, service_state: &ServiceState, now: Timestamp) -> Value {
+    let routing = service_state.way();
+    let service = &service_state.service;
     let held = control.steerings.get(service.name.as_str());
-    let counters = steered.counters();
+    let counters = service_state.counters();
     let plan = held.map(|held| {
         json!({
             "epoch": held.decision.version.epoch,
@@ -124,14 +125,14 @@ fn service(control: &Control, steered: &ServiceState, now: Timestamp) -> Value {
     });
     json!({
         "name": service.name.as_str(),
-        "course": course(&way),
+        "course": course(&routing),
         "decision": plan,
-        "regions": regions(steered, &way),
-        "shed": way.plan().map(|(bands, _)| bands.shed()),
-        "mix": way.mix.shares().0,
-        "drill": way.drill.as_ref().map(|drill| injection(control, drill, now)),
-        "quota": quota(steered, now),
-        "kept": kept(steered),
+        "regions": regions(service_state, &routing),
+        "shed": routing.plan().map(|(bands, _)| bands.shed()),
+        "mix": routing.mix.shares().0,
+        "drill": routing.drill.as_ref().map(|drill| injection(control, drill, now)),
+        "quota": quota(service_state, now),
+        "kept": kept(service_state),
         "demand": counters.wanted().total() as u64,
         "demand_by_priority": counters.wanted().0.map(|count| count as u64),
         "served": named(&counters, &Vec::from_iter(fates())),
@@ -139,8 +140,8 @@ fn service(control: &Control, steered: &ServiceState, now: Timestamp) -> Value {
     })
 }
 
-fn quota(steered: &ServiceState, now: Timestamp) -> Option<Value> {
-    let quota = steered.service.quota.as_ref()?;
+fn quota(service_state: &ServiceState, now: Timestamp) -> Option<Value> {
+    let quota = service_state.service.quota.as_ref()?;
     let (settings, standing) = (quota.settings(), quota.standing(nanos(now)));
     let key = settings.key.as_ref().map(|RequestKey::Header(name)| name);
     Some(json!({
@@ -154,25 +155,25 @@ fn quota(steered: &ServiceState, now: Timestamp) -> Option<Value> {
 }
 
 /// Results of its cache; null without one.
-fn kept(steered: &ServiceState) -> Option<Value> {
-    let kept = steered.service.kept.as_ref()?;
+fn kept(service_state: &ServiceState) -> Option<Value> {
+    let kept = service_state.service.kept.as_ref()?;
     let counts = COUNTED.into_iter().zip(kept.counts.read());
     let counts = counts.map(|((name, _), count)| (name.to_owned(), count.into()));
     Some(Value::Object(counts.collect()))
 }
 
 /// How its requests find their region.
-fn course(way: &RegionRouting) -> &'static str {
-    match way.course {
+fn course(routing: &RegionRouting) -> &'static str {
+    match routing.course {
         Strategy::InOrder(_) => "IN_ORDER",
         Strategy::Planned(_) => "PLANNED",
         Strategy::Stale { .. } => "STALE_PLAN",
     }
 }
 
-fn regions(steered: &ServiceState, way: &RegionRouting) -> Vec<Value> {
-    let regions = steered.service.regions.iter().enumerate();
-    let bands = way.plan().map(|(bands, _)| bands.regions());
+fn regions(service_state: &ServiceState, routing: &RegionRouting) -> Vec<Value> {
+    let regions = service_state.service.regions.iter().enumerate();
+    let bands = routing.plan().map(|(bands, _)| bands.regions());
     regions
         .map(|(at, backend)| {
             let band = bands.and_then(|bands| bands.get(at));
@@ -186,7 +187,10 @@ fn regions(steered: &ServiceState, way: &RegionRouting) -> Vec<Value> {
 }
 
 fn injection(control: &Control, drill: &Injection, now: Timestamp) -> Value {
-    let mut backends = control.backends.values().map(|watched| &watched.backend);
+    let mut backends = control
+        .backends
+        .values()
+        .map(|backend_state| &backend_state.backend);
     let backend = backends.find(|backend| backend.index == drill.backend);
     json!({
         "id": drill.id,
@@ -201,41 +205,41 @@ fn injection(control: &Control, drill: &Injection, now: Timestamp) -> Value {
     })
 }
 
-fn backend(control: &Control, watched: &BackendState, now: Timestamp) -> Value {
-    let stance = watched.stance();
-    let held = control.decisions.get(watched.backend.name.as_str());
-    let newest = watched.changes.back();
+fn backend(control: &Control, backend_state: &BackendState, now: Timestamp) -> Value {
+    let rule = backend_state.stance();
+    let held = control.decisions.get(backend_state.backend.name.as_str());
+    let newest = backend_state.changes.back();
     json!({
-        "name": watched.backend.name.as_str(),
-        "state": state_name(watched.state),
-        "decided_by": decided_by(control, &stance, held),
-        "admission": stance.admission(now),
-        "throttle": stance.throttle(),
-        "shadow": stance.shadow,
+        "name": backend_state.backend.name.as_str(),
+        "state": state_name(backend_state.state),
+        "decided_by": decided_by(control, &rule, held),
+        "admission": rule.admission(now),
+        "throttle": rule.throttle(),
+        "shadow": rule.shadow,
         "since_unix_ms": newest.map(|change| change.unix_ms),
-        "changes": watched.changes.iter().map(change).collect::<Vec<_>>(),
+        "changes": backend_state.changes.iter().map(change).collect::<Vec<_>>(),
         "decision": held.map(|held| decision(control, held, now)),
-        "local": { "state": state_name(watched.local.state()), "trips": watched.local.circuit().trips() },
-        "leases": leases(watched),
-        "in_flight": watched.backend.in_flight(),
-        "queued": watched.backend.shared.queue.len(),
-        "held": watched.backend.shared.stall.held(),
-        "learned_limit": watched.backend.learned_limit(),
-        "failover_limit": watched.backend.learned_limit(),
-        "max_concurrency": watched.max_concurrency(),
-        "unhealthy_endpoints": watched.backend.shared.addresses.unhealthy().0,
-        "endpoints": endpoints(watched),
-        "discovery": edge::discovery(control, &watched.backend.name, now),
-        "avoided": diversions::avoided(&watched.backend, now),
-        "moved_urls": watched.backend.shared.moved.count(),
-        "accused": watched.blame.accused().iter().map(accused).collect::<Vec<_>>(),
-        "counters": counts(watched),
+        "local": { "state": state_name(backend_state.local.state()), "trips": backend_state.local.circuit().trips() },
+        "leases": leases(backend_state),
+        "in_flight": backend_state.backend.in_flight(),
+        "queued": backend_state.backend.shared.queue.len(),
+        "held": backend_state.backend.shared.stall.held(),
+        "learned_limit": backend_state.backend.learned_limit(),
+        "failover_limit": backend_state.backend.learned_limit(),
+        "max_concurrency": backend_state.max_concurrency(),
+        "unhealthy_endpoints": backend_state.backend.shared.addresses.unhealthy().0,
+        "endpoints": endpoints(backend_state),
+        "discovery": edge::discovery(control, &backend_state.backend.name, now),
+        "avoided": diversions::avoided(&backend_state.backend, now),
+        "moved_urls": backend_state.backend.shared.moved.count(),
+        "accused": backend_state.blame.accused().iter().map(accused).collect::<Vec<_>>(),
+        "counters": counts(backend_state),
     })
 }
 
 /// Every address: how long it is still ejected and why, and how new it is.
-fn endpoints(watched: &BackendState) -> Vec<Value> {
-    let (addresses, now) = (&watched.backend.shared.addresses, clock::instant());
+fn endpoints(backend_state: &BackendState) -> Vec<Value> {
+    let (addresses, now) = (&backend_state.backend.shared.addresses, clock::instant());
     let targets = addresses.targets();
     let endpoint = |target: &Arc<TargetAddress>| {
         let left = addresses.ejected_for(target, now);
@@ -312,7 +316,7 @@ fn mode_name(mode: Mode) -> &'static str {
 /// The decision that refuses requests; null if none does.
 fn decided_by(
     control: &Control,
-    stance: &AdmissionRule,
+    rule: &AdmissionRule,
     held: Option<&Held<Decision>>,
 ) -> Option<&'static str> {
     let own = |held: &Held<Decision>| {
@@ -326,7 +330,7 @@ fn decided_by(
     } else {
         "FLEET"
     };
-    match &stance.rule {
+    match &rule.rule {
         Rule::Pass => None,
         Rule::Share(Shares {
             fleet: None,
@@ -389,9 +393,9 @@ fn circuit(circuit: &Circuit, now: Timestamp) -> Value {
     })
 }
 
-fn leases(watched: &BackendState) -> Vec<Value> {
-    let fleet = watched.leases.iter().map(|lease| ("FLEET", lease));
-    let local = watched.local.lease().map(|lease| ("AGENT", lease));
+fn leases(backend_state: &BackendState) -> Vec<Value> {
+    let fleet = backend_state.leases.iter().map(|lease| ("FLEET", lease));
+    let local = backend_state.local.lease().map(|lease| ("AGENT", lease));
     fleet
         .chain(local)
         .map(|(scope, lease)| {
@@ -400,8 +404,8 @@ fn leases(watched: &BackendState) -> Vec<Value> {
         .collect()
 }
 
-fn counts(watched: &BackendState) -> Value {
-    let counters = &watched.counters();
+fn counts(backend_state: &BackendState) -> Value {
+    let counters = &backend_state.counters();
     json!({
         "demand": counters.get(Tally::Demand),
         "directed": counters.wanted().total() as u64,
@@ -412,7 +416,7 @@ fn counts(watched: &BackendState) -> Value {
         "shadowed": counters.get(Tally::Shadowed),
         "outcomes": named(counters, &OUTCOMES),
         "refused": named(counters, &REFUSALS),
-        "moved": diversions::moved(&watched.backend),
+        "moved": diversions::moved(&backend_state.backend),
         "retries": named(counters, &RETRIES),
     })
 }

@@ -6,7 +6,7 @@
 
 use std::{cell::Cell, rc::Rc, time::Duration};
 
-use fleet_client::admit::overdue::NOTICED;
+use fleet_client::admit::latency::overdue::NOTICED;
 use fleet_config::UpstreamLimits;
 use futures_util::{FutureExt, future::Either};
 use http::{Request, Response};

@@ -33,7 +33,8 @@ pub(crate) struct UntilClose;
 pub(crate) fn deliver(
     (response, spare): (Box<Response<Incoming>>, Option<Box<RetryCopy>>),
     mut exchange: Exchange,
-    (waited, left): (Duration, Option<Duration>),
+    waited: Duration,
+    left: Option<Duration>,
     call: Call<'_>,
 ) -> Attempt {
     let grpc = call.grpc;

@@ -2,7 +2,7 @@
 
 use std::{io, net::SocketAddr, rc::Rc, time::Duration};
 
-use fleet_client::admit::round_trip::RoundTrip;
+use fleet_client::admit::latency::round_trip::RoundTrip;
 use fleet_config::{Endpoint, Scheme};
 use rustix::io::Errno;
 use socket2::{SockRef, TcpKeepalive};

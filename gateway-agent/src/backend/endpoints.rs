@@ -313,7 +313,7 @@ mod tests {
     use breaker_core::ids::BackendName;
     use fleet_client::admit::{
         backend::{Backend, BackendIndex},
-        dirty_set::Mark,
+        counts::dirty_set::Mark,
     };
     use fleet_config::{Ejection, Endpoint, Scheme};
     use tokio::time::Instant;

@@ -111,7 +111,7 @@ pub(crate) fn forward(
             progress: &progress,
             started,
         });
-        let attempted = attempt(&pool, &timeouts, (request, started), &call, &sending).await;
+        let attempted = attempt(&pool, &timeouts, request, started, &call, &sending).await;
         let permit = sending.end();
         drop(cancelled);
         let now = Instant::now();
@@ -151,7 +151,7 @@ pub(crate) fn forward(
                 if response.status().as_u16() < 400 {
                     exchange.observe(waited.saturating_sub(connecting), now);
                 }
-                deliver((response, spare), exchange, (waited, left), call)
+                deliver((response, spare), exchange, waited, left, call)
             }
             Err(failed) => {
                 let endpoint = load.endpoint();
@@ -238,7 +238,8 @@ impl Failed {
 async fn attempt(
     pool: &Rc<Pool>,
     timeouts: &Timeouts,
-    (request, now): (Box<Request<Upload>>, Instant),
+    request: Box<Request<Upload>>,
+    now: Instant,
     call: &Call<'_>,
     sending: &SendingPermit,
 ) -> Result<Answered, Failed> {
@@ -261,7 +262,7 @@ async fn attempt(
     )
     .await;
     connection.alarm = alarm;
-    let failure = match judge(answered, limit, (&progress, pool, &connection), call) {
+    let failure = match judge(answered, limit, &progress, pool, &connection, call) {
         Ok(response) => {
             return Ok(Answered {
                 response,
@@ -382,7 +383,7 @@ async fn attempt_afresh(
     )
     .await;
     connection.alarm = alarm;
-    match judge(answered, limit, (&progress, pool, &connection), call) {
+    match judge(answered, limit, &progress, pool, &connection, call) {
         Ok(response) => Ok(Answered {
             response,
             connection,
@@ -412,7 +413,9 @@ pub(super) type Sent = Result<Box<Response<Incoming>>, Unsent>;
 fn judge(
     answered: Option<Sent>,
     Limit { per_try, time }: Limit,
-    (progress, pool, connection): (&Progress, &Pool, &Connection),
+    progress: &Progress,
+    pool: &Pool,
+    connection: &Connection,
     call: &Call<'_>,
 ) -> Result<Box<Response<Incoming>>, FailedSend> {
     match answered {

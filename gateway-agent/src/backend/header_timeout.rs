@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use fleet_client::admit::overdue::NOTICED;
+use fleet_client::admit::latency::overdue::NOTICED;
 use fleet_config::Timeouts;
 use pin_project_lite::pin_project;
 use tokio::time::{Instant, Sleep, sleep_until};

@@ -3,7 +3,7 @@
 use std::{ops::ControlFlow, time::Duration};
 
 use breaker_core::outcome::{FailureKind, OutcomeClass};
-use fleet_client::admit::overdue::NOTICED;
+use fleet_client::admit::latency::overdue::NOTICED;
 use tokio::time::Instant;
 
 use crate::{

@@ -4,7 +4,9 @@
 use std::{convert::Infallible, net::SocketAddr};
 
 use bytes::Bytes;
-use fleet_client::{admit::round_trip::RoundTrip, classify::is_grpc, health::findings::Job};
+use fleet_client::{
+    admit::latency::round_trip::RoundTrip, classify::is_grpc, health::findings::Job,
+};
 use fleet_config::{HealthCheck, Probe, UpstreamLimits};
 use http::{
     HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode,

@@ -108,7 +108,7 @@ async fn watch(
         .lock()
         .backends
         .get(&target.backend)
-        .map(|watched| watched.backend.shared.clone());
+        .map(|backend_state| backend_state.backend.shared.clone());
     // The job of a backend that has left ends, too.
     let Some(shared) = shared else { return };
     let probe = async |address: Option<SocketAddr>| {

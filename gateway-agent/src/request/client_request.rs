@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use breaker_core::shed::ShedKey;
-use fleet_client::{admit::request_class::RequestClass, classify};
+use fleet_client::{admit::latency::request_class::RequestClass, classify};
 use fleet_config::Scheme;
 use http::{HeaderMap, HeaderValue, Request, request::Parts};
 use hyper::body::Incoming;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use breaker_core::{OutcomeClass, rollout::Answer};
 use fleet_client::{
     admit::{
-        answers::{Answers, Counted},
+        counts::answers::{Answers, Counted},
         snapshot::Snapshot,
     },
     classify,

@@ -6,9 +6,8 @@ use breaker_core::{FailureKind, Version};
 use fleet_client::{
     admit::{
         backend::BackendIndex,
-        diversion::DiversionReason,
+        counts::{diversion::DiversionReason, recorder::Tally},
         permit::{PendingOutcome, Permit},
-        recorder::Tally,
     },
     classify,
     dice::unit,
@@ -147,7 +146,7 @@ impl<'a> Attempts<'a> {
                 true => 0,
                 false => self.retries,
             };
-            let call = trip.call((upstream, &pool), retries, used, &self.refused);
+            let call = trip.call(upstream, &pool, retries, used, &self.refused);
             let at = (upstream, pool.clone());
             last = send(permit, at, timeouts, (request, None), call, record).await;
             // A drill may have ended the attempt before it took the connection.

@@ -107,7 +107,7 @@ pub(super) fn route(
     asked: &mut ClientRequest,
 ) -> Result<(Rc<Destination>, Checked), AgentError> {
     super::upgrade::translate(&mut asked.parts);
-    let by = |fields: &HeaderMap| find((core, table, client), (&asked.parts, &asked.body), fields);
+    let by = |fields: &HeaderMap| find(core, table, client, &asked.parts, &asked.body, fields);
     let mut routed = by(&asked.parts.headers)?;
     if !routed.destination.identity.unverified.is_empty() {
         routed = verifier(&routed.destination, asked.parts.headers.clone(), by).unwrap_or(routed);
@@ -157,8 +157,11 @@ pub(super) async fn route_by_identity(
                 .await?;
         }
         let routed = find(
-            (&context.core, &context.table, &context.client),
-            (&sent, &asked.body),
+            &context.core,
+            &context.table,
+            &context.client,
+            &sent,
+            &asked.body,
             &asked.parts.headers,
         )?;
         if Rc::ptr_eq(&routed.destination, &context.destination) {
@@ -173,8 +176,11 @@ pub(super) async fn route_by_identity(
 /// The route of a request if it had these `fields`.
 #[inline]
 fn find(
-    (core, table, client): (&Core, &Table, &Client),
-    (parts, body): (&Parts, &ClientBody),
+    core: &Core,
+    table: &Table,
+    client: &Client,
+    parts: &Parts,
+    body: &ClientBody,
     fields: &HeaderMap,
 ) -> Result<Routed, AgentError> {
     let target = validate::inspect(parts, &client.host.limits).map_err(AgentError::Invalid)?;

@@ -144,7 +144,8 @@ impl Trip<'_> {
     /// The context of an attempt at `pool` after `nth` retries.
     pub(crate) fn call<'a>(
         &'a self,
-        (upstream, pool): (&Upstream, &Rc<Pool>),
+        upstream: &Upstream,
+        pool: &Rc<Pool>,
         retries: Option<&'a Retries>,
         nth: u32,
         refused: &'a [BackendIndex],

@@ -197,7 +197,7 @@ impl Upgrade {
                 let exchange = Exchange::new(permit, connection, progress, load);
                 let left = timeouts.total.saturating_sub(waited);
                 let left = timeouts.total_ends_bodies.then_some(left);
-                return deliver((response, None), exchange, (waited, left), call);
+                return deliver((response, None), exchange, waited, left, call);
             }
             Then::Switched(switched, protocol) => (switched, protocol),
         };

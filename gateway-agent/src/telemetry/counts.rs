@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use fleet_client::admit::errors::Errors;
+use fleet_client::admit::counts::errors::Errors;
 
 /// A number that only rises.
 #[derive(Debug, Default)]

@@ -10,7 +10,7 @@ use breaker_core::{
     breaker::Version,
     ids::{BackendName, ServiceName},
 };
-use fleet_client::admit::diversion::DiversionReason;
+use fleet_client::admit::counts::diversion::DiversionReason;
 use fleet_config::Endpoint;
 use http::{HeaderValue, StatusCode};
 

@@ -11,7 +11,7 @@ use breaker_core::{
     breaker::Version,
     ids::{BackendName, ServiceName},
 };
-use fleet_client::admit::diversion::DiversionReason;
+use fleet_client::admit::counts::diversion::DiversionReason;
 use fleet_config::Endpoint;
 use http::{HeaderMap, Method, Request, header, request::Parts};
 use http_body::Body as _;

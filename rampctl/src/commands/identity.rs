@@ -129,7 +129,8 @@ fn describe_token(io: &mut Io<'_>, id: &str, until: Option<Timestamp>) -> Result
 pub(super) fn sign_token(
     io: &mut Io<'_>,
     pki: &Path,
-    (name, role): (&str, Role),
+    name: &str,
+    role: Role,
     owners: &[String],
     ttl: Duration,
 ) -> Result<(), Failure> {

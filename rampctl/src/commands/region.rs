@@ -45,7 +45,8 @@ pub(super) async fn survive(
     client: &Client,
     output: Output,
     io: &mut Io<'_>,
-    (region, service): (String, Option<String>),
+    region: String,
+    service: Option<String>,
     is_strict: bool,
 ) -> Result<(), Failure> {
     let answer = predict(client, &region, service, None).await?;

@@ -30,7 +30,8 @@ const CLOSED_WITHIN: Micros = 90 * SECOND;
 
 /// Flapping: how often, and the bounds of the time in which the backend fails or serves.
 const FLAPS: usize = 8;
-const FLAP_TIMES: (Micros, Micros) = (500 * MS, 3 * SECOND);
+const MIN_FLAP: Micros = 500 * MS;
+const MAX_FLAP: Micros = 3 * SECOND;
 
 /// How often a quiet backend gets many requests at once, and how long they last.
 const BURSTS: usize = 5;
@@ -175,8 +176,8 @@ impl Lab {
                 failing,
                 ..serving
             });
-            let spread = FLAP_TIMES.1 - FLAP_TIMES.0;
-            from += FLAP_TIMES.0 + chance.number() % spread;
+            let spread = MAX_FLAP - MIN_FLAP;
+            from += MIN_FLAP + chance.number() % spread;
         }
         self.world.take_errors();
         self.world.sums.failed.store(0, Relaxed);

@@ -27,7 +27,8 @@ const OVERPROVISIONED: f64 = 1.4;
 const PANIC_BELOW: f64 = 0.5;
 
 /// `connect_timeout`, and a route's `timeout` that is longer than any caller waits.
-const TIMEOUTS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(65));
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+const ROUTE_TIMEOUT: Duration = Duration::from_secs(65);
 
 pub(super) struct Envoy {
     upstream: Upstream,
@@ -85,7 +86,7 @@ impl Envoy {
     pub(super) fn new(backends: &Rc<Backends>) -> Self {
         let first_sweep = |_| Cell::new(fastrand::f64() * INTERVAL);
         Self {
-            upstream: Upstream::new(backends, TIMEOUTS.0, TIMEOUTS.1),
+            upstream: Upstream::new(backends, CONNECT_TIMEOUT, ROUTE_TIMEOUT),
             hosts: ByEndpoint::new(backends),
             sweeps: (0..backends.stage.world.agents).map(first_sweep).collect(),
         }

@@ -22,7 +22,8 @@ const RATES: [f64; 3] = [1.0, 600.0, 5000.0];
 const AGENTS: [f64; 3] = [1.0, 24.0, 1000.0];
 
 /// A fleet has an agent for so many requests in flight, and for so many a second.
-const OF_ONE_AGENT: (f64, f64) = (50.0, 500.0);
+const IN_FLIGHT_PER_AGENT: f64 = 50.0;
+const RATE_PER_AGENT: f64 = 500.0;
 
 struct Dice(Rng);
 
@@ -127,7 +128,7 @@ impl World {
             false => dice.magnitude(least..usual),
         };
         let in_flight = self.rate * self.mean_work();
-        let needed = (in_flight / OF_ONE_AGENT.0).max(self.rate / OF_ONE_AGENT.1);
+        let needed = (in_flight / IN_FLIGHT_PER_AGENT).max(self.rate / RATE_PER_AGENT);
         self.agents = drawn.max(needed).round().min(most) as usize;
         self.pops = (dice.magnitude(1.0..21.0) as usize).min(self.agents);
         self.regions = dice.one_of(&[1, 1, 2, 2, 2, 3]);

@@ -167,7 +167,7 @@ impl Clusters {
             let is_idle = one.upstream_locality_stats.is_empty() && one.total_dropped_requests == 0;
             if let Some(cluster) = self.0.get_mut(name).filter(|_| !is_idle) {
                 let before = cluster.clone();
-                add_cluster((index, config), (cluster, one), &mut outcomes);
+                add_cluster(index, config, cluster, one, &mut outcomes);
                 has_changed |= *cluster != before;
             }
         }
@@ -231,8 +231,10 @@ impl Clusters {
 }
 
 fn add_cluster(
-    (index, config): (&ClusterIndex, &Fleet),
-    (cluster, stats): (&mut Cluster, &ClusterStats),
+    index: &ClusterIndex,
+    config: &Fleet,
+    cluster: &mut Cluster,
+    stats: &ClusterStats,
     outcomes: &mut BTreeMap<BackendName, Outcomes>,
 ) {
     let mut add = |name: &BackendName, counts: Counts, endpoints: &[UpstreamEndpointStats]| {

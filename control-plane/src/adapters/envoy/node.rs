@@ -24,7 +24,8 @@ use crate::{
 const ID_LIMIT: usize = 256;
 
 /// Most characters of a name, and of its start if a hash follows.
-const NAME_LIMITS: (usize, usize) = (63, 54);
+const MAX_NAME_CHARS: usize = 63;
+const MAX_CHARS_BEFORE_HASH: usize = 54;
 
 pub(super) fn decode(plane: &Plane, bytes: Bytes) -> Result<Node, Status> {
     let mut node = Node::decode(bytes).map_err(|error| {
@@ -106,9 +107,9 @@ fn name(id: &str, twin: Option<&str>) -> Option<AgentId> {
         .chars()
         .map(allowed)
         .collect();
-    if twin.is_some() || name.len() > NAME_LIMITS.0 {
+    if twin.is_some() || name.len() > MAX_NAME_CHARS {
         let hash = ShedKey::of([id, twin.unwrap_or_default()].concat().as_bytes()).bits();
-        name.truncate(NAME_LIMITS.1);
+        name.truncate(MAX_CHARS_BEFORE_HASH);
         name.push_str(&format!("-{:08x}", hash as u32));
     }
     AgentId::new(&name).ok()
@@ -125,7 +126,7 @@ fn pop(fleet: &Fleet, node: &Node, caller: &Caller) -> Result<PopId, Status> {
     };
     let found = named.iter().find_map(|name| pops.get_key_value(*name));
     found.map(|(pop, _)| pop.clone()).ok_or_else(|| {
-        let given: String = named[0].chars().take(NAME_LIMITS.0).collect();
+        let given: String = named[0].chars().take(MAX_NAME_CHARS).collect();
         let known = status::few(&given, pops.keys().map(PopId::as_str));
         status::invalid(
             "node.locality.region",

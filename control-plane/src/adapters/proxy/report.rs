@@ -57,7 +57,7 @@ impl Proxy {
 
         let mut reports = Reports::default();
         for service in services {
-            let wanted = self.add_service(fleet, service, (&mut counts, span), &mut reports);
+            let wanted = self.add_service(fleet, service, &mut counts, span, &mut reports);
             let demand = self.demand.entry(service.clone()).or_default();
             *demand += (1.0 - kept) * wanted as f64 / span.length.as_secs_f64().max(1e-3);
         }
@@ -78,7 +78,8 @@ impl Proxy {
         &mut self,
         fleet: &Fleet,
         service: &ServiceName,
-        (counts, span): (&mut BTreeMap<BackendName, Outcomes>, Span),
+        counts: &mut BTreeMap<BackendName, Outcomes>,
+        span: Span,
         reports: &mut Reports,
     ) -> u64 {
         let now = self.plane.clock.now();

@@ -25,9 +25,9 @@ const CONFIRMED_BY: usize = 2;
 pub struct Brought {
     /// The fleet whose decisions it holds; empty if it does not know.
     pub fleet: String,
-    /// About backends.
+    /// Its decisions about backends.
     pub backends: Vec<Decision>,
-    /// About services.
+    /// Its decisions about services.
     pub services: Vec<(ServiceName, Steering)>,
 }
 

@@ -79,7 +79,8 @@ pub(super) async fn receive(
 /// Lets an agent in, or refuses it with a reason. `known` is from the connection's certificate.
 pub(super) async fn accept(
     plane: &Arc<Plane>,
-    (hello, first): (v1::Hello, Inbound),
+    hello: v1::Hello,
+    first: Inbound,
     known: Option<&Known>,
 ) -> Result<Accepted, Status> {
     let fleet = plane.fleet();

@@ -33,7 +33,8 @@ const MEASURED: Duration = Duration::from_millis(50);
 
 /// Tasks that wait longer than this for their turn show that there is too much to do: fewer agents
 /// are let in. After the longer time, none is until that is over.
-const LATE: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+const LATE: Duration = Duration::from_millis(50);
+const VERY_LATE: Duration = Duration::from_millis(500);
 
 /// The most by which hellos are slowed down.
 const SLOWEST: f64 = 50.0;
@@ -87,7 +88,7 @@ impl HelloLimit {
         let mut places = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match places.wait(agent, each, Instant::now()) {
             None => Ok(Duration::ZERO),
-            Some(wait) if wait <= HELD && places.late <= LATE.1 => {
+            Some(wait) if wait <= HELD && places.late <= VERY_LATE => {
                 places.taken.remove(agent);
                 Ok(wait)
             }
@@ -113,14 +114,14 @@ impl Places {
     /// This process was so late.
     fn follow(&mut self, late: Duration) {
         self.late = late;
-        let factor = if late > LATE.0 { 1.5 } else { 0.9 };
+        let factor = if late > LATE { 1.5 } else { 0.9 };
         self.slower = (self.slower * factor).clamp(1.0, SLOWEST);
     }
 
     /// How long an agent has to wait for its place; `None`: it is let in. Hellos are `each` apart.
     fn wait(&mut self, agent: &AgentId, each: Duration, now: Instant) -> Option<Duration> {
         let each = each.mul_f64(self.slower);
-        let overloaded = self.late > LATE.1;
+        let overloaded = self.late > VERY_LATE;
         match self.taken.remove(agent) {
             Some(place) if place > now + EARLY => {
                 self.taken.insert(agent.clone(), place);

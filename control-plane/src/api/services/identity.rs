@@ -27,7 +27,8 @@ use crate::{
 };
 
 /// Shortest and longest life of a token.
-const LIFE: (Duration, Duration) = (Duration::from_mins(1), Duration::from_hours(365 * 24));
+const MIN_LIFE: Duration = Duration::from_mins(1);
+const MAX_LIFE: Duration = Duration::from_hours(365 * 24);
 
 /// Of a join token, if nothing is said.
 const JOIN_WITHIN: Duration = Duration::from_hours(1);
@@ -144,7 +145,7 @@ fn life(value: Option<&prost_types::Duration>, default: Duration) -> Result<Dura
     let parsed = Duration::try_from(*value).ok();
     let parsed = parsed.map(|life| if life.is_zero() { default } else { life });
     parsed
-        .filter(|life| (LIFE.0..=LIFE.1).contains(life))
+        .filter(|life| (MIN_LIFE..=MAX_LIFE).contains(life))
         .ok_or_else(|| {
             let message = format!("is {} s: allowed are 1 min to 365 days", value.seconds);
             status::invalid("expires_in", message)
@@ -240,7 +241,7 @@ impl IdentityService for Identities {
         let signed = self.with_authority(sign)?;
         let JoinToken { id, pop, .. } = &signed.token;
         self.note_maker(&maker, id, until).await?;
-        self.list_token(id, (pop.as_str(), "join"), Vec::new(), until, &caller)
+        self.list_token(id, pop.as_str(), "join", Vec::new(), until, &caller)
             .await;
         let summary = format!("join token {id} was made for POP {pop}");
         self.report(summary, Some(&caller)).await;

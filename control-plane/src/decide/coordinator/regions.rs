@@ -79,7 +79,7 @@ impl Coordinator {
             .map(|other| self.queue(&other.name).stay)
             .fold(0.0, f64::max);
         if let Some(service) = service.filter(|_| own.is_slow()) {
-            self.find_room((fleet, service), name, breaker, &mut elsewhere);
+            self.find_room(fleet, service, name, breaker, &mut elsewhere);
         }
         let mut seen = others.filter_map(|other| board.get(&other.name));
         elsewhere.sends_callers = seen.any(|seen| !seen.breaker.is_unrestricted());
@@ -93,7 +93,8 @@ impl Coordinator {
     /// may use instead.
     fn find_room(
         &self,
-        (fleet, service): (&Fleet, &Service),
+        fleet: &Fleet,
+        service: &Service,
         name: &BackendName,
         breaker: &Breaker,
         elsewhere: &mut Elsewhere,

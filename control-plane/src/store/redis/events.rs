@@ -16,7 +16,8 @@ use crate::store::{EventCursor, EventPage, EventQuery, StoreError};
 /// Events read at once from a group: at first from one of many, and at most. Each
 /// read of a group doubles it, so that a page from a single busy group takes a
 /// few round trips, and one from all groups costs some MiB at worst.
-const AT_ONCE: (usize, usize) = (16, 256);
+const FIRST_READ: usize = 16;
+const MAX_READ: usize = 256;
 
 /// The same where one group is asked for one name, whose events may be far apart.
 const AT_ONCE_OF_ONE: usize = 1000;
@@ -54,7 +55,7 @@ async fn list(link: &Link, query: &EventQuery, oldest: u64) -> Result<EventPage,
     let at_once = if groups.len() == 1 {
         AT_ONCE_OF_ONE
     } else {
-        AT_ONCE.0
+        FIRST_READ
     };
     let read = |group| async move {
         let mut tail = Tail::new(group, query.before, oldest, at_once);
@@ -128,7 +129,7 @@ impl Tail {
         read.arg("COUNT").arg(self.at_once);
         let entries: Vec<Value> = read.query_async(&mut connection).await?;
         self.exhausted = entries.len() < self.at_once;
-        self.at_once = (self.at_once * 2).min(AT_ONCE.1.max(self.at_once));
+        self.at_once = (self.at_once * 2).min(MAX_READ.max(self.at_once));
         let mut entries = entries.into_iter();
         entries.try_for_each(|entry| self.take(entry, query))
     }

@@ -44,7 +44,8 @@ const FILES_EVERY: Duration = Duration::from_secs(2);
 const LATE_LIMIT: u32 = 2;
 
 /// First pause between attempts to rebuild, doubled up to the last, jittered.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(50), Duration::from_millis(500));
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// After a connection that worked for this long, pauses start anew.
 const STABLE: Duration = Duration::from_secs(5);
@@ -227,7 +228,7 @@ impl Builder {
     /// Rebuilds whenever the newest connection is reported broken, or leads to a server that is
     /// no longer the master, for ever.
     async fn keep_up(mut self, state: watch::Sender<State>, mut reports: mpsc::Receiver<Broken>) {
-        let mut pause = PAUSES.0;
+        let mut pause = FIRST_PAUSE;
         loop {
             let up = match &*state.borrow() {
                 State::Up(built) => Some(built.generation),
@@ -251,7 +252,7 @@ impl Builder {
                 state.send_replace(State::Down(named(&self.shown, error)));
                 match since.elapsed() < STABLE {
                     true => wait(&mut pause).await,
-                    false => pause = PAUSES.0,
+                    false => pause = FIRST_PAUSE,
                 }
             }
             let built = self.rebuild(&state, &mut pause).await;
@@ -504,7 +505,7 @@ fn named(shown: &str, error: StoreError) -> StoreError {
 
 async fn wait(pause: &mut Duration) {
     sleep(jittered(*pause)).await;
-    *pause = (*pause * 2).min(PAUSES.1);
+    *pause = (*pause * 2).min(MAX_PAUSE);
 }
 
 /// Between half of it and all of it, so that replicas do not return in step.

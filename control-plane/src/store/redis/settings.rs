@@ -5,7 +5,8 @@ use std::{sync::Arc, time::Duration};
 use crate::store::{CALL_LIMIT, StoreFiles, StoreTls};
 
 /// The first and the longest time for a connection: look-up, TCP, TLS and HELLO.
-const CONNECT: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
+const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A call may take so many round trips: a large answer needs several, and a lost packet more.
 const ROUND_TRIPS: u32 = 4;
@@ -42,15 +43,15 @@ impl Timeouts {
     };
 
     pub(super) fn first_connect(self) -> Duration {
-        self.connect.unwrap_or(CONNECT.0)
+        self.connect.unwrap_or(FIRST_CONNECT_TIMEOUT)
     }
 
     /// For the attempt after one that had `limit`, and `took` so long.
     pub(super) fn next_connect(self, limit: Duration, took: Duration, failed: bool) -> Duration {
         self.connect.unwrap_or(match failed {
-            true if took >= limit => (2 * limit).min(CONNECT.1),
+            true if took >= limit => (2 * limit).min(MAX_CONNECT_TIMEOUT),
             true => limit,
-            false => (2 * took).max(CONNECT.0).min(limit),
+            false => (2 * took).max(FIRST_CONNECT_TIMEOUT).min(limit),
         })
     }
 

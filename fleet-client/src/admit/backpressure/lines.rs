@@ -177,7 +177,7 @@ impl Lines {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admit::{request_class::RequestClass, service::RequestInfo};
+    use crate::admit::{latency::request_class::RequestClass, service::RequestInfo};
 
     /// In a lasting overload that serves CRITICAL, HIGH and half of NORMAL.
     fn overloaded() -> Lines {

@@ -20,7 +20,7 @@ use breaker_core::{
 };
 
 use crate::{
-    admit::{backend::Shard, overdue::NOTICED, permit::Permit},
+    admit::{backend::Shard, latency::overdue::NOTICED, permit::Permit},
     clock,
 };
 

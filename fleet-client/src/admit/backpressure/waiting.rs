@@ -22,10 +22,10 @@ use super::{lines::Entry, queue::LONGEST_WAIT};
 use crate::{
     admit::{
         backend::{Backend, BackendIndex},
+        counts::recorder::Tally,
         gate::{Admission, CoreGate, MakeRoom, refusal},
-        overdue::NOTICED,
+        latency::overdue::NOTICED,
         permit::Permit,
-        recorder::Tally,
         refusal::{Denied, Refusal, RefusalReason},
         service::{RequestInfo, Service},
     },
@@ -148,7 +148,7 @@ impl Admission<'_> {
         reason: RefusalReason,
     ) -> Option<usize> {
         let is_full = |(at, other): (usize, &Arc<Backend>)| {
-            other.shared.is_at_limit() && self.way.uses(at) && !other.is_shut()
+            other.shared.is_at_limit() && self.routing.uses(at) && !other.is_shut()
         };
         let is_stalled = reason != RefusalReason::Override
             && shut.shared.stall.held() > 0
@@ -180,8 +180,8 @@ impl<'a> Queued<'a> {
             bytes,
             ..
         } = waiter;
-        let (way, mut backend) = (service.way.load(), service.region(&full.backend)?);
-        let request = gate.asking(service, &way, info, clock::instant());
+        let (routing, mut backend) = (service.way.load(), service.region(&full.backend)?);
+        let request = gate.asking(service, &routing, info, clock::instant());
         if backend.is_shut() {
             backend = request
                 .awaited_instead(backend, full.reason)
@@ -311,35 +311,35 @@ impl<'a> Queued<'a> {
             },
             backend,
         ) = (self.waiter, self.backend);
-        let way = service.way.load();
+        let routing = service.way.load();
         let request = Admission {
             waited_for: Some(backend.index),
             is_drawn: backend.shared.places.limit() != Some(0)
                 || backend.shared.queue.lock().is_drawn(&self.entry),
             make_room,
             time_left: deadline.map(|at| at.saturating_duration_since(Instant::now())),
-            ..self.gate.asking(service, &way, info, clock::instant())
+            ..self.gate.asking(service, &routing, info, clock::instant())
         };
         if backend.shared.departure.is_drained()
             && let Ok(permit) = request.route(service)
         {
             return Some(Ok(permit));
         }
-        let turned = match request.ask(backend, false) {
+        let refused = match request.ask(backend, false) {
             Ok(permit) => return Some(Ok(permit)),
-            Err(turned) => turned,
+            Err(refused) => refused,
         };
         let is_full = matches!(
-            turned.reason,
+            refused.reason,
             RefusalReason::Throttle | RefusalReason::Limit
         );
         match request.route(service) {
             Ok(permit) => Some(Ok(permit)),
             Err(_) if is_full => None,
-            Err(_) => match request.awaited_instead(backend, turned.reason) {
+            Err(_) => match request.awaited_instead(backend, refused.reason) {
                 Some(at) if service.regions[at].index == backend.index => None,
-                Some(_) => Some(Err(Denied::Full(refusal(backend, turned)))),
-                None => Some(Err(Denied::Refused(refusal(backend, turned)))),
+                Some(_) => Some(Err(Denied::Full(refusal(backend, refused)))),
+                None => Some(Err(Denied::Refused(refusal(backend, refused)))),
             },
         }
     }

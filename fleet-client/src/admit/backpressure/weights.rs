@@ -2,7 +2,7 @@
 
 use breaker_core::Priority;
 
-use crate::admit::{request_class::without_identifiers, service::RequestInfo};
+use crate::admit::{latency::request_class::without_identifiers, service::RequestInfo};
 
 /// Callers, and kinds, share so many counters.
 const COUNTERS: usize = 256;

@@ -32,7 +32,7 @@ const MAX_MOVED: usize = 8;
 /// The outcome of one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Note {
-    /// Its URL's [`RequestClass::url`](crate::admit::request_class::RequestClass::url).
+    /// Its URL's [`RequestClass::url`](crate::admit::latency::request_class::RequestClass::url).
     pub url: u64,
     /// Its caller's hash.
     pub caller: u64,

@@ -9,10 +9,10 @@ use crate::admit::{
     backend::BackendIndex,
     backpressure::{Waiter, places::Places},
     gate::CoreGate,
+    latency::stall::Stall,
     permit::Permit,
     refusal::{Denied, Refusal},
     service::{RequestInfo, Service},
-    stall::Stall,
 };
 
 /// Stands for a request. The queue need not tell retries from new ones.

@@ -15,13 +15,16 @@ use crate::{
 };
 
 /// The first and the longest pause between two searches for a store, each plus up to the same at random.
-const STORE_PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
+const FIRST_STORE_PAUSE: Duration = Duration::from_secs(1);
+const MAX_STORE_PAUSE: Duration = Duration::from_secs(16);
 
 /// The same for the search for the agent's own replica.
-const SPREAD_PAUSES: (Duration, Duration) = (Duration::from_secs(30), Duration::from_secs(300));
+const FIRST_SPREAD_PAUSE: Duration = Duration::from_secs(30);
+const MAX_SPREAD_PAUSE: Duration = Duration::from_secs(300);
 
 /// Replicas are equally near within this factor of the nearest one's time, plus so much.
-const AS_NEAR: (f64, Duration) = (1.5, Duration::from_millis(20));
+const AS_NEAR_FACTOR: f64 = 1.5;
+const AS_NEAR_EXTRA: Duration = Duration::from_millis(20);
 
 /// It is SERVING only with a store.
 const NEEDS_STORE: &str = "rampmeter.v1.OperatorService";
@@ -30,19 +33,19 @@ const NEEDS_STORE: &str = "rampmeter.v1.OperatorService";
 /// all. Returns its place in `planes`. The connected address is asked, too: it may be a load balancer's.
 pub(super) async fn with_store(control: &Shared, planes: &[ControlPlane]) -> usize {
     let lacks_store = || control.lock().status.store_unavailable;
-    let mut pause = STORE_PAUSES.0;
+    let mut pause = FIRST_STORE_PAUSE;
     loop {
         while !lacks_store() {
-            pause = STORE_PAUSES.0;
+            pause = FIRST_STORE_PAUSE;
             sleep(pause).await;
         }
         sleep(pause.mul_f64(1.0 + uniform())).await;
-        pause = (2 * pause).min(STORE_PAUSES.1);
+        pause = (2 * pause).min(MAX_STORE_PAUSE);
         let who = control.lock().identity.clone();
         for (place, plane) in planes.iter().enumerate() {
             if lacks_store() && check(plane, &who).await.is_some() {
                 // A store that has just come back reaches all replicas within this time.
-                sleep(STORE_PAUSES.0).await;
+                sleep(FIRST_STORE_PAUSE).await;
                 if lacks_store() {
                     return place;
                 }
@@ -59,10 +62,10 @@ pub(super) async fn own(
     connected: usize,
     is_settled: &mut bool,
 ) -> usize {
-    let mut pause = SPREAD_PAUSES.0;
+    let mut pause = FIRST_SPREAD_PAUSE;
     while planes.len() > 1 && !*is_settled {
         sleep(pause.mul_f64(1.0 + uniform())).await;
-        pause = (2 * pause).min(SPREAD_PAUSES.1);
+        pause = (2 * pause).min(MAX_SPREAD_PAUSE);
         let who = control.lock().identity.clone();
         let mut times = Vec::new();
         for plane in planes {
@@ -80,7 +83,7 @@ pub(super) async fn own(
 /// goes moves only its own.
 fn choose(agent: &str, times: &[(&str, Option<Duration>)]) -> Option<usize> {
     let nearest = times.iter().filter_map(|(_, time)| *time).min()?;
-    let near = nearest.mul_f64(AS_NEAR.0) + AS_NEAR.1;
+    let near = nearest.mul_f64(AS_NEAR_FACTOR) + AS_NEAR_EXTRA;
     let rank = |at: &usize| {
         let address = ShedKey::of(times[*at].0.as_bytes());
         ShedKey::of(agent.as_bytes()).place(address, 0).to_bits()

@@ -25,7 +25,7 @@ fn a_backend_that_fails_is_opened_half_opened_tried_and_ramped_closed() {
         rig.pass(millis(20));
     }
     assert_eq!(rig.state(), StateName::Closed);
-    let admission = |rig: &Rig| rig.watched().stance().admission(rig.now());
+    let admission = |rig: &Rig| rig.backend_state().stance().admission(rig.now());
     assert!(admission(&rig) < 0.2, "it ramps");
     rig.pass(secs(5));
     assert!((0.4..0.7).contains(&admission(&rig)));

@@ -37,7 +37,7 @@ fn a_stale_ramp_goes_on() {
     rig.decide(ramping(0.1));
     rig.control.disconnected(None);
     rig.pass(secs(4));
-    let admission = rig.watched().stance().admission(rig.now());
+    let admission = rig.backend_state().stance().admission(rig.now());
     assert!((0.45..=0.55).contains(&admission), "{admission}");
     rig.pass(secs(40));
     assert_eq!(rig.reason(), None);
@@ -56,7 +56,7 @@ fn a_control_plane_without_its_store_stands_by_nothing() {
         rig.confirm();
     }
     rig.pass(millis(20));
-    assert_eq!(rig.watched().local.state(), StateName::HalfOpen);
+    assert_eq!(rig.backend_state().local.state(), StateName::HalfOpen);
 }
 
 #[test]

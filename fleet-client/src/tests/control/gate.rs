@@ -22,7 +22,7 @@ fn no_more_requests_are_in_flight_than_the_limit_and_each_frees_its_place() {
     first.finish(OutcomeClass::Success, None);
     let third = rig.ask(true).expect("the first one's place");
     drop((second, third));
-    assert_eq!(rig.watched().backend.in_flight(), 0);
+    assert_eq!(rig.backend_state().backend.in_flight(), 0);
     rig.pass(millis(20));
     assert_eq!(rig.count(Tally::RefusedLimit), 1);
     assert_eq!(rig.count(Tally::Demand), 4);
@@ -105,7 +105,7 @@ fn requests_of_a_backend_that_left_the_configuration_still_find_it() {
         .control
         .install_text(ConfigSource::ControlPlane, text, now);
     installed.expect("a good configuration");
-    assert_eq!(rig.watched().backend.index, BackendIndex(0));
+    assert_eq!(rig.backend_state().backend.index, BackendIndex(0));
     assert_eq!(rig.count(Tally::Http5xx), 1);
 }
 
@@ -132,7 +132,7 @@ fn what_we_could_not_send_for_want_of_room_is_our_refusal_and_no_outcome() {
     rig.pass(millis(20));
     assert_eq!(rig.count(Tally::RefusedLimit), 1);
     assert_eq!(rig.count(Tally::ClientGone), 0);
-    assert_eq!(rig.watched().backend.in_flight(), 0);
+    assert_eq!(rig.backend_state().backend.in_flight(), 0);
     let returned = ("l1".to_owned(), v1::TrialOutcome::Returned);
     assert_eq!(rig.results(), [returned]);
 }

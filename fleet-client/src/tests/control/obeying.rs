@@ -40,7 +40,7 @@ fn of_a_pops_circuit_and_the_fleets_the_stricter_binds() {
     assert_eq!(rig.reason(), Some(RefusalReason::HalfOpen));
     for (revision, fleet, own) in [(5, ramping(0.2), closed()), (6, closed(), ramping(0.2))] {
         rig.apply(with_pop(revision, fleet, own));
-        let admission = rig.watched().stance().admission(rig.now());
+        let admission = rig.backend_state().stance().admission(rig.now());
         assert!((admission - 0.2).abs() < 1e-9, "{revision}: {admission}");
     }
 }
@@ -85,7 +85,7 @@ fn a_ramp_admits_its_share_of_any_second() {
 fn a_ramp_holds_while_a_learned_limit_replaces_a_lower_throttle() {
     let mut rig = Rig::connected();
     rig.decide(ramping(0.5));
-    let shared = rig.watched().backend.shared.clone();
+    let shared = rig.backend_state().backend.shared.clone();
     let throttled = (**shared.stance.load())
         .clone()
         .throttled(0.1, Default::default());

@@ -15,11 +15,11 @@ fn a_failure_that_another_endpoint_mends_is_none() {
         .expect("admitted")
         .finish_attempt(FAILED, None);
     assert_eq!(counts(&mut rig), [1, 0, 0], "it waits for what follows");
-    assert_eq!(rig.watched().backend.in_flight(), 1);
+    assert_eq!(rig.backend_state().backend.in_flight(), 1);
     let permit = owed.go_on().expect("it keeps its place");
     permit.finish(OutcomeClass::Success, None);
     assert_eq!(counts(&mut rig), [1, 0, 1]);
-    assert_eq!(rig.watched().backend.in_flight(), 0);
+    assert_eq!(rig.backend_state().backend.in_flight(), 0);
 }
 
 #[test]

@@ -274,7 +274,7 @@ fn east_and_west() -> Rig {
 /// Sends 500 requests in 10 s, while the first region fails so many of every five. Returns how many
 /// were served.
 fn served_while_east_fails(rig: &mut Rig, of_five: usize) -> usize {
-    let east = rig.watched().backend.index;
+    let east = rig.backend_state().backend.index;
     let mut served = 0;
     for nth in 0..500 {
         if let Ok(permit) = rig.ask(true) {

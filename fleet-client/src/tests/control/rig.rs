@@ -13,23 +13,7 @@ use breaker_core::{
 use rampmeter_api::v1::{self, connect_request::Message as Up};
 use tokio::sync::mpsc;
 
-use crate::{
-    admit::{
-        backend::BackendIndex,
-        gate::CoreGate,
-        permit::Permit,
-        recorder::Tally,
-        refusal::{Denied, Refusal, RefusalReason},
-        service::{RequestInfo, Service},
-    },
-    config::configuration::{ConfigSource, FleetText},
-    fleet::{
-        backend_state::BackendState,
-        control::Control,
-        link::{CALM, Connected, HOT, Link, QUEUE},
-        local::Identity,
-    },
-};
+use crate::{admit::{backend::BackendIndex, gate::CoreGate, permit::Permit, counts::recorder::Tally, refusal::{Denied, Refusal, RefusalReason}, service::{RequestInfo, Service}}, config::configuration::{ConfigSource, FleetText}, fleet::{backend_state::BackendState, control::Control, link::{CALM, Connected, HOT, Link, QUEUE}, local::Identity}};
 
 const BACKEND: &str = "pay/us-east";
 
@@ -169,16 +153,16 @@ impl Rig {
         }
     }
 
-    fn watched(&self) -> &BackendState {
+    fn backend_state(&self) -> &BackendState {
         &self.control.backends[BACKEND]
     }
 
     fn state(&self) -> StateName {
-        self.watched().state
+        self.backend_state().state
     }
 
     fn count(&self, tally: Tally) -> u64 {
-        self.watched().counters().get(tally)
+        self.backend_state().counters().get(tally)
     }
 
     /// The fleet decides, in a newer version.
@@ -251,8 +235,8 @@ impl Rig {
     /// Counts of a region.
     fn count_of(&self, region: &str, tally: Tally) -> u64 {
         let name = format!("pay/{region}");
-        let watched = &self.control.backends[name.as_str()];
-        watched.counters().get(tally)
+        let backend_state = &self.control.backends[name.as_str()];
+        backend_state.counters().get(tally)
     }
 
     /// Sends so many requests of this kind; how many each region took, and

@@ -6,8 +6,10 @@ use breaker_core::{breaker::StateName, histogram};
 use fleet_client::{
     admit::{
         avoid::AVOID_REASONS,
-        diversion::DiversionCounts,
-        recorder::{OUTCOMES, REFUSALS, RETRIES, Tally},
+        counts::{
+            diversion::DiversionCounts,
+            recorder::{OUTCOMES, REFUSALS, RETRIES, Tally},
+        },
     },
     clock,
     fleet::{backend_state::BackendState, control::Control},
@@ -71,7 +73,7 @@ pub(super) fn add(control: &Control, lists_all: bool, all: &mut Families) {
     let backends = listed::backends(control, lists_all);
     let listed = Listed(
         backends
-            .map(|watched| (of_backend(&watched.backend.name), watched))
+            .map(|backend_state| (of_backend(&backend_state.backend.name), backend_state))
             .collect(),
     );
     requests(&listed, all);
@@ -82,7 +84,7 @@ pub(super) fn add(control: &Control, lists_all: bool, all: &mut Families) {
 }
 
 fn counter(tally: Tally) -> impl Fn(&BackendState) -> u64 {
-    move |watched| watched.counters().get(tally)
+    move |backend_state| backend_state.counters().get(tally)
 }
 
 fn requests(listed: &Listed<'_>, all: &mut Families) {
@@ -171,7 +173,7 @@ fn states(control: &Control, listed: &Listed<'_>, all: &mut Families) {
     listed.each(all.gauge("rampmeter_agent_admission", help), |w| {
         w.stance().admission(now)
     });
-    let help = "Share of requests that the fleet's throttle lets through, 0 to 1.";
+    let help = "Share of requests that the fleet's throttle or the agent's own limit lets through, 0 to 1.";
     listed.each(all.gauge("rampmeter_agent_throttle", help), |w| {
         w.stance().throttle().unwrap_or(1.0)
     });

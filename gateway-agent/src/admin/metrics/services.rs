@@ -2,7 +2,7 @@
 
 use breaker_core::Priority;
 use fleet_client::{
-    admit::recorder::fates,
+    admit::counts::recorder::fates,
     clock::nanos,
     fleet::{control::Control, service_state::ServiceState},
 };
@@ -90,8 +90,8 @@ fn plans(control: &Control, listed: &Listed<'_>, all: &mut Families) {
         s.way().drill.is_some()
     });
     let shares = listed.0.iter().flat_map(|(_, s)| {
-        let way = s.way();
-        let bands = way.plan().map_or(&[][..], |(bands, _)| bands.regions());
+        let routing = s.way();
+        let bands = routing.plan().map_or(&[][..], |(bands, _)| bands.regions());
         let regions = s.service.regions.iter().zip(bands);
         Vec::from_iter(regions.map(|(backend, band)| (of_backend(&backend.name), band.share)))
     });

@@ -101,7 +101,7 @@ struct Api<'a> {
 
 impl<'a> Api<'a> {
     async fn new(cluster: &'a Cluster, service: &KubernetesService) -> Result<Self, String> {
-        let server = cluster.api_server.clone().or_else(of_environment);
+        let server = cluster.api_server.clone().or_else(api_server_from_env);
         let server = server.ok_or("KUBERNETES_SERVICE_HOST is not set: outside a pod, give kubernetes.api_server in the host file")?;
         let ca_file = server
             .starts_with("https:")
@@ -172,7 +172,7 @@ async fn read(response: &mut Response, buffer: &mut Vec<u8>) -> Result<bool, Fin
 }
 
 /// The API server's URL in a pod.
-fn of_environment() -> Option<String> {
+fn api_server_from_env() -> Option<String> {
     let host = env::var("KUBERNETES_SERVICE_HOST").ok()?;
     let port = env::var("KUBERNETES_SERVICE_PORT").unwrap_or_else(|_| "443".to_owned());
     Some(match host.contains(':') {

@@ -9,7 +9,8 @@ use tokio::{
 };
 
 /// A connected request waits for its remaining time divided by this, and at most for this long.
-const TURN: (u32, Duration) = (1000, Duration::from_millis(100));
+const TURN_DIVISOR: u32 = 1000;
+const MAX_TURN: Duration = Duration::from_millis(100);
 
 /// Least time between two wake-ups of the waiting requests, which may be thousands.
 const WAKE_EVERY: Duration = Duration::from_millis(250);
@@ -47,7 +48,7 @@ impl Recovery {
 /// Lets connected requests with less time `left` reach the backend's queue first, also those of other
 /// cores and agents.
 pub(crate) async fn wait_for_turn(left: Duration) {
-    sleep((left / TURN.0).min(TURN.1)).await;
+    sleep((left / TURN_DIVISOR).min(MAX_TURN)).await;
 }
 
 #[cfg(test)]

@@ -8,10 +8,10 @@ use std::{cell::Cell, pin::pin, rc::Rc, sync::Arc};
 use breaker_core::{OutcomeClass, shed::ShedKey, split::UsualLatency};
 use fleet_client::{
     admit::{
+        counts::split::{Count, SplitState, SplitStates, UserGroup, Version},
         ranking::{field, hashed},
         refusal::{Denied, RefusalReason},
         shed_order::Places,
-        split::{Count, SplitState, SplitStates, UserGroup, Version},
     },
     classify, clock,
 };

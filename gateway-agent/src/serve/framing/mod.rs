@@ -118,7 +118,7 @@ impl Framing {
                     Next::Refuse(unfit)
                 }
             },
-            At::Small(..) => self.next_of_small(bytes),
+            At::Small(..) => self.await_small_body(bytes),
             At::Body(left) => {
                 let here = (*left).min(bytes.len() as u64);
                 *left -= here;
@@ -148,14 +148,14 @@ impl Framing {
         match head.payload {
             Payload::Length(length @ 1..=SMALL_BODY) if !head.expect => {
                 self.at = At::Small(head, length);
-                // It may be there already.
-                self.next_of_small(bytes)
+                // The body may have come with the head.
+                self.await_small_body(bytes)
             }
             _ => self.begin(head),
         }
     }
 
-    fn next_of_small(&mut self, bytes: &[u8]) -> Next {
+    fn await_small_body(&mut self, bytes: &[u8]) -> Next {
         match std::mem::replace(&mut self.at, At::Broken) {
             At::Small(head, length) if bytes.len() as u64 >= head.size as u64 + length => {
                 self.begin(head)

@@ -1,7 +1,7 @@
 //! Requests that the agent moves or refuses by itself: each reason shows in `/state`, in
 //! `/metrics` and in reports.
 
-use fleet_client::admit::{backend::SharedState, diversion::DiversionReason};
+use fleet_client::admit::{backend::SharedState, counts::diversion::DiversionReason};
 use rampmeter_api::v1::DiversionReason as Reason;
 use serde_json::{Value, json};
 

@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use fleet_client::admit::request_class::RequestClass;
+use fleet_client::admit::latency::request_class::RequestClass;
 use tokio::time::Instant as Tick;
 
 use super::*;
@@ -24,7 +24,7 @@ fn known() -> Rig {
 
 /// Slow calls, including those not yet reported to the control side.
 fn slow_by_now(rig: &Rig) -> u64 {
-    let shards = rig.watched().backend.shards.iter();
+    let shards = rig.backend_state().backend.shards.iter();
     let counts = shards.map(|shard| shard.recorder.read().slow());
     counts.sum()
 }
@@ -76,7 +76,7 @@ fn a_call_is_slow_that_takes_much_longer_than_usual() {
 #[test]
 fn usual_latencies_are_forgotten_with_the_backend() {
     let mut rig = known();
-    let backend = rig.watched().backend.clone();
+    let backend = rig.backend_state().backend.clone();
     let usual = || backend.shards[0].usual(&RequestClass::default());
     assert!(usual().is_some());
     let text = FleetText::read(2, fleet("").replace("us-east", "us-west"));

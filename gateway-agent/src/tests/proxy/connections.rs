@@ -1,7 +1,7 @@
 //! Which upstream connections are used again, and what happens when one that
 //! idled is closed at the wrong moment.
 
-use fleet_client::admit::recorder::Tally;
+use fleet_client::admit::counts::recorder::Tally;
 
 use super::{
     GET, OK,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleet_client::admit::{recorder::Tally, refusal::RefusalReason};
+use fleet_client::admit::{counts::recorder::Tally, refusal::RefusalReason};
 
 use super::{
     GET,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use fleet_client::admit::recorder::Tally;
+use fleet_client::admit::counts::recorder::Tally;
 use futures_util::stream;
 use http::{HeaderValue, Request, Response};
 use http_body::Frame;

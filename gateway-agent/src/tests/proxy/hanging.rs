@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use fleet_client::admit::{
-    recorder::Tally, refusal::RefusalReason, routing::Strategy, steer::Bands,
+    counts::recorder::Tally, refusal::RefusalReason, routing::Strategy, steer::Bands,
 };
 
 use super::{

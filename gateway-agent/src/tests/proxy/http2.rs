@@ -3,7 +3,7 @@
 use std::{convert::Infallible, net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use fleet_client::admit::{recorder::Tally, refusal::RefusalReason};
+use fleet_client::admit::{counts::recorder::Tally, refusal::RefusalReason};
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, Version};
 use http_body::Frame;

@@ -1,6 +1,6 @@
 //! A request that one endpoint refuses or resets goes to another one of the same backend.
 
-use fleet_client::admit::recorder::Tally;
+use fleet_client::admit::counts::recorder::Tally;
 use http::StatusCode;
 
 use super::{

@@ -1,6 +1,6 @@
 //! Fields and bytes that pass between client and backend, and those that do not.
 
-use fleet_client::admit::recorder::Tally;
+use fleet_client::admit::counts::recorder::Tally;
 
 use super::{
     GET, OK,

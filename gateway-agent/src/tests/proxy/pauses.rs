@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use arc_swap::ArcSwap;
-use fleet_client::admit::recorder::Tally;
+use fleet_client::admit::counts::recorder::Tally;
 use fleet_config::HostLimits;
 
 use super::{

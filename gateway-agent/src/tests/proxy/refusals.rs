@@ -3,7 +3,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use fleet_client::admit::{
-    recorder::Tally,
+    counts::recorder::Tally,
     routing::{RegionRouting, Strategy},
     steer::Bands,
 };

@@ -11,7 +11,7 @@ use std::{
 
 use breaker_core::{Timestamp, steering::Fault};
 use fleet_client::admit::{
-    recorder::Tally,
+    counts::recorder::Tally,
     refusal::RefusalReason,
     routing::{Injection, Strategy},
     steer::Bands,

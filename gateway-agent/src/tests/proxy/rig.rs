@@ -11,9 +11,11 @@ use breaker_core::{Mix, breaker::Version, ids::PopId, time::Timestamp};
 use fleet_client::{
     admit::{
         backend::Backend,
-        diversion::{DiversionCounts, DiversionReason, Diverted},
+        counts::{
+            diversion::{DiversionCounts, DiversionReason, Diverted},
+            recorder::Tally,
+        },
         lease::Lease,
-        recorder::Tally,
         refusal::RefusalReason,
         routing::RegionRouting,
         rule::{AdmissionRule, Rule},
@@ -250,7 +252,7 @@ impl Rig {
     }
 
     fn shut(&self, region: &str, reason: RefusalReason, until: Duration, leases: Vec<Arc<Lease>>) {
-        let stance = AdmissionRule {
+        let rule = AdmissionRule {
             rule: Rule::Refuse {
                 reason,
                 until: Timestamp::from_millis(until.as_millis() as u64),
@@ -264,11 +266,11 @@ impl Rig {
             mix: Mix::default(),
             shadow: false,
         };
-        self.backend(region).shared.stance.store(Arc::new(stance));
+        self.backend(region).shared.stance.store(Arc::new(rule));
     }
 
     /// Sets the plan of service `s`.
-    pub(super) fn steer(&self, way: impl FnOnce(&Service, &mut RegionRouting)) {
+    pub(super) fn steer(&self, routing: impl FnOnce(&Service, &mut RegionRouting)) {
         let table = self.table.load();
         let service = &table.services["s"];
         let mut next = RegionRouting::in_order(service.regions.len());
@@ -276,7 +278,7 @@ impl Rig {
             epoch: 3,
             revision: 42,
         };
-        way(service, &mut next);
+        routing(service, &mut next);
         service.way.store(Arc::new(next));
     }
 

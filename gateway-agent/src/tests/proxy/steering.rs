@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use breaker_core::{Mix, Timestamp, shed::ByPriority, steering::Fault};
 use fleet_client::admit::{
-    recorder::Tally,
+    counts::recorder::Tally,
     routing::{Injection, RegionRouting, Strategy},
     steer::Bands,
 };

@@ -1,7 +1,7 @@
 //! HTTP/2 as ordinary peers speak it, frame by frame: they measure their links, allow few
 //! streams, break off in the middle, and wait for 100 Continue.
 
-use fleet_client::admit::recorder::Tally;
+use fleet_client::admit::counts::recorder::Tally;
 
 use super::{
     GET,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use breaker_core::steering::Fault;
-use fleet_client::admit::{recorder::Tally, refusal::RefusalReason};
+use fleet_client::admit::{counts::recorder::Tally, refusal::RefusalReason};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::{

@@ -3,7 +3,7 @@
 use std::{convert::Infallible, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use fleet_client::{admit::recorder::Tally, health::findings::Job};
+use fleet_client::{admit::counts::recorder::Tally, health::findings::Job};
 use fleet_config::{Endpoint, HealthCheck, Scheme, UpstreamLimits, UpstreamTls};
 use http::{HeaderMap, HeaderValue, Request, Response, Version};
 use http_body::Frame;

@@ -2,7 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use fleet_client::admit::{recorder::Tally, refusal::RefusalReason};
+use fleet_client::admit::{counts::recorder::Tally, refusal::RefusalReason};
 use fleet_config::HostConfig;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 

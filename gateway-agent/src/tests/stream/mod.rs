@@ -61,7 +61,7 @@ impl Client {
         control
             .backends
             .get("pay/us-east")
-            .map(|watched| watched.state)
+            .map(|backend_state| backend_state.state)
     }
 
     fn fail_once(&self) {

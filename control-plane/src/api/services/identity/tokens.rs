@@ -80,7 +80,7 @@ impl Identities {
         let PersonToken { id, name, .. } = &token;
         self.note_maker(&maker, id, until).await?;
         let of = String::from_iter(owners.iter().map(|owner| format!(", owner {owner}")));
-        self.list_token(id, (name, &role.to_string()), owners, until, &caller)
+        self.list_token(id, name, &role.to_string(), owners, until, &caller)
             .await;
         let summary = format!("token {id} was made for {role} {name}{of}");
         self.report(summary, Some(&caller)).await;
@@ -95,7 +95,8 @@ impl Identities {
     pub(super) async fn list_token(
         &self,
         id: &str,
-        (name, role): (&str, &str),
+        name: &str,
+        role: &str,
         owners: Vec<String>,
         until: SystemTime,
         caller: &Caller,

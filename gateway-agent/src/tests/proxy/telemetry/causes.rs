@@ -1,7 +1,7 @@
 //! What is wrong with a request, or with a response, is in the answer, in the access
 //! log and in a metric.
 
-use fleet_client::admit::recorder::Tally;
+use fleet_client::admit::counts::recorder::Tally;
 use serde_json::Value;
 
 use super::{

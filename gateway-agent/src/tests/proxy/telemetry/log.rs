@@ -3,7 +3,7 @@
 use std::{fs, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
-use fleet_client::admit::{recorder::Tally, refusal::RefusalReason};
+use fleet_client::admit::{counts::recorder::Tally, refusal::RefusalReason};
 use futures_util::{StreamExt, stream};
 use http::{Request, Response, StatusCode};
 use http_body::Frame;

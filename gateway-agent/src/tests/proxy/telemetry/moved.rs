@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use fleet_client::admit::{diversion::DiversionReason, refusal::RefusalReason};
+use fleet_client::admit::{counts::diversion::DiversionReason, refusal::RefusalReason};
 use serde_json::Value;
 
 use super::{

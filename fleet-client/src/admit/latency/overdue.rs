@@ -7,7 +7,7 @@ use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 use breaker_core::{Counts, Seen, Timestamp};
 
 use crate::{
-    admit::{backend::Shard, permit::Permit, recorder::Tally},
+    admit::{backend::Shard, counts::recorder::Tally, permit::Permit},
     clock,
 };
 
@@ -19,7 +19,7 @@ pub const NOTICED: Duration = Duration::from_secs(1);
 const LEAVES_BEFORE: Duration = Duration::from_secs(10);
 
 /// Precision of a backend's last answer. More frequent writes would slow down other cores.
-pub(super) const ANSWERED_MS: u64 = 100;
+pub(in crate::admit) const ANSWERED_MS: u64 = 100;
 
 /// An overdue request as the breaker counts it.
 const OVERDUE: Seen = Seen {

@@ -16,7 +16,7 @@ use breaker_core::{
     shed::{ByPriority, Priority},
 };
 
-use crate::admit::{dirty_set::Mark, refusal::RefusalReason};
+use crate::admit::{counts::dirty_set::Mark, refusal::RefusalReason};
 
 /// Everything that is counted for a backend or, where it says so, for a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

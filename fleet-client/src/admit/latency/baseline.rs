@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use breaker_core::Timestamp;
 
-use crate::admit::request_class::RequestClass;
+use crate::admit::latency::request_class::RequestClass;
 
 /// Kinds that one core keeps for one backend: up to 85 KiB, allocated as needed.
 const MAX_KINDS: usize = PLACES * SETS;

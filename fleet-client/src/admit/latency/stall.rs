@@ -7,7 +7,7 @@ use std::{
 
 use breaker_core::Timestamp;
 
-use crate::admit::{backend::SharedState, overdue::ANSWERED_MS};
+use crate::admit::{backend::SharedState, latency::overdue::ANSWERED_MS};
 
 /// What requests know about a backend's stall.
 #[derive(Debug, Default)]
@@ -17,7 +17,7 @@ pub struct Stall {
     served_ms: AtomicU64,
     /// It counts as dead so many milliseconds after that.
     longest_ms: AtomicU64,
-    pub(super) held: AtomicU32,
+    pub(in crate::admit) held: AtomicU32,
 }
 
 impl Stall {

@@ -9,10 +9,9 @@ use breaker_core::{
 
 use crate::admit::{
     backend::Backend,
-    diversion::DiversionReason,
+    counts::{diversion::DiversionReason, recorder::Tally},
     gate::{Admission, Refused},
     permit::Permit,
-    recorder::Tally,
     refusal::{Denied, Shed},
     rule::Answer,
     service::Service,
@@ -21,7 +20,7 @@ use crate::admit::{
 impl Admission<'_> {
     /// The first region that admits it; busier standbys come later, and avoided regions last. If
     /// none does, the refusal is the first region's, to which this POP will return.
-    pub(super) fn in_order(&self, order: &[usize]) -> Result<Permit, Denied> {
+    pub(in crate::admit) fn in_order(&self, order: &[usize]) -> Result<Permit, Denied> {
         // Two bits for each region, read once, as they may change meanwhile.
         let turns = order.iter().enumerate().fold(0_u128, |bits, (nth, at)| {
             let turn = match self.avoids(*at) {
@@ -40,25 +39,25 @@ impl Admission<'_> {
                     Ok(permit) => {
                         let home = &self.regions[order[0]];
                         let of_home = first.filter(|(asked, _)| Arc::ptr_eq(asked, home));
-                        return Ok(self.moved(home, of_home.map(|(_, turned)| turned), permit));
+                        return Ok(self.moved(home, of_home.map(|(_, refused)| refused), permit));
                     }
-                    Err(turned) if nth == 0 || first.is_none() => first = Some((backend, turned)),
+                    Err(refused) if nth == 0 || first.is_none() => first = Some((backend, refused)),
                     Err(_) => {}
                 }
             }
         }
-        Err(first.map_or(Denied::NoRegion, |(backend, turned)| {
-            self.refuse(backend, turned)
+        Err(first.map_or(Denied::NoRegion, |(backend, refused)| {
+            self.refuse(backend, refused)
         }))
     }
 
     /// Counts a request that got `permit` elsewhere because `from` refused it or, without
-    /// `turned`, is avoided or a busier standby.
-    fn moved(&self, from: &Backend, turned: Option<Refused>, mut permit: Permit) -> Permit {
+    /// `refused`, is avoided or a busier standby.
+    fn moved(&self, from: &Backend, refused: Option<Refused>, mut permit: Permit) -> Permit {
         let shard = &from.shards[self.gate.core()];
         let is_loaded = || self.is_loaded(from) || from.shared.is_at_limit();
-        let reason = match turned {
-            Some(turned) => Some(DiversionReason::of_refusal(turned.reason, &shard.shared)),
+        let reason = match refused {
+            Some(refused) => Some(DiversionReason::of_refusal(refused.reason, &shard.shared)),
             None => shard.avoided_for(self.info, self.now),
         };
         if let Some(reason) = reason.or_else(|| is_loaded().then_some(DiversionReason::Loaded)) {
@@ -68,22 +67,22 @@ impl Admission<'_> {
     }
 
     /// Refuses a request that no region takes, and counts it unless it may still wait in the queue.
-    fn refuse(&self, backend: &Backend, turned: Refused) -> Denied {
-        let denied = self.denied(backend, turned);
+    fn refuse(&self, backend: &Backend, refused: Refused) -> Denied {
+        let denied = self.denied(backend, refused);
         if self.waited_for.is_none() && !matches!(denied, Denied::Full(_)) {
-            backend.shards[self.gate.core()].count_refused(turned.reason);
+            backend.shards[self.gate.core()].count_refused(refused.reason);
         }
         denied
     }
 
     /// Whether to try other regions before this one.
-    pub(super) fn avoids(&self, at: usize) -> bool {
+    pub(in crate::admit) fn avoids(&self, at: usize) -> bool {
         self.regions[at].shards[self.gate.core()].is_avoided(self.info, self.now)
     }
 
     /// Whether this is a standby at its limit, or a loaded one with more places taken than another that has room.
     /// Standbys are all regions but the first.
-    pub(super) fn is_busier(&self, at: usize) -> bool {
+    pub(in crate::admit) fn is_busier(&self, at: usize) -> bool {
         let (region, mut standbys) = (&self.regions[at], self.regions.iter().skip(1));
         let taken = |of: &Backend| {
             f64::from(of.shared.places.in_flight()) + of.shared.places.refusals(self.now)
@@ -100,7 +99,7 @@ impl Admission<'_> {
     }
 
     /// Another region with headroom, a busier standby last. See [`Bands::alternate`].
-    pub(super) fn alternate(
+    pub(in crate::admit) fn alternate(
         &self,
         bands: &Bands,
         placed: Placed,
@@ -119,18 +118,22 @@ impl Admission<'_> {
 
     /// The plan's region, a preferred HALF_OPEN one with a trial lease, or another within its
     /// headroom.
-    pub(super) fn planned(&self, bands: &Bands, service: &Service) -> Result<Permit, Denied> {
+    pub(in crate::admit) fn planned(
+        &self,
+        bands: &Bands,
+        service: &Service,
+    ) -> Result<Permit, Denied> {
         let Some(placed) = bands.place(self.position(service)) else {
             return self.shed(bands, service);
         };
-        if let Some(trial) = self.try_on_the_way(&self.regions[..placed.region]) {
+        if let Some(trial) = self.claim_trial_among(&self.regions[..placed.region]) {
             return Ok(trial);
         }
         self.ask_placed(bands, placed, true)
     }
 
     /// The home region, or another within the share that the last plan gave it.
-    pub(super) fn stale(
+    pub(in crate::admit) fn stale(
         &self,
         home: usize,
         bands: &Bands,
@@ -150,33 +153,33 @@ impl Admission<'_> {
         {
             return Ok(self.moved(backend, None, permit));
         }
-        let turned = match self.ask(backend, planned) {
+        let refused = match self.ask(backend, planned) {
             Ok(permit) => return Ok(permit),
-            Err(turned) => turned,
+            Err(refused) => refused,
         };
         let placed = Placed {
-            within: turned.among.unwrap_or(placed.within),
+            within: refused.among.unwrap_or(placed.within),
             ..placed
         };
-        let refused_by = |at: usize| match at == placed.region && turned.among.is_none() {
+        let refused_by = |at: usize| match at == placed.region && refused.among.is_none() {
             true => 1.0,
             false => self.refused_share(at, planned),
         };
         let other = self.alternate(bands, placed, refused_by);
         match other.map(|at| self.ask(&self.regions[at], planned)) {
-            Some(Ok(permit)) => Ok(self.moved(backend, Some(turned), permit)),
-            Some(Err(_)) => Err(self.refuse(backend, turned)),
+            Some(Ok(permit)) => Ok(self.moved(backend, Some(refused), permit)),
+            Some(Err(_)) => Err(self.refuse(backend, refused)),
             // A farther region that is shut gets no other requests.
             None => {
-                let trial = self.try_on_the_way(&self.regions[placed.region + 1..]);
-                let trial = trial.map(|trial| self.moved(backend, Some(turned), trial));
-                trial.ok_or_else(|| self.refuse(backend, turned))
+                let trial = self.claim_trial_among(&self.regions[placed.region + 1..]);
+                let trial = trial.map(|trial| self.moved(backend, Some(refused), trial));
+                trial.ok_or_else(|| self.refuse(backend, refused))
             }
         }
     }
 
     /// The share of requests that the region at this index refuses now.
-    pub(super) fn refused_share(&self, at: usize, planned: bool) -> f64 {
+    pub(in crate::admit) fn refused_share(&self, at: usize, planned: bool) -> f64 {
         let rule = self.regions[at].shared.stance.load();
         1.0 - rule.share(self.now, planned)
     }
@@ -197,44 +200,44 @@ impl Admission<'_> {
         let Some(home) = self.regions.first() else {
             return Err(Denied::NoRegion);
         };
-        let stance = home.shared.stance.load();
-        if stance.shadow {
+        let rule = home.shared.stance.load();
+        if rule.shadow {
             self.served.counts.count(Tally::Shadowed);
             let asked = self.ask(home, true);
-            return asked.map_err(|turned| self.refuse(home, turned));
+            return asked.map_err(|refused| self.refuse(home, refused));
         }
-        if let Some(trial) = self.try_on_the_way(self.regions) {
+        if let Some(trial) = self.claim_trial_among(self.regions) {
             return Ok(trial);
         }
         let shed = bands.shed();
-        match stance.answer(self.now, true) {
+        match rule.answer(self.now, true) {
             // No region admits anything, so the home region's reason is given.
             Answer::Refuse(reason) | Answer::Trial(_, reason) if shed >= 1.0 => {
                 let shard = &home.shards[self.gate.core()];
                 if self.waited_for.is_none() {
                     shard.recorder.count(Tally::of_refusal(reason));
                 }
-                Err(self.denied(home, self.turned(&stance, reason, None)))
+                Err(self.denied(home, self.refused(&rule, reason, None)))
             }
             _ => Err(Denied::Shed(Shed {
                 retry_after: retry_after::without_room(shed, self.gate.roll()),
-                version: self.way.version,
+                version: self.routing.version,
                 service: service.name.clone(),
             })),
         }
     }
 
     /// Tries those of these regions that are HALF_OPEN: the request may be their trial.
-    fn try_on_the_way(&self, regions: &[Arc<Backend>]) -> Option<Permit> {
+    fn claim_trial_among(&self, regions: &[Arc<Backend>]) -> Option<Permit> {
         regions.iter().find_map(|backend| {
             let shard = &backend.shards[self.gate.core()];
             self.count_demand(shard);
             let shuts = shard.shared.shuts.load(Relaxed);
-            let stance = shard.shared.stance.load();
-            match stance.answer(self.now, true) {
-                Answer::Trial(leases, reason) if !stance.shadow => {
+            let rule = shard.shared.stance.load();
+            match rule.answer(self.now, true) {
+                Answer::Trial(leases, reason) if !rule.shadow => {
                     let lease = self.claim(shard, leases, reason).ok()?;
-                    Some(self.permit(shard, &stance, shuts, Some(lease)))
+                    Some(self.permit(shard, &rule, shuts, Some(lease)))
                 }
                 _ => None,
             }

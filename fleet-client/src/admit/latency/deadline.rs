@@ -2,7 +2,11 @@
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
-use crate::admit::{backend::Shard, overdue::NOTICED, permit::Permit, request_class::RequestClass};
+use crate::admit::{
+    backend::Shard,
+    latency::{overdue::NOTICED, request_class::RequestClass},
+    permit::Permit,
+};
 
 /// A request hangs once it has taken this many times its usual latency.
 const HANGS_AFTER: f32 = 3.0;

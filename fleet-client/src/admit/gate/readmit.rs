@@ -26,22 +26,22 @@ impl CoreGate {
         refused: &[BackendIndex],
     ) -> Option<Permit> {
         let at = service.regions.iter().position(|b| b.index == failed)?;
-        let way = service.way.load();
-        let request = self.asking(service, &way, info, clock::instant());
+        let routing = service.way.load();
+        let request = self.asking(service, &routing, info, clock::instant());
         request.elsewhere(at, refused, service)
     }
 
     /// Whether a failed request may be retried at the same backend. It still has its slot, and
     /// its lease if it is a trial, but a backend that sheds load gets no retries.
     pub fn may_go_on(&self, service: &Service, permit: &Permit) -> bool {
-        let way = service.way.load();
-        let request = self.asking(service, &way, &permit.info, clock::instant());
-        let stance = permit.shard.shared.stance.load();
-        let planned = matches!(way.course, Strategy::Planned(_));
-        match stance.answer(request.now, planned) {
-            _ if stance.shadow || permit.is_trial() => true,
+        let routing = service.way.load();
+        let request = self.asking(service, &routing, &permit.info, clock::instant());
+        let rule = permit.shard.shared.stance.load();
+        let planned = matches!(routing.course, Strategy::Planned(_));
+        match rule.answer(request.now, planned) {
+            _ if rule.shadow || permit.is_trial() => true,
             Answer::Pass => true,
-            Answer::Share(share, _) => request.rank(&permit.shard, &stance) < share,
+            Answer::Share(share, _) => request.rank(&permit.shard, &rule) < share,
             Answer::Trial(..) | Answer::Refuse(_) => false,
         }
     }
@@ -77,7 +77,7 @@ impl Admission<'_> {
         let is_out = |at: usize| {
             at == failed || refused.contains(&self.regions[at].index) || self.avoids(at)
         };
-        let (bands, planned) = match &self.way.course {
+        let (bands, planned) = match &self.routing.course {
             Strategy::InOrder(order) => {
                 let others = order.iter().filter(|at| !is_out(**at));
                 let best = others.clone().min_by_key(|at| self.is_busier(**at))?;

@@ -83,7 +83,7 @@ impl DiversionReason {
     }
 
     /// The reason for a request that this backend's gate has just refused.
-    pub(super) fn of_refusal(reason: RefusalReason, shared: &SharedState) -> Self {
+    pub(in crate::admit) fn of_refusal(reason: RefusalReason, shared: &SharedState) -> Self {
         match reason {
             RefusalReason::Local if shared.stance.load().is_shut() => Self::LocalOpen,
             RefusalReason::Local => Self::LocalRamp,
@@ -181,7 +181,7 @@ impl Shard {
 
     /// Counts a request that this backend's gate refused and no other region took.
     #[cold]
-    pub(super) fn count_refused(&self, reason: RefusalReason) {
+    pub(in crate::admit) fn count_refused(&self, reason: RefusalReason) {
         let reason = DiversionReason::of_refusal(reason, &self.shared);
         self.diversions.of(reason).refused.fetch_add(1, Relaxed);
     }

@@ -1,0 +1,188 @@
+//! The loop that exchanges usage with other replicas, and acts on the sums.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use breaker_core::{BackendName, ids::ServiceName};
+use prost::Message;
+use rampmeter_api::store::UsageRegister;
+
+use super::{lock, slots};
+use crate::{
+    config::InForce,
+    journal::Record,
+    plane::{Plane, pause},
+    splits as rollbacks,
+    splits::SplitName,
+};
+
+/// Time between two passes: with slots or requests under a quota, with anything else to share, and without.
+pub(super) const QUICK: Duration = Duration::from_millis(100);
+
+const BUSY: Duration = Duration::from_millis(250);
+
+const IDLE: Duration = Duration::from_secs(1);
+
+/// Least time between two passes, when news calls for one.
+const HURRIED: Duration = Duration::from_millis(20);
+
+/// Each agent adds this much to the quickest of them, as a pass looks at all.
+pub(super) const FOR_EACH_AGENT: Duration = Duration::from_micros(50);
+
+/// Exchanges and grants until the process ends.
+pub(crate) async fn run(plane: Arc<Plane>) {
+    let mut configured = Configured::default();
+    loop {
+        let wait = match plane.in_force() {
+            Some(fleet) => {
+                configured.follow(&fleet);
+                let wait = pass(&plane, &configured).await;
+                follow_endpoints(&plane, &configured);
+                judge_splits(&plane).await;
+                wait
+            }
+            None => BUSY,
+        };
+        let hurried = async {
+            tokio::time::sleep(HURRIED).await;
+            plane.usage.hurry.notified().await;
+        };
+        tokio::select! {
+            biased;
+            goes_on = pause(&plane, wait) => if !goes_on { return },
+            () = hurried => {}
+        }
+    }
+}
+
+/// What the fleet file asks for.
+#[derive(Default)]
+struct Configured {
+    revision: u64,
+    /// Backends with a limit on requests in flight.
+    limits: Vec<(BackendName, u32)>,
+    has_quotas_or_loads: bool,
+    splits: Vec<SplitName>,
+    /// `capacity_rps_per_endpoint`, and the number of endpoints unless agents discover them.
+    per_endpoint: BTreeMap<BackendName, (f64, Option<u32>)>,
+}
+
+impl Configured {
+    pub(super) fn follow(&mut self, fleet: &InForce) {
+        if self.revision == fleet.revision {
+            return;
+        }
+        *self = Self::default();
+        self.revision = fleet.revision;
+        self.splits = fleet.file.splits().into_keys().collect();
+        for backend in fleet.file.backends() {
+            let (name, service) = (&backend.name, fleet.file.service(backend.name.service()));
+            if let Some(each) = backend.capacity_rps_per_endpoint {
+                let listed = (!backend.is_discovered()).then_some(backend.endpoints.len() as u32);
+                self.per_endpoint.insert(name.clone(), (each, listed));
+            }
+            self.limits
+                .extend(service.fleet_concurrency.map(|limit| (name.clone(), limit)));
+            self.has_quotas_or_loads |= service.quota.is_some() || service.load_report.is_some();
+        }
+    }
+}
+
+/// Returns the time until the next one.
+async fn pass(plane: &Plane, configured: &Configured) -> Duration {
+    let now = plane.clock.now();
+    let sessions = match configured.limits.is_empty() {
+        true => Vec::new(),
+        false => plane.agents.may_send(now),
+    };
+    let round = slots::Round {
+        me: &plane.name,
+        sessions: &sessions,
+        agents_known: plane.usage.agents_known(plane.peers.coverage(now).0),
+        is_apart: plane.usage.is_apart(),
+        now,
+    };
+    let mut own = UsageRegister::default();
+    own.stage = plane.rollouts.register();
+    own.split_changes = rollbacks::urgent_changes(plane);
+    let splits = configured.splits.iter().filter_map(|name| {
+        let record = rollbacks::get(plane, name);
+        (!record.rolled_back).then(|| (name.clone(), record.time()))
+    });
+    let running = splits.collect();
+    {
+        let state = &mut *plane.usage.lock();
+        state.splits.follow(running);
+        own.splits = state.splits.register(now);
+        let is_wanted = |name: &BackendName| configured.per_endpoint.contains_key(name);
+        own.endpoints = state.endpoints.register(is_wanted, now);
+        own.slots = state.slots.claim(&configured.limits, &round, &state.others);
+        own.callers = state.callers.register(now);
+        own.loads = state.loads.register(now);
+        own.drains = state.drains.register(now);
+        own.quotas = state.quotas.register();
+    }
+    let is_busy = configured.has_quotas_or_loads
+        || !configured.splits.is_empty()
+        || own != UsageRegister::default();
+    let is_quick = !own.slots.is_empty() || !own.quotas.is_empty() || !own.splits.is_empty();
+    own.unrouted = plane.traffic.unrouted(now).encode_to_vec();
+    let is_limiting;
+    (own.limits, is_limiting) = plane.usage.limits.register();
+    let others = match plane.peers.has_others(&plane.name) {
+        true => plane.look("usage", plane.store.share_usage(own)).await.ok(),
+        false => Some(Vec::new()),
+    };
+    for (_, register) in others.iter().flatten() {
+        rollbacks::learn(plane, &register.split_changes);
+    }
+    if let Some(others) = &others {
+        plane.usage.limits.learn(others, now);
+    }
+    let state = &mut *plane.usage.lock();
+    let is_read = others.is_some();
+    state.learn(others, now);
+    state.slots.grant(&round, is_read.then_some(&state.others));
+    state.callers.learn(&state.others);
+    let changed = state.loads.learn(&plane.name, &state.others, now);
+    plane.mailbox.urge_services(changed);
+    match (is_quick || is_limiting, is_busy) {
+        (true, _) => QUICK + FOR_EACH_AGENT.mul_f64(sessions.len() as f64),
+        (false, true) => BUSY,
+        (false, false) => IDLE,
+    }
+}
+
+/// Computes the capacities that follow from ready endpoints, and has their services planned anew if they changed.
+fn follow_endpoints(plane: &Plane, configured: &Configured) {
+    let mut capacities = BTreeMap::new();
+    for (name, (each, listed)) in &configured.per_endpoint {
+        let state = &mut *plane.usage.lock();
+        let ready = listed.or_else(|| state.endpoints.ready(name, &state.others));
+        capacities.extend(ready.map(|ready| (name.clone(), each * f64::from(ready))));
+    }
+    let before = std::mem::replace(&mut *lock(&plane.usage.capacities), capacities.clone());
+    let changed = capacities
+        .iter()
+        .filter(|(name, now)| before.get(*name) != Some(*now));
+    let services =
+        Vec::from_iter(changed.filter_map(|(name, _)| ServiceName::new(name.service()).ok()));
+    if !services.is_empty() {
+        plane.mailbox.urge_services(services);
+    }
+}
+
+/// Rolls back the splits whose targets do clearly worse.
+async fn judge_splits(plane: &Plane) {
+    let verdicts = {
+        let state = plane.usage.lock();
+        state
+            .splits
+            .judge(&plane.name, &state.others, plane.clock.now())
+    };
+    for (name, verdict) in verdicts {
+        if !rollbacks::get(plane, &name).rolled_back {
+            let split = rollbacks::change(plane, &name, true, verdict.to_string(), None);
+            rollbacks::report(plane, &name, &split, None).await;
+        }
+    }
+}

@@ -1,0 +1,322 @@
+//! One request at the gate: asks a backend's rule and limits, and makes the permit or the refusal.
+
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use breaker_core::{breaker::Version, shed::ShedKey, steering::Fault, time::Timestamp};
+
+use super::{CoreGate, LEFT_OVER, MakeRoom};
+use crate::admit::{
+    backend::{Backend, BackendIndex, Shard},
+    counts::recorder::Tally,
+    lease::Lease,
+    permit::{Admitted, Permit},
+    refusal::{Denied, Refusal, RefusalReason},
+    routing::{RegionRouting, Strategy},
+    rule::{AdmissionRule, Answer},
+    service::{RequestInfo, Service, ServiceShard},
+    shed_order::ByPriority,
+};
+
+/// One request in the gate.
+pub(in crate::admit) struct Admission<'a> {
+    pub(in crate::admit) gate: &'a CoreGate,
+    /// Its service's, in order.
+    pub(in crate::admit) regions: &'a [Arc<Backend>],
+    pub(in crate::admit) served: &'a Arc<ServiceShard>,
+    pub(in crate::admit) routing: &'a RegionRouting,
+    pub(in crate::admit) info: &'a RequestInfo,
+    pub(in crate::admit) started: Instant,
+    pub(in crate::admit) now: Timestamp,
+    /// It has waited in this backend's queue: it goes first there, and is not counted as demand again.
+    pub(in crate::admit) waited_for: Option<BackendIndex>,
+    /// It may be sent there although this agent has less than one place.
+    pub(in crate::admit) is_drawn: bool,
+    /// Until its caller's deadline.
+    pub(in crate::admit) time_left: Option<Duration>,
+    pub(in crate::admit) make_room: MakeRoom<'a>,
+}
+
+/// A backend that refused.
+#[derive(Clone, Copy)]
+pub(in crate::admit) struct Refused {
+    pub(in crate::admit) reason: RefusalReason,
+    /// The request's position among those refused for the same reason, [0, 1); `None`: all are
+    /// refused.
+    pub(in crate::admit) among: Option<f64>,
+    retry_after: Duration,
+    version: Version,
+}
+
+impl Admission<'_> {
+    /// Asks the regions that its service's routing has for it.
+    pub(in crate::admit) fn route(&self, service: &Service) -> Result<Permit, Denied> {
+        match &self.routing.course {
+            Strategy::InOrder(order) => self.in_order(order),
+            Strategy::Planned(bands) => self.planned(bands, service),
+            Strategy::Stale { home, bands } => self.stale(*home, bands, service),
+        }
+    }
+
+    /// Admits it to a region, or counts its refusal.
+    pub(super) fn admit(&self, service: &Service) -> Result<Permit, Denied> {
+        self.route(service).inspect_err(|denied| match denied {
+            // It is not refused yet.
+            Denied::Full(_) => {}
+            Denied::Shed(_) => {
+                self.served.counts.count(Tally::Refused);
+                self.served.counts.count(Tally::Shed);
+            }
+            Denied::OverQuota(_) | Denied::Refused(_) | Denied::NoRegion => {
+                self.served.counts.count(Tally::Refused);
+            }
+        })
+    }
+
+    pub(in crate::admit) fn count_demand(&self, shard: &Shard) {
+        shard.recorder.count(Tally::Demand);
+        if self.info.idempotent {
+            shard.recorder.count(Tally::IdempotentDemand);
+        }
+    }
+
+    /// Tries one backend. `planned`: a fresh plan sends the request there.
+    pub(in crate::admit) fn ask(
+        &self,
+        backend: &Backend,
+        planned: bool,
+    ) -> Result<Permit, Refused> {
+        let shard = &backend.shards[self.gate.core];
+        if self.waited_for.is_none() {
+            self.count_demand(shard);
+            shard.recorder.count(Tally::wanted(self.info.priority));
+        }
+        // Read before the rule: if the breaker opens in between, this request counts as a
+        // straggler.
+        let shuts = shard.shared.shuts.load(Relaxed);
+        let rule = shard.shared.stance.load();
+        let mut asked = self.take(shard, &rule, planned);
+        if rule.shadow
+            && asked
+                .as_ref()
+                .is_err_and(|(why, _)| *why != RefusalReason::Limit)
+        {
+            shard.recorder.count(Tally::Shadowed);
+            self.served.counts.count(Tally::Shadowed);
+            asked = self.pass(shard);
+        }
+        match asked {
+            Ok(trial) => Ok(self.permit(shard, &rule, shuts, trial)),
+            Err((reason, among)) => {
+                let refused = self.refused(&rule, reason, among);
+                if self.waited_for.is_none() && !refused.may_wait(backend) {
+                    shard.recorder.count(Tally::of_refusal(reason));
+                }
+                Err(refused)
+            }
+        }
+    }
+
+    /// Takes a slot and, if needed, a trial lease; or returns why not.
+    pub(super) fn take(
+        &self,
+        shard: &Shard,
+        rule: &AdmissionRule,
+        planned: bool,
+    ) -> Result<Option<Arc<Lease>>, (RefusalReason, Option<f64>)> {
+        let answer = match shard.shared.places.replaces_throttle.load(Relaxed) {
+            true => rule.answer_without_throttle(self.now, planned),
+            false => rule.answer(self.now, planned),
+        };
+        match answer {
+            Answer::Refuse(reason) => Err((reason, None)),
+            Answer::Trial(leases, reason) => {
+                let lease = self.claim(shard, leases, reason);
+                lease.map(Some).map_err(|reason| (reason, None))
+            }
+            // It was within the share when it arrived.
+            Answer::Share(..) if self.has_waited(shard) => self.pass(shard),
+            Answer::Share(share, reason) => {
+                let rank = self.rank(shard, rule);
+                match rank < share {
+                    true => self.pass(shard),
+                    false => Err((reason, Some((rank - share) / (1.0 - share)))),
+                }
+            }
+            Answer::Pass => self.pass(shard),
+        }
+    }
+
+    fn pass(&self, shard: &Shard) -> Result<Option<Arc<Lease>>, (RefusalReason, Option<f64>)> {
+        let is_full = match self.has_waited(shard) {
+            true => !self.is_drawn || shard.shared.places.free() == 0,
+            false => shard.shared.is_at_limit(),
+        };
+        if is_full {
+            shard.shared.queue.note_wanted();
+            return Err((RefusalReason::Throttle, None));
+        }
+        match self.enter(shard) {
+            true => Ok(None),
+            false => Err((RefusalReason::Limit, None)),
+        }
+    }
+
+    fn has_waited(&self, shard: &Shard) -> bool {
+        self.waited_for == Some(shard.shared.index)
+    }
+
+    fn enter(&self, shard: &Shard) -> bool {
+        if shard.shared.addresses.is_empty() {
+            return false;
+        }
+        // With a queue, it waits first; eviction comes after that.
+        let waited = self.has_waited(shard);
+        let may_evict = || waited || !shard.shared.queue.is_on();
+        shard.enter(waited)
+            || (may_evict() && (self.make_room)(shard.shared.index) && shard.enter(waited))
+    }
+
+    pub(in crate::admit) fn claim(
+        &self,
+        shard: &Shard,
+        leases: &[Arc<Lease>],
+        reason: RefusalReason,
+    ) -> Result<Arc<Lease>, RefusalReason> {
+        let (now, idempotent) = (self.now, self.info.idempotent);
+        // No client is evicted for a request that gets no lease.
+        let mut free = leases.iter().filter(|lease| lease.is_for(now, idempotent));
+        if !free.any(|lease| now + LEFT_OVER >= lease.claim_until || !self.is_hasty(shard)) {
+            return Err(reason);
+        }
+        if !self.enter(shard) {
+            return Err(RefusalReason::Limit);
+        }
+        let claimed = leases.iter().find(|lease| lease.claim(now, idempotent));
+        if claimed.is_none() {
+            shard.leave();
+        }
+        claimed.cloned().ok_or(reason)
+    }
+
+    /// Whether its deadline is below the usual latency, so that it would prove nothing.
+    fn is_hasty(&self, shard: &Shard) -> bool {
+        let too_short = |left| shard.is_too_short(&self.info.kind, left);
+        self.time_left.and_then(too_short) == Some(true)
+    }
+
+    /// Its position in the service's demand.
+    pub(in crate::admit) fn position(&self, service: &Service) -> f64 {
+        let place = self.place(service.salt, &self.served.places);
+        self.routing.mix.position(self.info.priority, place)
+    }
+
+    /// Its position in the backend's demand.
+    pub(in crate::admit) fn rank(&self, shard: &Shard, rule: &AdmissionRule) -> f64 {
+        let place = self.place(shard.shared.salt, &shard.places);
+        rule.mix.position(self.info.priority, place)
+    }
+
+    /// Its place within its priority.
+    fn place(&self, salt: ShedKey, places: &ByPriority) -> f64 {
+        let (priority, next) = (self.info.priority, || places.next(self.info.priority));
+        let (key, hour) = (self.info.key, self.gate.hour());
+        let place = key.map_or_else(next, |key| key.place(salt, hour));
+        let heavy = self.served.callers.heavy();
+        heavy.map_or(place, |heavy| heavy.place((priority, key), place, next))
+    }
+
+    pub(in crate::admit) fn refused(
+        &self,
+        rule: &AdmissionRule,
+        reason: RefusalReason,
+        among: Option<f64>,
+    ) -> Refused {
+        Refused {
+            reason,
+            among,
+            retry_after: rule.retry_after(reason, self.now, self.gate.roll()),
+            version: rule.version,
+        }
+    }
+
+    pub(in crate::admit) fn permit(
+        &self,
+        shard: &Arc<Shard>,
+        rule: &AdmissionRule,
+        shuts: u32,
+        trial: Option<Arc<Lease>>,
+    ) -> Permit {
+        shard.start_wait(self.now);
+        shard.take_place(self.info.priority, self.now);
+        shard.shared.moved.sent(self.info.kind.url, self.now);
+        Permit(Box::new(Admitted {
+            waits: true,
+            place: Some(self.now).into(),
+            queued: Duration::ZERO,
+            shard: shard.clone(),
+            served: self.served.clone(),
+            started: self.started,
+            admitted: self.now,
+            waited: Default::default(),
+            untimed: false,
+            has_header: false,
+            latency: None,
+            connecting: Duration::ZERO,
+            delay: Duration::ZERO,
+            trial,
+            version: rule.version,
+            shuts,
+            fault: self.fault(shard),
+            moved_from: None,
+            failed_at: Default::default(),
+            finished: false,
+            tentative: false,
+            counted: false,
+            info: *self.info,
+        }))
+    }
+
+    /// What a drill does to it at this backend.
+    fn fault(&self, shard: &Shard) -> Option<Fault> {
+        let drill = self.routing.drill.as_ref()?;
+        let runs = drill.backend == shard.shared.index && self.now < drill.until;
+        let hit = runs && self.served.drilled.next() < drill.share;
+        if hit {
+            self.served.counts.count(Tally::Drilled);
+        }
+        hit.then_some(drill.fault)
+    }
+
+    /// A backend's refusal, and whether the request may wait.
+    pub(in crate::admit) fn denied(&self, backend: &Backend, refused: Refused) -> Denied {
+        match refused.may_wait(backend)
+            || (backend.is_shut() && self.awaited_instead(backend, refused.reason).is_some())
+        {
+            true => Denied::Full(refusal(backend, refused)),
+            false => Denied::Refused(refusal(backend, refused)),
+        }
+    }
+}
+
+impl Refused {
+    /// Whether the backend only lacks room, and has a queue for that.
+    fn may_wait(&self, backend: &Backend) -> bool {
+        match self.reason {
+            RefusalReason::Limit => backend.shared.queue.is_on(),
+            RefusalReason::Throttle => self.among.is_none(),
+            _ => false,
+        }
+    }
+}
+
+pub(in crate::admit) fn refusal(backend: &Backend, refused: Refused) -> Refusal {
+    Refusal {
+        reason: refused.reason,
+        retry_after: refused.retry_after,
+        version: refused.version,
+        backend: backend.name.clone(),
+    }
+}

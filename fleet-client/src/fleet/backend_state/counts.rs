@@ -1,0 +1,137 @@
+//! Reads what the cores have counted for a backend, and blames single URLs and callers.
+
+use std::{sync::atomic::Ordering::Relaxed, time::Duration};
+
+use breaker_core::{ByPriority, Timestamp};
+
+use super::BackendState;
+use crate::{
+    admit::{
+        backend::Backend,
+        counts::recorder::{Counters, Tally},
+        outliers::counts::Blame,
+    },
+    fleet::{queue::LocalQueue, report::seen},
+};
+
+/// Time over which this agent's own mix of priorities is measured, as for the fleet's.
+const MIX_LASTS: Duration = Duration::from_secs(10);
+
+impl BackendState {
+    /// Reads new counts of all cores. Returns whether there were any.
+    pub fn drain(&mut self, now: Timestamp) -> bool {
+        let news = self.count(now);
+        let waiting = self.waiting();
+        if let Some(queue) = &mut self.queue {
+            queue.follow(&self.backend, waiting, now);
+            if queue.state().is_full {
+                self.pending.heat(now);
+            }
+        }
+        let patience = self.queue().patience;
+        if let Some(limit) = &mut self.limit {
+            if limit.follow(&self.backend, self.limit_settings, patience, now) {
+                self.pending.note_news(now);
+            }
+            if limit.is_hot() {
+                self.pending.heat(now);
+            }
+        }
+        let shared = &self.backend.shared;
+        if shared.failing.load(Relaxed) {
+            self.blame(now);
+        } else if self.pending.is_hot(now) {
+            shared.failing.store(true, Relaxed);
+        }
+        news
+    }
+
+    fn count(&mut self, now: Timestamp) -> bool {
+        let read = total(&self.backend);
+        let delta = read.since(&self.read.get());
+        if delta.is_zero() {
+            return false;
+        }
+        self.read.set(read);
+        let shards = self.backend.shards.iter();
+        let wanted = shards.map(|shard| shard.recorder.take_retry_after()).max();
+        let wanted = wanted.unwrap_or_default();
+        let counts_still = now.since(self.retry_after_at) < self.local.configured.window;
+        if !wanted.is_zero() || !counts_still {
+            (self.retry_after, self.retry_after_at) = (wanted, now);
+        }
+        if delta.get(Tally::IdempotentDemand) > 0 {
+            self.idempotent_at = Some(now);
+        }
+        self.want(&delta, now);
+        let queue = self.queue.get_or_insert_with(|| LocalQueue::new(now));
+        queue.want(delta.wanted().total() as u64);
+        self.limit.get_or_insert_default().want(delta.wanted());
+        self.pending.add(now, &delta, wanted);
+        self.local.record(now, seen(&delta));
+        self.blame.endpoints.add(
+            &self.backend.shared.failed_endpoints,
+            seen(&delta).counts.failures,
+            now,
+        );
+        true
+    }
+
+    /// Updates outcomes by URL and caller while requests fail. URLs that fail at this backend
+    /// only are served elsewhere.
+    fn blame(&mut self, now: Timestamp) {
+        let shared = &self.backend.shared;
+        for shard in &self.backend.shards {
+            self.notes.clear();
+            shard.notes.swap(&mut self.notes);
+            self.blame.add(&self.notes, now, |by, hash| {
+                let shards = self.backend.shards.iter();
+                let parts = shards.map(|shard| shard.lately.part(by, hash));
+                parts.fold((0, 0), |(a, b), (x, y)| (a + x, b + y))
+            });
+        }
+        self.blame.expire(now, self.local.reach(now));
+        for url in self.blame.failing_alone(&self.local.configured) {
+            if shared
+                .moved
+                .add(url, now, self.local.configured.open_duration)
+            {
+                let url = format_args!("{url:016x}");
+                tracing::info!(backend = %shared.name, %url, "one URL fails alone: another region is asked first");
+            }
+        }
+        if shared.moved.sweep(now) == 0 && !self.pending.is_hot(now) {
+            shared.failing.store(false, Relaxed);
+            // At a quiet backend its entries are still evidence.
+            if self.local.reach(now) <= self.local.configured.window {
+                self.blame = Blame::default();
+            }
+            self.notes = Vec::new();
+            for shard in &self.backend.shards {
+                shard.notes.swap(&mut Vec::new());
+            }
+        }
+    }
+
+    fn want(&mut self, delta: &Counters, now: Timestamp) {
+        let fades = now.since(self.wanted_at).as_secs_f64() / MIX_LASTS.as_secs_f64();
+        let left = ByPriority(self.wanted.0.map(|rate| rate * (-fades).exp()));
+        self.wanted = left + delta.wanted();
+        self.wanted_at = now;
+    }
+
+    /// Requests that wait for a response's header.
+    pub(super) fn waiting(&self) -> u32 {
+        let waited = self.read.get().get(Tally::Waited);
+        let waits = self.read.get().get(Tally::Waits).wrapping_sub(waited);
+        u32::try_from(waits).unwrap_or_default()
+    }
+}
+
+pub(super) fn total(backend: &Backend) -> Counters {
+    let mut sum = Counters::default();
+    for shard in &backend.shards {
+        sum.add(&shard.recorder.read());
+    }
+    sum
+}

@@ -1,0 +1,69 @@
+//! The fleet's trial leases for a backend at this agent.
+
+use std::{sync::Arc, time::Duration};
+
+use breaker_core::{Circuit, Mode, PopId, Timestamp, breaker::TrialOutcome};
+use rampmeter_api::convert::decision::Decision;
+
+use super::BackendState;
+use crate::admit::{lease::Lease, rule::ruling};
+
+/// A service has idempotent requests if one arrived within this time.
+const IDEMPOTENT_LATELY: Duration = Duration::from_secs(2);
+
+impl BackendState {
+    /// Accepts a lease of the fleet, if the decision allows trials.
+    pub fn grant(
+        &mut self,
+        id: &str,
+        expires_in: Duration,
+        decision: &Decision,
+        pop: &PopId,
+        now: Timestamp,
+    ) -> bool {
+        let waiting = match ruling(decision, pop, now) {
+            Circuit::Open { .. } | Circuit::HalfOpen { .. } => {
+                decision.mode(self.local.configured.mode, now) == Mode::Enforce
+            }
+            Circuit::Closed { .. } => false,
+        };
+        let known = self.leases.iter().any(|lease| lease.id == id);
+        if waiting && !known {
+            let idempotent = self.idempotent(now);
+            let lease = Lease::new(id.to_owned(), now, expires_in, self.total, idempotent);
+            self.leases.push(Arc::new(lease));
+        }
+        waiting
+    }
+
+    pub(super) fn idempotent(&self, now: Timestamp) -> bool {
+        let at = self.idempotent_at;
+        at.is_some_and(|at| now.since(at) < IDEMPOTENT_LATELY)
+    }
+
+    /// Applies a newer decision. Leases end with their round of trials.
+    pub fn decided(&mut self, decision: &Decision, pop: &PopId, now: Timestamp) {
+        match ruling(decision, pop, now) {
+            Circuit::HalfOpen { .. } => {}
+            Circuit::Open { .. } | Circuit::Closed { .. } => {
+                self.give_back(|_| true);
+            }
+        }
+    }
+
+    pub(super) fn give_back(&self, which: impl Fn(&Lease) -> bool) {
+        for lease in self.leases.iter().filter(|lease| which(lease)) {
+            lease.give_back();
+        }
+    }
+
+    pub(super) fn ended_leases(&mut self, now: Timestamp) -> Vec<(Arc<Lease>, TrialOutcome)> {
+        self.give_back(|lease| now >= lease.claim_until);
+        let ended = self
+            .leases
+            .extract_if(.., |lease| lease.outcome().is_some());
+        ended
+            .filter_map(|lease| lease.outcome().map(|outcome| (lease, outcome)))
+            .collect()
+    }
+}

@@ -1,0 +1,204 @@
+//! Steps a backend's local breaker, and puts its admission rule in force.
+
+use std::sync::{Arc, atomic::Ordering::Relaxed};
+
+use breaker_core::{
+    Circuit, Mix, Mode, Timestamp,
+    breaker::{Happening, StateName, TrialOutcome},
+    explain,
+};
+use rampmeter_api::convert::decision::Decision;
+
+use super::{BackendState, Change, Context};
+use crate::{
+    admit::{
+        counts::diversion::DiversionReason,
+        lease::Lease,
+        refusal::RefusalReason,
+        rule::{AdmissionRule, Inputs, Rule, ruling},
+    },
+    clock::unix_ms,
+    fleet::{apply::Held, local::Moment},
+};
+
+/// Changes of state kept for `/state`.
+const MAX_CHANGES: usize = 16;
+
+impl BackendState {
+    /// Steps the local breaker and computes the rule. Returns the fleet's leases that ended.
+    pub fn refresh(&mut self, context: &Context<'_>) -> Vec<(Arc<Lease>, TrialOutcome)> {
+        let now = context.now;
+        let fresh = context
+            .held
+            .is_some_and(|held| held.is_fresh(now, context.valid_for));
+        let over = context.held.and_then(|held| held.decision.over.as_ref());
+        self.overridden = over.is_some_and(|over| now < over.expires);
+        self.move_local(context, fresh);
+        let (avoid, policy) = (&self.backend.shared.avoid, &self.local.configured);
+        self.is_avoided = avoid.holds(DiversionReason::Slow, now);
+        let is_enforced = self.mode(context) == Mode::Enforce;
+        avoid.set_resets_count(is_enforced && !policy.has_fixed_failure_rate());
+        let ended = self.ended_leases(now);
+        let rule = AdmissionRule::of(&Inputs {
+            decision: context.held.map(|held| &held.decision),
+            fresh,
+            pop: &context.identity.pop,
+            policy: &self.local.configured,
+            local: self.local.circuit(),
+            leases: &self.leases,
+            local_lease: self.local.lease(),
+            mix: Mix::of(self.wanted),
+            now,
+        });
+        let mut rule = self.throttle(rule, context);
+        // For a true Retry-After: by default a backend that is alone has no ramp.
+        if let Rule::Refuse {
+            ramp,
+            reason: RefusalReason::Local,
+            ..
+        } = &mut rule.rule
+            && context.alone
+        {
+            *ramp = self.local.configured.alone().ramp_duration;
+        }
+        let before = self.state;
+        self.take(rule, now);
+        if self.state != before {
+            self.pending.put_off(now);
+        }
+        ended
+    }
+
+    /// The mode in force.
+    pub(super) fn mode(&self, context: &Context<'_>) -> Mode {
+        let configured = self.local.configured.mode;
+        let mode = |held: &Held<Decision>| held.decision.mode(configured, context.now);
+        context.held.map_or(configured, mode)
+    }
+
+    /// Whether the mode in force lets breakers and throttles decide.
+    fn decides(&self, context: &Context<'_>) -> bool {
+        matches!(self.mode(context), Mode::Enforce | Mode::Shadow)
+    }
+
+    /// Shows what the agent's own limit serves as a throttle.
+    fn throttle(&mut self, rule: AdmissionRule, context: &Context<'_>) -> AdmissionRule {
+        self.limit_settings.is_on =
+            self.local.configured.overload_throttle && self.mode(context) == Mode::Enforce;
+        self.limit_settings.latency_target = self.tuning.latency_target;
+        match self.limit.as_ref().and_then(|limit| limit.share()) {
+            Some(share) => rule.throttled(share, Mix::of(self.wanted)),
+            None => rule,
+        }
+    }
+
+    fn move_local(&mut self, context: &Context<'_>, fresh: bool) {
+        let now = context.now;
+        let decision = context.held.map(|held| &held.decision);
+        let ruling = decision.map(|decision| ruling(decision, &context.identity.pop, now));
+        let fleet_holds = matches!(
+            ruling,
+            Some(Circuit::Open { .. } | Circuit::HalfOpen { .. })
+        );
+        if !self.decides(context) || (fleet_holds && fresh) {
+            self.taken_over = false;
+            self.local.reset(now);
+            return;
+        }
+        match ruling {
+            Some(circuit) if fleet_holds && !self.taken_over => {
+                tracing::warn!(backend = %self.backend.name, "the fleet's decision is stale: the local breaker takes over");
+                self.local.take_over(circuit, now);
+                self.taken_over = true;
+            }
+            _ if self.taken_over && !fleet_holds => {
+                self.taken_over = false;
+                // A ramp that it has begun goes on.
+                if self.local.state() != StateName::Closed {
+                    self.local.reset(now);
+                }
+            }
+            _ => {}
+        }
+        let moment = Moment {
+            identity: context.identity,
+            retry_after: (!self.retry_after.is_zero()).then_some(self.retry_after),
+            total: self.total,
+            idempotent: self.idempotent(now),
+            metered: fresh,
+            alone: context.alone,
+            accused: self
+                .blame
+                .accused()
+                .iter()
+                .map(|a| a.evidence())
+                .chain(self.blame.endpoints.evidence())
+                .collect(),
+            now,
+        };
+        for happening in self.local.evaluate_with(&moment, self.tuning, self.queue()) {
+            self.log(&happening);
+        }
+        // A metered backend is slow because of its load, which the fleet's throttle handles.
+        let metered = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
+        // Only the fleet knows whether a surge fits into another region.
+        let is_crowd = self.queue().answers_surge();
+        let avoid = &self.backend.shared.avoid;
+        // An avoided region would get no trials.
+        let is_shut = self.local.state() != StateName::Closed;
+        if context.alone || is_crowd || is_shut {
+            avoid.end_slow(now);
+        } else if !metered
+            && self.local.is_slow(now)
+            && avoid.slow(now, self.local.configured.open_duration)
+        {
+            tracing::info!(backend = %self.backend.name, "it is much slower than usual here: another region is asked first");
+        }
+    }
+
+    fn log(&mut self, happening: &Happening) {
+        let backend = &self.backend.name;
+        if let Happening::Transition {
+            from, to, evidence, ..
+        } = happening
+        {
+            let why = evidence.as_ref().map(explain::evidence).unwrap_or_default();
+            tracing::info!(%backend, ?from, ?to, why, "local breaker");
+            self.pending.hurry();
+        } else {
+            tracing::debug!(%backend, ?happening, "local breaker");
+        }
+    }
+
+    pub(super) fn take(&mut self, rule: AdmissionRule, now: Timestamp) {
+        let shared = &self.backend.shared;
+        if **shared.stance.load() == rule {
+            return;
+        }
+        let state = rule.state(self.local.state());
+        let by_fleet = rule.by_fleet();
+        if rule.is_shut() && !shared.stance.load().is_shut() {
+            shared.shuts.fetch_add(1, Relaxed);
+            shared.queue.breaker_opened(now);
+        }
+        let concerns_queue = rule.is_shut() || shared.stance.load().is_shut();
+        shared.stance.store(Arc::new(rule));
+        if concerns_queue {
+            shared.queue.wake_all();
+        }
+        if state == self.state {
+            return;
+        }
+        let change = Change {
+            unix_ms: unix_ms(),
+            from: std::mem::replace(&mut self.state, state),
+            to: state,
+            by_fleet,
+        };
+        tracing::info!(backend = %self.backend.name, from = ?change.from, to = ?state, by_fleet, "state");
+        if self.changes.len() == MAX_CHANGES {
+            self.changes.pop_front();
+        }
+        self.changes.push_back(change);
+    }
+}

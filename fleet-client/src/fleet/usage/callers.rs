@@ -1,0 +1,53 @@
+//! Reports a service's busiest callers.
+
+use std::collections::BTreeMap;
+
+use breaker_core::{Priority, Timestamp};
+use rampmeter_api::v1;
+
+use crate::admit::service::Service;
+
+/// Callers that a report names, those with most requests.
+const CALLERS_NAMED: usize = 16;
+
+/// A service's busiest callers since the last call. They are counted while its demand is cut anywhere.
+pub(super) fn callers(service: &Service, now: Timestamp) -> Option<v1::CallersReport> {
+    let is_split = service
+        .way
+        .load()
+        .plan()
+        .is_some_and(|(bands, _)| bands.whole().is_none());
+    let is_cut = is_split
+        || service.regions.iter().any(|region| {
+            let admission = region.shared.stance.load().admission(now);
+            admission > 0.0 && admission < 1.0
+        });
+    let (mut all, mut keys) = ([0_u32; Priority::ALL.len()], BTreeMap::<_, u64>::new());
+    for shard in &*service.shards {
+        shard.callers.set_counting(is_cut);
+        if !is_cut {
+            continue;
+        }
+        let counts = shard.callers.take();
+        for (all, count) in all.iter_mut().zip(counts.all) {
+            *all = all.saturating_add(count);
+        }
+        for (key, count) in counts.keys {
+            *keys.entry(key).or_default() += u64::from(count);
+        }
+    }
+    if all.iter().all(|count| *count == 0) {
+        return None;
+    }
+    let mut keys = Vec::from_iter(keys);
+    keys.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
+    let mut report = v1::CallersReport::default();
+    (report.service, report.requests) = (service.name.to_string(), all.to_vec());
+    for ((priority, key_hash), count) in keys.into_iter().take(CALLERS_NAMED) {
+        let mut caller = v1::Caller::default();
+        (caller.priority, caller.key_hash) = (priority as u32, key_hash);
+        caller.share = count as f64 / f64::from(all[priority as usize]);
+        report.callers.push(caller);
+    }
+    Some(report)
+}
