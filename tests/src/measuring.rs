@@ -2,8 +2,7 @@
 
 use tokio::sync::{Mutex, MutexGuard};
 
-/// Held by a test that measures milliseconds: it shares the machine with no
-/// other such test.
+/// Held by a test that needs much of a core, as twenty agents do: no two of those run at a time.
 pub async fn alone() -> MutexGuard<'static, ()> {
     static MACHINE: Mutex<()> = Mutex::const_new(());
     MACHINE.lock().await

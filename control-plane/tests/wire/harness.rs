@@ -27,6 +27,7 @@ use tonic::{
     Status, Streaming,
     transport::{Channel, Endpoint},
 };
+use tonic_types::StatusExt;
 
 pub(crate) use switched::Switched;
 
@@ -179,9 +180,19 @@ impl Replica {
         response.expect("an answer").into_inner()
     }
 
-    /// An agent that is let in.
+    /// An agent that is let in. A busy replica tells it to come back.
     pub(crate) async fn agent(&self, name: &str, pop: &str) -> Agent {
-        self.try_agent(hello(name, pop)).await.expect("let in")
+        loop {
+            match self.try_agent(hello(name, pop)).await {
+                Err(status) if status.message().contains("connect at once") => {
+                    let asked = status
+                        .get_details_retry_info()
+                        .and_then(|info| info.retry_delay);
+                    tokio::time::sleep(asked.expect("when to come back")).await;
+                }
+                answer => return answer.expect("let in"),
+            }
+        }
     }
 
     /// An agent whose transport takes little that it has not read.

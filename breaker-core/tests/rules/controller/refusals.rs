@@ -1,0 +1,37 @@
+//! A backend's 503s are metered only if less load lessens them.
+
+use super::loaded::Loaded;
+
+#[test]
+fn a_backend_that_sheds_because_of_load_is_metered_and_let_go_within_two_seconds() {
+    let mut backend = Loaded::new();
+    (backend.queue, backend.rate) = (5, 300.0);
+    backend.run(3);
+    let got = backend.run(20);
+    assert!(got.served >= 1950 && got.shed <= 300, "{got:?}");
+    backend.workers = 40;
+    backend.run(2);
+    assert_eq!(backend.breaker.throttle, None);
+}
+
+#[test]
+fn refusals_that_do_not_fall_with_load_cost_others_a_moment_at_most() {
+    for every in [2, 3, 4, 10] {
+        let mut backend = Loaded::new();
+        backend.sheds_every = every;
+        let got = backend.run(25);
+        // Two tests, of 35 each.
+        assert!(got.refused <= 70, "every {every}: {got:?}");
+        assert_eq!(backend.breaker.throttle, None);
+    }
+}
+
+#[test]
+fn a_crowd_is_metered_also_after_refusals_that_load_did_not_cause() {
+    let mut backend = Loaded::new();
+    (backend.queue, backend.sheds_every) = (5, 3);
+    backend.run(10);
+    (backend.sheds_every, backend.rate) = (u64::MAX, 300.0);
+    backend.run(4);
+    assert!(backend.breaker.throttle.is_some());
+}

@@ -1,0 +1,29 @@
+//! The decisions, through the public API and in seeded fleets.
+
+mod alone;
+mod capacity;
+mod controller;
+mod describe;
+mod detection;
+mod metering;
+mod model;
+mod partial;
+mod parts;
+mod plan;
+mod priorities;
+mod probing;
+mod promises;
+mod queue;
+mod quiet;
+mod quotas;
+mod released_queue;
+mod sim;
+mod splits;
+mod steady;
+mod steer;
+mod steering;
+mod steps;
+mod throttle;
+mod traces;
+mod weights;
+mod witnesses;

@@ -1,0 +1,18 @@
+//! Fleet files and host files, through the public API.
+
+mod accepted;
+mod changes;
+mod cors;
+mod edge;
+mod host;
+mod keys;
+mod mangled;
+mod naming;
+mod options;
+mod pages;
+mod refused;
+mod safety;
+mod schema;
+mod slips;
+mod spelling;
+mod teams;

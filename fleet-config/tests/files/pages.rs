@@ -1,0 +1,60 @@
+//! YAML examples in docs/ are accepted as printed.
+
+use fleet_config::{FleetConfig, HostConfig};
+
+/// Examples on a page: its YAML blocks, and lines that begin with a section's name.
+fn examples(page: &str) -> Vec<String> {
+    let blocks = page.split("```yaml\n").skip(1);
+    let blocks = blocks.map(|rest| rest.split("```").next().unwrap_or_default().to_owned());
+    let lines = page.lines().filter_map(|line| line.strip_prefix("    "));
+    let lines = lines.filter(|line| line.starts_with("health_check:"));
+    blocks.chain(lines.map(str::to_owned)).collect()
+}
+
+/// The settings of a service in a fleet file that has all the rest.
+fn service(settings: &str) -> String {
+    let mut file = "pops: {fra1: {region_order: [us-east]}}\nservices:\n  payments:\n".to_owned();
+    for (key, value) in [
+        ("routes:", "[{path_prefix: /}]"),
+        (
+            "backends:",
+            "{us-east: {endpoints: [\"http://127.0.0.1:9001\"]}}",
+        ),
+    ] {
+        if !settings.lines().any(|line| line.starts_with(key)) {
+            file += &format!("    {key} {value}\n");
+        }
+    }
+    settings
+        .lines()
+        .fold(file, |file, line| file + "    " + line + "\n")
+}
+
+#[test]
+fn every_example_in_the_docs_is_accepted() {
+    let mut seen = 0;
+    for page in [
+        include_str!("../../../docs/gateway.md"),
+        include_str!("../../../docs/routes.md"),
+        include_str!("../../../docs/access.md"),
+        include_str!("../../../docs/splits.md"),
+        include_str!("../../../docs/discovery.md"),
+        include_str!("../../../docs/traffic.md"),
+        include_str!("../../../docs/fleet-file.md"),
+    ] {
+        for example in examples(page) {
+            let parsed = match example.split(':').next() {
+                Some("listeners") => HostConfig::parse(&example, "host.yaml").map(drop),
+                Some("pops") => FleetConfig::parse(&example, "fleet.yaml").map(drop),
+                _ => FleetConfig::parse(&service(&example), "fleet.yaml").map(drop),
+            };
+            assert!(
+                parsed.is_ok(),
+                "{example}\n{}",
+                parsed.expect_err("it failed")
+            );
+            seen += 1;
+        }
+    }
+    assert!(seen >= 4, "only {seen} examples found");
+}

@@ -1,0 +1,36 @@
+//! All end-to-end tests. They are one program, so that those that wait run side by side.
+
+mod alone;
+mod bad_input;
+mod bad_start;
+mod bulkhead;
+mod drills;
+mod edge;
+mod failover;
+mod flapping;
+mod fleet_sim;
+mod headroom;
+mod identity;
+mod kinds;
+mod metrics;
+mod on_call;
+mod operator;
+mod outage;
+mod outside;
+mod probing;
+mod programs;
+mod quota;
+mod readme;
+mod recovery;
+mod regions;
+mod released;
+mod reload;
+mod replicas;
+mod restart;
+mod runbook;
+mod shares;
+mod shedding;
+mod steady;
+mod traffic;
+mod trials;
+mod vantage;

@@ -1,0 +1,14 @@
+//! The programs beside what companies run: proxies, identity providers, certificate issuers, rented
+//! Redis, DNS and Kubernetes.
+
+mod certificates;
+pub(crate) mod discovery;
+mod durability;
+mod files;
+mod issuer;
+mod kubernetes;
+mod logins;
+mod names;
+mod proxies;
+pub(crate) mod site;
+mod stores;

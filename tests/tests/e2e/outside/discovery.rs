@@ -1,0 +1,305 @@
+//! Endpoints from dnsmasq, and from an API server that the test speaks for. kubernetes.rs has a real one.
+
+use std::collections::BTreeSet;
+
+use e2e::{Process, get, settled};
+use rampmeter_demo::backend::ScriptedBackend;
+use serde_json::{Value, json};
+use test_support::{free_port, soon, within};
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    net::{TcpListener, TcpStream},
+};
+
+use super::site::{Server, Site};
+
+/// An agent by itself, whose backend has these keys.
+async fn agent(site: &Site, backend: &str, host: &str) -> Server {
+    let service = format!("{{routes: [{{path_prefix: /}}], backends: {{r: {{{backend}}}}}}}");
+    site.write(
+        "fleet.yaml",
+        format!("{{pops: {{p: {{region_order: [r]}}}}, services: {{s: {service}}}}}"),
+    );
+    site.write("host.yaml", host);
+    site.agent("--pop p --config fleet.yaml --host-config host.yaml")
+        .await
+}
+
+/// Waits until exactly these backends get requests, and none fails.
+pub(crate) async fn until_served_by(agent: &Server, all: &[&ScriptedBackend], expected: &[&str]) {
+    soon(&format!("{expected:?} serve"), async || {
+        let before = Vec::from_iter(all.iter().map(|backend| backend.receipts().count()));
+        for _ in 0..40 {
+            settled(
+                get(([127, 0, 0, 1], agent.port).into(), "/")
+                    .await
+                    .ok()?
+                    .status
+                    == 200,
+            )?;
+        }
+        let used = all
+            .iter()
+            .zip(before)
+            .filter(|(backend, before)| backend.receipts().count() > *before);
+        let used = BTreeSet::from_iter(used.map(|(backend, _)| backend.name()));
+        settled(used.iter().eq(expected))
+    })
+    .await;
+}
+
+/// Waits until `/state` has a problem with these words, or none for "".
+pub(crate) async fn until_problem(agent: &Server, words: &str) {
+    soon(words, async || {
+        let state = get(([127, 0, 0, 1], agent.http).into(), "/state")
+            .await
+            .ok()?
+            .json()
+            .ok()?;
+        let problem = state["problems"][0].as_str();
+        settled(problem.map_or(words.is_empty(), |problem| {
+            !words.is_empty() && problem.contains(words)
+        }))
+    })
+    .await;
+}
+
+async fn backends() -> [ScriptedBackend; 3] {
+    let start = async |name| ScriptedBackend::local(name).await.expect("a port");
+    [start("a").await, start("b").await, start("file").await]
+}
+
+/// On 127.0.0.2, as `free_port` holds the UDP port of 127.0.0.1.
+pub(crate) async fn dnsmasq(site: &Site, port: u16, records: &str) -> Process {
+    let alone = "-d --conf-file=/dev/null --no-resolv --no-hosts --bind-interfaces --listen-address=127.0.0.2";
+    let process = site.spawn(&format!(
+        "dnsmasq {alone} --port={port} --local=/test/ --local-ttl=1 {records}"
+    ));
+    soon("dnsmasq listens", async || {
+        TcpStream::connect(("127.0.0.2", port)).await.ok()
+    })
+    .await;
+    process
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn srv_records_of_the_lowest_priority_are_used_and_kept_while_dns_is_away() {
+    let (site, port, backends) = (Site::new(), free_port(), backends().await);
+    let all @ [a, b, file] = backends.each_ref();
+    let records = |priorities: [u8; 2]| {
+        let record = |(pod, priority): (&ScriptedBackend, u8)| {
+            format!(
+                " --srv-host=_http._tcp.s.test,pod.test,{},{priority}",
+                pod.address().port()
+            )
+        };
+        // dnsmasq refuses the first target's name.
+        "--srv-host=_http._tcp.s.test,pod.invalid-zone,1,0 --host-record=pod.test,127.0.0.1"
+            .to_owned()
+            + &String::from_iter([a, b].into_iter().zip(priorities).map(record))
+    };
+    let dns = dnsmasq(&site, port, "").await;
+    let backend = format!(
+        "endpoints: ['http://{}'], srv: _http._tcp.s.test",
+        file.address()
+    );
+    let agent = agent(
+        &site,
+        &backend,
+        &format!("dns: {{servers: ['127.0.0.2:{port}']}}"),
+    )
+    .await;
+    until_problem(&agent, "uses the fleet file's endpoints").await;
+    until_served_by(&agent, &all, &["file"]).await;
+    drop(dns);
+    for (priorities, expected) in [([0, 0], &["a", "b"][..]), ([1, 0], &["b"])] {
+        let dns = dnsmasq(&site, port, &records(priorities)).await;
+        until_served_by(&agent, &all, expected).await;
+        drop(dns);
+        until_problem(&agent, "uses its last list").await;
+        until_served_by(&agent, &all, expected).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_name_is_resolved_again_when_its_ttl_ends() {
+    let (site, port) = (Site::new(), free_port());
+    let first = ScriptedBackend::local("1").await.unwrap();
+    let pods = first.address().port();
+    let second = ScriptedBackend::start(([127, 0, 0, 2], pods).into(), "2")
+        .await
+        .unwrap();
+    let mut dns = dnsmasq(&site, port, "--host-record=pod.test,127.0.0.1").await;
+    let backend = format!("endpoints: ['http://pod.test:{pods}']");
+    let agent = agent(
+        &site,
+        &backend,
+        &format!("dns: {{servers: ['127.0.0.2:{port}']}}"),
+    )
+    .await;
+    until_served_by(&agent, &[&first, &second], &["1"]).await;
+    // Without TTLs, two changes take more than 10 s.
+    let start = std::time::Instant::now();
+    for last in ["2", "1"] {
+        dns.kill();
+        dns = dnsmasq(
+            &site,
+            port,
+            &format!("--host-record=pod.test,127.0.0.{last}"),
+        )
+        .await;
+        until_served_by(&agent, &[&first, &second], &[last]).await;
+    }
+    assert!(start.elapsed().as_secs() < 10, "{:?}", start.elapsed());
+}
+
+/// One call of the agent.
+struct Call {
+    stream: TcpStream,
+    head: String,
+}
+
+impl Call {
+    async fn next(server: &TcpListener) -> Self {
+        let (stream, _) = within("the agent calls", server.accept())
+            .await
+            .expect("a connection");
+        let (mut stream, mut head) = (BufReader::new(stream), String::new());
+        while !head.ends_with("\r\n\r\n") {
+            assert!(stream.read_line(&mut head).await.expect("a header") > 0);
+        }
+        Self {
+            stream: stream.into_inner(),
+            head,
+        }
+    }
+
+    async fn answer(mut self, status: u16) -> Self {
+        let head = format!("HTTP/1.1 {status} \r\nconnection: close\r\n\r\n");
+        self.stream
+            .write_all(head.as_bytes())
+            .await
+            .expect("it is open");
+        self
+    }
+
+    async fn send(&mut self, line: Value) {
+        self.stream
+            .write_all(format!("{line}\n").as_bytes())
+            .await
+            .expect("it is open");
+    }
+
+    /// Answers a list, and returns the watch that follows.
+    async fn list(self, server: &TcpListener, version: &str, slices: &[Value]) -> Self {
+        assert!(!self.head.contains("watch="), "{}", self.head);
+        self.answer(200)
+            .await
+            .send(json!({"metadata": {"resourceVersion": version}, "items": slices}))
+            .await;
+        let watch = Self::next(server).await;
+        assert!(
+            watch.head.contains(&format!("resourceVersion={version} ")),
+            "{}",
+            watch.head
+        );
+        watch
+    }
+}
+
+/// A slice of the Service `s` with one pod, or without any.
+pub(crate) fn slice(name: &str, pod: Option<(&ScriptedBackend, Value)>) -> Value {
+    let metadata = json!({"name": name, "labels": {"kubernetes.io/service-name": "s"}});
+    let mut slice =
+        json!({"metadata": metadata, "addressType": "IPv4", "endpoints": null, "ports": null});
+    if let Some((pod, conditions)) = pod {
+        slice["endpoints"] = json!([{"addresses": [pod.address().ip()], "conditions": conditions}]);
+        slice["ports"] =
+            json!([{"name": "metrics", "port": 1}, {"name": "http", "port": pod.address().port()}]);
+    }
+    slice
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_agent_serves_through_whatever_its_api_server_does() {
+    let (site, backends) = (Site::new(), backends().await);
+    let all @ [a, b, file] = backends.each_ref();
+    let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    site.write("token", "first");
+    let backend = format!(
+        "endpoints: ['http://{}'], kubernetes: {{service: t/s, port: http}}",
+        file.address()
+    );
+    let (url, token) = (server.local_addr().unwrap(), site.path("token"));
+    let host = format!(
+        "kubernetes: {{region: r, api_server: 'http://{url}', token_file: {}}}",
+        token.display()
+    );
+    let agent = agent(&site, &backend, &host).await;
+    let served_by = async |expected: &[&str]| until_served_by(&agent, &all, expected).await;
+    let event = |kind: &str, slice: Value| json!({"type": kind, "object": slice});
+
+    let first = Call::next(&server).await;
+    assert!(
+        first.head.contains("/namespaces/t/endpointslices?") && first.head.contains("Bearer first")
+    );
+    site.write("token", "second");
+    first.answer(403).await;
+    until_problem(&agent, "needs list and watch on endpointslices").await;
+    served_by(&["file"]).await;
+
+    let mut watch = Call::next(&server)
+        .await
+        .list(&server, "1", &[])
+        .await
+        .answer(200)
+        .await;
+    assert!(watch.head.contains("Bearer second"));
+    until_problem(&agent, "check its name and namespace").await;
+    served_by(&["file"]).await;
+
+    let ending = json!({"ready": false, "serving": true, "terminating": true});
+    watch
+        .send(event("ADDED", slice("a", Some((a, ending)))))
+        .await;
+    served_by(&["a"]).await;
+    watch
+        .send(event("ADDED", slice("b", Some((b, json!({}))))))
+        .await;
+    served_by(&["b"]).await;
+    until_problem(&agent, "").await;
+
+    watch
+        .send(event("ERROR", json!({"kind": "Status", "code": 410})))
+        .await;
+    let mut watch = Call::next(&server)
+        .await
+        .list(&server, "7", &[slice("a", None)])
+        .await
+        .answer(200)
+        .await;
+    let refused = get(([127, 0, 0, 1], agent.port).into(), "/").await.unwrap();
+    assert!(
+        refused.status == 503 && refused.header("x-rampmeter").contains("no_endpoints"),
+        "{refused:?}"
+    );
+    watch
+        .send(event(
+            "MODIFIED",
+            slice("a", Some((a, json!({"ready": true})))),
+        ))
+        .await;
+    served_by(&["a"]).await;
+
+    drop(watch);
+    Call::next(&server).await.answer(403).await;
+    let forbidden = "uses its last list; Service t/s: the API server answers 403";
+    until_problem(&agent, forbidden).await;
+    served_by(&["a"]).await;
+    let _hung = Call::next(&server).await;
+    until_problem(&agent, "uses its last list").await;
+    served_by(&["a"]).await;
+    let [a, b, file] = backends;
+    drop(a);
+    until_served_by(&agent, &[&b, &file], &["file"]).await;
+}
