@@ -120,9 +120,10 @@ pub(crate) fn replaced<'a>(
     };
     let mut arrivals = BTreeMap::<&PopId, Vec<Timestamp>>::new();
     for agent in agents {
+        // Its record may be younger than its last word, and it must not replace itself.
         let came = hosts
             .get(agent.agent.as_str())
-            .map(|host| time(host.create_time));
+            .map(|host| time(host.create_time).min(agent.heard));
         let came = came.filter(|came| *came > first_loss);
         arrivals.entry(&agent.pop).or_default().extend(came);
     }
@@ -153,6 +154,7 @@ mod tests {
             ("crashed", "fra1", 21, Some(30)),
             ("new", "fra1", 31, None),
             ("lost-3", "iad1", 1, Some(10)),
+            ("lost-at-once", "sin1", 41, Some(40)),
             ("earlier", "iad1", 9, None),
         ];
         let agents = agents.map(|(name, pop, came, lost): (_, _, _, Option<u64>)| {
