@@ -152,14 +152,11 @@ pub(crate) fn shared_endpoints(backends: &Backends<'_>) {
 pub(crate) fn srv_targets(services: &Services<'_>) {
     for read in services.values() {
         for (at, backend) in read.backends.values() {
-            let Some(backend) = backend.as_ref().filter(|backend| backend.srv.is_some()) else {
-                continue;
-            };
-            if read.settings.health_check.is_some() {
+            let has_srv = backend
+                .as_ref()
+                .is_some_and(|backend| backend.srv.is_some());
+            if has_srv && read.settings.health_check.is_some() {
                 at.warn("health_check covers only its endpoints, not the targets of srv: let the registry check those");
-            }
-            if backend.srv_scheme == Scheme::Https && read.settings.tls.server_name.is_none() {
-                at.warn("certificates of the targets of srv must have their IP addresses: set tls.server_name to check a name");
             }
         }
     }

@@ -94,6 +94,16 @@ impl Extension for Proxy {
     fn configure(&self, next: &Snapshot, before: Option<&Snapshot>) {
         let before = before.map(External::of).cloned().unwrap_or_default();
         next.attachment.get_or_init(|| before.next(next.fleet()));
+        for backend in next.backends() {
+            let srv = next
+                .fleet()
+                .backend(&backend.name)
+                .and_then(|settings| settings.srv.as_deref());
+            let tls = &Dialing::of(&backend.shared).tls;
+            if let Some(changed) = tls.load().as_ref().and_then(|tls| tls.for_srv(srv)) {
+                tls.store(Some(Arc::new(changed)));
+            }
+        }
     }
 
     fn problems(&self, table: &Snapshot) -> Vec<String> {

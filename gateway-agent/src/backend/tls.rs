@@ -2,6 +2,8 @@
 //! configuration and when they change, never by requests; if a file cannot be read or has expired, the
 //! previous one stays in force.
 
+mod srv_name;
+
 use std::{
     fs,
     path::{Path, PathBuf},
@@ -14,12 +16,14 @@ use fleet_config::{Endpoint, KeyPair, UpstreamTls};
 use identity::expiry::{Expiry, check_replacement};
 use rustls::{
     ClientConfig, RootCertStore,
+    client::WebPkiServerVerifier,
     crypto::ring,
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject},
 };
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
+use self::srv_name::{AddressOrName, service_name};
 use crate::serve::tls::KEYS_THAT_WORK;
 
 /// How often the system's authorities are read.
@@ -31,6 +35,8 @@ const NO_AUTHORITY: &str = "this host trusts no authority: set tls.ca_file";
 #[derive(Debug)]
 pub(crate) struct Tls {
     pub(crate) settings: UpstreamTls,
+    /// A certificate for this name is as good as one for an endpoint's address.
+    srv_name: Option<ServerName<'static>>,
     /// The settings, or why they cannot be used.
     loaded: Result<Loaded, String>,
     /// When each file was last changed.
@@ -65,6 +71,7 @@ impl Tls {
     /// Reads the files.
     pub(crate) fn load(settings: &UpstreamTls) -> Self {
         Self {
+            srv_name: None,
             stamps: stamps(settings),
             loaded: load(settings),
             expiries: expiries(settings),
@@ -97,6 +104,34 @@ impl Tls {
         next
     }
 
+    /// The same for a backend with these SRV records; `None`: unchanged.
+    pub(crate) fn for_srv(&self, srv: Option<&str>) -> Option<Self> {
+        let name = srv
+            .filter(|_| self.settings.server_name.is_none())
+            .and_then(service_name);
+        (name != self.srv_name)
+            .then(|| Self::load_after(Some(self), &self.settings).with_srv_name(name))
+    }
+
+    fn with_srv_name(mut self, name: Option<ServerName<'static>>) -> Self {
+        if let (Some(name), Ok(loaded)) = (name.clone(), &mut self.loaded)
+            && let Ok(verifier) = WebPkiServerVerifier::builder_with_provider(
+                loaded.roots.clone(),
+                loaded.http1.crypto_provider().clone(),
+            )
+            .build()
+        {
+            let either = Arc::new(AddressOrName { verifier, name });
+            for config in [&mut loaded.http1, &mut loaded.http2] {
+                Arc::make_mut(config)
+                    .dangerous()
+                    .set_certificate_verifier(either.clone());
+            }
+        }
+        self.srv_name = name;
+        self
+    }
+
     fn client_expiry(&self) -> Option<&Expiry> {
         self.settings.client.as_ref().and(self.expiries.last())
     }
@@ -106,7 +141,7 @@ impl Tls {
         if stamps(&self.settings) == self.stamps && !self.system_has_changed() {
             return None;
         }
-        let next = Self::load(&self.settings);
+        let next = Self::load(&self.settings).with_srv_name(self.srv_name.clone());
         let usable = next
             .loaded
             .as_ref()

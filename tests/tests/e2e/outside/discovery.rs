@@ -122,6 +122,59 @@ async fn srv_records_of_the_lowest_priority_are_used_and_kept_while_dns_is_away(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_srv_target_proves_its_address_or_the_name_of_the_service_and_not_its_own() {
+    for (certified, is_trusted, is_served) in [
+        ("127.0.0.1", true, true),
+        ("s.test", true, true),
+        ("pod.test", true, false),
+        ("s.test", false, false),
+    ] {
+        let (site, dns, pod) = (Site::new(), free_port(), free_port());
+        let [own, other] =
+            [(); 2].map(|()| rcgen::generate_simple_self_signed([certified.to_owned()]).unwrap());
+        site.write("pod.pem", own.cert.pem() + &own.signing_key.serialize_pem());
+        site.write("ca.pem", if is_trusted { own } else { other }.cert.pem());
+        let files = "ssl_certificate pod.pem; ssl_certificate_key pod.pem;";
+        let _pod = site
+            .nginx(
+                pod,
+                &format!("server {{ listen 127.0.0.1:{pod} ssl; {files} return 200; }}"),
+            )
+            .await;
+        let _dns = dnsmasq(
+            &site,
+            dns,
+            &format!(
+                "--host-record=pod.test,127.0.0.1 --srv-host=_https._tcp.s.test,pod.test,{pod}"
+            ),
+        )
+        .await;
+        let backend = json!({"endpoints": [format!("https://127.0.0.1:{}", free_port())], "srv": "_https._tcp.s.test"});
+        let service = json!({"routes": [{"path_prefix": "/"}], "tls": {"ca_file": site.path("ca.pem")}, "backends": {"r": backend}});
+        site.write(
+            "fleet.yaml",
+            json!({"pops": {"p": {"region_order": ["r"]}}, "services": {"s": service}}),
+        );
+        site.write(
+            "host.yaml",
+            format!("dns: {{servers: ['127.0.0.2:{dns}']}}"),
+        );
+        let agent = site
+            .agent("--pop p --config fleet.yaml --host-config host.yaml")
+            .await;
+        soon("it knows the target", async || {
+            let state = get(([127, 0, 0, 1], agent.http).into(), "/state")
+                .await
+                .ok()?;
+            settled(state.body.contains(&format!("127.0.0.1:{pod}")))
+        })
+        .await;
+        let reply = get(([127, 0, 0, 1], agent.port).into(), "/").await.unwrap();
+        assert_eq!(reply.status == 200, is_served, "{certified}: {reply:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_name_is_resolved_again_when_its_ttl_ends() {
     let (site, port) = (Site::new(), free_port());
     let first = ScriptedBackend::local("1").await.unwrap();

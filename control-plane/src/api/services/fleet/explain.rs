@@ -75,7 +75,15 @@ pub(super) async fn explain(
     };
     // Without the store the answer has no history, but is an answer.
     let history = plane.events(query).await.unwrap_or_default();
-    let health = health(fleet, name, seen.as_ref().map(|s| &s.figures));
+    let mut health = health(fleet, name, seen.as_ref().map(|s| &s.figures));
+    let is_discovered = plane
+        .in_force()
+        .and_then(|fleet| Some(fleet.file.backend(name)?.is_discovered()));
+    if !health.text.is_empty() && is_discovered == Some(true) {
+        health.text.push_str(
+            " Discovered endpoints are not checked or listed here: an agent's /state has them.",
+        );
+    }
     let (next, next_time) = next(breaker, policy, health.hopeless, now);
     outages::observe(plane, fleet, name);
     let backend = render::backend(plane, fleet, name);
