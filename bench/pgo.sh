@@ -11,6 +11,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
+PATH=$PATH:/usr/sbin
 host=$(rustc --version --verbose | sed -n 's/^host: //p')
 bolt=${LLVM_BOLT:-/usr/lib/llvm-19/bin}
 profdata=$(rustc --print sysroot)/lib/rustlib/$host/bin/llvm-profdata
@@ -43,6 +44,12 @@ compile() {
 
 exercise() {
     AGENT=$1 target/dist/gateways --alone --rounds 1 "${measures[@]}"
+    # What the profile lacks is optimised for size.
+    if command -v nginx && command -v haproxy; then
+        AGENT=$1 bench/routes.py 1
+    else
+        echo "bench/pgo.sh leaves expressions, tokens and logins out of the profile: they need nginx and haproxy" >&2
+    fi
 }
 
 # PROGRAM RESULT USE: lays PROGRAM out by what it does when it is used.

@@ -4,10 +4,12 @@
     cargo build --release && bench/routes.py [TURNS]
 
 Needs two cores, and wrk, nginx, haproxy and openssl. Gateways have one core; load and backend share the other.
+AGENT names another agent, such as that of bench/pgo.sh.
 """
 
 import base64
 import json
+import os
 import re
 import socket
 import statistics
@@ -22,7 +24,7 @@ from pathlib import Path
 
 import built
 
-AGENT = built.programs().resolve() / "gateway-agent"
+AGENT = Path(os.environ.get("AGENT") or built.programs() / "gateway-agent").resolve()
 TURNS = int(sys.argv[1]) if len(sys.argv) > 1 else 9
 FORWARD = "proxy_pass http://backend;"
 
@@ -61,7 +63,9 @@ class Servers(ExitStack):
         file.write_text(settings)
         pinned = ["taskset", "-c", str(core), *command, str(file)]
         process = subprocess.Popen(pinned, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        self.callback(process.kill)
+        # An instrumented agent writes its profile as it ends.
+        self.callback(process.wait)
+        self.callback(process.terminate)
         while process.poll() is None:
             with socket.socket() as probe:
                 if probe.connect_ex(("127.0.0.1", port)) == 0:
