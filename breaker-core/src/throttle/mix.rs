@@ -5,7 +5,6 @@ use crate::shed::{ByPriority, Mix};
 
 /// Change of the mix that is committed: while nothing is shed, and while requests are shed.
 const MIX_STEP_CALM: f64 = 0.05;
-
 const MIX_STEP_SHEDDING: f64 = 0.02;
 
 /// The mix to commit, if it changed by more than a few points and by more than chance explains
