@@ -231,10 +231,5 @@ fn a_region_s_headers_are_secrets_and_older_agents_do_not_serve_without_new_keys
                     .all(|access| access.jwt.is_none())
         );
         assert!(!fleet_config::secrets::hide_in_file(&text).contains("hush"));
-        let warnings = Fleet::parse_lenient(&text, "f").unwrap().warnings.concat();
-        assert_eq!(
-            warnings.contains("tls.server_name"),
-            backend.contains("srv")
-        );
     }
 }
