@@ -68,6 +68,8 @@ cargo build "${packages[@]}" --bins --examples --tests --locked
 for argument in "$@"; do
   case "$argument" in -p* | --package*) packages=() ;; esac
 done
+# Tests of one program share its descriptors.
+ulimit -Sn "$(ulimit -Hn)"
 host="$(rustc -vV | sed -n 's/^host: //p' | tr 'a-z-' 'A-Z_')"
 export "CARGO_TARGET_${host}_RUNNER=$PWD/tests/threads.sh"
 
@@ -101,7 +103,10 @@ worlds=$!
 set +m
 trap 'kill -- "-$worlds" 2>/dev/null || true' EXIT
 status=0
-SKIPPED_PROGRAM=rules cargo test "${packages[@]}" --locked --no-fail-fast || status=$?
+others=(env SKIPPED_PROGRAM=rules cargo test "${packages[@]}" --locked --no-fail-fast)
+"${others[@]}" -- --skip outage:: || status=$?
+# These count the requests of some milliseconds, so no other real fleet runs beside them.
+"${others[@]}" --tests -- outage:: || status=$?
 "${simulations[@]}" -- real_processes || status=$?
 say "waiting for the simulations"
 wait "$worlds" || status=$?

@@ -41,7 +41,9 @@ impl ControlPlane {
         let mut start = Command::new(binary("control-plane")?);
         start.arg("--config").arg(config).args(["--store", store]);
         start.args(flags);
-        let running = launch(&start, "127.0.0.1:0", "127.0.0.1:0").await?;
+        // No other test takes these while it is dead.
+        let [listen, http] = [(); 2].map(|()| format!("127.0.0.1:{}", test_support::free_port()));
+        let running = launch(&start, &listen, &http).await?;
         Ok(Self {
             name: running.name,
             process: running.process,
