@@ -182,9 +182,13 @@ impl Replica {
 
     /// An agent that is let in. A busy replica tells it to come back.
     pub(crate) async fn agent(&self, name: &str, pop: &str) -> Agent {
+        let deadline = std::time::Instant::now() + 2 * test_support::SOON;
         loop {
             match self.try_agent(hello(name, pop)).await {
-                Err(status) if status.message().contains("connect at once") => {
+                Err(status)
+                    if status.message().contains("connect at once")
+                        && std::time::Instant::now() < deadline =>
+                {
                     let asked = status
                         .get_details_retry_info()
                         .and_then(|info| info.retry_delay);

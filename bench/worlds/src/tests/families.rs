@@ -26,7 +26,7 @@ fn no_family_does_worse_than_recorded() {
 
 #[test]
 fn callers_of_drawn_worlds_seldom_fare_worse_than_behind_a_plain_proxy() {
-    // Small ones, as tests are built without optimisation.
+    // Small ones, to keep the test short.
     let is_small = |world: &World| world.agents <= 3 && world.rate <= 12.0 && !world.tell;
     let worlds = (200_001..).map(World::draw).filter(is_small).take(30);
     let compared = compare::all(&Vec::from_iter(worlds), |_| {}).unwrap();
