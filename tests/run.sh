@@ -103,13 +103,14 @@ worlds=$!
 set +m
 trap 'kill -- "-$worlds" 2>/dev/null || true' EXIT
 status=0
-others=(env SKIPPED_PROGRAM=rules cargo test "${packages[@]}" --locked --no-fail-fast)
-"${others[@]}" -- --skip outage:: || status=$?
-# These count the requests of some milliseconds, so no other real fleet runs beside them.
-"${others[@]}" --tests -- outage:: || status=$?
-"${simulations[@]}" -- real_processes || status=$?
+output=$target/tests.log
+SKIPPED_PROGRAM=rules cargo test "${packages[@]}" --locked --no-fail-fast 2>&1 | tee "$output" || status=$?
+"${simulations[@]}" -- real_processes 2>&1 | tee -a "$output" || status=$?
 say "waiting for the simulations"
 wait "$worlds" || status=$?
-cat "$log"
-[ "$status" -eq 0 ] || say "a test has failed: search the output for FAILED"
+tee -a "$output" <"$log"
+if [ "$status" -ne 0 ]; then
+  say "tests have failed; $output has their whole output"
+  grep -a -A 3 ' panicked at ' "$output" | cut -c 1-400 >&2 || true
+fi
 exit "$status"

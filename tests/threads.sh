@@ -1,10 +1,41 @@
 #!/usr/bin/env bash
-# Runs one test program, unless SKIPPED_PROGRAM names it. Tests mostly wait, so more of them run at a time than there
-# are free cores: fewer of those that start whole fleets.
+# Runs one test program, unless SKIPPED_PROGRAM names it, with as many tests at a time as the free cores allow.
+set -uo pipefail
+cores=${FREE_CORES:-$(nproc)}
 case "${1##*/}" in
   "${SKIPPED_PROGRAM:-}"-*) exit 0 ;;
-  e2e-*) for_each_core=2 ;;
-  *) for_each_core=4 ;;
+  e2e-*) ;;
+  # Tests of one crate mostly wait.
+  *) RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((4 * cores))} exec "$@" ;;
 esac
-export RUST_TEST_THREADS="${RUST_TEST_THREADS:-$((for_each_core * ${FREE_CORES:-$(nproc)}))}"
-exec "$@"
+
+# End-to-end tests send requests at fixed rates. A fleet that lacks the CPU for them sheds some, and fails its test.
+timed=() heavy=() light=()
+while read -r name; do
+  case "$name" in
+    # These count the requests of some milliseconds: no other test runs beside them.
+    outage::*) timed+=("$name") ;;
+    # Each of these needs half a core or more: they run one at a time, with priority over the rest.
+    bulkhead::* | edge::splits::* | headroom::* | probing::* | recovery::* | reload::* | replicas::* | shedding::* | \
+      steady::* | vantage::* | *::twenty_*) heavy+=("$name") ;;
+    *) light+=("$name") ;;
+  esac
+done < <("$@" --list | sed -n 's/: test$//p')
+[ -n "${timed[*]}${heavy[*]}${light[*]}" ] || exec "$@"
+
+program=("$@")
+
+# THREADS NICENESS TEST...
+run() {
+  [ $# -gt 2 ] || return 0
+  RUST_TEST_THREADS=${RUST_TEST_THREADS:-$1} nice -n "$2" "${program[@]}" --exact "${@:3}" </dev/null
+}
+
+status=0
+output=$(mktemp)
+trap 'rm -f "$output"' EXIT
+# Unlike a job in the background, both sides of a pipe end with Ctrl-C.
+{ run "$cores" 5 "${light[@]}" >"$output" 2>&1; } | run 1 0 "${heavy[@]}" || status=$?
+cat "$output"
+run 1 0 "${timed[@]}" || status=$?
+exit "$status"

@@ -1,13 +1,5 @@
 //! Helpers for tests that measure.
 
-use tokio::sync::{Mutex, MutexGuard};
-
-/// Held by a test that needs much of a core, as twenty agents do: no two of those run at a time.
-pub async fn alone() -> MutexGuard<'static, ()> {
-    static MACHINE: Mutex<()> = Mutex::const_new(());
-    MACHINE.lock().await
-}
-
 /// The middle one; of an even number, the higher of the two.
 ///
 /// # Panics

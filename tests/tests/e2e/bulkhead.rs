@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use e2e::{Agent, AgentStart, FleetFile, alone, eventually, settled};
+use e2e::{Agent, AgentStart, FleetFile, eventually, settled};
 use rampmeter_demo::{
     backend::{Answer, Behaviour, ScriptedBackend},
     load::{Load, Pacing, Record, Running},
@@ -43,7 +43,6 @@ async fn watched(healthy: &Running, from: Instant) -> Vec<Record> {
 }
 
 async fn a_black_hole_is_nobody_else_s_trouble(mode: &str) {
-    let _alone = alone().await;
     let pay = ScriptedBackend::local("pay").await.expect("a free port");
     let hole = ScriptedBackend::local("hole").await.expect("a free port");
     let file = FleetFile::new(1, &["us-east"])

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Fleet, FleetFile, alone, eventually, median, settled};
+use e2e::{Fleet, FleetFile, eventually, median, settled};
 use rampmeter_demo::{
     backend::{Answer, Behaviour, ScriptedBackend},
     load::{Load, Record},
@@ -113,7 +113,6 @@ fn check(what: &str, runs: &[Outage], typical: usize, worst: usize) {
 }
 
 async fn five_outages(fault: &Behaviour, counted: Counted, metered: bool) -> Vec<Outage> {
-    let _alone = alone().await;
     let mut file = FleetFile::new(4, &["us-east"])
         .timeout("response_headers", "500ms")
         // No trial comes between the refusals.

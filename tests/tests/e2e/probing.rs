@@ -15,7 +15,7 @@ use std::{
 };
 
 use breaker_core::{AgentId, PopId};
-use e2e::{ControlPlane, alone, eventually, settled};
+use e2e::{ControlPlane, eventually, settled};
 use gateway_agent::{
     admin::state::state,
     config::host::SharedHost,
@@ -179,7 +179,6 @@ async fn shared_out(agents: &[Prober], within: Duration) {
 
 #[tokio::test]
 async fn two_hundred_agents_send_four_probes_an_interval_to_each_of_fifty_endpoints() {
-    let _alone = alone().await;
     LocalSet::new().run_until(four_probes_an_interval()).await;
 }
 

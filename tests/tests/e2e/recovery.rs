@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use e2e::{Fleet, FleetFile, alone, eventually, settled};
+use e2e::{Fleet, FleetFile, eventually, settled};
 use rampmeter_api::v1::{BreakerState, Event, EventKind};
 use rampmeter_demo::{
     backend::{Behaviour, ScriptedBackend},
@@ -19,7 +19,6 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_healed_backend_gets_the_share_of_traffic_that_the_ramp_allows() {
-    let _alone = alone().await;
     let backend = ScriptedBackend::local("us-east")
         .await
         .expect("a free port");

@@ -2,13 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use e2e::{Fleet, FleetFile, alone};
+use e2e::{Fleet, FleetFile};
 use rampmeter_api::v1::EventKind;
 use rampmeter_demo::backend::{Behaviour, ScriptedBackend};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_per_cent_of_failures_changes_nothing() {
-    let _alone = alone().await;
     let backend = ScriptedBackend::local("us-east")
         .await
         .expect("a free port");

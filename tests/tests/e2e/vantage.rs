@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Fleet, FleetFile, alone, eventually, settled};
+use e2e::{Fleet, FleetFile, eventually, settled};
 use rampmeter_api::v1::{BreakerState, EventKind};
 use rampmeter_demo::{
     backend::{Behaviour, ScriptedBackend},
@@ -18,7 +18,6 @@ const SOON: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_agent_with_a_broken_path_and_most_of_the_traffic_convicts_nobody_but_itself() {
-    let _alone = alone().await;
     // Its own breaker stops it at the least evidence that convicts, which is too little for the
     // control plane if a served request lands in the same slot there. Its trials add the rest.
     let often = |file: FleetFile| {
@@ -92,7 +91,6 @@ async fn an_agent_with_a_broken_path_and_most_of_the_traffic_convicts_nobody_but
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pop_with_a_broken_path_gets_a_decision_of_its_own() {
-    let _alone = alone().await;
     let (fleet, backend) = fleet(|file| file).await;
     let in_pop0: Vec<_> = fleet
         .agents

@@ -1,7 +1,6 @@
 //! Sites drawn at random, each with two users: neither gets the other's answer, and no guarded path is reached without
 //! its check. `RAMPMETER_SEED` sets the seed of the first site.
 
-use e2e::alone;
 use fastrand::Rng;
 use serde_json::json;
 
@@ -237,7 +236,6 @@ fn is_admin(path: &str) -> bool {
 
 #[tokio::test]
 async fn no_guarded_path_is_reached_without_its_check() {
-    let _alone = alone().await;
     let (gateway, issuer, sites) = start().await;
     let [ana, bob] = USERS;
     for mut site in sites {
@@ -280,7 +278,6 @@ async fn no_guarded_path_is_reached_without_its_check() {
 
 #[tokio::test]
 async fn no_user_gets_an_answer_that_is_meant_for_another() {
-    let _alone = alone().await;
     let (gateway, issuer, sites) = start().await;
     let marks = [
         "no-transform",

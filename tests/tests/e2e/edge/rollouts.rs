@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Fleet, FleetFile, RedisServer, alone, eventually, settled};
+use e2e::{Fleet, FleetFile, RedisServer, eventually, settled};
 use rampmeter_demo::{
     backend::{Behaviour, ScriptedBackend},
     load::{Answered, Running},

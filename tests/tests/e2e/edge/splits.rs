@@ -6,7 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use e2e::{Fleet, FleetFile, RedisServer, alone, settled};
+use e2e::{Fleet, FleetFile, RedisServer, settled};
 use rampmeter_demo::{
     backend::{Answer, Behaviour, ScriptedBackend},
     load::{Caller, Load, Tally},
@@ -91,7 +91,6 @@ impl Canary {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn twenty_gateways_take_a_failing_canary_back_until_somebody_resumes_it() {
-    let _alone = alone().await;
     let mut canary = Canary::start("5%", 5).await;
     let users = canary.new_users(0).await;
     assert!(
@@ -148,7 +147,6 @@ async fn twenty_gateways_take_a_failing_canary_back_until_somebody_resumes_it() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_canary_that_fails_like_its_sibling_stays_and_a_slow_one_goes() {
-    let _alone = alone().await;
     let canary = Canary::start("20%", 1).await;
     for (share, count) in [(0.01, 4000), (0.3, 1000)] {
         for backend in [&canary.old, &canary.new] {

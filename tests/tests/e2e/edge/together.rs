@@ -364,7 +364,6 @@ impl Visitor<'_> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_pair_of_features_keeps_both_promises() {
-    let _alone = e2e::alone().await;
     let seed = std::env::var("RAMPMETER_SEED").map_or(1, |seed| seed.parse().unwrap());
     let (cases, issuer, login, mut services) = (
         Case::draw(seed),

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use e2e::{ControlPlane, alone, eventually, get, settled};
+use e2e::{ControlPlane, eventually, get, settled};
 use rampmeter_api::v1::BreakerState;
 use rampmeter_demo::{
     backend::Behaviour,
@@ -26,7 +26,6 @@ async fn until_refusing(envoy: &Envoy, refuses: bool, within: Duration) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn twenty_envoys_leave_a_dead_region_together_try_it_once_a_round_and_ramp_alike() {
-    let _alone = alone().await;
     let (backends, dir) = (
         Backends::start().await.unwrap(),
         tempfile::tempdir().unwrap(),
