@@ -14,7 +14,6 @@ mod services;
 mod waits;
 
 use std::{
-    collections::HashMap,
     sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -24,7 +23,9 @@ use breaker_core::{
     AgentId, BackendName, BreakerPolicy, PopId, Timestamp, breaker::TrialCandidate, controller,
     evidence::Baseline, ids::ServiceName,
 };
+use indexmap::IndexMap;
 
+pub(crate) use intake::Reporter;
 pub use intake::{Intake, Noted};
 pub use services::{Services, claims};
 
@@ -44,7 +45,7 @@ const TOOK_SPAN: Duration = Duration::from_secs(2);
 pub struct Figures {
     /// Demand on quotas.
     pub quotas: quotas::Quotas,
-    backends: Mutex<HashMap<BackendName, BackendFigures>>,
+    backends: Mutex<IndexMap<BackendName, BackendFigures>>,
     /// Requests that agents move or refuse apart from the plan.
     pub(crate) diversions: diversions::Diversions,
     /// Findings of health checks.
@@ -82,7 +83,7 @@ impl Figures {
         let of_backend = backends.get_mut(name)?;
         of_backend.forget(kept.max(SPAN), since, now);
         if of_backend.agents.is_empty() {
-            backends.remove(name);
+            backends.swap_remove(name);
             return None;
         }
         Some(of_backend.view(policy, baseline, since, now))
@@ -167,7 +168,7 @@ impl Figures {
         self.probes.retain(keep);
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<BackendName, BackendFigures>> {
+    fn lock(&self) -> MutexGuard<'_, IndexMap<BackendName, BackendFigures>> {
         self.backends.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

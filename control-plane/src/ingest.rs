@@ -10,7 +10,7 @@ use rampmeter_api::v1;
 use crate::{
     agents::{Session, stream::asking},
     config::Fleet,
-    figures::Noted,
+    figures::{Noted, Reporter},
     plane::Plane,
 };
 
@@ -51,14 +51,14 @@ impl Ingest {
         plane
             .usage
             .limits
-            .record(&fleet, session, (report, waits.unwrap_or_default()), now);
+            .record(&fleet, session, report, waits.unwrap_or_default(), now);
         let figures = &plane.figures;
-        let mut intake = figures.record_with_waits(
-            (&identity.agent, &identity.pop, session.round_trip()),
-            (report, waits),
-            known,
-            now,
-        );
+        let reporter = Reporter {
+            agent: &identity.agent,
+            pop: &identity.pop,
+            round_trip: session.round_trip(),
+        };
+        let mut intake = figures.record_with_waits(reporter, report, waits, known, now);
         let has_quota = |name: &ServiceName| {
             let service = fleet.config.services.get(name);
             service.is_some_and(|s| s.throttle.is_some())

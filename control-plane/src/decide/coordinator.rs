@@ -56,8 +56,9 @@ pub const HOT: Duration = controller::HOT;
 /// Sync interval of backends and services without traffic. A report wakes them.
 pub const IDLE: Duration = Duration::from_secs(10);
 
-/// The same with thousands of backends: so long for each, up to the longest.
-const IDLE_OF_MANY: (Duration, Duration) = (Duration::from_millis(3), Duration::from_mins(1));
+/// The same with thousands of backends: so long for each, up to [`LONGEST_IDLE`].
+const IDLE_FOR_EACH: Duration = Duration::from_millis(3);
+const LONGEST_IDLE: Duration = Duration::from_mins(1);
 
 /// Least time between two looks at one backend, however many agents report.
 pub const SPACING: Duration = controller::SPACING;
@@ -268,9 +269,8 @@ impl Coordinator {
         }
         self.cleaned = (fleet.revision, Instant::now());
         let backends = fleet.config.backends().count();
-        let (each, most) = IDLE_OF_MANY;
-        let of_many = each * u32::try_from(backends).unwrap_or(u32::MAX);
-        self.idle = of_many.clamp(IDLE, most);
+        let of_many = IDLE_FOR_EACH * u32::try_from(backends).unwrap_or(u32::MAX);
+        self.idle = of_many.clamp(IDLE, LONGEST_IDLE);
         let configured = |name: &BackendName| fleet.config.backend(name).is_some();
         self.due.retain(configured);
         self.memory.retain(|name, _| configured(name));

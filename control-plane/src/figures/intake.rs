@@ -70,6 +70,14 @@ impl Noted {
     }
 }
 
+/// The agent that a report comes from.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Reporter<'a> {
+    pub(crate) agent: &'a AgentId,
+    pub(crate) pop: &'a PopId,
+    pub(crate) round_trip: Duration,
+}
+
 impl Figures {
     /// Takes in one agent's report, received at `now`.
     pub fn record(
@@ -80,39 +88,38 @@ impl Figures {
         known: impl Fn(&BackendName) -> bool,
         now: Timestamp,
     ) -> Intake {
-        self.record_with_waits(
-            (agent, pop, Duration::ZERO),
-            (report, Some(&[])),
-            known,
-            now,
-        )
+        let reporter = Reporter {
+            agent,
+            pop,
+            round_trip: Duration::ZERO,
+        };
+        self.record_with_waits(reporter, report, Some(&[]), known, now)
     }
 
     /// The same with the agent's round trip, and the waits of the report's backends, which older agents do
     /// not send. `None`: the agent times no request, so its demand says nothing about a queue.
     pub(crate) fn record_with_waits(
         &self,
-        (agent, pop, round_trip): (&AgentId, &PopId, Duration),
-        (report, waits): (&v1::Report, Option<&[v1::WaitsReport]>),
+        reporter: Reporter<'_>,
+        report: &v1::Report,
+        waits: Option<&[v1::WaitsReport]>,
         known: impl Fn(&BackendName) -> bool,
         now: Timestamp,
     ) -> Intake {
         let mut intake = Intake::default();
         let mut backends = self.lock();
         for (nth, wire) in report.backends.iter().enumerate() {
-            // Those that are there have names of ours.
-            let known_name = backends.get_key_value(wire.backend.as_str());
-            let name = known_name.map(|(name, _)| name.clone()).or_else(|| {
-                let name = BackendName::parse(&wire.backend).ok();
-                name.filter(|name| known(name))
+            let index = backends.get_index_of(wire.backend.as_str()).or_else(|| {
+                let name = BackendName::parse(&wire.backend).ok().filter(&known)?;
+                Some(backends.insert_full(name, BackendFigures::default()).0)
             });
-            let Some(name) = name else {
+            let Some((name, of_backend)) = index.and_then(|index| backends.get_index_mut(index))
+            else {
                 intake
                     .unknown
                     .note(|| wire.backend.chars().take(80).collect());
                 continue;
             };
-            let of_backend = backends.entry(name.clone()).or_default();
             let is_used = wire.demand > 0 || !wire.slots.is_empty();
             let was_idle =
                 is_used && now.since(std::mem::replace(&mut of_backend.used_at, now)) > SPAN / 2;
@@ -121,12 +128,11 @@ impl Figures {
             }
             let (is_timed, wanted) = (waits.is_some(), of_backend.waits.wanted);
             let waits = waits.and_then(|waits| waits.get(nth));
-            let times = (now, flight(round_trip, waits));
-            if of_backend.record(agent, pop, (wire, waits), times, &mut intake.cut) {
+            if of_backend.record(reporter, wire, waits, now, &mut intake.cut) {
                 if of_backend.refuses(wire, now) {
                     intake.overloaded.push(name.clone());
                 }
-                intake.urgent.push(name);
+                intake.urgent.push(name.clone());
             }
             if !is_timed {
                 of_backend.waits.wanted = wanted;
@@ -153,27 +159,34 @@ impl BackendFigures {
     /// Whether there was trouble.
     fn record(
         &mut self,
-        agent: &AgentId,
-        pop: &PopId,
-        (wire, waits): (&v1::BackendReport, Option<&v1::WaitsReport>),
-        (now, flight): (Timestamp, Duration),
+        reporter: Reporter<'_>,
+        wire: &v1::BackendReport,
+        waits: Option<&v1::WaitsReport>,
+        now: Timestamp,
         cut: &mut Noted,
     ) -> bool {
-        let pop = self.pop(pop);
-        let of_agent = self.agents.entry(agent.clone());
-        let of_agent = of_agent.or_insert_with(|| AgentFigures {
-            pop,
-            budget: (BUDGET, now),
-            busy: now,
-            ..AgentFigures::default()
+        let index = self.agents.get_index_of(reporter.agent);
+        // Searching the POPs by name misses the cache for each of them.
+        let last_pop = index.map(|index| self.agents[index].pop);
+        let same_pop = last_pop.filter(|pop| self.pops[*pop].name == *reporter.pop);
+        let pop = same_pop.unwrap_or_else(|| self.pop(reporter.pop));
+        let index = index.unwrap_or_else(|| {
+            let new = AgentFigures {
+                pop,
+                budget: (BUDGET, now),
+                busy: now,
+                ..AgentFigures::default()
+            };
+            self.agents.insert_full(reporter.agent.clone(), new).0
         });
+        let of_agent = &mut self.agents[index];
         if of_agent.pop != pop {
             self.pops[of_agent.pop].total = None;
             self.pops[pop].total = None;
             of_agent.pop = pop;
         }
         of_agent.compact(self.compacted);
-        (of_agent.last_report, of_agent.flight) = (now, flight);
+        (of_agent.last_report, of_agent.flight) = (now, flight(reporter.round_trip, waits));
         of_agent.in_flight = u64::from(wire.in_flight);
         if wire.in_flight > 0 {
             of_agent.busy = now;
@@ -182,7 +195,7 @@ impl BackendFigures {
         of_agent.queued = u64::from(wire.queue_depth);
         of_agent.is_open = wire.local_state() == v1::BreakerState::Open;
         of_agent.record_retry_after(wire, now);
-        of_agent.waits.record((wire, waits), &mut self.waits, now);
+        of_agent.waits.record(wire, waits, &mut self.waits, now);
         let demand = demand(wire, cut);
         self.waits.wanted += demand.directed.total().round() as u64;
         for (second, demand) in demand.by_second(oldest(wire), now) {

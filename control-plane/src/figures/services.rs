@@ -136,8 +136,11 @@ impl Services {
         let mut reporting = Reporting::again(before, covers, now);
         let from = reporting.covered_since(before, covers, now);
         for wire in &report.services {
-            let name = ServiceName::new(&wire.service).ok().filter(|n| known(n));
-            let Some(name) = name else {
+            let name = match inner.services.get_key_value(wire.service.as_str()) {
+                Some((name, _)) => Some(name.clone()),
+                None => ServiceName::new(&wire.service).ok(),
+            };
+            let Some(name) = name.filter(&known) else {
                 taken
                     .unknown
                     .note(|| wire.service.chars().take(80).collect());
@@ -154,8 +157,8 @@ impl Services {
             let demand = match all {
                 // Cutting single reports would lose their random peaks and keep their troughs.
                 Some(all) => {
-                    let judged = (from.min(reporting.span(now, now).0), now);
-                    of_service.believe(agent, judged, said, &all, &mut taken.cut)
+                    let since = from.min(reporting.span(now, now).0);
+                    of_service.believe(agent, since, now, said, &all, &mut taken.cut)
                 }
                 None => said,
             };
@@ -274,7 +277,8 @@ impl ServiceFigures {
     fn believe(
         &mut self,
         agent: &AgentId,
-        (since, now): (Timestamp, Timestamp),
+        since: Timestamp,
+        now: Timestamp,
         said: ByPriority,
         all: &claims::Known,
         cut: &mut Noted,

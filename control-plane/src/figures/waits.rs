@@ -31,7 +31,8 @@ impl AgentWaits {
     /// so theirs count with their mean, or with the time for which none was answered.
     pub(super) fn record(
         &mut self,
-        (wire, waits): (&v1::BackendReport, Option<&v1::WaitsReport>),
+        wire: &v1::BackendReport,
+        waits: Option<&v1::WaitsReport>,
         sum: &mut Waits,
         now: Timestamp,
     ) {
@@ -118,7 +119,7 @@ mod tests {
                 waiting,
                 ..v1::BackendReport::default()
             };
-            agent.record((&wire, None), &mut sum, Timestamp::from_millis(millis));
+            agent.record(&wire, None, &mut sum, Timestamp::from_millis(millis));
             agent.longest.0.as_secs_f64().round()
         };
         assert_eq!(longest_after(1000, 10, 1), 0.0);

@@ -1,5 +1,7 @@
 //! A service's demand over all replicas, to check one agent's report against.
 
+use std::cell::LazyCell;
+
 use breaker_core::{Timestamp, health::Availability, ids::ServiceName};
 
 use crate::{
@@ -16,7 +18,8 @@ pub(super) fn known(
     now: Timestamp,
 ) -> Option<Known> {
     let service = fleet.config.services.get(name)?;
-    let seen = plane.board.services.get(name.as_str())?;
+    // Most services have no limit, so the board is read only after a limit was found.
+    let seen = LazyCell::new(|| plane.board.services.get(name.as_str()));
     let mut capacity = 0.0;
     for (region, backend) in &service.backends {
         let by_load = || Some(plane.usage.load_limit(&backend.name)?.rate);
@@ -25,9 +28,10 @@ pub(super) fn known(
         let availability = breaker.map_or(Availability::admitting(1.0), |seen| {
             Availability::for_plan(&seen.breaker, None, &service.breaker, now)
         });
-        let drained = seen.steering.is_drained(region.as_str(), now);
+        let drained = seen.as_ref()?.steering.is_drained(region.as_str(), now);
         capacity += availability.drained(drained).admission() * of_region;
     }
+    let seen = seen.as_ref()?;
     let plan = seen.steering.plan.as_ref();
     Some(Known {
         fits: capacity * config::settings(service).target_utilization,

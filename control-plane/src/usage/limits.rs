@@ -10,6 +10,7 @@ use std::{
 };
 
 use breaker_core::{BackendName, Timestamp, backpressure::Limit, explain};
+use indexmap::IndexMap;
 use prost::Message;
 use rampmeter_api::v1;
 
@@ -34,7 +35,7 @@ pub(crate) struct Limits(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    pools: BTreeMap<BackendName, Pool>,
+    pools: IndexMap<BackendName, Pool>,
     /// Other replicas' registers by backend, and when each last changed.
     others: BTreeMap<BackendName, BTreeMap<ReplicaId, (v1::LimitRegister, Timestamp)>>,
     /// Sessions that are yet to hear that this replica grants limits.
@@ -47,18 +48,18 @@ impl Limits {
         &self,
         fleet: &Fleet,
         session: &Session,
-        (report, waits): (&v1::Report, &[v1::WaitsReport]),
+        report: &v1::Report,
+        waits: &[v1::WaitsReport],
         now: Timestamp,
     ) {
         let state = &mut *lock(&self.0);
         for (at, wire) in report.backends.iter().enumerate() {
-            if !state.pools.contains_key(wire.backend.as_str()) {
-                let name = BackendName::parse(&wire.backend)
-                    .ok()
-                    .filter(|name| fleet.config.backend(name).is_some());
-                state.pools.extend(name.map(|name| (name, Pool::new(now))));
-            }
-            let Some(pool) = state.pools.get_mut(wire.backend.as_str()) else {
+            let index = state.pools.get_index_of(wire.backend.as_str()).or_else(|| {
+                let name = BackendName::parse(&wire.backend).ok()?;
+                fleet.config.backend(&name)?;
+                Some(state.pools.insert_full(name, Pool::new(now)).0)
+            });
+            let Some(pool) = index.map(|index| &mut state.pools[index]) else {
                 continue;
             };
             let waits = waits.get(at).filter(|waits| !waits.flow.is_empty());
