@@ -17,21 +17,20 @@ const HOT_FOR_EACH: Duration = Duration::from_micros(500);
 /// Fewer agents may acknowledge decisions at once.
 const PACED_FROM_AGENTS: u32 = 100;
 
-/// More of them take so much time for each, and at least the second one, as the first agents are told
-/// this before the others have connected. Agents take no longer time than the third.
-const ACKNOWLEDGED_WITHIN: [Duration; 3] = [
-    Duration::from_micros(200),
-    Duration::from_millis(200),
-    Duration::from_secs(5),
-];
+/// More of them take so much time for each.
+const ACKNOWLEDGE_FOR_EACH: Duration = Duration::from_micros(200);
+
+/// At least this, as the first agents are told before the others have connected.
+const ACKNOWLEDGE_LEAST: Duration = Duration::from_millis(200);
+
+/// Agents accept no longer time.
+const ACKNOWLEDGE_MOST: Duration = Duration::from_secs(5);
 
 /// An agent that reports sends heartbeats once it has heard nothing for so long for each agent there is,
 /// between these limits.
-const HEARTBEAT_AFTER: [Duration; 3] = [
-    Duration::from_millis(1),
-    Duration::from_millis(2500),
-    Duration::from_secs(8),
-];
+const HEARTBEAT_FOR_EACH: Duration = Duration::from_millis(1);
+const HEARTBEAT_LEAST: Duration = Duration::from_millis(2500);
+const HEARTBEAT_MOST: Duration = Duration::from_secs(8);
 
 /// How often agents report when something is wrong.
 pub fn hot_reports(agents: usize) -> Duration {
@@ -40,17 +39,15 @@ pub fn hot_reports(agents: usize) -> Duration {
 
 /// The first half of this time is for telling all agents, the second for their acknowledgements.
 pub fn acknowledge_within(agents: usize) -> Duration {
-    let [each, least, most] = ACKNOWLEDGED_WITHIN;
     match agents < PACED_FROM_AGENTS as usize {
         true => Duration::ZERO,
-        false => for_each(each, agents).clamp(least, most),
+        false => for_each(ACKNOWLEDGE_FOR_EACH, agents).clamp(ACKNOWLEDGE_LEAST, ACKNOWLEDGE_MOST),
     }
 }
 
 /// How long an agent that reports waits for a word before it sends a heartbeat.
 pub fn heartbeat_after(agents: usize) -> Duration {
-    let [each, least, most] = HEARTBEAT_AFTER;
-    for_each(each, agents).clamp(least, most)
+    for_each(HEARTBEAT_FOR_EACH, agents).clamp(HEARTBEAT_LEAST, HEARTBEAT_MOST)
 }
 
 fn for_each(time: Duration, agents: usize) -> Duration {

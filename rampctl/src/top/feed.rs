@@ -29,7 +29,8 @@ use crate::{
 };
 
 /// First and longest pause before another attempt. It is short again after an answer for longer.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
 /// What is asked for at a time.
 #[derive(Debug, Clone, Copy)]
@@ -54,19 +55,18 @@ pub(super) struct Feed {
 impl Feed {
     /// Tells news for ever.
     pub(super) async fn follow(self) -> Infallible {
-        let (first, longest) = PAUSES;
-        let mut pause = first;
+        let mut pause = FIRST_PAUSE;
         loop {
             let client = self.client.borrow().clone();
             let begun = Instant::now();
             let Err(failure) = self.read(&client).await;
             self.fail(failure);
-            if begun.elapsed() > longest {
-                pause = first;
+            if begun.elapsed() > LONGEST_PAUSE {
+                pause = FIRST_PAUSE;
             }
             loop {
                 sleep(pause).await;
-                pause = longest.min(2 * pause);
+                pause = LONGEST_PAUSE.min(2 * pause);
                 match client.again().await {
                     Ok(client) => break drop(self.client.send_replace(client)),
                     Err(failure) => self.fail(failure),

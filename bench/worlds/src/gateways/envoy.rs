@@ -17,10 +17,13 @@ const IN_A_ROW: u32 = 5;
 
 /// `interval`, `base_ejection_time` and `max_ejection_time`, in seconds.
 const INTERVAL: f64 = 10.0;
-const EJECTED_FOR: (f64, f64) = (30.0, 300.0);
+const BASE_EJECTION: f64 = 30.0;
+const MAX_EJECTION: f64 = 300.0;
 
 /// `success_rate_minimum_hosts`, `success_rate_request_volume` and `success_rate_stdev_factor`.
-const SUCCESS_RATE: (usize, u32, f64) = (5, 100, 1.9);
+const MINIMUM_HOSTS: usize = 5;
+const REQUEST_VOLUME: u32 = 100;
+const STDEV_FACTOR: f64 = 1.9;
 
 /// `overprovisioning_factor` and `healthy_panic_threshold`.
 const OVERPROVISIONED: f64 = 1.4;
@@ -66,8 +69,7 @@ impl Host {
         self.in_a_row.set(0);
         if self.is_healthy() {
             self.ejections.update(|count| count + 1);
-            let (base, most) = EJECTED_FOR;
-            let span = most.min(base * f64::from(self.ejections.get()));
+            let span = MAX_EJECTION.min(BASE_EJECTION * f64::from(self.ejections.get()));
             self.ejected_until.set(Some(now + span));
         }
     }
@@ -94,7 +96,6 @@ impl Envoy {
 
     /// Takes hosts back whose time is over, and ejects those that succeed clearly less than others.
     fn sweep(&self, gateway: usize, now: f64) {
-        let (least_hosts, least_answers, deviations) = SUCCESS_RATE;
         let mut rates = Vec::new();
         for place in self.upstream.backends.stage.world.all_places() {
             let host = self.hosts.get(gateway, place);
@@ -102,13 +103,13 @@ impl Envoy {
             if host.is_healthy() {
                 host.ejections.update(|count| count.saturating_sub(1));
                 rates.extend(
-                    (all >= least_answers).then(|| (host, f64::from(good) / f64::from(all))),
+                    (all >= REQUEST_VOLUME).then(|| (host, f64::from(good) / f64::from(all))),
                 );
             }
             host.ejected_until
                 .update(|until| until.filter(|until| now < *until));
         }
-        if rates.len() < least_hosts {
+        if rates.len() < MINIMUM_HOSTS {
             return;
         }
         let count = rates.len() as f64;
@@ -119,7 +120,7 @@ impl Envoy {
             .sum::<f64>()
             / count;
         for (host, rate) in rates {
-            if rate < mean - deviations * variance.sqrt() {
+            if rate < mean - STDEV_FACTOR * variance.sqrt() {
                 host.eject(now);
             }
         }

@@ -9,7 +9,8 @@ use crate::queue::{OVERTAKES, QueueMonitor, patience::REMEMBERED};
 use crate::waits::{Ages, Waits};
 
 /// An answer is quick within this multiple of the latency at home, and so many seconds for the distance;
-const OF_HOME: (f64, f64) = (1.3, 0.4);
+const OF_HOME: f64 = 1.3;
+const FOR_DISTANCE: f64 = 0.4;
 
 /// or within this multiple of the region's own quickest answer;
 const OF_QUICKEST: f64 = 1.5;
@@ -118,7 +119,7 @@ impl FailoverLimit {
     fn quick_within(&self, monitor: &QueueMonitor) -> f64 {
         // A few patient callers do not speak for the others, once those were seen to leave.
         let patience = monitor.state().patience.unwrap_or(f64::INFINITY);
-        (OF_HOME.0 * monitor.expected() + OF_HOME.1)
+        (OF_HOME * monitor.expected() + FOR_DISTANCE)
             .max(OF_QUICKEST * self.quickest.unwrap_or_default())
             .max(OF_PATIENCE * patience.min(self.held_for.as_secs_f64()))
     }

@@ -22,25 +22,26 @@ const WATCH_FOR: Duration = Duration::from_secs(20);
 const PATIENCE: Duration = Duration::from_secs(5);
 const LIST_WITHIN: Duration = Duration::from_secs(30);
 
-/// The pause after a failure doubles from the first to the second.
-const PAUSES: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(4)];
+/// The pause after a failure doubles from the first to the longest.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const LONGEST_PAUSE: Duration = Duration::from_secs(4);
 
 /// Largest list, and largest event: about 30,000 pods.
 const MAX_BYTES: usize = 16 << 20;
 
 /// Follows a Service for ever.
 pub(crate) async fn watch(cluster: &Cluster, service: &KubernetesService, found: impl Fn(Finding)) {
-    let mut pause = PAUSES[0];
+    let mut pause = FIRST_PAUSE;
     loop {
         let started = Instant::now();
         if let Err(finding) = follow(cluster, service, &found).await {
             found(finding);
         }
         if started.elapsed() > WATCH_FOR {
-            pause = PAUSES[0];
+            pause = FIRST_PAUSE;
         }
         sleep(pause.mul_f64(0.5 + uniform())).await;
-        pause = PAUSES[1].min(2 * pause);
+        pause = LONGEST_PAUSE.min(2 * pause);
     }
 }
 
@@ -86,7 +87,7 @@ async fn follow(
             found(slices.finding(service));
         }
         // A server that ends watches at once is asked no more often than one that fails.
-        if started.elapsed() < PAUSES[1] {
+        if started.elapsed() < LONGEST_PAUSE {
             return Ok(());
         }
     }
