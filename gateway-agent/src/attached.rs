@@ -99,10 +99,11 @@ impl Extension for Proxy {
                 .fleet()
                 .backend(&backend.name)
                 .and_then(|settings| settings.srv.as_deref());
-            let tls = &Dialing::of(&backend.shared).tls;
-            if let Some(changed) = tls.load().as_ref().and_then(|tls| tls.for_srv(srv)) {
-                tls.store(Some(Arc::new(changed)));
-            }
+            // Its files may be read again meanwhile.
+            Dialing::of(&backend.shared).tls.rcu(|tls| {
+                let changed = tls.as_ref()?.for_srv(srv);
+                changed.map(Arc::new).or_else(|| tls.clone())
+            });
         }
     }
 

@@ -92,10 +92,9 @@ async fn reread(snapshot: &Snapshot) {
         let next = tokio::task::spawn_blocking(move || tls.reload()).await;
         let Ok(Some(next)) = next else { continue };
         // Unless another configuration came meanwhile.
-        let still = dialing.tls.load();
+        let still = dialing.tls.compare_and_swap(&before, Some(Arc::new(next)));
         if still.as_ref().is_some_and(|now| Arc::ptr_eq(now, &before)) {
             tracing::info!(backend = %backend.name, "TLS files were read again");
-            dialing.tls.store(Some(Arc::new(next)));
         }
     }
 }
