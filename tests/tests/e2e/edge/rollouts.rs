@@ -108,7 +108,7 @@ impl Site {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn twenty_gateways_take_back_four_wrong_files_that_hurt_only_one() {
-    let (_alone, redis) = (alone().await, RedisServer::start(&[]));
+    let redis = RedisServer::start(&[]);
     let site = Site::start(4, 5, Some(&redis)).await;
     for (path, value, warning, why) in [
         (
