@@ -125,7 +125,7 @@ name!(
 );
 
 /// One service in one region, `payments/us-east`: the unit that has a breaker.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackendName {
     name: Arc<str>,
     /// Length of the service's name, which ends at the slash.
@@ -182,8 +182,29 @@ impl fmt::Display for BackendName {
     }
 }
 
+/// As its text, so that a hash map finds it by a `str`.
+impl std::hash::Hash for BackendName {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        self.name.hash(state);
+    }
+}
+
 impl std::borrow::Borrow<str> for BackendName {
     fn borrow(&self) -> &str {
         &self.name
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[test]
+    fn a_hash_map_finds_a_name_by_its_text() {
+        let backends = HashSet::from([BackendName::parse("pay/us-east").unwrap()]);
+        assert!(backends.contains("pay/us-east"));
+        assert!(HashSet::from([ServiceName::new("pay").unwrap()]).contains("pay"));
     }
 }
