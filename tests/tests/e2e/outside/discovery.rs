@@ -114,6 +114,7 @@ async fn srv_records_of_the_lowest_priority_are_used_and_kept_while_dns_is_away(
     drop(dns);
     for (priorities, expected) in [([0, 0], &["a", "b"][..]), ([1, 0], &["b"])] {
         let dns = dnsmasq(&site, port, &records(priorities)).await;
+        until_problem(&agent, "").await;
         until_served_by(&agent, &all, expected).await;
         drop(dns);
         until_problem(&agent, "uses its last list").await;
