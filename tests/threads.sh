@@ -10,18 +10,18 @@ case "${1##*/}" in
 esac
 
 # End-to-end tests send requests at fixed rates. A fleet that lacks the CPU for them sheds some, and fails its test.
-timed=() heavy=() light=()
+alone=() heavy=() light=()
 while read -r name; do
   case "$name" in
-    # These count the requests of some milliseconds: no other test runs beside them.
-    outage::*) timed+=("$name") ;;
-    # Each of these needs half a core or more: they run one at a time, with priority over the rest.
-    bulkhead::* | edge::splits::* | headroom::* | probing::* | recovery::* | reload::* | replicas::* | shedding::* | \
-      steady::* | vantage::* | *::twenty_*) heavy+=("$name") ;;
+    # These count the requests of some milliseconds, or need most of a core: no other test runs beside them.
+    outage::* | recovery::* | steady::*) alone+=("$name") ;;
+    # Each of these needs about half a core: they run one at a time, with priority over the rest.
+    bulkhead::* | edge::splits::* | headroom::* | probing::* | reload::* | replicas::* | shedding::* | vantage::* | \
+      *::twenty_*) heavy+=("$name") ;;
     *) light+=("$name") ;;
   esac
 done < <("$@" --list | sed -n 's/: test$//p')
-[ -n "${timed[*]}${heavy[*]}${light[*]}" ] || exec "$@"
+[ -n "${alone[*]}${heavy[*]}${light[*]}" ] || exec "$@"
 
 program=("$@")
 
@@ -32,10 +32,15 @@ run() {
 }
 
 status=0
-output=$(mktemp)
-trap 'rm -f "$output"' EXIT
-# Unlike a job in the background, both sides of a pipe end with Ctrl-C.
-{ run "$cores" 5 "${light[@]}" >"$output" 2>&1; } | run 1 0 "${heavy[@]}" || status=$?
-cat "$output"
-run 1 0 "${timed[@]}" || status=$?
+if [ "$cores" -gt 1 ]; then
+  output=$(mktemp)
+  trap 'rm -f "$output"' EXIT
+  # Unlike a job in the background, both sides of a pipe end with Ctrl-C.
+  { run "$cores" 5 "${light[@]}" >"$output" 2>&1; } | run 1 0 "${heavy[@]}" || status=$?
+  cat "$output"
+else
+  run 2 0 "${light[@]}" || status=$?
+  alone+=("${heavy[@]}")
+fi
+run 1 0 "${alone[@]}" || status=$?
 exit "$status"
