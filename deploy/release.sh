@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Makes a release of this checkout in target/packages: builds the programs and packs them. The agent is that of
-# bench/pgo.sh, if the tools for it are installed: a quarter of an hour more.
+# bench/pgo.sh, if the tools for it are installed: two more builds of the agent.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
