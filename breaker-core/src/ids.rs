@@ -196,6 +196,7 @@ impl std::borrow::Borrow<str> for BackendName {
 }
 
 #[cfg(test)]
+#[allow(clippy::disallowed_types, reason = "nothing iterates")]
 mod tests {
     use std::collections::HashSet;
 
