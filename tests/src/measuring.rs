@@ -1,5 +1,13 @@
 //! Helpers for tests that measure.
 
+use tokio::sync::{Mutex, MutexGuard};
+
+/// No two tests that hold it run at a time. It is released; our own tests are scheduled by `tests/threads.sh`.
+pub async fn alone() -> MutexGuard<'static, ()> {
+    static MACHINE: Mutex<()> = Mutex::const_new(());
+    MACHINE.lock().await
+}
+
 /// The middle one; of an even number, the higher of the two.
 ///
 /// # Panics
