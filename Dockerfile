@@ -12,6 +12,7 @@ ARG RAMPMETER_COMMIT=
 RUN if [ -n "$PROFILED" ]; then \
         apt-get update \
         && apt-get install --yes --no-install-recommends wrk nghttp2-client bolt-19 llvm-19 \
+            nginx-light haproxy python3 openssl \
         && bench/pgo.sh --check; \
     fi
 RUN --mount=type=cache,target=/usr/local/cargo/registry \

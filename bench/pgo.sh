@@ -45,10 +45,10 @@ compile() {
 exercise() {
     AGENT=$1 target/dist/gateways --alone --rounds 1 "${measures[@]}"
     # What the profile lacks is optimised for size.
-    if command -v nginx && command -v haproxy; then
+    if hash nginx haproxy python3 openssl; then
         AGENT=$1 bench/routes.py 1
     else
-        echo "bench/pgo.sh leaves expressions, tokens and logins out of the profile: they need nginx and haproxy" >&2
+        echo "bench/pgo.sh leaves expressions, tokens and logins out of the profile: apt install nginx-light haproxy python3 openssl" >&2
     fi
 }
 
