@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """A region of 40 services fails: failed requests of each, behind four agents and behind four Envoys with outlier detection.
 
-    cargo build --release && bench/regions.py 500|hang [SECONDS]
+    cargo build --profile dist && bench/regions.py 500|hang [SECONDS]
 
 It also compares `rampctl survive` and `rampctl shadow` with what happens. ENVOY names Envoy, RAMPMETER_BIN another folder of programs.
 """

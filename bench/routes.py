@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """What expressions, tokens and logins cost: the agent's CPU for a request, divided by that of a peer with the same job.
 
-    cargo build --release && bench/routes.py [TURNS]
+    cargo build --profile dist && bench/routes.py [TURNS]
 
 Needs two cores, and wrk, nginx, haproxy and openssl. Gateways have one core; load and backend share the other.
 AGENT names another agent, such as that of bench/pgo.sh.

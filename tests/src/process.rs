@@ -48,7 +48,7 @@ pub fn binary(name: &str) -> anyhow::Result<PathBuf> {
         .into_iter()
         .find(|path| path.is_file())
         .with_context(|| {
-            format!("{name} is not built: run tests/run.sh, or cargo build --workspace --bins")
+            format!("{name} is not built: run the tests with tests/run.sh")
         })
 }
 

@@ -1,6 +1,6 @@
 //! The control plane's CPU for Envoys that report: simulated streams of the real size, each on its own connection.
 //!
-//! `cargo build --release && target/release/envoys`
+//! `cargo build --profile dist && cargo run --profile dist -p bench --bin envoys`
 
 use std::{convert::Infallible, time::Duration};
 

@@ -22,7 +22,7 @@ const RATE: f64 = 200.0;
 const CALM: u64 = 500;
 
 /// How long a refusal takes on the machine that the limits are for. On a slower one, more
-/// requests arrive before every agent has the decision. It depends on the optimisation of the profile `dev`.
+/// requests arrive before every agent has the decision. It depends on the optimisation of the profile `test`.
 const REFUSAL: Duration = Duration::from_micros(400);
 
 /// The results of one run.
