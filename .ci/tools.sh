@@ -22,6 +22,11 @@ apt_install() {
     as_root env DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "$@" >&2
 }
 
+# Builds the programs exactly as tests/run.sh does, so that nothing is compiled twice.
+build_programs() {
+    cargo build --profile test --workspace --exclude worlds --bins --examples --tests --locked
+}
+
 # Puts a Python with the packages of requirements.txt first on the path.
 need_python() {
     local venv=$tools/python
