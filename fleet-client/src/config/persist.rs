@@ -29,7 +29,7 @@ pub const DECISIONS: &str = "decisions";
 pub const ROLLBACKS: &str = "rollbacks";
 
 /// The file with the control planes' backup. It is written with the decisions, if it has changed.
-const BACKUP: &str = "backup";
+pub(super) const BACKUP: &str = "backup";
 
 /// Least time between writes. A ramp changes often, and a decision that is a second old will do
 /// after a restart.

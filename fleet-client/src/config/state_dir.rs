@@ -3,16 +3,20 @@
 //!
 //! Files are replaced as a whole (written beside, synced, renamed) and have a length and
 //! checksum. A damaged file is ignored with a warning, as an agent must start without it.
+//!
+//! Only their owner can read the files, because the configuration and the backup contain every team's secrets.
 
 use std::{
-    fs::{self, File},
+    fs::{self, File, Permissions},
     io::{self, Write},
+    os::unix::fs::{OpenOptionsExt, PermissionsExt},
     path::{Path, PathBuf},
 };
 
 use breaker_core::AgentId;
 use prost::Message;
 
+use super::persist::{BACKUP, CONFIG};
 use crate::clock::unix_ms;
 
 /// First word of every file, with the format's version.
@@ -23,6 +27,9 @@ const NAME: &str = "agent-id";
 
 /// Largest file that is read back: a fleet file and some.
 const MAX_BYTES: u64 = 64 << 20;
+
+/// The mode of every file: its owner can read and write it.
+const PRIVATE: u32 = 0o600;
 
 /// A directory of this agent's own.
 #[derive(Debug, Clone)]
@@ -55,6 +62,7 @@ impl StateDir {
                 "the state directory cannot be written: {error}; this agent starts with what is there"
             );
         }
+        restrict_existing_files(path);
         Ok(Self {
             path: path.to_owned(),
         })
@@ -154,9 +162,34 @@ impl StateDir {
 }
 
 fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = File::create(path)?;
+    // A file left by an interrupted write may have another mode, or be open in another user's process.
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    let mut file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(PRIVATE)
+        .open(path)?;
     file.write_all(bytes)?;
     file.sync_all()
+}
+
+/// Makes the files with secrets private, which older releases wrote with the process's umask. The directory itself and
+/// other files in it stay as they are, because the operator may use it for other things.
+fn restrict_existing_files(dir: &Path) {
+    for name in [CONFIG, BACKUP] {
+        for path in [dir.join(name), dir.join(format!("{name}.new"))] {
+            let is_exposed = fs::symlink_metadata(&path)
+                .is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o077 != 0);
+            if is_exposed
+                && let Err(error) = fs::set_permissions(&path, Permissions::from_mode(PRIVATE))
+            {
+                tracing::warn!(path = %path.display(), "other users can read the secrets in this file, and its mode cannot be changed: {error}");
+            }
+        }
+    }
 }
 
 /// Creates the directory if need be, and a file in it.
@@ -229,6 +262,31 @@ mod tests {
         let loaded = dir.load::<v1::Config>("config").expect("it was saved");
         assert_eq!(loaded.message, config());
         assert!(loaded.unix_ms > 0);
+    }
+
+    #[test]
+    fn files_with_secrets_are_private_also_when_an_older_release_wrote_them() {
+        let (_root, dir) = dir();
+        let mode = |name: &str| {
+            fs::metadata(dir.path.join(name))
+                .expect("it exists")
+                .permissions()
+                .mode()
+                & 0o777
+        };
+        let expose = |name: &str| {
+            let path = dir.path.join(name);
+            fs::write(&path, "old").expect("written");
+            fs::set_permissions(path, Permissions::from_mode(0o644)).expect("changed");
+        };
+        let names = ["config", "backup", "backup.new", "notes"];
+        names.into_iter().for_each(expose);
+        StateDir::open(&dir.path).expect("it is writable");
+        assert_eq!(names.map(mode), [0o600, 0o600, 0o600, 0o644]);
+
+        expose("config.new");
+        dir.save("config", &config()).expect("saved");
+        assert_eq!(mode("config"), 0o600);
     }
 
     #[test]
