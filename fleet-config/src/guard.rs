@@ -4,14 +4,23 @@
 //! there without the guard's checks. What the file itself opens, by a route that names such a path or that wins over the
 //! guard, is served, and gets a warning.
 
+mod hosts;
 pub(crate) mod reach;
+mod servers;
 #[cfg(test)]
 mod tests;
 pub(crate) mod warnings;
 
-use std::sync::Arc;
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
 
-use crate::{access::Access, model::Route};
+use self::reach::Roots;
+use crate::{
+    access::Access,
+    model::{Fleet, Route},
+};
 
 /// How a route keeps callers out.
 #[derive(Debug, PartialEq)]
@@ -50,5 +59,35 @@ impl Guard {
             }
             (Self::Blocked, Some(Self::Access(_))) | (_, None) => false,
         }
+    }
+}
+
+impl Fleet {
+    /// The [numbers](crate::model::RouteEntry::number) of the routes whose servers also have paths with a check that the
+    /// route itself lacks. A request that changes its path after such a route would bypass that check.
+    pub fn routes_beside_guards(&self) -> BTreeSet<usize> {
+        if self.routes().all(|entry| Guard::of(entry.route).is_none()) {
+            return BTreeSet::new();
+        }
+        let roots = Roots::new(self);
+        let mut by_server = HashMap::<usize, Vec<Guard>>::new();
+        for entry in self.routes() {
+            for root in roots.of(entry) {
+                let guards = by_server.entry(root.server).or_default();
+                // Most routes inherit their checks, so equal guards follow each other.
+                let guard = Guard::of(entry.route).filter(|guard| guards.last() != Some(guard));
+                guards.extend(guard);
+            }
+        }
+        let exposed = self.routes().filter(|entry| {
+            let own = Guard::of(entry.route);
+            let roots = roots.of(*entry);
+            let mut guards = roots
+                .iter()
+                .filter_map(|root| by_server.get(&root.server))
+                .flatten();
+            guards.any(|guard| !guard.is_part_of(own.as_ref()))
+        });
+        exposed.map(|entry| entry.number).collect()
     }
 }

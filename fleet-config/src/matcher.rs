@@ -1,6 +1,8 @@
 //! A route's condition on the path, compiled, and the replacement of what it matches.
 
-use regex_lite::{Regex, RegexBuilder};
+use std::sync::LazyLock;
+
+use regex_lite::{Captures, Regex, RegexBuilder};
 
 use crate::{
     model::{PathMatch, Route},
@@ -36,7 +38,8 @@ impl PathMatcher {
     /// What all paths that it matches begin with.
     pub(crate) fn start(&self) -> &str {
         match &self.path {
-            PathMatch::Regex(_) => &self.literals.start,
+            // A decoded path has other characters in place of the expression's escapes.
+            PathMatch::Regex(_) => self.literals.start.split('%').next().unwrap_or_default(),
             path => path.as_str(),
         }
         .trim_end_matches('/')
@@ -44,15 +47,19 @@ impl PathMatcher {
 
     /// For paths in lower case without a trailing slash: it ignores those differences.
     pub(crate) fn loose(path: &PathMatch) -> Self {
-        let regex = path.regex().and_then(|regex| {
-            let mut builder = RegexBuilder::new(&format!("^(?:{regex})$"));
-            builder.case_insensitive(true).build().ok()
-        });
         let path = match path {
             PathMatch::Exact(path) => PathMatch::Exact(paths::fold(path)),
             PathMatch::Prefix(path) => PathMatch::Prefix(paths::fold(path)),
-            PathMatch::Regex(_) => path.clone(),
+            PathMatch::Regex(regex) => PathMatch::Regex(fold_non_ascii(regex)),
         };
+        let regex = path.regex().and_then(|regex| {
+            let mut builder = RegexBuilder::new(&format!("^(?:{regex})$"));
+            builder
+                .case_insensitive(true)
+                .dot_matches_new_line(true)
+                .build()
+                .ok()
+        });
         let mut literals = path.regex().map(pattern::literals).unwrap_or_default();
         for text in literals.later.iter_mut().chain([&mut literals.start]) {
             *text = text.trim_end_matches('/').to_ascii_lowercase();
@@ -113,11 +120,16 @@ impl PathMatcher {
             .then_some(regex)
     }
 
+    /// Whether it matches a folded path. An expression is written for encoded paths, where `\S` also matches the `%20`
+    /// of a space, so it is tried on the path's encodings as well.
     pub(crate) fn matches_loosely(&self, path: &str) -> bool {
-        self.matches(path)
-            || self
-                .regex_for(path)
-                .is_some_and(|regex| regex.is_match(&format!("{path}/")))
+        let matches = |path: &str| {
+            self.matches(path)
+                || self
+                    .regex_for(path)
+                    .is_some_and(|regex| regex.is_match(&format!("{path}/")))
+        };
+        matches(path) || (self.regex.is_some() && paths::encodings(path).any(|path| matches(&path)))
     }
 
     /// The path that `template` gives, with the groups of a regular expression for `$1` to `$9`.
@@ -152,6 +164,25 @@ impl PathMatcher {
 fn whole(regex: &str) -> Result<Regex, regex_lite::Error> {
     let mut builder = RegexBuilder::new(&format!("^(?:{regex})$"));
     builder.size_limit(MAX_COMPILED_BYTES).build()
+}
+
+/// Folds the case of an expression's non-ASCII characters, whether percent-encoded or not. The regex engine ignores only
+/// the case of ASCII letters.
+fn fold_non_ascii(regex: &str) -> String {
+    static NON_ASCII: LazyLock<Option<Regex>> =
+        LazyLock::new(|| Regex::new(r"(?i:%[89a-f][0-9a-f])+|[^\x00-\x7F]+").ok());
+    let fold = |found: &Captures<'_>| {
+        let folded = String::from_iter(paths::decode(&found[0]).chars().map(paths::fold_case));
+        if found[0].is_ascii() {
+            paths::encode(&folded, b"")
+        } else {
+            folded
+        }
+    };
+    NON_ASCII.as_ref().map_or_else(
+        || regex.to_owned(),
+        |non_ascii| non_ascii.replace_all(regex, fold).into_owned(),
+    )
 }
 
 /// The digit at the start of what follows a `$`, and the rest.

@@ -56,7 +56,8 @@ pub fn has_dot_segment(path: &str) -> bool {
 /// Whether `holds` for any way in which servers read a path. Each reading is [folded](fold).
 ///
 /// Servers differ in whether they decode `%2F` and `%5C`, decode twice, take `\` for `/`, cut `;parameters` before
-/// or after decoding, resolve dot segments, and ignore case, a trailing slash, or trailing dots and spaces.
+/// or after decoding, end the path at a decoded `?`, `#` or NUL, resolve dot segments, and ignore case, a trailing
+/// slash, trailing dots, or white space around a name.
 pub(crate) fn any_reading(path: &str, holds: impl Fn(&str) -> bool) -> bool {
     if is_plain(path) {
         return holds(&merged(path));
@@ -65,7 +66,11 @@ pub(crate) fn any_reading(path: &str, holds: impl Fn(&str) -> bool) -> bool {
     let (once, cut_first) = (decode(path), decode(&cut));
     let twice = decode(&once);
     let cut_last = [&once, &twice].map(|path| without_parameters(path));
-    let decoded = [cut, once, twice, cut_first].into_iter().chain(cut_last);
+    let ended = [&once, &twice].map(|path| Some(path.split_once(['?', '#', '\0'])?.0.to_owned()));
+    let decoded = [cut, once, twice, cut_first]
+        .into_iter()
+        .chain(cut_last)
+        .chain(ended.into_iter().flatten());
     let mut readings = Vec::from_iter(
         decoded.flat_map(|path| [resolve_dots(&path), resolve_dots(&merged(&path)), path]),
     );
@@ -101,19 +106,66 @@ pub(crate) fn is_plain(path: &str) -> bool {
     path.bytes().all(is_plain) && !path.ends_with('/')
 }
 
-/// A path without the differences that some servers ignore: escapes, case, repeated and trailing slashes, and dots and
-/// spaces at the end of a name.
+/// A path without the differences that some servers ignore: escapes, case, repeated and trailing slashes, white
+/// space around a name, and dots at its end.
 pub(crate) fn fold(path: &str) -> String {
     let mut out = String::new();
     for segment in decode(path)
         .split('/')
         .filter(|segment| !segment.is_empty())
     {
-        let name = segment.trim_end_matches(|char: char| char == '.' || char <= ' ');
+        let name = segment
+            .trim_start_matches(is_blank)
+            .trim_end_matches(|char| char == '.' || is_blank(char));
         out.push('/');
-        out.push_str(&if name.is_empty() { segment } else { name }.to_lowercase());
+        out.extend(
+            if name.is_empty() { segment } else { name }
+                .chars()
+                .map(fold_case),
+        );
     }
     if out.is_empty() { "/".to_owned() } else { out }
+}
+
+/// Whether some server trims this character. U+FFFD stands for a byte that is not UTF-8, such as Latin-1's `%A0`.
+fn is_blank(char: char) -> bool {
+    char.is_whitespace() || char.is_control() || matches!(char, '\u{FEFF}' | '\u{FFFD}')
+}
+
+/// One character for all that Java or .NET compare as equal when they ignore case, such as `i`, `I` and the dotless `ı`.
+pub(crate) fn fold_case(char: char) -> char {
+    let mut upper = char.to_uppercase();
+    let upper = upper.next().filter(|_| upper.len() == 0).unwrap_or(char);
+    upper.to_lowercase().next().unwrap_or(char)
+}
+
+/// The ways in which a client writes a decoded path: with only the escapes that a URL requires, and with all reserved
+/// characters escaped. There are none if the path needs no escape. Escapes are in lower case, like a folded path.
+pub(crate) fn encodings(path: &str) -> impl Iterator<Item = String> {
+    let optional: [&[u8]; 2] = [b"!$&'()*+,:;=@", b""];
+    let differs = move |literal: &&[u8]| !path.bytes().all(|byte| stays_literal(byte, literal));
+    optional
+        .into_iter()
+        .filter(differs)
+        .map(move |literal| encode(path, literal))
+}
+
+/// Escapes all bytes except slashes, unreserved characters and those in `literal`.
+pub(crate) fn encode(path: &str, literal: &[u8]) -> String {
+    let mut out = String::with_capacity(path.len());
+    for byte in path.bytes() {
+        if stays_literal(byte, literal) {
+            out.push(byte.into());
+        } else {
+            let escape = percent_encoding::percent_encode_byte(byte);
+            out.extend(escape.chars().map(|char| char.to_ascii_lowercase()));
+        }
+    }
+    out
+}
+
+fn stays_literal(byte: u8, literal: &[u8]) -> bool {
+    byte == b'/' || is_unreserved(byte) || literal.contains(&byte)
 }
 
 fn without_parameters(path: &str) -> String {

@@ -64,6 +64,8 @@ pub struct Router<T> {
     has_guards: bool,
     /// And some backend gets another path than its client sent.
     has_rewrites: bool,
+    /// The guards that have `hosts`, by server. Filled only in a router with rewrites.
+    guards_with_hosts: HashMap<usize, Vec<Rc<Rule<T>>>>,
 }
 
 /// The routes of one host.
@@ -131,6 +133,7 @@ impl<T> Default for Router<T> {
             any: Rules::default(),
             has_rewrites: false,
             has_guards: false,
+            guards_with_hosts: HashMap::new(),
         }
     }
 }
@@ -177,6 +180,11 @@ impl<T> Router<T> {
         });
         if route.hosts.is_empty() {
             self.any.all.push(rule.clone());
+        } else if rule.guard.is_some() {
+            for root in rule.reach.iter().flat_map(|reach| &reach.roots) {
+                let guards = self.guards_with_hosts.entry(root.server).or_default();
+                guards.push(rule.clone());
+            }
         }
         for host in &route.hosts {
             self.rules_for(host).all.push(rule.clone());
@@ -255,8 +263,32 @@ impl<T> Router<T> {
                 };
                 self.find(request, "", |rules| &rules.guards, guards)
                     .is_some()
+                    || self.is_guarded_for_another_host(request, own, met, reading)
             };
             (path != sent || !paths::is_plain(sent)) && paths::any_reading(&path, is_guarded)
+        })
+    }
+
+    /// Whether a guard for other `hosts` covers this path, because `host_header` leads both routes to one virtual host.
+    fn is_guarded_for_another_host(
+        &self,
+        request: &RouteRequest<'_>,
+        from: Area<'_>,
+        met: Option<&Guard>,
+        path: &str,
+    ) -> bool {
+        let guards = self.guards_with_hosts.get(&from.root.server);
+        guards.into_iter().flatten().any(|rule| {
+            rule.reach.as_deref().is_some_and(|guarded| {
+                let renamed = RouteRequest {
+                    host: &guarded.hosts.example,
+                    ..*request
+                };
+                from.reach.hosts.meets(request.host, &guarded.hosts)
+                    && rule.asks_more_than(met)
+                    && rule.accepts(request)
+                    && self.guards(&renamed, rule, from, path)
+            })
         })
     }
 
@@ -329,13 +361,7 @@ impl<T> Router<T> {
             .into_iter()
             .chain(suffixes.map(|(_, rules)| rules))
             .chain([&self.any]);
-        let matches = |rule: &Rule<T>| {
-            has_path(rule)
-                && rule
-                    .conditions
-                    .as_deref()
-                    .is_none_or(|route| meets_conditions(request, route))
-        };
+        let matches = |rule: &Rule<T>| has_path(rule) && rule.accepts(request);
         hosts.find_map(|rules| {
             Some(&*rules.all[index(rules).first(path, |at| matches(&rules.all[at]))?])
         })
@@ -343,6 +369,14 @@ impl<T> Router<T> {
 }
 
 impl<T> Rule<T> {
+    /// Whether the request meets the conditions on its method, headers and query.
+    #[inline]
+    fn accepts(&self, request: &RouteRequest<'_>) -> bool {
+        self.conditions
+            .as_deref()
+            .is_none_or(|route| meets_conditions(request, route))
+    }
+
     fn matches_loosely(&self, path: &str) -> bool {
         self.loose_path
             .as_ref()

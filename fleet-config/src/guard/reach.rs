@@ -4,17 +4,17 @@ use std::{borrow::Cow, collections::HashMap};
 
 use breaker_core::ids::ServiceName;
 
+use super::{hosts::BackendHosts, servers::Servers};
 use crate::{
     matcher::PathMatcher,
     model::{Fleet, PathMatch, RouteEntry},
-    naming::HostHeader,
     paths,
 };
 
 /// Where a backend's paths begin.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Root {
-    /// The same for backends that share an endpoint under one name.
+    /// The same for backends that [may be one server](super::servers).
     pub(crate) server: usize,
     /// The backend's `path`, folded; empty if it has none.
     pub(crate) base: String,
@@ -39,34 +39,36 @@ impl Root {
 }
 
 /// The roots of each service.
-pub(crate) struct Roots<'f>(HashMap<&'f ServiceName, Vec<Root>>);
+pub(crate) struct Roots<'f> {
+    fleet: &'f Fleet,
+    by_service: HashMap<&'f ServiceName, Vec<Root>>,
+}
 
 impl<'f> Roots<'f> {
     pub(crate) fn new(fleet: &'f Fleet) -> Self {
-        let (mut servers, mut all) = (HashMap::new(), HashMap::new());
-        for (nth, (name, service)) in fleet.services.iter().enumerate() {
+        let servers = Servers::new(fleet);
+        let mut by_service = HashMap::new();
+        for (name, service) in &fleet.services {
             let mut roots = Vec::new();
             for backend in service.backends.values() {
                 let base = backend.path.as_deref().map(paths::fold).unwrap_or_default();
-                let host = match service.host_header_of(backend) {
-                    HostHeader::Name(host) => Some(host),
-                    HostHeader::Client | HostHeader::Endpoint => None,
-                };
-                roots.extend(backend.endpoints.iter().map(|endpoint| Root {
-                    server: *servers.entry((endpoint, host.clone())).or_insert(nth),
+                roots.extend(servers.of(service, backend).into_iter().map(|server| Root {
+                    server,
                     base: base.clone(),
                 }));
             }
             roots.sort_unstable();
             roots.dedup();
-            all.insert(name, roots);
+            by_service.insert(name, roots);
         }
-        Self(all)
+        Self { fleet, by_service }
     }
 
     /// Those of a route's service, and of the targets of its split and its mirror.
-    fn of(&self, entry: RouteEntry<'_>) -> Vec<Root> {
-        let roots = entry.services().filter_map(|name| self.0.get(name));
+    pub(super) fn of(&self, entry: RouteEntry<'_>) -> Vec<Root> {
+        let roots = entry
+            .services()
+            .filter_map(|name| self.by_service.get(name));
         roots.flatten().cloned().collect()
     }
 }
@@ -75,6 +77,7 @@ impl<'f> Roots<'f> {
 #[derive(Debug)]
 pub(crate) struct Reach {
     pub(crate) roots: Vec<Root>,
+    pub(crate) hosts: BackendHosts,
     /// It sends requests on.
     pub(crate) forwards: bool,
     pub(crate) matcher: PathMatcher,
@@ -110,6 +113,7 @@ impl Reach {
         };
         Self {
             roots: roots.of(entry),
+            hosts: BackendHosts::new(entry, roots.fleet),
             forwards: route.respond.is_none()
                 && route.redirect.as_ref().is_none_or(|to| !to.changes_path()),
             matcher: PathMatcher::of(&route.path),

@@ -254,3 +254,147 @@ fn a_route_that_matches_a_field_of_access_should_verify_it() {
     );
     assert_eq!(of(login), "");
 }
+
+#[test]
+fn a_guard_holds_at_every_backend_that_may_be_the_same_server() {
+    let other = "endpoints: ['http://b:80']";
+    let named = |name: &str| format!("{SERVER}, host_header: {name}");
+    let pods = |at: &str, port: &str| format!("{at}, kubernetes: {{service: shop/pay, {port}}}");
+    let by_dns = "endpoints: ['http://pay.shop.svc.cluster.local:80']";
+    for (one, another, is_shared) in [
+        (named("shop.internal"), SERVER.to_owned(), true),
+        (named("shop.internal"), named("endpoint"), true),
+        (named("shop.internal"), named("'shop.internal.:80'"), true),
+        (named("shop.internal"), named("blog.internal"), false),
+        (
+            SERVER.to_owned(),
+            "endpoints: ['http://a.:80']".to_owned(),
+            true,
+        ),
+        (
+            format!("{SERVER}, srv: pay.consul"),
+            format!("{other}, srv: pay.consul."),
+            true,
+        ),
+        (
+            format!("{SERVER}, srv: pay.consul"),
+            format!("{other}, srv: blog.consul"),
+            false,
+        ),
+        (pods(SERVER, ""), pods(other, ""), true),
+        (pods(SERVER, "port: web"), pods(other, "port: 8080"), true),
+        (
+            pods(SERVER, "port: web"),
+            pods(other, "port: metrics"),
+            false,
+        ),
+        (pods(SERVER, "port: web"), by_dns.to_owned(), true),
+    ] {
+        for (guarded, open) in [(&one, &another), (&another, &one)] {
+            let file = file(&[(ADMIN, guarded), (STRIP, open)]);
+            assert_eq!(
+                file.config.warnings.is_empty(),
+                !is_shared,
+                "{guarded} and {open}"
+            );
+            if is_shared {
+                check(&file, "/v1/admin", "/v1/x");
+            } else {
+                check(&file, "", "/v1/admin");
+            }
+        }
+    }
+}
+
+#[test]
+fn named_hosts_stay_separate_beside_a_service_that_reaches_them_all() {
+    let backends = Vec::from_iter((0..70).map(|nth| format!("{SERVER}, host_header: h{nth}.test")));
+    let routes = Vec::from_iter((0..70).map(|nth| format!("{{path: /only/{nth}}}")));
+    let any_host = "{path_prefix: /v2, strip_prefix: true}";
+    let mut services = vec![
+        (ADMIN, backends[9].as_str()),
+        (STRIP, backends[1].as_str()),
+        (any_host, SERVER),
+    ];
+    check(&file(&services), "/v2/admin", "/v1/admin");
+    // With too many names to compare, the guard still holds.
+    services.extend(
+        routes
+            .iter()
+            .zip(&backends)
+            .map(|(route, backend)| (route.as_str(), backend.as_str())),
+    );
+    check(&file(&services), "/v2/admin", "/v2/x");
+}
+
+#[test]
+fn a_guard_for_other_hosts_holds_where_host_header_leads_to_the_same_name() {
+    let guard = "{hosts: [staff.test], path_prefix: /admin, GUARD}, {hosts: [staff.test], path: /admin/login, access: none}";
+    let open = "{hosts: [shop.test], path_prefix: /v1, strip_prefix: true}";
+    for (guarded_as, open_as, is_shared) in [
+        ("app.internal", "app.internal", true),
+        ("endpoint", "endpoint", true),
+        ("shop.test", "client", true),
+        ("client", "staff.test", true),
+        ("app.internal", "client", false),
+        ("client", "client", false),
+    ] {
+        let [guarded, other] =
+            [guarded_as, open_as].map(|name| format!("{SERVER}, host_header: {name}"));
+        let file = file(&[(guard, &guarded), (open, &other)]);
+        assert_eq!(
+            file.config.warnings.is_empty(),
+            !is_shared,
+            "{guarded_as} and {open_as}"
+        );
+        if is_shared {
+            check(&file, "/v1/admin/users", "/v1/x /v1/admin/login");
+        } else {
+            check(&file, "", "/v1/admin/users");
+        }
+    }
+}
+
+#[test]
+fn no_character_hides_a_path_from_a_guard() {
+    for guard in [
+        "path_prefix: /admin",
+        "path_regex: '/admin(/.*)?'",
+        r"path_regex: '/admin/\S+'",
+    ] {
+        let file = file(&[(&format!("{{path_prefix: /}}, {{{guard}, GUARD}}"), SERVER)]);
+        let bytes = (1..=u8::MAX).map(|byte| format!("%{byte:02X}"));
+        for escape in bytes.chain(["%C2%85", "%E2%80%A8", "%250A"].map(str::to_owned)) {
+            check(
+                &file,
+                &format!("/admin%2Fa{escape}b"),
+                &format!("/shop%2Fa{escape}b"),
+            );
+        }
+    }
+}
+
+#[test]
+fn a_guard_holds_for_names_that_servers_trim_cut_or_compare_without_case() {
+    for (guard, refused, served) in [
+        (
+            "path: /admin",
+            "/admin%C2%A0 /admin%A0 /%09admin /adm%C4%B1n /adm%C4%B0n /admin%3Fx /admin%23x /admin%2500x",
+            "/admin%20x /adm%C3%ADn",
+        ),
+        (
+            "path_regex: '/%C3%89cole/.*'",
+            "/%C3%89cole%2Fa /%C3%A9cole/a",
+            "/ecole/a",
+        ),
+        (
+            "path_regex: '/my%20files/.*'",
+            "/my%20files%2Fa",
+            "/my%20file%2Fa",
+        ),
+        ("path_regex: '/a%3Ab/.*'", "/a:b/c", "/a:c/c"),
+    ] {
+        let routes = format!("{{path_prefix: /}}, {{{guard}, GUARD}}");
+        check(&file(&[(&routes, SERVER)]), refused, served);
+    }
+}

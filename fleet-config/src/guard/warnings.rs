@@ -125,10 +125,7 @@ fn warning(
     (guarded, behind): Side<'_>,
 ) -> Option<String> {
     let route = open.entry.route;
-    let (host, method) = (
-        host(open.entry, guarded.entry.route)?,
-        method(route, guarded.entry.route)?,
-    );
+    let (host, method) = (host(open, guarded)?, method(route, guarded.entry.route)?);
     let redirects_to = open
         .entry
         .route
@@ -212,7 +209,10 @@ fn candidates(open: Area<'_>, guarded: Area<'_>) -> Vec<String> {
 }
 
 /// A host of the route `open` that backends cannot be relied on to tell from the guard's.
-fn host(open: RouteEntry<'_>, guarded: &Route) -> Option<String> {
+fn host(open: &Placed<'_>, guarded: &Placed<'_>) -> Option<String> {
+    let is_renamed_alike = |host: &str| open.reach.hosts.meets(host, &guarded.reach.hosts);
+    let open = open.entry;
+    let guarded = guarded.entry.route;
     let has = |route: &Route, host: &str| {
         route.hosts.is_empty() || route.hosts.iter().any(|own| own.matches(host))
     };
@@ -229,7 +229,9 @@ fn host(open: RouteEntry<'_>, guarded: &Route) -> Option<String> {
         .chain(&guarded.hosts)
         .map(Some)
         .map(HostPattern::example);
-    hosts.find(|host| has(open.route, host) && (is_replaced || has(guarded, host)))
+    hosts.find(|host| {
+        has(open.route, host) && (is_replaced || has(guarded, host) || is_renamed_alike(host))
+    })
 }
 
 /// A method that both routes take.
