@@ -74,8 +74,10 @@ impl<'a> At<'a> {
     pub(crate) fn shown(&self) -> String {
         let typed = self.span.of(self.report.text).trim();
         match self.value {
+            // A token's file may have been given by mistake.
+            Value::Text(_) if self.path.is_empty() => "the file".to_owned(),
             Value::Text(_) | Value::Integer(_) | Value::Float(_)
-                if secrets::is_secret_at(&self.path) =>
+                if secrets::may_be_secret_at(&self.path) =>
             {
                 "it".to_owned()
             }
@@ -318,11 +320,7 @@ impl<'a> Fields<'a> {
 }
 
 fn child<'a>(parent: &At<'a>, entry: &'a Entry) -> At<'a> {
-    // Without a space after its colon, a secret is a part of its key.
-    let key = match entry.key.split_once([':', ' ']) {
-        Some((name, _)) if secrets::is_secret_at(&format!("{}.{name}", parent.path)) => name,
-        _ => &entry.key,
-    };
+    let key = secrets::shown_key(&parent.path, entry);
     let key: String = escape(key).chars().take(80).collect();
     let path = match parent.path.is_empty() {
         true => key,

@@ -55,11 +55,49 @@ pub(crate) fn is_secret_at(path: &str) -> bool {
         || of_route.is_some_and(|(_, name)| is_secret_name(name))
 }
 
-/// A URL without its user and password; `None` if the text has none.
+/// Whether an error must not quote the text at `path`. This covers more than [`is_secret_at`], because a typing mistake
+/// moves a secret to a neighbouring key.
+pub(crate) fn may_be_secret_at(path: &str) -> bool {
+    holds_secrets(path) || is_secret_at(path) || path.contains(HIDDEN)
+}
+
+/// Whether the mapping at `path` may have secrets among its values.
+fn holds_secrets(path: &str) -> bool {
+    path.contains(".request_headers")
+        || path.contains(PROBE_HEADERS)
+        || path.ends_with("].headers")
+        || path.ends_with("].query")
+}
+
+/// An entry's key as errors and warnings show it. `parent` is the path of its mapping.
+///
+/// YAML reads part of an unquoted secret as a key if the secret contains a comma or braces, or if the space after a colon
+/// is missing. Beside secrets, a key is therefore shown only if it is an ordinary name and has a value.
+pub(crate) fn shown_key<'e>(parent: &str, entry: &'e Entry) -> &'e str {
+    if !holds_secrets(parent) {
+        return &entry.key;
+    }
+    let is_name = entry
+        .key
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    let is_inside_value = [".request_headers.set.", ".request_headers.add."]
+        .iter()
+        .any(|part| parent.contains(part));
+    if is_name && !entry.node.value.is_null() && (!is_inside_value || entry.key == "file") {
+        &entry.key
+    } else {
+        HIDDEN
+    }
+}
+
+/// A URL without its user and password; `None` if the text has none. The scheme may be missing.
 pub(crate) fn hide_in_url(text: &str) -> Option<String> {
-    let (scheme, rest) = text.split_once("://")?;
-    let (_, host) = rest.rsplit_once('@')?;
-    Some(format!("{scheme}://{HIDDEN}@{host}"))
+    let (before, host) = text.rsplit_once('@')?;
+    match before.split_once("://") {
+        Some((scheme, _)) => Some(format!("{scheme}://{HIDDEN}@{host}")),
+        None => before.contains(':').then(|| format!("{HIDDEN}@{host}")),
+    }
 }
 
 /// A fleet file without its secrets. One that has any loses its comments and anchors, too.

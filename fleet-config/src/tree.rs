@@ -118,7 +118,21 @@ fn syntax_error(error: &serde_saphyr::Error, file: &str, source: &str) -> Config
             "the file is too large once its aliases are unfolded: at most {MAX_NODES} values, \
              {MAX_DEPTH} levels deep, {MAX_ALIAS_EVENTS} of them through aliases"
         ),
-        _ => error.render_with_formatter(&UserMessageFormatter),
+        Error::UnsupportedTag { .. } => {
+            "YAML tags are not supported: put a value that starts with ! in quotation marks"
+                .to_owned()
+        }
+        // The parser's messages for these errors repeat no word of the file. Others may quote a secret.
+        Error::Eof { .. }
+        | Error::ExternalMessage { .. }
+        | Error::FoldedBlockScalarMustIndentContent { .. }
+        | Error::InvalidScalar { .. }
+        | Error::MergeValueNotMapOrSeqOfMaps { .. }
+        | Error::MultipleDocuments { .. }
+        | Error::NullIntoString { .. }
+        | Error::Unexpected { .. }
+        | Error::UnknownAnchor { .. } => error.render_with_formatter(&UserMessageFormatter),
+        _ => "this is not a valid YAML key or value: put it in quotation marks".to_owned(),
     };
     let Some((line, column)) = place else {
         return ConfigErrors::single(source, 0, text.replace('\n', " "));

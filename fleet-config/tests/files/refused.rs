@@ -126,7 +126,7 @@ fn malformed_yaml_is_one_error_with_line_and_column() {
     insta::assert_snapshot!(errors("pops: a: b\n"), @"fleet.yaml:1: column 8: mapping values are not allowed in this context");
     insta::assert_snapshot!(errors("pops: {}\n---\npops: {}\n"), @"fleet.yaml:3: column 1: only single YAML document expected but multiple found");
     insta::assert_snapshot!(errors("? [a, b]\n: c\n"), @"fleet.yaml:1: column 3: expected string scalar");
-    insta::assert_snapshot!(errors("pops: !ruby/object {}\n"), @"fleet.yaml:1: column 20: unsupported tag `!ruby/object`");
+    insta::assert_snapshot!(errors("pops: !ruby/object {}\n"), @"fleet.yaml:1: column 20: YAML tags are not supported: put a value that starts with ! in quotation marks");
 }
 
 #[test]
@@ -135,7 +135,7 @@ fn a_file_of_another_kind_is_refused() {
     fleet.yaml:1: pops is missing: give at least one, for example pops: {fra1: {region_order: [eu-west]}}
     fleet.yaml:1: services is missing: give at least one, for example services: {payments: {routes: […], backends: {…}}}
     ");
-    insta::assert_snapshot!(errors("just words"), @r#"fleet.yaml:1: "just words" is not a mapping: use keys with values, one a line"#);
+    insta::assert_snapshot!(errors("just words"), @r#"fleet.yaml:1: the file is not a mapping: use keys with values, one a line"#);
     insta::assert_snapshot!(errors("[1, 2]"), @"fleet.yaml:1: a list is not a mapping: use keys with values, one a line");
     insta::assert_snapshot!(errors("pops: 3\nservices: []\n"), @r"
     fleet.yaml:1: pops: 3 is not a mapping: use keys with values, one a line

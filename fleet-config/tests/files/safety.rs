@@ -148,3 +148,64 @@ fn errors_have_no_secret_and_no_raw_escape() {
         "{said}"
     );
 }
+
+#[test]
+fn no_typing_mistake_puts_a_secret_into_an_error_or_a_warning() {
+    let mut mistakes = Vec::from(
+        [
+            "x-token:hunter",
+            "x-token hunter",
+            "{x-token:hunter}",
+            "{x-token=hunter}",
+            "{hunter}",
+            "['x-token: hunter']",
+            "{x-token: {hunter}}",
+        ]
+        .map(str::to_owned),
+    );
+    for sign in (b' '..=b'~')
+        .map(char::from)
+        .filter(|sign| !sign.is_alphanumeric())
+    {
+        for value in [
+            "?hunter",
+            "?hunter x",
+            "hunter?hunter",
+            "hunter?hunter=",
+            "hunter? hunter",
+            "??hunter",
+            "hunter?",
+        ] {
+            mistakes.push(format!(
+                "{{x-token: {}}}",
+                value.replace('?', &sign.to_string())
+            ));
+        }
+    }
+    let mut files = vec![
+        "hunter".to_owned(),
+        file(&[A]).replace("http://a", "u:hunter@a"),
+    ];
+    for mistake in mistakes {
+        files.extend([
+            file(&[("a", &format!("headers: {mistake}"), "")]),
+            file(&[("a", &format!("query: {mistake}"), "")]),
+            file(&[("a", "", &format!("health_check: {{headers: {mistake}}}"))]),
+            file(&[("a", "", &format!("request_headers: {mistake}"))]),
+            file(&[("a", "", &format!("request_headers: {{set: {mistake}}}"))]),
+            file(&[("a", "", &format!("request_headers: {{remove: {mistake}}}"))]),
+        ]);
+    }
+    for text in files {
+        for parsed in [
+            FleetFile::parse(&text, "f"),
+            FleetFile::parse_lenient(&text, "f"),
+        ] {
+            let said = parsed.map_or_else(
+                |errors| errors.to_string(),
+                |file| file.config.warnings.concat(),
+            );
+            assert!(!said.contains("hunter"), "{text}\n{said}");
+        }
+    }
+}

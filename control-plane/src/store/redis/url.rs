@@ -286,6 +286,12 @@ fn certificates(tls: &StoreTls) -> TlsCertificates {
 
 /// Hides whatever stands before the last `@`: passwords may contain anything.
 fn without_password(url: &str) -> String {
+    // Other clients take the password as a parameter: `?password=…`, or `,password=…` in Azure's connection strings.
+    let parameter = url.to_ascii_lowercase().find("password=");
+    let url = &parameter.map_or_else(
+        || url.to_owned(),
+        |at| format!("{}password=***", &url[..at]),
+    );
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let separator = if scheme.is_empty() { "" } else { "://" };
     match rest.rsplit_once('@') {
@@ -366,6 +372,8 @@ mod tests {
             "redis+cluster://:secret@host,",
             "redis,host://:secret@host",
             "memcached://:secret@host",
+            "redis://host/0?password=secret",
+            "host:6380,Password=a@secret,ssl=True",
         ] {
             let said = refusal(url);
             assert!(said.contains("allowed are memory, redis://"), "{said}");
