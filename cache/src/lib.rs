@@ -15,6 +15,7 @@ pub mod conditional;
 pub mod directives;
 pub mod flight;
 pub mod freshness;
+mod harmless;
 pub mod keeping;
 pub mod kept;
 pub mod key;

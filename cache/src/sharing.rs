@@ -1,7 +1,8 @@
 //! When one caller may get the answer to another's request.
 //!
 //! **An answer is shared only among requests of one route that backends get alike, and only if it is marked public or
-//! no credential was involved.** [`key`](crate::key) says what is alike.
+//! no credential was involved.** [`key`](crate::key) says what is alike. Every request header counts as a credential
+//! unless it is known to be harmless.
 //!
 //! That is stricter than RFC 9111, which knows only `Authorization` and also takes `must-revalidate` for a mark.
 //! Applications write that on personal pages.
@@ -11,21 +12,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, header};
 use crate::{
     directives::{Directives, members},
     freshness::{TARGETED, Terms},
+    harmless::is_harmless,
     keeping::is_marked,
 };
-
-/// Parts of the usual names of credentials: `Authorization`, `X-Api-Key`, `Private-Token`. A wrong guess costs only a hit.
-const CREDENTIAL_WORDS: [&str; 9] = [
-    "auth",
-    "credential",
-    "jwt",
-    "key",
-    "password",
-    "secret",
-    "session",
-    "signature",
-    "token",
-];
 
 /// What tells a request's caller from others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,24 +24,33 @@ pub enum Credentials {
     None,
     /// Cookies, which browsers send with every request.
     Cookies,
-    /// A field that is there for this purpose, or a check of its route.
+    /// A header that is not known to be harmless, an authenticated connection, or a check of its route.
     Explicit,
 }
 
 impl Credentials {
     /// Those of a request's fields. `named`: the service's own credentials.
     pub fn of(request: &HeaderMap, named: &[HeaderName]) -> Self {
-        let is_credential = |sent: &HeaderName| {
-            CREDENTIAL_WORDS
-                .iter()
-                .any(|word| sent.as_str().contains(word))
-                || named.iter().any(|name| is_read_as(sent, name))
-        };
-        match request.keys().any(is_credential) {
-            true => Self::Explicit,
-            false if request.contains_key(header::COOKIE) => Self::Cookies,
-            false => Self::None,
+        Self::find(request, named, |_| false).0
+    }
+
+    /// Like [`Self::of`], and also returns the header that decides. `is_exempt` extends the built-in list of harmless
+    /// headers. A header in `named` is a credential in any case.
+    pub fn find<'h>(
+        request: &'h HeaderMap,
+        named: &[HeaderName],
+        is_exempt: impl Fn(&HeaderName) -> bool,
+    ) -> (Self, Option<&'h HeaderName>) {
+        let mut found = (Self::None, None);
+        for sent in request.keys() {
+            let is_named = named.iter().any(|name| is_read_as(sent, name));
+            if !is_named && sent == header::COOKIE {
+                found = (Self::Cookies, Some(sent));
+            } else if is_named || !(is_harmless(sent) || is_exempt(sent)) {
+                return (Self::Explicit, Some(sent));
+            }
         }
+        found
     }
 
     /// Whether others may get this answer to such a request. A cookie that it sets is a credential, too.

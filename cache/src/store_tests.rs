@@ -26,7 +26,7 @@ impl Kitchen {
     /// An answer of so many bytes; `None`: there is no room for it.
     fn answer(&self, request: &HeaderMap, length: usize) -> Option<Arc<Stored>> {
         let mut response = HeaderMap::new();
-        response.insert("vary", "a".parse().expect("a value"));
+        response.insert("vary", "accept".parse().expect("a value"));
         let now = Instant::now();
         let times = Times {
             asked: now,
@@ -98,7 +98,7 @@ fn variants_of_a_key_are_few_and_each_is_there_once() {
     let kitchen = Kitchen::of(1 << 20);
     let request = |n: usize| {
         let mut request = HeaderMap::new();
-        request.insert("a", n.into());
+        request.insert("accept", n.into());
         request
     };
     for n in 0..3 * VARIANTS {

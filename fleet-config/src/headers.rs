@@ -143,6 +143,19 @@ pub(crate) fn changeable_name(at: &At<'_>) -> Option<String> {
     changeable(at, header_name(at)?)
 }
 
+/// A name in `fallback.harmless_headers`.
+pub(crate) fn harmless_name(at: &At<'_>) -> Option<String> {
+    let name = header_name(at)?;
+    match name.as_str() {
+        "authorization" | "cookie" | "proxy-authorization" => at.refuse(
+            "a harmless header",
+            "it carries credentials; let the backend mark shared responses with Cache-Control: public",
+        ),
+        _ if name.contains('*') => at.refuse("a header's full name", "list each header, because wildcards are not supported"),
+        _ => Some(name),
+    }
+}
+
 fn changeable(at: &At<'_>, name: String) -> Option<String> {
     match name.as_str() {
         "host" => at.error("host has a key of its own: use host_header"),
@@ -186,6 +199,10 @@ fn value(at: &At<'_>) -> Option<FieldValue> {
 
 /// A field's value that the file has itself.
 pub(crate) fn text_value(at: &At<'_>) -> Option<String> {
+    if at.value.is_null() {
+        at.error("the value is missing: write NAME: VALUE, and put a value that contains a comma in quotation marks");
+        return None;
+    }
     let text = at.text().filter(|text| !at.is_hidden(text))?;
     let allowed = match text {
         _ if text.contains(['\r', '\n']) => "it has a line break; write it on one line",

@@ -119,6 +119,11 @@ impl Settings {
                 &mut self.service.credential_headers,
                 |at| list(at, header_name),
             );
+            f.read(
+                "harmless_headers",
+                &mut self.service.harmless_headers,
+                |at| list(at, crate::headers::harmless_name),
+            );
         });
         section(fields, "cors", |f| {
             cors::read(f, &mut self.service.cors, &mut self.service.cors_answers);

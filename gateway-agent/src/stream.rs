@@ -97,6 +97,11 @@ impl Stream {
             Self::Simulated(_) => None,
         }
     }
+
+    /// Whether the other end presented a certificate.
+    pub(crate) fn has_peer_certificate(&self) -> bool {
+        matches!(self, Self::Tls(stream) if stream.get_ref().1.peer_certificates().is_some())
+    }
 }
 
 impl AsyncRead for Stream {

@@ -43,6 +43,7 @@ pub(super) fn show(service: &Service) -> Shown {
         quota,
         fallback,
         credential_headers,
+        harmless_headers,
         cors,
         cors_answers,
         failover,
@@ -75,9 +76,11 @@ pub(super) fn show(service: &Service) -> Shown {
     let retry = retry
         .as_ref()
         .map(|retry| sections::retry(retry).and("statuses", any(retry_statuses)));
-    let fallback = fallback
-        .as_ref()
-        .map(|kept| sections::fallback(kept).and("credential_headers", any(credential_headers)));
+    let fallback = fallback.as_ref().map(|kept| {
+        sections::fallback(kept)
+            .and("credential_headers", any(credential_headers))
+            .and("harmless_headers", any(harmless_headers))
+    });
     let cors = cors
         .as_ref()
         .map(|cors| cors::show(cors).with(cors_answers.iter().flat_map(|all| all.show())));

@@ -81,6 +81,8 @@ pub struct Service {
     pub fallback: Option<Fallback>,
     /// Further fields that tell callers apart, for its cache.
     pub credential_headers: Vec<String>,
+    /// Request headers that identify no user, in addition to those that the cache knows.
+    pub harmless_headers: Vec<String>,
     /// Which pages may read the gateway's own answers.
     pub cors: Option<Cors>,
     /// Set if the gateway answers for all of CORS.

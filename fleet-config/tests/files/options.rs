@@ -178,3 +178,14 @@ fn older_agents_do_not_serve_a_service_whose_credentials_they_would_ignore() {
         assert_eq!(file_for(LEVEL, &text(defaults, own)), None);
     }
 }
+
+#[test]
+fn a_credential_or_a_wildcard_cannot_be_declared_harmless() {
+    for (name, expected) in [
+        ("Cookie", "it carries credentials"),
+        ("x-b3-*", "wildcards are not supported"),
+    ] {
+        let error = refused("", &format!("fallback: {{harmless_headers: [{name}]}}"));
+        assert!(error.contains(expected), "{error}");
+    }
+}

@@ -36,6 +36,11 @@ impl Ties {
         };
         Some(Tie { to, ties })
     }
+
+    /// Whether the client has sent such credentials, so that backends may take its later requests for that user's.
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.0.get().is_some()
+    }
 }
 
 impl Tie<'_> {

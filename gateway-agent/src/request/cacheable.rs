@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    fmt,
     hash::{DefaultHasher, Hash, Hasher},
 };
 
@@ -14,11 +15,17 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, header};
 use http_body::Body as _;
 use response_cache::{
     directives::Directives,
+    freshness, keeping,
     key::{BaseUrl, Key},
     sharing::{Asker, Credentials},
 };
 
-use crate::request::{client_request::ClientRequest, context::Context, headers};
+use crate::request::{
+    client_request::{Client, ClientRequest},
+    context::Context,
+    headers,
+    path_headers::overrides_path,
+};
 
 /// What the fleet file says about who may share a route's answers.
 #[derive(Debug, Default)]
@@ -27,6 +34,10 @@ pub(crate) struct Sharing {
     route: u64,
     /// The fields by which the file tells callers apart.
     credentials: Vec<HeaderName>,
+    /// The service's `harmless_headers`.
+    harmless: Vec<HeaderName>,
+    /// The headers that the route matches, so that all its requests have the same value in them.
+    matched: Vec<HeaderName>,
     /// It tells all callers apart: by a check of `access`, or by their address.
     identifies_all: bool,
 }
@@ -55,20 +66,92 @@ impl Sharing {
         }
         names.sort_unstable();
         names.dedup();
+        let matched = entry
+            .route
+            .headers
+            .iter()
+            .filter_map(|(name, _)| field(name));
         let mut hasher = DefaultHasher::new();
         hash_route(entry, target, &mut hasher);
-        (&names, identifies_all).hash(&mut hasher);
+        (&names, &target.harmless_headers, identifies_all).hash(&mut hasher);
         Self {
             route: hasher.finish(),
             credentials: names.into_iter().filter_map(|name| field(name)).collect(),
+            harmless: target
+                .harmless_headers
+                .iter()
+                .filter_map(|name| field(name))
+                .collect(),
+            matched: matched
+                .filter(|name| name != header::AUTHORIZATION)
+                .collect(),
             identifies_all,
         }
     }
 
-    fn credentials_of(&self, headers: &HeaderMap) -> Credentials {
-        match self.identifies_all {
-            true => Credentials::Explicit,
-            false => Credentials::of(headers, &self.credentials),
+    /// What could identify the user of a request. `sent` are the client's headers, and `forwarded` those for backends.
+    fn identify(
+        &self,
+        client: &Client,
+        sent: &HeaderMap,
+        forwarded: &HeaderMap,
+    ) -> (Credentials, Option<Identifier>) {
+        if self.identifies_all {
+            return (Credentials::Explicit, Some(Identifier::Route));
+        }
+        if let Some(connection) = Identifier::of_connection(client) {
+            return (Credentials::Explicit, Some(connection));
+        }
+        let is_exempt = |name: &HeaderName| {
+            self.harmless.contains(name)
+                || !forwarded.contains_key(name)
+                || (self.matched.contains(name) && sent.get_all(name).iter().count() == 1)
+                // These are part of the key.
+                || overrides_path(name)
+        };
+        let (credentials, name) = Credentials::find(sent, &self.credentials, is_exempt);
+        (credentials, name.cloned().map(Identifier::Header))
+    }
+
+    /// Stands for the route, and for the headers with which a trusted proxy changes the path that backends serve.
+    fn route_of(&self, forwarded: &HeaderMap) -> u64 {
+        let overrides = forwarded.iter().filter(|(name, _)| overrides_path(name));
+        overrides.fold(self.route, |route, header| {
+            let mut hasher = DefaultHasher::new();
+            (route, header).hash(&mut hasher);
+            hasher.finish()
+        })
+    }
+}
+
+/// Why a request counts as one user's. `Cache-Status` shows it, so that operators can see why a response was not stored.
+#[derive(Debug)]
+pub(crate) enum Identifier {
+    /// The route checks or counts each client.
+    Route,
+    /// The client has used NTLM or Negotiate on this connection.
+    Connection,
+    Certificate,
+    Header(HeaderName),
+}
+
+impl Identifier {
+    /// A trusted proxy's certificate does not count, because it identifies the proxy and not a user.
+    fn of_connection(client: &Client) -> Option<Self> {
+        if client.ties.is_authenticated() {
+            return Some(Self::Connection);
+        }
+        (client.has_certificate && !client.trusted).then_some(Self::Certificate)
+    }
+}
+
+impl fmt::Display for Identifier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Route => f.write_str("route-identifies-client"),
+            Self::Connection => f.write_str("authenticated-connection"),
+            Self::Certificate => f.write_str("client-certificate"),
+            Self::Header(name) => write!(f, "header:{name}"),
         }
     }
 }
@@ -105,6 +188,7 @@ pub(crate) struct Get {
     pub(crate) key: Key,
     route: u64,
     pub(crate) credentials: Credentials,
+    identifier: Option<Identifier>,
     /// Its fields as backends get them.
     pub(crate) headers: HeaderMap,
     pub(crate) said: Directives,
@@ -149,10 +233,15 @@ impl Question {
         if let Some(filters) = &destination.filters {
             filters.change_request_headers(&mut headers);
         }
+        let (credentials, identifier) =
+            destination
+                .sharing
+                .identify(&context.client, &parts.headers, &headers);
         Self::Get(Box::new(Get {
             key: Key::new(service, scheme, authority, asked.path(), parts.uri.query()),
-            route: destination.sharing.route,
-            credentials: destination.sharing.credentials_of(&parts.headers),
+            route: destination.sharing.route_of(&headers),
+            credentials,
+            identifier,
             headers,
             said,
             head: parts.method == Method::HEAD,
@@ -183,6 +272,23 @@ fn said(headers: &HeaderMap) -> Directives {
 }
 
 impl Get {
+    /// Checks the connection again once the response has arrived. Another request of the client may have authenticated
+    /// the connection while this one waited.
+    pub(crate) fn recheck_connection(&mut self, client: &Client) {
+        if self.credentials != Credentials::Explicit
+            && let Some(connection) = Identifier::of_connection(client)
+        {
+            self.credentials = Credentials::Explicit;
+            self.identifier = Some(connection);
+        }
+    }
+
+    /// The part of this request that keeps a response out of the cache, if any does.
+    pub(crate) fn prevents_sharing(&self, response: &HeaderMap) -> Option<&Identifier> {
+        let identifier = self.identifier.as_ref();
+        identifier.filter(|_| !keeping::is_marked(&freshness::directives(response)))
+    }
+
     pub(crate) fn asker(&self) -> Asker<'_> {
         Asker::new(self.route, &self.headers, self.credentials)
     }

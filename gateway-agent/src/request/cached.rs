@@ -202,7 +202,7 @@ impl Cache {
     /// Forwards the request, and falls back to a stale answer if that fails.
     async fn ask(
         &self,
-        get: Box<Get>,
+        mut get: Box<Get>,
         asked: Box<ClientRequest>,
         forward: Forward,
         record: &mut RequestRecord,
@@ -211,6 +211,7 @@ impl Cache {
         let started = Instant::now();
         match self.forward(asked, record).await {
             Ok(response) => {
+                get.recheck_connection(&self.context.client);
                 let times = Times::since(started);
                 let (answer, ours) = self.answered(&get, response, forward, generation, times);
                 if ours {
@@ -306,7 +307,10 @@ impl Cache {
             }
         }
         let fill = self.fill(get, &response, forward.leading, generation, times);
-        answer::forwarded(response.headers_mut(), forward.why, fill.is_some());
+        match get.prevents_sharing(response.headers()) {
+            Some(identifier) => answer::unshared(response.headers_mut(), forward.why, identifier),
+            None => answer::forwarded(response.headers_mut(), forward.why, fill.is_some()),
+        }
         let answer = match fill {
             Some(fill) => response.map(|body| Tee::body(body, fill)),
             None => response,

@@ -29,6 +29,8 @@ pub(crate) struct Client {
     /// The host in force when it connected.
     pub(crate) host: Arc<Host>,
     pub(crate) ties: Ties,
+    /// The client presented a certificate in the TLS handshake.
+    pub(crate) has_certificate: bool,
 }
 
 impl Client {

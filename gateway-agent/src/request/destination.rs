@@ -1,6 +1,6 @@
 //! A route's requests at one service: all that they need of the configuration, prepared for one core.
 
-use std::{rc::Rc, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, rc::Rc, sync::Arc, time::Duration};
 
 use breaker_core::ids::ServiceName;
 use fleet_client::admit::{ranking::Ranking, service::Service, snapshot::Snapshot};
@@ -52,6 +52,8 @@ pub(crate) struct Destination {
     pub(crate) renames: bool,
     /// Paths are passed on unchanged.
     pub(crate) as_it_came: bool,
+    /// Its servers also have paths with an access rule that this route lacks.
+    pub(crate) is_beside_guard: bool,
     pub(crate) repeatable: Repeatable,
     pub(crate) sharing: Sharing,
     pub(crate) identity: IdentityFields,
@@ -66,6 +68,7 @@ pub(crate) fn router(
         snapshot,
         parts: Parts::new(External::of(snapshot), snapshot.fleet(), connections),
         routed_by: IdentityFields::routed_by(snapshot.fleet()),
+        beside_guards: snapshot.fleet().routes_beside_guards(),
     };
     Router::of(snapshot.fleet(), |entry| builder.of_route(entry))
 }
@@ -74,6 +77,7 @@ struct Builder<'a> {
     snapshot: &'a Snapshot,
     parts: Parts<'a>,
     routed_by: Vec<&'a str>,
+    beside_guards: BTreeSet<usize>,
 }
 
 impl Builder<'_> {
@@ -132,6 +136,7 @@ impl Builder<'_> {
             max_request_bytes: route.max_request_bytes,
             upgrades: entry.service.upgrades.as_slice().into(),
             as_it_came: !route.normalize_path,
+            is_beside_guard: self.beside_guards.contains(&entry.number),
             repeatable: entry.route.repeatable,
             sharing: Sharing::new(entry, settings),
             identity: IdentityFields::new(entry, self.snapshot.fleet(), &self.routed_by),

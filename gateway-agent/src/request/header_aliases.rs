@@ -22,29 +22,37 @@ static OWNED: [&str; 13] = [
     "x-real-ip",
 ];
 
-/// Their lengths, as bits: most names of a request are ruled out by theirs.
-static LENGTHS: u32 = {
+static LENGTHS: u32 = lengths(&OWNED);
+
+/// The lengths of these names, as bits: most names of a request are ruled out by theirs.
+pub(super) const fn lengths(names: &[&str]) -> u32 {
     let (mut lengths, mut at) = (0, 0);
-    while at < OWNED.len() {
-        lengths |= 1 << OWNED[at].len();
+    while at < names.len() {
+        lengths |= 1 << names[at].len();
         at += 1;
     }
     lengths
-};
+}
+
+/// Whether a server may read `name` as one of `names`, which have these [`lengths`].
+#[inline]
+pub(super) fn passes_for(name: &HeaderName, names: &[&str], lengths: u32) -> bool {
+    let name = name.as_str().as_bytes();
+    if name.len() >= 32 || lengths >> name.len() & 1 == 0 {
+        return false;
+    }
+    let same = |(sent, known): (&u8, &u8)| {
+        sent == known || (*known == b'-' && !sent.is_ascii_alphanumeric())
+    };
+    names
+        .iter()
+        .any(|known| name.len() == known.len() && name.iter().zip(known.as_bytes()).all(same))
+}
 
 /// Whether a field may be confused with one of [`OWNED`].
 pub(crate) fn is_disguised(name: &HeaderName) -> bool {
-    let name = name.as_str().as_bytes();
-    if name.len() >= 32 || LENGTHS >> name.len() & 1 == 0 {
-        return false;
-    }
-    let same = |(sent, owned): (&u8, &u8)| {
-        sent == owned || (*owned == b'-' && !sent.is_ascii_alphanumeric())
-    };
-    let passes_for =
-        |owned: &&str| name.len() == owned.len() && name.iter().zip(owned.as_bytes()).all(same);
-    let odd = |byte: &u8| !byte.is_ascii_alphanumeric() && *byte != b'-';
-    OWNED.iter().any(passes_for) && name.iter().any(odd)
+    let odd = |byte: u8| !byte.is_ascii_alphanumeric() && byte != b'-';
+    passes_for(name, &OWNED, LENGTHS) && name.as_str().bytes().any(odd)
 }
 
 /// Removes the fields that may be confused with one of `names`, and are not that one.

@@ -13,6 +13,7 @@ use crate::{
         client_request::Client,
         field_lists::{CLAIMS, Group, NEVER, group, strip_hop_by_hop},
         header_aliases::{is_disguised, strip_disguised},
+        path_headers::{self, overrides_path},
     },
     serve::framing::CHUNKED,
 };
@@ -142,6 +143,7 @@ pub(crate) fn join_cookies(headers: &mut HeaderMap) {
 fn is_for_us(name: &HeaderName, value: &HeaderValue) -> bool {
     group(name) != Group::Other
         || is_disguised(name)
+        || overrides_path(name)
         || (name == header::CONTENT_LENGTH && is_octal(value))
 }
 
@@ -177,6 +179,9 @@ fn clean(headers: &mut HeaderMap, trusted: bool) {
     }
     write_length_anew(headers);
     strip_disguised(headers);
+    if !trusted {
+        path_headers::remove(headers);
+    }
     let claims = CLAIMS.iter().filter(|_| !trusted);
     for name in NEVER.iter().chain(claims) {
         headers.remove(name);
@@ -190,7 +195,11 @@ pub(crate) fn clean_trailers(trailers: &mut HeaderMap) {
     let framing = [header::CONTENT_LENGTH, header::HOST];
     let ours = |name: &&HeaderName| {
         let listed = || group(name) != Group::Other;
-        is_disguised(name) || listed() || written.contains(name) || framing.contains(name)
+        is_disguised(name)
+            || overrides_path(name)
+            || listed()
+            || written.contains(name)
+            || framing.contains(name)
     };
     let ours: Vec<_> = trailers.keys().filter(ours).cloned().collect();
     for name in ours {
@@ -262,6 +271,7 @@ mod tests {
             trusted,
             host: std::sync::Arc::default(),
             ties: Default::default(),
+            has_certificate: false,
         }
     }
 
@@ -339,6 +349,7 @@ mod tests {
             ("x-forwarded-for", "10.0.0.1"),
             ("x_forwarded_for", "10.0.0.1"),
             ("content-length", "7"),
+            ("script_name", "/x"),
         ]);
         clean_trailers(&mut fields);
         assert_eq!(names(&fields), ["x-sum"]);

@@ -26,6 +26,7 @@ pub(crate) mod headers;
 pub(crate) mod hints;
 mod max_forwards;
 mod outage;
+mod path_headers;
 pub(crate) mod proxy;
 mod read_ahead;
 mod redirect_port;

@@ -22,7 +22,7 @@ use crate::{
         counting::answer_of,
         deadline::{Deadline, bound_pushback},
         filter::{Notes, Stop},
-        max_forwards,
+        max_forwards, path_headers,
         rejection::Rejection,
         routing, upgrade,
     },
@@ -150,6 +150,9 @@ async fn handle(
     }
     passed = passed.and(checked.map(drop).map_err(Stop::Refuse));
     record.request_id(notes.request_id());
+    if context.client.trusted && context.destination.is_beside_guard {
+        path_headers::remove(&mut asked.parts.headers);
+    }
     if let Some(filters) = context
         .destination
         .filters

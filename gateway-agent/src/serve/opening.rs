@@ -91,11 +91,15 @@ pub(crate) async fn open(arrived: Arrived) -> io::Result<Opened> {
         Some(agreed) => agreed == tls::H2,
         None => first.starts_with(PREFACE),
     };
+    let client = Client {
+        has_certificate: stream.has_peer_certificate(),
+        ..client(peer, scheme, host)?
+    };
     Ok(Opened {
         stream,
         first,
         http2,
-        client: client(peer, scheme, host)?,
+        client,
         seat,
     })
 }
@@ -109,6 +113,7 @@ pub(crate) fn client(peer: IpAddr, scheme: &'static str, host: Arc<Host>) -> io:
         trusted: host.trusts(peer),
         host,
         ties: Ties::default(),
+        has_certificate: false,
     })
 }
 

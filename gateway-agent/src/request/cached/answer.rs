@@ -7,7 +7,11 @@ use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode, header};
 use response_cache::{conditional, conditional::RangeWanted, stored::Stored};
 use tokio::time::Instant;
 
-use crate::request::{agent_error::OURS, body::Body, cacheable::Get};
+use crate::request::{
+    agent_error::OURS,
+    body::Body,
+    cacheable::{Get, Identifier},
+};
 
 const CACHE_STATUS: HeaderName = HeaderName::from_static("cache-status");
 
@@ -154,6 +158,14 @@ fn status(why: Why, lifetime: Duration, age: Duration) -> String {
 pub(crate) fn forwarded(headers: &mut HeaderMap, why: &str, stored: bool) {
     let stored = if stored { "; stored" } else { "" };
     append(headers, &format!("rampmeter; fwd={why}{stored}"));
+}
+
+/// Writes why a request was forwarded, and what about it kept the response from being stored.
+pub(crate) fn unshared(headers: &mut HeaderMap, why: &str, identifier: &Identifier) {
+    append(
+        headers,
+        &format!("rampmeter; fwd={why}; detail={identifier}"),
+    );
 }
 
 fn append(headers: &mut HeaderMap, text: &str) {

@@ -229,7 +229,7 @@ async fn the_authenticating_service_decides_and_names_the_user() {
     let auth = Echo::start("auth").await;
     let copied = "x-user, got-x-forwarded-uri, got-x-forwarded-method";
     let service = format!(
-        "routes: [{{path_prefix: /}}], fallback: {{serve_fresh: true}},
+        "routes: [{{path_prefix: /}}], fallback: {{serve_fresh: true, harmless_headers: [answer-x-user, answer-cache-control, x-user]}},
         access: {{forward_auth: {{url: 'http://{}/check', copy_headers: [{copied}], login_url: /login}}}}",
         auth.address
     );

@@ -41,7 +41,7 @@ async fn add_goes_behind_set_replaces_all_and_a_route_wins_over_its_service() {
 
 #[tokio::test]
 async fn cached_answers_and_our_own_get_the_fields_once_and_each_its_own_id() {
-    let service = "request_id: true, response_headers: {add: {x-edge: 'yes'}}, fallback: {serve_fresh: true},
+    let service = "request_id: true, response_headers: {add: {x-edge: 'yes'}}, fallback: {serve_fresh: true, harmless_headers: [answer-cache-control]},
         routes: [{path_prefix: /}, {path: /admin, access: {deny: [127.0.0.0/8]}}, {path: /gone, respond: {status: 410}}]";
     let gateway = Gateway::start(&[("s", service)]).await;
     let page = "/ | answer-cache-control: max-age=600 | x-request-id: forged";

@@ -15,6 +15,10 @@ const REQUESTS: usize = 50;
 const JWT: &str =
     "jwt: {issuer: id, audience: shop, jwks_file: DIR/keys, claims_to_headers: {sub: x-user}}";
 
+/// The headers with which the test scripts and observes backends. They must not be what keeps users apart.
+const SCRIPTING: &str =
+    "x-caller, x-view, x-status, x-none, answer-cache-control, answer-set-cookie";
+
 /// Only Ana is in the office.
 const USERS: [(&str, &str); 2] = [("ana", "10.0.0.1"), ("bob", "192.0.2.1")];
 
@@ -117,7 +121,7 @@ impl Site {
             .replace("AUTH", &format!("http://{}/", auth.address));
         let mut cache = || {
             format!(
-                "fallback: {{serve_fresh: {}}}, breaker: {{mode: DISABLED}}",
+                "fallback: {{serve_fresh: {}, harmless_headers: [{SCRIPTING}]}}, breaker: {{mode: DISABLED}}",
                 rng.bool()
             )
         };

@@ -2,7 +2,9 @@
 
 use super::gateway::Gateway;
 
-const FRESH: &str = "fallback: {serve_fresh: true}";
+/// The headers that script the backend identify no user.
+const FRESH: &str =
+    "fallback: {serve_fresh: true, harmless_headers: [x-nth, answer-cache-control]}";
 
 /// Whether the second request gets the answer to the first.
 async fn shares(gateway: &Gateway, first: &str, second: &str) -> bool {
@@ -41,7 +43,8 @@ async fn an_address_is_a_credential_where_the_file_tells_callers_apart_by_it() {
 #[tokio::test]
 async fn fields_count_as_the_backend_reads_them() {
     let host = "{listeners: [{address: '127.0.0.1:0'}], trusted_proxies: [127.0.0.0/8]}";
-    let service = "routes: [{path_prefix: /}], fallback: {serve_fresh: true, credential_headers: [X-Customer]}, request_headers: {remove: [x-debug]}";
+    let service = "routes: [{path_prefix: /}], fallback: {serve_fresh: true, credential_headers: [X-Customer],
+        harmless_headers: [x-nth, answer-cache-control, answer-vary, x-shop, x_shop, x-customer, x_customer]}, request_headers: {remove: [x-debug]}";
     let gateway = Gateway::with_files(&[("s", service)], &[("host.yaml", host)])
         .await
         .unwrap();

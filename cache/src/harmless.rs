@@ -1,0 +1,71 @@
+//! Request headers that are known to identify no user.
+//!
+//! This is an allow list because a credential can have any name. A header that is missing here costs cache hits until its
+//! service lists it in `fallback.harmless_headers`, but it never shows one user's response to another.
+//!
+//! The client's address counts as harmless, because every request has one. Vendors' prefixes such as `cf-` and
+//! `cloudfront-viewer-` are not listed as a whole, because they also cover logins and client certificates.
+
+use http::HeaderName;
+
+/// Families of headers: client hints, fetch metadata, Zipkin's tracing and CloudFront's device types.
+const PREFIXES: [&str; 4] = ["sec-ch-", "sec-fetch-", "x-b3-", "cloudfront-is-"];
+
+/// Whether requests that differ only in this header may get the same response, unless `Vary` names the header.
+pub(crate) fn is_harmless(name: &HeaderName) -> bool {
+    let name = name.as_str();
+    is_listed(name) || PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+#[rustfmt::skip]
+fn is_listed(name: &str) -> bool {
+    matches!(
+        name,
+        // HTTP itself
+        "accept" | "accept-charset" | "accept-encoding" | "accept-language" | "cache-control"
+        | "connection" | "content-length" | "content-type" | "date" | "early-data" | "host"
+        | "if-modified-since" | "if-none-match" | "if-range" | "keep-alive" | "max-forwards"
+        | "pragma" | "priority" | "range" | "referer" | "te" | "user-agent" | "via"
+        // Browsers
+        | "available-dictionary" | "device-memory" | "dictionary-id" | "dnt" | "downlink" | "dpr"
+        | "ect" | "origin" | "purpose" | "rtt" | "save-data" | "sec-gpc" | "sec-purpose"
+        | "sec-speculation-tags" | "service-worker" | "service-worker-navigation-preload"
+        | "upgrade-insecure-requests" | "viewport-width" | "width" | "x-moz" | "x-purpose"
+        | "x-requested-with"
+        // Proxies and load balancers
+        | "cdn-loop" | "forwarded" | "surrogate-capability" | "true-client-ip" | "x-client-ip"
+        | "x-envoy-attempt-count" | "x-envoy-decorator-operation"
+        | "x-envoy-expected-rq-timeout-ms" | "x-envoy-external-address" | "x-envoy-internal"
+        | "x-forwarded-for" | "x-forwarded-host" | "x-forwarded-port" | "x-forwarded-prefix"
+        | "x-forwarded-proto" | "x-forwarded-scheme" | "x-forwarded-server" | "x-forwarded-ssl"
+        | "x-original-forwarded-for" | "x-real-ip" | "x-request-start" | "x-scheme" | "x-varnish"
+        // Tracing
+        | "b3" | "baggage" | "newrelic" | "request-context" | "request-id" | "sentry-trace"
+        | "traceparent" | "tracestate" | "uber-trace-id" | "x-amzn-trace-id"
+        | "x-cloud-trace-context" | "x-correlation-id" | "x-datadog-origin" | "x-datadog-parent-id"
+        | "x-datadog-sampling-priority" | "x-datadog-tags" | "x-datadog-trace-id" | "x-request-id"
+        // Cloudflare
+        | "cf-connecting-ip" | "cf-connecting-ipv6" | "cf-connecting-o2o" | "cf-device-type"
+        | "cf-ew-via" | "cf-ipcity" | "cf-ipcontinent" | "cf-ipcountry" | "cf-iplatitude"
+        | "cf-iplongitude" | "cf-metro-code" | "cf-postal-code" | "cf-pseudo-ipv4" | "cf-ray"
+        | "cf-region" | "cf-region-code" | "cf-request-id" | "cf-timezone" | "cf-visitor"
+        | "cf-worker"
+        // CloudFront
+        | "cloudfront-forwarded-proto" | "x-amz-cf-id" | "cloudfront-viewer-address"
+        | "cloudfront-viewer-asn" | "cloudfront-viewer-city" | "cloudfront-viewer-country"
+        | "cloudfront-viewer-country-name" | "cloudfront-viewer-country-region"
+        | "cloudfront-viewer-country-region-name" | "cloudfront-viewer-http-version"
+        | "cloudfront-viewer-latitude" | "cloudfront-viewer-longitude"
+        | "cloudfront-viewer-metro-code" | "cloudfront-viewer-postal-code"
+        | "cloudfront-viewer-time-zone" | "cloudfront-viewer-tls"
+        // Fastly
+        | "fastly-client" | "fastly-client-ip" | "fastly-ff" | "fastly-orig-accept-encoding"
+        | "fastly-ssl" | "x-timer"
+        // Akamai
+        | "akamai-grn" | "akamai-origin-hop" | "x-akamai-config-log-detail"
+        | "x-akamai-device-characteristics" | "x-akamai-edgescape" | "x-akamai-request-id"
+        // Azure Front Door and Application Gateway
+        | "x-appgw-trace-id" | "x-azure-clientip" | "x-azure-fdid" | "x-azure-ja4-fingerprint"
+        | "x-azure-ref" | "x-azure-requestchain" | "x-azure-socketip" | "x-original-host"
+    )
+}
