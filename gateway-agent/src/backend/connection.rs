@@ -117,6 +117,13 @@ impl Connection {
         }
     }
 
+    /// Stops new requests from using this connection after a GOAWAY. hyper notices that only with the next request.
+    pub(crate) fn note_go_away(&self) {
+        if let Kind::Http2 { stream, .. } = &self.kind {
+            stream.all.going_away.set(true);
+        }
+    }
+
     /// Its request has waited far longer than usual.
     pub(crate) fn note_overdue(&self) {
         if let Kind::Http2 { stream, .. } = &self.kind {
@@ -185,6 +192,8 @@ struct Streams {
     line: Rc<Http2State>,
     open: Cell<u32>,
     used: Cell<bool>,
+    /// The endpoint has sent GOAWAY.
+    going_away: Cell<bool>,
     /// The first request after the last read: [`Received::reads`] then, and its time.
     asked: Cell<Option<(u64, Instant)>>,
     /// [`Received::reads`] when it was found silent.
@@ -237,6 +246,7 @@ impl Multiplexed {
             line,
             open: Cell::new(0),
             used: Cell::new(false),
+            going_away: Cell::new(false),
             asked: Cell::new(None),
             silent: Cell::new(None),
             most: limits.max_streams,
@@ -247,9 +257,11 @@ impl Multiplexed {
         Self { sender, streams }
     }
 
-    /// It is closed, or silent and without a stream.
+    /// It is closed, going away, or silent and without a stream.
     pub(crate) fn is_closed(&self) -> bool {
-        self.sender.is_closed() || (self.streams.is_silent() && self.streams.open.get() == 0)
+        self.sender.is_closed()
+            || self.streams.going_away.get()
+            || (self.streams.is_silent() && self.streams.open.get() == 0)
     }
 
     /// It has had no stream for as long as it may.

@@ -68,15 +68,23 @@ impl Failure {
     /// Whether the endpoint did not process the request: it refused the stream (RFC 9113 §8.7),
     /// or its GOAWAY excludes it (§6.8).
     pub(crate) fn left_undone(&self) -> bool {
+        self.remote_http2_error().is_some_and(|error| {
+            error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM)
+        })
+    }
+
+    /// Whether the endpoint sent a GOAWAY that excludes the request.
+    pub(crate) fn is_go_away(&self) -> bool {
+        self.remote_http2_error().is_some_and(h2::Error::is_go_away)
+    }
+
+    /// The RST_STREAM or GOAWAY that the endpoint sent.
+    fn remote_http2_error(&self) -> Option<&h2::Error> {
         let Self::Reset(error) = self else {
-            return false;
+            return None;
         };
-        let cause = std::error::Error::source(error);
-        let Some(error) = cause.and_then(|cause| cause.downcast_ref::<h2::Error>()) else {
-            return false;
-        };
-        let refused = error.is_reset() && error.reason() == Some(h2::Reason::REFUSED_STREAM);
-        error.is_remote() && (refused || error.is_go_away())
+        let cause = std::error::Error::source(error)?.downcast_ref::<h2::Error>()?;
+        cause.is_remote().then_some(cause)
     }
 
     pub(crate) fn fault(&self) -> AgentError {

@@ -33,7 +33,9 @@ use crate::{
         header_timeout::{Limit, Wait, header_limit},
         lookout::{Cancelled, Lookout},
         pool::{ConnectError, Load, Pool, Protocol, wait_for_turn},
+        replay_body::Retention,
         retry_copy::RetryCopy,
+        unprocessed,
         upload::{Progress, Upload},
     },
     request::{agent_error::AgentError, body::BoxedResponse, trip::Trip},
@@ -111,7 +113,14 @@ pub(crate) fn forward(
             progress: &progress,
             started,
         });
-        let attempted = attempt(&pool, &timeouts, request, started, &call, &sending).await;
+        let attempted = match attempt(&pool, &timeouts, request, started, &call, &sending).await {
+            Err(failed) if unprocessed::may_resend(&failed, &call) => {
+                let resent =
+                    unprocessed::resend(failed, &pool, &timeouts, started, &call, &sending);
+                resent.boxed_local().await
+            }
+            attempted => attempted,
+        };
         let permit = sending.end();
         drop(cancelled);
         let now = Instant::now();
@@ -163,7 +172,7 @@ pub(crate) fn forward(
 }
 
 /// A response's header.
-struct Answered {
+pub(super) struct Answered {
     response: Box<Response<Incoming>>,
     connection: Connection,
     /// How long making the connection took.
@@ -278,7 +287,13 @@ async fn attempt(
     let stale = connection.reused && went_stale(&failure.why, &connection);
     let once_more = match (failure.unsent, spare) {
         (Some(request), _) if connection.reused => request,
-        (None, Some(spare)) if stale && spare.body().is_end_stream() => spare.unpack(),
+        (None, Some(spare)) if stale && spare.body().is_end_stream() => {
+            let request = spare.unpack();
+            if !undone {
+                call.trip.note_possible_duplicate(request.headers());
+            }
+            request
+        }
         (unsent, spare) => {
             return Err(Failed {
                 why: failure.why,
@@ -346,7 +361,7 @@ async fn connect(
     connected.map_err(Failure::Connect)
 }
 
-async fn attempt_afresh(
+pub(super) async fn attempt_afresh(
     pool: &Rc<Pool>,
     protocol: Protocol,
     timeouts: &Timeouts,
@@ -439,13 +454,17 @@ fn judge(
                 Some(why) => Err(FailedSend { why, unsent: None }),
             }
         }
-        Some(Err(mut error)) => Err(FailedSend {
-            unsent: error.take_message().map(Box::new),
-            why: match progress.fault() {
+        Some(Err(mut error)) => {
+            let unsent = error.take_message().map(Box::new);
+            let why = match progress.fault() {
                 Some(fault) => Failure::Upload(fault),
                 None => Failure::of(error.into_error(), pool.connections.header_limits()),
-            },
-        }),
+            };
+            if why.is_go_away() {
+                connection.note_go_away();
+            }
+            Err(FailedSend { why, unsent })
+        }
     }
 }
 
@@ -453,15 +472,20 @@ fn judge(
 fn spare(request: &Request<Upload>, call: Call<'_>) -> Option<Box<RetryCopy>> {
     let is_free = call.trip.is_repeatable && request.body().is_end_stream();
     let http2 = request.version() == http::Version::HTTP_2;
-    (is_free || keeps_body(http2, call)).then(|| RetryCopy::of(request))?
+    (is_free || retention(http2, call).is_some()).then(|| RetryCopy::of(request))?
 }
 
-/// Whether a request's body is kept for another attempt. That takes memory, so the file must ask for it. Over HTTP/2 a
-/// server can say that it did not process a request ([`Failure::left_undone`]).
-pub(crate) fn keeps_body(http2: bool, call: Call<'_>) -> bool {
-    match call.retry {
-        Some(_) => call.trip.is_repeatable || http2,
-        None => call.may_resend && call.trip.is_declared_repeatable(),
+/// Why a request's body is kept for another send; `None`: it is not kept. Keeping a body takes memory, so for HTTP/1
+/// the fleet file must ask for it. An HTTP/2 server can say that it did not process a request ([`unprocessed`]).
+pub(crate) fn retention(http2: bool, call: Call<'_>) -> Option<Retention> {
+    if !call.may_resend {
+        None
+    } else if call.trip.is_declared_repeatable() {
+        Some(Retention::RepeatableRoute)
+    } else if call.retry.is_some() && (call.trip.is_repeatable || http2) {
+        Some(Retention::Retry)
+    } else {
+        http2.then_some(Retention::Http2)
     }
 }
 

@@ -26,5 +26,6 @@ pub(crate) mod retry_copy;
 pub(crate) mod stalled;
 pub(crate) mod still_readable;
 pub(crate) mod tls;
+mod unprocessed;
 pub(crate) mod upload;
 pub(crate) mod watchdog;

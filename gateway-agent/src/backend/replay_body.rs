@@ -23,15 +23,41 @@ const MAX_KEPT_BYTES: usize = 64 << 10;
 /// Most of a large one, such as the prompt of a language model.
 const MAX_LARGE_BYTES: usize = 1 << 20;
 
-/// What all large bodies of a core together may have beyond [`MAX_KEPT_BYTES`].
-const ALL_LARGE_BYTES: usize = 32 << 20;
+/// The budget of one core, for what large bodies have beyond [`MAX_KEPT_BYTES`] and for bodies that the fleet file
+/// does not ask to keep.
+const BUDGET_BYTES: usize = 32 << 20;
 
 /// A piece counts as at least so many bytes, as each has overhead however small it is.
 const PIECE_BYTES: usize = 256;
 
 thread_local! {
-    /// The part of [`ALL_LARGE_BYTES`] that is in use.
-    static LARGE_BYTES: Cell<usize> = const { Cell::new(0) };
+    /// The part of [`BUDGET_BYTES`] that is in use.
+    static CHARGED_BYTES: Cell<usize> = const { Cell::new(0) };
+}
+
+/// Why a body is kept, which decides how much memory it may use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Retention {
+    /// An HTTP/2 server may leave the request unprocessed.
+    Http2,
+    /// The service has `retry:`.
+    Retry,
+    /// The route has `repeatable`.
+    RepeatableRoute,
+}
+
+impl Retention {
+    /// The bytes that a body of this size takes from the core's budget, of which other bodies have `others`; `None`: the
+    /// body cannot be kept. Bodies that the fleet file does not ask to keep leave half of the budget to large ones.
+    fn charge(self, size: usize, others: usize) -> Option<usize> {
+        let (uncharged, largest, budget) = match self {
+            Self::Http2 => (0, MAX_KEPT_BYTES, BUDGET_BYTES / 2),
+            Self::Retry => (MAX_KEPT_BYTES, MAX_KEPT_BYTES, 0),
+            Self::RepeatableRoute => (MAX_KEPT_BYTES, MAX_LARGE_BYTES, BUDGET_BYTES),
+        };
+        let charge = size.saturating_sub(uncharged);
+        (size <= largest && charge <= budget.saturating_sub(others)).then_some(charge)
+    }
 }
 
 /// A body that several attempts read one after the other.
@@ -46,9 +72,9 @@ struct Inner {
     max_bytes: u64,
     bytes: Vec<Bytes>,
     size: usize,
-    may_be_large: bool,
-    /// Its part of `LARGE_BYTES`.
-    large_bytes: usize,
+    retention: Retention,
+    /// Its part of `CHARGED_BYTES`.
+    charged: usize,
     trailers: Option<HeaderMap>,
     /// It exceeds the limit and cannot be sent again.
     lost: bool,
@@ -70,14 +96,14 @@ pub(crate) struct Cursor {
 
 impl Cursor {
     /// Starts with an unread body.
-    pub(crate) fn new(body: ClientBody, max_bytes: u64, may_be_large: bool) -> Self {
+    pub(crate) fn new(body: ClientBody, max_bytes: u64, retention: Retention) -> Self {
         let inner = Inner {
             rest: Some(body),
             max_bytes,
             bytes: Vec::new(),
             size: 0,
-            may_be_large,
-            large_bytes: 0,
+            retention,
+            charged: 0,
             trailers: None,
             lost: false,
             attempt: 0,
@@ -204,12 +230,12 @@ impl Inner {
         }
         self.trailers = frame.trailers_ref().cloned();
         let weight = self.size.max(self.bytes.len() * PIECE_BYTES);
-        if weight <= MAX_KEPT_BYTES {
-            return;
-        }
-        self.set_large_bytes(weight - MAX_KEPT_BYTES);
-        if !self.may_be_large || weight > MAX_LARGE_BYTES || LARGE_BYTES.get() > ALL_LARGE_BYTES {
-            self.lose();
+        match self
+            .retention
+            .charge(weight, CHARGED_BYTES.get() - self.charged)
+        {
+            Some(bytes) => self.set_charged(bytes),
+            None => self.lose(),
         }
     }
 
@@ -217,17 +243,60 @@ impl Inner {
         self.lost = true;
         self.size = 0;
         self.bytes = Vec::new();
-        self.set_large_bytes(0);
+        self.set_charged(0);
     }
 
-    fn set_large_bytes(&mut self, bytes: usize) {
-        LARGE_BYTES.set(LARGE_BYTES.get() - self.large_bytes + bytes);
-        self.large_bytes = bytes;
+    fn set_charged(&mut self, bytes: usize) {
+        CHARGED_BYTES.set(CHARGED_BYTES.get() - self.charged + bytes);
+        self.charged = bytes;
     }
 }
 
 impl Drop for Inner {
     fn drop(&mut self) {
-        self.set_large_bytes(0);
+        self.set_charged(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_body_is_kept_within_its_own_limit_and_the_budget_of_its_core() {
+        let half = BUDGET_BYTES / 2;
+        for (retention, size, others, expected) in [
+            (Retention::Http2, MAX_KEPT_BYTES, 0, Some(MAX_KEPT_BYTES)),
+            (Retention::Http2, MAX_KEPT_BYTES + 1, 0, None),
+            (Retention::Http2, 300, half - 300, Some(300)),
+            (Retention::Http2, 300, half - 299, None),
+            (Retention::Retry, MAX_KEPT_BYTES, BUDGET_BYTES, Some(0)),
+            (Retention::Retry, MAX_KEPT_BYTES + 1, 0, None),
+            (
+                Retention::RepeatableRoute,
+                MAX_KEPT_BYTES,
+                BUDGET_BYTES,
+                Some(0),
+            ),
+            (
+                Retention::RepeatableRoute,
+                MAX_KEPT_BYTES + 1,
+                half,
+                Some(1),
+            ),
+            (
+                Retention::RepeatableRoute,
+                MAX_KEPT_BYTES + 1,
+                BUDGET_BYTES,
+                None,
+            ),
+            (Retention::RepeatableRoute, MAX_LARGE_BYTES + 1, 0, None),
+        ] {
+            assert_eq!(
+                retention.charge(size, others),
+                expected,
+                "{retention:?} {size} {others}"
+            );
+        }
     }
 }

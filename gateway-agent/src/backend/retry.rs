@@ -13,7 +13,7 @@ use http::{HeaderMap, HeaderName, StatusCode, header, request::Parts};
 
 use crate::request::field_lists::connection_options;
 
-const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+pub(crate) const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 
 const PUSHBACK: &str = "grpc-retry-pushback-ms";
 

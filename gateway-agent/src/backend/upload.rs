@@ -15,7 +15,10 @@ use http_body::{Body, Frame, SizeHint};
 use tokio::time::Instant;
 
 use crate::{
-    backend::{replay_body::Cursor, watchdog::Watchdog},
+    backend::{
+        replay_body::{Cursor, Retention},
+        watchdog::Watchdog,
+    },
     request::headers::clean_trailers,
     serve::{activity::LEAST_PROGRESS, client_body::ClientBody},
 };
@@ -254,10 +257,10 @@ impl Upload {
         body: ClientBody,
         max_bytes: Option<u64>,
         pace: BodyPace,
-        may_be_large: bool,
+        retention: Retention,
     ) -> Self {
         let allowance = max_bytes.unwrap_or(u64::MAX);
-        let source = |body| Source::Kept(Cursor::new(body, allowance, may_be_large));
+        let source = |body| Source::Kept(Cursor::new(body, allowance, retention));
         Self::of(body, max_bytes, pace, source)
     }
 

@@ -10,14 +10,15 @@ use fleet_client::{
 };
 use fleet_config::{Scheme, Timeouts};
 use futures_util::future::LocalBoxFuture;
-use http::{HeaderValue, Request, Uri, header, request::Parts};
+use http::{HeaderValue, Request, StatusCode, Uri, header, request::Parts};
 use hyper::{ext::Protocol, upgrade::OnUpgrade};
 
 use crate::{
     backend::{
         forward,
-        forward::{Attempt, Call, keeps_body},
+        forward::{Attempt, Call, retention},
         pool::Pool,
+        replay_body::Retention,
         upload::{BodyPace, Upload},
     },
     core::Upstream,
@@ -87,7 +88,7 @@ pub(crate) async fn forward(
             let attempts = Attempts::new(trip, upstream, pool);
             Box::pin(attempts.go_on(attempt, decision, renamed.as_deref(), record)).await?
         }
-        false => conclude(attempt.answer, upstream, decision)?,
+        false => conclude(trip, attempt.answer, upstream, decision)?,
     };
     if answer.status().is_redirection() {
         origin.correct(answer.headers_mut(), trip.service());
@@ -201,7 +202,7 @@ fn build_request(
         ..
     } = *asked;
     let trip = call.trip;
-    let body = upload(trip, body, keeps_body(http2.is_some(), call));
+    let body = upload(trip, body, retention(http2.is_some(), call));
     let (host, is_sent) = client_host(&parts, pool);
     let scheme = trip.client.scheme_of(&parts.headers);
     let is_cleaned = headers::prepare_request(&mut parts.headers, &trip.client, &host);
@@ -236,9 +237,9 @@ fn build_request(
     Ok((request, ClientOrigin { host, scheme }))
 }
 
-/// The body for backends. `is_kept`: for a retry.
+/// The body for backends. With a `retention` it is kept for another send.
 #[inline]
-fn upload(trip: &Trip<'_>, body: ClientBody, is_kept: bool) -> Upload {
+fn upload(trip: &Trip<'_>, body: ClientBody, retention: Option<Retention>) -> Upload {
     let (limits, most) = (trip.limits(), trip.destination.max_request_bytes);
     // gRPC streams pause on both sides.
     let pace = match trip.grpc {
@@ -251,9 +252,9 @@ fn upload(trip: &Trip<'_>, body: ClientBody, is_kept: bool) -> Upload {
             trickle: Some(limits.body_idle_timeout),
         },
     };
-    match is_kept {
-        true => Upload::kept(body, most, pace, trip.is_declared_repeatable()),
-        false => Upload::new(body, most, pace),
+    match retention {
+        Some(retention) => Upload::kept(body, most, pace, retention),
+        None => Upload::new(body, most, pace),
     }
 }
 
@@ -299,12 +300,24 @@ pub(crate) fn send<'a>(
     }
 }
 
-/// The last attempt's answer is the request's.
+/// The last attempt's answer is the request's, except for a 409 that the agent's own retry may have caused.
+///
+/// A server responds with 409 while it still processes a request with the same `Idempotency-Key`. The client would take
+/// that for a final rejection, although the first attempt may succeed. A 504 says that the outcome is unknown.
 pub(crate) fn conclude(
+    trip: &Trip<'_>,
     answer: Result<BoxedResponse, AgentError>,
     upstream: &Upstream,
     decision: Version,
 ) -> Result<BoxedResponse, Rejection> {
+    let answer = match answer {
+        Ok(response)
+            if response.status() == StatusCode::CONFLICT && trip.may_conflict_with_itself() =>
+        {
+            Err(AgentError::Timeout)
+        }
+        answer => answer,
+    };
     answer.map_err(|fault| Rejection::ErrorAt(fault, upstream.name.clone(), decision))
 }
 

@@ -59,6 +59,18 @@ impl Cause {
     }
 }
 
+/// Whether the application may still be processing an attempt that ended like this. A 502 or 504 comes from a proxy in
+/// front of the application.
+fn may_still_run(answer: &Result<BoxedResponse, AgentError>) -> bool {
+    match answer {
+        Ok(response) => matches!(
+            response.status(),
+            StatusCode::BAD_GATEWAY | StatusCode::GATEWAY_TIMEOUT
+        ),
+        Err(error) => matches!(error, AgentError::Timeout | AgentError::Reset),
+    }
+}
+
 /// Where a request goes next.
 enum NextTry {
     /// This endpoint of the same backend.
@@ -130,7 +142,10 @@ impl<'a> Attempts<'a> {
             if let Some(renamed) = renamed
                 && let Err(fault) = renamed.ask(&mut request, (upstream, &pool))
             {
-                return conclude(Err(fault), upstream, decision);
+                return conclude(trip, Err(fault), upstream, decision);
+            }
+            if may_still_run(&last.answer) {
+                trip.note_possible_duplicate(request.headers());
             }
             upstream.count(&trip.core, Tally::Retry);
             self.here += 1;
@@ -157,7 +172,7 @@ impl<'a> Attempts<'a> {
             record.attempted(&last.answer);
             upstream.note_answer(trip, &pool, &last.answer);
         }
-        conclude(last.answer, self.upstream, decision)
+        conclude(trip, last.answer, self.upstream, decision)
     }
 
     /// With `retry:`, a 503 without `Retry-After` is a failure like 502.

@@ -10,6 +10,7 @@ use fleet_client::admit::{
     service::RequestInfo,
 };
 use fleet_config::Repeatable;
+use http::HeaderMap;
 use http_body::Body as _;
 
 use crate::{
@@ -38,6 +39,10 @@ pub(crate) struct Trip<'a> {
     pub(crate) moved: Cell<Option<Permit>>,
     /// For the next attempt: the connection that it has waited for.
     pub(crate) connected: Cell<Option<Box<Connection>>>,
+    /// How often it was resent because an HTTP/2 endpoint did not process it.
+    pub(crate) resends: Cell<u8>,
+    /// Its `Idempotency-Key` was sent again while an earlier attempt may still have been running.
+    has_duplicate_key: Cell<bool>,
 }
 
 impl Deref for Trip<'_> {
@@ -74,6 +79,8 @@ impl<'a> Trip<'a> {
             tie: client.ties.of(&asked.parts.headers),
             moved: Cell::new(None),
             connected: Cell::new(None),
+            resends: Cell::new(0),
+            has_duplicate_key: Cell::new(false),
         }
     }
 }
@@ -171,6 +178,18 @@ impl Trip<'_> {
     /// Whether its route, and not only its method, makes it repeatable.
     pub(crate) fn is_declared_repeatable(&self) -> bool {
         self.is_repeatable && self.destination.repeatable != Repeatable::ByMethod
+    }
+
+    /// Records that the request is sent again with these headers, although an earlier attempt may still be running.
+    pub(crate) fn note_possible_duplicate(&self, headers: &HeaderMap) {
+        if headers.contains_key(retry::IDEMPOTENCY_KEY) {
+            self.has_duplicate_key.set(true);
+        }
+    }
+
+    /// Whether a backend may see two attempts with the same `Idempotency-Key` at once.
+    pub(crate) fn may_conflict_with_itself(&self) -> bool {
+        self.has_duplicate_key.get()
     }
 
     /// Whether the attempt was ended for another region.

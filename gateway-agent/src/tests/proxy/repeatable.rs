@@ -166,3 +166,58 @@ async fn a_call_is_made_again_by_its_route_or_by_a_listed_code() {
         }
     }
 }
+
+#[tokio::test]
+async fn a_conflict_with_an_attempt_that_may_still_run_is_a_gateway_timeout() {
+    const CONFLICT: &str = "HTTP/1.1 409 Conflict\r\ncontent-length: 0\r\n\r\n";
+    let key = "idempotency-key: 7";
+    for (header, first_attempt, expected) in [
+        (key, "hangs", 504),
+        (key, "closes", 504),
+        (key, "504 Timeout", 504),
+        (key, "503 Down", 409),
+        (key, "409 Conflict", 409),
+        ("a: b", "closes", 409),
+    ] {
+        let (near, far) = (Scripted::start().await, Scripted::start().await);
+        let per_try = if first_attempt == "hangs" {
+            "1s"
+        } else {
+            "20s"
+        };
+        let settings = format!(
+            "routes: [{{path_prefix: /, repeatable: true}}]\n    retry: {{}}\n    timeouts: {{per_try: {per_try}, total: 60s}}"
+        );
+        let rig = Rig::start(&fleet(
+            &[("near", near.address), ("far", far.address)],
+            &settings,
+        ));
+        let mut client = rig.client().await;
+        client
+            .write(&format!(
+                "POST / HTTP/1.1\r\nhost: a\r\n{header}\r\ncontent-length: 2\r\n\r\nhi"
+            ))
+            .await;
+        let mut first = near.accept().await;
+        first.until("hi").await;
+        match first_attempt {
+            "hangs" => {}
+            "closes" => first.end().await,
+            status => {
+                first
+                    .write(&format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n"))
+                    .await
+            }
+        }
+        if first_attempt != "409 Conflict" {
+            let mut second = far.accept().await;
+            second.until("hi").await;
+            second.write(CONFLICT).await;
+        }
+        let head = client.head().await;
+        assert!(
+            head.starts_with(&format!("http/1.1 {expected}")),
+            "{header} {first_attempt}: {head}"
+        );
+    }
+}

@@ -39,7 +39,7 @@ fn go_away(last_stream: u32, code: u32) -> Vec<u8> {
     frame(GOAWAY, 0, 0, &payload)
 }
 
-/// An HTTP/2 backend that answers the first request with these frames, or with
+/// An HTTP/2 backend that answers the first requests with these frames, or with
 /// nothing but the end of the connection after them, and every other with 200.
 struct Backend {
     address: SocketAddr,
@@ -48,14 +48,20 @@ struct Backend {
 }
 
 impl Backend {
-    async fn start(first: Vec<u8>, closes: bool) -> Self {
+    async fn start(first: Vec<u8>, times: usize, closes: bool) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.expect("a port");
         let address = listener.local_addr().expect("an address");
         let bodies: Arc<Mutex<Vec<String>>> = Arc::default();
         let kept = bodies.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(serve(Wire(stream), first.clone(), closes, kept.clone()));
+                tokio::spawn(serve(
+                    Wire(stream),
+                    first.clone(),
+                    times,
+                    closes,
+                    kept.clone(),
+                ));
             }
         });
         Self { address, bodies }
@@ -66,7 +72,13 @@ impl Backend {
     }
 }
 
-async fn serve(mut wire: Wire, first: Vec<u8>, closes: bool, bodies: Arc<Mutex<Vec<String>>>) {
+async fn serve(
+    mut wire: Wire,
+    first: Vec<u8>,
+    times: usize,
+    closes: bool,
+    bodies: Arc<Mutex<Vec<String>>>,
+) {
     wire.take(24).await;
     wire.write_bytes(&frame(SETTINGS, 0, 0, &[])).await;
     let mut body = Vec::new();
@@ -92,7 +104,7 @@ async fn serve(mut wire: Wire, first: Vec<u8>, closes: bool, bodies: Arc<Mutex<V
             bodies.push(text);
             bodies.len()
         };
-        if count > 1 {
+        if count > times {
             // `:status: 200` of the static table.
             let answer = frame(HEADERS, END_HEADERS | END_STREAM, stream, &[0x88]);
             wire.write_bytes(&answer).await;
@@ -123,29 +135,53 @@ async fn a_request_is_sent_again_if_and_only_if_the_backend_did_nothing_with_it(
         ("begun and failed", go_away(1, INTERNAL_ERROR), true, false),
         ("closed", Vec::new(), true, false),
     ] {
-        let backend = Backend::start(first, closes).await;
-        let settings = "protocol: http2\n    retry: {base_backoff: 1ms}";
-        let rig = Rig::in_front_of(backend.address, settings);
-        let mut client = rig.client().await;
-        client.write(POST).await;
-        let head = client.head().await;
-        let (status, bodies, retries) = match again {
-            true => ("200", vec!["hi", "hi"], 1),
-            false => ("502", vec!["hi"], 0),
-        };
-        assert!(
-            head.starts_with(&format!("http/1.1 {status}")),
-            "{what}: {head}"
-        );
-        assert_eq!(backend.bodies(), bodies, "{what}");
-        assert_eq!(rig.count("r", Tally::Retry), retries, "{what}");
+        for retry in ["", "retry: {base_backoff: 1ms}"] {
+            let backend = Backend::start(first.clone(), 1, closes).await;
+            let rig = Rig::in_front_of(backend.address, &format!("protocol: http2\n    {retry}"));
+            let mut client = rig.client().await;
+            client.write(POST).await;
+            let head = client.head().await;
+            let (status, bodies, retries) = match again {
+                true => ("200", vec!["hi", "hi"], 1),
+                false => ("502", vec!["hi"], 0),
+            };
+            assert!(
+                head.starts_with(&format!("http/1.1 {status}")),
+                "{what} {retry}: {head}"
+            );
+            assert_eq!(backend.bodies(), bodies, "{what} {retry}");
+            assert_eq!(rig.count("r", Tally::Retry), retries, "{what} {retry}");
+        }
     }
 }
 
 #[tokio::test]
-async fn without_retries_a_refused_request_is_a_bad_gateway() {
-    let backend = Backend::start(reset(REFUSED_STREAM), false).await;
-    let rig = Rig::in_front_of(backend.address, "protocol: http2");
+async fn up_to_three_connections_in_a_row_may_go_away_without_a_failure() {
+    const EMPTY_POST: &str = "POST / HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n";
+    for (request, body) in [(POST, "hi"), (EMPTY_POST, "")] {
+        for (times, status, outcome, failures) in
+            [(3, 200, Tally::Success, 0), (4, 502, Tally::Reset, 1)]
+        {
+            let backend = Backend::start(go_away(0, 0), times, false).await;
+            let rig = Rig::in_front_of(backend.address, "protocol: http2");
+            let mut client = rig.client().await;
+            client.write(request).await;
+            let head = client.head().await;
+            assert!(head.starts_with(&format!("http/1.1 {status}")), "{head}");
+            assert_eq!(backend.bodies(), [body; 4]);
+            rig.counted("r", outcome, 1).await;
+            assert_eq!(rig.count("r", Tally::Reset), failures);
+        }
+    }
+}
+
+#[tokio::test]
+async fn with_max_retries_0_a_refused_request_is_a_bad_gateway() {
+    let backend = Backend::start(reset(REFUSED_STREAM), 1, false).await;
+    let rig = Rig::in_front_of(
+        backend.address,
+        "protocol: http2\n    retry: {max_retries: 0}",
+    );
     let mut client = rig.client().await;
     client.write(POST).await;
     let head = client.head().await;
@@ -173,6 +209,7 @@ async fn a_backend_that_refuses_everything_is_asked_no_more_often_than_that() {
     client.write(POST).await;
     let head = client.head().await;
     assert!(head.starts_with("http/1.1 502"), "{head}");
-    assert_eq!(count.load(std::sync::atomic::Ordering::SeqCst), 3);
-    assert_eq!(rig.count("r", Tally::Retry), 2);
+    // The first send, one immediate resend, and two retries.
+    assert_eq!(count.load(std::sync::atomic::Ordering::SeqCst), 4);
+    assert_eq!(rig.count("r", Tally::Retry), 3);
 }

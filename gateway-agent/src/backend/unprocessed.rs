@@ -1,0 +1,75 @@
+//! Resends a request that an HTTP/2 endpoint did not process (RFC 9113 §8.7).
+//!
+//! Healthy servers close connections with GOAWAY after a number of requests or a time, and some requests are always in
+//! flight then. The resend is therefore part of the same attempt: it goes to the same endpoint at once, uses no retry
+//! budget, and is not a failure. If the endpoint keeps rejecting the request, the attempt fails like any other.
+
+use std::{rc::Rc, time::Duration};
+
+use fleet_client::admit::counts::recorder::Tally;
+use fleet_config::Timeouts;
+use tokio::time::Instant;
+
+use crate::backend::{
+    exchange::SendingPermit,
+    failure::Failure,
+    forward::{Answered, Call, Failed, attempt_afresh, protocol_of},
+    pool::{Pool, Protocol},
+};
+
+/// Most resends of one request after its connection closed. A burst can use up several connections in a row.
+const MAX_AFTER_CLOSE: u8 = 3;
+
+/// Most resends after REFUSED_STREAM, which can also mean that the endpoint is overloaded.
+const MAX_AFTER_REFUSED_STREAM: u8 = 1;
+
+/// Whether the request of a failed send is resent to the same endpoint.
+pub(super) fn may_resend(failed: &Failed, call: &Call<'_>) -> bool {
+    let limit = match &failed.why {
+        why if why.is_go_away() => MAX_AFTER_CLOSE,
+        why if why.left_undone() => MAX_AFTER_REFUSED_STREAM,
+        // The connection closed while the request was still queued in the agent.
+        Failure::Reset(error) if error.is_canceled() => MAX_AFTER_CLOSE,
+        _ => 0,
+    };
+    call.trip.resends.get() < limit
+        && failed.again.as_ref().is_some_and(|request| {
+            protocol_of(request) == Protocol::Http2 && request.body().is_whole()
+        })
+}
+
+/// Resends the request while [`may_resend`] allows it. All sends share the timeouts of the attempt that began at `started`.
+pub(super) async fn resend(
+    mut failed: Failed,
+    pool: &Rc<Pool>,
+    timeouts: &Timeouts,
+    mut started: Instant,
+    call: &Call<'_>,
+    sending: &SendingPermit,
+) -> Result<Answered, Failed> {
+    let trip = call.trip;
+    let mut spent = Duration::ZERO;
+    while may_resend(&failed, call)
+        && let Some(mut request) = failed.again.take()
+    {
+        let owed_since = request.body().progress().owed_since(started);
+        spent += owed_since.map_or(Duration::ZERO, |since| since.elapsed());
+        started = Instant::now();
+        let mut timeouts = timeouts.within(spent);
+        if let Some(deadline) = trip.deadline {
+            timeouts = deadline.bound(timeouts);
+            deadline.pass_on(request.headers_mut());
+        }
+        trip.resends.update(|count| count + 1);
+        if let Some(upstream) = sending.with(|permit| trip.table.upstream(permit.backend())) {
+            upstream.count(&trip.core, Tally::Retry);
+        }
+        request.body().restart();
+        failed =
+            match attempt_afresh(pool, Protocol::Http2, &timeouts, request, call, sending).await {
+                Ok(answered) => return Ok(answered),
+                Err(failed) => failed,
+            };
+    }
+    Err(failed)
+}
