@@ -14,7 +14,7 @@ use crate::{
     read::{At, Fields},
     redirect,
     references::{check_regions, check_routes},
-    rollout, routes,
+    rollout, router, routes,
     sections::Settings,
     settings::UpstreamProtocol,
     slips,
@@ -72,8 +72,13 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
     let owners = fields.optional("owners", owners::read).unwrap_or_default();
     let owner = fields.optional("owner", owners::name);
     fields.finish();
+    let pops_example = if services.is_some() {
+        "pops: {fra1: {region_order: [eu-west]}}; if this is a team's file, add owner: TEAM instead"
+    } else {
+        "pops: {fra1: {region_order: [eu-west]}}"
+    };
     for (key, given, example) in [
-        ("pops", &pops, "pops: {fra1: {region_order: [eu-west]}}"),
+        ("pops", &pops, pops_example),
         (
             "services",
             &services,
@@ -97,9 +102,8 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
         .unwrap_or_default();
     check_routes(&services);
     split::check(&services);
-    if !root.report.is_partial {
-        check_regions(&pops, &services);
-    }
+    check_regions(&pops, &services);
+    slips::misspelt_owners(&services, owners.keys().chain(&defaults.owner));
     slips::srv_targets(&services);
     slips::catch_all_regexes(&services);
     let route_order = ties::order(&services);
@@ -128,6 +132,10 @@ fn sections(root: &At<'_>) -> Option<Fleet> {
     if root.report.count() == 0 {
         redirect::loops::check(&fleet, &places);
         guard::warnings::check(&fleet, &places);
+        // Another file may have the route that takes the preflights.
+        if !root.report.is_partial {
+            router::preflight::warn_of_lost(&fleet, &places);
+        }
     }
     Some(fleet)
 }
@@ -306,6 +314,9 @@ fn service<'a>(
             at.path,
             backends.keys().map(|r| r.as_str()).collect::<String>()
         ));
+    }
+    if at.value.get("affinity_same_site").is_some() && settings.affinity_cookie().is_none() {
+        at.warn("affinity_same_site has no effect without affinity: cookie:NAME");
     }
     warn_of_upgrades(&at, &backends, &settings);
     warn_of_names(&at, &routes, &backends, &settings);

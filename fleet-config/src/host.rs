@@ -13,6 +13,7 @@ use crate::{
     read::{At, Fields},
     sections::section,
     settings::KeyPair,
+    slips,
     spelling::plain_spaces,
     tree,
     values::{self, address, address_range, boolean, bytes, file, one_of, share, url},
@@ -196,7 +197,9 @@ fn host(root: &At<'_>) -> (HostConfig, HostOptions) {
     section(&mut fields, "limits", |f| config.limits.read(f));
     section(&mut fields, "upstream", |f| config.upstream.read(f));
     fields.read("trusted_proxies", &mut config.trusted_proxies, |at| {
-        values::items(at, address_range)
+        values::items(at, |at| {
+            address_range(at).inspect(|range| slips::trusted_proxy(at, range))
+        })
     });
     section(&mut fields, "access_log", |f| {
         config.access_log = Some(access_log(f));

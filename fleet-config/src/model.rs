@@ -15,7 +15,7 @@ use breaker_core::ids::{BackendName, PopId, RegionName, ServiceName};
 pub use self::{
     backend::{Backend, Endpoint, Scheme},
     route::{HostPattern, PathMatch, Route, RouteEntry},
-    service::{Affinity, LoadReport, Service},
+    service::{Affinity, LoadReport, SameSite, Service},
 };
 use crate::filters::Filters;
 pub use crate::{owners::Owner, rollout::Rollout};

@@ -8,6 +8,7 @@ use crate::{
     fleet::{Pops, Services},
     model::{Pop, Route},
     read::At,
+    slips,
 };
 
 /// Most combinations of a route with a host and a method: each is looked up here,
@@ -76,7 +77,11 @@ pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
         return;
     }
     for (at, pop) in pops.values() {
-        check_order(at, &pop.region_order, &served);
+        if at.report.is_partial {
+            warn_of_misspelt_regions(at, &pop.region_order, &served);
+        } else {
+            check_order(at, &pop.region_order, &served);
+        }
     }
     for (region, (at, _)) in services.values().flat_map(|s| &s.backends) {
         if !listed.contains(region) {
@@ -111,6 +116,21 @@ fn check_order(at: &At<'_>, order: &[RegionName], served: &BTreeSet<&RegionName>
         at.path,
         join(served)
     ));
+}
+
+/// Teams' files may have backends in regions that these files do not use, so only a likely typo gets a warning.
+fn warn_of_misspelt_regions(at: &At<'_>, order: &[RegionName], served: &BTreeSet<&RegionName>) {
+    for region in order.iter().filter(|region| !served.contains(region)) {
+        if let Some(meant) = served
+            .iter()
+            .find(|known| slips::is_typo_of(region.as_str(), known.as_str()))
+        {
+            at.report.warn(format!(
+                "{}.region_order names {region:?}, where no service of these files has a backend: did you mean {meant:?}?",
+                at.path
+            ));
+        }
+    }
 }
 
 fn warn_of_gaps(pops: &Pops<'_>, services: &Services<'_>) {

@@ -5,10 +5,11 @@
 //! beat fewer, a method beats none, and more query parameters beat fewer. Then the first in the file wins.
 
 mod index;
+pub(crate) mod preflight;
 
 use std::{cmp::Reverse, collections::HashMap, fmt, rc::Rc};
 
-use self::index::Index;
+use self::{index::Index, preflight::OwnPreflights};
 use crate::{
     guard::{
         Guard,
@@ -24,6 +25,8 @@ use crate::{
 pub struct RouteRequest<'a> {
     host: &'a str,
     method: &'a str,
+    /// The method that a CORS preflight asks about.
+    requested_method: Option<&'a str>,
     query: &'a str,
     has_header: &'a dyn Fn(&str, &str) -> bool,
 }
@@ -40,6 +43,7 @@ impl<'a> RouteRequest<'a> {
         Self {
             host,
             method,
+            requested_method: None,
             query,
             has_header,
         }
@@ -118,6 +122,7 @@ struct Rule<T> {
     conditions: Option<Box<Route>>,
     specificity: [usize; 5],
     guard: Option<Guard>,
+    own_preflights: OwnPreflights,
     /// Only in a router with guards, and with rewrites.
     reach: Option<Box<Reach>>,
     target: T,
@@ -171,6 +176,7 @@ impl<T> Router<T> {
             loose_path: self.has_guards.then(|| PathMatcher::loose(&route.path)),
             conditions: has_conditions.then(|| Box::new(route.clone())),
             specificity: route.specificity(),
+            own_preflights: OwnPreflights::of(entry.service),
             guard: Guard::of(route),
             reach: roots.map(|roots| Box::new(Reach::new(entry, roots))),
             target,
@@ -302,12 +308,16 @@ impl<T> Router<T> {
 
     #[inline]
     fn find_exactly(&self, request: &RouteRequest<'_>, path: &str) -> Option<&Rule<T>> {
-        self.find(
+        let rule = self.find(
             request,
             path,
             |rules| &rules.by_path,
             |rule| rule.path.matches(path),
-        )
+        );
+        match request.requested_method {
+            None => rule,
+            Some(method) => self.find_for_preflight(request, path, method, rule),
+        }
     }
 
     #[inline]

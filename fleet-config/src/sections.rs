@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::{
     cors,
-    model::{LoadReport, Service},
+    model::{LoadReport, SameSite, Service},
     naming::{host_header, host_with_port, statuses},
     read::{At, Fields},
     routes::headers,
@@ -99,6 +99,11 @@ impl Settings {
         fields.read("affinity", &mut self.service.affinity, |at| {
             affinity(at).map(Some)
         });
+        fields.read(
+            "affinity_same_site",
+            &mut self.service.affinity_same_site,
+            one_of(&[("lax", SameSite::Lax), ("none", SameSite::None)]),
+        );
         section(fields, "retry", |f| {
             retry(f, self.service.retry.get_or_insert_default());
             f.read("statuses", &mut self.service.retry_statuses, |at| {

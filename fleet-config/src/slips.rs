@@ -1,10 +1,11 @@
 //! Warns of valid values that mean something else than their writer probably thinks.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use crate::{
     fleet::{Backends, Services},
     guard::Guard,
+    host::AddressRange,
     matcher::PathMatcher,
     model::{PathMatch, Route, Scheme},
     pattern,
@@ -80,15 +81,66 @@ pub(crate) fn path_regex(at: &At<'_>, route: &Route) {
             effect.unwrap_or_default()
         ));
     };
-    let is_like_prefix = regex.ends_with('/') || (regex.starts_with('^') && !regex.ends_with('$'));
+    let is_anchored = regex.trim_start_matches("(?i)").starts_with('^');
+    let is_like_prefix = regex.ends_with('/') || (is_anchored && !regex.ends_with('$'));
     let below = format!("{}/x", path.trim_end_matches('/'));
-    if let Some(guard) =
-        guard.filter(|_| is_like_prefix && !PathMatcher::of(&route.path).matches(&below))
-    {
+    if is_like_prefix && !PathMatcher::of(&route.path).matches(&below) {
+        let effect = match guard {
+            Some(guard) => format!("its {} does not guard", guard.key()),
+            None => "this route does not match".to_owned(),
+        };
         at.warn(format_args!(
-            "path_regex must match the whole path, so its {} does not guard {below}: use path_prefix, or end it with .* (or with $ if that is meant)",
-            guard.key()
+            "path_regex must match the whole path, so {effect} {below}: use path_prefix, or end it with .* (or with $ if that is meant)"
         ));
+    }
+}
+
+/// `owner: paymnets`. An owner need not be declared, so only a name that is close to a declared one gets a warning.
+pub(crate) fn misspelt_owners<'o>(
+    services: &Services<'_>,
+    declared: impl Iterator<Item = &'o String>,
+) {
+    let declared = BTreeSet::from_iter(declared);
+    for service in services.values() {
+        if let Some(owner) = &service.settings.owner
+            && !declared.contains(owner)
+            && let Some(meant) = declared.iter().find(|known| is_typo_of(owner, known))
+        {
+            service.at.warn(format_args!(
+                "its owner {owner:?} is not listed under owners: did you mean {meant:?}?"
+            ));
+        }
+    }
+}
+
+/// Whether two names differ by one added, missing or replaced character, or by two swapped ones. Names in a series, such
+/// as `us-east-1` and `us-east-2` or `team-a` and `team-b`, are not typos of each other.
+pub(crate) fn is_typo_of(name: &str, known: &str) -> bool {
+    let mut name = name.as_bytes();
+    let mut known = known.as_bytes();
+    let same_start = name.iter().zip(known).take_while(|(a, b)| a == b).count();
+    name = &name[same_start..];
+    known = &known[same_start..];
+    let ends = name.iter().rev().zip(known.iter().rev());
+    let same_end = ends.take_while(|(a, b)| a == b).count();
+    name = &name[..name.len() - same_end];
+    known = &known[..known.len() - same_end];
+    match (name, known) {
+        _ if name.iter().chain(known).all(u8::is_ascii_digit) => false,
+        ([], [_]) | ([_], []) => true,
+        ([_], [_]) => same_end > 0,
+        ([a, b], [c, d]) => a == d && b == c,
+        _ => false,
+    }
+}
+
+/// `0.0.0.0/0` in `trusted_proxies`.
+pub(crate) fn trusted_proxy(at: &At<'_>, range: &AddressRange) {
+    if range.prefix == 0 {
+        at.warn(
+            "this range trusts every client, so anybody who can connect can choose the address that access rules \
+             and quotas see: list only the addresses of your proxies",
+        );
     }
 }
 

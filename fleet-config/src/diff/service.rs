@@ -6,7 +6,7 @@ use super::{Shown, branch, given, leaf, list, list_settings, sections};
 use crate::{
     cors,
     filters::Filters,
-    model::{Backend, Route, Service},
+    model::{Backend, Route, SameSite, Service},
     sections::UNLIMITED,
     settings::UpstreamTls,
     split,
@@ -37,6 +37,7 @@ pub(super) fn show(service: &Service) -> Shown {
         upgrades,
         ejection,
         affinity,
+        affinity_same_site,
         priority,
         retry,
         retry_statuses,
@@ -107,6 +108,10 @@ pub(super) fn show(service: &Service) -> Shown {
     )
     .and("host_header", host_header.as_ref().map(leaf))
     .and("affinity", affinity.as_ref().map(leaf))
+    .and(
+        "affinity_same_site",
+        (*affinity_same_site == SameSite::None).then(|| leaf("none")),
+    )
     .and("retry", retry)
     .and("throttle", quota.as_ref().map(sections::throttle))
     .and("fallback", fallback)

@@ -69,6 +69,8 @@ pub struct Service {
     pub ejection: Ejection,
     /// Sends related requests to the same endpoint; `None`: off.
     pub affinity: Option<Affinity>,
+    /// The `SameSite` attribute of the affinity cookies.
+    pub affinity_same_site: SameSite,
     /// Which requests go first when not all may.
     pub priority: PriorityRule,
     /// Retries of failed requests.
@@ -165,6 +167,17 @@ impl fmt::Display for Affinity {
             Self::Cookie(name) => write!(f, "cookie:{name}"),
         }
     }
+}
+
+/// Whether browsers send a cookie with requests that other sites start.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum SameSite {
+    /// Only when the user navigates with a safe method, such as GET.
+    #[default]
+    Lax,
+    /// With all requests. This needs HTTPS.
+    None,
 }
 
 /// Which figure of ORCA's `endpoint-load-metrics` is a backend's load.

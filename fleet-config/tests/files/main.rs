@@ -10,6 +10,7 @@ mod mangled;
 mod naming;
 mod options;
 mod pages;
+mod preflights;
 mod refused;
 mod safety;
 mod schema;

@@ -1,6 +1,9 @@
 //! Valid values that are probably slips get a warning that names the cause.
 
-use fleet_config::FleetConfig;
+use fleet_config::{
+    FleetConfig, HostConfig,
+    files::{File, Files},
+};
 
 fn warnings(route: &str, backend: &str, more: &str) -> String {
     let text = format!(
@@ -56,4 +59,89 @@ fn a_dot_does_not_group_thousands() {
     );
     let limit = warnings("path_prefix: /", "", "limits: {max_concurrency: 8.000}");
     assert!(limit.contains("8.000 is 8,"), "{limit}");
+}
+
+#[test]
+fn an_expression_in_the_style_of_nginx_gets_a_warning_on_any_route() {
+    let of = |regex: &str| warnings(&format!("path_regex: '{regex}'"), "", "");
+    for regex in ["^/api/[0-9]+/", "/api/[0-9]+/", "^/api", "(?i)^/api"] {
+        assert!(
+            of(regex).contains("this route does not match /api/"),
+            "{regex}"
+        );
+    }
+    assert_eq!(["^/api/.*", "^/api/$", "/api/[0-9]+"].map(of), [""; 3]);
+}
+
+#[test]
+fn same_site_needs_an_affinity_cookie() {
+    let of = |more| warnings("path_prefix: /", "", more);
+    assert!(of("affinity_same_site: none").contains("has no effect"));
+    assert_eq!(of("affinity_same_site: none\n    affinity: cookie:pod"), "");
+}
+
+#[test]
+fn trusting_every_address_as_a_proxy_gets_a_warning() {
+    let host = HostConfig::parse(
+        "trusted_proxies: [0.0.0.0/0, 10.0.0.0/8, '::/0']",
+        "host.yaml",
+    )
+    .unwrap();
+    assert_eq!(host.warnings.len(), 2, "{:?}", host.warnings);
+    assert!(host.warnings[1].starts_with("trusted_proxies[2]: this range trusts every client"));
+}
+
+/// A platform's file without the files of its teams.
+const PLATFORM: &str =
+    "pops: {fra1: {region_order: [eu-west-1, us-east]}, iad1: {region_order: [us-east]}}
+owners: {payments: {}, team-a: {}}
+services:
+  web:
+    routes: [{path_prefix: /}]
+    backends: {eu-west-1: {endpoints: ['http://a']}, us-east: {endpoints: ['http://b']}}
+";
+
+/// The warnings or the errors of `rampctl validate`.
+fn validate(text: &str) -> Result<String, String> {
+    let checked = Files::parse(&[File::new("fleet.yaml", text)]).and_then(Files::check);
+    checked
+        .map(|fleet| fleet.warnings.join("\n"))
+        .map_err(|errors| errors.to_string())
+}
+
+#[test]
+fn regions_are_checked_without_the_files_of_teams() {
+    let errors = validate(&PLATFORM.replace("us-east: ", "us-eats: ")).unwrap_err();
+    assert!(errors.contains("no POP has \"us-eats\""), "{errors}");
+    let with_region = |region: &str| {
+        validate(&PLATFORM.replace("[us-east]", &format!("[us-east, {region}]"))).unwrap()
+    };
+    for typo in ["us-eats", "us-est", "us-eastt", "us-wast"] {
+        assert!(
+            with_region(typo).contains("did you mean \"us-east\"?"),
+            "{typo}"
+        );
+    }
+    // Only a team may have backends there.
+    assert_eq!(
+        ["us-west", "eu-west-2", "eu-west-12"].map(with_region),
+        [""; 3]
+    );
+}
+
+#[test]
+fn an_owner_that_is_close_to_a_declared_one_gets_a_warning() {
+    let of = |owner: &str| validate(&format!("{PLATFORM}    owner: {owner}")).unwrap();
+    assert!(of("paymnets").contains("did you mean \"payments\"?"));
+    assert_eq!(["payments", "shop", "team-b"].map(of), [""; 3]);
+}
+
+#[test]
+fn a_team_file_without_an_owner_is_told_so() {
+    let services = &PLATFORM[PLATFORM.find("services:").unwrap()..];
+    let errors = validate(services).unwrap_err();
+    assert!(
+        errors.contains("if this is a team's file, add owner"),
+        "{errors}"
+    );
 }

@@ -1,5 +1,6 @@
 //! Sends a client's requests to the same endpoint, for services that keep sessions in memory.
 
+pub(crate) mod cross_site;
 pub(crate) mod pins;
 
 use std::rc::Rc;
@@ -8,7 +9,7 @@ use breaker_core::shed::ShedKey;
 use fleet_client::admit::ranking::{field, hashed};
 use fleet_config::{
     Scheme,
-    model::{self, Service},
+    model::{self, SameSite, Service},
 };
 use http::{HeaderMap, HeaderName, HeaderValue, header};
 
@@ -20,7 +21,11 @@ use crate::{backend::pool::Pool, core::Upstream, request::client_request::Client
 pub(crate) enum Affinity {
     Address,
     Field(HeaderName),
-    Cookie { name: Box<str>, of_pins: Box<str> },
+    Cookie {
+        name: Box<str>,
+        of_pins: Box<str>,
+        same_site: SameSite,
+    },
 }
 
 impl Affinity {
@@ -30,6 +35,7 @@ impl Affinity {
             model::Affinity::Cookie(name) => Some(Self::Cookie {
                 name: name.as_str().into(),
                 of_pins: format!("{name}{}", pins::SUFFIX).into(),
+                same_site: service.affinity_same_site,
             }),
             _ => Some(Self::Address),
         }
@@ -52,7 +58,7 @@ impl Affinity {
         upstream: &Upstream,
     ) -> Option<(Rc<Pool>, Option<Box<NewPins>>)> {
         let (key, endpoints) = (self.key(client, headers)?, &upstream.endpoints);
-        let Some((name, pins)) = self.pins(headers) else {
+        let Some((name, same_site, pins)) = self.pins(headers) else {
             return Some((endpoints.pick_for(key, |_| true)?, None));
         };
         let backend = pins::tag(ShedKey::of(upstream.name.as_str().as_bytes()));
@@ -69,30 +75,42 @@ impl Affinity {
         );
         Some((
             pool,
-            set_cookie(&pair, client.scheme_of(headers)).map(|set| Box::new(NewPins(set))),
+            set_cookie(&pair, same_site, client.scheme_of(headers))
+                .map(|set| Box::new(NewPins(set))),
         ))
     }
 
-    /// With their cookie's name. A client that does not return that cookie is not sent it again.
-    fn pins<'h>(&self, headers: &'h HeaderMap) -> Option<(&str, Pins<'h>)> {
-        let Self::Cookie { of_pins, .. } = self else {
+    /// With their cookie's name and `SameSite`. A client that does not return that cookie is not sent it again.
+    fn pins<'h>(&self, headers: &'h HeaderMap) -> Option<(&str, SameSite, Pins<'h>)> {
+        let Self::Cookie {
+            of_pins, same_site, ..
+        } = self
+        else {
             return None;
         };
         Some((
             of_pins,
+            *same_site,
             Pins(str::from_utf8(cookie(headers, of_pins)?).ok()?),
         ))
     }
 }
 
+/// Whether the cookies get `SameSite=None`. Browsers accept that only with `Secure`, so plain HTTP always gets `Lax`.
+pub(super) fn is_sent_cross_site(same_site: SameSite, scheme: Scheme) -> bool {
+    same_site == SameSite::None && scheme == Scheme::Https
+}
+
 /// The `Set-Cookie` for `NAME=VALUE`.
-pub(super) fn set_cookie(pair: &str, scheme: Scheme) -> Option<HeaderValue> {
-    let secure = if scheme == Scheme::Https {
-        "; Secure"
+pub(super) fn set_cookie(pair: &str, same_site: SameSite, scheme: Scheme) -> Option<HeaderValue> {
+    let attributes = if is_sent_cross_site(same_site, scheme) {
+        "SameSite=None; Secure"
+    } else if scheme == Scheme::Https {
+        "SameSite=Lax; Secure"
     } else {
-        ""
+        "SameSite=Lax"
     };
-    format!("{pair}; Path=/; HttpOnly; SameSite=Lax{secure}")
+    format!("{pair}; Path=/; HttpOnly; {attributes}")
         .try_into()
         .ok()
 }

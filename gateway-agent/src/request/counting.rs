@@ -48,7 +48,8 @@ impl Counting {
             };
             let (target, query) = (target()?, parts.uri.query().unwrap_or_default());
             let request =
-                RouteRequest::new(&target.host, parts.method.as_str(), query, &has_header);
+                RouteRequest::new(&target.host, parts.method.as_str(), query, &has_header)
+                    .detect_preflight(|name| parts.headers.get(name)?.to_str().ok());
             route = router
                 .route(&request, &paths::merged(&target.path))
                 .copied();

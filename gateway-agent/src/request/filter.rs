@@ -294,7 +294,7 @@ impl Filter {
             Self::Redirect(redirect) => verdict = redirect.on_request(context, asked),
             Self::Respond(respond) => verdict = Err(Stop::Answer(respond.answer())),
             Self::AffinityCookie(cookie) => {
-                cookie.on_request(context, &mut asked.parts.headers, notes);
+                cookie.on_request(context, &mut asked.parts, notes);
             }
             Self::RequestHeaders(changes) | Self::ResponseHeaders(changes) => {
                 verdict = changes.check_files().map_err(Stop::Refuse);

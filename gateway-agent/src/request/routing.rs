@@ -190,7 +190,8 @@ fn find(
     let has_header =
         |name: &str, value: &str| fields.get_all(name).iter().any(|sent| sent == value);
     let query = parts.uri.query().unwrap_or_default();
-    let request = RouteRequest::new(&target.host, parts.method.as_str(), query, &has_header);
+    let request = RouteRequest::new(&target.host, parts.method.as_str(), query, &has_header)
+        .detect_preflight(|name| parts.headers.get(name)?.to_str().ok());
     let (router, merged) = (&table.router, paths::merged(&target.path));
     let destination =
         router

@@ -147,7 +147,11 @@ fn find(file: &Fleet, request: &Request, asked: &Route) -> Result<Found, Failure
         &request.method,
         uri.query().unwrap_or_default(),
         &has_header,
-    );
+    )
+    .detect_preflight(|name| {
+        let header = request.headers.iter().find(|own| own.0 == name)?;
+        Some(header.1.as_str())
+    });
     let (router, merged) = (Router::of(file, Some), paths::merged(&path));
     let entry = router.route(&routed, &merged);
     let entry = entry
@@ -161,11 +165,12 @@ fn find(file: &Fleet, request: &Request, asked: &Route) -> Result<Found, Failure
         service: entry.name.to_string(),
         route: format!("routes[{}]: {}", entry.index, entry.route.conditions()),
         filters: filters(entry),
-        answer: match router.evades_guard(&routed, &merged, sent) {
-            true => Some(
-                "400: some servers read this path as that of a route with other access".to_owned(),
-            ),
-            false => own_answer(entry, request, &path, asked),
+        answer: if routed.is_preflight() && entry.service.cors_answers.is_some() {
+            Some("204: the agent responds to the CORS preflight".to_owned())
+        } else if router.evades_guard(&routed, &merged, sent) {
+            Some("400: some servers read this path as that of a route with other access".to_owned())
+        } else {
+            own_answer(entry, request, &path, asked)
         },
         ..Found::default()
     };

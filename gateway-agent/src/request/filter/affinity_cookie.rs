@@ -1,38 +1,50 @@
 //! `affinity: cookie:NAME`: gives a client without that cookie a random one, from its first request on.
 
-use http::{HeaderMap, HeaderValue, header};
+use fleet_config::model::{SameSite, Service};
+use http::{HeaderValue, header, request::Parts};
 
 use super::{Notes, request_id::random_id};
 use crate::request::{
-    affinity::{cookie, pins, set_cookie},
+    affinity::{cookie, cross_site::is_cross_site_write, is_sent_cross_site, pins, set_cookie},
     context::Context,
     headers::join_cookies,
 };
 
-/// The cookie's name.
 #[derive(Debug)]
-pub(super) struct AffinityCookie(Box<str>);
+pub(super) struct AffinityCookie {
+    name: Box<str>,
+    same_site: SameSite,
+}
 
 impl AffinityCookie {
-    pub(super) fn new(name: &str) -> Self {
-        Self(name.into())
+    /// `None`: the service has no affinity by cookie.
+    pub(super) fn new(service: &Service) -> Option<Self> {
+        Some(Self {
+            name: service.affinity_cookie()?.into(),
+            same_site: service.affinity_same_site,
+        })
     }
 
-    pub(super) fn on_request(&self, context: &Context, headers: &mut HeaderMap, notes: &mut Notes) {
-        if cookie(headers, &self.0).is_some() {
+    pub(super) fn on_request(&self, context: &Context, request: &mut Parts, notes: &mut Notes) {
+        if cookie(&request.headers, &self.name).is_some() {
             return;
         }
-        let (scheme, of_pins) = (
-            context.client.scheme_of(headers),
-            format!("{}{}", self.0, pins::SUFFIX),
-        );
-        let id = format!("{}={}", self.0, random_id(context));
+        let scheme = context.client.scheme_of(&request.headers);
+        // The browser may have a cookie that it did not send. A new one would replace it and end the session.
+        if !is_sent_cross_site(self.same_site, scheme) && is_cross_site_write(request) {
+            return;
+        }
+        let headers = &mut request.headers;
+        let of_pins = format!("{}{}", self.name, pins::SUFFIX);
+        let id = format!("{}={}", self.name, random_id(context));
         let pins = cookie(headers, &of_pins)
             .is_none()
             .then(|| format!("{of_pins}={}", pins::NONE));
         for pair in [id].into_iter().chain(pins) {
-            if let (Some(set), Ok(sent)) = (set_cookie(&pair, scheme), HeaderValue::try_from(pair))
-            {
+            if let (Some(set), Ok(sent)) = (
+                set_cookie(&pair, self.same_site, scheme),
+                HeaderValue::try_from(pair),
+            ) {
                 headers.append(header::COOKIE, sent);
                 notes.more().cookies.push(set);
             }

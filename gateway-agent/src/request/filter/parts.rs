@@ -71,7 +71,6 @@ impl<'a> Parts<'a> {
                 IdentityHeaders::new(&identity_headers::of_services(entry.services(), self.fleet))
             })
             .clone();
-        let cookie = entry.service.affinity_cookie();
         let [cors, rewrite, request_headers, response_headers, gzip] =
             self.for_any_service(entry, filters);
         let identifying = [
@@ -94,7 +93,7 @@ impl<'a> Parts<'a> {
                     .as_ref()
                     .map(Respond::new)
                     .map(Filter::Respond),
-                cookie.map(AffinityCookie::new).map(Filter::AffinityCookie),
+                AffinityCookie::new(entry.service).map(Filter::AffinityCookie),
                 split.map(Box::new).map(Filter::Split),
                 rewrite,
                 request_headers,

@@ -48,3 +48,37 @@ async fn a_preflight_that_would_be_refused_lets_the_page_ask() {
     assert_eq!(field(&answer, "access-control-allow-headers"), "x-a");
     assert!(field(&answer, "x-rampmeter").starts_with("reason=open"));
 }
+
+#[tokio::test]
+async fn a_preflight_reaches_the_backend_of_a_route_with_methods() {
+    let request = ask(
+        "OPTIONS",
+        "https://app.example.com",
+        "access-control-request-method: PUT\r\n",
+    );
+    let routes = "routes: [{path_prefix: /, methods: [PUT]}]";
+    let (rig, mut client, mut upstream) = Rig::with_request(routes, &request).await;
+    upstream.write("HTTP/1.1 204 No Content\r\n\r\n").await;
+    assert!(client.head().await.starts_with("http/1.1 204"));
+    for other in [
+        request.replace("PUT", "DELETE"),
+        ask("OPTIONS", "https://app.example.com", ""),
+    ] {
+        let answer = rig.ask(&other).await;
+        assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
+    }
+}
+
+#[tokio::test]
+async fn a_preflight_does_not_pass_an_access_rule_through_a_route_for_another_method() {
+    let backend = Scripted::start().await;
+    let routes = "routes: [{path_prefix: /, access: {allow: [10.0.0.0/8]}}, {path_prefix: /, methods: [GET]}]";
+    let rig = Rig::in_front_of(backend.address, routes);
+    let request = ask(
+        "OPTIONS",
+        "https://app.example.com",
+        "access-control-request-method: GET\r\n",
+    );
+    let answer = rig.ask(&request).await;
+    assert!(answer.starts_with("HTTP/1.1 403"), "{answer}");
+}

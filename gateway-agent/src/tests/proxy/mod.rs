@@ -1,6 +1,7 @@
 //! The data plane on real sockets: a server on a free port, scripted backends,
 //! and clients that read every byte.
 
+mod affinity_cookie;
 mod answers;
 mod backpressure;
 mod beside;

@@ -362,7 +362,8 @@ async fn a_cookie_keeps_a_client_at_the_endpoint_of_its_first_request() {
 async fn rampctl_says_what_a_request_meets() {
     let service = "https_redirect: true, request_headers: {set: {x-key: hush}}, routes: [
         {path_regex: '/u/([0-9]+)', path_rewrite: /users/$1},
-        {path_prefix: /admin, access: {allow: [10.0.0.0/8]}}]";
+        {path_prefix: /admin, access: {allow: [10.0.0.0/8]}},
+        {path: /cart, methods: [PUT]}]";
     let gateway = Gateway::start(&[("shop", service)]).await;
     let route = |arguments: &[&str]| {
         let mut command = Command::new(e2e::binary("rampctl").unwrap());
@@ -385,6 +386,16 @@ async fn rampctl_says_what_a_request_meets() {
         (
             &["https://shop.test/admin", "--client", "192.0.2.1"],
             &["403"],
+        ),
+        (
+            &[
+                "OPTIONS https://shop.test/cart",
+                "-H",
+                "Origin: https://app.test",
+                "-H",
+                "Access-Control-Request-Method: PUT",
+            ],
+            &["routes[2]"],
         ),
         (&["https://shop.test/other"], &["no route matches"]),
         (&["shop.test"], &["a method and a URL"]),

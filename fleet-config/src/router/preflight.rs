@@ -1,0 +1,138 @@
+//! Routes a CORS preflight like the request that it asks about, so that a route with `methods` gets its own preflights.
+//!
+//! Any client can send a request that looks like a preflight, and the backend then receives OPTIONS. A preflight
+//! therefore never leaves the route that OPTIONS matches for a route that would forward it with fewer checks.
+
+use std::collections::BTreeMap;
+
+use breaker_core::ids::ServiceName;
+
+use super::{RouteRequest, Router, Rule};
+use crate::{
+    model::{Fleet, HostPattern, Route, RouteEntry, Service},
+    pattern,
+    read::At,
+};
+
+const OPTIONS: &str = "OPTIONS";
+
+/// Which preflights of a service the agent responds to itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum OwnPreflights {
+    /// The service has no `cors`.
+    None,
+    /// Those that the agent would otherwise reject.
+    Rejected,
+    /// With `answers: all`, no preflight reaches a backend.
+    All,
+}
+
+impl OwnPreflights {
+    pub(super) fn of(service: &Service) -> Self {
+        match (&service.cors, &service.cors_answers) {
+            (None, _) => Self::None,
+            (Some(_), None) => Self::Rejected,
+            (Some(_), Some(_)) => Self::All,
+        }
+    }
+}
+
+impl<'a> RouteRequest<'a> {
+    /// Marks the request as a CORS preflight if it is one. `header` returns the first value for a name in lower case.
+    #[inline]
+    #[must_use]
+    pub fn detect_preflight(mut self, header: impl Fn(&str) -> Option<&'a str>) -> Self {
+        if self.method == OPTIONS && header("origin").is_some() {
+            self.requested_method = header("access-control-request-method");
+        }
+        self
+    }
+
+    /// Whether [`detect_preflight`](Self::detect_preflight) found a preflight.
+    pub fn is_preflight(&self) -> bool {
+        self.requested_method.is_some()
+    }
+}
+
+impl<T> Router<T> {
+    /// The rule for a preflight that asks about `method`. `by_options` is the rule that OPTIONS matches.
+    #[cold]
+    pub(super) fn find_for_preflight<'r>(
+        &'r self,
+        request: &RouteRequest<'_>,
+        path: &str,
+        method: &str,
+        by_options: Option<&'r Rule<T>>,
+    ) -> Option<&'r Rule<T>> {
+        let announced = RouteRequest {
+            method,
+            requested_method: None,
+            ..*request
+        };
+        self.find_exactly(&announced, path)
+            .filter(|rule| by_options.is_none_or(|other| rule.takes_preflights_from(other)))
+            .or(by_options)
+    }
+}
+
+impl<T> Rule<T> {
+    fn takes_preflights_from(&self, other: &Self) -> bool {
+        if other.conditions.as_deref().is_some_and(lists_options) {
+            return false;
+        }
+        let skips_checks = other.asks_more_than(self.guard.as_ref());
+        match self.own_preflights {
+            OwnPreflights::All => true,
+            OwnPreflights::Rejected => !skips_checks,
+            // A preflight has no credentials, so further checks would only reject it.
+            OwnPreflights::None => !skips_checks && !self.asks_more_than(other.guard.as_ref()),
+        }
+    }
+}
+
+fn lists_options(route: &Route) -> bool {
+    route.methods.iter().any(|method| method == OPTIONS)
+}
+
+/// Warns of routes with `cors` whose preflights get 404, or go to a service without `cors`.
+pub(crate) fn warn_of_lost(fleet: &Fleet, places: &BTreeMap<ServiceName, Vec<At<'_>>>) {
+    let mut router = None;
+    for entry in fleet.routes() {
+        let route = entry.route;
+        if entry.service.cors.is_none() || (route.methods.is_empty() && route.headers.is_empty()) {
+            continue;
+        }
+        let router = router.get_or_insert_with(|| Router::of(fleet, Some));
+        if let Some(outcome) = lost_preflight(router, route)
+            && let Some(at) = places.get(entry.name).and_then(|all| all.get(entry.index))
+        {
+            at.warn(format_args!(
+                "a CORS preflight for this route {outcome}, so browsers will not send the request: \
+                 add a route for the same path with methods: [OPTIONS] and without headers"
+            ));
+        }
+    }
+}
+
+/// What happens to the preflight for one example of the route's requests, if nothing handles it.
+fn lost_preflight(router: &Router<RouteEntry<'_>>, route: &Route) -> Option<String> {
+    let host = HostPattern::example(route.hosts.first());
+    let path = match route.regex() {
+        Some(regex) => pattern::examples(regex).pop()?,
+        None => route.path.as_str().to_owned(),
+    };
+    let method = route.methods.first().map_or("PUT", String::as_str);
+    let found = route.with_request(&host, OPTIONS, |request| {
+        let preflight = RouteRequest {
+            requested_method: Some(method),
+            has_header: &|_, _| false,
+            ..*request
+        };
+        router.route(&preflight, &path)
+    });
+    match found {
+        None => Some("gets 404".to_owned()),
+        Some(other) if other.service.cors.is_some() || lists_options(other.route) => None,
+        Some(other) => Some(format!("goes to service {}, which has no cors", other.name)),
+    }
+}
