@@ -15,7 +15,7 @@ services:
   api: {{routes: [{{path_prefix: /api, {conditions}}}], backends: {{r: {{endpoints: ['http://api']}}}}, {settings}}}
   other: {{routes: [{{{other}}}], backends: {{r: {{endpoints: ['http://other']}}}}}}"
     );
-    Fleet::parse_lenient(&text, "fleet.yaml").unwrap()
+    Fleet::parse_lenient(&text, "fleet.yaml").expect("it is valid")
 }
 
 fn request<'a>(method: &'a str, headers: &[(&str, &'a str)]) -> RouteRequest<'a> {
