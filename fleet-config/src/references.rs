@@ -84,12 +84,19 @@ pub(crate) fn check_regions(pops: &Pops<'_>, services: &Services<'_>) {
         }
     }
     for (region, (at, _)) in services.values().flat_map(|s| &s.backends) {
-        if !listed.contains(region) {
-            at.error(format_args!(
-                "no POP has {region:?} in its region_order, so no request could go there: POPs \
-                 list {}",
-                join(&listed)
-            ));
+        if listed.contains(region) {
+            continue;
+        }
+        let problem = format!(
+            "no POP has {region:?} in its region_order, so no request could go there: POPs list {}",
+            join(&listed)
+        );
+        // Released versions accept this mistake in a file with `owners`, so such a file must still
+        // load.
+        if at.report.is_partial {
+            at.warn(&problem);
+        } else {
+            at.error(problem);
         }
     }
     warn_of_gaps(pops, services);

@@ -111,8 +111,8 @@ fn validate(text: &str) -> Result<String, String> {
 
 #[test]
 fn regions_are_checked_without_the_files_of_teams() {
-    let errors = validate(&PLATFORM.replace("us-east: ", "us-eats: ")).unwrap_err();
-    assert!(errors.contains("no POP has \"us-eats\""), "{errors}");
+    let warnings = validate(&PLATFORM.replace("us-east: ", "us-eats: ")).unwrap();
+    assert!(warnings.contains("no POP has \"us-eats\""), "{warnings}");
     let with_region = |region: &str| {
         validate(&PLATFORM.replace("[us-east]", &format!("[us-east, {region}]"))).unwrap()
     };
