@@ -1,29 +1,38 @@
 # Recording and alert rules for one fleet. severity `critical` is for a pager, and means that callers are hurt now;
 # `warning` is for the next working day.
 # Prometheus serves the runbook itself, also while Rampmeter is down: copy consoles/ to its --web.console.templates.
+# If a target has a label that a metric has too, such as `region` or `service`, Prometheus renames the metric's label to
+# `exported_NAME`, unless the job sets `honor_labels`. The rules use `label_replace` to work in both cases.
 # Tested by `promtool test rules tests.yml`.
 groups:
   - name: rampmeter-requests
     rules:
+      - record: service_fate:rampmeter_requests:rate2m
+        expr: |
+          sum by (service, fate) (
+            label_replace(rate(rampmeter_agent_service_requests_total[2m]), "service", "$1", "exported_service", "(.+)"))
       - record: service:rampmeter_requests:rate2m
-        expr: sum by (service) (rate(rampmeter_agent_service_requests_total{fate=~"succeeded|failed|refused|abandoned"}[2m]))
+        expr: sum by (service) (service_fate:rampmeter_requests:rate2m{fate=~"succeeded|failed|refused|abandoned"})
       # What callers saw fail or refused, or gave up. A drill's failures are meant.
       - record: service:rampmeter_requests_bad:rate2m
         expr: |
-          sum by (service) (rate(rampmeter_agent_service_requests_total{fate=~"failed|refused|abandoned"}[2m]))
-            - sum by (service) (rate(rampmeter_agent_service_requests_total{fate="drilled"}[2m]))
+          sum by (service) (service_fate:rampmeter_requests:rate2m{fate=~"failed|refused|abandoned"})
+            - sum by (service) (service_fate:rampmeter_requests:rate2m{fate="drilled"})
       - record: service:rampmeter_requests_bad:ratio_rate2m
         expr: service:rampmeter_requests_bad:rate2m / (service:rampmeter_requests:rate2m > 0)
       # 1 while a backend is OPEN or HALF_OPEN, or an override keeps all requests from it.
       - record: backend:rampmeter_out:bool
         expr: |
           max by (service, backend_name) (
-            max by (service, backend_name, state) (rampmeter_control_backend_state{state="CLOSED"}) == bool 0
-              or max by (service, backend_name) (rampmeter_control_backend_admission) == bool 0)
+            max by (service, backend_name, state) (
+              label_replace(rampmeter_control_backend_state{state="CLOSED"}, "service", "$1", "exported_service", "(.+)")) == bool 0
+            or max by (service, backend_name) (
+              label_replace(rampmeter_control_backend_admission, "service", "$1", "exported_service", "(.+)")) == bool 0)
       # What summaries begin with: how long an outage has lasted, its latest cause, and its counts.
       - record: backend:rampmeter_outage:seconds
         expr: |
-          topk by (backend_name) (1, max by (service, backend_name, cause) (round(time() - rampmeter_control_outage_start_seconds)))
+          topk by (backend_name) (1, max by (service, backend_name, cause) (
+            round(time() - label_replace(rampmeter_control_outage_start_seconds, "service", "$1", "exported_service", "(.+)"))))
       - record: backend:rampmeter_outage:count
         expr: |
           max by (backend_name, what) (
@@ -33,13 +42,20 @@ groups:
       # One owner a service. It keeps the last ones while no control planes answer, as agents' alerts go on.
       - record: service:rampmeter_owner:info
         expr: |
-          topk by (service) (1, group by (service, owner) (rampmeter_control_service_owner))
+          topk by (service) (1, group by (service, owner) (label_replace(
+              label_replace(rampmeter_control_service_owner, "service", "$1", "exported_service", "(.+)"),
+              "owner", "$1", "exported_owner", "(.+)")))
             or on (service) (service:rampmeter_owner:info unless on () rampmeter_control_agents)
 
       - record: region:rampmeter_outage:seconds
-        expr: max by (region) (round(time() - rampmeter_control_region_outage_start_seconds))
+        expr: |
+          max by (region) (
+            round(time() - label_replace(rampmeter_control_region_outage_start_seconds, "region", "$1", "exported_region", "(.+)")))
       - record: region:rampmeter_outage:services
-        expr: max by (region, fate) (rampmeter_control_region_outage_services)
+        expr: max by (region, fate) (label_replace(rampmeter_control_region_outage_services, "region", "$1", "exported_region", "(.+)"))
+
+      - record: service:rampmeter_plan_proposed:bool
+        expr: max by (service) (label_replace(rampmeter_control_plan_proposed, "service", "$1", "exported_service", "(.+)"))
 
       - alert: RampmeterRegionDown
         # The value counts services whose callers are hurt. It looks back, as a change of severity begins `for` anew.
@@ -91,7 +107,7 @@ groups:
         # `for` is longer, so that the refusals of one moment page nobody.
         expr: |
           max_over_time(backend:rampmeter_out:bool[2m]) == 1
-            and on (service) sum by (service) (rate(rampmeter_agent_service_requests_total{fate="refused"}[2m])) > 0.1
+            and on (service) service_fate:rampmeter_requests:rate2m{fate="refused"} > 0.1
         for: 150s
         labels: {severity: critical, owner: *owner}
         annotations:
@@ -105,7 +121,7 @@ groups:
 
       - alert: RampmeterPlanWaits
         expr: |
-          max by (service) (rampmeter_control_plan_proposed) == 1
+          service:rampmeter_plan_proposed:bool == 1
             and service:rampmeter_requests_bad:ratio_rate2m > 0.05 and service:rampmeter_requests_bad:rate2m > 0.1
         for: 1m
         labels: {severity: critical, owner: *owner}
@@ -119,7 +135,7 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#plan-waits"
 
       - alert: RampmeterPlanNotApproved
-        expr: max by (service) (rampmeter_control_plan_proposed) == 1
+        expr: service:rampmeter_plan_proposed:bool == 1
         for: 15m
         labels: {severity: warning, owner: *owner}
         annotations:
@@ -140,7 +156,9 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#backend-open"
 
       - alert: RampmeterBackendSlow
-        expr: max by (service, backend_name) (avg_over_time(rampmeter_control_backend_slow[1m])) > 0.5
+        expr: |
+          max by (service, backend_name) (
+            label_replace(avg_over_time(rampmeter_control_backend_slow[1m]), "service", "$1", "exported_service", "(.+)")) > 0.5
         for: 5m
         labels: {severity: warning, owner: *owner}
         annotations:
@@ -152,9 +170,12 @@ groups:
       - alert: RampmeterPopWithoutAgent
         # Only control planes know of Envoys and HAProxys.
         expr: |
-          group by (pop) (last_over_time(rampmeter_agent_info[1h])
-              or (max_over_time(rampmeter_control_proxies[1h]) > 0 and on () rampmeter_control_agents))
-            unless group by (pop) (rampmeter_agent_info or rampmeter_control_proxies > 0)
+          group by (pop) (label_replace(
+              last_over_time(rampmeter_agent_info[1h])
+                or (max_over_time(rampmeter_control_proxies[1h]) > 0 and on () rampmeter_control_agents),
+              "pop", "$1", "exported_pop", "(.+)"))
+            unless group by (pop) (
+              label_replace(rampmeter_agent_info or rampmeter_control_proxies > 0, "pop", "$1", "exported_pop", "(.+)"))
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -191,7 +212,7 @@ groups:
       - alert: RampmeterAgentCutOff
         expr: |
           (rampmeter_agent_stream_up == 0 and on () max(rampmeter_agent_stream_up) == 1)
-            * on (job, instance) group_left (agent, pop) rampmeter_agent_info
+            * on (job, instance) group_left (agent, pop) label_replace(rampmeter_agent_info, "pop", "$1", "exported_pop", "(.+)")
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -201,7 +222,7 @@ groups:
       - alert: RampmeterAgentFileRefused
         expr: |
           (rampmeter_agent_config_refused == 1 or rampmeter_agent_host_config_refused == 1)
-            * on (job, instance) group_left (agent, pop) rampmeter_agent_info
+            * on (job, instance) group_left (agent, pop) label_replace(rampmeter_agent_info, "pop", "$1", "exported_pop", "(.+)")
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -209,7 +230,9 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#agent-file-refused"
 
       - alert: RampmeterAgentLacksSource
-        expr: (rampmeter_agent_problems > 0) * on (job, instance) group_left (agent, pop) rampmeter_agent_info
+        expr: |
+          (rampmeter_agent_problems > 0)
+            * on (job, instance) group_left (agent, pop) label_replace(rampmeter_agent_info, "pop", "$1", "exported_pop", "(.+)")
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -217,14 +240,18 @@ groups:
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#agent-lacks-source"
 
       - alert: RampmeterSplitRolledBack
-        expr: max by (service, target) (rampmeter_control_split_rolled_back) == 1
+        expr: |
+          max by (service, target) (
+            label_replace(rampmeter_control_split_rolled_back, "service", "$1", "exported_service", "(.+)")) == 1
         labels: {severity: warning, owner: *owner}
         annotations:
           summary: "{{ $labels.target }} is rolled back, and gets no users of {{ $labels.service }}"
           runbook_url: "{{ $externalURL }}/consoles/rampmeter-runbook.html#split-rolled-back"
 
       - alert: RampmeterRolloutTakenBack
-        expr: max by (rollout, owner, why) (rampmeter_control_rollout_taken_back) == 1
+        expr: |
+          max by (rollout, owner, why) (
+            label_replace(rampmeter_control_rollout_taken_back, "owner", "$1", "exported_owner", "(.+)")) == 1
         labels: {severity: warning, owner: '{{ or $labels.owner "none" }}'}
         annotations:
           summary: "Rollout {{ $labels.rollout }} was taken back: {{ $labels.why }}"

@@ -445,3 +445,32 @@ tests:
             exp_annotations:
               summary: 90 requests a second match no route and get 404, while services get fewer than half an hour ago
               runbook_url: /consoles/rampmeter-runbook.html#no-route
+
+  - name: alerts name the metric's region, service, owner and POP, and not those of the scrape target
+    interval: 15s
+    input_series:
+      - {series: 'rampmeter_control_region_outage_start_seconds{region="west",service="rampmeter",owner="platform",pop="hq",exported_region="east"}', values: "0x80"}
+      - {series: 'rampmeter_control_region_outage_services{region="west",service="rampmeter",owner="platform",pop="hq",exported_region="east",fate="nowhere"}', values: "3x80"}
+      - {series: 'rampmeter_control_service_owner{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay",exported_owner="money"}', values: "1x80"}
+      - {series: 'rampmeter_agent_service_requests_total{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay",fate="refused"}', values: "0+150x80"}
+      - {series: 'rampmeter_agent_service_requests_total{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay",fate="drilled"}', values: "0x80"}
+      - {series: 'rampmeter_control_backend_state{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay",backend_name="pay/east",state="CLOSED"}', values: "0x80"}
+      - {series: 'rampmeter_control_backend_admission{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay",backend_name="pay/east"}', values: "0x80"}
+      - {series: 'rampmeter_control_outage_start_seconds{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay",backend_name="pay/east",cause="timeouts"}', values: "0x80"}
+      - {series: 'rampmeter_control_backend_slow{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay",backend_name="pay/east"}', values: "1x80"}
+      - {series: 'rampmeter_control_plan_proposed{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay"}', values: "1x80"}
+      - {series: 'rampmeter_control_split_rolled_back{region="west",service="rampmeter",owner="platform",pop="hq",exported_service="pay",target="pay-v2"}', values: "1x80"}
+      - {series: 'rampmeter_control_rollout_taken_back{region="west",service="rampmeter",owner="platform",pop="hq",exported_owner="money",rollout="7",why="errors"}', values: "1x80"}
+      - {series: 'rampmeter_agent_info{region="west",service="rampmeter",owner="platform",pop="hq",exported_pop="fra1",agent="a"}', values: "1x8 stale"}
+    promql_expr_test:
+      - expr: count by (region, service, owner, pop) (ALERTS{alertstate="firing"})
+        eval_time: 18m
+        exp_samples:
+          - {labels: '{region="east"}', value: 1}
+          - {labels: '{service="pay",owner="money"}', value: 7}
+          - {labels: '{owner="money"}', value: 1}
+          - {labels: '{pop="fra1"}', value: 1}
+      - expr: backend:rampmeter_outage:seconds
+        eval_time: 1m
+        exp_samples:
+          - {labels: 'backend:rampmeter_outage:seconds{service="pay",backend_name="pay/east",cause="timeouts"}', value: 60}
