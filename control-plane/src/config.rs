@@ -4,7 +4,9 @@
 mod candidate;
 mod change;
 mod commit;
+mod disk_files;
 mod file;
+mod fork;
 mod history;
 mod impact;
 mod in_force;
@@ -53,7 +55,7 @@ pub struct Fleet {
     pub applied: Timestamp,
     /// Where it came from.
     pub source: String,
-    /// Digests of this and earlier files, newest first.
+    /// Digests of this and earlier files, newest first. One further entry lists the files on replicas' disks.
     pub digests: Vec<String>,
     /// Runs beside it, and nothing acts on it.
     pub candidate: Option<Candidate>,

@@ -47,6 +47,7 @@ mod settings;
 mod slips;
 mod spelling;
 mod split;
+pub mod three_way;
 mod thresholds;
 mod ties;
 mod tree;

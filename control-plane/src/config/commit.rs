@@ -7,7 +7,9 @@ use fleet_config::model;
 use prost::Message;
 use rampmeter_api::v1;
 
-use super::{ApplyError, Fleet, InForce, history, in_words, merge, off_runtime, sync};
+use super::{
+    ApplyError, Fleet, InForce, disk_files::DiskFiles, history, in_words, merge, off_runtime, sync,
+};
 use crate::{
     backup::losses,
     events::{self, Caller},
@@ -140,14 +142,18 @@ impl Revision {
         let digests = current.map(|f| f.digests.as_slice()).unwrap_or_default();
         let changes = current.map(|f| f.changes.as_slice()).unwrap_or_default();
         let beside = current.and_then(|fleet| ConfigRecord::from(fleet).candidate);
+        let digests = history::digests(&change.digest, digests);
+        let changes = history::changes(change, changes);
+        let mut on_disks = DiskFiles::read(&digests);
+        on_disks.add_changes(&changes);
         ConfigRecord {
             revision,
             applied,
             source: source.clone(),
-            digests: history::digests(&change.digest, digests),
+            digests: history::with_disk_files(&digests, &on_disks),
             // A candidate that is in force now is no candidate any more.
             candidate: beside.filter(|candidate| candidate.yaml != *text),
-            changes: history::changes(change, changes),
+            changes,
             backends_since: history::backends_since(current, file, applied),
             yaml: text.clone(),
         }

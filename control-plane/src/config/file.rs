@@ -24,6 +24,7 @@ use rampmeter_api::v1;
 use super::{
     ApplyError, Change, ChangeError, InForce, InUse,
     change::{Changed, digest_of_parts},
+    disk_files,
     history::{digest, input_digest},
     merge::{self, AT_START},
     off_runtime, refresh, sync,
@@ -138,6 +139,8 @@ struct WatchedFile {
     settled: bool,
     /// The start is over: what comes now is a change.
     started: bool,
+    /// The fleet runs this file, or has run it.
+    has_run: bool,
     /// When the fleet applied the last file that this disk had.
     reached: Option<Timestamp>,
     /// The change that it made in an empty store, while a backup may still replace that.
@@ -159,6 +162,7 @@ impl WatchedFile {
             file,
             settled: false,
             started: false,
+            has_run: false,
             reached: None,
             provisional: None,
             waits_for: None,
@@ -179,6 +183,11 @@ impl WatchedFile {
         let mut problem = None;
         if let Some(fleet) = plane.in_force() {
             self.follow_backup(plane, &fleet);
+            // A file that changed nothing has no revision of its own, and must not count as new at a restart either.
+            if self.has_run && !fleet.has_run_from_disk(&self.file.digest) {
+                // The next look tries again.
+                let _ = sync::remember_disk_file(plane, &self.file.digest).await;
+            }
             problem = self.problem(plane, &fleet).await;
         }
         plane.config_file.send_replace(FileStanding {
@@ -190,14 +199,13 @@ impl WatchedFile {
     /// A provisional file that has given way is a change like any other, unless the fleet has run it before.
     fn follow_backup(&mut self, plane: &Plane, fleet: &InForce) {
         if let Some(own) = self.provisional.take_if(|own| fleet.applied < own.applied) {
-            let mut earlier = ConfigRecord {
-                digests: Vec::new(),
-                ..(&**fleet).into()
-            };
+            let mut earlier = ConfigRecord::from(&**fleet);
+            earlier.digests.retain(|entry| disk_files::is_list(entry));
             earlier
                 .changes
                 .retain(|change| change.applied < own.applied);
             self.settled = merge::ran_before(&earlier, &own, sync::disks(plane));
+            self.has_run = self.settled;
         }
     }
 
@@ -218,6 +226,7 @@ impl WatchedFile {
                 }
                 self.waits_for = None;
                 self.settled = false;
+                self.has_run = false;
                 self.started = true;
             }
             Ok(_) => {}
@@ -236,6 +245,7 @@ impl WatchedFile {
         }
         if !self.settled && self.is_old(plane).await {
             self.settled = true;
+            self.has_run = true;
             return;
         }
         match self.file.apply(plane, !self.started).await {
@@ -248,6 +258,7 @@ impl WatchedFile {
                     .filter(merge::is_provisional);
                 self.settled = true;
                 self.started = true;
+                self.has_run = rollout.is_none() && applied.kept.is_empty();
                 self.refused.clear();
                 self.file.digest = applied.digest;
                 self.reached = plane.fleet().map(|fleet| fleet.applied);
@@ -272,6 +283,7 @@ impl WatchedFile {
             Err(ChangeError::Apply(error @ (ApplyError::Invalid(_) | ApplyError::InUse(_)))) => {
                 self.settled = matches!(error, ApplyError::Invalid(_));
                 self.file.digest.clear();
+                self.has_run = false;
                 self.refuse(plane, error.to_string()).await;
             }
             // The next look tries again; `ask` has logged that the store is away.

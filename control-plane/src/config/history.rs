@@ -5,18 +5,20 @@ use std::collections::BTreeMap;
 use breaker_core::{BackendName, Timestamp};
 use fleet_config::model;
 
-use super::Fleet;
+use super::{
+    Fleet,
+    disk_files::{self, DiskFiles},
+};
 use crate::{
     events::Caller,
     store::{ConfigChange, ConfigRecord, MAX_VERSION},
 };
 
-/// Digests kept in the store: an older file than this many changes ago counts as
-/// new.
+/// Entries of `digests`, of which one is the list of [`DiskFiles`].
 const DIGESTS_KEPT: usize = 32;
 
 /// Changes kept with the file in force; as many as there are earlier files.
-const CHANGES_KEPT: usize = crate::store::FILES_KEPT.0;
+pub(super) const CHANGES_KEPT: usize = crate::store::FILES_KEPT.0;
 
 /// Identifies a file, not against a forger: FNV-1a, 128 bits.
 pub(crate) fn digest(yaml: &str) -> String {
@@ -31,8 +33,22 @@ pub(crate) fn digest(yaml: &str) -> String {
 /// The digests with that of a new file, newest first.
 pub(super) fn digests(new: &str, earlier: &[String]) -> Vec<String> {
     let others = earlier.iter().filter(|digest| *digest != new).cloned();
-    let all = std::iter::once(new.to_owned()).chain(others);
-    all.take(DIGESTS_KEPT).collect()
+    let all = Vec::from_iter(std::iter::once(new.to_owned()).chain(others));
+    with_disk_files(&all, &DiskFiles::read(earlier))
+}
+
+/// Replaces the list of files on disks. The list comes second, where an older control plane keeps it longest.
+pub(super) fn with_disk_files(digests: &[String], files: &DiskFiles) -> Vec<String> {
+    let mut plain = digests
+        .iter()
+        .filter(|entry| !disk_files::is_list(entry))
+        .cloned();
+    let first = plain.next().into_iter();
+    first
+        .chain(files.entry())
+        .chain(plain)
+        .take(DIGESTS_KEPT)
+        .collect()
 }
 
 /// Whether a control plane can have written this record. Comparing longer histories would take too long.
@@ -44,13 +60,17 @@ pub(crate) fn is_plausible(record: &ConfigRecord) -> bool {
 
 /// The digests of two histories.
 pub(super) fn all_digests(first: &[String], second: &[String]) -> Vec<String> {
-    let others = second.iter().filter(|digest| !first.contains(digest));
-    first
+    let others = second
         .iter()
-        .chain(others)
-        .take(DIGESTS_KEPT)
-        .cloned()
-        .collect()
+        .filter(|entry| !first.contains(entry) && !disk_files::is_list(entry));
+    let all = Vec::from_iter(first.iter().chain(others).take(DIGESTS_KEPT).cloned());
+    let mut files = DiskFiles::read(first);
+    let known = files.entry();
+    files.add_all(&DiskFiles::read(second));
+    if files.entry() == known {
+        return all;
+    }
+    with_disk_files(&all, &files)
 }
 
 /// The changes with a new one, newest first.
@@ -123,16 +143,25 @@ impl Fleet {
         since.copied().unwrap_or(self.applied)
     }
 
-    /// Whether that revision had another file: `record` is from a store that counted anew.
+    /// Whether that revision had another file: `record` is from a store that counted anew. After a
+    /// partition, one revision can have had two files.
     pub(crate) fn contradicts(&self, record: &ConfigRecord) -> bool {
         let digest = digest(&record.yaml);
-        self.changes
-            .iter()
-            .any(|change| change.revision == record.revision && change.digest != digest)
+        let all = self.changes.iter();
+        let mut same = all
+            .filter(|change| change.revision == record.revision)
+            .peekable();
+        same.peek().is_some() && same.all(|change| change.digest != digest)
     }
 
     pub(super) fn has_run(&self, digest: &String) -> bool {
-        self.digests.contains(digest) || self.had(digest).is_some()
+        self.digests.contains(digest)
+            || self.had(digest).is_some()
+            || self.has_run_from_disk(digest)
+    }
+
+    pub(super) fn has_run_from_disk(&self, digest: &str) -> bool {
+        DiskFiles::read(&self.digests).first_run(digest).is_some()
     }
 
     /// The last revision that had this file.

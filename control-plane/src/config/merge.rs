@@ -2,12 +2,16 @@
 //!
 //! Revisions cannot say that: a store that lost data counts anew. The copy that was decided later stands. A file that a
 //! replica found at its start is no decision if the other copy shows that the fleet had run it before.
+//! If the other copy has changes of its own, `fork.rs` merges those.
 
 use std::time::Duration;
 
 use breaker_core::Timestamp;
 
-use super::history::{self, input_digest};
+use super::{
+    disk_files::DiskFiles,
+    history::{self, input_digest},
+};
 use crate::store::{ConfigChange, ConfigRecord};
 
 /// Marks a change that a replica makes as it starts. It is stored as the reason, which older control planes keep.
@@ -28,9 +32,12 @@ pub(super) enum Disks {
     Several,
 }
 
-/// The configuration that follows from both; `first` if they differ only in their candidate. Its revision is higher
-/// than that of a copy which it replaces.
-pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -> ConfigRecord {
+/// The copy that stands, and the other one. `first` stands if they differ only in their candidate.
+pub(super) fn later_first<'r>(
+    first: &'r ConfigRecord,
+    second: &'r ConfigRecord,
+    disks: Disks,
+) -> (&'r ConfigRecord, &'r ConfigRecord) {
     let rank = |one: &ConfigRecord, other| {
         (
             follows(one, other),
@@ -38,10 +45,18 @@ pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -
             one.revision,
         )
     };
-    let (mut merged, replaced) = match rank(second, first) > rank(first, second) {
-        true => (second.clone(), first),
-        false => (first.clone(), second),
-    };
+    if rank(second, first) > rank(first, second) {
+        (second, first)
+    } else {
+        (first, second)
+    }
+}
+
+/// The configuration that follows from both; `first` if they differ only in their candidate. Its revision is higher
+/// than that of a copy which it replaces.
+pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -> ConfigRecord {
+    let (later, replaced) = later_first(first, second, disks);
+    let mut merged = later.clone();
     merged.digests = history::all_digests(&merged.digests, &replaced.digests);
     if merged.revision <= replaced.revision
         && (merged.revision, &merged.yaml) != (replaced.revision, &replaced.yaml)
@@ -95,7 +110,7 @@ fn decided(one: &ConfigRecord, other: &ConfigRecord, disks: Disks) -> Option<Tim
 }
 
 /// Older control planes give no reason.
-fn is_at_start(change: &ConfigChange) -> bool {
+pub(super) fn is_at_start(change: &ConfigChange) -> bool {
     change.actor.is_empty() && (change.reason.starts_with(AT_START) || change.revision == 1)
 }
 
@@ -107,10 +122,12 @@ pub(super) fn ran_before(record: &ConfigRecord, change: &ConfigChange, disks: Di
     };
     match run {
         Some(run) => input_digest(run) == input_digest(change) && run.applied < change.applied,
-        None => record
-            .digests
-            .iter()
-            .any(|known| known == input_digest(change)),
+        None => {
+            let digest = input_digest(change);
+            let first_run = DiskFiles::read(&record.digests).first_run(digest);
+            first_run.is_some_and(|at| at < change.applied)
+                || record.digests.iter().any(|known| known == digest)
+        }
     }
 }
 

@@ -10,11 +10,14 @@ use fleet_config::model;
 
 use super::{
     Fleet, InForce,
+    disk_files::DiskFiles,
+    fork::{self, Fork},
+    history,
     merge::{self, Disks, merge},
     off_runtime,
 };
 use crate::{
-    backup,
+    backup::{self, losses},
     plane::Plane,
     store::{ConfigRecord, PutConfig, StoreError},
 };
@@ -30,7 +33,16 @@ pub async fn refresh(plane: &Plane) -> Result<(), StoreError> {
         let next = match (&stored, before.as_deref()) {
             (None, None) => return Ok(()),
             (Some(stored), Some(own)) if is_known(own, stored) => return Ok(()),
-            (Some(stored), Some(own)) => merge(stored, &own.into(), disks(plane)),
+            (Some(stored), Some(own)) => {
+                let own = own.into();
+                match Fork::find(stored, &own, disks(plane)) {
+                    Some(fork) => {
+                        let base = common_file(plane, &fork).await?;
+                        join(plane, fork, base).await
+                    }
+                    None => merge(stored, &own, disks(plane)),
+                }
+            }
             (Some(stored), None) => stored.clone(),
             (None, Some(own)) => own.into(),
         };
@@ -42,11 +54,49 @@ pub async fn refresh(plane: &Plane) -> Result<(), StoreError> {
     Err(StoreError::Repairing)
 }
 
-/// Whether a copy from a backup has a later file than the one in force.
+/// Reads the file from which both sides of a fork descend, if the store still has it.
+async fn common_file(plane: &Plane, fork: &Fork) -> Result<Option<String>, StoreError> {
+    for revision in fork.base_revisions() {
+        let kept = plane.store.earlier_config(revision);
+        match plane.look("earlier_config", kept).await {
+            Ok(Some(record)) if fork.is_base(&record.yaml) => return Ok(Some(record.yaml)),
+            Ok(_) | Err(StoreError::Corrupt(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(None)
+}
+
+/// Merges a fork. A loss is reported before the result is stored, because the result no longer shows the fork.
+async fn join(plane: &Plane, fork: Fork, base: Option<String>) -> ConfigRecord {
+    let (key, now) = (fork.key(), plane.clock.now());
+    let joined = off_runtime(fork.size(), move || fork.join(base.as_deref(), now)).await;
+    if let Some(loss) = joined.loss {
+        losses::report(plane, &key, loss).await;
+    }
+    joined.record
+}
+
+/// Records that the fleet has run the file on this replica's disk. The revision stays the same.
+pub(super) async fn remember_disk_file(plane: &Plane, digest: &str) -> Result<(), StoreError> {
+    let Some(mut record) = plane.look("config", plane.store.config()).await? else {
+        return Ok(());
+    };
+    let mut files = DiskFiles::read(&record.digests);
+    files.add(digest, plane.clock.now());
+    record.digests = history::with_disk_files(&record.digests, &files);
+    let put = plane.store.put_config(record.revision, record, Vec::new());
+    plane.ask("put_config", put).await?;
+    refresh(plane).await
+}
+
+/// Whether a copy from a backup has a later file than the one in force, or changes that the latter lacks.
 pub(crate) fn lacks(plane: &Plane, copy: &ConfigRecord) -> bool {
-    plane
-        .fleet()
-        .is_none_or(|own| merge(&(&*own).into(), copy, disks(plane)).yaml != own.yaml)
+    plane.fleet().is_none_or(|own| {
+        let own = ConfigRecord::from(&*own);
+        merge(&own, copy, disks(plane)).yaml != own.yaml
+            || Fork::find(&own, copy, disks(plane)).is_some()
+    })
 }
 
 /// Merges a copy from a backup. A store has accepted it once, so it is in force also while the store is away.
@@ -54,7 +104,17 @@ pub(crate) async fn restore(plane: &Plane, copy: &ConfigRecord) {
     for _ in 0..ATTEMPTS {
         let before = plane.fleet();
         let next = match before.as_deref() {
-            Some(own) => merge(&own.into(), copy, disks(plane)),
+            Some(own) => {
+                let own = own.into();
+                match Fork::find(&own, copy, disks(plane)) {
+                    Some(fork) => {
+                        // The agent does not hand in its backup twice, so this cannot wait for the store.
+                        let base = common_file(plane, &fork).await.ok().flatten();
+                        join(plane, fork, base).await
+                    }
+                    None => merge(&own, copy, disks(plane)),
+                }
+            }
             None => copy.clone(),
         };
         if take(plane, before.as_ref(), next).await {
@@ -130,10 +190,13 @@ async fn repair(
     let put = plane.store.put_config(expected, next.clone(), Vec::new());
     let is_done = plane.ask("put_config", put).await? == PutConfig::Done;
     if is_done && stored.is_none_or(|stored| stored.yaml != next.yaml) {
-        let text = format!(
-            "the store had lost the configuration and has it back, as revision {}",
-            next.revision
-        );
+        let revision = next.revision;
+        let text = match next.changes.first() {
+            Some(last) if fork::is_merge(last) => format!("revision {revision} {}", last.summary),
+            _ => format!(
+                "the store had lost the configuration and has it back, as revision {revision}"
+            ),
+        };
         backup::report(plane, text).await;
     }
     Ok(is_done)

@@ -109,3 +109,105 @@ async fn a_file_is_taken_when_it_is_the_same_at_two_looks() {
         assert!(watched.refused.is_empty(), "{}", watched.refused);
     }
 }
+
+/// A platform's file with this capacity. The team `pay` has a file of its own if `has_owners` is set.
+fn platform(capacity: usize, has_owners: bool) -> String {
+    let owners = if has_owners {
+        "owners: {pay: {}}\n"
+    } else {
+        ""
+    };
+    format!(
+        "pops: {{p: {{region_order: [r]}}}}\n{owners}services: {{shop: {{routes: [{{path: /}}], \
+         backends: {{r: {{endpoints: ['http://a'], capacity_rps: {capacity}}}}}}}}}\n"
+    )
+}
+
+/// An operator, as opposed to a file on a disk.
+fn ana() -> Caller {
+    Caller {
+        actor: "ana".to_owned(),
+        ..Caller::default()
+    }
+}
+
+async fn start(store: &MemoryStore, path: &Path, minute: u64) -> (Plane, WatchedFile) {
+    let name = ReplicaId::new("one");
+    let plane = Plane::new(name.clone(), Arc::new(store.join(name)), String::new());
+    plane
+        .clock
+        .set(Timestamp::from_millis(minute * 60_000), Duration::ZERO);
+    let mut watched = WatchedFile::new(ConfigFile::read(path).expect("valid"));
+    watched.take(&plane).await;
+    watched.look(&plane).await;
+    (plane, watched)
+}
+
+/// Applies more changes than the history keeps, and returns the last file.
+async fn outlast_the_history(plane: &Plane, has_owners: bool) -> String {
+    for capacity in 100..170 {
+        tokio::time::advance(LOOK).await;
+        let applied = apply(
+            plane,
+            &platform(capacity, has_owners),
+            "rampctl",
+            ana(),
+            0,
+            false,
+        )
+        .await;
+        applied.expect("valid");
+    }
+    plane.fleet().expect("a configuration").yaml.clone()
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_restart_never_applies_the_old_file_on_disk_again() {
+    for (has_owners, loses_store) in [(false, false), (true, false), (false, true), (true, true)] {
+        let mut store = MemoryStore::new(ReplicaId::new("store"));
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(&file, platform(50, has_owners)).expect("a file");
+        let (plane, _) = start(&store, file.path(), 1).await;
+        let expected = outlast_the_history(&plane, has_owners).await;
+        let backup = ConfigRecord::from(&*plane.fleet().expect("a configuration"));
+        assert!(crate::config::is_plausible(&backup));
+
+        if loses_store {
+            store = MemoryStore::new(ReplicaId::new("store"));
+        }
+        let (restarted, mut watched) = start(&store, file.path(), 10).await;
+        sync::restore(&restarted, &backup).await;
+        for _ in 0..2 {
+            watched.look(&restarted).await;
+        }
+        let case = format!("owners: {has_owners}, store lost: {loses_store}");
+        assert_eq!(
+            restarted.fleet().expect("a configuration").yaml,
+            expected,
+            "{case}"
+        );
+        assert!(
+            restarted.config_file.borrow().problem.contains("replaced"),
+            "{case}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_was_applied_by_hand_before_it_reached_the_disk_is_remembered_too() {
+    let store = MemoryStore::new(ReplicaId::new("store"));
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    std::fs::write(&file, platform(50, false)).expect("a file");
+    let (plane, mut watched) = start(&store, file.path(), 1).await;
+    let next = platform(60, false);
+    apply(&plane, &next, "rampctl", ana(), 0, false)
+        .await
+        .expect("valid");
+    std::fs::write(&file, next).expect("a file");
+    for _ in 0..2 {
+        watched.look(&plane).await;
+    }
+    let expected = outlast_the_history(&plane, false).await;
+    let (restarted, _) = start(&store, file.path(), 10).await;
+    assert_eq!(restarted.fleet().expect("a configuration").yaml, expected);
+}

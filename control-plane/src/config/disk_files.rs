@@ -1,0 +1,115 @@
+//! Remembers which files the fleet has run from replicas' disks, so that a restart never takes one of them for a new file.
+//!
+//! Other digests are dropped after 32 revisions, but a file stays on its disk for as long as nobody replaces it. The
+//! list is stored as one entry of the record's `digests`, because older control planes keep that field and reject
+//! backups with more than 32 entries in it.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use breaker_core::Timestamp;
+
+use super::history::input_digest;
+use crate::store::ConfigChange;
+
+/// Begins the entry, which continues with `DIGEST@MILLISECONDS,…`.
+const PREFIX: &str = "on-disk:";
+
+/// The most files that are remembered. A running replica adds its own file again if that was dropped.
+const KEPT: usize = 256;
+
+/// The digests of files on disks, each with the time when the fleet first ran it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct DiskFiles(BTreeMap<String, Timestamp>);
+
+/// Whether an entry of `digests` is such a list.
+pub(super) fn is_list(entry: &str) -> bool {
+    entry.starts_with(PREFIX)
+}
+
+impl DiskFiles {
+    /// Reads the lists among a record's `digests`. An older control plane may have left more than one.
+    pub(super) fn read(digests: &[String]) -> Self {
+        let mut files = Self::default();
+        let lists = digests
+            .iter()
+            .filter_map(|entry| entry.strip_prefix(PREFIX));
+        for item in lists.flat_map(|list| list.split(',').take(KEPT)) {
+            if let Some((digest, millis)) = item.split_once('@')
+                && let Ok(millis) = millis.parse()
+            {
+                files.add(digest, Timestamp::from_millis(millis));
+            }
+        }
+        files
+    }
+
+    /// When the fleet first ran this file from a disk.
+    pub(super) fn first_run(&self, digest: &str) -> Option<Timestamp> {
+        self.0.get(digest).copied()
+    }
+
+    pub(super) fn add(&mut self, digest: &str, at: Timestamp) {
+        let first = self.0.entry(digest.to_owned()).or_insert(at);
+        *first = at.min(*first);
+    }
+
+    pub(super) fn add_all(&mut self, other: &Self) {
+        for (digest, at) in &other.0 {
+            self.add(digest, *at);
+        }
+    }
+
+    /// Adds those of the changes that came from a disk.
+    pub(super) fn add_changes(&mut self, changes: &[ConfigChange]) {
+        for change in changes.iter().filter(|change| change.actor.is_empty()) {
+            self.add(input_digest(change), change.applied);
+        }
+    }
+
+    /// The entry for `digests`, with the latest files; `None` if there are no files.
+    pub(super) fn entry(&self) -> Option<String> {
+        let mut files = Vec::from_iter(&self.0);
+        files.sort_by_key(|(_, at)| Reverse(**at));
+        let latest = files.iter().take(KEPT);
+        let items =
+            Vec::from_iter(latest.map(|(digest, at)| format!("{digest}@{}", at.as_millis())));
+        (!items.is_empty()).then(|| format!("{PREFIX}{}", items.join(",")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::history::{all_digests, with_disk_files};
+
+    fn digests(files: impl IntoIterator<Item = u64>) -> Vec<String> {
+        let mut all = DiskFiles::default();
+        for file in files {
+            all.add(&file.to_string(), Timestamp::from_millis(file));
+        }
+        with_disk_files(&["current".to_owned()], &all)
+    }
+
+    #[test]
+    fn only_the_latest_files_are_kept() {
+        let files = DiskFiles::read(&digests(0..=KEPT as u64));
+        assert_eq!((files.first_run("0"), files.0.len()), (None, KEPT));
+    }
+
+    #[test]
+    fn lists_merge_to_their_union() {
+        assert_eq!(
+            all_digests(&digests([1, 2]), &digests([2, 3])),
+            digests(1..=3)
+        );
+    }
+
+    /// Otherwise the two versions would rewrite the store's record in turn, for ever.
+    #[test]
+    fn a_list_that_an_older_control_plane_has_appended_is_left_alone() {
+        let own = digests([1, 2]);
+        let mut stored = own.clone();
+        stored.extend(digests([1]).pop());
+        assert_eq!(all_digests(&stored, &own), stored);
+    }
+}

@@ -1,0 +1,276 @@
+//! Merges two fleet files that were changed independently from a common one.
+//!
+//! A service, a POP or an owner is merged as a whole, and so is every other top-level key. Two changes to the same
+//! service are therefore a conflict even if they touch different settings, because nobody has seen them together.
+
+use std::collections::{BTreeSet, HashMap};
+
+use crate::{
+    model::Fleet,
+    owners, rewrite,
+    tree::{Entry, Value},
+};
+
+/// Top-level keys whose entries are merged one by one.
+const COLLECTIONS: [&str; 3] = ["services", "pops", "owners"];
+
+/// A valid fleet file with the changes of two others.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Merged {
+    /// The file.
+    pub text: String,
+    /// The keys whose value comes from the other file, such as `services.payments`.
+    pub taken: Vec<String>,
+    /// The keys that the files changed in different ways. They have the preferred file's value.
+    pub conflicts: Vec<String>,
+}
+
+/// Why two files cannot be merged at all.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MergeError {
+    /// The changes are valid separately, but not together.
+    Invalid,
+    /// After the other file's change, an owner would not have been allowed to make its own.
+    Forbidden,
+}
+
+/// Applies to `preferred` the changes that lead from `base` to `other`.
+///
+/// # Errors
+/// The changes do not fit together.
+pub fn merge(base: &str, preferred: &str, other: &str) -> Result<Merged, MergeError> {
+    let (base_tree, mut tree, other_tree) = (read(base)?, read(preferred)?, read(other)?);
+    let mut merged = Merged {
+        text: preferred.to_owned(),
+        taken: Vec::new(),
+        conflicts: Vec::new(),
+    };
+    merged.merge_map("", &base_tree, &mut tree, &other_tree);
+    // The order of services decides between routes that tie.
+    if is_reordered(&base_tree, &other_tree) && is_reordered(&tree, &other_tree) {
+        merged.conflicts.push("the order of services".to_owned());
+    }
+    if merged.taken.is_empty() {
+        return Ok(merged);
+    }
+    merged.text = rewrite::write(&tree).ok_or(MergeError::Invalid)?;
+    let parse = |text| Fleet::parse_lenient(text, "").map_err(|_| MergeError::Invalid);
+    let (base, result) = (parse(base)?, parse(&merged.text)?);
+    let (preferred, other) = (parse(preferred)?, parse(other)?);
+    if exceeds_rights([&base, &preferred], [&other, &result])
+        || exceeds_rights([&base, &other], [&preferred, &result])
+    {
+        return Err(MergeError::Forbidden);
+    }
+    Ok(merged)
+}
+
+/// Reads a file, and moves a top-level `owner` to the services that inherit it, as joining files does.
+fn read(text: &str) -> Result<Value, MergeError> {
+    let mut file = rewrite::read(text).ok_or(MergeError::Invalid)?;
+    let owner = file.entries().iter().find(|entry| entry.key == "owner");
+    if let Some(owner) = owner.cloned() {
+        file.remove("owner");
+        let services = file.get_mut("services").into_iter();
+        for service in services.flat_map(Value::entries_mut) {
+            if service.node.value.get("owner").is_none()
+                && let Value::Map(keys) = &mut service.node.value
+            {
+                keys.insert(0, owner.clone());
+            }
+        }
+    }
+    Ok(file)
+}
+
+impl Merged {
+    /// Applies to the mapping `target` the changes from `base` to `other`. `prefix` is empty at the top level.
+    fn merge_map(&mut self, prefix: &str, base: &Value, target: &mut Value, other: &Value) {
+        let Value::Map(entries) = target else { return };
+        let (before, after) = (by_key(base), by_key(other));
+        let removed = base.entries().iter();
+        let removed = removed.filter(|entry| !after.contains_key(entry.key.as_str()));
+        let mut previous: Option<&str> = None;
+        for entry in other.entries().iter().chain(removed) {
+            let key = entry.key.as_str();
+            let predecessor = previous.replace(key);
+            let (old, new) = (before.get(key).copied(), after.get(key).copied());
+            if is_same(old, new) {
+                continue;
+            }
+            let position = entries.iter().position(|own| own.key == key);
+            if let (Some(at), Some(new)) = (position, new)
+                && prefix.is_empty()
+                && COLLECTIONS.contains(&key)
+                && matches!(entries[at].node.value, Value::Map(_))
+            {
+                let old = old.unwrap_or(&Value::Null);
+                self.merge_map(&format!("{key}."), old, &mut entries[at].node.value, new);
+                continue;
+            }
+            let own = position.map(|at| &entries[at].node.value);
+            if is_same(own, new) {
+                continue;
+            }
+            if !is_same(own, old) {
+                self.conflicts.push(format!("{prefix}{key}"));
+                continue;
+            }
+            self.taken.push(format!("{prefix}{key}"));
+            match (position, new) {
+                (Some(at), Some(_)) => entries[at] = entry.clone(),
+                (Some(at), None) => drop(entries.remove(at)),
+                (None, _) => insert_after(entries, predecessor, entry.clone()),
+            }
+        }
+    }
+}
+
+/// Inserts at the start if there is no predecessor, and at the end if `entries` lacks the predecessor.
+fn insert_after(entries: &mut Vec<Entry>, predecessor: Option<&str>, entry: Entry) {
+    let at = predecessor.map_or(0, |key| {
+        let position = entries.iter().position(|own| own.key == key);
+        position.map_or(entries.len(), |at| at + 1)
+    });
+    entries.insert(at, entry);
+}
+
+fn by_key(map: &Value) -> HashMap<&str, &Value> {
+    let entries = map.entries().iter();
+    entries
+        .map(|entry| (entry.key.as_str(), &entry.node.value))
+        .collect()
+}
+
+/// Compares two values without their positions in the file. `None` is a missing key.
+fn is_same(one: Option<&Value>, other: Option<&Value>) -> bool {
+    match (one, other) {
+        (Some(Value::List(one)), Some(Value::List(other))) => {
+            let mut pairs = one.iter().zip(other);
+            one.len() == other.len() && pairs.all(|(a, b)| is_same(Some(&a.value), Some(&b.value)))
+        }
+        (Some(Value::Map(one)), Some(Value::Map(other))) => {
+            let mut pairs = one.iter().zip(other);
+            one.len() == other.len()
+                && pairs.all(|(a, b)| {
+                    a.key == b.key && is_same(Some(&a.node.value), Some(&b.node.value))
+                })
+        }
+        _ => one == other,
+    }
+}
+
+/// Whether two files list the services that they both have in a different order.
+fn is_reordered(one: &Value, other: &Value) -> bool {
+    fn common<'v>(services: &'v Value, others: &Value) -> Vec<&'v str> {
+        let others = by_key(others);
+        let names = services.entries().iter().map(|entry| entry.key.as_str());
+        names.filter(|name| others.contains_key(name)).collect()
+    }
+    let services = one.get("services").zip(other.get("services"));
+    services.is_some_and(|(one, other)| common(one, other) != common(other, one))
+}
+
+/// Whether a change that its services' owners were allowed to make is no longer allowed when it is `repeated` on
+/// another file. Each pair is the file before and after.
+fn exceeds_rights([before, after]: [&Fleet; 2], repeated: [&Fleet; 2]) -> bool {
+    let changed = before.changed_services(after).into_iter();
+    let versions = changed.flat_map(|name| [before, after].map(|fleet| fleet.services.get(name)));
+    let teams: BTreeSet<_> = versions
+        .filter_map(|service| service?.owner.clone())
+        .collect();
+    owners::objections(before, after, &teams).is_empty()
+        && !owners::objections(repeated[0], repeated[1], &teams).is_empty()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A file from words such as `pay:/pay:1`: a service, its route and its endpoint's port. Each service owns itself.
+    fn file(services: &str) -> String {
+        let mut text = "pops: {p: {region_order: [r]}}\nservices:\n".to_owned();
+        for service in services.split(' ') {
+            let [name, path, port] = Vec::from_iter(service.split(':'))[..] else {
+                panic!("{service} must have three parts");
+            };
+            text += &format!(
+                "  {name}: {{owner: {name}, routes: [{{path_prefix: {path}}}], \
+                 backends: {{r: {{endpoints: ['http://{name}:{port}']}}}}}}\n"
+            );
+        }
+        text
+    }
+
+    fn assert_means(merged: &Merged, expected: &str) {
+        let [merged, expected] = [&merged.text, expected].map(|text| read(text).unwrap());
+        assert!(is_same(Some(&merged), Some(&expected)), "{merged:?}");
+    }
+
+    const BASE: &str = "a:/a:1 b:/b:1";
+
+    #[test]
+    fn services_are_merged_one_by_one_and_conflicts_are_named() {
+        for (preferred, other, expected, conflicts) in [
+            ("a:/a:2 b:/b:1", "a:/a:1 b:/b:2", "a:/a:2 b:/b:2", ""),
+            ("a:/a:2 b:/b:1", "a:/a:2 b:/b:2", "a:/a:2 b:/b:2", ""),
+            ("a:/a:2 b:/b:1", "a:/a:1", "a:/a:2", ""),
+            (
+                "a:/a:2 b:/b:1",
+                "a:/a:1 c:/c:1 b:/b:1",
+                "a:/a:2 c:/c:1 b:/b:1",
+                "",
+            ),
+            (
+                "a:/a:2 b:/b:1",
+                "a:/a:3 b:/b:2",
+                "a:/a:2 b:/b:2",
+                "services.a",
+            ),
+            ("a:/a:2 b:/b:1", "b:/b:1", "a:/a:2 b:/b:1", "services.a"),
+            ("b:/b:1", "a:/a:2 b:/b:1", "b:/b:1", "services.a"),
+            (
+                "a:/a:2 b:/b:1",
+                "b:/b:1 a:/a:1",
+                "a:/a:2 b:/b:1",
+                "the order of services",
+            ),
+        ] {
+            let merged = merge(&file(BASE), &file(preferred), &file(other)).unwrap();
+            assert_means(&merged, &file(expected));
+            assert_eq!(merged.conflicts.join(","), conflicts, "{other}");
+        }
+    }
+
+    #[test]
+    fn the_platforms_keys_are_merged_with_a_teams_change() {
+        let platform = |text: String| {
+            text.replace("pops: {", "pops: {q: {region_order: [r]}, ")
+                + "defaults: {timeouts: {total: 9s}}\n"
+        };
+        let team = file("a:/a:2 b:/b:1");
+        let merged = merge(&file(BASE), &team, &platform(file(BASE))).unwrap();
+        assert_eq!(merged.taken, ["pops.q", "defaults"]);
+        assert_means(&merged, &platform(team));
+    }
+
+    #[test]
+    fn changes_that_are_invalid_together_are_not_merged() {
+        let [preferred, other] = ["c:/new:1", "d:/new:1"].map(|new| file(&format!("{BASE} {new}")));
+        assert_eq!(
+            merge(&file(BASE), &preferred, &other),
+            Err(MergeError::Invalid)
+        );
+    }
+
+    #[test]
+    fn a_merge_does_not_use_a_grant_that_the_other_side_has_withdrawn() {
+        let grant = "owners: {b: {routes: [{path_prefix: /a/sub}]}}\n";
+        let (base, withdrawn) = (file(BASE) + grant, file(BASE));
+        let using = file("a:/a:1 b:/a/sub:1") + grant;
+        assert_eq!(merge(&base, &withdrawn, &using), Err(MergeError::Forbidden));
+        assert_eq!(merge(&base, &using, &withdrawn), Err(MergeError::Forbidden));
+    }
+}
