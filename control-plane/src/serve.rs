@@ -177,6 +177,8 @@ pub async fn serve_adapters(
             "some streams did not end in time"
         ),
     }
+    // Otherwise the other replicas would wait for this one's slots to expire.
+    let _ = tokio::time::timeout(DRAIN, until_set(&plane.usage.has_left)).await;
     exports.join_next().await;
     tasks.shutdown().await;
     Ok(())

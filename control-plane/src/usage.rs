@@ -25,7 +25,7 @@ use std::{
 
 use breaker_core::{BackendName, Timestamp, ids::ServiceName, split::Outcomes};
 use rampmeter_api::{store::UsageRegister, v1};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 pub(crate) use self::exchange::run;
 pub(crate) use self::{allowances::Outbox, loads::LoadLimit, quotas::QuotaCounts};
@@ -51,6 +51,8 @@ pub(crate) struct Usage {
     /// Of backends with `capacity_rps_per_endpoint`, as of the last pass.
     capacities: Mutex<BTreeMap<BackendName, f64>>,
     hurry: Notify,
+    /// Set when a replica that stops has made its last exchange.
+    pub(crate) has_left: watch::Sender<bool>,
 }
 
 #[derive(Debug, Default)]

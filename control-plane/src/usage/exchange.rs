@@ -28,10 +28,10 @@ const HURRIED: Duration = Duration::from_millis(20);
 /// Each agent adds this much to the quickest of them, as a pass looks at all.
 pub(super) const FOR_EACH_AGENT: Duration = Duration::from_micros(50);
 
-/// Exchanges and grants until the process ends.
+/// Exchanges and grants until the process ends, and then gives up this replica's slots.
 pub(crate) async fn run(plane: Arc<Plane>) {
     let mut configured = Configured::default();
-    loop {
+    while !*plane.ending.borrow() {
         let wait = match plane.in_force() {
             Some(fleet) => {
                 configured.follow(&fleet);
@@ -48,10 +48,14 @@ pub(crate) async fn run(plane: Arc<Plane>) {
         };
         tokio::select! {
             biased;
-            goes_on = pause(&plane, wait) => if !goes_on { return },
+            _ = pause(&plane, wait) => {}
             () = hurried => {}
         }
     }
+    if !configured.limits.is_empty() {
+        pass(&plane, &configured).await;
+    }
+    plane.usage.has_left.send_replace(true);
 }
 
 /// What the fleet file asks for.
@@ -115,7 +119,11 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
         own.splits = state.splits.register(now);
         let is_wanted = |name: &BackendName| configured.per_endpoint.contains_key(name);
         own.endpoints = state.endpoints.register(is_wanted, now);
-        own.slots = state.slots.claim(&configured.limits, &round, &state.others);
+        own.slots = if *plane.ending.borrow() {
+            state.slots.release()
+        } else {
+            state.slots.claim(&configured.limits, &round, &state.others)
+        };
         own.callers = state.callers.register(now);
         own.loads = state.loads.register(now);
         own.drains = state.drains.register(now);

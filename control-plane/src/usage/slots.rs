@@ -4,6 +4,7 @@
 //! grant and fewer requests in flight; a replica by writing a smaller claim. A replica writes its claim and
 //! reads the others' in one step, so of two that claim the same slot at least the second sees that.
 //! A replica that is apart takes its agents' equal parts instead, as they would if they were cut off.
+//! A replica that stops gives up the slots that its agents are not using, so that they find slots at the next replica.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -50,6 +51,8 @@ struct Pool {
 #[derive(Debug, Default)]
 struct Holder {
     wanted: u32,
+    /// Its requests in flight, as last reported.
+    in_flight: u32,
     /// Slots that it may still be using.
     occupied: u32,
     /// Its last grant, and that grant's number; 0: none yet.
@@ -86,6 +89,7 @@ impl Slots {
             return;
         };
         holder.wanted = wire.wanted;
+        holder.in_flight = wire.in_flight;
         if wire.sequence == holder.sequence {
             // No report takes a slot that was not granted.
             holder.occupied = wire.in_flight.min(holder.occupied).max(holder.granted);
@@ -108,6 +112,22 @@ impl Slots {
             register
         };
         limits.iter().map(claim).collect()
+    }
+
+    /// The last claims of a replica that stops, and whose agents lose their grants. Each claim covers the requests that
+    /// may still be in flight, and expires with the replica's register.
+    pub(super) fn release(&mut self) -> Vec<SlotsRegister> {
+        let pools = std::mem::take(&mut self.0).into_iter();
+        let claims = pools.map(|(name, pool)| {
+            let holders = pool.holders.values();
+            let used =
+                sum(holders.map(|holder| holder.in_flight.max(holder.wanted).min(holder.occupied)));
+            let mut own = SlotsRegister::default();
+            own.backend = name.to_string();
+            own.claimed = used.saturating_add(pool.reserved);
+            own
+        });
+        claims.collect()
     }
 
     /// Grants within the claims. `others` were read when those were written; `None`: that failed, and

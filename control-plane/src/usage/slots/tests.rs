@@ -131,3 +131,31 @@ fn more_agents_than_slots_take_turns() {
         "{served:?} of 1800 each"
     );
 }
+
+#[test]
+fn a_replica_that_stops_keeps_only_the_slots_in_use() {
+    let mut pair = [replica("a", 1), replica("b", 0)];
+    let mut rng = fastrand::Rng::with_seed(8);
+    for n in 0..100 {
+        step(&mut pair, n, &mut rng, |_, _| 2);
+    }
+    assert_eq!(pair[0].register.slots[0].claimed, LIMIT);
+    pair[0].register.slots = pair[0].slots.release();
+
+    // Its agent moves to the other replica, which reads the last register.
+    let others = [(pair[0].name.clone(), pair[0].register.clone())];
+    let mut next = replica("b", 1);
+    let sessions = [next.agents[0].session.clone()];
+    let round = Round {
+        me: &next.name,
+        sessions: &sessions,
+        agents_known: 1,
+        is_apart: false,
+        now: Timestamp::from_millis(5000),
+    };
+    let limits = [(BackendName::parse("db/east").unwrap(), LIMIT)];
+    next.slots.claim(&limits, &round, &others);
+    next.slots.grant(&round, Some(&others));
+    let granted = sessions[0].allowances.take().unwrap().slots.remove(0);
+    assert_eq!(granted.slots, LIMIT - 2);
+}
