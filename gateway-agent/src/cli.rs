@@ -55,9 +55,9 @@ const MAX_CORES: usize = 1024;
 /// A gateway that obeys the fleet's decisions.
 ///
 /// With a control plane on this machine or a trusted network:
-///   gateway-agent --control-plane http://127.0.0.1:7700 --pop fra1 --state-dir /var/lib/rampmeter
+///   gateway-agent --control-plane http://127.0.0.1:7700 --pop fra1 --state-dir /var/lib/rampmeter/agent
 /// At a new POP, with the token that `rampctl join create` prints:
-///   gateway-agent --join TOKEN@cp.example.com:7700 --state-dir /var/lib/rampmeter
+///   gateway-agent --join TOKEN@cp.example.com:7700 --state-dir /var/lib/rampmeter/agent
 /// Alone, with local breakers only:
 ///   gateway-agent --config fleet.yaml --pop fra1
 #[derive(Debug, Parser)]

@@ -6,6 +6,8 @@
 //! * `cert.pem`, `key.pem`: for a team with an authority of its own, instead of `ca.key`.
 //!   cert-manager's `ca.crt`, `tls.crt` and `tls.key` work, too.
 //! * `revoked`: what was revoked, for a store that forgets.
+//!
+//! An agent of an earlier release may have left its own `cert.pem` here. That file is ignored.
 
 use std::{
     path::Path,
@@ -75,14 +77,19 @@ struct Files {
 impl Files {
     fn read(folder: &Folder) -> Result<Self, FolderError> {
         let names @ [authority, certificate, key] = folder.names();
-        Ok(Self {
+        let mut files = Self {
             names,
             authority: folder.read(authority)?,
             authority_key: folder.read(AUTHORITY_KEY)?,
             certificate: folder.read(certificate)?,
             key: folder.read(key)?,
             voucher: folder.read(VOUCHER)?,
-        })
+        };
+        // With the CA's key, the replica signs a certificate for itself.
+        if files.authority_key.is_some() && files.key.is_none() {
+            files.certificate.take_if(|pem| is_of_agent(pem));
+        }
+        Ok(files)
     }
 
     fn are_missing(&self) -> bool {
@@ -105,6 +112,11 @@ impl Files {
     }
 }
 
+fn is_of_agent(pem: &str) -> bool {
+    let certificate = Certificate::from_pem(pem.as_bytes());
+    certificate.is_ok_and(|certificate| matches!(certificate.holder, Holder::Agent { .. }))
+}
+
 impl Pki {
     /// Opens the folder for the replica called `name`, which is reached by `names`. Makes an
     /// authority where there is none.
@@ -122,6 +134,13 @@ impl Pki {
             Ok((folder, files))
         };
         let (folder, files) = open().map_err(|error: Failed| format!("--pki: {error}"))?;
+        let own = folder.path(files.names[1]);
+        if files.certificate.is_none() && own.exists() {
+            tracing::warn!(
+                "--pki: ignoring {}, which is an agent's certificate. Give that agent another --state-dir",
+                own.display()
+            );
+        }
         let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         let all = names
             .iter()
@@ -293,6 +312,13 @@ impl Current {
             authority => authority.map_err(|e| text(&e))?,
         };
         let mut own = match (&files.certificate, &files.key, &authority) {
+            (Some(certificate), ..) if is_of_agent(certificate) => {
+                return Err(format!(
+                    "{certificate_file} is an agent's certificate, but a control plane's URI is \
+                     spiffe://DOMAIN/control-plane/NAME. If an agent uses this folder, give it another \
+                     --state-dir, and restore the control plane's files from another control plane or a backup"
+                ));
+            }
             (Some(certificate), Some(key), _) => Own {
                 certificate: certificate.clone(),
                 key: key.clone(),
@@ -345,5 +371,45 @@ fn check(file: &str, own: &Own, roots: &Roots, now: SystemTime) -> Result<Certif
             "{file} is of {}: a control plane's URI is spiffe://DOMAIN/control-plane/NAME",
             other.in_words()
         )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use breaker_core::{AgentId, PopId};
+    use identity::CERTIFICATE;
+
+    use super::*;
+
+    #[test]
+    fn an_agents_certificate_in_the_folder_is_ignored_or_explained() {
+        let dir = tempfile::tempdir().unwrap();
+        let running = Pki::open(dir.path(), "a", &[]).unwrap();
+        let (current, request) = (running.current(), SigningRequest::new().unwrap());
+        let agent = Holder::Agent {
+            pop: PopId::new("fra1").unwrap(),
+            agent: AgentId::new("edge").unwrap(),
+        };
+        let (authority, term) = (
+            current.authority.as_ref().unwrap(),
+            Validity::of_machine(SystemTime::now()),
+        );
+        let certificate = authority.certify(&request.pem, &agent, &[], term).unwrap();
+        running
+            .folder
+            .write(CERTIFICATE, certificate + &request.key)
+            .unwrap();
+
+        assert_eq!(running.renew(), Ok(()));
+        let restarted = Pki::open(dir.path(), "a", &[]).unwrap().current();
+        assert_eq!(
+            restarted.certificate.holder,
+            Holder::Replica("a".to_owned())
+        );
+        assert_eq!(restarted.authority(), current.authority());
+
+        running.folder.remove(AUTHORITY_KEY).unwrap();
+        let error = Pki::open(dir.path(), "a", &[]).err().unwrap();
+        assert!(error.contains("another --state-dir"), "{error}");
     }
 }

@@ -5,6 +5,7 @@
 
 mod admin;
 mod files;
+mod shared_folder;
 
 use std::{
     fmt,
@@ -105,7 +106,7 @@ impl Credentials {
     /// case, as it has requests to serve.
     ///
     /// # Errors
-    /// It never joined, and has neither a certificate nor a token.
+    /// It never joined, and has neither a certificate nor a token; or the folder is a control plane's.
     pub fn open(dir: &Path, token: Option<&str>, guards_admin: bool) -> Result<Self, String> {
         let read = token.map(JoinToken::unchecked).transpose();
         let credentials = Self {
@@ -119,6 +120,9 @@ impl Credentials {
             in_use: Mutex::default(),
             trusts_others: Notify::new(),
         };
+        if credentials.token.is_some() {
+            shared_folder::check(&credentials.folder)?;
+        }
         let problem = match (read, credentials.files()) {
             (Ok(Some(_)), _) | (Ok(None), Ok(_)) => return Ok(credentials),
             (Err(why), _) => format!("--join: {why}"),
@@ -328,7 +332,10 @@ impl Credentials {
 
     fn keep(&self, certificate: &str, key: &str, authorities: &str) -> Result<Files, End> {
         let lost = |error: identity::FolderError| End::Lost(error.to_string());
-        self.folder.write(AUTHORITY, authorities).map_err(lost)?;
+        // The list of CAs in a control plane's folder belongs to the control plane.
+        if !shared_folder::has_ca_key(&self.folder) {
+            self.folder.write(AUTHORITY, authorities).map_err(lost)?;
+        }
         let both = format!("{certificate}{key}");
         self.folder.write(CERTIFICATE, both).map_err(lost)?;
         self.files().map_err(End::Lost)
@@ -336,8 +343,8 @@ impl Credentials {
 
     /// Trusts these authorities from now on, as the control plane says.
     pub(crate) fn trust(&self, authorities: &str) {
-        // Who never joined has an authority of its own, and keeps the file itself.
-        if Joined::read(&self.folder).is_none() {
+        // Who never joined has an authority of its own, and keeps the file itself. So does a control plane.
+        if Joined::read(&self.folder).is_none() || shared_folder::has_ca_key(&self.folder) {
             return;
         }
         let kept = self.folder.read(AUTHORITY).ok().flatten();

@@ -25,8 +25,9 @@ use crate::{
     words,
 };
 
-/// Where agents keep what they must not lose.
-const STATE_DIR: &str = "/var/lib/rampmeter";
+/// Where agents keep what they must not lose. This is a subfolder, because an agent keeps its certificate in `pki` below
+/// it, and a control plane on the same machine usually has `/var/lib/rampmeter/pki`.
+const STATE_DIR: &str = "/var/lib/rampmeter/agent";
 
 /// The life of the token of `--local-pki`, which is kept nowhere: a shift with `rampctl top`.
 const LOCAL_FOR: Duration = Duration::from_hours(12);

@@ -1,0 +1,69 @@
+//! Keeps an agent from writing its certificate into a control plane's `--pki` folder.
+
+use identity::{AUTHORITY_KEY, Certificate, Folder, Holder};
+
+use super::Joined;
+
+/// Whether the folder has the key of the fleet's CA, which only control planes hold.
+pub(super) fn has_ca_key(folder: &Folder) -> bool {
+    folder.path(AUTHORITY_KEY).exists()
+}
+
+/// Rejects a control plane's folder before an agent joins with a token.
+///
+/// An agent that has already joined in a folder with the CA's key keeps running, because it has requests to serve and
+/// control planes ignore its certificate there.
+pub(super) fn check(folder: &Folder) -> Result<(), String> {
+    let own = folder.read_bytes(folder.names()[1]).ok().flatten();
+    let own = own.and_then(|pem| Certificate::from_pem(&pem).ok());
+    let has_replica = own.is_some_and(|own| matches!(own.holder, Holder::Replica(_)));
+    if !has_replica && !has_ca_key(folder) {
+        return Ok(());
+    }
+    let problem = format!(
+        "{} is a control plane's --pki folder. Give this agent a folder of its own, such as \
+         --state-dir /var/lib/rampmeter/agent",
+        folder.path("").display()
+    );
+    if has_replica || Joined::read(folder).is_none() {
+        return Err(problem);
+    }
+    tracing::warn!(
+        "{problem}, and move cert.pem and joined-with into its subfolder pki with a copy of ca.pem"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::SystemTime;
+
+    use identity::{Authority, CERTIFICATE, SigningRequest, Validity};
+
+    use super::*;
+    use crate::fleet::credentials::JOINED;
+
+    #[test]
+    fn a_control_planes_folder_is_rejected_unless_the_agent_has_joined_there() {
+        let dir = tempfile::tempdir().unwrap();
+        let folder = Folder::open(dir.path()).unwrap();
+        assert_eq!(check(&folder), Ok(()));
+
+        let now = SystemTime::now();
+        let (authority, key) = Authority::create(now).unwrap();
+        folder.write(AUTHORITY_KEY, key).unwrap();
+        assert!(check(&folder).unwrap_err().contains("--state-dir"));
+        folder.write(JOINED, "token fra1 host:7700").unwrap();
+        assert_eq!(check(&folder), Ok(()));
+
+        // A control plane with an external CA has no key of the CA, and its own certificate must not be overwritten.
+        folder.remove(AUTHORITY_KEY).unwrap();
+        let (request, holder) = (
+            SigningRequest::new().unwrap(),
+            Holder::Replica("a".to_owned()),
+        );
+        let certificate = authority.certify(&request.pem, &holder, &[], Validity::of_machine(now));
+        folder.write(CERTIFICATE, certificate.unwrap()).unwrap();
+        assert!(check(&folder).is_err());
+    }
+}
