@@ -5,6 +5,7 @@
 
 mod changed;
 mod lines;
+mod pace;
 mod ports;
 
 use std::{
@@ -125,6 +126,7 @@ struct HaProxy {
     /// When it last asked about each backend.
     asked: BTreeMap<BackendName, Instant>,
     changed: changed::Changed,
+    paces: pace::Paces,
     has_logged: bool,
     /// When a line last showed a redispatch.
     redispatched: Option<Instant>,
@@ -166,11 +168,11 @@ impl HaProxys {
     /// Takes in one log line.
     pub(crate) fn log(&self, from: IpAddr, line: &[u8]) {
         let taken = self.pop_of(from).and_then(|pop| {
-            let line = LogLine::parse(line)?;
+            let mut line = LogLine::parse(line)?;
             self.with(from, pop, line.name, |haproxy, fleet, _| {
                 haproxy.has_logged = true;
                 haproxy.join(&self.plane, from);
-                haproxy.count(fleet, &line)
+                haproxy.count(fleet, &mut line)
             })
         });
         self.count(from, taken);
@@ -318,6 +320,7 @@ impl HaProxy {
             refused: None,
             asked: BTreeMap::new(),
             changed: changed::Changed::default(),
+            paces: pace::Paces::default(),
             has_logged: false,
             redispatched: None,
             unmapped: BTreeSet::new(),
@@ -352,11 +355,12 @@ impl HaProxy {
             })
     }
 
-    fn count(&mut self, fleet: &Fleet, line: &LogLine<'_>) -> Result<(), Refused> {
+    fn count(&mut self, fleet: &Fleet, line: &mut LogLine<'_>) -> Result<(), Refused> {
         if line.reached_no_server() {
             return Ok(());
         }
         let backend = self.backend(fleet, line.server)?;
+        line.check_timeout(&mut self.paces, Instant::now());
         self.redispatched = line
             .is_redispatched
             .then(Instant::now)
@@ -430,6 +434,7 @@ impl HaProxy {
     /// Returns whether it is still there.
     fn sweep(&mut self, fleet: &Fleet) -> bool {
         self.asked.retain(|_, at| at.elapsed() < ASKED_FOR);
+        self.paces.sweep(Instant::now());
         self.unmapped
             .retain(|server| lines::backend(&fleet.config, server).is_none());
         self.proxy.take_if(|proxy| {

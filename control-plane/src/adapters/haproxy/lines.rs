@@ -6,8 +6,9 @@ use breaker_core::{
     BackendName, FailureKind, OutcomeClass, histogram, shed::ShedKey, weights::Weight,
 };
 use fleet_config::FleetConfig;
+use tokio::time::Instant;
 
-use super::Refused;
+use super::{Refused, pace::Paces};
 use crate::adapters::{Message, outcomes::Outcomes};
 
 /// Longest line.
@@ -16,6 +17,9 @@ pub(super) const LINE_LIMIT: usize = 512;
 /// Parts of the names of further lines for one machine: one that gets requests only while its region has a weight, and the last resort.
 const RAMP: &str = "ramp";
 const LAST: &str = "last";
+
+/// Begins the word with the bytes that the client has sent, and the size of its whole request.
+const UPLOAD: &str = "upload=";
 
 /// A request that took longer counts with this time.
 const LONGEST: Duration = Duration::from_hours(24);
@@ -44,12 +48,14 @@ fn text(line: &[u8]) -> Result<&str, Refused> {
     text.ok_or_else(|| (Message::Malformed, "it is no printable ASCII".to_owned()))
 }
 
-/// `%b/%s %ST %Tr %Ta %ts %rc`, and perhaps the HAProxy's name.
+/// `%b/%s %ST %Tr %Ta %ts %rc`, then optionally `upload=RECEIVED/EXPECTED`, then optionally the HAProxy's name.
 #[derive(Debug, PartialEq)]
 pub(super) struct LogLine<'a> {
     pub(super) server: &'a str,
     /// `None`: HAProxy itself has ended the request.
     class: Option<OutcomeClass>,
+    /// Whether the client sent its whole request; `None` if the line does not say.
+    is_complete: Option<bool>,
     /// Until the response's header.
     latency: Option<Duration>,
     pub(super) took: Duration,
@@ -71,7 +77,7 @@ impl<'a> LogLine<'a> {
     }
 
     fn of_words(text: &'a str) -> Option<Self> {
-        let mut words = text.split_ascii_whitespace();
+        let mut words = text.split_ascii_whitespace().peekable();
         let server = words.next().filter(|server| server.contains('/'))?;
         // -1 stands for none.
         let mut number = || {
@@ -82,24 +88,47 @@ impl<'a> LogLine<'a> {
                 .map(|number| u64::try_from(number).ok())
         };
         let (status, latency, took) = (number()?, number()?, number()?);
-        let state = words.next()?.as_bytes().try_into().ok()?;
+        let state: [u8; 2] = words.next()?.as_bytes().try_into().ok()?;
         let retries = words
             .next()
             .filter(|retries| retries.parse::<u32>().is_ok())?;
+        let upload = words.next_if(|word| word.starts_with(UPLOAD));
+        let is_complete = upload.and_then(is_complete);
         let time = |millis: u64| Duration::from_millis(millis).min(LONGEST);
         let line = Self {
             server,
-            class: class(
-                status.and_then(|status| status.try_into().ok()),
-                state,
-                latency.is_some(),
-            ),
+            class: match (is_complete, state) {
+                // The server was still waiting for the client when it timed out or closed the connection.
+                (Some(false), [b's' | b'S', b'H']) => Some(OutcomeClass::ClientGone),
+                _ => class(
+                    status.and_then(|status| status.try_into().ok()),
+                    state,
+                    latency.is_some(),
+                ),
+            },
+            is_complete,
             is_redispatched: retries.starts_with('+'),
             latency: latency.map(time),
             took: took.map(time).unwrap_or_default(),
             name: words.next().unwrap_or_default(),
         };
         words.next().is_none().then_some(line)
+    }
+
+    /// Attributes a timeout to the client if the request may be incomplete and the server keeps its pace. Every line must
+    /// pass through here, as `paces` also learns from the responses.
+    pub(super) fn check_timeout(&mut self, paces: &mut Paces, now: Instant) {
+        match self.class {
+            Some(OutcomeClass::Success) => {
+                paces.count_response(self.server, self.latency.unwrap_or(self.took), now);
+            }
+            Some(OutcomeClass::Failure(FailureKind::Timeout))
+                if self.is_complete.is_none() && paces.is_kept(self.server, self.took, now) =>
+            {
+                self.class = Some(OutcomeClass::ClientGone);
+            }
+            _ => {}
+        }
     }
 
     /// As `<NOSRV>` or `<STATS>`.
@@ -144,6 +173,12 @@ impl<'a> LogLine<'a> {
                 .or_default() += 1;
         }
     }
+}
+
+/// Reads `upload=RECEIVED/EXPECTED`. HAProxy writes `-` for a size that it does not know, as of a chunked body.
+fn is_complete(word: &str) -> Option<bool> {
+    let (received, expected) = word.strip_prefix(UPLOAD)?.split_once('/')?;
+    Some(received.parse::<u64>().ok()? >= expected.parse().ok()?)
 }
 
 /// By the termination state: who ended the request, and in which phase.
@@ -232,6 +267,11 @@ mod tests {
             ("-1 -1 900 CH 0", Some(ClientGone)),
             ("200 3 900 CD 0", Some(Success)),
             ("503 -1 900 sQ 0", None),
+            ("504 -1 30001 sH 0 upload=66/1062", Some(ClientGone)),
+            ("502 -1 9000 SH 0 upload=66/1062 lb1", Some(ClientGone)),
+            ("504 -1 30001 sH 0 upload=1062/1062", Some(Failure(Timeout))),
+            ("504 -1 30001 sH 0 upload=72/- lb1", Some(Failure(Timeout))),
+            ("503 -1 3004 SC 3 upload=66/1062", Some(Failure(Connect))),
         ] {
             let line = format!("pay/east {end}\n");
             assert_eq!(
@@ -240,6 +280,28 @@ mod tests {
                 "{end}"
             );
         }
+    }
+
+    #[test]
+    fn a_timeout_beside_normal_responses_counts_only_if_its_request_was_complete() {
+        let (mut paces, start) = (Paces::default(), Instant::now());
+        let mut class_at = |second, end: &str| {
+            let text = format!("pay/east {end}");
+            let mut line = LogLine::parse(text.as_bytes()).unwrap();
+            line.check_timeout(&mut paces, start + Duration::from_secs(second));
+            line.class.unwrap()
+        };
+        for second in 0..=60 {
+            class_at(second, "200 3 4 -- 0");
+        }
+        let timeout = OutcomeClass::Failure(FailureKind::Timeout);
+        assert_eq!(class_at(60, "504 -1 30001 sH 0"), OutcomeClass::ClientGone);
+        assert_eq!(
+            class_at(60, "504 -1 30001 sH 0 upload=9/-"),
+            OutcomeClass::ClientGone
+        );
+        assert_eq!(class_at(60, "504 -1 30001 sH 0 upload=9/9"), timeout);
+        assert_eq!(class_at(90, "504 -1 30001 sH 0"), timeout);
     }
 
     #[test]

@@ -12,7 +12,7 @@ use rampmeter_demo::{backend::Behaviour, load::Target};
 use test_support::free_port;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
-    net::{TcpSocket, UdpSocket},
+    net::{TcpSocket, TcpStream, UdpSocket},
 };
 
 use super::site::{EAST, SOON, Site, next, traffic};
@@ -39,7 +39,17 @@ async fn site(regions: &[&str]) -> (Site, [SocketAddr; 2]) {
 }
 
 /// The manual's example, with this site's addresses, and without lines that have `left_out`.
-async fn haproxy(site: &Site, [checks, log]: [SocketAddr; 2], left_out: &str) -> (Process, Target) {
+async fn haproxy(site: &Site, ports: [SocketAddr; 2], left_out: &str) -> (Process, Target) {
+    haproxy_with_timeout(site, ports, left_out, "30s").await
+}
+
+/// The same with another timeout for clients and servers.
+async fn haproxy_with_timeout(
+    site: &Site,
+    [checks, log]: [SocketAddr; 2],
+    left_out: &str,
+    timeout: &str,
+) -> (Process, Target) {
     let manual = include_str!("../../../../docs/haproxy.md");
     let example = manual
         .split("```haproxy\n")
@@ -62,6 +72,7 @@ async fn haproxy(site: &Site, [checks, log]: [SocketAddr; 2], left_out: &str) ->
         .replace("10.0.0.10:8080", &site.east.address().to_string())
         .replace("10.0.1.10:8080", &site.west.address().to_string())
         .replace("bind :8080", &format!("bind {address}"))
+        .replace("30s", timeout)
         .replace("us-", "");
     let file = site.dir.path().join("haproxy.cfg");
     std::fs::write(&file, config).unwrap();
@@ -152,6 +163,39 @@ async fn an_haproxy_without_another_region_is_never_made_to_refuse() {
         next(&traffic, 500).await;
         assert!(site.east.receipts().count() + site.west.receipts().count() - before >= 495);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stalled_uploads_do_not_open_a_region_but_a_hanging_server_does() {
+    let (site, ports) = site(&["east", "west"]).await;
+    // Without the buffer, small uploads reach the server as large ones do.
+    let (_haproxy, target) = haproxy_with_timeout(&site, ports, "http-buffer-request", "2s").await;
+    let time_out = async |body: &str| {
+        let request = format!("POST / HTTP/1.1\r\nhost: x\r\ncontent-length: 5\r\n\r\n{body}");
+        let mut streams = Vec::new();
+        for _ in 0..45 {
+            let mut stream = TcpStream::connect(target.address).await.unwrap();
+            stream.write_all(request.as_bytes()).await.unwrap();
+            streams.push(stream);
+        }
+        for mut stream in streams {
+            let mut status = [0; 12];
+            stream.read_exact(&mut status).await.unwrap();
+            assert_eq!(&status, b"HTTP/1.1 504");
+        }
+    };
+    // The control plane has long counted the first round when the second ends.
+    for _ in 0..2 {
+        time_out("half").await;
+    }
+    assert_eq!(site.openings().await, 0);
+
+    site.east.behave("hang".parse().unwrap());
+    time_out("whole").await;
+    eventually("it opens", SOON, || async {
+        settled(site.openings().await > 0)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -146,7 +146,7 @@ impl Drop for Logged<'_> {
             self.haproxy.ports.clone(),
         );
         let line = format!(
-            "{SERVICE}/{} {status} {took} {took} {state} 0",
+            "{SERVICE}/{} {status} {took} {took} {state} 0 upload=1/1",
             REGIONS[place.region]
         );
         self.haproxy
