@@ -288,4 +288,28 @@ async fn revocations_that_neither_store_nor_folder_keeps_are_a_problem() {
     assert_eq!(access::durability::problem(&plane), None);
     revoke(&plane);
     assert!(access::durability::problem(&plane).is_some());
+
+    let current = fleet_config::features::version_with_level("0.1.0");
+    for (version, keeps_backup) in [
+        ("haproxy", false),
+        ("0.1.0+features.4", false),
+        (&current, true),
+    ] {
+        let who = crate::agents::Identity {
+            agent: agent(),
+            instance: "1".to_owned(),
+            pop: breaker_core::PopId::new("p").unwrap(),
+            version: version.to_owned(),
+            address: String::new(),
+        };
+        plane
+            .agents
+            .join(who, Default::default(), plane.clock.now())
+            .unwrap();
+        assert_eq!(
+            access::durability::problem(&plane).is_none(),
+            keeps_backup,
+            "{version}"
+        );
+    }
 }

@@ -20,7 +20,8 @@ controlPlane:
   enabled: true
   replicas: 2
   # Where the replicas meet. docs/operations.md has the forms for Sentinel and Redis Cluster.
-  # It needs `appendonly yes` and a persistent volume: the pods have no disk that keeps revocations.
+  # It needs `appendonly yes` and a persistent volume: the pods have no disk that keeps revocations. For a managed Redis
+  # without that setting, see "Managed Redis" in docs/operations.md.
   store: redis://redis:6379
   # With a password, leave it out above and name a Secret here that has the whole address as `store`, and
   # `sentinel-password` if sentinels have their own.
@@ -94,7 +95,8 @@ agent:
   affinity: {}
   podAnnotations: {}
 
-# Adds the annotations by which many Prometheus servers find pods.
+# Adds the annotations by which many Prometheus servers find pods. If your scrape job gives targets a label `region`,
+# `service`, `owner` or `pop`, set `honor_labels: true` there (`honorLabels` in a PodMonitor): see docs/metrics.md.
 prometheusAnnotations: true
 # false: Prometheus needs https and a token (docs/identity.md). true: every pod may read /metrics in plain text.
 publicMetrics: false
