@@ -24,6 +24,7 @@ use rampmeter_api::{
     convert::{duration, timestamp},
     v1::{self, RolloutState},
 };
+use tokio::sync::MutexGuard;
 
 pub(crate) use self::{
     drive::run,
@@ -114,6 +115,28 @@ pub(crate) fn open(plane: &Plane) -> Vec<v1::Rollout> {
 /// The latest rollout of these files.
 pub(crate) fn of_input(plane: &Plane, digest: &str) -> Option<v1::Rollout> {
     all(plane, |one| one.input_digest == digest).pop()
+}
+
+/// Whether a token that is limited to these owners may steer or end a rollout.
+pub(crate) fn belongs_to(rollout: &v1::Rollout, owners: &BTreeSet<String>) -> bool {
+    !rollout.owners.is_empty() && rollout.owners.iter().all(|owner| owners.contains(owner))
+}
+
+/// Fails while a rollout of somebody other than these owners is open, because any new revision would end that rollout.
+/// This replica begins no rollout until the returned guard is dropped.
+pub(crate) async fn exclude_others<'p>(
+    plane: &'p Plane,
+    owners: &BTreeSet<String>,
+) -> Result<MutexGuard<'p, ()>, ChangeError> {
+    let turn = plane.rollouts.turn.lock().await;
+    while journal::exchange(plane).await? {}
+    match open(plane).into_iter().find(|one| !belongs_to(one, owners)) {
+        Some(other) => Err(ChangeError::Forbidden(vec![format!(
+            "this change would end rollout {}, which is not theirs: wait for its end, or ask an admin",
+            other.id
+        )])),
+        None => Ok(turn),
+    }
 }
 
 /// Begins a rollout, or returns the one that has this file. A file on disk is not tried twice.

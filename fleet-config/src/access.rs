@@ -86,6 +86,12 @@ impl Access {
         (self.allow.is_empty() || is_in(&self.allow)) && !is_in(&self.deny)
     }
 
+    /// Whether clients send their credentials in this header. `access` may replace such a header after reading it,
+    /// but routes always match the client's value.
+    pub fn is_client_credential(name: &str) -> bool {
+        matches!(name, "authorization" | "cookie")
+    }
+
     /// The fields in which it tells backends who calls.
     pub fn identity_headers(&self) -> impl Iterator<Item = &String> {
         let claims = self.jwt.iter().flat_map(|jwt| &jwt.claims_to_headers);

@@ -244,6 +244,8 @@ fn fleet(fleet: &Fleet) -> BTreeMap<String, Shown> {
             branch([
                 ("routes", leaf(list(&routes))),
                 ("files", leaf(list(&files))),
+                ("identity_headers", leaf(list(&owner.identity_headers))),
+                ("envoy_clusters", leaf(list(&owner.envoy_clusters))),
             ]),
         )
     });

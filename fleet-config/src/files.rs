@@ -9,6 +9,7 @@ use crate::{
     error::{ConfigErrors, Report, locate},
     fleet,
     model::Fleet,
+    owners::classes,
     rewrite,
     spelling::{Span, plain_spaces, respell},
     tree::{self, Entry, Node, Value},
@@ -174,7 +175,7 @@ impl Files {
             are_teams || (owner(&root.value).is_some() && root.value.get("pops").is_none())
         });
         for entry in of_teams.flat_map(|root| root.value.entries()) {
-            if ["defaults", "rollout", "owners"].contains(&entry.key.as_str()) {
+            if classes::is_admin_only(&entry.key) {
                 report.error(entry.line, &entry.key, "holds for the whole fleet, so a team's file cannot have it: share settings with a YAML anchor".to_owned());
             }
         }

@@ -109,11 +109,7 @@ impl HeaderChanges {
 pub fn read_value(path: &std::path::Path) -> Result<String, String> {
     let failed = |why: &dyn std::fmt::Display| format!("{} {why}", path.display());
     let unreadable = |error: std::io::Error| failed(&format_args!("cannot be read: {error}"));
-    let about = std::fs::metadata(path).map_err(unreadable)?;
-    if !about.is_file() || about.len() > MAX_VALUE_BYTES as u64 {
-        return Err(failed(&"is not a regular file of at most 16 KiB"));
-    }
-    let text = std::fs::read_to_string(path).map_err(unreadable)?;
+    let text = small_file::read_to_string(path, MAX_VALUE_BYTES as u64).map_err(unreadable)?;
     match text.trim() {
         "" => Err(failed(&"is empty")),
         line if is_value(line) => Ok(line.to_owned()),

@@ -1,20 +1,28 @@
 //! `owner` and `owners`, and the changes that an owner may make without the platform's admins.
+//!
+//! `classes` assigns every key of the fleet file to a class. Each other module checks one way in which a key can
+//! affect the services of other owners.
 
+pub(crate) mod classes;
+mod envoy;
+mod files;
+mod identity;
+mod servers;
 mod takeover;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::{Component, PathBuf},
+    path::PathBuf,
 };
 
 use breaker_core::ids::ServiceName;
 
+pub use self::classes::{KeyClass, key_classes};
 use crate::{
-    guard::Guard,
-    model::{Backend, Fleet, Route, Service},
+    model::{Fleet, Route, Service},
     read::At,
     routes,
-    values::{file, items},
+    values::{file, header_name, items},
 };
 
 /// What an owner may use beyond what its services have.
@@ -23,8 +31,12 @@ use crate::{
 pub struct Owner {
     /// Hosts and paths that it may take from less specific routes of others.
     pub routes: Vec<Route>,
-    /// Files and folders with its secrets, on agents' hosts.
+    /// Files and folders on agents' hosts that its services may name.
     pub files: Vec<PathBuf>,
+    /// Headers that its `access` may set although routes of other owners match them, in lower case.
+    pub identity_headers: Vec<String>,
+    /// Envoy clusters that its backends may be mapped to. A final `*` matches any ending.
+    pub envoy_clusters: Vec<String>,
 }
 
 /// What an owner's name must be.
@@ -59,6 +71,12 @@ pub(crate) fn read(at: &At<'_>) -> Option<BTreeMap<String, Owner>> {
         let (mut fields, mut owner) = (at.fields()?, Owner::default());
         fields.read("routes", &mut owner.routes, |at| items(at, route));
         fields.read("files", &mut owner.files, |at| items(at, file));
+        fields.read("identity_headers", &mut owner.identity_headers, |at| {
+            items(at, header_name)
+        });
+        fields.read("envoy_clusters", &mut owner.envoy_clusters, |at| {
+            items(at, |at: &At<'_>| at.text().map(str::to_owned))
+        });
         fields.finish();
         Some((name.to_owned(), owner))
     });
@@ -74,39 +92,16 @@ struct Change<'f> {
 
 /// Why these owners may not make this change, in sentences; none if they may.
 pub fn objections(live: &Fleet, next: &Fleet, owners: &BTreeSet<String>) -> Vec<String> {
-    if (&live.pops, &live.defaults, live.rollout, &live.owners)
-        != (&next.pops, &next.defaults, next.rollout, &next.owners)
-    {
-        return vec!["it changes pops, defaults, rollout or owners".to_owned()];
-    }
-    let (change, mut all) = (Change { live, next, owners }, Vec::new());
-    for name in live.changed_services(next) {
-        let mut versions = [live, next]
-            .into_iter()
-            .filter_map(|fleet| fleet.services.get(name));
-        match (
-            versions.find(|service| !change.owns(service)),
-            next.services.get(name),
-        ) {
-            (Some(other), _) => all.push(format!("it changes {}", whose(name, other))),
-            (None, Some(service)) => {
-                let found = [
-                    change.foreign_file(service),
-                    change.foreign_target(name, service),
-                    change.foreign_backend(service),
-                ];
-                all.extend(
-                    found
-                        .into_iter()
-                        .flatten()
-                        .map(|why| format!("services.{name} {why}")),
-                );
-            }
-            (None, None) => {}
-        }
-    }
-    all.extend(change.takeovers());
-    all
+    classes::objections(&Change { live, next, owners })
+}
+
+/// Further objections for a fleet that has Envoys, whose clusters are also mapped to backends without any setting.
+pub fn objections_with_envoys(
+    live: &Fleet,
+    next: &Fleet,
+    owners: &BTreeSet<String>,
+) -> Vec<String> {
+    Change { live, next, owners }.implicit_clusters()
 }
 
 /// `ledger (owner: finance)`.
@@ -117,11 +112,12 @@ fn whose(name: &ServiceName, service: &Service) -> String {
     )
 }
 
-/// The files whose contents a service sends, or proves itself with.
-fn secret_files(service: &Service) -> impl Iterator<Item = &PathBuf> {
-    service
-        .value_files()
-        .chain(service.tls.client.iter().map(|pair| &pair.key_file))
+/// The key that grants a service's owner something: `owners.payments.files`.
+fn grant_key(service: &Service, list: &str) -> String {
+    format!(
+        "owners.{}.{list}",
+        service.owner.as_deref().unwrap_or("NAME")
+    )
 }
 
 impl Change<'_> {
@@ -145,96 +141,51 @@ impl Change<'_> {
             .filter_map(|owner| self.live.owners.get(owner))
     }
 
-    fn foreign_file(&self, service: &Service) -> Option<String> {
-        let is_used = |path: &PathBuf| {
-            self.own_live()
-                .chain([&self.live.defaults])
-                .flat_map(secret_files)
-                .any(|own| own == path)
-        };
-        let is_granted = |path: &PathBuf| {
-            let mut folders = self.grants().flat_map(|owner| &owner.files);
-            folders.any(|folder| path.starts_with(folder))
-                && path.components().all(|part| part != Component::ParentDir)
-        };
-        let path = secret_files(service).find(|path| !is_granted(path) && !is_used(path))?;
-        Some(format!(
-            "reads {}, which is not under owners.{}.files",
-            path.display(),
-            service.owner.as_ref()?
-        ))
+    /// The owners' services that are new or changed.
+    fn own_changed(&self) -> impl Iterator<Item = (&ServiceName, &Service)> {
+        self.next.services.iter().filter(|(name, service)| {
+            self.owns(service) && self.live.services.get(*name) != Some(service)
+        })
+    }
+
+    /// The services of other owners, and those without an owner.
+    fn others(&self) -> impl Iterator<Item = (&ServiceName, &Service)> {
+        self.live
+            .services
+            .iter()
+            .filter(|(_, service)| !self.owns(service))
+    }
+
+    /// Rejects any change to a service that the owners do not have both before and after it.
+    fn foreign_services(&self) -> Vec<String> {
+        let changed = self.live.changed_services(self.next).into_iter();
+        let found = changed.filter_map(|name| {
+            let other = [self.live, self.next]
+                .into_iter()
+                .filter_map(|fleet| fleet.services.get(name))
+                .find(|service| !self.owns(service))?;
+            Some(format!("it changes {}", whose(name, other)))
+        });
+        found.collect()
     }
 
     /// A target adds its own secrets to the requests that it gets.
-    fn foreign_target(&self, name: &ServiceName, service: &Service) -> Option<String> {
-        let before = &self.live.service(name.as_str()).routes;
-        let routes = service
-            .routes
-            .iter()
-            .filter(|route| !before.contains(route));
-        let targets = routes.flat_map(|route| route.split.iter().chain(&route.mirror));
-        let (target, other) = targets
-            .map(|(target, _)| (target, self.next.service(target.as_str())))
-            .find(|(_, other)| !self.owns(other))?;
-        Some(format!("splits or mirrors to {}", whose(target, other)))
-    }
-
-    /// A cluster's name steers Envoys. At a shared server, guards of one service are bypassed by the other, or refuse its callers.
-    fn foreign_backend(&self, service: &Service) -> Option<String> {
-        let clusters = |backend: &Backend| {
-            Vec::from_iter(
-                backend
-                    .named_clusters()
-                    .cloned()
-                    .chain(backend.usual_clusters()),
-            )
-        };
-        let has_guard = |service: &Service| {
-            service
+    fn foreign_targets(&self) -> Vec<String> {
+        let found = self.own_changed().filter_map(|(name, service)| {
+            let before = &self.live.service(name.as_str()).routes;
+            let routes = service
                 .routes
                 .iter()
-                .any(|route| Guard::of(route).is_some())
-        };
-        let mut names = BTreeSet::from_iter(service.backends.values().flat_map(clusters));
-        let mut endpoints = BTreeSet::from_iter(
-            service
-                .backends
-                .values()
-                .flat_map(|backend| &backend.endpoints),
-        );
-        for known in self.own_live().flat_map(|own| own.backends.values()) {
-            let used = clusters(known);
-            names.retain(|name| !used.contains(name));
-            endpoints.retain(|endpoint| !known.endpoints.contains(endpoint));
-        }
-        let mut others = self
-            .live
-            .services
-            .iter()
-            .filter(|(_, other)| !self.owns(other));
-        others.find_map(|(name, other)| {
-            if let Some(cluster) = other
-                .backends
-                .values()
-                .flat_map(clusters)
-                .find(|cluster| names.contains(cluster))
-            {
-                return Some(format!(
-                    "has the Envoy cluster {cluster} of {}",
-                    whose(name, other)
-                ));
-            }
-            let shared = other
-                .backends
-                .values()
-                .flat_map(|backend| &backend.endpoints)
-                .find(|one| endpoints.contains(one))?;
-            (has_guard(other) || has_guard(service)).then(|| {
-                format!(
-                    "shares {shared} with {}, and one of them keeps callers out",
-                    whose(name, other)
-                )
-            })
-        })
+                .filter(|route| !before.contains(route));
+            let targets = routes.flat_map(|route| route.split.iter().chain(&route.mirror));
+            let (target, other) = targets
+                .map(|(target, _)| (target, self.next.service(target.as_str())))
+                .find(|(_, other)| !self.owns(other))?;
+            Some(format!(
+                "services.{name} splits or mirrors to {}",
+                whose(target, other)
+            ))
+        });
+        found.collect()
     }
 }

@@ -1,9 +1,10 @@
 //! Changes a file as a tree, and writes it again. The order of keys stays; comments and anchors go.
 
 use serde::{Serialize, Serializer};
+use serde_saphyr::DoubleQuoted;
 
 use crate::{
-    spelling::{Span, plain_spaces},
+    spelling::{Span, is_odd_space, plain_spaces},
     tree::{self, Entry, Node, Value},
 };
 
@@ -26,8 +27,39 @@ pub(crate) fn read(text: &str) -> Option<Value> {
     Some(file)
 }
 
+/// Writes a tree so that every reader gets the same keys and values back. Readers replace unusual spaces before they
+/// parse a file (see [`plain_spaces`]), so those are written as escapes within double quotes.
 pub(crate) fn write(file: &Value) -> Option<String> {
-    serde_saphyr::to_string(file).ok()
+    if has_key_with_odd_space(file) {
+        // The YAML writer cannot be told to quote a key. JSON quotes all of them, and is valid YAML.
+        let json = serde_json::to_string_pretty(file).ok()?;
+        return Some(escape(&json, |c| ('\u{7f}'..='\u{ffff}').contains(&c)));
+    }
+    Some(escape(&serde_saphyr::to_string(file).ok()?, is_odd_space))
+}
+
+fn has_key_with_odd_space(value: &Value) -> bool {
+    let in_entry = |entry: &Entry| {
+        entry.key.contains(is_odd_space) || has_key_with_odd_space(&entry.node.value)
+    };
+    value.entries().iter().any(in_entry)
+        || value
+            .items()
+            .iter()
+            .any(|item| has_key_with_odd_space(&item.value))
+}
+
+/// Replaces the selected characters with `\uXXXX`. They must occur only within double quotes.
+fn escape(text: &str, is_selected: impl Fn(char) -> bool) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        if is_selected(c) {
+            escaped += &format!("\\u{:04X}", u32::from(c));
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
 }
 
 impl Value {
@@ -108,6 +140,7 @@ impl Serialize for Value {
             Self::Bool(value) => out.serialize_bool(*value),
             Self::Integer(value) => out.serialize_i128(*value),
             Self::Float(value) => out.serialize_f64(*value),
+            Self::Text(text) if text.contains(is_odd_space) => DoubleQuoted(text).serialize(out),
             Self::Text(text) => out.serialize_str(text),
             Self::List(items) => out.collect_seq(items.iter().map(|item| &item.value)),
             Self::Map(entries) => {

@@ -65,7 +65,7 @@ pub(crate) fn plain_spaces(text: &str) -> Cow<'_, str> {
 }
 
 /// Looks like a space and is none to YAML.
-fn is_odd_space(c: char) -> bool {
+pub(crate) fn is_odd_space(c: char) -> bool {
     !c.is_ascii() && c.is_whitespace() && !matches!(c, '\u{85}' | '\u{2028}' | '\u{2029}')
 }
 

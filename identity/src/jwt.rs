@@ -263,7 +263,11 @@ impl Keys {
     async fn json(&self, client: &Client, url: &str) -> Result<Value, String> {
         let mut token = None;
         if let Some(file) = &self.token_file {
-            let read = tokio::fs::read_to_string(file).await;
+            let path = file.clone();
+            let read = spawn_blocking(move || {
+                small_file::read_to_string(&path, small_file::MAX_TOKEN_BYTES)
+            });
+            let read = read.await.map_err(|error| error.to_string())?;
             token = Some(read.map_err(|error| format!("{}: {error}", file.display()))?);
         }
         let read = client
@@ -276,12 +280,8 @@ impl Keys {
 }
 
 fn read_file(path: &Path) -> Result<Vec<Key>, String> {
-    let unreadable = |error: std::io::Error| format!("it cannot be read: {error}");
-    let about = std::fs::metadata(path).map_err(unreadable)?;
-    if !about.is_file() || about.len() > MAX_FILE_BYTES {
-        return Err("it is not a regular file of at most 1 MiB".to_owned());
-    }
-    key::from_file(&std::fs::read(path).map_err(unreadable)?)
+    let read = small_file::read(path, MAX_FILE_BYTES);
+    key::from_file(&read.map_err(|error| format!("it cannot be read: {error}"))?)
 }
 
 /// A query may have a secret.

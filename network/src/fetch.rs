@@ -100,9 +100,9 @@ impl Authorities {
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
             return Ok(Self(roots.roots));
         };
-        let read = CertificateDer::pem_file_iter(path);
-        let read = read.map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
-        roots.add_parsable_certificates(read.flatten());
+        let read = small_file::read(path, small_file::MAX_PEM_BYTES);
+        let pem = read.map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
+        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&pem).flatten());
         match roots.is_empty() {
             true => Err(format!("{} has no certificate in PEM", path.display())),
             false => Ok(Self(roots.roots)),

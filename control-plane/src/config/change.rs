@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use fleet_config::{
-    ConfigErrors,
+    ConfigErrors, Kind,
     files::{File, Files},
     model, owners,
 };
@@ -121,7 +121,11 @@ impl Change {
             self.size() + live.as_ref().map_or(0, |live| live.yaml.len()),
         );
         let (own, parts, known) = (self.clone(), files.clone(), live.clone());
-        let mut next = off_runtime(size, move || own.assemble(&parts, known.as_ref())).await?;
+        let has_envoys = self.only.is_some() && has_envoys(plane);
+        let mut next = off_runtime(size, move || {
+            own.assemble(&parts, known.as_ref(), has_envoys)
+        })
+        .await?;
         refreshed?;
         // The store got its history back after the replica had looked at it.
         let is_old = |live: &InForce| {
@@ -187,6 +191,10 @@ impl Change {
                 );
             }
             None => {
+                let _turn = match &self.only {
+                    Some(owners) => Some(rollouts::exclude_others(plane, owners).await?),
+                    None => None,
+                };
                 (applied.revision, applied.applied) = (
                     next.commit(plane, live.as_ref(), &applied.warnings).await?,
                     true,
@@ -196,7 +204,12 @@ impl Change {
         Ok(changed)
     }
 
-    fn assemble(&self, files: &Files, live: Option<&InForce>) -> Result<Revision, ChangeError> {
+    fn assemble(
+        &self,
+        files: &Files,
+        live: Option<&InForce>,
+        has_envoys: bool,
+    ) -> Result<Revision, ChangeError> {
         if live.is_none() && files.teams().is_some() {
             return Err(ApplyError::NothingLive.into());
         }
@@ -204,11 +217,13 @@ impl Change {
             live.filter(|_| !self.is_earlier)
                 .map(|live| live.yaml.as_str()),
         )?;
-        let objections = self
-            .only
-            .as_ref()
-            .zip(live)
-            .map(|(only, live)| owners::objections(&live.file, &file, only));
+        let objections = self.only.as_ref().zip(live).map(|(only, live)| {
+            let mut all = owners::objections(&live.file, &file, only);
+            if has_envoys {
+                all.extend(owners::objections_with_envoys(&live.file, &file, only));
+            }
+            all
+        });
         if let Some(objections) = objections.filter(|all| !all.is_empty()) {
             return Err(ChangeError::Forbidden(objections));
         }
@@ -257,6 +272,21 @@ impl Change {
         }
         Ok(())
     }
+}
+
+/// Whether an Envoy is connected to any replica.
+fn has_envoys(plane: &Plane) -> bool {
+    let is_envoy = |version: &str| Kind::of(version) == Kind::Envoy;
+    plane
+        .agents
+        .connected()
+        .iter()
+        .any(|session| is_envoy(&session.who.version))
+        || plane
+            .peers
+            .agents()
+            .iter()
+            .any(|(_, agent)| is_envoy(&agent.version))
 }
 
 /// Comments, owners, new POPs and `rollout` itself need no stages.

@@ -220,6 +220,38 @@ async fn a_limited_token_does_not_pass_for_a_full_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_team_ends_its_own_rollout_but_not_that_of_another() {
+    let site = Site::start(&["one", "two"]).await;
+    let pay = (Role::Admin, "pay");
+    let shop = (Role::Admin, "shop");
+    let change = |text: &str, staged: bool| json!({"files": [{"text": text}], "staged": staged});
+    let reason = json!({"reason": "x"});
+    for (who, call, body) in [
+        (pay, "ChangeConfig", change(&PAY.replace("1%", "2%"), false)),
+        (
+            shop,
+            "ChangeConfig",
+            change(&SHOP.replace("hush", "new"), true),
+        ),
+        (shop, "PauseRollout", reason.clone()),
+    ] {
+        let (status, answer) = site.call(0, who, call, &body).await;
+        assert_eq!(status, 200, "{call}: {answer}");
+    }
+    let urgent = change(&PAY.replace("1%", "3%"), false);
+    for replica in [0, 1] {
+        for (call, body) in [("ChangeConfig", &urgent), ("RevertConfig", &reason)] {
+            let (status, answer) = site.call(replica, pay, call, body).await;
+            assert_eq!(status, 403, "{call}: {answer}");
+            assert!(answer.to_string().contains("would end rollout"), "{answer}");
+        }
+    }
+    let own = change(&SHOP.replace("hush", "newer"), false);
+    let (status, answer) = site.call(0, shop, "ChangeConfig", &own).await;
+    assert_eq!(status, 200, "{answer}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn teams_that_apply_at_once_through_two_replicas_lose_nothing() {
     let site = &Site::start(&["one", "two"]).await;
     let apply = async |nth: usize| {

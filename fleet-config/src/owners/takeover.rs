@@ -31,6 +31,11 @@ fn claims(route: &Route, number: usize) -> impl Iterator<Item = Claim<'_>> {
     })
 }
 
+/// Whether one request may match both routes, apart from their conditions on headers.
+pub(super) fn overlap_without_headers(one: &Route, other: &Route) -> bool {
+    claims(one, 0).any(|one| claims(other, 0).any(|other| one.overlaps_without_headers(&other)))
+}
+
 impl Change<'_> {
     pub(super) fn takeovers(&self) -> Vec<String> {
         let is_own = |entry: &RouteEntry<'_>| self.owns(entry.service);
@@ -110,6 +115,11 @@ impl Claim<'_> {
 
     /// Whether one request may match both.
     fn overlaps(&self, other: &Self) -> bool {
+        self.overlaps_without_headers(other)
+            && !contradict(&self.route.headers, &other.route.headers)
+    }
+
+    fn overlaps_without_headers(&self, other: &Self) -> bool {
         let (own, theirs) = (self.route, other.route);
         let shares_method = own.methods.is_empty()
             || theirs.methods.is_empty()
@@ -117,7 +127,6 @@ impl Claim<'_> {
         (self.may_have_start_of(other) || other.may_have_start_of(self))
             && (self.has_hosts_of(other) || other.has_hosts_of(self))
             && shares_method
-            && !contradict(&own.headers, &theirs.headers)
             && !contradict(&own.query, &theirs.query)
     }
 

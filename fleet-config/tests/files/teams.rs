@@ -148,7 +148,7 @@ fn an_owner_takes_neither_traffic_nor_secrets_of_others() {
         ),
         (
             "{path_prefix: /pay}], backends: {r: {endpoints: ['http://shop']}}",
-            "shares http://shop:80",
+            "shares shop:80",
         ),
         (
             "{path_prefix: /pay}], backends: {r: {endpoints: ['http://pay'], envoy_clusters: [shop-r]}}",

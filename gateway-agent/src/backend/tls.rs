@@ -5,7 +5,6 @@
 mod srv_name;
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant, SystemTime},
@@ -138,10 +137,15 @@ impl Tls {
 
     /// Reads the files again if they changed; `None`: unchanged or invalid.
     pub(crate) fn reload(&self) -> Option<Self> {
-        if stamps(&self.settings) == self.stamps && !self.system_has_changed() {
+        let has_changed = stamps(&self.settings) != self.stamps || self.system_has_changed();
+        // A failed read is repeated even without a change, because it may have timed out.
+        if !has_changed && self.loaded.is_ok() {
             return None;
         }
         let next = Self::load(&self.settings).with_srv_name(self.srv_name.clone());
+        if !has_changed && next.error() == self.error() {
+            return None;
+        }
         let usable = next
             .loaded
             .as_ref()
@@ -203,7 +207,7 @@ fn files(settings: &UpstreamTls) -> impl Iterator<Item = &PathBuf> {
 }
 
 fn stamps(settings: &UpstreamTls) -> Vec<Option<SystemTime>> {
-    let stamp = |path: &PathBuf| fs::metadata(path).and_then(|m| m.modified()).ok();
+    let stamp = |path: &PathBuf| small_file::modified(path).ok();
     files(settings).map(stamp).collect()
 }
 
@@ -211,10 +215,10 @@ fn expiries(settings: &UpstreamTls) -> Vec<Expiry> {
     let authorities = settings
         .ca_file
         .iter()
-        .filter_map(|file| Expiry::of_authorities(file, &fs::read(file).ok()?));
+        .filter_map(|file| Expiry::of_authorities(file, &read_pem(file).ok()?));
     let own = settings.client.iter().map(|pair| &pair.cert_file);
     authorities
-        .chain(own.filter_map(|file| Expiry::of_chain(file, &fs::read(file).ok()?)))
+        .chain(own.filter_map(|file| Expiry::of_chain(file, &read_pem(file).ok()?)))
         .collect()
 }
 
@@ -247,9 +251,14 @@ fn load(settings: &UpstreamTls) -> Result<Loaded, String> {
     })
 }
 
+fn read_pem(path: &Path) -> Result<Vec<u8>, String> {
+    small_file::read(path, small_file::MAX_PEM_BYTES)
+        .map_err(|error| format!("{}: {error}", path.display()))
+}
+
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
-    let found: Vec<_> = read.map_err(|error| format!("{}: {error}", path.display()))?;
+    let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read_pem(path)?).collect();
+    let found = read.map_err(|error| format!("{}: {error}", path.display()))?;
     match found.is_empty() {
         true => Err(format!("{}: there is no certificate in it", path.display())),
         false => Ok(found),
@@ -284,7 +293,7 @@ type Identity = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
 fn key_pair(pair: &KeyPair) -> Result<Identity, String> {
     let chain = certificates(&pair.cert_file)?;
-    let key = PrivateKeyDer::from_pem_file(&pair.key_file);
+    let key = PrivateKeyDer::from_pem_slice(&read_pem(&pair.key_file)?);
     let key = key.map_err(|error| format!("{}: {error}", pair.key_file.display()))?;
     Ok((chain, key))
 }
@@ -293,6 +302,42 @@ fn key_pair(pair: &KeyPair) -> Result<Identity, String> {
 mod tests {
     use super::*;
     use crate::tests::pki::Authority;
+
+    #[test]
+    fn a_pipe_or_an_oversized_file_is_an_error_in_every_key() {
+        let authority = Authority::new();
+        authority.sign_for_years("a", 2020..2100);
+        let mkfifo = std::process::Command::new("mkfifo")
+            .arg(authority.path("pipe"))
+            .status();
+        assert!(mkfifo.expect("mkfifo runs").success());
+        let large = std::fs::File::create(authority.path("large")).expect("created");
+        large
+            .set_len(small_file::MAX_PEM_BYTES + 1)
+            .expect("extended");
+        for (bad, expected) in [("pipe", "not a regular file"), ("large", "larger than")] {
+            for names in [
+                [bad, "a.pem", "a.key"],
+                ["ca.pem", bad, "a.key"],
+                ["ca.pem", "a.pem", bad],
+            ] {
+                let [ca_file, cert_file, key_file] = names.map(|name| authority.path(name));
+                let tls = Tls::load(&UpstreamTls {
+                    ca_file: Some(ca_file),
+                    client: Some(KeyPair {
+                        cert_file,
+                        key_file,
+                    }),
+                    ..UpstreamTls::default()
+                });
+                assert!(
+                    tls.error().is_some_and(|why| why.contains(expected)),
+                    "{names:?}"
+                );
+                assert!(tls.reload().is_none());
+            }
+        }
+    }
 
     #[test]
     fn only_a_valid_client_certificate_replaces_a_valid_one() {

@@ -139,9 +139,12 @@ fn invalid_certificates(config: &HostConfig) -> Vec<String> {
         .map(|pair| &pair.cert_file);
     files
         .filter_map(|file| {
-            Expiry::of_chain(file, &std::fs::read(file).ok()?)?
-                .check()
-                .err()
+            Expiry::of_chain(
+                file,
+                &small_file::read(file, small_file::MAX_PEM_BYTES).ok()?,
+            )?
+            .check()
+            .err()
         })
         .collect()
 }

@@ -65,9 +65,7 @@ impl Rollouts {
                 "no such rollout runs: `rampctl rollout list` has those that have ended",
             )
         })?;
-        if let Some(only) = only.filter(|only| {
-            rollout.owners.is_empty() || !rollout.owners.iter().all(|owner| only.0.contains(owner))
-        }) {
+        if let Some(only) = only.filter(|only| !rollouts::belongs_to(&rollout, &only.0)) {
             return Err(only.refusal(format_args!("rollout {} is not theirs", rollout.id)));
         }
         let why = format!("by {} ({})", caller.actor, caller.reason);

@@ -135,7 +135,11 @@ impl<'a> Api<'a> {
             self.client.get(format!("{}{query}", self.url)),
             &self.cluster.token_file,
         );
-        match tokio::fs::read_to_string(file).await {
+        let path = file.clone();
+        let token = tokio::task::spawn_blocking(move || {
+            small_file::read_to_string(&path, small_file::MAX_TOKEN_BYTES)
+        });
+        match token.await.unwrap_or_else(|panic| Err(panic.into())) {
             Ok(token) => request = request.bearer_auth(token.trim()),
             // `kubectl proxy` needs none.
             Err(_) if self.url.starts_with("http:") => {}

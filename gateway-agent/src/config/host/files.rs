@@ -27,7 +27,7 @@ impl Files {
     /// Reads the host file and all files named by it or by the running configuration.
     pub(super) fn read(path: &Path, running: &HostConfig) -> Self {
         let mut files = Self::default();
-        files.add(path);
+        files.0.insert(path.to_owned(), read_host_file(path));
         // Errors are reported by loading.
         files.add_named_by(&files.config(path).unwrap_or_default());
         files.add_named_by(running);
@@ -97,7 +97,9 @@ impl Files {
 
     fn add(&mut self, path: &Path) {
         if !self.0.contains_key(path) {
-            self.0.insert(path.to_owned(), read(path));
+            let read = small_file::read(path, MAX_FILE_BYTES);
+            self.0
+                .insert(path.to_owned(), read.map_err(|error| error.to_string()));
         }
     }
 
@@ -126,7 +128,8 @@ impl Files {
     }
 }
 
-fn read(path: &Path) -> Result<Vec<u8>, String> {
+/// The command line names this file, and may name a special one such as `/dev/null`.
+fn read_host_file(path: &Path) -> Result<Vec<u8>, String> {
     let length = fs::metadata(path).map_err(|error| error.to_string())?.len();
     if length > MAX_FILE_BYTES {
         return Err(format!("its {length} bytes are more than {MAX_FILE_BYTES}"));

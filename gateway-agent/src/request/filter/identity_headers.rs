@@ -21,7 +21,7 @@ pub(crate) fn of_services<'n, 'f>(
 
 /// Clients send their credentials in these; `access` replaces them once it has read them.
 pub(crate) fn is_sent_by_clients(name: &str) -> bool {
-    matches!(name, "authorization" | "cookie")
+    Access::is_client_credential(name)
 }
 
 #[derive(Debug)]

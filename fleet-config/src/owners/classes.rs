@@ -1,0 +1,198 @@
+//! The class of every key of the fleet file, and the checks that follow from it.
+//!
+//! [`TABLE`] is the only place that decides which checks a team's change must pass. A test compares it with
+//! docs/fleet.schema.json, so a new key fails that test until it is listed here. Before listing a key as confined,
+//! consider what agents, Envoys and the control plane do with it across services.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Change, files};
+use crate::model::Fleet;
+
+/// What a token that is limited to owners may do with a key.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum KeyClass {
+    /// The key affects only its own service, so a team may set any value.
+    Confined,
+    /// Some values affect other services. Those need a grant under `owners`, or must be applied by an admin.
+    NeedsGrant,
+    /// A team cannot change the key or anything below it.
+    AdminOnly,
+}
+
+/// A class, with the code that enforces it.
+enum Rule {
+    Confined,
+    /// The function returns its objections.
+    NeedsGrant(fn(&Change<'_>) -> Vec<String>),
+    /// The function tells whether the key differs between two fleets.
+    AdminOnly(fn(&Fleet, &Fleet) -> bool),
+}
+
+/// Keys by section, separated by spaces. Sections of a service are named without `services.NAME`, and the top level of
+/// the file is `file`. A section that a route or backend shares with its service, such as `access`, is listed once.
+type Keys = &'static [(&'static str, &'static str)];
+
+/// A key is in several rows if it can affect others in several ways.
+const TABLE: &[(Rule, Keys)] = &[
+    (
+        Rule::AdminOnly(|a, b| a.pops != b.pops),
+        &[("file", "pops")],
+    ),
+    (
+        Rule::AdminOnly(|a, b| a.defaults != b.defaults),
+        &[("file", "defaults")],
+    ),
+    (
+        Rule::AdminOnly(|a, b| a.rollout != b.rollout),
+        &[("file", "rollout")],
+    ),
+    (
+        Rule::AdminOnly(|a, b| a.owners != b.owners),
+        &[("file", "owners")],
+    ),
+    (
+        Rule::NeedsGrant(|change| change.foreign_services()),
+        &[("file", "owner"), ("", "owner")],
+    ),
+    (
+        Rule::NeedsGrant(|change| change.foreign_files(files::secret)),
+        &[
+            ("request_headers", "set add"),
+            ("response_headers", "set add"),
+            ("tls", "key_file"),
+        ],
+    ),
+    (
+        Rule::NeedsGrant(|change| change.foreign_files(files::all)),
+        &[
+            ("tls", "ca_file cert_file"),
+            ("access.jwt", "jwks_file ca_file"),
+            ("access.forward_auth", "ca_file"),
+        ],
+    ),
+    (
+        Rule::NeedsGrant(|change| change.foreign_targets()),
+        &[("routes", "split mirror")],
+    ),
+    (
+        Rule::NeedsGrant(|change| change.foreign_clusters()),
+        &[("backends", "envoy_clusters envoy_weights")],
+    ),
+    (
+        Rule::NeedsGrant(|change| change.shared_servers()),
+        &[
+            ("", "host_header"),
+            ("backends", "endpoints srv path"),
+            ("backends.kubernetes", "service"),
+            ("routes", "strip_prefix prefix_rewrite path_rewrite"),
+            ("routes.respond", "status"),
+            ("access", "allow deny"),
+            ("access.jwt", "issuer audience"),
+            ("access.forward_auth", "url"),
+        ],
+    ),
+    (
+        Rule::NeedsGrant(|change| change.foreign_identity_headers()),
+        &[
+            ("access.jwt", "claims_to_headers"),
+            ("access.forward_auth", "copy_headers"),
+        ],
+    ),
+    (
+        Rule::NeedsGrant(|change| change.takeovers()),
+        &[(
+            "routes",
+            "hosts path path_prefix path_regex methods headers query",
+        )],
+    ),
+    (Rule::Confined, CONFINED),
+];
+
+#[rustfmt::skip]
+const CONFINED: Keys = &[
+    ("", "affinity gzip preserve_header_case protocol request_id requires upgrades"),
+    ("access.forward_auth", "fail_open login_url timeout"),
+    ("access.jwt", "audience_claim jwks_url"),
+    ("backends", "capacity_rps capacity_rps_per_endpoint scheme"),
+    ("backends.kubernetes", "port scheme"),
+    ("breaker", "failure_rate_threshold half_open_max_trials half_open_successes latency_target max_open_duration"),
+    ("breaker", "min_coverage min_request_volume mode open_duration overload_rate_threshold overload_throttle"),
+    ("breaker", "quorum ramp_duration slow_call_duration slow_call_factor slow_call_rate_threshold window"),
+    ("cors", "answers credentials expose_headers headers max_age methods origins"),
+    ("ejection", "base_ejection_time consecutive_failures max_ejection"),
+    ("failover", "failback_percent_per_second mode target_utilization"),
+    ("fallback", "credential_headers max_entry_bytes serve_fresh stale_if_error"),
+    ("health_check", "expected_status fall grpc_service headers host interval path probers_per_pop protocol"),
+    ("health_check", "rise timeout"),
+    ("https_redirect", "port status"),
+    ("limits", "fleet_concurrency max_concurrency max_connections max_queue queue_timeout"),
+    ("load_report", "full_at metric"),
+    ("priority", "default header shed_key"),
+    ("quota", "burst key rate"),
+    ("request_headers", "remove"),
+    ("response_headers", "remove"),
+    ("retry", "base_backoff budget_percent grpc_codes max_retries statuses"),
+    ("routes", "max_request_bytes normalize_path priority repeatable"),
+    ("routes.redirect", "host path path_prefix port scheme status"),
+    ("routes.respond", "body content_type"),
+    ("routes.timeouts", "per_try response_headers total"),
+    ("throttle", "burst key rate"),
+    ("timeouts", "connect drain per_try response_headers total wait_for_endpoint"),
+    ("tls", "server_name"),
+];
+
+fn names(keys: Keys) -> impl Iterator<Item = String> {
+    keys.iter().flat_map(|&(section, names)| {
+        names.split(' ').map(move |name| match section {
+            "file" => name.to_owned(),
+            "" => format!("services.{name}"),
+            _ => format!("services.{section}.{name}"),
+        })
+    })
+}
+
+/// Every key with its class. Names that the user chooses are left out of a key: `services.backends.endpoints`.
+pub fn key_classes() -> BTreeMap<String, KeyClass> {
+    let mut classes = BTreeMap::new();
+    for (rule, keys) in TABLE {
+        let class = match rule {
+            Rule::Confined => KeyClass::Confined,
+            Rule::NeedsGrant(_) => KeyClass::NeedsGrant,
+            Rule::AdminOnly(_) => KeyClass::AdminOnly,
+        };
+        for name in names(keys) {
+            classes.entry(name).or_insert(class);
+        }
+    }
+    classes
+}
+
+/// Whether a team's file cannot have this top-level key.
+pub(crate) fn is_admin_only(key: &str) -> bool {
+    TABLE.iter().any(|(rule, keys)| {
+        matches!(rule, Rule::AdminOnly(_)) && names(keys).any(|name| name == key)
+    })
+}
+
+pub(super) fn objections(change: &Change<'_>) -> Vec<String> {
+    let mut all = Vec::new();
+    for (rule, keys) in TABLE {
+        match rule {
+            Rule::AdminOnly(differs) if differs(change.live, change.next) => {
+                // The rows that follow assume that these keys are unchanged.
+                let objection = |key| {
+                    format!("it changes {key}, which only an admin of the whole fleet may change")
+                };
+                return names(keys).map(objection).collect();
+            }
+            Rule::NeedsGrant(check) => all.extend(check(change)),
+            Rule::AdminOnly(_) | Rule::Confined => {}
+        }
+    }
+    // Several rows can object to the same thing.
+    let mut seen = BTreeSet::new();
+    all.retain(|objection| seen.insert(objection.clone()));
+    all
+}

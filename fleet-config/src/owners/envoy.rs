@@ -1,0 +1,112 @@
+//! Checks the Envoy clusters that an owner's backends would be mapped to.
+//!
+//! Whoever has a cluster can make Envoys reject its requests. The fleet file does not list all clusters, so a name that
+//! no other service has in the file may still be the cluster of another service.
+
+use std::{
+    collections::{BTreeSet, HashMap},
+    net::{IpAddr, SocketAddr},
+};
+
+use super::{Change, grant_key, whose};
+use crate::model::{Backend, Service};
+
+/// The names that a service's backends have, explicitly or by default.
+fn clusters(service: &Service) -> impl Iterator<Item = String> {
+    let backends = service.backends.values();
+    backends.flat_map(|backend| {
+        backend
+            .named_clusters()
+            .cloned()
+            .chain(backend.usual_clusters())
+    })
+}
+
+/// The addresses by which clusters are mapped to a service's backends.
+fn addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
+    let endpoints = service.backends.values().flat_map(|one| &one.endpoints);
+    endpoints.filter_map(|one| Some((one.host.parse::<IpAddr>().ok()?, one.port).into()))
+}
+
+impl Change<'_> {
+    fn is_granted_cluster(&self, cluster: &str) -> bool {
+        let mut patterns = self.grants().flat_map(|owner| &owner.envoy_clusters);
+        patterns.any(|pattern| match pattern.strip_suffix('*') {
+            Some(start) => cluster.starts_with(start),
+            None => cluster == pattern,
+        })
+    }
+
+    /// Rejects a new name that another service has, and a new explicit name that is not granted.
+    pub(super) fn foreign_clusters(&self) -> Vec<String> {
+        let in_use = BTreeSet::from_iter(self.own_live().flat_map(clusters));
+        let mut of_others = HashMap::new();
+        for (name, other) in self.others() {
+            of_others.extend(clusters(other).map(|cluster| (cluster, (name, other))));
+        }
+        let found = self.own_changed().filter_map(|(name, service)| {
+            let mut new = clusters(service).filter(|cluster| !in_use.contains(cluster));
+            if let Some((cluster, (other_name, other))) =
+                new.find_map(|one| of_others.get_key_value(&one))
+            {
+                let other = whose(other_name, other);
+                return Some(format!(
+                    "services.{name} has the Envoy cluster {cluster} of {other}"
+                ));
+            }
+            let cluster = service.backends.values().find_map(|backend| {
+                backend.named_clusters().find(|cluster| {
+                    !in_use.contains(*cluster)
+                        && !backend.usual_clusters().contains(cluster)
+                        && !self.is_granted_cluster(cluster)
+                })
+            })?;
+            Some(format!(
+                "services.{name} names the Envoy cluster {cluster}, which is not under {}",
+                grant_key(service, "envoy_clusters")
+            ))
+        });
+        found.collect()
+    }
+
+    /// Rejects what would change the mapping without any setting: a new service claims the clusters `SERVICE-REGION`,
+    /// and an address that two backends have is mapped to neither.
+    pub(super) fn implicit_clusters(&self) -> Vec<String> {
+        let in_use = BTreeSet::from_iter(self.own_live().flat_map(addresses));
+        let mut of_others = HashMap::new();
+        for (name, other) in self.others() {
+            of_others.extend(addresses(other).map(|address| (address, (name, other))));
+        }
+        let is_granted = |backend: &Backend| {
+            backend
+                .usual_clusters()
+                .iter()
+                .any(|cluster| self.is_granted_cluster(cluster))
+        };
+        let mut all = Vec::new();
+        for (name, service) in self.own_changed() {
+            let is_new = !self.live.services.contains_key(name);
+            if let Some(backend) = service
+                .backends
+                .values()
+                .find(|one| is_new && !is_granted(one))
+            {
+                let [cluster, ..] = backend.usual_clusters();
+                all.push(format!(
+                    "services.{name} is new and would steer any Envoy cluster named {cluster}: have an admin list that name under {}",
+                    grant_key(service, "envoy_clusters")
+                ));
+            }
+            let mut new = addresses(service).filter(|address| !in_use.contains(address));
+            if let Some((address, (other_name, other))) =
+                new.find_map(|one| of_others.get_key_value(&one))
+            {
+                all.push(format!(
+                    "services.{name} shares {address} with {}, whose Envoy clusters may be mapped by that address",
+                    whose(other_name, other)
+                ));
+            }
+        }
+        all
+    }
+}

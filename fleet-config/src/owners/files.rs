@@ -1,0 +1,54 @@
+//! Checks the files that an owner's services make agents read.
+
+use std::{
+    collections::BTreeSet,
+    path::{Component, PathBuf},
+};
+
+use super::{Change, grant_key};
+use crate::model::Service;
+
+/// The files whose contents a service sends, or authenticates itself with.
+pub(super) fn secret(service: &Service) -> Vec<&PathBuf> {
+    let key = service.tls.client.iter().map(|pair| &pair.key_file);
+    service.value_files().chain(key).collect()
+}
+
+/// All files that a service names, including certificates and public keys.
+pub(super) fn all(service: &Service) -> Vec<&PathBuf> {
+    let mut files = secret(service);
+    files.extend(&service.tls.ca_file);
+    files.extend(service.tls.client.iter().map(|pair| &pair.cert_file));
+    for access in service.all_filters().flat_map(|filters| &filters.access) {
+        if let Some(jwt) = &access.jwt {
+            files.extend(jwt.jwks_file.iter().chain(&jwt.ca_file));
+        }
+        files.extend(access.forward_auth.iter().flat_map(|auth| &auth.ca_file));
+    }
+    files
+}
+
+impl Change<'_> {
+    /// Rejects the `files_of` a service that are neither granted, nor already among the `files_of` the owners'
+    /// services or the defaults. Secrets are checked separately, so that a file which is only named as a certificate
+    /// cannot become the value of a header.
+    pub(super) fn foreign_files(&self, files_of: fn(&Service) -> Vec<&PathBuf>) -> Vec<String> {
+        let known = self.own_live().chain([&self.live.defaults]);
+        let in_use = BTreeSet::from_iter(known.flat_map(files_of));
+        let is_granted = |path: &PathBuf| {
+            let mut folders = self.grants().flat_map(|owner| &owner.files);
+            folders.any(|folder| path.starts_with(folder))
+                && path.components().all(|part| part != Component::ParentDir)
+        };
+        let found = self.own_changed().filter_map(|(name, service)| {
+            let mut files = files_of(service).into_iter();
+            let path = files.find(|path| !is_granted(path) && !in_use.contains(path))?;
+            Some(format!(
+                "services.{name} reads {}, which is not under {}",
+                path.display(),
+                grant_key(service, "files")
+            ))
+        });
+        found.collect()
+    }
+}
