@@ -112,7 +112,7 @@ const TABLE: &[(Rule, Keys)] = &[
 
 #[rustfmt::skip]
 const CONFINED: Keys = &[
-    ("", "affinity gzip preserve_header_case protocol request_id requires upgrades"),
+    ("", "affinity affinity_same_site gzip preserve_header_case protocol request_id requires upgrades"),
     ("access.forward_auth", "fail_open login_url timeout"),
     ("access.jwt", "audience_claim jwks_url"),
     ("backends", "capacity_rps capacity_rps_per_endpoint scheme"),
@@ -123,7 +123,7 @@ const CONFINED: Keys = &[
     ("cors", "answers credentials expose_headers headers max_age methods origins"),
     ("ejection", "base_ejection_time consecutive_failures max_ejection"),
     ("failover", "failback_percent_per_second mode target_utilization"),
-    ("fallback", "credential_headers max_entry_bytes serve_fresh stale_if_error"),
+    ("fallback", "credential_headers harmless_headers max_entry_bytes serve_fresh stale_if_error"),
     ("health_check", "expected_status fall grpc_service headers host interval path probers_per_pop protocol"),
     ("health_check", "rise timeout"),
     ("https_redirect", "port status"),
