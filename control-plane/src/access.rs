@@ -1,7 +1,8 @@
-//! Who may call what: TLS, certificates, tokens and roles.
+//! Authenticates and authorises API calls, using TLS, certificates, tokens and roles.
 //!
-//! `agents/accept.rs` learns who is at the other end of a connection ([`Peer`]); [`Guard`] decides
-//! for each call whether that is enough, and leaves [`Who`] in the request for its handler.
+//! `agents/accept.rs` identifies the other end of each connection ([`Peer`]). [`Guard`] then checks
+//! every call before its handler runs, and stores the client's identity ([`Who`]) in the request
+//! for the handler to use.
 
 mod authorise;
 pub(crate) mod durability;
@@ -45,33 +46,35 @@ pub use self::{
 };
 use crate::store::{AccessRecord, StoreFiles};
 
-/// Certificates begin 5 minutes ago, as clocks differ. What was revoked since then must be known.
+/// How recently a replica must have read the revocations from the store in order to issue
+/// certificates. Certificates are backdated by 5 minutes to allow for clock skew, so the replica
+/// must know of everything that was revoked before that time.
 const SYNCED_WITHIN: Duration = Duration::from_mins(4);
 
-/// Who calls, as far as that is known.
+/// The identity of the client that makes a call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Who {
-    /// Somebody on a connection that needs no proof.
+    /// An anonymous client, on a connection that needs no credentials.
     Anybody,
-    /// The holder of a token or a certificate.
+    /// A client that authenticated with a token or a certificate.
     Known(Known),
 }
 
-/// The holder of a token or a certificate.
+/// An authenticated client, and the token or certificate that it presented.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Known {
-    /// Who it is.
+    /// The person, agent or replica that the credential was issued to.
     pub holder: Holder,
-    /// The token's id; `None`: it is a certificate.
+    /// The token's ID, or `None` if the credential is a certificate.
     pub token: Option<String>,
-    /// When that was made.
+    /// When the token or certificate was issued.
     pub made: SystemTime,
-    /// When it expires.
+    /// When the token or certificate expires.
     pub until: SystemTime,
 }
 
 impl Who {
-    /// The holder with its proof, if it is known.
+    /// Returns the client's identity and credential, or `None` for an anonymous client.
     pub fn known(&self) -> Option<&Known> {
         match self {
             Self::Anybody => None,
@@ -79,65 +82,67 @@ impl Who {
         }
     }
 
-    /// The holder, if it is known.
+    /// Returns the client's identity, or `None` for an anonymous client.
     pub fn holder(&self) -> Option<&Holder> {
         self.known().map(|known| &known.holder)
     }
 }
 
-/// From where plain text is taken.
+/// The addresses from which connections without TLS are accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlainText {
-    /// Everywhere: the network is trusted.
+    /// Accept plain text from any address, because the network is trusted.
     Everywhere,
-    /// This machine.
+    /// Accept plain text only from the control plane's own machine.
     ThisMachine,
 }
 
-/// How a replica is started.
+/// The access control settings that a replica starts with.
 pub struct AccessOptions<'a> {
-    /// The folder with the authority; `None`: there is no TLS.
+    /// The directory that holds the fleet's CA, or `None` to run without TLS.
     pub pki: Option<&'a Path>,
     /// The replica's name.
     pub name: &'a str,
-    /// Where agents reach the control planes: `HOST:PORT`.
+    /// The `HOST:PORT` addresses at which agents reach the control plane.
     pub addresses: Vec<String>,
-    /// Where it listens.
+    /// The IP address that the replica listens on.
     pub listen: IpAddr,
-    /// From where plain text is taken.
+    /// The addresses from which connections without TLS are accepted.
     pub plain_text: PlainText,
-    /// Changes need a token from this machine, too.
+    /// Whether calls that change something need a token even when they come from this machine.
     pub requires_login: bool,
-    /// The team's own identity provider.
+    /// The external OpenID Connect provider whose tokens are accepted, if any.
     pub oidc: Option<Oidc>,
 }
 
-/// Who may call this replica, and who was refused.
+/// A replica's access control state: its certificates, the revocations, and the rejected calls.
 pub struct Access {
-    /// Certificates; `None`: there is no TLS.
+    /// The CA and this replica's certificate, or `None` if TLS is disabled.
     pub pki: Option<Pki>,
-    /// Where agents reach the control planes: `HOST:PORT`.
+    /// The `HOST:PORT` addresses at which agents reach the control plane.
     pub addresses: Vec<String>,
-    /// What was revoked.
+    /// The current record of revoked tokens, people and agents.
     pub record: watch::Sender<Arc<AccessRecord>>,
-    /// Who was refused.
+    /// The count of rejected calls, and the list of recently rejected agents.
     pub refusals: Refusals,
-    /// When the store said last what was revoked.
+    /// When this replica last read the revocations from the store.
     pub synced: Mutex<Option<Instant>>,
-    /// Neither the store nor `--pki` keeps revocations over a restart.
+    /// Whether a restart would lose the revocations, because neither the store nor the `--pki`
+    /// directory persists them.
     forgets: AtomicBool,
     plain_text: PlainText,
     requires_login: bool,
-    /// No address is trusted, and plain text gets only health checks.
+    /// Whether TLS is required from every address. If so, plain-text connections may only make
+    /// health checks.
     pub(crate) requires_tls: bool,
-    /// Everybody may read `/metrics`.
+    /// Whether `/metrics` can be read without credentials.
     pub(crate) has_public_metrics: bool,
     pub(crate) providers: Vec<Oidc>,
-    /// For the metrics of their certificates.
+    /// The store's TLS files, kept here to export their certificates' expiry as metrics.
     pub(crate) store_files: Option<Arc<StoreFiles>>,
 }
 
-/// Believes everybody, as on a trusted network.
+/// The default allows every call without credentials, as on a trusted network.
 impl Default for Access {
     fn default() -> Self {
         Self {
@@ -158,10 +163,11 @@ impl Default for Access {
 }
 
 impl Access {
-    /// Opens the folder with the authority, which is made at the first start.
+    /// Sets up access control from `options`. Opens the PKI directory, and creates the CA there at
+    /// the first start.
     ///
     /// # Errors
-    /// A file there is missing or wrong.
+    /// Fails if a file in the PKI directory is missing or invalid.
     pub fn open(options: AccessOptions<'_>) -> Result<Self, String> {
         let mut names: Vec<_> = options.addresses.iter().map(|a| host(a)).collect();
         if !options.listen.is_unspecified() {
@@ -181,13 +187,14 @@ impl Access {
         })
     }
 
-    /// Whether this replica knows all that was revoked before a certificate would begin.
+    /// Returns whether this replica's revocations are recent enough to issue a certificate. They
+    /// must cover everything up to the backdated start of the new certificate.
     pub fn knows_revocations(&self) -> bool {
         let synced = *self.synced.lock().unwrap_or_else(PoisonError::into_inner);
         synced.is_some_and(|at| at.elapsed() < SYNCED_WITHIN)
     }
 
-    /// Whether the store has ever said what was revoked.
+    /// Returns whether this replica has read the revocations from the store at least once.
     pub(crate) fn has_synced(&self) -> bool {
         self.synced
             .lock()
@@ -195,7 +202,7 @@ impl Access {
             .is_some()
     }
 
-    /// Waits for a provider's new key, if the caller's token needs one.
+    /// Reloads the identity provider's keys if the request's token is signed by an unknown key.
     pub(crate) async fn learn_key(&self, headers: &HeaderMap) {
         if let Some(token) = bearer(headers).filter(|token| Oidc::is_token(token))
             && let Ok(provider) = oidc::provider_of(&self.providers, token)
@@ -204,7 +211,7 @@ impl Access {
         }
     }
 
-    /// Whether others than control planes may issue this subject's tokens or certificates.
+    /// Returns whether an external CA or identity provider may issue credentials for `subject`.
     pub(crate) fn has_other_issuers(&self, subject: Subject<'_>) -> bool {
         let current = self.pki.as_ref().map(Pki::current);
         let is_external = current.is_some_and(|current| current.roots.has_external());
@@ -216,7 +223,7 @@ impl Access {
     }
 }
 
-/// The host of `HOST:PORT`.
+/// Returns the host part of `HOST:PORT`, without the brackets of an IPv6 address.
 fn host(address: &str) -> String {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[')
@@ -224,7 +231,7 @@ fn host(address: &str) -> String {
         .to_owned()
 }
 
-/// The token that a caller shows.
+/// Returns the bearer token from the `Authorization` header.
 pub(crate) fn bearer(headers: &HeaderMap) -> Option<&str> {
     let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
     let (scheme, token) = value.split_once(' ')?;

@@ -1,12 +1,13 @@
-//! Envoys and HAProxys as agents. An adapter only translates: their counts into an agent's reports, and decisions into
+//! Lets Envoy and HAProxy instances act as agents. An adapter only translates: it turns a proxy's
+//! request counts into agent reports, and the fleet's decisions into
 //! [weights](breaker_core::weights).
 //!
-//! | file | what |
+//! | File | Purpose |
 //! |---|---|
-//! | `proxy.rs` | one such proxy as an agent: its session, reports and trials |
-//! | `steering.rs` | a service's weights, from the table of decisions |
-//! | `envoy/` | load reports in, runtime layers out |
-//! | `haproxy/` | log lines in, answers to agent checks out |
+//! | `proxy.rs` | Represents one proxy as an agent, with its session, reports and trial requests |
+//! | `steering.rs` | Computes a service's weights from the decision table |
+//! | `envoy/` | Receives load reports and sends runtime layers |
+//! | `haproxy/` | Receives log lines and responds to agent checks |
 
 pub(crate) mod envoy;
 pub(crate) mod haproxy;
@@ -29,44 +30,45 @@ use rampmeter_api::v1;
 pub use self::haproxy::{HaProxyOptions, Sender};
 use crate::{metrics::Counter, plane::Plane};
 
-/// How a replica serves Envoys and HAProxys.
+/// A replica's settings for serving Envoy and HAProxy instances.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct AdapterOptions {
-    /// The shortest time between two reports of an Envoy; `None`: the default.
+    /// The minimum interval between an Envoy's load reports, or `None` for the default.
     pub envoy_report_interval: Option<Duration>,
-    /// By default no port is open for them.
+    /// The HAProxy settings. By default, no HAProxy port is open.
     pub haproxy: HaProxyOptions,
 }
 
-/// What the adapters of a replica share.
+/// The state that a replica's Envoy and HAProxy adapters share.
 #[derive(Debug, Default)]
 pub(crate) struct Adapters {
     pub(crate) envoys: envoy::Envoys,
-    /// By the outcomes of all its Envoys and HAProxys.
+    /// Each backend's recent outcomes, summed over all of this replica's Envoys and HAProxys.
     recent: Mutex<BTreeMap<BackendName, Recent>>,
-    /// Their requests by service and [`FATES`].
+    /// The proxies' request counts for each service, indexed by outcome as in [`FATES`].
     requests: Mutex<BTreeMap<ServiceName, [u64; FATES.len()]>>,
-    /// By [`KINDS`] and [`Message`].
+    /// The counts of received messages, indexed by [`KINDS`] and then by [`Message`].
     messages: [[Counter; Message::ALL.len()]; KINDS.len()],
 }
 
-/// Those of an agent's metric that alerts need.
+/// The request outcomes that alerts need, as values of the `fate` label in the agents' request
+/// metric.
 const FATES: [&str; 4] = ["succeeded", "failed", "refused", "drilled"];
 
 const KINDS: [Kind; 2] = [Kind::Envoy, Kind::HaProxy];
 
-/// What became of a report, a log line or a question.
+/// The result of processing an Envoy message, or an HAProxy log line or agent check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Message {
     Taken,
     Malformed,
     Oversized,
-    /// Its sender sends too many.
+    /// The sender exceeded its rate limit.
     Flooding,
-    /// Its sender is not on the list, or has no POP.
+    /// The sender's address is not allowed, or belongs to no POP.
     Forbidden,
-    /// It names no backend of the fleet file.
+    /// The message names no backend in the fleet file.
     Unmapped,
 }
 
@@ -97,7 +99,7 @@ impl Adapters {
         }
     }
 
-    /// Whether Envoys or HAProxys have lately found a backend full.
+    /// Returns whether recent outcomes from Envoys and HAProxys show that the backend is saturated.
     pub(crate) fn is_full(&self, name: &BackendName, now: Timestamp) -> bool {
         self.recent()
             .get(name)
@@ -118,7 +120,7 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
             .count();
         (Labels::of([kind.as_str()]), count)
     });
-    let help = "Agents connected to this replica, by their kind.";
+    let help = "Agents connected to this replica, by kind.";
     all.gauge("rampmeter_control_agents_by_kind", help)
         .by(&["kind"], agents);
     let messages = KINDS
@@ -133,7 +135,7 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
             })
         });
     let help =
-        "Messages of Envoys, and log lines and agent checks of HAProxys, by what became of them.";
+        "Envoy messages and HAProxy log lines and agent checks received, by processing result.";
     all.counter("rampmeter_control_proxy_messages_total", help)
         .by(&["kind", "result"], messages);
     let fleet = plane.fleet();
@@ -155,7 +157,7 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
     )
     .by(&["pop"], proxies);
 
-    // Under the agents' name, so that every alert and panel on it includes them.
+    // Use the agents' metric name, so that every alert and panel on it also covers the proxies.
     let mut requests = plane
         .adapters
         .requests
@@ -175,13 +177,13 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
         });
         all.counter(
             "rampmeter_agent_service_requests_total",
-            "Requests of this replica's Envoys and HAProxys.",
+            "Requests handled by the Envoys and HAProxys connected to this replica.",
         )
         .by(&["service", "fate"], counts);
     }
 }
 
-/// "a, b, c and 4 more".
+/// Formats up to ten names as a list, such as "a, b, c and 4 more".
 fn some<'a>(names: impl ExactSizeIterator<Item = &'a String>) -> String {
     const NAMED: usize = 10;
     let more = names.len().saturating_sub(NAMED);

@@ -1,4 +1,5 @@
-//! Agents that are connected to this replica, or were recently.
+//! Tracks the agents that are connected to this replica. Disconnected agents are remembered for a
+//! while, because they may still be serving traffic and operators need to see them.
 
 pub mod accept;
 pub mod adoption;
@@ -28,80 +29,82 @@ use crate::{
     agents::stream::asking, decide::probes::Assignment, quota, store::AgentPresence, usage,
 };
 
-/// An agent without a message for this long is lost: five heartbeats.
+/// The time without any message after which an agent is considered lost. This equals five
+/// heartbeats.
 pub const SILENCE: Duration = Duration::from_secs(5);
 
-/// How long a lost agent counts as known.
+/// How long a lost agent still counts as a member of the fleet.
 pub const KNOWN_FOR: Duration = Duration::from_secs(60);
 
-/// How long a lost agent is still listed after that.
+/// How long a lost agent is still listed for operators.
 const LOST_FOR: Duration = Duration::from_secs(24 * 3600);
-/// Most lost agents that are listed: the latest.
+/// The maximum number of lost agents that are listed. The most recently lost ones are kept.
 const LOST_SHOWN: usize = 100;
 
-/// Most grants that wait for one stream. A lease without room expires and is granted elsewhere.
+/// The maximum number of trial grants queued for one stream. A grant that does not fit expires, and
+/// its lease goes to another agent.
 pub const GRANTS_WAITING: usize = 64;
 
-/// All agents of this replica.
+/// The connected and recently lost agents of this replica.
 #[derive(Debug, Default)]
 pub struct Agents {
     inner: Mutex<BTreeMap<AgentId, Arc<Session>>>,
     next: AtomicU64,
-    /// An agent joined, or its stream ended.
+    /// Notified whenever an agent connects or its stream ends.
     pub moved: Notify,
 }
 
-/// One agent's stream.
+/// The state of one agent's stream.
 #[derive(Debug)]
 pub struct Session {
-    /// Unique in this process.
+    /// A session number that is unique within this process.
     pub number: u64,
-    /// Its identity, from the hello.
+    /// The agent's identity, from its `Hello` message.
     pub who: Identity,
-    /// What it is, by its version.
+    /// The kind of agent, derived from its version string.
     pub(crate) kind: Kind,
-    /// Since when, by the store's clock.
+    /// When the agent connected, by the store's clock.
     pub connected: Timestamp,
-    /// Time of its last message, in milliseconds of the store's clock.
+    /// The time of the agent's last message, in milliseconds on the store's clock.
     last_message: AtomicU64,
     gone: AtomicBool,
-    /// Its stream ended because of silence.
+    /// Whether the stream was closed because the agent stopped sending.
     lost: AtomicBool,
-    /// An event reports its loss.
+    /// Whether an event has already reported the loss of this agent.
     missed: AtomicBool,
     reported: Mutex<Told>,
-    /// The heartbeat that it has not answered yet, and when it was sent.
+    /// The nonce and send time of the heartbeat that the agent has not responded to yet.
     pinged: Mutex<Option<(u64, Instant)>>,
-    /// The round trip that is due to distance, in microseconds.
+    /// The estimated network round-trip time without queueing delay, in microseconds.
     round_trip_us: AtomicU64,
-    /// Trials on their way to it.
+    /// The queue of trial grants to send to the agent.
     pub grants: mpsc::Sender<Grant>,
-    /// Its health checks; `None` before the first assignment.
+    /// The health checks that the agent must run, or `None` before the first assignment.
     pub probes: watch::Sender<Option<Arc<Assignment>>>,
-    /// Quotas on their way to it.
+    /// The quota leases that are waiting to be sent to the agent.
     pub quotas: quota::Slot,
-    /// Allowances on their way to it.
+    /// The allowances (the agent's shares of fleet-wide limits) that are waiting to be sent.
     pub(crate) allowances: usage::Outbox,
-    /// Backends to ask it about.
+    /// The backends about which the agent should be asked to report immediately.
     pub asking: asking::Slot,
-    /// Why its stream must end; empty while it need not.
+    /// The reason for closing the stream, or an empty string while it may stay open.
     pub dismissed: watch::Sender<String>,
 }
 
-/// A trial lease on its way to its agent.
+/// A trial lease that is waiting to be sent to its agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Grant {
-    /// Which backend to try.
+    /// The backend to send the trial request to.
     pub backend: BackendName,
     /// The lease's id.
     pub lease: String,
-    /// When it is lost, by the store's clock.
+    /// When the lease expires, by the store's clock.
     pub expires: Timestamp,
 }
 
 impl Grant {
-    /// The message to send at `now`; `None` if it has expired meanwhile and may be granted
-    /// elsewhere.
+    /// Builds the message to send at `now`. Returns `None` if the lease has expired, because it may
+    /// then be granted to another agent.
     pub fn wire(&self, now: Timestamp) -> Option<v1::TrialGrant> {
         let left = self.expires.since(now);
         (!left.is_zero()).then(|| v1::TrialGrant {
@@ -112,42 +115,42 @@ impl Grant {
     }
 }
 
-/// An agent's checked description of itself, from its hello.
+/// An agent's validated description of itself, from its `Hello` message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Its id.
+    /// The agent's ID.
     pub agent: AgentId,
-    /// Unique for each start of its process.
+    /// An ID that is unique for each start of the agent's process.
     pub instance: String,
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: PopId,
-    /// Version of its software.
+    /// The agent's software version.
     pub version: String,
-    /// Where it serves.
+    /// The address on which the agent serves traffic.
     pub address: String,
 }
 
-/// What an agent has reported on its stream.
+/// The decisions and configuration that an agent has been sent and has acknowledged.
 #[derive(Debug, Clone, Default)]
 pub struct Told {
-    /// Round trip of the last heartbeat.
+    /// The round-trip time of the last heartbeat.
     pub round_trip: Duration,
-    /// Sequence of the newest decisions sent to it.
+    /// The sequence number of the newest decisions sent to the agent.
     pub sent: u64,
-    /// Sequence of the newest decisions it applied.
+    /// The sequence number of the newest decisions that the agent has applied.
     pub acknowledged: u64,
-    /// Since when some were not acknowledged.
+    /// Since when the agent has had unacknowledged decisions, or `None` if it has none.
     pub behind: Option<Instant>,
-    /// How long it may take for that.
+    /// The time that the agent is given to acknowledge decisions.
     pub acknowledges_within: Duration,
-    /// The configuration it runs on.
+    /// The configuration revision that the agent is running.
     pub config_revision: u64,
-    /// Why it did not apply a newer one.
+    /// The agent's reason for rejecting a newer configuration, or an empty string.
     pub config_error: String,
 }
 
 impl Told {
-    /// Decisions up to this sequence are on their way to it.
+    /// Records that the decisions up to `sequence` were sent to the agent.
     pub fn send(&mut self, sequence: u64) {
         self.sent = sequence;
         if sequence > self.acknowledged {
@@ -155,15 +158,17 @@ impl Told {
         }
     }
 
-    /// It applied them up to this sequence.
+    /// Records that the agent has applied the decisions up to `sequence`.
     pub fn acknowledge(&mut self, sequence: u64) {
         self.acknowledged = sequence.min(self.sent);
         let is_behind = self.acknowledged < self.sent;
-        // The others were sent later.
+        // Restart the timer, because the remaining decisions were sent later than the acknowledged
+        // ones.
         self.behind = is_behind.then(Instant::now);
     }
 
-    /// Whether it has acknowledged all decisions, or still has time for the last ones.
+    /// Returns whether the agent has acknowledged all decisions, or still has time to acknowledge
+    /// the latest ones.
     fn is_in_sync(&self) -> bool {
         let has_time =
             |since: Instant| since.elapsed() < 2 * (self.acknowledges_within + self.round_trip);
@@ -172,18 +177,18 @@ impl Told {
     }
 }
 
-/// Another process uses the id.
+/// The error for an agent ID that another process is already using.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Duplicate {
-    /// Where the other one is.
+    /// The address of the agent that is using the ID.
     pub address: String,
-    /// Its process.
+    /// The instance ID of the agent that is using the ID.
     pub instance: String,
 }
 
 impl Agents {
-    /// Registers an agent. Replaces a stream of the same instance and a silent one; a live
-    /// stream of another instance keeps the id.
+    /// Registers an agent's stream. It replaces an existing stream with the same agent ID if that
+    /// one is silent or from the same process. A live stream from another process keeps the ID.
     pub fn join(
         &self,
         who: Identity,
@@ -222,7 +227,8 @@ impl Agents {
         Ok((session, granted))
     }
 
-    /// Removes a stream. After a goodbye, the agent is no longer known.
+    /// Marks a stream as closed. If the agent said goodbye, it is forgotten instead of being listed
+    /// as lost.
     pub fn leave(&self, session: &Session, goodbye: bool) {
         let mut agents = self.lock();
         session.gone.store(true, Ordering::Relaxed);
@@ -233,25 +239,26 @@ impl Agents {
         self.moved.notify_one();
     }
 
-    /// A connected agent.
+    /// Returns the session of `agent`, if it is connected.
     pub fn get(&self, agent: &AgentId) -> Option<Arc<Session>> {
         let agents = self.lock();
         agents.get(agent).filter(|s| !s.is_gone()).cloned()
     }
 
-    /// How many are connected, or were lately.
+    /// Returns the number of agents that are connected or were recently lost.
     pub fn count(&self) -> usize {
         self.lock().len()
     }
 
-    /// Connected agents.
+    /// Returns the sessions of all connected agents.
     pub fn connected(&self) -> Vec<Arc<Session>> {
         let agents = self.lock();
         agents.values().filter(|s| !s.is_gone()).cloned().collect()
     }
 
-    /// Agents that may still use their last grants: connected ones, and known ones lost by
-    /// silence, which may be alive behind a broken path.
+    /// Returns the agents that may still be using their last grants. These are the connected agents
+    /// and those that recently fell silent, which may still be running behind a broken network
+    /// path.
     pub fn may_send(&self, now: Timestamp) -> Vec<Arc<Session>> {
         let agents = self.lock();
         let lost = |s: &Session| s.lost.load(Ordering::Relaxed) && now.since(s.heard()) < KNOWN_FOR;
@@ -259,7 +266,7 @@ impl Agents {
         may_send.cloned().collect()
     }
 
-    /// The agents that this replica reports to the others, lost ones included.
+    /// Returns the agents that this replica reports to the other replicas, including lost ones.
     pub fn presence(&self, now: Timestamp) -> Vec<AgentPresence> {
         let mut agents = self.lock();
         let lost = agents.values().filter(|s| s.is_gone()).map(|s| s.heard());
@@ -272,13 +279,14 @@ impl Agents {
         agents.values().map(|s| s.presence()).collect()
     }
 
-    /// Forgets lost agents that are connected to another replica.
+    /// Forgets lost agents that have reconnected to another replica.
     pub fn forget_moved(&self, elsewhere: impl Fn(&AgentId) -> bool) {
         let mut agents = self.lock();
         agents.retain(|agent, session| !session.is_gone() || !elsewhere(agent));
     }
 
-    /// Lost agents that did not come back at once; each is returned once.
+    /// Returns the agents that were lost and did not reconnect promptly. Each loss is returned only
+    /// once.
     pub fn newly_lost(&self, now: Timestamp) -> Vec<AgentPresence> {
         let agents = self.lock();
         let lost = agents.values().filter(|s| {
@@ -293,8 +301,9 @@ impl Agents {
     }
 }
 
-/// The round trip that is due to distance, after two measurements in a row. Waiting in a queue only adds to it,
-/// and differs each time. So it falls at once, and rises only when both agree.
+/// Estimates the network round-trip time from two consecutive measurements. Queueing can only add
+/// delay, and varies between measurements. The estimate therefore falls immediately, but rises only
+/// when both measurements agree.
 fn distance(known: Duration, before: Duration, latest: Duration) -> Duration {
     let shorter = before.min(latest);
     if before.abs_diff(latest) <= shorter / 8 + Duration::from_millis(3) {
@@ -305,47 +314,49 @@ fn distance(known: Duration, before: Duration, latest: Duration) -> Duration {
 }
 
 impl Session {
-    /// Notes that a message arrived.
+    /// Records that a message arrived from the agent.
     pub fn hear(&self, now: Timestamp) {
         self.last_message.store(now.as_millis(), Ordering::Relaxed);
     }
 
-    /// When its last message arrived.
+    /// Returns when the agent's last message arrived.
     pub fn heard(&self) -> Timestamp {
         Timestamp::from_millis(self.last_message.load(Ordering::Relaxed))
     }
 
-    /// It sent nothing for as long as `limit`, or its stream has ended.
+    /// Returns whether the stream has ended or the agent has sent nothing for `limit`.
     pub fn is_silent(&self, now: Timestamp, limit: Duration) -> bool {
         self.is_gone() || now.since(self.heard()) >= limit
     }
 
-    /// Its stream ends because it fell silent.
+    /// Records that the stream is being closed because the agent stopped sending.
     pub fn lose(&self) {
         self.lost.store(true, Ordering::Relaxed);
     }
 
-    /// Its stream has ended.
+    /// Returns whether the agent's stream has ended.
     pub fn is_gone(&self) -> bool {
         self.gone.load(Ordering::Relaxed)
     }
 
-    /// Ends its stream with a reason.
+    /// Closes the agent's stream, giving `reason` to the agent.
     pub fn dismiss(&self, reason: &str) {
         self.dismissed.send_replace(reason.to_owned());
     }
 
-    /// What it has reported.
+    /// Locks and returns the record of what the agent was sent and has acknowledged.
     pub fn told(&self) -> MutexGuard<'_, Told> {
         self.reported.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A heartbeat with this number goes out.
+    /// Records that a heartbeat with `nonce` is being sent, in order to measure the round-trip
+    /// time.
     pub fn ping(&self, nonce: u64) {
         *self.pinged.lock().unwrap_or_else(PoisonError::into_inner) = Some((nonce, Instant::now()));
     }
 
-    /// A heartbeat came in: `true` if it answers ours.
+    /// Handles an incoming heartbeat. If it responds to ours, updates the round-trip time and
+    /// returns `true`.
     pub fn pong(&self, nonce: u64) -> bool {
         let mut pinged = self.pinged.lock().unwrap_or_else(PoisonError::into_inner);
         let Some((_, at)) = pinged.take_if(|(sent, _)| *sent == nonce) else {
@@ -359,7 +370,7 @@ impl Session {
         true
     }
 
-    /// The round trip by which its reports are dated.
+    /// Returns the estimated network round-trip time, which is used to date the agent's reports.
     pub(crate) fn round_trip(&self) -> Duration {
         Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed))
     }
@@ -372,7 +383,7 @@ impl Session {
         let reported = self.told().clone();
         AgentPresence {
             agent: self.who.agent.clone(),
-            // See `peers::is_connected`.
+            // An empty instance ID marks the agent as disconnected. See `peers::is_connected`.
             instance: if self.is_gone() {
                 String::new()
             } else {

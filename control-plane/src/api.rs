@@ -1,4 +1,5 @@
-//! Interfaces for operators, their browsers and Prometheus.
+//! The interfaces for people and monitoring systems: the gRPC services, the dashboard, health
+//! checks and metrics. The code that makes decisions does not depend on them.
 
 pub mod dashboard;
 pub mod families;
@@ -6,6 +7,6 @@ pub mod health;
 pub mod http;
 pub mod services;
 
-// Where these were at the last release.
+// Re-exports that keep the paths of the last release working.
 #[doc(hidden)]
 pub use crate::{board, metrics};

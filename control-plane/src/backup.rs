@@ -1,8 +1,10 @@
-//! Agents keep a backup of what was decided, for the day when the store and all replicas have forgotten it.
+//! Gives agents a backup of all decisions, so that these can be restored if the store and all
+//! replicas lose them.
 //!
-//! Copies of a decision merge in any order, and its end is a decision, too. So restoring needs no moment and no vote:
-//! an agent that connects with a backup which this replica does not know hands it in, and it is merged. An old one
-//! changes nothing. Replicas sign backups, so an agent can withhold what was decided, but cannot make anything up.
+//! Copies of a decision can be merged in any order, and the end of a decision is recorded too.
+//! Restoring therefore needs no coordination or vote. An agent that connects with a backup unknown
+//! to this replica uploads it, and the replica merges it. An old backup changes nothing. Replicas
+//! sign the backups, so an agent can withhold decisions but cannot forge them.
 
 mod kinds;
 pub(crate) mod losses;
@@ -32,35 +34,41 @@ use crate::{
     store::About,
 };
 
-/// Most bytes of all parts: with the certificates they must fit into an agent's message.
+/// The maximum total size of a backup's parts, in bytes. Together with the certificates, they must
+/// fit into one agent message.
 const MOST_BYTES: usize = (4 << 20) - (64 << 10);
 
-/// Backups whose digests are remembered. One that is forgotten is only asked for again.
+/// The number of backup digests that are remembered. A forgotten backup is merely requested again.
 const KNOWN: usize = 256;
 
-/// Agents that are asked at a time. Most hold the same, so the others need not be asked afterwards.
+/// The number of agents that are asked for their backup at once. Most have the same one, so the
+/// rest then need not be asked.
 const ASKED_AT_ONCE: usize = 4;
 
-/// From a change to its backup: the change itself reaches agents first, and several make one backup.
+/// The delay between a change and its backup. This lets the change itself reach agents first, and
+/// combines several changes into one backup.
 const DELAY: Duration = Duration::from_millis(200);
 
-/// A replica's backups.
+/// The backups that this replica has created or merged.
 #[derive(Debug)]
 pub(crate) struct Backups {
-    /// `None` until the fleet is known and the journal is read.
+    /// The newest backup, or `None` until the fleet's identity is known and the journal has been
+    /// read.
     newest: watch::Sender<Option<Arc<v1::Backup>>>,
-    /// Locked while one is made, so that no older one replaces a newer one.
+    /// This lock is held while a backup is created, so that an older backup never replaces a newer
+    /// one.
     state: Mutex<State>,
     asking: Semaphore,
 }
 
 #[derive(Debug, Default)]
 struct State {
-    /// Backups that are merged into the newest, without their records; the latest first.
+    /// The digests of the backups whose content the newest one includes, most recent first.
     known: VecDeque<Outline>,
-    /// Kinds that the newest has no room for.
+    /// The kinds of decisions that did not fit into the newest backup.
     left_out: Vec<Kind>,
-    /// See [`losses::note_beginning`].
+    /// When this replica gave an empty store its first configuration. See
+    /// [`losses::note_beginning`].
     began: Option<Timestamp>,
 }
 
@@ -99,7 +107,8 @@ impl Backups {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The backup with this digest, if it has no news. An agent without one names an empty digest.
+    /// Returns the outline of the backup with this digest, if that backup is already merged. An
+    /// agent without a backup sends an empty digest, which counts as known.
     fn known(&self, digest: &[u8]) -> Option<Outline> {
         let known = self
             .state()
@@ -110,12 +119,12 @@ impl Backups {
         known.or_else(|| digest.is_empty().then(Outline::default))
     }
 
-    /// A sentence for `status`, if agents cannot keep everything.
+    /// Returns a problem for `rampctl status` if some decisions do not fit into the backup.
     pub(crate) fn problem(&self) -> Option<String> {
         let left_out = &self.state().left_out;
         (!left_out.is_empty()).then(|| {
             format!(
-                "agents' backups hold 4 MiB, and have no room for {}",
+                "agents' backups are limited to 4 MiB, so they do not include {}",
                 kinds::in_words(left_out)
             )
         })
@@ -130,7 +139,7 @@ impl State {
     }
 }
 
-/// Makes a backup after each change, until the process ends.
+/// Creates a new backup after each change, until the process shuts down.
 pub(crate) async fn run(plane: Arc<Plane>) {
     fn changes<T: Clone + Send + Sync + 'static>(of: watch::Receiver<T>) -> BoxStream<'static, ()> {
         WatchStream::new(of).map(drop).boxed()
@@ -145,7 +154,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
     let sources = all.len();
     let mut all = all.ready_chunks(sources);
     while all.next().await.is_some() {
-        // Agents that come back wait for the first.
+        // Create the first backup without delay, because reconnecting agents wait for it.
         let is_first = plane.backups.newest.borrow().is_none();
         if !is_first && !pause(&plane, DELAY).await {
             return;
@@ -154,7 +163,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
     }
 }
 
-/// Makes a backup of what this replica knows now, for all its agents.
+/// Creates a backup of this replica's current decisions, and publishes it to all its agents.
 fn make(plane: &Plane) {
     let mut state = plane.backups.state();
     let identity = plane.identity.borrow().clone();
@@ -164,7 +173,7 @@ fn make(plane: &Plane) {
     let mut backup = v1::Backup::default();
     backup.fleet.clone_from(&identity.fleet);
     state.left_out.clear();
-    // The configuration is the largest, and the first to be left out.
+    // Add the configuration last. It is the largest part, so it is the first to be left out.
     for kind in Kind::all(plane).into_iter().rev() {
         let part = kind.save(plane);
         match backup.encoded_len() + part.encoded_len() <= MOST_BYTES {
@@ -184,9 +193,10 @@ fn make(plane: &Plane) {
     });
 }
 
-/// Merges what an agent has handed in.
+/// Verifies and merges a backup that an agent uploaded, and reports what was restored or lost.
 async fn restore(plane: &Plane, agent: &AgentId, backup: &v1::Backup) {
-    // What this replica has just not read yet is not lost. While the store is away, its own copies stand.
+    // Sync with the store first, so that changes this replica has not read yet are not mistaken for
+    // lost ones. If the store is unreachable, the local copies are used.
     let _ = tokio::join!(
         config::refresh(plane),
         access::sync(plane),
@@ -214,7 +224,8 @@ async fn restore(plane: &Plane, agent: &AgentId, backup: &v1::Backup) {
     let checked = match is_named || plane.access.pki.is_some() {
         true => signing::check(&plane.access, backup),
         false => Err(
-            "it names another fleet, and without --pki nothing shows that it is this one"
+            "the backup has another fleet's identity, and without --pki it cannot be verified as \
+             this fleet's"
                 .to_owned(),
         ),
     };
@@ -241,17 +252,18 @@ async fn restore(plane: &Plane, agent: &AgentId, backup: &v1::Backup) {
     }
     let why = checked
         .err()
-        .unwrap_or_else(|| "this control plane cannot read it".to_owned());
+        .unwrap_or_else(|| "this control plane cannot read the backup".to_owned());
     for kind in lost {
         let text = format!(
-            "the store lacks changes of {kind}, and the backup of agent {agent} cannot restore them ({why}): make them again"
+            "the store has lost changes to {kind}, and the backup of agent {agent} cannot \
+             restore them ({why}): repeat those changes"
         );
         losses::report(plane, kind.name(), text).await;
     }
 }
 
-/// Logs what was lost or restored, and writes an event. Released clients know no kind for it, and a new epoch's is the
-/// nearest.
+/// Logs a loss or a restore, and records it as an event. The event uses the kind for a new epoch,
+/// which is the closest kind that released clients know.
 pub(crate) async fn report(plane: &Plane, summary: String) {
     tracing::warn!("{summary}");
     let event = events::stamp(plane, None, None).event(v1::EventKind::EpochStarted, summary);

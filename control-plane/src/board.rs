@@ -1,5 +1,5 @@
-//! The state of each backend and service for readers, as the coordinator last saw it, over all
-//! replicas. Readers never query the store.
+//! Caches the fleet-wide state of each backend and service as the coordinator last evaluated it.
+//! The API, dashboard and metrics read this cache, so they never query the store.
 
 pub mod services;
 
@@ -26,31 +26,32 @@ use rampmeter_api::{
 
 use crate::{figures::SPAN, store::ReplicaView};
 
-/// A backend is shown as slow if most calls of this time were, and at least so many.
+/// A backend is shown as slow if most calls within this period were slow, and there were at least
+/// `SLOW_CALLS` of them.
 const SLOW_SPAN: Duration = Duration::from_secs(5);
 const SLOW_CALLS: u64 = 3;
 
-/// All backends, and services.
+/// The last evaluated state of all backends and services.
 #[derive(Debug, Default)]
 pub struct Board {
     backends: RwLock<BTreeMap<BackendName, Arc<Seen>>>,
     queues: RwLock<BTreeMap<BackendName, QueueState>>,
-    /// All services.
+    /// The last evaluated state of all services.
     pub services: services::Services,
 }
 
-/// One backend as last seen.
+/// The state of one backend at its last evaluation.
 #[derive(Debug, Clone)]
 pub struct Seen {
-    /// Its committed breaker.
+    /// The backend's committed breaker state.
     pub breaker: Breaker,
-    /// The encoded event that brought it where it is; may be empty.
+    /// The encoded event of the breaker's last state change. May be empty.
     pub last_transition: Bytes,
-    /// The evidence as of then; `None` before the first look.
+    /// The evidence from the last evaluation, or `None` before the first one.
     pub evidence: Option<Evidence>,
-    /// Figures of all replicas.
+    /// The backend's statistics, summed over all replicas.
     pub figures: ReplicaView,
-    /// When the coordinator looks again because something is due.
+    /// When the coordinator must evaluate the backend again because a timer expires.
     pub wake_at: Option<Timestamp>,
 }
 
@@ -62,7 +63,8 @@ impl Seen {
         }
     }
 
-    /// Open for the fleet, or no health check passes.
+    /// Returns whether the fleet-wide breaker is not closed, or every endpoint fails its health
+    /// checks.
     pub(crate) fn is_down(&self) -> bool {
         let checks = &self.figures.endpoints;
         self.breaker.fleet.state() != StateName::Closed
@@ -71,12 +73,12 @@ impl Seen {
 }
 
 impl Board {
-    /// One backend.
+    /// Returns the state of one backend.
     pub fn get(&self, name: &BackendName) -> Option<Arc<Seen>> {
         self.read().get(name).cloned()
     }
 
-    /// All backends, by name.
+    /// Returns the state of all backends, sorted by name.
     pub fn all(&self) -> Vec<(BackendName, Arc<Seen>)> {
         let board = self.read();
         board
@@ -97,7 +99,7 @@ impl Board {
         }
     }
 
-    /// Shows a new decision, with everything else as it was.
+    /// Updates a backend's breaker and last state change, and keeps its evidence and statistics.
     pub fn show_breaker(&self, name: &BackendName, breaker: &Breaker, last_transition: &Bytes) {
         let held = self.get(name);
         self.show(
@@ -112,13 +114,14 @@ impl Board {
         );
     }
 
-    /// A backend's queue.
+    /// Returns the last measured state of a backend's queue.
     pub(crate) fn queue(&self, name: &BackendName) -> QueueState {
         let queues = self.queues.read().unwrap_or_else(PoisonError::into_inner);
         queues.get(name).copied().unwrap_or_default()
     }
 
-    /// Whether a backend's requests take much longer than usual, whatever is done about it.
+    /// Returns whether a backend's latency is far above its baseline, whether or not it is being
+    /// limited.
     pub(crate) fn is_slow(&self, name: &BackendName, seen: &Seen, now: Timestamp) -> bool {
         let counts = seen.figures.seen_since(now - SLOW_SPAN).as_slow();
         let queue = self.queue(name);
@@ -132,7 +135,7 @@ impl Board {
         queues.insert(name.clone(), queue);
     }
 
-    /// Shows new figures of a backend that is shown already.
+    /// Updates the statistics of a backend that is already on the board.
     pub fn show_figures(&self, name: &BackendName, figures: &ReplicaView) {
         let mut board = self
             .backends
@@ -143,7 +146,7 @@ impl Board {
         }
     }
 
-    /// Keeps only these backends.
+    /// Removes the backends for which `keep` returns false.
     pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
         let mut board = self
             .backends
@@ -154,12 +157,13 @@ impl Board {
         queues.retain(|name, _| keep(name));
     }
 
-    /// Backends for which an agent's evidence stands alone.
+    /// Returns the backends for which `agent` reports failures that no other agent confirms.
     pub fn suspect_for(&self, agent: &AgentId) -> Vec<String> {
         self.suspects().remove(agent).unwrap_or_default()
     }
 
-    /// The same of all agents.
+    /// Returns, for each agent, the backends for which it reports failures that no other agent
+    /// confirms.
     pub(crate) fn suspects(&self) -> BTreeMap<AgentId, Vec<String>> {
         let mut all = BTreeMap::<_, Vec<_>>::new();
         for (name, seen) in self.read().iter() {
@@ -172,7 +176,7 @@ impl Board {
         all
     }
 
-    /// Whether one more backend may open now, by the blast-radius limit.
+    /// Returns whether the blast-radius limit allows one more breaker to open now.
     pub fn may_open(&self, name: &BackendName, now: Timestamp) -> bool {
         let board = self.read();
         let others = board.iter().filter(|(other, _)| *other != name);
@@ -183,14 +187,14 @@ impl Board {
             || blast::is_confined(elsewhere.map(|(_, seen)| &seen.breaker), now)
     }
 
-    /// Whether several services are down in a region.
+    /// Returns whether the region `name` counts as down, because several of its services are.
     pub(crate) fn is_region_down(&self, name: &str, now: Timestamp) -> bool {
         let board = self.read();
         let backends = board
             .iter()
             .filter(|(backend, _)| backend.region() == name)
             .map(|(_, seen)| seen);
-        // The first test is much cheaper.
+        // Check the number of down backends first, because that is much cheaper than the full test.
         region::is_down(
             backends
                 .clone()
@@ -199,7 +203,7 @@ impl Board {
         ) && region::is_down(backends.map(|seen| seen.sign(now)))
     }
 
-    /// Backends whose fleet circuit is in a state.
+    /// Returns the number of backends whose fleet-wide breaker is in `state`.
     pub fn count(&self, state: StateName) -> usize {
         let board = self.read();
         board
@@ -213,7 +217,8 @@ impl Board {
     }
 }
 
-/// Requests of the last ten seconds by the POP that sent them.
+/// Returns a backend's request and failure rates over the last ten seconds, for each POP that sent
+/// requests.
 pub fn by_pop(figures: &ReplicaView, now: Timestamp) -> Vec<v1::PopTraffic> {
     let pops = figures.fleet.pops.iter().map(|pop| {
         let counts = pop.total.seen_since(now - SPAN).counts;
@@ -227,7 +232,7 @@ pub fn by_pop(figures: &ReplicaView, now: Timestamp) -> Vec<v1::PopTraffic> {
     pops.filter(|pop| pop.requests_per_second > 0.0).collect()
 }
 
-/// The last ten seconds, for people.
+/// Summarises a backend's traffic over the last ten seconds, for the API.
 pub fn traffic(figures: &ReplicaView, now: Timestamp) -> v1::Traffic {
     let all = figures.seen_since(now - SPAN);
     let counts = all.counts;
@@ -262,13 +267,13 @@ pub fn traffic(figures: &ReplicaView, now: Timestamp) -> v1::Traffic {
     }
 }
 
-/// Now `views.into_iter().sum()`.
+/// Kept for compatibility. Use `views.into_iter().sum()` instead.
 #[doc(hidden)]
 pub fn merge(views: impl IntoIterator<Item = ReplicaView>) -> ReplicaView {
     views.into_iter().sum()
 }
 
-/// Now [`ReplicaView::load`].
+/// Kept for compatibility. Use [`ReplicaView::load`] instead.
 #[doc(hidden)]
 pub fn load(
     figures: &ReplicaView,

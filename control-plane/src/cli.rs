@@ -1,4 +1,5 @@
-//! The command line.
+//! Defines and validates the control plane's command-line flags. Flags added after the first
+//! releases are in `cli/flags.rs`.
 
 mod adapters;
 mod flags;
@@ -24,16 +25,16 @@ Examples:
     --advertise cp-a.example.com:7700
 
 Signals:
-  SIGTERM, SIGINT  Send the agents to another replica and exit.
-  SIGHUP           Ignored: --config is read every second anyway.
+  SIGTERM, SIGINT  Tell agents to reconnect to another replica, then exit.
+  SIGHUP           Ignored, because --config is checked every second.
 
 Exit codes:
-  0  Stopped when told.
-  1  Failed, or could not start for a reason that may pass, such as a port in use.
-  2  The command line or --config is wrong: starting again will not help.";
+  0  Stopped by a signal.
+  1  Failed, or could not start for a temporary reason, such as a port in use.
+  2  The command line or --config is invalid, so restarting will not help.";
 
-/// Takes in what gateways see of each backend, decides once for the fleet, and
-/// tells every gateway.
+/// Collects backend statistics from all gateways, makes circuit breaking and failover decisions for
+/// the whole fleet, and sends them to every gateway.
 #[derive(Debug, Parser)]
 #[command(
     name = "control-plane",
@@ -41,14 +42,14 @@ Exit codes:
     after_help = AFTER_HELP
 )]
 pub struct Args {
-    /// Fleet file, YAML or JSON, or a folder of them; watched and applied when it changes. Without it
-    /// the store's configuration is used, or one from ApplyConfig
+    /// Fleet file (YAML or JSON), or a directory of them, which is reapplied whenever it changes.
+    /// Without it, the configuration comes from the store or from ApplyConfig
     #[arg(long, value_name = "FILE", env = "RAMPMETER_CONFIG")]
     pub config: Option<PathBuf>,
 
-    /// Where replicas meet: memory, redis://HOST:PORT/DB,
-    /// redis+sentinel://HOST:PORT,HOST:PORT/MASTER/DB or redis+cluster://HOST:PORT,HOST:PORT;
-    /// over TLS with rediss in place of redis
+    /// Store that replicas share: memory, redis://HOST:PORT/DB,
+    /// redis+sentinel://HOST:PORT,HOST:PORT/MASTER/DB or redis+cluster://HOST:PORT,HOST:PORT. For
+    /// TLS, use rediss instead of redis
     #[arg(
         long,
         value_name = "STORE",
@@ -58,12 +59,11 @@ pub struct Args {
     )]
     pub store: String,
 
-    /// PEM file of the authority that signed a rediss:// store's certificate; without it, the
-    /// system's authorities count
+    /// PEM file of the CA that signed a rediss:// store's certificate. Defaults to the system's CAs
     #[arg(long, value_name = "FILE", env = "RAMPMETER_STORE_CA")]
     pub store_ca: Option<PathBuf>,
 
-    /// PEM file of the certificate to show to a rediss:// store
+    /// PEM file of the client certificate to present to a rediss:// store
     #[arg(
         long,
         value_name = "FILE",
@@ -72,7 +72,7 @@ pub struct Args {
     )]
     pub store_cert: Option<PathBuf>,
 
-    /// PEM file of its key
+    /// PEM file of the private key for --store-cert
     #[arg(
         long,
         value_name = "FILE",
@@ -81,7 +81,7 @@ pub struct Args {
     )]
     pub store_key: Option<PathBuf>,
 
-    /// Events kept of each backend and each service
+    /// Number of events to keep for each backend and each service
     #[arg(
         long,
         value_name = "COUNT",
@@ -91,7 +91,8 @@ pub struct Args {
     )]
     pub events_kept: u32,
 
-    /// Forget events after this long, for example 90d or 12h; without it, only their number counts
+    /// Delete events older than this, for example 90d or 12h. By default, only --events-kept limits
+    /// them
     #[arg(
         long,
         value_name = "DURATION",
@@ -100,7 +101,7 @@ pub struct Args {
     )]
     pub events_for: Option<Duration>,
 
-    /// Address for agents, grpcurl and rampctl
+    /// gRPC listen address for agents, grpcurl and rampctl
     #[arg(
         long,
         value_name = "ADDR",
@@ -109,7 +110,7 @@ pub struct Args {
     )]
     pub listen: SocketAddr,
 
-    /// Address for the dashboard, /metrics, /healthz and /readyz
+    /// HTTP listen address for the dashboard, /metrics, /healthz and /readyz
     #[arg(
         long,
         value_name = "ADDR",
@@ -118,9 +119,9 @@ pub struct Args {
     )]
     pub http: SocketAddr,
 
-    /// A link from the dashboard to one of yours, for example
-    /// Grafana=https://grafana.example.com/d/x?var-backend={backend}; in braces: service, region,
-    /// backend, pop, agent
+    /// Add a link to an external dashboard, for example
+    /// Grafana=https://grafana.example.com/d/x?var-backend={backend}. Placeholders in braces:
+    /// service, region, backend, pop, agent
     #[allow(rustdoc::bare_urls, reason = "this is the text of --help")]
     #[arg(
         long,
@@ -130,23 +131,23 @@ pub struct Args {
     )]
     pub dashboard_link: Vec<Link>,
 
-    /// OpenTelemetry collector that gets the metrics every 30 s, OTLP over gRPC:
+    /// OpenTelemetry collector to send metrics to every 30 s, using OTLP over gRPC:
     /// http://HOST:PORT
     #[arg(long, value_name = "URL", env = "RAMPMETER_OTLP_METRICS")]
     pub otlp_metrics: Option<Collector>,
 
-    /// Name of this replica, unique for each start; generated without it
+    /// Name of this replica, which must be unique for each start. Generated by default
     #[arg(long, value_name = "NAME", env = "RAMPMETER_NAME")]
     pub name: Option<String>,
 
-    /// Folder with the fleet's authority (ca.pem, ca.key), made at the first start and shared by
-    /// all control planes: agents and people then prove who they are, over TLS. With an
-    /// authority of your own: ca.pem, cert.pem and key.pem, or ca.crt, tls.crt and tls.key
+    /// Enable TLS and authentication, using the fleet's CA (ca.pem, ca.key) in this directory. The
+    /// CA is created at the first start, and all replicas must share it. To use your own CA,
+    /// provide ca.pem, cert.pem and key.pem, or ca.crt, tls.crt and tls.key
     #[arg(long, value_name = "DIR", env = "RAMPMETER_PKI")]
     pub pki: Option<PathBuf>,
 
-    /// Where agents reach the control planes, for the command that `rampctl join create`
-    /// prints
+    /// Addresses at which agents reach the control planes, used in the command that
+    /// `rampctl join create` prints
     #[arg(
         long,
         value_name = "HOST:PORT",
@@ -157,12 +158,12 @@ pub struct Args {
     )]
     pub advertise: Vec<String>,
 
-    /// Require a token for changes even on this machine, and for /metrics from other machines
+    /// Require a token for changes even from this machine, and for /metrics from other machines
     #[arg(long, env = "RAMPMETER_REQUIRE_LOGIN", requires = "pki")]
     pub require_login: bool,
 
-    /// Identity provider (OpenID Connect) whose tokens count beside those of `rampctl token`; may
-    /// be given several times
+    /// OpenID Connect provider whose tokens are accepted in addition to those from `rampctl token`.
+    /// May be repeated
     #[arg(
         long,
         value_name = "URL",
@@ -171,7 +172,7 @@ pub struct Args {
     )]
     pub oidc_issuer: Option<String>,
 
-    /// What its tokens must be for; ISSUER#NAME sets it for one provider
+    /// Audience that OpenID Connect tokens must have. ISSUER#NAME sets it for one provider
     #[arg(
         long,
         value_name = "NAME",
@@ -180,9 +181,9 @@ pub struct Args {
     )]
     pub oidc_audience: String,
 
-    /// Who has which role: viewer, operator or admin, for example groups=sre=operator, or
-    /// groups=pay=admin:payments for one owner's services. Rules are
-    /// for the first provider, unless they begin with ISSUER#
+    /// Grant a role (viewer, operator or admin) to tokens with a claim, for example
+    /// groups=sre=operator, or groups=pay=admin:payments for one owner's services. Rules apply to
+    /// the first provider unless they begin with ISSUER#
     #[arg(
         long,
         value_name = "CLAIM=VALUE=ROLE",
@@ -192,13 +193,13 @@ pub struct Args {
     )]
     pub oidc_role: Vec<RoleRule>,
 
-    /// Take plain text from other machines, too: anyone who reaches the port can read,
-    /// change and mislead the fleet
+    /// Accept plain text from other machines too. Anyone who can reach the port can then read and
+    /// change the fleet, and send it false reports
     #[arg(long, env = "RAMPMETER_INSECURE")]
     pub insecure: bool,
 
-    /// What to log, to standard error: error, warn, info, debug, trace, or by
-    /// module, such as `warn,control_plane=debug`
+    /// Log level for standard error: error, warn, info, debug or trace. Can be set per module, such
+    /// as `warn,control_plane=debug`
     #[arg(
         long,
         value_name = "FILTER",
@@ -209,10 +210,10 @@ pub struct Args {
 }
 
 impl Args {
-    /// Checks that need more than a flag's type.
+    /// Performs the checks that a flag's type cannot express.
     ///
     /// # Errors
-    /// One sentence with the flag, the value and what is allowed.
+    /// Returns one sentence that names the flag, its value and what is allowed.
     pub fn check(&self) -> Result<(), String> {
         if !self.listen.ip().is_loopback() && !self.insecure && self.pki.is_none() {
             return Err(format!(
@@ -230,10 +231,10 @@ impl Args {
         Ok(())
     }
 
-    /// Who may call, with the authority of `--pki`.
+    /// Sets up access control, using the CA in the `--pki` directory.
     ///
     /// # Errors
-    /// A file there is missing or wrong.
+    /// Fails if a file in that directory is missing or invalid.
     pub fn access(&self, name: &str) -> Result<Access, String> {
         let oidc = self
             .oidc_issuer
@@ -253,7 +254,7 @@ impl Args {
         })
     }
 
-    /// Which events the store keeps.
+    /// Returns the event retention limits for the store.
     pub fn events_kept(&self) -> EventsKept {
         EventsKept {
             each: self.events_kept as usize,
@@ -261,10 +262,10 @@ impl Args {
         }
     }
 
-    /// Reads the store's certificates.
+    /// Reads the TLS certificates for the store connection.
     ///
     /// # Errors
-    /// A file cannot be read; names the flag and the file.
+    /// Fails if a file cannot be read. The message names the flag and the file.
     pub fn store_tls(&self) -> Result<StoreTls, String> {
         Ok(self.store_files()?.in_use().clone())
     }
@@ -276,7 +277,7 @@ impl Args {
         )
     }
 
-    /// The store's address, without credentials.
+    /// Returns the store's address without credentials, for display.
     pub fn store_name(&self) -> String {
         match (self.store.split_once("://"), self.store.rsplit_once('@')) {
             (Some((scheme, _)), Some((_, place))) => format!("{scheme}://{place}"),
@@ -284,7 +285,7 @@ impl Args {
         }
     }
 
-    /// The replica's name.
+    /// Returns the replica's name from `--name`, or generates a random one.
     pub fn replica(&self) -> String {
         self.name.clone().unwrap_or_else(|| {
             let random = uuid::Uuid::new_v4().simple().to_string();
@@ -302,7 +303,7 @@ fn days(text: &str) -> Result<Duration, String> {
         None => fleet_config::parse_duration(text),
     };
     span.filter(|span| *span >= Duration::from_secs(60))
-        .ok_or_else(|| "use a number with d, h or m, at least 1m".to_owned())
+        .ok_or_else(|| "use a number followed by d, h or m; the minimum is 1m".to_owned())
 }
 
 fn advertised(text: &str) -> Result<String, String> {

@@ -1,5 +1,6 @@
-//! An estimate of the store's clock: its last answer plus the time since then. It never goes
-//! back, except when the store answers for the first time and this host's clock was ahead.
+//! Estimates the store's clock, so that all replicas use the same time. The estimate is the store's
+//! last reported time plus the time elapsed since. It never goes backwards, except at the store's
+//! first response if this host's clock was ahead.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -18,16 +19,16 @@ pub struct Clock {
 
 #[derive(Debug)]
 struct Reading {
-    /// Store time minus time since `start`, in milliseconds.
+    /// The store's time minus the time elapsed since `start`, in milliseconds.
     offset: i64,
-    /// The latest time given out.
+    /// The latest time that was returned, which keeps the clock from going backwards.
     latest: u64,
-    /// The store has answered; until then it is this host's time.
+    /// Whether the store has reported its time. Until then, the clock follows this host's time.
     anchored: bool,
 }
 
 impl Clock {
-    /// Starts on this host's time, until the store has answered.
+    /// Creates a clock that follows this host's time until the store first responds.
     pub fn new() -> Self {
         let unix = SystemTime::now().duration_since(UNIX_EPOCH);
         let unix = unix.unwrap_or_default().as_millis();
@@ -41,19 +42,20 @@ impl Clock {
         }
     }
 
-    /// Sets the clock to `now`, from an answer of the store that took `took`.
+    /// Sets the clock from the time `now` in a store response, whose round trip took `took`.
     pub fn set(&self, now: Timestamp, took: Duration) {
         let store = now.as_millis() as i64 + took.as_millis() as i64 / 2;
         let offset = store - self.start.elapsed().as_millis() as i64;
         let mut reading = self.reading();
         reading.offset = offset;
         if !std::mem::replace(&mut reading.anchored, true) {
-            // Otherwise the time would stand still until the store has caught up.
+            // Allow one step backwards, or the clock would stand still until the store's time
+            // caught up.
             reading.latest = 0;
         }
     }
 
-    /// The store's time, as far as is known here.
+    /// Returns the current estimate of the store's time.
     pub fn now(&self) -> Timestamp {
         let elapsed = self.start.elapsed().as_millis() as i64;
         let mut reading = self.reading();
@@ -73,8 +75,8 @@ impl Default for Clock {
     }
 }
 
-/// Uniform in [0, 1): spreads what would otherwise happen at once. From the thread's generator,
-/// which a simulation seeds.
+/// Returns a uniform random number in [0, 1), for spreading out actions that would otherwise
+/// coincide. It uses the thread's generator, which simulations seed.
 pub fn jitter() -> f64 {
     fastrand::f64()
 }

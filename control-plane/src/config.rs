@@ -1,5 +1,6 @@
-//! The configuration in force: one file for the fleet, kept in the store, changed
-//! whole by compare-and-swap, or refused whole.
+//! Manages the active configuration. The fleet has one file, which is kept in the store and
+//! replaced by compare-and-swap. A change is applied completely or rejected completely, so all
+//! agents see a consistent file.
 
 mod candidate;
 mod change;
@@ -38,46 +39,49 @@ use crate::{
     store::{self, ConfigChange, ConfigRecord, StoreError},
 };
 
-/// A configuration in force.
+/// One revision of the fleet's configuration.
 #[derive(Debug, Clone)]
 pub struct Fleet {
-    /// Rises with every change.
+    /// The revision number, which increases with every change.
     pub revision: u64,
-    /// As it was applied, in the spelling that agents of every version read.
+    /// The text of the applied fleet file, in a form that agents of every version can read.
     pub yaml: String,
-    /// Of `yaml`, as agents send it with their hello.
+    /// The hash of `yaml`, as agents send it in their `Hello`.
     pub yaml_hash: u64,
-    /// What it means.
+    /// The parsed configuration.
     pub config: FleetConfig,
-    /// When it was applied.
+    /// When this revision was applied.
     pub applied: Timestamp,
-    /// Where it came from.
+    /// Where this revision came from: a file path, or an operator and address.
     pub source: String,
-    /// Digests of this and earlier files, newest first.
+    /// The digests of this file and of earlier ones, newest first.
     pub digests: Vec<String>,
-    /// Runs beside it, and nothing acts on it.
+    /// The candidate configuration, which is evaluated alongside this one but never enforced.
     pub candidate: Option<Candidate>,
-    /// This and earlier changes, newest first.
+    /// The history of changes up to this revision, newest first.
     pub changes: Vec<ConfigChange>,
-    /// Since when each backend is configured, by its name. Empty if an earlier version applied it.
+    /// When each backend was added to the configuration, by name. Empty if an older control plane
+    /// applied this revision.
     pub backends_since: BTreeMap<String, Timestamp>,
 }
 
-/// Files of more bytes are read on a thread of their own.
+/// The size in bytes from which files are parsed on a blocking thread.
 const LARGE: usize = 8 << 10;
 
-/// A replica's work on configurations.
+/// The locks that serialise a replica's work on configurations.
 #[derive(Debug, Default)]
 pub(crate) struct Work {
-    /// Held during a change, and during a dry run.
+    /// One lock for real changes and one for dry runs, so that neither waits for the other.
     changes: [tokio::sync::Mutex<()>; 2],
-    /// Held while a stored file is read, so that only one task does that.
+    /// The lock held while a stored file is parsed, so that only one task parses it.
     reading: tokio::sync::Mutex<()>,
-    /// Held while the configuration in force is compared and replaced. It has the last revision that affected each service.
+    /// The lock held while the active configuration is compared and replaced. It guards the last
+    /// revision that affected each service, with its time.
     replacing: Mutex<BTreeMap<ServiceName, (u64, Timestamp)>>,
 }
 
-/// Does work on so many bytes of files where it delays no heartbeat.
+/// Runs `work`, which processes files of `bytes` bytes. Large files are processed on a blocking
+/// thread, so that they do not delay heartbeats.
 pub(crate) async fn off_runtime<T: Send + 'static>(
     bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
@@ -91,74 +95,74 @@ pub(crate) async fn off_runtime<T: Send + 'static>(
     {
         Ok(done) => done,
         Err(Ok(panic)) => std::panic::resume_unwind(panic),
-        // The runtime ends.
+        // The task was cancelled because the runtime is shutting down.
         Err(Err(_)) => std::future::pending().await,
     }
 }
 
-/// A configuration that runs beside the one in force.
+/// A configuration that is evaluated alongside the active one, without being enforced.
 #[derive(Debug, Clone)]
 pub struct Candidate {
-    /// As it was handed in.
+    /// The text of the candidate file.
     pub yaml: String,
-    /// What it means.
+    /// The parsed candidate configuration.
     pub config: FleetConfig,
-    /// When it was put beside the other.
+    /// When the candidate was set.
     pub applied: Timestamp,
-    /// Where it came from.
+    /// Where the candidate came from, such as an operator and address.
     pub source: String,
 }
 
-/// Why a configuration was not applied.
+/// The reason why a configuration was not applied.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// It is wrong.
+    /// The file is invalid.
     #[error(transparent)]
     Invalid(#[from] ConfigErrors),
-    /// The fleet runs another revision than the caller thinks.
-    #[error("the fleet runs revision {current}, not {expected}")]
+    /// The active revision is not the one that the client expected.
+    #[error("the active revision is {current}, not {expected}")]
     Conflict {
-        /// In force.
+        /// The active revision.
         current: u64,
-        /// What the caller thinks.
+        /// The revision that the client expected.
         expected: u64,
     },
-    /// There is nothing beside which a candidate could run.
+    /// The fleet has no configuration yet, which a candidate or a team's file needs.
     #[error("the fleet has no configuration yet")]
     NothingLive,
-    /// A candidate must have the backends of the configuration in force.
-    #[error("it must have the backends of the configuration in force, but {0}")]
+    /// The candidate does not have the same backends as the active configuration.
+    #[error("a candidate must have the same backends as the active configuration, but this one {0}")]
     OtherBackends(String),
-    /// There is none to drop.
-    #[error("there is no candidate")]
+    /// There is no candidate configuration to drop.
+    #[error("there is no candidate configuration")]
     NoCandidate,
-    /// It drops services that callers use, without an operator's confirmation.
-    #[error("callers use {0}, which the file does not have")]
+    /// The file removes services that still have traffic, and no operator has confirmed that.
+    #[error("the file removes {0}, which clients still use")]
     InUse(InUse),
-    /// The store did not take it.
+    /// The store failed to save the configuration.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// What applying did.
+/// The result of applying a fleet file.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Applied {
-    /// The revision in force.
+    /// The active revision after the call.
     pub revision: u64,
-    /// One line for each change.
+    /// The differences from the previous configuration, one line for each.
     pub changes: Vec<String>,
-    /// Something was applied.
+    /// Whether anything was stored, which is not the case for a dry run.
     pub applied: bool,
-    /// Identifies the file as it was handed in.
+    /// The digest of the file as it was submitted.
     pub digest: String,
-    /// Likely mistakes in the file.
+    /// Warnings about likely mistakes in the file.
     pub warnings: Vec<String>,
-    /// Services that the file drops, and that stay because callers use them.
+    /// The services that the file removes, but that were kept because they still have traffic.
     pub kept: InUse,
 }
 
 impl Fleet {
-    /// Without its candidate.
+    /// Builds a `Fleet` from a stored record, leaving out the record's candidate.
     fn of(record: ConfigRecord, config: FleetConfig) -> Self {
         Self {
             candidate: None,
@@ -210,8 +214,8 @@ impl From<&Fleet> for ConfigRecord {
     }
 }
 
-/// Puts a file in force, or begins its rollout. `expected` 0 means whatever runs now; the caller is empty for a
-/// file on a control plane's disk.
+/// Applies a fleet file, or starts its rollout. `expected` is the revision that must be active, or
+/// 0 for any. `caller` is empty for a file on a control plane's disk.
 pub async fn apply(
     plane: &Plane,
     yaml: &str,
@@ -240,7 +244,8 @@ pub async fn apply(
     })?;
     let note = |rollout: rampmeter_api::v1::Rollout| {
         format!(
-            "rollout {} has begun, and applies it in stages: `rampctl rollout` of a newer version shows it",
+            "rollout {} has started and applies the file in stages: use `rampctl rollout` from a \
+             newer version to follow it",
             rollout.id
         )
     };
@@ -257,7 +262,7 @@ pub(crate) fn in_words(changes: &[String]) -> String {
         .collect::<Vec<_>>()
         .join("; ");
     match changes.len() {
-        0 => "nothing that has an effect changed".to_owned(),
+        0 => "no effective changes".to_owned(),
         n if n > NAMED => format!("{named}; and {} more", n - NAMED),
         _ => named,
     }

@@ -1,4 +1,4 @@
-//! Decisions about backends and services, and their commits.
+//! Makes the decisions about backends and services, and commits them to the store.
 
 pub mod candidate;
 pub mod commit;

@@ -1,4 +1,5 @@
-//! Decides for one call or page who the caller is, and whether that is enough.
+//! Identifies the client of each gRPC call or HTTP page, and checks that the client is allowed to
+//! access it.
 
 use std::time::SystemTime;
 
@@ -15,10 +16,11 @@ use super::{
 };
 
 impl Access {
-    /// Whether a call may go on, and who makes it.
+    /// Authenticates the client of the gRPC call at `path`, and checks that it may make the call.
     ///
     /// # Errors
-    /// It may not, with what would help.
+    /// Returns `UNAUTHENTICATED` or `PERMISSION_DENIED`, with a message that says how to gain
+    /// access.
     pub fn authorise(
         &self,
         path: &str,
@@ -31,7 +33,7 @@ impl Access {
         }
         let need = need(path);
         let who = match bearer(headers) {
-            // A wrong token is an error even where none is needed.
+            // An invalid token is rejected even if the call does not need a token.
             Some(token) if need == Need::Envoy => self.with_join_token(token, peer, now),
             Some(token) => self.with_token(token, peer, now),
             None => match self.without_token(need, headers, peer, now) {
@@ -44,7 +46,8 @@ impl Access {
         may.map(|()| who).map_err(Status::permission_denied)
     }
 
-    /// What a caller may do who shows neither a token nor a certificate; `None`: nothing.
+    /// Returns the role of a client that presents neither a token nor a certificate, or `None` if
+    /// such a client has no access.
     pub fn role_without_token(&self, peer: &Peer) -> Option<Role> {
         let is_trusted = matches!(peer.proof, Proof::Plain) && self.expects(peer);
         is_trusted.then_some(match self.requires_login {
@@ -53,7 +56,8 @@ impl Access {
         })
     }
 
-    /// Whether a connection can be of somebody with a right to it: others have few places.
+    /// Returns whether a connection has a valid certificate or is trusted plain text. Other
+    /// connections share a much smaller connection limit.
     pub fn expects(&self, peer: &Peer) -> bool {
         match &peer.proof {
             Proof::Certificate(_) => true,
@@ -63,10 +67,10 @@ impl Access {
         }
     }
 
-    /// Whether a page of the HTTP port may be read.
+    /// Checks that the client may read the page at `path` on the HTTP port.
     ///
     /// # Errors
-    /// It may not, with what would help.
+    /// Returns a message that says how to gain access.
     pub fn authorise_page(
         &self,
         path: &str,
@@ -87,8 +91,8 @@ impl Access {
         let who = match (bearer(headers), &peer.proof) {
             (Some(token), _) => self.with_token(token, peer, now)?,
             (None, Proof::Plain | Proof::Nothing) => {
-                let why = "a token is needed, over https://, as \"Authorization: Bearer TOKEN\": make \
-                           one with rampctl token create --role viewer";
+                let why = "this page needs a token, sent over https:// as \"Authorization: Bearer \
+                     TOKEN\": create one with rampctl token create --role viewer";
                 return Err(why.to_owned());
             }
             (None, _) => self.without_token(need, headers, peer, now)?,
@@ -96,37 +100,42 @@ impl Access {
         self.may(need, &who, peer)
     }
 
-    /// Refuses plain text where `--require-tls` does.
+    /// Rejects plain-text connections if `--require-tls` is set.
     pub(crate) fn check_tls(&self, peer: &Peer) -> Result<(), String> {
         if self.requires_tls && matches!(peer.proof, Proof::Plain) {
             let why = "this control plane runs with --require-tls: use https:// with a token or a \
-                       certificate. On its machine: rampctl --local-pki DIR, with its --pki folder";
+                 certificate. On the control plane's machine, you can run rampctl --local-pki \
+                 DIR, where DIR is its --pki directory";
             return Err(why.to_owned());
         }
         Ok(())
     }
 
-    /// The certificates that tokens are checked by, if this one came in a safe way.
+    /// Returns the PKI that verifies tokens. Fails if there is none, or if the token crossed the
+    /// network in plain text.
     fn pki_for_token(&self, peer: &Peer) -> Result<&Pki, String> {
         let Some(pki) = &self.pki else {
-            return Err("this control plane knows no tokens: it runs without --pki".to_owned());
+            return Err("this control plane does not accept tokens, because it runs without --pki".to_owned());
         };
         let has_crossed_network = !peer.ip().is_some_and(|ip| ip.is_loopback());
         if matches!(peer.proof, Proof::Plain) && has_crossed_network {
-            let why = "this token came in plain text: use https://, also from a proxy to this port. \
-                       Revoke the token if others could read it on the way";
+            let why = "the token was sent in plain text: use https://, including between a proxy and \
+                 this port. Revoke the token if it could have been intercepted";
             return Err(why.to_owned());
         }
         Ok(pki)
     }
 
-    /// An Envoy cannot join, so it shows the token with every call. Until its node is known, the token's id names it.
+    /// Authenticates an Envoy by its join token. An Envoy cannot exchange the token for a
+    /// certificate, so it sends the token with every call. The token's ID serves as the agent name
+    /// until the Envoy's node ID is known.
     fn with_join_token(&self, token: &str, peer: &Peer, now: SystemTime) -> Result<Who, String> {
         let checked = JoinToken::check(token, &self.pki_for_token(peer)?.current().roots, now);
         let token = checked.map_err(|error| error.to_string())?;
         if token.uses.is_some() {
             return Err(
-                "Envoys cannot be counted: make their join token without --uses".to_owned(),
+                "Envoys cannot use a join token with a usage limit: create the token without \
+                 --uses".to_owned(),
             );
         }
         let agent = AgentId::new(&token.id).map_err(|error| error.to_string())?;
@@ -171,10 +180,10 @@ impl Access {
         Ok(Who::Known(known))
     }
 
-    /// Whether a proof has neither expired nor been revoked.
+    /// Checks that a token or certificate is still valid.
     ///
     /// # Errors
-    /// It has.
+    /// Fails if the credential has expired or was revoked.
     pub fn still_counts(&self, known: &Known, now: SystemTime) -> Result<(), String> {
         let what = match known.token {
             Some(_) => "token",
@@ -193,7 +202,7 @@ impl Access {
         for subject in [token, Subject::of(&known.holder)].into_iter().flatten() {
             if let Some(revoked) = subject.revocation(&record, known.made) {
                 let then = match known.holder {
-                    Holder::Agent { .. } => "; a new join token lets the agent back in",
+                    Holder::Agent { .. } => "; the agent needs a new join token to rejoin",
                     _ => "",
                 };
                 return Err(format!("{}: {}{then}", revoked.actor, revoked.reason));
@@ -202,7 +211,8 @@ impl Access {
         Ok(())
     }
 
-    /// Other issuers renew by themselves, so their newer proofs do not end a revocation.
+    /// Rejects a holder whose revocation lasts until an admin lifts it. External issuers renew
+    /// credentials automatically, so a newer credential must not end such a revocation.
     fn check_locked_out(&self, holder: &Holder) -> Result<(), String> {
         let subject = Subject::of(holder)
             .map(|subject| subject.to_string())
@@ -211,13 +221,15 @@ impl Access {
         match lockout(&record, &subject) {
             None => Ok(()),
             Some((subject, revoked)) => Err(format!(
-                "{subject} was revoked by {}: {}; an admin undoes that with rampctl revoke lift {subject}",
+                "{subject} was revoked by {}: {}; an admin can undo this with rampctl revoke \
+                 lift {subject}",
                 revoked.actor, revoked.reason
             )),
         }
     }
 
-    /// Whoever shows this replica's own certificate can read `--pki`, and so is its admin.
+    /// Returns the identity that a certificate proves. A client that presents this replica's own
+    /// certificate can read the `--pki` directory, so it is treated as an admin.
     fn holder_of(&self, certificate: &Certificate) -> Holder {
         let is_own = self
             .pki
@@ -250,19 +262,18 @@ impl Access {
                 "an Envoy on another machine needs TLS and a join token: see rampctl envoy bootstrap --help".to_owned(),
             ),
             Proof::Plain => Err(
-                "plain text is accepted only on 127.0.0.1 of the control plane's machine. People: \
-                 rampctl login --control-plane https://HOST:PORT. Agents: start with the command \
-                 that rampctl join create prints"
+                "plain text is accepted only on 127.0.0.1 of the control plane's machine. To log \
+                 in, run rampctl login --control-plane https://HOST:PORT. To connect an agent, \
+                 start it with the command that rampctl join create prints"
                     .to_owned(),
             ),
             Proof::Nothing => Err(match need {
                 Need::Agent | Need::Certificate => {
-                    "an agent needs a certificate: make a join token \
-                                                    with rampctl join create"
+                    "an agent needs a certificate: create a join token with rampctl join create"
                 }
                 _ => {
-                    "a token is needed, as \"authorization: Bearer TOKEN\": make one with \
-                      rampctl token create"
+                    "this call needs a token, sent as \"authorization: Bearer TOKEN\": create \
+                     one with rampctl token create"
                 }
             }
             .to_owned()),
@@ -276,7 +287,7 @@ impl Access {
                     until: certificate.until,
                 };
                 let checked = match need {
-                    // It may have expired.
+                    // An expired certificate may still be renewed, so only check for revocation.
                     Need::Certificate => self
                         .check_revoked(&known)
                         .map_err(|why| format!("the certificate was revoked by {why}")),
@@ -293,19 +304,19 @@ impl Access {
             | (Need::Agent | Need::Envoy, None | Some(Holder::Agent { .. }))
             | (Need::Certificate, Some(Holder::Agent { .. })) => Ok(()),
             (Need::Agent | Need::Envoy | Need::Certificate, _) => {
-                Err("this call is for agents, with their certificates".to_owned())
+                Err("only agents may make this call, using their certificates".to_owned())
             }
             (Need::Role(role), None) => match self.requires_login && role > Role::Viewer {
                 true => Err(format!(
-                    "a token is needed even from {}, as the control plane runs with \
-                     --require-login: rampctl login",
+                    "a token is needed even from {}, because the control plane runs with \
+                     --require-login: run rampctl login",
                     peer.shown()
                 )),
                 false => Ok(()),
             },
             (Need::Role(needed), Some(Holder::Person { role, .. })) if *role >= needed => Ok(()),
             (Need::Role(needed), Some(holder)) => Err(format!(
-                "{} may not do this: it needs the role {needed}",
+                "{} may not make this call: it needs the role {needed}",
                 holder.in_words()
             )),
         }

@@ -1,17 +1,20 @@
-//! Warns where revocations would not outlive a restart of the store and all replicas. Agents bring them back then, but
-//! what was revoked counts until the first has come.
+//! Warns if revocations would be lost when the store and all replicas restart. Agents restore the
+//! revocations from their backups, but revoked credentials are accepted until the first agent has
+//! reconnected.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
 use crate::plane::{Plane, pause};
 
-/// How often it is checked: a store's settings change, and so does its master.
+/// The interval between durability checks. The check repeats because the store's settings and its
+/// master can change.
 const EVERY: Duration = Duration::from_mins(1);
 
-const WARNING: &str = "revocations are forgotten when the store and the control planes restart, until an agent \
-    brings them back: --pki cannot be written, and the store is no Redis with `appendonly yes`";
+const WARNING: &str = "revocations will be lost if the store and the control planes restart, until an agent \
+     restores them from its backup: the --pki directory is not writable, and the store is not a \
+     Redis with `appendonly yes`";
 
-/// Checks until the process ends.
+/// Checks the durability of revocations periodically, until the process shuts down.
 pub(super) async fn run(plane: &Plane) {
     check(plane).await;
     while pause(plane, EVERY).await {
@@ -19,7 +22,8 @@ pub(super) async fn run(plane: &Plane) {
     }
 }
 
-/// The warning, if it holds. It is logged when it begins to.
+/// Returns a warning if a restart would lose the revocations. The warning is logged only when the
+/// condition first arises.
 pub(crate) async fn check(plane: &Plane) -> Option<String> {
     let pki = plane.access.pki.as_ref()?;
     let forgets = !plane.store.is_durable().await.ok()? && !pki.is_writable();
@@ -29,7 +33,7 @@ pub(crate) async fn check(plane: &Plane) -> Option<String> {
     forgets.then(|| WARNING.to_owned())
 }
 
-/// The warning as last checked, if anything is revoked.
+/// Returns the warning from the last durability check, but only if there are revocations to lose.
 pub(crate) fn problem(plane: &Plane) -> Option<String> {
     let has_revoked = !plane.access.record.borrow().revocations.is_empty();
     (has_revoked && plane.access.forgets.load(Relaxed)).then(|| WARNING.to_owned())

@@ -1,4 +1,5 @@
-//! Ends a stream whose caller's token is revoked or expires while it is open.
+//! Closes a streaming response when the client's token expires or is revoked. Without this, a
+//! long-lived stream would be authorised only once, at its start.
 
 use std::{
     pin::Pin,
@@ -16,14 +17,15 @@ use tonic::{Status, body::Body};
 use super::Known;
 use crate::plane::Plane;
 
-/// An answer that goes on while its caller may have it.
+/// A response body that is cut off when the client's credential becomes invalid.
 struct Ending {
     body: Body,
-    /// Why the caller may have it no more.
+    /// Resolves to the error status once the client's credential expires or is revoked.
     end: Option<BoxFuture<'static, Status>>,
 }
 
-/// Ends `body` when `who` may not have it any more.
+/// Wraps `body` so that it ends with an error status when the credential in `who` expires or is
+/// revoked.
 pub(super) fn until_revoked(body: Body, plane: Arc<Plane>, who: Vec<Known>) -> Body {
     if body.is_end_stream() {
         return body;
@@ -35,7 +37,8 @@ pub(super) fn until_revoked(body: Body, plane: Arc<Plane>, who: Vec<Known>) -> B
     })
 }
 
-/// Waits until a token or a certificate counts no more, and says why.
+/// Waits until a token or certificate expires or is revoked, and returns the status that says
+/// which.
 pub(crate) async fn until_ended(plane: &Plane, aliases: &[Known]) -> Status {
     let mut record = plane.access.record.subscribe();
     loop {
@@ -50,7 +53,7 @@ pub(crate) async fn until_ended(plane: &Plane, aliases: &[Known]) -> Status {
             who.until.duration_since(now).unwrap_or_default()
         });
         tokio::select! {
-            // The sender lives in the plane: no errors.
+            // `changed` cannot fail, because `plane` owns the sender.
             _ = record.changed() => {}
             () = tokio::time::sleep(left) => {}
         }

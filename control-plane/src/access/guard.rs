@@ -1,4 +1,5 @@
-//! Lets calls through to their handlers, or answers them with why not.
+//! A tower layer that authorises each gRPC call before its handler runs. A rejected call gets an
+//! error status that gives the reason.
 
 use std::{
     sync::Arc,
@@ -15,11 +16,11 @@ use tower::{Layer, Service, ServiceExt};
 use super::{Peer, Proof, Who, aliases, bearer, ending::until_revoked};
 use crate::plane::Plane;
 
-/// Guards all services of a replica.
+/// The layer that applies access control to all gRPC services of a replica.
 #[derive(Clone)]
 pub struct Guard(pub Arc<Plane>);
 
-/// A guarded service.
+/// A gRPC service wrapped in access control.
 #[derive(Clone)]
 pub struct Guarded<S> {
     inner: S,
@@ -52,7 +53,8 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        // Every connection has one; without it nothing is proved.
+        // Every connection has a `Peer`. If it is missing, assume plain text from an unknown
+        // address.
         let peer = request.extensions().get::<Peer>().cloned();
         let peer = peer.unwrap_or(Peer {
             address: None,
@@ -73,7 +75,8 @@ where
                     .unwrap_or_default();
                 let answer = self.inner.call(request);
                 match who {
-                    // An agent is sent away by its stream.
+                    // Only people's streams are wrapped here. An agent's stream handles revocation
+                    // by itself.
                     Who::Known(known) if matches!(known.holder, Holder::Person { .. }) => {
                         let plane = self.plane.clone();
                         Box::pin(async move {
@@ -95,7 +98,8 @@ where
     }
 }
 
-/// Stands before the guard, and waits for a provider's new key where a token needs one.
+/// A service that runs before access control, and reloads the identity provider's keys if a token
+/// is signed by an unknown key.
 #[derive(Clone)]
 pub(crate) struct LearnKeys<S>(pub(crate) Guarded<S>);
 

@@ -1,8 +1,10 @@
-//! Who made which token, so that revoking a person also revokes the tokens that the person made.
+//! Records who created each token, so that revoking a person also revokes the tokens that the
+//! person created.
 //!
-//! The record keeps this among its join tokens, as `made/ID` with a set of `SECONDS SUBJECT`: the
-//! maker's proofs, and when they were issued. Control planes of e8bd73a keep and merge such entries,
-//! and would drop a new field.
+//! The entries are stored among the access record's join tokens, under the key `made/ID`. Each
+//! holds a set of `SECONDS SUBJECT` strings: the creator's credentials and their issue times. This
+//! form is used because control planes of release e8bd73a preserve and merge such entries, but
+//! would drop a new field.
 
 use std::{
     collections::BTreeMap,
@@ -14,13 +16,13 @@ use tonic::Status;
 use super::{Known, Subject, revoking::lockout};
 use crate::store::{AccessRecord, JoinTokenUse, Revocation};
 
-/// Begins the keys of these entries.
+/// The key prefix of the entries that record a token's creator.
 pub(crate) const PREFIX: &str = "made/";
 
-/// Most of them. The record would evict entries at 10,000.
+/// The maximum number of tracked tokens. The access record would start to evict entries at 10,000.
 const MAX_TOKENS: usize = 9000;
 
-/// Notes that `maker`, under each of its names, makes a token.
+/// Records that `maker` created the token `id`, under every name that the creator has.
 pub(crate) fn note(
     record: &mut AccessRecord,
     maker: &[Known],
@@ -29,7 +31,8 @@ pub(crate) fn note(
 ) -> Result<(), Status> {
     if record.join_tokens.len() >= MAX_TOKENS {
         return Err(Status::resource_exhausted(format!(
-            "{MAX_TOKENS} tokens have not expired yet: use shorter lives, or rampctl token create --pki"
+            "the limit of {MAX_TOKENS} unexpired tokens is reached: use shorter lifetimes, or \
+             run rampctl token create --pki"
         )));
     }
     let mut makers = BTreeMap::new();
@@ -39,7 +42,8 @@ pub(crate) fn note(
             .into_iter()
             .chain(token.map(Subject::Token));
         makers.extend(subjects.map(|subject| (subject.to_string(), known.made)));
-        // A token may outlive the one that made it.
+        // Also record the people behind the parent token, because the new token may outlive its
+        // parent.
         let parent = token.and_then(|id| record.join_tokens.get(&format!("{PREFIX}{id}")));
         makers.extend(
             parent
@@ -48,13 +52,14 @@ pub(crate) fn note(
                 .map(|(person, made)| (person.to_owned(), made)),
         );
     }
-    // The store may know more than this replica did when the call came.
+    // Check for revocation again, because the store may have revocations that this replica lacked
+    // when it authorised the call.
     if let Some((maker, _)) = makers
         .iter()
         .find(|(maker, made)| revocation_of(record, maker, **made).is_some())
     {
         return Err(Status::permission_denied(format!(
-            "{maker} was revoked, and makes no tokens"
+            "{maker} was revoked and cannot create tokens"
         )));
     }
     let agents = makers.iter().map(|(subject, made)| {
@@ -74,15 +79,15 @@ pub(crate) fn note(
     Ok(())
 }
 
-/// Revokes the tokens of revoked makers. Revoking a token leaves those that it made, as a script
-/// replaces its own token that way.
+/// Revokes the tokens that were created by revoked people. Revoking a token does not revoke the
+/// tokens created with it, because that is how a script rotates its own token.
 pub(super) fn revoke_made(record: &mut AccessRecord) {
     let revoked = valid(record).filter_map(|(id, entry)| {
         let (person, revoked) = persons(entry)
             .find_map(|(person, made)| Some((person, revocation_of(record, person, made)?)))?;
         let revocation = Revocation {
             until: entry.until,
-            reason: format!("{person} made it, and was revoked"),
+            reason: format!("its creator {person} was revoked"),
             ..revoked.clone()
         };
         Some((Subject::Token(id).to_string(), revocation))
@@ -91,7 +96,7 @@ pub(super) fn revoke_made(record: &mut AccessRecord) {
     record.revocations.extend(revoked);
 }
 
-/// The revocation that ends what a person made with a proof from then.
+/// Returns the revocation, if any, that applies to a credential issued to `person` at `made`.
 fn revocation_of<'r>(
     record: &'r AccessRecord,
     person: &str,
@@ -101,7 +106,7 @@ fn revocation_of<'r>(
     revoked.or_else(|| Some(lockout(record, person)?.1))
 }
 
-/// The ids of the tokens that a person or a token made, and that are not revoked.
+/// Returns the IDs of the unrevoked tokens that `subject`, a person or a token, created.
 pub(crate) fn made_by(record: &AccessRecord, subject: &str) -> Vec<String> {
     let made = valid(record).filter(|(_, entry)| makers(entry).any(|(maker, _)| maker == subject));
     made.map(|(id, _)| id.to_owned()).collect()

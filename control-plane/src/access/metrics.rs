@@ -1,4 +1,4 @@
-//! Metrics of certificates, identity providers and refusals.
+//! Exports metrics about certificates, identity providers and rejected calls.
 
 use program::metrics::{Families, Labels};
 
@@ -17,12 +17,12 @@ impl Access {
         all.gauge("rampmeter_control_certificate_expires_seconds", help)
             .set_if_known(times.map(|[_, expires]| expires));
         let providers = self.providers.iter();
-        let help = "The last read of an identity provider's keys succeeded.";
+        let help = "Whether the last attempt to fetch the identity provider's keys succeeded.";
         all.gauge("rampmeter_control_oidc_provider_up", help).by(
             &["issuer"],
             providers.map(|one| (Labels::of([one.issuer()]), one.is_up())),
         );
-        let help = "Calls refused for want of a certificate, a token or a role.";
+        let help = "Calls rejected because the client lacked a valid certificate, token or role.";
         all.counter("rampmeter_control_calls_refused_total", help)
             .set(self.refusals.total.get());
         let mut files = Vec::from_iter(self.providers.iter().filter_map(Oidc::expiry));

@@ -1,5 +1,5 @@
-//! Tokens of a team's own identity provider (OpenID Connect), for people and for scripts of CI
-//! systems.
+//! Verifies tokens from an external OpenID Connect provider, so that people and CI jobs can log in
+//! with their existing accounts.
 
 mod claims;
 mod roles;
@@ -17,24 +17,25 @@ pub(crate) use self::claims::MAX_NAME;
 pub use self::roles::RoleRule;
 use super::Known;
 
-/// The provider's clock may be off by so much.
+/// The clock skew that is tolerated between the provider and this host.
 const LEEWAY: Duration = Duration::from_secs(60);
 
-/// An identity provider.
+/// An OpenID Connect provider, and the rules that map its tokens to roles.
 pub struct Oidc {
     issuer: String,
     audience: String,
     roles: Vec<RoleRule>,
-    /// Roles that hold for one owner only.
+    /// The rules that grant a role for only one owner's services, each with that owner's name.
     pub(crate) of_owners: Vec<(RoleRule, String)>,
     keys: Keys,
 }
 
 impl Oidc {
-    /// The provider at a URL, whose tokens for `audience` have these roles.
+    /// Creates a provider for the URL `issuer`. Its tokens must be for `audience`, and get their
+    /// role from `roles`.
     ///
     /// # Errors
-    /// The URL is not `https://`.
+    /// Fails if the URL does not use `https://`.
     pub fn new(issuer: &str, audience: &str, roles: Vec<RoleRule>) -> Result<Self, String> {
         network::fetch::check(issuer).map_err(|why| format!("--oidc-issuer {issuer}: {why}"))?;
         let mut keys = Keys::new(KeySource::Issuer(issuer.to_owned()));
@@ -48,7 +49,7 @@ impl Oidc {
         })
     }
 
-    /// The same, with the files that reading its keys needs.
+    /// Sets the CA file and the bearer token file that are used to fetch the provider's keys.
     pub(crate) fn with_files(mut self, ca: Option<PathBuf>, token: Option<PathBuf>) -> Self {
         (self.keys.ca_file, self.keys.token_file) = (ca, token);
         self
@@ -58,36 +59,37 @@ impl Oidc {
         &self.issuer
     }
 
-    /// Whether the last read of its keys succeeded.
+    /// Returns whether the last attempt to fetch the provider's keys succeeded.
     pub(super) fn is_up(&self) -> bool {
         self.keys.are_current()
     }
 
-    /// Of its authorities' file.
+    /// Returns the expiry of the certificates in the provider's CA file, if one is configured.
     pub(super) fn expiry(&self) -> Option<Expiry> {
         let file = self.keys.ca_file.as_ref()?;
         Expiry::of_authorities(file, &std::fs::read(file).ok()?)
     }
 
-    /// Whether a token is of the kind that providers issue.
+    /// Returns whether `text` looks like a JWT, which is what providers issue.
     pub fn is_token(text: &str) -> bool {
         text.starts_with("ey") && text.split('.').count() == 3
     }
 
-    /// Who has a token.
+    /// Verifies a token, and returns its holder and role.
     ///
     /// # Errors
-    /// It does not count, or allows nothing.
+    /// Fails if the token is invalid or matches no role rule.
     pub fn check(&self, token: &str) -> Result<Known, String> {
         self.verify(token).map_err(|fault| match fault {
             TokenFault::Expired => "the token has expired: get a new one".to_owned(),
-            TokenFault::WrongIssuer => format!("the token is not of {}", self.issuer),
+            TokenFault::WrongIssuer => format!("the token was not issued by {}", self.issuer),
             TokenFault::WrongAudience => {
-                format!("the token is not for {:?} (--oidc-audience)", self.audience)
+                format!("the token's audience is not {:?} (--oidc-audience)", self.audience)
             }
-            TokenFault::Invalid(why) => format!("the token is refused: {why}"),
+            TokenFault::Invalid(why) => format!("the token is invalid: {why}"),
             _ => format!(
-                "{} has no key that signed this token, or has not answered yet",
+                "the token was not signed by any known key of {}, or that provider's keys could \
+                 not be fetched yet",
                 self.issuer
             ),
         })?;
@@ -114,22 +116,23 @@ impl Oidc {
         else {
             let why = match claims.get("_claim_names") {
                 Some(_) => {
-                    ": the provider left the groups out, as there are too many; use its app roles"
+                    ": the provider omitted the groups claim because there are too many groups; \
+                     use its app roles instead"
                 }
                 None => "",
             };
-            return Err(format!("{name} has no role here (--oidc-role){why}"));
+            return Err(format!("{name} has no role on this control plane (--oidc-role){why}"));
         };
         Ok(Known {
             holder: Holder::Person { role, name },
             token: Some(claims["jti"].as_str().unwrap_or_default().to_owned()),
-            // The provider's clock may be ahead.
+            // Cap the issue time at the present, because the provider's clock may be ahead.
             made: claims::time(&claims["iat"]).min(std::time::SystemTime::now()),
             until: claims::time(&claims["exp"]),
         })
     }
 
-    /// The highest role of a token for each owner.
+    /// Returns the highest role that a token grants for each owner.
     pub(super) fn owner_roles(&self, token: &str) -> BTreeMap<String, Role> {
         let (claims, mut roles) = (claims::read(token).unwrap_or_default(), BTreeMap::new());
         for (rule, owner) in self
@@ -143,7 +146,8 @@ impl Oidc {
         roles
     }
 
-    /// Reads the keys again if none of them has signed this token: providers use a new key at once.
+    /// Reloads the provider's keys if none of them signed `token`. Providers start to use a new key
+    /// immediately, so the periodic reload would be too late.
     pub(super) async fn learn_key_of(&self, token: &str) {
         if matches!(
             self.verify(token),
@@ -153,7 +157,7 @@ impl Oidc {
         }
     }
 
-    /// Reads the provider's keys for ever.
+    /// Reloads the provider's keys periodically. Never returns.
     pub(super) async fn keep_current(&self) {
         self.keys.keep_current().await;
     }
@@ -161,9 +165,9 @@ impl Oidc {
 
 fn hint(error: &str) -> &'static str {
     if error.contains("UnknownIssuer") {
-        "; name its authority with --oidc-ca"
+        "; specify the provider's CA with --oidc-ca"
     } else if error.contains("401 ") || error.contains("403 ") {
-        "; if it wants a token, name one with --oidc-token-file"
+        "; if the provider requires a token, specify one with --oidc-token-file"
     } else if error.starts_with("it calls itself") {
         ": use that as --oidc-issuer"
     } else {
@@ -171,7 +175,7 @@ fn hint(error: &str) -> &'static str {
     }
 }
 
-/// The provider that a token names as its issuer.
+/// Returns the provider that matches the token's `iss` claim.
 pub(super) fn provider_of<'p>(providers: &'p [Oidc], token: &str) -> Result<&'p Oidc, String> {
     let claims = claims::read(token).unwrap_or_default();
     let found = providers
@@ -179,12 +183,13 @@ pub(super) fn provider_of<'p>(providers: &'p [Oidc], token: &str) -> Result<&'p 
         .find(|provider| claims["iss"] == provider.issuer);
     found.ok_or_else(|| {
         let issuers = Vec::from_iter(providers.iter().map(Oidc::issuer));
-        format!("the token is not of {}", issuers.join(" or "))
+        format!("the token was not issued by {}", issuers.join(" or "))
     })
 }
 
-/// The holder of a checked token under each name that it has. Only a provider's token has several.
-/// An unverified address is among them, as they only serve to refuse.
+/// Returns the holder of a verified token under each of its names, for revocation checks. Only OIDC
+/// tokens have several names. An unverified e-mail address is included, because these names are
+/// only used to deny access.
 pub(crate) fn aliases(known: &Known, token: Option<&str>) -> Vec<Known> {
     let mut all = vec![known.clone()];
     let claims = token

@@ -1,5 +1,7 @@
-//! Roles that hold for some owners' services only. Their holder is a viewer to the rest of the code, so a call stays
-//! closed to it unless `rules.rs` lists it, and its handler then checks [`OnlyOwners`].
+//! Implements roles that apply only to the services of certain owners.
+//!
+//! The rest of the code sees such a client as a viewer, so calls are denied by default. A call is
+//! allowed only if `rules.rs` lists it, and its handler must then check [`OnlyOwners`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,23 +18,24 @@ use super::{
     rules::{Need, VIEWERS_CALL, is_open_to_owners, need},
 };
 
-/// A caller's roles, by owner.
+/// The client's role for each owner's services.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct OwnerRoles(pub(crate) BTreeMap<String, Role>);
 
-/// In a request that may only touch the services of these owners.
+/// A request extension that restricts the request to the services of these owners.
 #[derive(Debug, Clone)]
 pub(crate) struct OnlyOwners(pub(crate) BTreeSet<String>);
 
 impl OnlyOwners {
     pub(crate) fn refusal(&self, why: impl std::fmt::Display) -> Status {
         let names = Vec::from_iter(self.0.iter().map(String::as_str)).join(", ");
-        Status::permission_denied(format!("this token acts only for {names}: {why}"))
+        Status::permission_denied(format!("this token is limited to the services of {names}: {why}"))
     }
 }
 
 impl Access {
-    /// As [`authorise`](Self::authorise), also for those who have the role for some owners only.
+    /// Authorises a call like [`authorise`](Self::authorise), but also admits clients that have the
+    /// required role for only some owners.
     pub(super) fn authorise_with_owners(
         &self,
         path: &str,
@@ -57,7 +60,7 @@ impl Access {
         );
         match (owners.0.is_empty(), is_open_to_owners(path)) {
             (true, _) => Err(denied),
-            (false, false) => Err(owners.refusal("this call is about the whole fleet")),
+            (false, false) => Err(owners.refusal("this call affects the whole fleet")),
             (false, true) => Ok((
                 self.authorise(VIEWERS_CALL, headers, peer, now)?,
                 roles,
@@ -66,7 +69,8 @@ impl Access {
         }
     }
 
-    /// What a token says. Only [`authorise`](Self::authorise) checks it.
+    /// Reads the per-owner roles from the request's token, without verifying it. Only
+    /// [`authorise`](Self::authorise) verifies the token.
     fn owner_roles(&self, headers: &HeaderMap) -> OwnerRoles {
         let token = bearer(headers).unwrap_or_default();
         OwnerRoles(match OwnerToken::unchecked(token) {

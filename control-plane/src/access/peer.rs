@@ -1,4 +1,5 @@
-//! The other end of a connection.
+//! Describes the client at the other end of a connection: its address, and what it proved in the
+//! TLS handshake.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -9,44 +10,46 @@ use std::{
 use identity::{Certificate, Holder, Refusal, Roots, Use};
 use rustls::pki_types::CertificateDer;
 
-/// How long an expired certificate can be renewed: a machine may have been off.
+/// How long after its expiry a certificate can still be renewed. The agent's machine may have been
+/// switched off.
 const RENEWABLE: Duration = Duration::from_hours(90 * 24);
 
-/// The other end of a connection.
+/// The client at the other end of a connection.
 #[derive(Debug, Clone)]
 pub struct Peer {
-    /// Its address; `None`: it was gone at once.
+    /// The client's address, or `None` if it disconnected before the address was read.
     pub address: Option<SocketAddr>,
-    /// What it has proved.
+    /// The result of the client's TLS authentication.
     pub proof: Proof,
 }
 
-/// What the other end of a connection has proved.
+/// How a client authenticated when it connected.
 #[derive(Debug, Clone)]
 pub enum Proof {
-    /// It speaks plain text.
+    /// The client does not use TLS.
     Plain,
-    /// It speaks TLS, and showed no certificate.
+    /// The client uses TLS, but presented no certificate.
     Nothing,
-    /// It has this certificate, signed by a trusted authority. It may have expired.
+    /// The client presented this certificate, signed by a trusted CA. The certificate may have
+    /// expired.
     Certificate(Arc<Certificate>),
-    /// It has a certificate that does not count.
+    /// The client presented a certificate that was rejected for this reason.
     Refused(Arc<Refusal>),
 }
 
 impl Peer {
-    /// Whether it connects from 127.0.0.1 or ::1.
+    /// Returns whether the client connects from 127.0.0.1 or ::1.
     pub fn is_local(&self) -> bool {
         self.address
             .is_some_and(|address| network::is_this_machine(address.ip()))
     }
 
-    /// Its host.
+    /// Returns the client's IP address.
     pub fn ip(&self) -> Option<IpAddr> {
         self.address.map(|address| address.ip().to_canonical())
     }
 
-    /// The agent that its certificate names; empty without one.
+    /// Returns the name in the client's certificate, or an empty string if it has no certificate.
     pub fn name(&self) -> String {
         match &self.proof {
             Proof::Certificate(certificate) => match &certificate.holder {
@@ -57,7 +60,7 @@ impl Peer {
         }
     }
 
-    /// Its address, for people.
+    /// Formats the client's address for logs and error messages.
     pub fn shown(&self) -> String {
         let address = self.address.map(|address| address.to_string());
         address.unwrap_or_else(|| "unknown".to_owned())
@@ -65,7 +68,7 @@ impl Peer {
 }
 
 impl Proof {
-    /// From what was shown in a TLS handshake.
+    /// Verifies the certificate chain that a client presented in the TLS handshake.
     pub fn of(chain: Option<&[CertificateDer<'_>]>, roots: &Roots, now: SystemTime) -> Self {
         let Some(chain) = chain.filter(|chain| !chain.is_empty()) else {
             return Self::Nothing;

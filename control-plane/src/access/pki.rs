@@ -1,11 +1,12 @@
-//! The folder with the fleet's authority and this replica's certificate.
+//! Manages the `--pki` directory, which holds the fleet's CA and this replica's certificate. The
+//! files are reloaded periodically, so that they can be rotated without a restart.
 //!
-//! * `ca.pem`, `ca.key`: made at the first start, and shared by all replicas. The key belongs to one
-//!   of the certificates in `ca.pem`; the others are trusted, too.
-//! * `voucher.pem`: by it the former authority vouches for the present one.
-//! * `cert.pem`, `key.pem`: for a team with an authority of its own, instead of `ca.key`.
-//!   cert-manager's `ca.crt`, `tls.crt` and `tls.key` work, too.
-//! * `revoked`: what was revoked, for a store that forgets.
+//! * `ca.pem`, `ca.key`: created at the first start, and shared by all replicas. The key belongs to
+//!   one of the certificates in `ca.pem`. The other certificates there are trusted too.
+//! * `voucher.pem`: a certificate with which the previous CA vouches for the current one.
+//! * `cert.pem`, `key.pem`: used instead of `ca.key` by teams that run their own CA. cert-manager's
+//!   `ca.crt`, `tls.crt` and `tls.key` also work.
+//! * `revoked`: a copy of the revocations, in case the store loses them.
 
 use std::{
     path::Path,
@@ -26,16 +27,17 @@ use crate::{
     store::{AccessRecord, codec},
 };
 
-/// How often the files are read again.
+/// The interval at which the PKI files are reloaded.
 const CURRENT_EVERY: Duration = Duration::from_secs(5);
 
-/// The file with revocations.
+/// The name of the file that holds a copy of the revocations.
 const REVOKED: &str = "revoked";
 
-/// Names of every control plane, for clients that check names, whatever its address.
+/// The host names in every control plane's certificate. Clients that verify the host name can use
+/// these regardless of the replica's address.
 const NAMES: [&str; 4] = ["control-plane.rampmeter", "localhost", "127.0.0.1", "::1"];
 
-/// The folder, and what it holds.
+/// The `--pki` directory, and the certificates that were loaded from it.
 pub struct Pki {
     folder: Folder,
     name: String,
@@ -43,19 +45,19 @@ pub struct Pki {
     current: watch::Sender<Arc<Current>>,
 }
 
-/// What the folder holds now.
+/// The certificates and keys that are currently loaded from the PKI directory.
 pub struct Current {
-    /// The authorities that are trusted.
+    /// The trusted CAs.
     pub roots: Roots,
-    /// The one that signs; `None`: it is kept elsewhere.
+    /// The CA that signs new certificates, or `None` if its key is kept elsewhere.
     pub authority: Option<Authority>,
-    /// Accepts gRPC over TLS.
+    /// The TLS acceptor for the gRPC port.
     pub tls: TlsAcceptor,
-    /// Accepts HTTP/1 over TLS.
+    /// The TLS acceptor for the HTTP port.
     pub pages: TlsAcceptor,
     /// This replica's own certificate.
     pub certificate: Certificate,
-    /// The same with its key.
+    /// This replica's certificate and private key, in PEM form.
     pub(crate) own: Own,
     files: Files,
     renew_at: SystemTime,
@@ -63,7 +65,7 @@ pub struct Current {
 
 #[derive(Clone, PartialEq, Eq)]
 struct Files {
-    /// See [`Folder::names`].
+    /// The file names of the CA, the certificate and the key. See [`Folder::names`].
     names: [&'static str; 3],
     authority: Option<String>,
     authority_key: Option<String>,
@@ -106,12 +108,12 @@ impl Files {
 }
 
 impl Pki {
-    /// Opens the folder for the replica called `name`, which is reached by `names`. Makes an
-    /// authority where there is none.
+    /// Opens the PKI directory for the replica `name`, which clients reach at the host names in
+    /// `names`. Creates a CA if the directory has no PKI files.
     pub(super) fn open(dir: &Path, name: &str, names: &[String]) -> Result<Self, String> {
         let open = || {
             let folder = Folder::open(dir)?;
-            // Replicas may share it, and start at the same time.
+            // Lock the directory, because replicas that share it may start at the same time.
             let lock = folder.lock()?;
             let mut files = Files::read(&folder)?;
             if files.are_missing() {
@@ -141,13 +143,13 @@ impl Pki {
         })
     }
 
-    /// Checks that a folder has all files, without making any.
+    /// Checks that a PKI directory has all required files, without creating any.
     pub(crate) fn check_filled(dir: &Path) -> Result<(), String> {
         let files = Files::read(&Folder::at(dir)).map_err(|error| error.to_string())?;
         Current::of(files, "check", &[]).map(drop)
     }
 
-    /// Whether the certificate in a folder has expired or is not valid yet.
+    /// Returns whether the certificate in `dir` has expired or is not valid yet.
     pub(crate) fn awaits_renewal(dir: &Path) -> bool {
         let folder = Folder::at(dir);
         let expiry = Files::read(&folder)
@@ -156,7 +158,7 @@ impl Pki {
         expiry.is_some_and(|expiry| expiry.check().is_err())
     }
 
-    /// Of the files in use.
+    /// Returns the expiry of the CA file and the certificate file that are in use.
     pub(super) fn expiries(&self) -> impl Iterator<Item = Expiry> {
         let current = self.current();
         let file = self.folder.path(current.files.names[0]);
@@ -166,17 +168,18 @@ impl Pki {
             .chain(current.files.expiry(&self.folder))
     }
 
-    /// What the folder holds now.
+    /// Returns the currently loaded certificates and keys.
     pub fn current(&self) -> Arc<Current> {
         self.current.borrow().clone()
     }
 
-    /// Tells when that changes.
+    /// Returns a receiver that is notified whenever the certificates are reloaded.
     pub fn changes(&self) -> watch::Receiver<Arc<Current>> {
         self.current.subscribe()
     }
 
-    /// Reads the files again when they change, and renews this replica's certificate.
+    /// Reloads the PKI files when they change, and renews this replica's certificate. Runs until
+    /// shutdown.
     pub async fn keep_current(&self, plane: &Plane) {
         let mut failed = None;
         while pause(plane, CURRENT_EVERY).await {
@@ -184,7 +187,7 @@ impl Pki {
                 Ok(()) => failed = None,
                 Err(error) => {
                     if failed.as_ref() != Some(&error) {
-                        tracing::error!("--pki: {error}; going on with what was there before");
+                        tracing::error!("--pki: {error}; continuing with the previous certificates");
                     }
                     failed = Some(error);
                 }
@@ -201,22 +204,22 @@ impl Pki {
         let next = Current::of(files, &self.name, &self.names)?;
         tracing::info!(
             authorities = next.roots.fingerprints(),
-            "new certificates are in use"
+            "loaded new certificates"
         );
         self.current.send_replace(Arc::new(next));
         Ok(())
     }
 
-    /// The age of the fleet's authority, if a control plane has made it.
+    /// Returns the age of the fleet's CA, or `None` if an external CA is in use.
     pub(crate) fn age(&self) -> Option<Duration> {
         let roots = &self.current().roots;
         let expiry = Expiry::of_authorities(&self.folder.path(AUTHORITY), roots.pem().as_bytes())?;
         (!roots.has_external()).then(|| expiry.age())
     }
 
-    /// Whether [`Self::keep`] can work.
+    /// Returns whether the directory is writable, which [`Self::keep`] requires.
     pub(super) fn is_writable(&self) -> bool {
-        // Replicas may share the folder.
+        // Use a unique file name, because replicas may share the directory.
         let probe = format!(".probe-{}", uuid::Uuid::new_v4());
         self.folder
             .write(&probe, "")
@@ -224,7 +227,7 @@ impl Pki {
             .is_ok()
     }
 
-    /// What was revoked before the last stop.
+    /// Reads the revocations that were saved in the PKI directory before the last shutdown.
     pub(super) fn kept(&self) -> AccessRecord {
         let read = self
             .folder
@@ -235,16 +238,16 @@ impl Pki {
             decoded.map_err(|error| error.to_string())
         });
         kept.unwrap_or_else(|error| {
-            tracing::warn!("--pki: ignoring the kept revocations: {error}");
+            tracing::warn!("--pki: ignoring the saved revocations, which cannot be read: {error}");
             None
         })
         .unwrap_or_default()
     }
 
-    /// Keeps what was revoked.
+    /// Saves the revocations in the PKI directory.
     ///
     /// # Errors
-    /// The folder cannot be written, as a mounted secret.
+    /// Fails if the directory is not writable, for example because it is a mounted secret.
     pub fn keep(&self, record: &AccessRecord) -> Result<(), FolderError> {
         self.folder.write(REVOKED, codec::encode_access(record))
     }
@@ -258,13 +261,13 @@ fn create(folder: &Folder) -> Result<(), Failed> {
     folder.write(AUTHORITY, authority.pem())?;
     tracing::info!(
         folder = %folder.path("").display(), authority = authority.public().fingerprint(),
-        "made the fleet's authority: keep a copy, and share it with the other control planes"
+        "created the fleet's CA: back it up, and share it with the other control plane replicas"
     );
     Ok(())
 }
 
 impl Current {
-    /// Fingerprint of the authority that signs, here or elsewhere.
+    /// Returns the fingerprint of the signing CA, whether its key is here or elsewhere.
     pub fn authority(&self) -> String {
         match &self.authority {
             Some(authority) => authority.public().fingerprint(),
@@ -285,7 +288,8 @@ impl Current {
         let key = files.authority_key.as_deref();
         let authority = key.map(|key| Authority::open(pem, key)).transpose();
         let authority = match authority {
-            // An issuer has filled the folder after a control plane made its own authority there.
+            // An external issuer filled the directory after a control plane had created its own CA
+            // there, so the CA key is a leftover.
             Err(error) if files.certificate.is_some() && roots.has_external() => {
                 tracing::warn!("--pki: ignoring {AUTHORITY_KEY}: {error}");
                 None
@@ -322,7 +326,7 @@ impl Current {
             roots: roots.within(&certificate.domain),
             authority,
             renew_at: match files.certificate {
-                // Somebody else renews it.
+                // An external issuer renews a certificate that comes from a file.
                 Some(_) => now + Duration::from_hours(24 * 365),
                 None => certificate.renew_at(),
             },
@@ -333,7 +337,7 @@ impl Current {
     }
 }
 
-/// Agents would refuse another certificate.
+/// Checks that `own` is a valid control plane certificate, because agents would reject any other.
 fn check(file: &str, own: &Own, roots: &Roots, now: SystemTime) -> Result<Certificate, String> {
     let chain = CertificateDer::pem_slice_iter(own.certificate.as_bytes());
     let chain: Vec<_> = chain.filter_map(Result::ok).collect();
@@ -342,7 +346,8 @@ fn check(file: &str, own: &Own, roots: &Roots, now: SystemTime) -> Result<Certif
     match &certificate.holder {
         Holder::Replica(_) => Ok(certificate),
         other => Err(format!(
-            "{file} is of {}: a control plane's URI is spiffe://DOMAIN/control-plane/NAME",
+            "{file} was issued to {}, but a control plane's certificate needs the URI \
+             spiffe://DOMAIN/control-plane/NAME",
             other.in_words()
         )),
     }

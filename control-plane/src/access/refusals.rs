@@ -1,4 +1,5 @@
-//! Callers that were refused: counted, listed and logged, within bounds.
+//! Counts, lists and logs rejected calls. The list and the log rate are bounded, because anyone who
+//! can reach the port can cause rejections.
 
 use std::{
     collections::VecDeque,
@@ -9,48 +10,48 @@ use std::{
 use super::Peer;
 use crate::metrics::Counter;
 
-/// Refused agents that are listed: the latest.
+/// The maximum number of rejected agents that are listed. The oldest entry is dropped first.
 const LISTED: usize = 100;
 
-/// How long they are.
+/// How long a rejected agent stays listed after its last attempt.
 const LISTED_FOR: Duration = Duration::from_hours(1);
 
-/// Least time between two lines in the log.
+/// The minimum time between two log lines about rejected calls.
 const LOG_EVERY: Duration = Duration::from_secs(1);
 
-/// A caller that wanted to be an agent.
+/// A client that tried to connect as an agent and was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RefusedCaller {
-    /// Its host.
+    /// The client's IP address.
     pub address: String,
-    /// Its name, as claimed; empty if it did not come to that.
+    /// The agent name that the client claimed, or empty if it was rejected before giving one.
     pub name: String,
-    /// Why it was refused.
+    /// The reason for the most recent rejection.
     pub reason: String,
-    /// How often.
+    /// The number of rejected attempts.
     pub attempts: u64,
-    /// The last time.
+    /// The time of the most recent attempt.
     pub last: SystemTime,
 }
 
-/// Who was refused.
+/// The calls that this replica has rejected.
 #[derive(Debug, Default)]
 pub struct Refusals {
-    /// How many calls.
+    /// The total number of rejected calls.
     pub total: Counter,
     noted: Mutex<Noted>,
 }
 
 #[derive(Debug, Default)]
 struct Noted {
-    /// The latest last.
+    /// The rejected agents, oldest first.
     agents: VecDeque<RefusedCaller>,
     logged: Option<Instant>,
     unlogged: u64,
 }
 
 impl Refusals {
-    /// Notes a refused call. `name` is the agent's, if it said one.
+    /// Records a rejected call. `name` is the agent name that the client claimed, if any.
     pub fn note(&self, peer: &Peer, path: &str, name: &str, reason: &str) {
         self.total.add(1);
         let mut noted = self.lock();
@@ -74,11 +75,11 @@ impl Refusals {
             call,
             name,
             others,
-            "refused: {reason}"
+            "rejected a call: {reason}"
         );
     }
 
-    /// Agents that were refused within the last hour, the latest first.
+    /// Returns the agents that were rejected within the last hour, most recent first.
     pub fn agents(&self, now: SystemTime) -> Vec<RefusedCaller> {
         let noted = self.lock();
         let latest = noted.agents.iter().rev();

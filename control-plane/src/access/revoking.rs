@@ -1,4 +1,5 @@
-//! Shares revocations with the other replicas.
+//! Shares revocations between replicas through the store. Each replica merges the stored record
+//! with its own, so a store that loses data gets the revocations back.
 
 use std::{
     collections::BTreeSet,
@@ -18,21 +19,24 @@ use crate::{
     store::{AccessRecord, Revocation, codec},
 };
 
-/// How often a replica looks for what others have revoked.
+/// The interval at which a replica polls the store for other replicas' revocations.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Attempts to be the first with a change.
+/// The maximum number of compare-and-set attempts for one change to the access record.
 const ATTEMPTS: usize = 20;
 
-/// Revocations are kept until what was issued before them has expired, and can no more be renewed.
+/// How long a revocation is kept. By then, every credential issued before it has expired and cannot
+/// be renewed.
 pub(crate) const REVOKED_FOR: Duration = Duration::from_hours(500 * 24);
 
-/// The end of a revocation that also refuses what others issue later: the year 9999.
+/// Returns the expiry time (the year 9999) that marks a revocation as lasting until it is lifted.
+/// Such a revocation also rejects credentials that external issuers create later.
 pub(crate) fn until_lifted() -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(253_370_764_800)
 }
 
-/// Such a revocation of a subject, with its name in the record. E-mail addresses have no case.
+/// Returns the revocation of `subject` that lasts until it is lifted, with its key in the record.
+/// E-mail addresses are compared case-insensitively.
 pub(super) fn lockout<'r>(
     record: &'r AccessRecord,
     subject: &str,
@@ -49,20 +53,21 @@ pub(super) fn lockout<'r>(
         .find(|(name, _)| name.eq_ignore_ascii_case(subject))
 }
 
-/// Lets what was issued after such a revocation count. Returns whether there was one.
+/// Lifts an indefinite revocation of `subject`, so that credentials issued after it are accepted.
+/// Returns whether there was such a revocation.
 pub(crate) fn lift(record: &mut AccessRecord, subject: &str) -> bool {
     let revoked = record.revocations.get_mut(subject);
     let Some(revoked) = revoked.filter(|revoked| revoked.until == until_lifted()) else {
         return false;
     };
-    // The later one wins when records are merged.
+    // Advance the time, because the later revocation wins when records are merged.
     revoked.at += Duration::from_millis(1);
     revoked.until = SystemTime::now() + REVOKED_FOR;
-    revoked.reason += " (lifted since)";
+    revoked.reason += " (since lifted)";
     true
 }
 
-/// What can be revoked, as the record names it.
+/// Something that can be revoked. Its `Display` form is its key in the access record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Subject<'a> {
     /// All certificates of an agent.
@@ -74,7 +79,7 @@ pub enum Subject<'a> {
 }
 
 impl<'a> Subject<'a> {
-    /// Whose proofs can be revoked at once.
+    /// Returns the subject that covers all credentials of `holder`. Replicas cannot be revoked.
     pub fn of(holder: &'a Holder) -> Option<Self> {
         match holder {
             Holder::Agent { agent, .. } => Some(Self::Agent(agent.as_str())),
@@ -83,8 +88,9 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// The revocation that ends a proof of it that was `made` then. A token that is revoked by its id
-    /// stays so, whatever the clock of the replica that made it said.
+    /// Returns the revocation that applies to this subject's credential issued at `made`. A token
+    /// that is revoked by its ID is revoked regardless of `made`, because the issuing replica's
+    /// clock may have been wrong.
     pub(crate) fn revocation(self, record: &AccessRecord, made: SystemTime) -> Option<&Revocation> {
         let revoked = record.revoked(&self.to_string());
         revoked.filter(|revoked| matches!(self, Self::Token(_)) || made <= revoked.at)
@@ -101,7 +107,7 @@ impl fmt::Display for Subject<'_> {
     }
 }
 
-/// Keeps certificates and revocations current until the process ends.
+/// Keeps certificates, provider keys and revocations up to date until the process shuts down.
 pub async fn run(plane: &Plane) {
     if let Some(pki) = &plane.access.pki {
         let provider = async {
@@ -119,7 +125,7 @@ pub async fn run(plane: &Plane) {
     }
 }
 
-/// Follows what other replicas revoke, and gives a store back what it has lost.
+/// Polls the store for other replicas' revocations, and writes back any that the store has lost.
 async fn follow(plane: &Plane) {
     loop {
         sync(plane).await;
@@ -133,7 +139,7 @@ async fn follow(plane: &Plane) {
     }
 }
 
-/// Merges what this replica and the store know.
+/// Merges this replica's revocations with the store's, in both directions.
 pub(crate) async fn sync(plane: &Plane) {
     let Ok(stored) = plane.look("access", plane.store.access()).await else {
         return;
@@ -146,17 +152,18 @@ pub(crate) async fn sync(plane: &Plane) {
     ours.merge(&stored);
     makers::revoke_made(&mut ours);
     if stored.merge(&ours) {
-        // If that fails it is tried again.
+        // If the write fails, the next sync tries again.
         let _ = change(plane, |_| Ok(())).await;
     } else {
         take(plane, ours);
     }
 }
 
-/// Changes what is revoked, for all replicas.
+/// Applies `edit` to the access record in the store, which makes the change visible to all
+/// replicas.
 ///
 /// # Errors
-/// The store is away, or `edit` refuses.
+/// Fails if the store is unreachable or `edit` returns an error.
 pub async fn change<T>(
     plane: &Plane,
     mut edit: impl FnMut(&mut AccessRecord) -> Result<T, Status>,
@@ -171,7 +178,8 @@ pub async fn change<T>(
         let edited = edit(&mut next)?;
         makers::revoke_made(&mut next);
         next.revision = stored.revision + 1;
-        // As the store returns it: its times are in milliseconds.
+        // Encode and decode the record so that its times are rounded to milliseconds, as in the
+        // store.
         let next = codec::decode_access(&codec::encode_access(&next)).unwrap_or(next);
         let put = plane.store.put_access(stored.revision, next.clone());
         let put = plane.ask("put_access", put).await;
@@ -183,7 +191,8 @@ pub async fn change<T>(
     Err(status::too_fast("the list of revocations"))
 }
 
-/// Changes this replica's record, which goes to the store when that is back.
+/// Applies `edit` to this replica's access record only. The change is written to the store once
+/// that is reachable again.
 pub(crate) fn change_here(
     plane: &Plane,
     edit: impl FnOnce(&mut AccessRecord) -> Result<(), Status>,
@@ -194,7 +203,7 @@ pub(crate) fn change_here(
     Ok(())
 }
 
-/// Merges a copy from a backup.
+/// Merges an access record from an agent's backup into the current one.
 pub(crate) async fn restore(plane: &Plane, copy: &AccessRecord) {
     let mut next = (**plane.access.record.borrow()).clone();
     if next.merge(copy) {
@@ -204,12 +213,12 @@ pub(crate) async fn restore(plane: &Plane, copy: &AccessRecord) {
     }
 }
 
-/// Puts a record in force here: agents that it newly revokes are sent away.
+/// Activates an access record on this replica, and disconnects the agents that it newly revokes.
 fn take(plane: &Plane, mut next: AccessRecord) {
     let access = &plane.access;
     let mut revoked = BTreeSet::new();
     let changed = access.record.send_if_modified(|record| {
-        // Another change may have come meanwhile.
+        // Merge again, because another change may have been applied in the meantime.
         next.merge(record);
         next.expire(SystemTime::now());
         let newly = next.revocations.iter().filter(|(subject, revocation)| {
@@ -225,11 +234,11 @@ fn take(plane: &Plane, mut next: AccessRecord) {
         return;
     }
     if let Some(Err(error)) = access.pki.as_ref().map(|pki| pki.keep(&next)) {
-        tracing::debug!(%error, "the store alone keeps revocations");
+        tracing::debug!(%error, "cannot save revocations in the --pki directory; only the store keeps them");
     }
     for session in plane.agents.connected() {
         if revoked.contains(&Subject::Agent(session.who.agent.as_str()).to_string()) {
-            session.dismiss("its certificate was revoked");
+            session.dismiss("the agent's certificate was revoked");
         }
     }
 }

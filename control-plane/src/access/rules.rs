@@ -1,30 +1,31 @@
-//! What each call needs.
+//! Defines the credential or role that each gRPC call requires.
 
 use identity::Role;
 
-/// What a caller must be.
+/// The credential or role that a call requires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Need {
-    /// Anybody.
+    /// The call needs no credentials.
     Nothing,
-    /// An agent.
+    /// The client must be an agent.
     Agent,
-    /// An Envoy: an agent that may show a join token instead.
+    /// The client must be an Envoy, which may present a join token instead of a certificate.
     Envoy,
-    /// An agent, whose certificate may have expired.
+    /// The client must be an agent with a certificate, which may have expired.
     Certificate,
-    /// A person or a script with at least this role.
+    /// The client must be a person or a script with at least this role.
     Role(Role),
 }
 
-/// What the call at this path needs. Unknown ones need the most, so that a new call is not open
-/// by mistake.
+/// Returns what the call at `path` requires. Unlisted calls require the admin role, so that a new
+/// call is never left open by mistake.
 pub(super) fn need(path: &str) -> Need {
     let mut parts = path.trim_start_matches('/').split('/');
     let service = parts.next().unwrap_or_default();
     let method = parts.next().unwrap_or_default();
     match (service, method) {
-        // Probes and grpcurl's descriptions: they say nothing of the fleet.
+        // Health checks and reflection (for grpcurl) are open, because they reveal nothing about
+        // the fleet.
         ("grpc.health.v1.Health", _)
         | ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _)
         | ("rampmeter.v1.IdentityService", "Join" | "GetCaller") => Need::Nothing,
@@ -68,15 +69,17 @@ pub(super) fn need(path: &str) -> Need {
     }
 }
 
-/// A call that needs a viewer.
+/// The path of a call that requires the viewer role, used to authenticate a client as a viewer.
 pub(super) const VIEWERS_CALL: &str = "/rampmeter.v1.FleetService/GetFleet";
 
-/// Whether a role for some owners is enough. The test of every call against every token checks their handlers.
+/// Returns whether a role that is limited to some owners is enough for the call at `path`. The
+/// handlers must enforce the limit, which is verified by the test that tries every call with every
+/// token.
 pub(super) fn is_open_to_owners(path: &str) -> bool {
     need(path) == Need::Role(Role::Operator) || path == "/rampmeter.v1.ConfigService/ChangeConfig"
 }
 
-/// Whether this call is a health check.
+/// Returns whether `path` is a gRPC health check.
 pub(super) fn is_health_check(path: &str) -> bool {
     path.starts_with("/grpc.health.v1.Health/")
 }

@@ -1,7 +1,9 @@
-//! Envoy reports by `LoadReportingService`, and obeys by `RuntimeDiscoveryService`.
+//! The Envoy adapter. An Envoy reports through `LoadReportingService`, and receives decisions
+//! through `RuntimeDiscoveryService`.
 //!
-//! Only the reports name an Envoy's clusters. So the stream of reports computes the runtime layer, and hands it to the
-//! other stream of the same Envoy. Both must end at the same replica, as they do on one connection.
+//! Only load reports name an Envoy's clusters. The load report stream therefore computes the
+//! runtime layer, and passes it to the same Envoy's runtime stream. Both streams must reach the
+//! same replica, which they do when they share a connection.
 
 mod clusters;
 mod layer;
@@ -38,36 +40,38 @@ use crate::{
     plane::{Plane, until_set},
 };
 
-/// Largest message: a report on some 10,000 clusters.
+/// The maximum size of an Envoy message in bytes, enough for a report on about 10,000 clusters.
 const MESSAGE_LIMIT: usize = 1 << 20;
 
-/// Messages a second on one stream: twice what is asked for during a trial.
+/// The maximum message rate on one stream, per second. This is twice the report rate that is
+/// requested during a trial.
 const MESSAGES_A_SECOND: u32 = 200;
 
-/// Messages that wait for an Envoy to read them.
+/// The maximum number of outgoing messages that are queued for one Envoy.
 const WAITING: usize = 8;
 
-/// The Envoys of a replica.
+/// The Envoys that are connected to this replica.
 #[derive(Debug, Default)]
 pub(crate) struct Envoys {
-    /// The shortest time between two reports of one; `None`: the default.
+    /// The minimum interval between an Envoy's load reports, or `None` for the default.
     pub(crate) report_interval: Option<Duration>,
-    /// How many report.
+    /// The number of Envoys with an open load report stream.
     reporting: AtomicUsize,
-    /// By their node's id and their address.
+    /// The stream pairs, keyed by the Envoy's node ID and IP address.
     pairs: Mutex<HashMap<PairKey, Vec<Weak<Pair>>>>,
 }
 
 type PairKey = (String, Option<IpAddr>);
 
-/// What the two streams of one Envoy share.
+/// The state that one Envoy's load report stream and runtime stream share.
 #[derive(Debug, Default)]
 struct Pair {
-    /// The connection of the first.
+    /// The remote address of whichever stream opened first.
     connection: Option<SocketAddr>,
-    /// By [`Role`].
+    /// Whether each of the two streams is open, indexed by [`Role`].
     is_open: [AtomicBool; 2],
-    /// `None`: not known, so the Envoy keeps what it has until that expires.
+    /// The runtime layer to send. While it is `None`, the Envoy keeps its last layer until that
+    /// expires.
     layer: watch::Sender<Option<Layer>>,
 }
 
@@ -77,14 +81,15 @@ enum Role {
     Runtime,
 }
 
-/// One stream's part of a [`Pair`].
+/// One stream's handle to a [`Pair`]. Dropping it marks the stream as closed.
 struct Paired(Arc<Pair>, Role);
 
 impl Envoys {
-    /// Pairs a stream with the other one of its Envoy: on the same connection, else from the same address.
+    /// Pairs a stream with the same Envoy's other stream. Prefers a stream on the same connection,
+    /// and otherwise takes one from the same IP address.
     fn pair(&self, id: &str, connection: Option<SocketAddr>, role: Role) -> Paired {
         let mut pairs = self.pairs.lock().unwrap_or_else(PoisonError::into_inner);
-        // Before the map would grow.
+        // Remove dead entries whenever the map would otherwise have to grow.
         if pairs.len() == pairs.capacity() {
             pairs.retain(|_, known| known.iter().any(|pair| pair.strong_count() > 0));
         }
@@ -129,11 +134,11 @@ impl Drop for Paired {
     }
 }
 
-/// The other end of a stream.
+/// The client at the other end of an Envoy stream.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Caller {
     pub(crate) peer: Option<Peer>,
-    /// By its token or certificate.
+    /// The identity proved by the client's token or certificate, if it presented one.
     pub(crate) known: Option<Known>,
 }
 
@@ -143,7 +148,7 @@ impl Caller {
     }
 }
 
-/// An Envoy's messages, within their limits.
+/// The incoming messages of an Envoy stream, subject to size and rate limits.
 struct Inbound<S> {
     plane: Arc<Plane>,
     messages: S,
@@ -159,14 +164,14 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> Inbound<S> {
         }
     }
 
-    /// The next message, or why there is none. Cancel safe.
+    /// Returns the next message, or the status with which the stream must end. Cancel safe.
     async fn next<M: prost::Message + Default>(&mut self) -> Result<M, Status> {
         let (result, message) = match self.messages.try_next().await {
             Ok(None) => return Err(Status::ok("")),
             Err(status) if status.code() == Code::OutOfRange => (Message::Oversized, Err(status)),
             Err(status) => return Err(status),
             Ok(Some(_)) if !self.limit.allows() => {
-                let why = format!("more than {MESSAGES_A_SECOND} messages a second");
+                let why = format!("the Envoy sent more than {MESSAGES_A_SECOND} messages per second");
                 (Message::Flooding, Err(Status::resource_exhausted(why)))
             }
             Ok(Some(bytes)) => match M::decode(bytes) {
@@ -182,7 +187,8 @@ impl<S: Stream<Item = Result<Bytes, Status>> + Unpin> Inbound<S> {
     }
 }
 
-/// Runs a stream in a task, until it ends, its Envoy has gone, or this replica ends.
+/// Runs a stream handler in a task until it fails, the Envoy disconnects, or this replica shuts
+/// down.
 fn spawn<F>(
     plane: Arc<Plane>,
     run: impl FnOnce(mpsc::Sender<Outbound>) -> F,
@@ -196,10 +202,10 @@ where
         let end = tokio::select! {
             biased;
             () = outbound.closed() => return,
-            () = until_set(&plane.ending) => Status::unavailable("this replica shuts down"),
+            () = until_set(&plane.ending) => Status::unavailable("this replica is shutting down"),
             Err(status) = running => status,
         };
-        // An Envoy that does not read needs no explanation.
+        // If the queue is full, the Envoy is not reading and would not see the status anyway.
         let _ = outbound.try_send(Err(end));
     });
     ReceiverStream::new(receiver)
@@ -207,10 +213,11 @@ where
 
 fn send(outbound: &mpsc::Sender<Outbound>, message: &impl prost::Message) -> Result<(), Status> {
     let sent = outbound.try_send(Ok(message.encode_to_vec().into()));
-    sent.map_err(|_| Status::unavailable("this Envoy does not read"))
+    sent.map_err(|_| Status::unavailable("the Envoy is not reading its stream"))
 }
 
-/// One of the two services, as tonic routes it.
+/// Envoy's runtime discovery service or its load reporting service, in the form that tonic can
+/// route to.
 #[derive(Clone)]
 pub(crate) struct EnvoyServer<const IS_RUNTIME: bool>(pub(crate) Arc<Plane>);
 
@@ -249,7 +256,7 @@ fn answer(plane: Arc<Plane>, request: http::Request<Body>) -> Result<http::Respo
         STREAM_RUNTIME => runtime::serve(plane, caller, messages),
         _ => {
             return Err(Status::unimplemented(
-                "only StreamLoadStats and StreamRuntime are served: use api_type GRPC",
+                "only StreamLoadStats and StreamRuntime are supported: use api_type GRPC",
             ));
         }
     };

@@ -1,7 +1,9 @@
-//! HAProxy reports by log lines over UDP, and obeys by agent checks over TCP.
+//! The HAProxy adapter. HAProxy reports through log lines over UDP, and receives decisions through
+//! agent checks over TCP.
 //!
-//! Neither proves who sends. So the ports are off by default, and a list of addresses says who may send, and from which
-//! POP. Any replica can answer a check; an HAProxy is an agent of the one that gets its log.
+//! Neither protocol authenticates the sender. The ports are therefore closed by default, and an
+//! address list defines who may send and from which POP. Any replica can respond to an agent check,
+//! but an HAProxy registers as an agent with the replica that receives its log.
 
 mod changed;
 mod lines;
@@ -38,44 +40,49 @@ use crate::{
     plane::Plane,
 };
 
-/// Most HAProxys of one replica.
+/// The maximum number of HAProxys that one replica tracks.
 const HAPROXYS_LIMIT: usize = 2000;
 
-/// Log lines and checks a second of one HAProxy. More are dropped, which leaves a sample of its requests.
+/// The maximum number of log lines and agent checks per second from one HAProxy. The excess is
+/// dropped, which leaves a sample of its requests.
 const LINES_A_SECOND: u32 = 50_000;
 
-/// Most unmapped names of one that are kept.
+/// The maximum number of unmapped server names that are kept for each HAProxy.
 const UNMAPPED_KEPT: usize = 100;
 
-/// Log lines are added up over this time, and over the longer one while none is a failure.
+/// The intervals over which log lines are aggregated into a report. The longer interval applies
+/// while no request has failed.
 const HOT_REPORT_EVERY: Duration = Duration::from_millis(20);
 const CALM_REPORT_EVERY: Duration = Duration::from_millis(200);
 
-/// Interval of the looks at who has left, and at other replicas' agents.
+/// The interval for removing silent HAProxys and refreshing the list of those on other replicas.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// An HAProxy has a backend for this long after it last asked about it.
+/// How long after its last agent check for a backend an HAProxy is assumed to route to that
+/// backend.
 const ASKED_FOR: Duration = Duration::from_secs(15);
 
-/// How long a redispatch is noted, and a silent HAProxy with changed weights is known.
+/// How long a redispatch stays in an HAProxy's notes, and how long a silent HAProxy is remembered
+/// if we changed its weights.
 const REMEMBERED_FOR: Duration = Duration::from_hours(1);
 
-/// Requests a second that are assumed of an HAProxy whose log goes elsewhere.
+/// The request rate per second that is assumed for an HAProxy whose log goes to another replica.
 const ASSUMED_DEMAND: f64 = 100.0;
 
-/// The ports for HAProxys, and who may use them.
+/// The sockets for HAProxys, and the addresses that may use them.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct HaProxyOptions {
-    /// For agent checks.
+    /// The TCP listener for agent checks.
     pub checks: Option<TcpListener>,
-    /// For log lines.
+    /// The UDP socket for log lines.
     pub log: Option<UdpSocket>,
-    /// The first that has an address decides its POP.
+    /// The allowed address ranges. The first range that contains a sender's address determines its
+    /// POP.
     pub senders: Vec<Sender>,
 }
 
-/// The addresses of one POP's HAProxys: `POP=ADDRESS/BITS`.
+/// The address range of one POP's HAProxys, written `POP=ADDRESS/BITS`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sender {
     pop: PopId,
@@ -96,7 +103,7 @@ impl FromStr for Sender {
     }
 }
 
-/// The HAProxys of a replica.
+/// The HAProxys that send log lines or agent checks to this replica.
 pub(crate) struct HaProxys {
     plane: Arc<Plane>,
     senders: Vec<Sender>,
@@ -105,36 +112,36 @@ pub(crate) struct HaProxys {
 
 #[derive(Default)]
 struct State {
-    /// By their address, and the name that they give.
+    /// The known HAProxys, keyed by IP address and then by the name that they send.
     all: BTreeMap<IpAddr, BTreeMap<String, HaProxy>>,
     count: usize,
-    /// Agents of other replicas.
+    /// The HAProxys that are registered as agents on other replicas.
     elsewhere: BTreeSet<AgentId>,
-    /// When a refusal was last logged.
+    /// When a rejected line was last logged.
     logged: Option<Instant>,
 }
 
 struct HaProxy {
     who: Identity,
-    /// `None`: it is another replica's agent.
+    /// The HAProxy's agent session, or `None` if it is not an agent of this replica.
     proxy: Option<Proxy>,
     limit: RateLimit,
     heard: Instant,
-    /// When it was last refused as an agent.
+    /// When the HAProxy's registration as an agent was last rejected.
     refused: Option<Instant>,
-    /// When it last asked about each backend.
+    /// When the HAProxy last sent an agent check for each backend.
     asked: BTreeMap<BackendName, Instant>,
     changed: changed::Changed,
     has_logged: bool,
-    /// When a line last showed a redispatch.
+    /// When a log line last showed a redispatched request.
     redispatched: Option<Instant>,
     unmapped: BTreeSet<String>,
-    /// Outcomes since its last report, and when that was.
+    /// The outcomes collected since the last report, which was made at `reported`.
     counts: BTreeMap<BackendName, Outcomes>,
     reported: Instant,
 }
 
-/// A line that is not used, and why.
+/// The metric category and the explanation for a rejected line.
 type Refused = (Message, String);
 
 impl HaProxys {
@@ -158,12 +165,12 @@ impl HaProxys {
         sender.map(|sender| &sender.pop).ok_or_else(|| {
             (
                 Message::Forbidden,
-                "its address is not in --haproxy-from".to_owned(),
+                "the sender's address is not in --haproxy-from".to_owned(),
             )
         })
     }
 
-    /// Takes in one log line.
+    /// Parses one log line, and counts the outcome of its request.
     pub(crate) fn log(&self, from: IpAddr, line: &[u8]) {
         let taken = self.pop_of(from).and_then(|pop| {
             let line = LogLine::parse(line)?;
@@ -176,7 +183,7 @@ impl HaProxys {
         self.count(from, taken);
     }
 
-    /// Answers one agent check. `None`: the server stays as it is.
+    /// Returns the response to one agent check, or `None` to leave the server's state unchanged.
     pub(crate) fn answer(&self, from: IpAddr, line: &[u8]) -> Option<String> {
         let answered = self.pop_of(from).and_then(|pop| {
             let question = Question::parse(line)?;
@@ -185,7 +192,8 @@ impl HaProxys {
                     haproxy.join(&self.plane, from);
                 }
                 let backend = haproxy.backend(fleet, question.server);
-                // A backend that has left the fleet file must not stay down.
+                // An unmapped server still gets a response, so that a backend that was removed from
+                // the fleet file does not stay down.
                 self.count(from, backend.as_ref().map(drop).map_err(Clone::clone));
                 let Ok(backend) = backend else {
                     return Ok(Some(question.answer(None, false)));
@@ -202,20 +210,20 @@ impl HaProxys {
         })
     }
 
-    /// Counts a line, and logs a refusal now and then.
+    /// Counts a line in the metrics, and logs at most one rejection every 10 seconds.
     fn count(&self, from: IpAddr, result: Result<(), Refused>) {
         let Err((message, why)) = result else {
             return self.plane.adapters.count(Kind::HaProxy, Message::Taken);
         };
         self.plane.adapters.count(Kind::HaProxy, message);
-        // `rampctl agents` lists those.
+        // Unmapped servers are not logged, because `rampctl agents` lists them.
         if message == Message::Unmapped {
             return;
         }
         let logged = &mut self.lock().logged;
         if logged.is_none_or(|at| at.elapsed() >= Duration::from_secs(10)) {
             *logged = Some(Instant::now());
-            tracing::warn!(%from, "a line of an HAProxy is refused: {why}");
+            tracing::warn!(%from, "rejected a line from an HAProxy: {why}");
         }
     }
 
@@ -233,7 +241,7 @@ impl HaProxys {
         let fleet = fleet.ok_or_else(|| {
             (
                 Message::Forbidden,
-                format!("POP {pop} of --haproxy-from is not in the configuration"),
+                format!("POP {pop} in --haproxy-from is not in the configuration"),
             )
         })?;
         let State {
@@ -246,7 +254,7 @@ impl HaProxys {
             if *count >= HAPROXYS_LIMIT {
                 return Err((
                     Message::Flooding,
-                    format!("a replica takes {HAPROXYS_LIMIT} HAProxys"),
+                    format!("a replica accepts at most {HAPROXYS_LIMIT} HAProxys"),
                 ));
             }
             let new = HaProxy::new(from, pop, name)?;
@@ -258,14 +266,14 @@ impl HaProxys {
         let haproxy = haproxy.ok_or_else(|| {
             (
                 Message::Flooding,
-                format!("more than {LINES_A_SECOND} lines a second"),
+                format!("more than {LINES_A_SECOND} lines per second"),
             )
         })?;
         haproxy.heard = Instant::now();
         act(haproxy, &fleet, elsewhere)
     }
 
-    /// Reports the outcomes of log lines, for ever.
+    /// Periodically turns the collected log lines into agent reports. Never returns.
     pub(crate) async fn report(&self) {
         let mut swept = Instant::now();
         loop {
@@ -326,14 +334,15 @@ impl HaProxy {
         })
     }
 
-    /// Makes it an agent of this replica, unless it is one or was refused lately.
+    /// Registers the HAProxy as an agent of this replica, unless it is already registered or was
+    /// rejected recently.
     fn join(&mut self, plane: &Arc<Plane>, from: IpAddr) {
         if self.proxy.is_none() && self.refused.is_none_or(|at| at.elapsed() >= SILENCE) {
             self.proxy = Proxy::join(plane, self.who.clone(), Some(from)).ok();
             (self.refused, self.reported) =
                 (self.proxy.is_none().then(Instant::now), Instant::now());
             if self.proxy.is_none() {
-                tracing::warn!(agent = %self.who.agent, %from, "two agents use one id: this HAProxy's log is not used");
+                tracing::warn!(agent = %self.who.agent, %from, "another agent has the same ID: ignoring this HAProxy's log");
             }
         }
         if let Some(proxy) = &self.proxy {
@@ -369,7 +378,8 @@ impl HaProxy {
         Ok(())
     }
 
-    /// A backend's weight, if its service has weights. `None`: not known yet.
+    /// Returns a backend's weight for this HAProxy. Returns `None` if the weight is not known yet,
+    /// and `Some(None)` if the service has no weights.
     fn weight(
         &mut self,
         plane: &Plane,
@@ -387,7 +397,8 @@ impl HaProxy {
             has: &has,
         };
         let mut steering = Steering::of(plane, fleet, service, &asker);
-        // After a restart, it has not asked about its other regions yet.
+        // Just after a restart, the HAProxy has not checked its other regions yet, so the weights
+        // would be wrong.
         if !*plane.settled.borrow() || (is_new && steering.is_some()) {
             return None;
         }
@@ -427,7 +438,8 @@ impl HaProxy {
         }
     }
 
-    /// Returns whether it is still there.
+    /// Expires old state and updates the HAProxy's notes. Returns whether the HAProxy should still
+    /// be tracked.
     fn sweep(&mut self, fleet: &Fleet) -> bool {
         self.asked.retain(|_, at| at.elapsed() < ASKED_FOR);
         self.unmapped
@@ -439,11 +451,12 @@ impl HaProxy {
         if let Some(proxy) = &mut self.proxy {
             proxy.set_steerable(self.asked.keys().cloned().collect());
             let notes = [
-                (!self.has_logged).then(|| "no log line has come".to_owned()),
+                (!self.has_logged).then(|| "no log line has been received".to_owned()),
                 self.asked
                     .is_empty()
-                    .then(|| "no agent check has come".to_owned()),
-                self.redispatched.filter(|at| at.elapsed() < REMEMBERED_FOR).map(|_| "it redispatches requests, and its log does not name the servers that failed them".to_owned()),
+                    .then(|| "no agent check has been received".to_owned()),
+                self.redispatched.filter(|at| at.elapsed() < REMEMBERED_FOR).map(|_| "this HAProxy redispatches requests, and its log does not name the servers \
+                     that failed them".to_owned()),
                 (!self.unmapped.is_empty())
                     .then(|| format!("unmapped servers: {}", some(self.unmapped.iter()))),
             ];

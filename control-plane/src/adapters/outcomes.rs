@@ -1,32 +1,33 @@
-//! A proxy's counts for one backend, and their place in time.
+//! Holds a proxy's request counts for one backend, and distributes them over the time that a report
+//! covers.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use breaker_core::{FailureCounts, shed::ShedKey, weights::Ends, window::SLOT};
 use rampmeter_api::v1;
 
-/// Since the proxy's last report.
+/// The outcomes of a proxy's requests to one backend since its last report.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Outcomes {
-    /// Requests that were sent.
+    /// The number of requests sent to the backend.
     pub(super) sent: u64,
     pub(super) served: u64,
     pub(super) failed: u64,
-    /// 503s and 429s, where the proxy tells them from other answers.
+    /// The number of 503 and 429 responses, if the proxy distinguishes them from other responses.
     pub(super) overloads: u64,
-    /// How requests failed, where it says so.
+    /// The failures by kind, if the proxy reports the kind.
     pub(super) kinds: FailureCounts,
-    /// Their clients left first.
+    /// The number of requests whose client disconnected before the response.
     pub(super) client_gone: u64,
-    /// The proxy itself refused them.
+    /// The number of requests that the proxy itself rejected.
     pub(super) refused: u64,
-    /// Now.
+    /// The number of requests currently in flight.
     pub(super) in_flight: u64,
-    /// The time that requests were in flight, all together.
+    /// The total time that all requests spent in flight.
     pub(super) waited: Duration,
-    /// Counts by the bucket of a [histogram](breaker_core::histogram).
+    /// The number of responses in each bucket of a latency [histogram](breaker_core::histogram).
     pub(super) latency: BTreeMap<u32, u64>,
-    /// Of the first [`ENDPOINTS_KEPT`].
+    /// The counts for each endpoint, limited to the first [`ENDPOINTS_KEPT`] endpoints.
     pub(super) endpoints: Vec<AtEndpoint>,
 }
 
@@ -39,16 +40,16 @@ pub(super) struct AtEndpoint {
     pub(super) failed: u64,
 }
 
-/// The time that a report covers.
+/// The period of time that a report covers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Span {
     pub(super) length: Duration,
-    /// How long ago it ended.
+    /// How long ago the period ended.
     pub(super) age: Duration,
 }
 
 impl Outcomes {
-    /// Says at which endpoint some of them were.
+    /// Attributes successful and failed requests to the endpoint `key`.
     pub(super) fn count_at(&mut self, key: ShedKey, served: u64, failed: u64) {
         if let Some(known) = self.endpoints.iter_mut().find(|known| known.key == key) {
             (known.served, known.failed) = (known.served + served, known.failed + failed);
@@ -72,7 +73,8 @@ impl Outcomes {
         ends
     }
 
-    /// Spreads them evenly, as their order is not known. Failures at the end would look like an onset.
+    /// Spreads the outcomes evenly over the time slots of `span`, because their order is unknown.
+    /// Putting the failures last would look like the start of an outage.
     pub(super) fn slots(&self, span: Span) -> Vec<v1::Slot> {
         let count = (span.length.as_millis() / SLOT.as_millis()).max(1) as u64;
         let slots = (0..count).map(|nth| {

@@ -1,4 +1,5 @@
-//! One Envoy or HAProxy as an agent: its session, its reports, its trials, and the weights that it is to get.
+//! Represents one Envoy or HAProxy as an agent. Keeps its session, reports and trial requests, and
+//! the weights to send to it.
 
 mod report;
 mod siblings;
@@ -25,58 +26,67 @@ use crate::{
     plane::{Plane, TrialAnswer},
 };
 
-/// A proxy that still sends to a backend after so long without a weight does not follow the weights.
+/// The time that a proxy has to apply a zero weight. If it still sends to the backend after this,
+/// it is reported as ignoring the weights.
 const OBEYS_WITHIN: Duration = Duration::from_secs(5);
 
-/// A trial that is not over after this time has not failed at once, if it was sent or so many requests have come.
+/// The time after which an unfinished trial request counts as waiting rather than as failing fast.
+/// This applies if the trial was sent, or if `TRIAL_WAITS_REQUESTS` requests should have arrived by
+/// then.
 const TRIAL_WAITS_AFTER: Duration = Duration::from_secs(1);
 const TRIAL_WAITS_REQUESTS: f64 = 4.0;
 
-/// At so many requests a second, some seconds without any are no chance.
+/// The request rate per second above which a few seconds without any request cannot be chance.
 const BUSY: f64 = 3.0;
 
-/// A busy backend's requests count as stopped during this time after the last one.
+/// The range of time since a busy backend's last request in which its traffic is reported as
+/// stopped.
 const STOPPED: std::ops::Range<Duration> = Duration::from_secs(10)..Duration::from_mins(10);
 
-/// It leaves the fleet when this is dropped.
+/// An Envoy or HAProxy that is registered as an agent. Dropping this value removes the agent from
+/// the fleet.
 pub(super) struct Proxy {
     pub(super) plane: Arc<Plane>,
     pub(super) session: Arc<Session>,
-    /// Unread, as the table of decisions has the leases too.
+    /// The channel of trial grants. Its messages are discarded, because the leases are read from
+    /// the decision table.
     grants: mpsc::Receiver<Grant>,
     ingest: Ingest,
-    /// The backends for which it takes a weight.
+    /// The backends for which the proxy accepts a weight.
     steerable: BTreeSet<BackendName>,
     backends: BTreeMap<BackendName, BackendUse>,
-    /// Its requests a second.
+    /// The proxy's request rate for each service, per second.
     demand: BTreeMap<ServiceName, f64>,
-    /// The services about which something is decided.
+    /// The weights and leases of the services that have an active decision.
     pub(super) steered: BTreeMap<ServiceName, Steering>,
-    /// The configuration's revision and the table's sequence that `steered` is of; `None`: all must be read.
+    /// The configuration revision and table sequence number that `steered` was computed from.
+    /// `None` forces a full recomputation.
     read: Option<(u64, u64)>,
     notes: Vec<String>,
 }
 
-/// What is known of a proxy's requests to one backend.
+/// The state of a proxy's traffic to one backend.
 #[derive(Debug, Default)]
 struct BackendUse {
-    /// When one last wanted it.
+    /// When the proxy last had demand for the backend.
     wanted: Timestamp,
-    /// Its service was [`BUSY`] then.
+    /// Whether the service's request rate was at least [`BUSY`] at the time `wanted`.
     was_busy: bool,
     siblings: siblings::Siblings,
     in_flight: u64,
     is_out: bool,
-    /// When it was last taken out.
+    /// When the backend was last taken out of rotation.
     out_since: Timestamp,
-    /// Requests that were in flight then, and may still be.
+    /// The number of requests that were in flight when the backend was taken out of rotation, and
+    /// may not have finished.
     stragglers: u64,
     trial: Option<Trial>,
-    /// Since when it has had no weight.
+    /// When the backend's weight became zero, or `None` while it has a weight.
     unweighted_since: Option<Timestamp>,
-    /// It got requests all the same.
+    /// Whether the proxy kept sending requests to the backend despite a zero weight.
     is_disobeyed: bool,
-    /// Fractions of requests that are yet to be reported as moved, and as shadowed.
+    /// The fractional remainders of the estimated moved and shadowed requests, carried over to the
+    /// next report.
     carried: [f64; 2],
 }
 
@@ -89,7 +99,7 @@ struct Trial {
 }
 
 impl Proxy {
-    /// Registers it as an agent, unless a live one has its name.
+    /// Registers the proxy as an agent. Fails if a connected agent already has its name.
     pub(super) fn join(
         plane: &Arc<Plane>,
         who: Identity,
@@ -99,7 +109,8 @@ impl Proxy {
         if let Some(other) = plane.peers.duplicate(&plane.name, &who, now) {
             return Err(other);
         }
-        // It acknowledges nothing, and is told of every change at once.
+        // A proxy never acknowledges decisions, and is sent every change immediately, so treat it
+        // as always in sync.
         let told = Told {
             acknowledged: u64::MAX,
             ..Told::default()
@@ -122,7 +133,7 @@ impl Proxy {
         })
     }
 
-    /// Why it must go, if it must.
+    /// Returns the reason why the proxy must be disconnected, if there is one.
     pub(super) fn dismissal(&self, fleet: &Fleet) -> Option<String> {
         let pop = &self.session.who.pop;
         if !fleet.config.pops.contains_key(pop) {
@@ -131,14 +142,14 @@ impl Proxy {
         Some(self.session.dismissed.borrow().clone()).filter(|why| !why.is_empty())
     }
 
-    /// Sets the backends for which it takes a weight.
+    /// Sets the backends for which the proxy accepts a weight.
     pub(super) fn set_steerable(&mut self, backends: BTreeSet<BackendName>) {
         if self.steerable != backends {
             (self.steerable, self.read) = (backends, None);
         }
     }
 
-    /// Sets what `rampctl agents` says of it.
+    /// Sets the notes that `rampctl agents` shows for the proxy.
     pub(super) fn set_notes(&mut self, notes: Vec<String>) {
         if self.notes != notes {
             hosts::set_notes(&self.plane, &self.session.who.agent, &notes);
@@ -146,7 +157,7 @@ impl Proxy {
         }
     }
 
-    /// Backends that it goes on using without a weight.
+    /// Returns the backends to which the proxy kept sending requests despite a zero weight.
     pub(super) fn disobeyed(&self) -> impl Iterator<Item = &BackendName> {
         self.backends
             .iter()
@@ -154,7 +165,7 @@ impl Proxy {
             .map(|(name, _)| name)
     }
 
-    /// Backends whose service had many requests, and suddenly has none.
+    /// Returns the backends whose service was busy at this proxy and suddenly has no requests.
     pub(super) fn stopped(&self) -> impl Iterator<Item = &BackendName> {
         let now = self.plane.clock.now();
         let stopped = self.backends.iter().filter(move |(name, used)| {
@@ -165,7 +176,8 @@ impl Proxy {
         stopped.map(|(name, _)| name)
     }
 
-    /// Its requests a second for one service, or for all.
+    /// Returns the proxy's request rate per second for `service`, or for all services if that is
+    /// `None`.
     pub(super) fn demand(&self, service: Option<&str>) -> f64 {
         match service {
             Some(service) => self.demand.get(service).copied().unwrap_or_default(),
@@ -177,14 +189,15 @@ impl Proxy {
         self.backends.get(name).map_or(0, |used| used.in_flight)
     }
 
-    /// Whether a request that began then was sent before its backend was last taken out.
+    /// Returns whether a request that started at `began` was sent before its backend was last taken
+    /// out of rotation.
     pub(super) fn is_straggler(&self, name: &BackendName, began: Timestamp) -> bool {
         self.backends
             .get(name)
             .is_some_and(|used| began < used.out_since)
     }
 
-    /// Whether it is offered a trial that it has not sent yet.
+    /// Returns whether the proxy has been offered a trial request that it has not sent yet.
     pub(super) fn awaits_trial(&self) -> bool {
         let mut trials = self
             .backends
@@ -193,7 +206,7 @@ impl Proxy {
         trials.any(|trial| trial.sent.is_none() && !trial.is_over)
     }
 
-    /// Reads the decisions that have changed, and those that time may change.
+    /// Recomputes the weights of services whose decisions have changed, or may change over time.
     pub(super) fn refresh(&mut self, fleet: &Fleet) {
         while self.grants.try_recv().is_ok() {}
         let since = self
@@ -247,7 +260,7 @@ impl Proxy {
             used.set_out(weight.is_some_and(|weight| weight.is_out), now);
             let is_unweighted = weight.is_some_and(|weight| weight.share <= 0.0);
             used.unweighted_since = is_unweighted.then(|| used.unweighted_since.unwrap_or(now));
-            // Of several leases, one after the other.
+            // If the proxy holds several leases for the backend, use them one at a time.
             let lease = steering
                 .iter()
                 .flat_map(|steering| &steering.leases)
@@ -270,7 +283,8 @@ impl Proxy {
                         .record_waiting_trial();
                 }
                 if trial.sent.is_none() && now.since(trial.granted) >= OFFERED_FOR {
-                    // A busy Envoy has routed requests there, and reports none that found no healthy host.
+                    // A busy Envoy must have routed requests to the backend by now. It does not
+                    // report requests that found no healthy host, so the trial counts as failed.
                     let has_vanished = self.session.kind == Kind::Envoy
                         && weight.is_some()
                         && self.steerable.contains(name)
@@ -303,10 +317,10 @@ impl Proxy {
 
 impl Drop for Proxy {
     fn drop(&mut self) {
-        // Such a proxy says no goodbye.
+        // Envoy and HAProxy never send a goodbye message.
         crate::agents::stream::forget(&self.plane, &self.session, false);
         let who = &self.session.who;
-        tracing::info!(agent = %who.agent, pop = %who.pop, "an agent left");
+        tracing::info!(agent = %who.agent, pop = %who.pop, "an agent disconnected");
     }
 }
 
@@ -318,7 +332,9 @@ impl BackendUse {
         self.is_out = is_out;
     }
 
-    /// Takes in a report. Failures of stragglers are removed from it: they must not open a backend that has recovered.
+    /// Updates the backend's state from a report. Removes the failures of requests sent before the
+    /// backend was taken out of rotation, because they must not reopen the breaker of a recovered
+    /// backend.
     fn record(
         &mut self,
         plane: &Plane,
@@ -342,7 +358,7 @@ impl BackendUse {
         let outcome = match outcomes.ended() {
             _ if trial.sent.is_none() => return,
             0 if outcomes.in_flight > self.stragglers => return,
-            // Its client has left.
+            // The trial request has no outcome, so its client must have disconnected.
             0 => TrialOutcome::Returned,
             ended if 2 * outcomes.served > ended => TrialOutcome::Succeeded,
             _ => TrialOutcome::Failed,
@@ -352,7 +368,9 @@ impl BackendUse {
 }
 
 impl Trial {
-    /// Envoy counts no request that waits for its connection.
+    /// Returns whether the trial request appears to be waiting for the backend. This is partly
+    /// inferred from demand, because Envoy does not count requests that are waiting for a
+    /// connection.
     fn waits(&self, demand: f64, now: Timestamp) -> bool {
         let waited = now.since(self.sent.unwrap_or(self.granted));
         let is_sent = self.sent.is_some() || demand * waited.as_secs_f64() >= TRIAL_WAITS_REQUESTS;
@@ -362,7 +380,7 @@ impl Trial {
     fn end(&mut self, plane: &Plane, backend: &BackendName, outcome: TrialOutcome) {
         if !self.is_over {
             let (backend, lease) = (backend.clone(), self.lease.clone());
-            // Without room in the mailbox, the lease expires.
+            // If the mailbox is full, the result is dropped and the lease expires.
             plane.mailbox.trial(TrialAnswer {
                 backend,
                 lease,

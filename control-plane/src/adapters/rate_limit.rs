@@ -1,8 +1,9 @@
-//! A token bucket for the messages of one sender.
+//! A token bucket that limits the message rate of one sender.
 
 use tokio::time::Instant;
 
-/// Seconds of messages that may come at once, as after a stall of this process.
+/// The burst size, in seconds' worth of messages. Bursts occur after this process has stalled, for
+/// example.
 const BURST: f64 = 5.0;
 
 #[derive(Debug)]
@@ -22,7 +23,7 @@ impl RateLimit {
         }
     }
 
-    /// Whether one more message is allowed.
+    /// Takes a token if one is available, and returns whether the message is allowed.
     pub(super) fn allows(&mut self) -> bool {
         let now = Instant::now();
         let earned = (now - std::mem::replace(&mut self.at, now)).as_secs_f64() * self.per_second;

@@ -1,4 +1,4 @@
-//! One service's weights for one proxy, from the decisions in force.
+//! Computes one service's weights for one proxy from the active decisions.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,47 +12,49 @@ use fleet_config::Kind;
 
 use crate::{config::Fleet, plane::Plane};
 
-/// Without a store nobody decides. After this time the last decisions are stale, as at agents.
+/// How long the store may be unreachable before the last decisions are dropped as stale, as they
+/// are at agents. No new decisions are made without the store.
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
-/// A trial is offered for this long; then its lease goes back.
+/// How long a trial request is offered to a proxy before its lease is returned.
 pub(super) const OFFERED_FOR: Duration = Duration::from_secs(4);
 
-/// POPs whose weights `explain` names.
+/// The maximum number of POP groups whose weights `rampctl explain` lists.
 const POPS_EXPLAINED: usize = 3;
 
-/// The decisions about one service, as they concern one proxy.
+/// The decisions about one service, as they apply to one proxy.
 #[derive(Debug, Clone)]
 pub(super) struct Steering {
-    /// In its POP's order.
+    /// The service's backends, in the region order of the proxy's POP.
     pub(super) backends: Vec<BackendName>,
-    /// `None`: its own configuration stands.
+    /// The weights to apply, or `None` to leave the proxy's own configuration in effect.
     pub(super) weights: Option<Weights>,
-    /// The weights that SHADOW holds back.
+    /// The weights that would apply if the service were not in SHADOW mode.
     pub(super) shadowed: Option<Weights>,
-    /// The leases that it holds.
+    /// The trial leases that the proxy holds.
     pub(super) leases: Vec<Lease>,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Lease {
-    /// The backend's place.
+    /// The backend's index in `Steering::backends`.
     pub(super) at: usize,
     pub(super) id: String,
     pub(super) granted: Timestamp,
 }
 
-/// The proxy that asks.
+/// The proxy for which weights are computed.
 pub(super) struct Asker<'a> {
     pub(super) kind: Kind,
     pub(super) agent: Option<&'a AgentId>,
     pub(super) pop: &'a PopId,
-    /// Whether it takes a weight for a backend.
+    /// Returns whether the proxy accepts a weight for the given backend.
     pub(super) has: &'a dyn Fn(&BackendName) -> bool,
 }
 
 impl Steering {
-    /// `None` while nothing is decided that concerns the proxy.
+    /// Computes the weights and leases of `service` for a proxy. Returns `None` if no decision
+    /// affects the proxy.
     pub(super) fn of(
         plane: &Plane,
         fleet: &Fleet,
@@ -98,7 +100,7 @@ impl Steering {
         let (mut weights, shadowed) = match regions.iter().any(|region| region.limits.shadow) {
             false => (Weights::of(&planned, &regions, now), None),
             true => {
-                // Only what operators have done by hand.
+                // In SHADOW mode, only operators' overrides and drains are applied.
                 let by_hand = Weights::of(
                     &Strategy::InOrder(steering.undrained(&names, now).into()),
                     &regions,
@@ -135,7 +137,8 @@ impl Steering {
         Some(self.weights.as_ref()?.regions()[at])
     }
 
-    /// Gives the backends of leases that are still `wanted` a few of so many requests a second.
+    /// Gives a small share of traffic to each backend whose trial lease is still `wanted`. `demand`
+    /// is the proxy's request rate per second.
     pub(super) fn offer_trials(
         &mut self,
         wanted: impl Fn(&Lease) -> bool,
@@ -155,7 +158,8 @@ impl Steering {
     }
 }
 
-/// For `explain`: the kinds of agents, if not all are gateways, and the weights of those that take weights.
+/// Returns the sentences for `rampctl explain` that count the agents by kind and give the weights
+/// of Envoys and HAProxys. Returns an empty string if all agents are gateways.
 pub(crate) fn sentences(plane: &Plane, fleet: &Fleet, name: &BackendName) -> String {
     let (mut counts, mut pops) = (
         BTreeMap::<Kind, usize>::new(),
@@ -208,7 +212,7 @@ pub(crate) fn sentences(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Str
 
 fn in_words(steering: &Steering) -> Option<String> {
     let (verb, weights) = match &steering.shadowed {
-        Some(weights) => ("would, without SHADOW, get the weights", weights),
+        Some(weights) => ("are in SHADOW mode, and would otherwise get the weights", weights),
         None => ("get the weights", steering.weights.as_ref()?),
     };
     let each = steering
@@ -217,7 +221,7 @@ fn in_words(steering: &Steering) -> Option<String> {
         .zip(weights.regions())
         .map(|(name, weight)| {
             let refused = (weight.refused > 0.0)
-                .then(|| format!(" (Envoys refuse {:.0} % of that)", weight.refused * 100.0));
+                .then(|| format!(" (Envoys reject {:.0} % of these requests)", weight.refused * 100.0));
             format!(
                 "{} {:.0} %{}",
                 name.region(),

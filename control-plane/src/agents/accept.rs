@@ -1,5 +1,5 @@
-//! Accepts connections to the gRPC port: TLS and plain text, told apart by their first bytes.
-//! Clients without HTTP/2 get an HTTP/1 error and are closed before any state is kept for them.
+//! Accepts connections on the gRPC port, and distinguishes TLS from plain text by the first bytes.
+//! HTTP/1 clients get an error response and are disconnected before any state is kept for them.
 
 use std::{
     io,
@@ -26,34 +26,36 @@ use crate::{
     plane::{Plane, until_set},
 };
 
-/// Connections at a time: ten thousand agents and their readers.
+/// The maximum number of concurrent connections, enough for 10,000 agents plus API clients.
 const CONNECTIONS: u64 = 12_000;
 
-/// Of them, those of callers without a certificate, from other machines: people and strangers.
+/// The maximum number of connections from untrusted addresses without a certificate. These are
+/// people with tokens and unknown clients, who must not crowd out the agents.
 const STRANGERS: usize = 1000;
 
-/// Open files that connections leave alone: for the store, the fleet file, the HTTP port
-/// and the runtime.
+/// The number of file descriptors reserved for the store, the fleet file, the HTTP port and the
+/// runtime.
 const RESERVE: u64 = 100 + 2 * READERS as u64;
 
-/// How long the first bytes may take.
+/// The timeout for a new connection's first bytes.
 const PREFACE_WITHIN: Duration = Duration::from_secs(5);
 
-/// The first and the longest pause between two looks at first bytes that are not complete. Few
-/// clients send them in parts.
+/// The initial and maximum delay between checks of an incomplete HTTP/2 preface. Few clients send
+/// the preface in several parts.
 const FIRST_PREFACE_PAUSE: Duration = Duration::from_millis(5);
 const MAX_PREFACE_PAUSE: Duration = Duration::from_secs(1);
 
-/// How long a TLS handshake may take.
+/// The timeout for a TLS handshake.
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 
-/// What every HTTP/2 connection starts with (RFC 9113 §3.4).
+/// The preface that starts every HTTP/2 connection (RFC 9113 §3.4).
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// A pause after an accept error, which would repeat at once: no descriptors left.
+/// The delay after an accept error. An error such as running out of file descriptors would
+/// otherwise repeat in a busy loop.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// An accepted connection, which holds a place until it is dropped.
+/// An accepted connection. It counts against the connection limit until it is dropped.
 pub struct Connection {
     stream: Stream,
     peer: Peer,
@@ -61,7 +63,7 @@ pub struct Connection {
     _strangers: Option<OwnedSemaphorePermit>,
 }
 
-/// Accepts until the process ends.
+/// Accepts connections on `listener` until the process shuts down.
 pub fn accept(
     plane: Arc<Plane>,
     listener: TcpListener,
@@ -85,7 +87,7 @@ pub fn accept(
                     tokio::spawn(admit(plane, stream, permit, strangers, sender.clone()));
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "a connection was not accepted");
+                    tracing::warn!(%error, "failed to accept a connection");
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
             }
@@ -94,14 +96,15 @@ pub fn accept(
     ReceiverStream::new(receiver)
 }
 
-/// How many connections there are open files for.
+/// Returns the connection limit that the process's open file limit allows, and warns if that is
+/// low.
 fn room() -> usize {
     let files = program::raise_open_files().unwrap_or(u64::MAX);
     let room = files.saturating_sub(RESERVE).clamp(1, CONNECTIONS);
     if room < CONNECTIONS {
         tracing::warn!(
-            "there is room for {room} agents and readers, as this process may open {files} files: \
-             for a larger fleet raise that limit (ulimit -Hn, LimitNOFILE)"
+            "only {room} agents and API clients can connect, because this process may open only \
+             {files} files: for a larger fleet, raise the limit (ulimit -Hn, LimitNOFILE)"
         );
     }
     room as usize
@@ -116,8 +119,8 @@ async fn admit(
 ) {
     let speaks = timeout(PREFACE_WITHIN, preface(&stream)).await;
     let address = stream.peer_addr().ok();
-    // A decision must not wait until the one before it is acknowledged. Where that fails, the
-    // connection is broken, and the server finds out.
+    // Disable Nagle's algorithm, so that a decision never waits for the previous one to be
+    // acknowledged. If this fails, the connection is broken, which the server will detect.
     let _ = stream.set_nodelay(true);
     let (stream, proof) = match speaks {
         Ok(Ok(Speaks::Http2)) => (Stream::Plain(stream), Proof::Plain),
@@ -125,20 +128,20 @@ async fn admit(
             Ok((stream, proof)) => (Stream::Tls(Box::new(stream)), proof),
             Err(error) => {
                 plane.metrics.turned_away.add(1);
-                tracing::debug!(peer = ?address, %error, "no TLS: turned away");
+                tracing::debug!(peer = ?address, %error, "closed a connection because its TLS handshake failed");
                 return;
             }
         },
         Ok(Ok(Speaks::Http1)) => {
             plane.metrics.turned_away.add(1);
-            // Best effort, as it is closed anyway.
+            // Ignore errors, because the connection is being closed anyway.
             let _ = timeout(PREFACE_WITHIN, stream.write_all(NO_HTTP1)).await;
             let _ = timeout(PREFACE_WITHIN, stream.shutdown()).await;
             return;
         }
         Ok(Ok(Speaks::Other) | Err(_)) | Err(_) => {
             plane.metrics.turned_away.add(1);
-            tracing::debug!(peer = ?address, "not HTTP/2: turned away");
+            tracing::debug!(peer = ?address, "closed a connection that does not use HTTP/2");
             return;
         }
     };
@@ -156,11 +159,11 @@ async fn admit(
         _permit: permit,
         _strangers: place,
     };
-    // The server is gone: so is the connection.
+    // If the server has stopped, the send fails and drops the connection.
     let _ = sender.send(Ok(connection)).await;
 }
 
-/// Accepts TLS, and learns who is there.
+/// Performs the TLS handshake, and verifies the client's certificate if it presents one.
 async fn shake_hands(
     plane: &Plane,
     stream: TcpStream,
@@ -210,7 +213,7 @@ async fn preface(stream: &TcpStream) -> io::Result<Speaks> {
             return Ok(if upper { Speaks::Http1 } else { Speaks::Other });
         }
         if n == before {
-            // An incomplete preface keeps the socket readable, so wait before the next look.
+            // An incomplete preface keeps the socket readable, so sleep to avoid a busy loop.
             tokio::time::sleep(pause).await;
             pause = (2 * pause).min(MAX_PREFACE_PAUSE);
         }

@@ -1,4 +1,5 @@
-//! Restores decisions held by agents into a store that lost them, for its own fleet only.
+//! Restores decisions from agents into a store that has lost them. Only decisions of the store's
+//! own fleet are restored, so that a misdirected agent cannot bring in another fleet's state.
 
 pub mod gathering;
 mod known_bytes;
@@ -26,30 +27,32 @@ use crate::{
     store::{About, Current, Identify, Identity, Record, SyncRequest, plausible},
 };
 
-/// Most backends whose decisions are kept while the store is away.
+/// The maximum number of backends whose decisions are buffered while the store is unreachable.
 const HELD_KEPT: usize = 10_000;
 
-/// How far an epoch, which is a time, may be ahead of the store's clock: older agents may hold
-/// one from a host with a wrong clock.
+/// How far an epoch, which is a timestamp, may be ahead of the store's clock. Older agents may hold
+/// an epoch from a host with a wrong clock.
 const AHEAD: Duration = Duration::from_secs(24 * 3600);
 
-/// The newest decision that agents hold for each backend and service, not written to the store
-/// yet.
+/// The newest decision that agents brought for each backend and service, until it is written to the
+/// store.
 #[derive(Debug, Default)]
 pub struct Held {
     /// Decisions received before the fleet's identity was known.
     pub gathering: Gathering,
-    /// Decisions that agents need not bring again.
+    /// The encoded decisions that are already known, and can be skipped when another agent brings
+    /// them.
     pub known: KnownBytes,
     backends: Mutex<BTreeMap<BackendName, Decision>>,
     services: Mutex<BTreeMap<ServiceName, Steering>>,
-    /// The newest version that was kept, by the name of the backend or service: most agents
-    /// of a fleet hold the same.
+    /// The newest version seen for each backend or service name. Most agents of a fleet bring the
+    /// same version, which then needs processing only once.
     seen: Mutex<BTreeMap<String, Version>>,
 }
 
 impl Held {
-    /// Whether this version, or a newer one of its epoch, was kept before.
+    /// Returns whether `version`, or a newer one in the same epoch, has already been seen for
+    /// `name`.
     pub fn has_seen(&self, name: &str, version: Version) -> bool {
         let seen = lock(&self.seen);
         seen.get(name).is_some_and(|seen| seen.includes(version))
@@ -57,14 +60,16 @@ impl Held {
 
     fn see(&self, name: &str, version: Version) {
         let mut seen = lock(&self.seen);
-        // Agents may name anything. What is forgotten is only looked at again.
+        // Bound the map, because agents can send any name. A forgotten entry is merely processed
+        // again.
         if seen.len() >= 2 * HELD_KEPT && !seen.contains_key(name) {
             seen.clear();
         }
         seen.insert(name.to_owned(), version);
     }
 
-    /// Keeps only these. The others may come again.
+    /// Removes the entries for which `keep` is false, and forgets their versions so that agents can
+    /// bring them again.
     fn drop_others<Name: Ord + fmt::Display, D>(
         &self,
         held: &mut BTreeMap<Name, D>,
@@ -80,7 +85,8 @@ impl Held {
         });
     }
 
-    /// Keeps a decision until it is written to the store.
+    /// Buffers a backend's decision until it is written to the store, unless a newer one is
+    /// buffered.
     pub fn keep(&self, decision: Decision) {
         let mut held = lock(&self.backends);
         let newer = match held.get(&decision.backend) {
@@ -93,7 +99,7 @@ impl Held {
         }
     }
 
-    /// As [`keep`](Self::keep), for a service.
+    /// Buffers a service's decision, as [`keep`](Self::keep) does for a backend.
     pub fn keep_service(&self, name: ServiceName, steering: Steering) {
         let mut held = lock(&self.services);
         let newer = match held.get(&name) {
@@ -106,7 +112,8 @@ impl Held {
         }
     }
 
-    /// Decisions to write to the store. Those of backends that are not configured are dropped.
+    /// Returns the buffered backend decisions to write to the store. Decisions for backends that
+    /// are not in the configuration are dropped.
     pub fn records(&self, fleet: &Fleet, now: Timestamp) -> Vec<(BackendName, Record)> {
         let mut held = lock(&self.backends);
         self.drop_others(&mut held, |name| fleet.config.policy(name).is_some());
@@ -117,7 +124,8 @@ impl Held {
         held.values().filter_map(record).collect()
     }
 
-    /// As [`records`](Self::records), for services.
+    /// Returns the buffered service decisions to write to the store, as [`records`](Self::records)
+    /// does for backends.
     pub fn services(&self, fleet: &Fleet, now: Timestamp) -> Vec<(ServiceName, Steering)> {
         let mut held = lock(&self.services);
         self.drop_others(&mut held, |name| fleet.config.services.contains_key(name));
@@ -129,8 +137,8 @@ impl Held {
         held.iter().filter_map(record).collect()
     }
 
-    /// Marks records as stored. Returns those that no concurrent call has returned, so that
-    /// each is logged once.
+    /// Removes stored records from the buffer. Returns the ones that no concurrent call has already
+    /// returned, so that each is logged only once.
     pub fn told<'a>(
         &self,
         records: &'a [(BackendName, Record)],
@@ -155,13 +163,14 @@ impl Held {
     }
 }
 
-/// Accepts an agent's decisions. They are written to the store if they belong to this fleet;
-/// while the store is away, they wait for the next successful sync.
+/// Accepts the decisions that an agent brought, and writes them to the store if they belong to this
+/// fleet. While the store is unreachable, they are buffered until the next successful sync.
 pub async fn take(plane: &Plane, agent: &AgentId, brought: Brought) {
     let identity = plane.identity.borrow().clone();
     let Some(identity) = identity else {
         plane.held.gathering.add(agent, brought);
-        // It may have been decided just now, without this agent.
+        // The fleet's identity may have been settled just now, before this agent's decisions were
+        // added.
         let decided = plane.identity.borrow().clone();
         if let Some(identity) = decided {
             adopt(plane, &identity).await;
@@ -178,12 +187,13 @@ pub async fn take(plane: &Plane, agent: &AgentId, brought: Brought) {
     } else {
         tracing::warn!(
             %agent, fleet = %brought.fleet, own = %identity.fleet,
-            "an agent holds decisions of another fleet: they are not taken over"
+            "ignoring an agent's decisions, because they belong to another fleet"
         );
     }
 }
 
-/// Reads the store's identity. `decide`: agents have reported, so a missing one may be decided.
+/// Reads the fleet's identity from the store. If `decide` is set, the agents have had time to
+/// connect, so a store without an identity may be given one.
 pub async fn identify(plane: &Plane, decide: bool) -> Option<Arc<Identity>> {
     let known = plane.identity.borrow().clone();
     let ask = Identify {
@@ -191,20 +201,22 @@ pub async fn identify(plane: &Plane, decide: bool) -> Option<Arc<Identity>> {
         votes: plane.held.gathering.votes(),
         fresh: decide.then(|| uuid::Uuid::new_v4().simple().to_string()),
     };
-    // While the store is away, the known identity is used.
+    // While the store is unreachable, the calling code keeps the identity that it has.
     let answer = plane.look("identify", plane.store.identify(ask)).await;
     answer.ok().flatten().map(Arc::new)
 }
 
-/// Restores the gathered decisions once the identity is known.
+/// Restores the decisions that were gathered from agents before the fleet's identity was known.
 pub async fn adopt(plane: &Plane, identity: &Identity) {
-    // Decisions of agents without a fleet's name are accepted only if most agents have none.
+    // Decisions that carry no fleet identity are accepted only if most agents have none, in which
+    // case a new identity was created.
     let fleet = if identity.made { "" } else { &identity.fleet };
     let (brought, others) = plane.held.gathering.take(fleet);
     if others > 0 {
         tracing::warn!(
             agents = others, own = %identity.fleet,
-            "agents that do not name this fleet came back: what they hold is not taken over"
+            "some reconnected agents do not identify themselves as part of this fleet: their \
+             decisions are not restored"
         );
     }
     if !(brought.backends.is_empty() && brought.services.is_empty()) {
@@ -227,9 +239,9 @@ async fn keep(plane: &Plane, brought: Brought) {
     }
 }
 
-/// An agent of a version without fleet names ignores decisions older than its own. If its
-/// versions are ahead of this store, they come from another fleet: the store's decisions get
-/// higher versions, and the agent's are not restored.
+/// Raises the store's versions above those held by an older agent that sends no fleet identity.
+/// Such an agent ignores decisions with lower versions than its own. If its versions are ahead of
+/// the store's, they come from another fleet, so its decisions are not restored.
 async fn outdo(plane: &Plane, brought: &Brought) {
     let latest = (plane.clock.now() + AHEAD).as_millis();
     let is_ahead = |ours: Option<Version>, held: Version| {
@@ -248,7 +260,8 @@ async fn outdo(plane: &Plane, brought: &Brought) {
     if backends.is_empty() && services.is_empty() {
         return;
     }
-    // Another replica may have committed it, which this one has not read yet.
+    // Read the store first, because another replica may have committed these versions without this
+    // replica having seen them.
     let request = SyncRequest {
         read: backends.keys().cloned().collect(),
         services: services.keys().map(|name| (name.clone(), None)).collect(),
@@ -266,11 +279,11 @@ async fn outdo(plane: &Plane, brought: &Brought) {
         outdo,
         ..SyncRequest::default()
     };
-    // The store's hint makes the coordinator look at all.
+    // The store's change notification makes the coordinator re-evaluate every backend.
     let _ = plane.sync(request).await;
 }
 
-/// Decisions of agents that are newer than the store's.
+/// Returns the versions held by an agent that are newer than the stored ones.
 fn ahead<'a, N: Ord + Clone + Into<About>, R, V>(
     stored: &'a [Current<N, R, V>],
     held: &'a BTreeMap<N, Version>,
@@ -285,8 +298,8 @@ fn lock<T>(held: &Mutex<T>) -> MutexGuard<'_, T> {
     held.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The part of a service's record that may be restored: current drains of configured regions.
-/// Drills end with the store, as nothing would judge their guard.
+/// Returns the part of a service's record that may be restored, which keeps only unexpired drains
+/// of configured regions. Drills are dropped, because nothing would evaluate their abort condition.
 fn safe_steering(
     mut steering: Steering,
     service: &fleet_config::Service,
@@ -322,8 +335,8 @@ fn record(decision: &Decision, policy: &BreakerPolicy, now: Timestamp) -> Record
     }
 }
 
-/// An override that may be restored until it expires. Older agents do not know its actor
-/// and reason, so that is noted.
+/// Returns the override to restore, or `None` if it has expired. Older agents do not store the
+/// actor and reason, so placeholders are filled in.
 fn lasting(over: &Override, now: Timestamp) -> Option<Override> {
     let or = |text: &str, unknown: &str| match text {
         "" => unknown.to_owned(),
@@ -331,13 +344,13 @@ fn lasting(over: &Override, now: Timestamp) -> Option<Override> {
     };
     (over.expires > now).then(|| Override {
         actor: or(&over.actor, "unknown operator"),
-        reason: or(&over.reason, "taken over from agents that do not know why"),
+        reason: or(&over.reason, "restored from agents that did not store the reason"),
         ..over.clone()
     })
 }
 
-/// A breaker that may be restored. A HALF_OPEN circuit may have outstanding trials, so it stays
-/// OPEN until the last of them has ended, and the policy's limit holds.
+/// Makes a breaker safe to restore. A HALF_OPEN circuit may have outstanding trial requests, so it
+/// is restored as OPEN until they have timed out. This keeps trials within the policy's limit.
 pub fn safe(mut breaker: Breaker, policy: &BreakerPolicy) -> Breaker {
     breaker.fleet = safe_circuit(breaker.fleet, policy);
     for circuit in breaker.pops.values_mut() {
@@ -414,6 +427,6 @@ mod tests {
         assert_eq!(lasting(&known, at(5000)), None, "it has expired meanwhile");
         let restored = lasting(&over("", ""), at(1000)).expect("it lasts");
         assert_eq!(restored.actor, "unknown operator");
-        assert!(restored.reason.contains("taken over from agents"));
+        assert!(restored.reason.contains("restored from agents"));
     }
 }

@@ -1,4 +1,5 @@
-//! The machines that agents run on, so that an operator can find them.
+//! Records the machine that each agent runs on in the journal, so that operators can locate agents,
+//! including lost ones.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,21 +17,21 @@ use crate::{
     store::AgentPresence,
 };
 
-/// How often the record of a connected agent is written again, so that it is kept.
+/// The interval at which a connected agent's host record is rewritten, so that it does not expire.
 const REFRESH_EVERY: Duration = Duration::from_hours(1);
 
-/// Most characters of a host name, and of an error.
+/// The maximum length of a host name and of an error message, in characters.
 const NAME_LIMIT: usize = 253;
 const ERROR_LIMIT: usize = 500;
 
-/// Most problems of one agent that are kept.
+/// The maximum number of problems that are stored for each agent.
 const PROBLEMS_KEPT: usize = 5;
 
 impl Record for v1::Host {
     const KIND: &'static str = "host";
     const IS_DECISION: bool = false;
     const MOST: usize = 50_000;
-    /// Lost agents are listed for a day.
+    /// Slightly more than the one day for which lost agents are listed.
     const KEPT_FOR: Duration = Duration::from_hours(25);
 
     fn key(&self) -> String {
@@ -42,7 +43,8 @@ impl Record for v1::Host {
     }
 }
 
-/// An agent has connected from `peer`. Its report follows, unless it is an older one.
+/// Records that an agent connected from `peer`, and clears its old host details. The agent's host
+/// report follows, unless it is an older version.
 pub(crate) fn connected(plane: &Plane, agent: &AgentId, peer: Option<IpAddr>) {
     change(plane, agent, |host| {
         host.peer_address = peer.map(|peer| peer.to_string()).unwrap_or_default();
@@ -50,7 +52,7 @@ pub(crate) fn connected(plane: &Plane, agent: &AgentId, peer: Option<IpAddr>) {
     });
 }
 
-/// Takes in an agent's report.
+/// Stores the host name and problems from an agent's host report.
 pub(super) fn record(plane: &Plane, agent: &AgentId, report: &v1::HostReport) {
     change(plane, agent, |host| {
         host.name = kept(&report.name, NAME_LIMIT);
@@ -60,7 +62,7 @@ pub(super) fn record(plane: &Plane, agent: &AgentId, report: &v1::HostReport) {
     });
 }
 
-/// Sets what is to be said of an Envoy or HAProxy.
+/// Sets the notes that `rampctl agents` shows for an Envoy or HAProxy.
 pub(crate) fn set_notes(plane: &Plane, agent: &AgentId, notes: &[String]) {
     let notes = notes.iter().map(|note| kept(note, ERROR_LIMIT));
     change(plane, agent, |host| host.notes = notes.collect());
@@ -70,7 +72,7 @@ fn kept(text: &str, limit: usize) -> String {
     escape(&text.chars().take(limit).collect::<String>()).into_owned()
 }
 
-/// Renews the records of this replica's agents.
+/// Rewrites the host records of connected agents, so that they do not expire.
 pub(crate) fn refresh(plane: &Plane) {
     let now = plane.clock.now();
     for session in plane.agents.connected() {
@@ -98,7 +100,8 @@ fn change(plane: &Plane, agent: &AgentId, edit: impl FnOnce(&mut v1::Host)) {
     hosts.put(host);
 }
 
-/// An agent's address, with the one it connects from in place of `0.0.0.0` or `[::]`.
+/// Returns an agent's listen address, with `0.0.0.0` or `[::]` replaced by the IP address that the
+/// agent connects from.
 pub(crate) fn reachable(address: String, host: Option<&v1::Host>) -> String {
     let with_peer = || {
         let listens = address.parse::<SocketAddr>().ok();
@@ -108,7 +111,8 @@ pub(crate) fn reachable(address: String, host: Option<&v1::Host>) -> String {
     with_peer().unwrap_or(address)
 }
 
-/// Lost agents that were replaced: each by one agent of its POP whose name was new after the loss.
+/// Returns the lost agents that have been replaced. A replacement is an agent in the same POP whose
+/// name first appeared after the loss, and it replaces only one agent.
 pub(crate) fn replaced<'a>(
     agents: impl Iterator<Item = &'a AgentPresence> + Clone,
     hosts: &Table<v1::Host>,
@@ -120,7 +124,8 @@ pub(crate) fn replaced<'a>(
     };
     let mut arrivals = BTreeMap::<&PopId, Vec<Timestamp>>::new();
     for agent in agents {
-        // Its record may be younger than its last word, and it must not replace itself.
+        // An agent's host record may be newer than its last message. Cap the time, so that a lost
+        // agent cannot replace itself.
         let came = hosts
             .get(agent.agent.as_str())
             .map(|host| time(host.create_time).min(agent.heard));
@@ -130,7 +135,8 @@ pub(crate) fn replaced<'a>(
     arrivals
         .values_mut()
         .for_each(|times| times.sort_unstable());
-    // The latest loss takes the latest arrival. An agent that came and was lost too has still replaced one.
+    // Match the most recent loss with the most recent arrival. A new agent counts as a replacement
+    // even if it was lost later too.
     lost.retain(|agent| {
         let times = arrivals.get_mut(&agent.pop);
         times.is_some_and(|times| times.pop_if(|came| *came > agent.heard).is_some())
@@ -146,7 +152,7 @@ mod tests {
     fn each_new_agent_replaces_one_of_its_pop_that_was_lost_before() {
         let at = Timestamp::from_millis;
         let mut hosts = Table::<v1::Host>::default();
-        // Name, POP, when it first came, and when it was lost.
+        // Each row has the agent's name, its POP, when it first connected, and when it was lost.
         let agents = [
             ("old", "fra1", 1, None),
             ("lost-1", "fra1", 1, Some(10)),

@@ -1,6 +1,9 @@
-//! One agent's stream: hello, then two halves. The reading half is a task that takes in what the
-//! agent saw. The writing half is the response's body: it makes a message when the connection has
-//! taken the last, so a slow agent costs no memory: what it has not read yet is merged in the table.
+//! Runs one agent's bidirectional stream. After the `Hello` handshake, the stream has two halves.
+//!
+//! The reading half is a task that processes the agent's reports. The writing half is the response
+//! body, which creates a message only when the connection has accepted the previous one. A slow
+//! agent therefore uses no extra memory, because its unsent updates are merged in the decision
+//! table.
 
 pub mod asking;
 mod hello;
@@ -31,7 +34,7 @@ use crate::{
 pub use hello_limit::HelloLimit;
 pub(super) use writing::Writer;
 
-/// Answers one `Connect` of an agent that is believed.
+/// Handles a `Connect` call without checking the agent's credentials.
 pub async fn connect(
     plane: Arc<Plane>,
     inbound: Streaming<Inbound>,
@@ -48,7 +51,8 @@ pub async fn connect(
     Ok(Response::new(ReceiverStream::new(receiver)))
 }
 
-/// Answers one `Connect`, by what the request's `extensions` say of its caller.
+/// Handles a `Connect` call, taking the client's address and identity from the request's
+/// `extensions`.
 pub(crate) async fn connect_from(
     plane: Arc<Plane>,
     extensions: &Extensions,
@@ -60,7 +64,7 @@ pub(crate) async fn connect_from(
     let known = extensions.get::<Who>().and_then(Who::known);
     let accepted = hello::accept(&plane, hello, first, known).await;
     if let (Err(status), Some(peer)) = (&accepted, extensions.get::<Peer>()) {
-        // One that shall come back later is not refused.
+        // An agent that is told to retry later is not listed as rejected.
         if status.get_details_retry_info().is_none() {
             let refusals = &plane.access.refusals;
             refusals.note(peer, wire::CONNECT, &hello::shown(&name), status.message());
@@ -70,7 +74,8 @@ pub(crate) async fn connect_from(
     let session = accepted.session.clone();
     let peer = extensions.get::<Peer>().and_then(Peer::ip);
     hosts::connected(&plane, &session.who.agent, peer);
-    // A heartbeat that finds no room is answered by the next one.
+    // A capacity of one is enough: if a heartbeat does not fit, the response to another one serves
+    // instead.
     let (heartbeats, to_answer) = mpsc::channel(1);
     let (mut refusal, refused) = oneshot::channel();
     let (backup, handed_in) = oneshot::channel();
@@ -84,7 +89,7 @@ pub(crate) async fn connect_from(
         };
         leave(&plane, &session, &end);
         if let reading::End::Refused(status) = end {
-            // A peer that is gone needs no explanation.
+            // The send fails only if the agent has already disconnected.
             let _ = refusal.send(status);
         }
     });
@@ -96,16 +101,16 @@ fn leave(plane: &Plane, session: &Session, end: &reading::End) {
         session.lose();
     }
     forget(plane, session, matches!(end, reading::End::Goodbye));
-    tracing::info!(agent = %session.who.agent, pop = %session.who.pop, %end, "an agent left");
+    tracing::info!(agent = %session.who.agent, pop = %session.who.pop, %end, "an agent disconnected");
 }
 
-/// Removes an agent whose stream has ended, with its figures.
+/// Removes an agent whose stream has ended, and discards its statistics.
 pub(crate) fn forget(plane: &Plane, session: &Session, goodbye: bool) {
     plane.agents.leave(session, goodbye);
     if goodbye {
         plane.rollouts.note_goodbye(session);
     }
-    // Unless it has a newer stream already.
+    // Keep the statistics if the agent has already opened a newer stream.
     if plane.agents.get(&session.who.agent).is_none() {
         plane.figures.forget(&session.who.agent);
     }

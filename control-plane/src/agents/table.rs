@@ -1,8 +1,8 @@
-//! The decisions in force, in one table that all streams read.
+//! Holds the active decisions in one table that all agent streams read.
 //!
-//! Level-triggered: a stream remembers the sequence it has sent and asks for what
-//! changed since, so that a slow one gets one coalesced message and there is no
-//! queue. A message that several streams ask for at once is encoded once and shared.
+//! The table is level-triggered. Each stream remembers the last sequence number that it sent and
+//! requests the changes since then, so a slow stream gets one combined message and needs no queue.
+//! A message that several streams request at the same time is encoded once and shared.
 
 mod message;
 mod urgency;
@@ -23,31 +23,33 @@ use tokio::{sync::watch, time::Instant};
 
 use self::urgency::{Urgency, is_next, tells_the_same, tells_the_same_of, urgency_of};
 
-/// For how long an encoded message is shared. Its times are relative to its
-/// sending: this is how far they may be off.
+/// How long an encoded message is reused for other streams. Its times are relative to when it was
+/// encoded, so they may be off by this much.
 const SHARED_FOR: Duration = Duration::from_millis(20);
 
-/// Messages that are shared at a time: of each kind, and for streams that missed the last one.
+/// The number of encoded messages that are cached. This covers both kinds of changes, and streams
+/// that missed the last message.
 const SHARED: usize = 8;
 
-/// Streams that count as many: see [`urgency_of`].
+/// The number of streams above which minor changes do not wake them all at once. See
+/// [`urgency_of`].
 const MANY: usize = 500;
 
-/// Sequences whose time of birth is remembered, for the convergence lag: more
-/// than change within the few milliseconds that an acknowledgement takes.
+/// The number of recent sequence numbers whose creation time is kept, to measure convergence lag.
+/// This is more than are created in the few milliseconds that an acknowledgement takes.
 const BIRTHS_KEPT: usize = 256;
 
-/// How far a stream was told.
+/// The position in the decision table up to which a stream has been sent changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Position {
-    /// Sequence of the newest change of those that agents must know soon.
+    /// The sequence number of the newest urgent change that was sent.
     urgent: u64,
-    /// The same of all changes.
+    /// The sequence number up to which all changes were sent, including non-urgent ones.
     all: u64,
 }
 
 impl Position {
-    /// All changes up to this sequence.
+    /// Returns the position of a stream that has been sent all changes up to `sequence`.
     pub const fn all_of(sequence: u64) -> Self {
         Self {
             urgent: sequence,
@@ -55,7 +57,7 @@ impl Position {
         }
     }
 
-    /// The newest sequence that the stream was told of.
+    /// Returns the newest sequence number that the stream has been sent.
     pub fn sequence(self) -> u64 {
         self.all.max(self.urgent)
     }
@@ -68,17 +70,17 @@ impl Position {
     }
 }
 
-/// Which changes a message has.
+/// The kind of changes that a message contains.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Changes {
-    /// Those that agents must know soon. All streams wait for the same ones, so one message serves
-    /// them all.
+    /// Only the changes that agents need soon. All streams wait for the same ones, so one message
+    /// serves them all.
     Urgent,
-    /// Mere figures, too.
+    /// All changes, including those that only update statistics.
     All,
 }
 
-/// The decisions in force.
+/// The active decisions about all backends and services.
 #[derive(Debug)]
 pub struct Table {
     inner: Mutex<Inner>,
@@ -88,23 +90,24 @@ pub struct Table {
 #[derive(Debug, Default)]
 struct Inner {
     sequence: u64,
-    /// The newest sequence that agents must know of soon.
+    /// The sequence number of the newest change that agents need soon.
     wanted: u64,
-    /// The newest one with mere figures.
+    /// The sequence number of the newest change that only updated statistics.
     figures: u64,
     entries: BTreeMap<BackendName, Entry>,
-    /// Backends that left, with the sequence in which they did.
+    /// The backends that were removed, each with the sequence number of its removal.
     removed: BTreeMap<BackendName, u64>,
-    /// Decisions about services. Those of services that left are not listed: their backends
-    /// leave, too.
+    /// The decisions about services. Removed services need no list of their own, because their
+    /// backends are listed as removed.
     services: BTreeMap<ServiceName, ServiceEntry>,
-    /// Findings of health checks, with the sequence in which they changed.
+    /// Each backend's health check results, with the sequence number of their last change.
     health: BTreeMap<BackendName, (u64, v1::BackendHealth)>,
-    /// What changed last in which sequence, so that a change among thousands is found at once.
+    /// Every item, indexed by the sequence number of its last change, so that recent changes are
+    /// found without scanning thousands of entries.
     changes: BTreeMap<u64, Changed>,
     store_unavailable: bool,
     births: VecDeque<(u64, Instant)>,
-    /// The latest messages.
+    /// The most recently encoded messages, for reuse by other streams.
     shared: VecDeque<EncodedMessage>,
 }
 
@@ -124,18 +127,19 @@ struct Entry {
 
 #[derive(Debug)]
 struct ServiceEntry {
-    /// When it changed.
+    /// The sequence number of the last change.
     sequence: u64,
-    /// When it last changed so that agents must know soon.
+    /// The sequence number of the last change that agents need soon.
     urgent: u64,
     steering: Steering,
 }
 
-/// A message that was encoded.
+/// An encoded message that is cached for reuse by other streams.
 #[derive(Debug)]
 struct EncodedMessage {
     changes: Changes,
-    /// The changes after this sequence, and up to that one.
+    /// The message contains the changes after `since`, up to `sequence`. `None` means a full
+    /// snapshot.
     since: Option<u64>,
     sequence: u64,
     at: Timestamp,
@@ -143,10 +147,10 @@ struct EncodedMessage {
 }
 
 impl Table {
-    /// An empty table.
+    /// Creates an empty table.
     pub fn new() -> Self {
         Self {
-            // An agent that has acknowledged 0 has applied nothing.
+            // Start at 1, because an acknowledgement of 0 means that the agent has applied nothing.
             inner: Mutex::new(Inner {
                 sequence: 1,
                 ..Inner::default()
@@ -155,8 +159,8 @@ impl Table {
         }
     }
 
-    /// Puts a decision in force. An older one than is held is dropped: a stream
-    /// never sees a version decrease.
+    /// Publishes a backend's decision to all streams. A decision older than the current one is
+    /// ignored, so a stream never sees a version decrease.
     pub fn publish(&self, name: &BackendName, breaker: &Breaker, policy: &BreakerPolicy) {
         let mut inner = self.lock();
         if let Some(held) = inner.entries.get_mut(name) {
@@ -178,12 +182,12 @@ impl Table {
         let before = inner.entries.insert(name.clone(), entry);
         let before = before.map(|entry| entry.sequence);
         inner.change(before, Changed::Backend(name.clone()));
-        // The first streams send it while the others are woken.
+        // Unlock first, so that the first streams can send while the others are still being woken.
         drop(inner);
         self.changed.send_replace(sequence);
     }
 
-    /// As [`publish`](Self::publish), for a service.
+    /// Publishes a service's decision, as [`publish`](Self::publish) does for a backend.
     pub fn publish_service(&self, name: &ServiceName, steering: &Steering) {
         let mut inner = self.lock();
         let mut urgency = Urgency::Now;
@@ -219,7 +223,7 @@ impl Table {
         }
     }
 
-    /// Publishes all findings of health checks about a backend.
+    /// Publishes a backend's health check results, replacing the previous ones.
     pub fn publish_health(&self, name: &BackendName, health: v1::BackendHealth) {
         let mut inner = self.lock();
         let same = inner.health.get(name).is_some_and(|(_, h)| *h == health);
@@ -233,34 +237,37 @@ impl Table {
         self.changed.send_replace(sequence);
     }
 
-    /// The version in force of a backend's decision.
+    /// Returns the version of a backend's active decision.
     pub fn version(&self, name: &BackendName) -> Option<Version> {
         let inner = self.lock();
         inner.entries.get(name).map(|held| held.breaker.version)
     }
 
-    /// Whether a backend's decision of this version, or a newer one of its epoch, is in force.
+    /// Returns whether a backend's active decision has this version, or a newer one in the same
+    /// epoch.
     pub fn has(&self, name: &str, version: Version) -> bool {
         let inner = self.lock();
         let held = inner.entries.get(name);
         held.is_some_and(|held| held.breaker.version.includes(version))
     }
 
-    /// As [`has`](Self::has), for a service.
+    /// Returns whether a service's active decision includes this version, as [`has`](Self::has)
+    /// does for a backend.
     pub fn has_service(&self, name: &str, version: Version) -> bool {
         let inner = self.lock();
         let held = inner.services.get(name);
         held.is_some_and(|held| held.steering.version.includes(version))
     }
 
-    /// No other region can serve: the decision in force was made by the policy for that.
+    /// Returns whether a backend's active decision was made with the policy for when no other
+    /// region can serve its clients.
     pub fn is_alone(&self, name: &BackendName) -> bool {
         let inner = self.lock();
         let held = inner.entries.get(name);
         held.is_some_and(|held| held.policy.is_alone)
     }
 
-    /// Reads a backend's decision, and the policy that it was made by.
+    /// Calls `read` with a backend's active decision and the policy that it was made with.
     pub(crate) fn read<T>(
         &self,
         name: &BackendName,
@@ -272,7 +279,7 @@ impl Table {
             .map(|held| read(&held.breaker, &held.policy))
     }
 
-    /// A service's decision.
+    /// Returns a service's active decision.
     pub(crate) fn steering(&self, name: &ServiceName) -> Option<Steering> {
         self.lock()
             .services
@@ -280,7 +287,7 @@ impl Table {
             .map(|held| held.steering.clone())
     }
 
-    /// The newest sequence, and the services about which a decision has changed after `since`.
+    /// Returns the newest sequence number, and the services whose decisions changed after `since`.
     pub(crate) fn changed_services(&self, since: u64) -> (u64, Vec<String>) {
         let inner = self.lock();
         let services = inner
@@ -294,14 +301,15 @@ impl Table {
         (inner.sequence, services.collect())
     }
 
-    /// As [`version`](Self::version), for a service.
+    /// Returns the version of a service's active decision, as [`version`](Self::version) does for a
+    /// backend.
     pub fn service_version(&self, name: &ServiceName) -> Option<Version> {
         let inner = self.lock();
         let held = inner.services.get(name);
         held.map(|held| held.steering.version)
     }
 
-    /// Keeps only these services.
+    /// Removes the services for which `keep` returns false.
     pub fn retain_services(&self, keep: impl Fn(&ServiceName) -> bool) {
         let mut inner = self.lock();
         inner.services.retain(|name, _| keep(name));
@@ -309,7 +317,7 @@ impl Table {
         inner.changes.retain(|_, changed| !gone(changed));
     }
 
-    /// Keeps only these backends.
+    /// Removes the backends for which `keep` returns false, and notifies the streams.
     pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
         let mut inner = self.lock();
         inner.health.retain(|name, _| keep(name));
@@ -329,7 +337,7 @@ impl Table {
         self.changed.send_replace(sequence);
     }
 
-    /// Publishes whether the store is out of reach.
+    /// Publishes whether the store is unreachable.
     pub fn set_store_unavailable(&self, unavailable: bool) {
         let mut inner = self.lock();
         if inner.store_unavailable != unavailable {
@@ -339,8 +347,8 @@ impl Table {
         }
     }
 
-    /// Such changes after `told`, encoded, and how far the stream is told then; everything for
-    /// `None`. `None` if nothing changed.
+    /// Returns the encoded changes after the position `told`, and the stream's new position.
+    /// Returns a full snapshot if `told` is `None`, and `None` if nothing has changed.
     pub fn news(
         &self,
         told: Option<Position>,
@@ -350,7 +358,8 @@ impl Table {
         let mut inner = self.lock();
         let newest = inner.newest();
         let (changes, newly_told) = match (told, changes) {
-            // Figures that it lacks follow later.
+            // Leave `all` behind, so that the statistics updates that the stream lacks are sent
+            // later.
             (Some(Position { all, .. }), Changes::Urgent) if all < inner.figures => {
                 (changes, Position { all, ..newest })
             }
@@ -382,17 +391,17 @@ impl Table {
         Some((frame, newly_told))
     }
 
-    /// Wakes when something changed that agents must know at once.
+    /// Returns a receiver that is notified of changes that agents need immediately.
     pub fn watch(&self) -> watch::Receiver<u64> {
         self.changed.subscribe()
     }
 
-    /// The newest sequence.
+    /// Returns the newest sequence number.
     pub fn sequence(&self) -> u64 {
         self.lock().sequence
     }
 
-    /// Time since a sequence was made, if it is recent.
+    /// Returns the time since `sequence` was created, if it is recent enough to be tracked.
     pub fn age(&self, sequence: u64) -> Option<Duration> {
         let inner = self.lock();
         let birth = inner.births.iter().find(|(s, _)| *s == sequence);
@@ -418,7 +427,8 @@ impl Inner {
             Urgency::Soon | Urgency::Now => self.wanted = self.sequence,
         }
         if urgency < Urgency::Now {
-            // It is no sign of a slow agent that it acts on it later.
+            // Non-urgent changes are sent late on purpose, so leave them out of the convergence
+            // lag.
             return self.sequence;
         }
         self.births.push_back((self.sequence, Instant::now()));
@@ -435,7 +445,7 @@ impl Inner {
         }
     }
 
-    /// This changed in the newest sequence, and before in that one.
+    /// Records that `what` changed at the newest sequence number, replacing its entry at `before`.
     fn change(&mut self, before: Option<u64>, what: Changed) {
         if let Some(before) = before {
             self.changes.remove(&before);

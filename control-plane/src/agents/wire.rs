@@ -1,6 +1,5 @@
-//! `AgentService` over bytes that are already encoded, so that one change is
-//! encoded once and shared by all streams. The generated server would encode
-//! the same message again for each of them.
+//! Implements `AgentService` on already encoded messages, so that each change is encoded once and
+//! shared by all streams. The generated gRPC server would encode it again for every stream.
 
 mod requests;
 
@@ -23,36 +22,37 @@ use tonic::{Code, Status, server::NamedService};
 use crate::{agents::stream, plane::Plane};
 pub(crate) use requests::Messages;
 
-/// Largest report: some thousand backends with a full window each second.
+/// The maximum size of a report in bytes, enough for a full window from a few thousand backends
+/// each second.
 pub const REPORT_LIMIT: usize = 256 << 10;
 
-/// Before each message of gRPC: whether it is compressed, and its length.
+/// The length of the prefix before each gRPC message: a compression flag and the message length.
 const PREFIX: usize = 5;
 
-/// Messages up to this size are sent in one piece with their length.
+/// The largest message, in bytes, that is copied into one frame together with its prefix.
 const COPIED: usize = 4 << 10;
 
-/// The path of its only call.
+/// The path of `Connect`, the only call of `AgentService`.
 pub const CONNECT: &str = "/rampmeter.v1.AgentService/Connect";
 
-/// An agent's message and its size in bytes.
+/// A decoded message from an agent.
 #[derive(Debug)]
 pub struct Inbound {
-    /// Bytes on the wire.
+    /// The size of the encoded message, in bytes.
     pub size: usize,
-    /// The message. A hello is without the decisions that the agent holds.
+    /// The main message. A `Hello` here lacks the agent's decisions, which are decoded later.
     pub message: Option<v1::connect_request::Message>,
-    /// What it moved or refused apart from the plan.
+    /// The requests that the agent moved or rejected outside the failover plan.
     pub(crate) diversions: Option<v1::DiversionsReport>,
-    /// Beside a report: how long the requests of its backends waited.
+    /// How long requests waited at each backend. Sent together with a report.
     pub(crate) waits: Vec<v1::WaitsReport>,
-    /// What it uses of things that the fleet shares.
+    /// The agent's use of limits that the fleet shares.
     pub(crate) usage: Option<v1::UsageReport>,
-    /// Its machine.
+    /// The agent's description of its machine.
     pub(crate) host: Option<v1::HostReport>,
-    /// Its backup; beside a hello only the digest.
+    /// The agent's backup. With a `Hello`, only the backup's digest is sent.
     pub(crate) backup: Option<Box<v1::Backup>>,
-    /// A stream's first message, for [`held`](Self::held).
+    /// The encoded first message of the stream, kept for [`held`](Self::held).
     whole: Bytes,
 }
 
@@ -73,7 +73,7 @@ impl Inbound {
         })
     }
 
-    /// Decodes any other.
+    /// Decodes any message after the first of a stream.
     pub(crate) fn later(bytes: &[u8]) -> Result<Self, Status> {
         let request = AgentMessage::decode(bytes).map_err(unreadable)?;
         Ok(Self {
@@ -88,15 +88,16 @@ impl Inbound {
         })
     }
 
-    /// What the agent holds, as its hello says. That is left until the agent is let in.
+    /// Extracts the decisions from the agent's `Hello`. This work is deferred until the agent has
+    /// been admitted.
     pub(super) fn held(&self) -> Result<HeldDecisions, Status> {
         let request = FirstRequestHeld::decode(self.whole.clone()).map_err(unreadable)?;
         Ok(request.hello.unwrap_or_default())
     }
 }
 
-/// Of a `Hello`, `held` and `held_services`, each still encoded: all agents of a fleet hold the same
-/// thousands, which one look at their bytes shows.
+/// The `held` and `held_services` fields of a `Hello`, with each decision still encoded. All agents
+/// of a fleet bring the same thousands of decisions, so comparing bytes avoids decoding them.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct HeldDecisions {
     #[prost(bytes = "bytes", repeated, tag = "6")]
@@ -111,7 +112,7 @@ struct FirstRequestHeld {
     hello: Option<HeldDecisions>,
 }
 
-/// A `ConnectRequest` of which only the hello's small parts are read.
+/// A `ConnectRequest` that decodes only the small fields of its `Hello`.
 #[derive(Clone, PartialEq, Message)]
 struct FirstRequest {
     #[prost(message, optional, tag = "1")]
@@ -158,10 +159,11 @@ impl From<SmallHello> for v1::Hello {
     }
 }
 
-/// A message to an agent: an encoded `ConnectResponse`, or the end.
+/// An item of the stream to an agent: an encoded `ConnectResponse`, or the error that ends the
+/// stream.
 pub type Outbound = Result<Bytes, Status>;
 
-/// The service, as tonic routes it.
+/// The `AgentService` implementation, in the form that tonic can route to.
 #[derive(Clone)]
 pub struct AgentServer(pub Arc<Plane>);
 
@@ -192,7 +194,7 @@ async fn connect(
     request: http::Request<tonic::body::Body>,
 ) -> Result<http::Response<tonic::body::Body>, Status> {
     if request.uri().path() != CONNECT {
-        let only = "AgentService has one call: Connect";
+        let only = "AgentService has only one call, Connect";
         return Err(Status::unimplemented(only));
     }
     check_encoding(request.headers())?;
@@ -207,12 +209,12 @@ pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Status> {
         .get("grpc-encoding")
         .is_some_and(|encoding| encoding != "identity")
     {
-        true => Err(Status::unimplemented("compressed messages are not read")),
+        true => Err(Status::unimplemented("compressed messages are not supported")),
         false => Ok(()),
     }
 }
 
-/// The answer to a streaming call.
+/// Builds the HTTP response of a streaming gRPC call from its encoded messages.
 pub(crate) fn response(
     outbound: impl Stream<Item = Outbound> + Unpin + Send + 'static,
 ) -> http::Response<tonic::body::Body> {
@@ -227,11 +229,11 @@ pub(crate) fn response(
     response
 }
 
-/// Messages as gRPC frames them, then the status. Nothing is kept between messages: tonic's own
-/// encoder keeps a buffer as large as the largest, for each agent.
+/// A response body that frames gRPC messages and ends with the status. It keeps no buffer between
+/// messages, whereas tonic's encoder keeps one as large as the largest message for each agent.
 struct Answer<S> {
     outbound: S,
-    /// A message whose length was sent.
+    /// A large message whose prefix has been sent, and whose content is sent next.
     rest: Option<Bytes>,
     ended: bool,
 }
@@ -269,14 +271,14 @@ impl<S: Stream<Item = Outbound> + Unpin> Body for Answer<S> {
     }
 }
 
-/// A message behind the byte that says that it is not compressed, and its length. A large one is
-/// shared with other streams, and not copied.
+/// Adds the gRPC prefix to a message. A large message is returned separately from its prefix, so
+/// that it is shared with other streams instead of being copied.
 fn framed(message: Bytes) -> (Bytes, Option<Bytes>) {
     let size = message.len();
     let copied = size <= COPIED;
     let mut first = BytesMut::with_capacity(PREFIX + if copied { size } else { 0 });
     first.put_u8(0);
-    // No message is nearly as long.
+    // No message comes near the `u32` limit.
     first.put_u32(u32::try_from(size).unwrap_or(u32::MAX));
     match copied {
         true => {
@@ -288,7 +290,7 @@ fn framed(message: Bytes) -> (Bytes, Option<Bytes>) {
 }
 
 fn unreadable(error: prost::DecodeError) -> Status {
-    Status::invalid_argument(format!("not a ConnectRequest: {error}"))
+    Status::invalid_argument(format!("cannot decode the message as a ConnectRequest: {error}"))
 }
 
 #[cfg(test)]

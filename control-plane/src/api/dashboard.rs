@@ -1,7 +1,8 @@
-//! The dashboard: its page, the feed that keeps it up to date, and the API's calls as JSON.
+//! Serves the dashboard: its page, the feed that keeps the page up to date, and the API calls as
+//! JSON.
 //!
-//! The page and its files say nothing of the fleet, so anybody may have them. Everything else goes
-//! through the guard of the gRPC port.
+//! The page and its files reveal nothing about the fleet, so they need no credentials. Everything
+//! else passes the same access checks as the gRPC port.
 
 mod calls;
 mod feed;
@@ -25,13 +26,13 @@ use crate::{
     plane::Plane,
 };
 
-/// Where the page reads changes.
+/// The path of the event stream from which the page reads updates.
 const FEED: &str = "/dashboard/feed";
 
-/// The call whose right the feed needs.
+/// The gRPC call whose permissions also apply to the feed.
 const AS_FEED: &str = "/rampmeter.v1.FleetService/WatchBackends";
 
-/// The page, its feed and its calls.
+/// The handler for the dashboard's files, feed and JSON calls.
 pub struct Dashboard {
     plane: Arc<Plane>,
     services: Guarded<Routes>,
@@ -40,7 +41,7 @@ pub struct Dashboard {
 }
 
 impl Dashboard {
-    /// Shows what this replica knows.
+    /// Creates the dashboard for this replica, and starts its feed.
     pub fn new(plane: Arc<Plane>) -> Self {
         let files = Files::new();
         Self {
@@ -51,7 +52,8 @@ impl Dashboard {
         }
     }
 
-    /// Whether it answers this request; the others are for Prometheus and probes.
+    /// Returns whether the dashboard handles this request. Other requests are for metrics and
+    /// health checks.
     pub fn takes<B>(&self, request: &Request<B>) -> bool {
         match request.uri().path() {
             "/" => accepts(request.headers(), "text/html"),
@@ -59,7 +61,8 @@ impl Dashboard {
         }
     }
 
-    /// Answers it. A feed extends the connection's lease for as long as it is read.
+    /// Handles a dashboard request. The feed extends the connection's `lease` for as long as the
+    /// client keeps reading.
     pub async fn answer(
         &self,
         request: Request<Incoming>,
@@ -98,7 +101,7 @@ impl Dashboard {
         let access = &self.plane.access;
         origin::check(headers, access, peer)?;
         if !accepts(headers, "text/event-stream") {
-            let message = "this is a stream: ask with \"Accept: text/event-stream\"";
+            let message = "this path is an event stream: request it with \"Accept: text/event-stream\"";
             return Err(Status::invalid_argument(message));
         }
         let who = access.authorise(AS_FEED, headers, peer, SystemTime::now());
@@ -115,7 +118,7 @@ impl Dashboard {
         answer.headers_mut().insert(header::CONTENT_TYPE, kind);
         let never = HeaderValue::from_static("no-store");
         answer.headers_mut().insert(header::CACHE_CONTROL, never);
-        // nginx would hold the messages back.
+        // Without this header, nginx would buffer the events.
         answer
             .headers_mut()
             .insert("x-accel-buffering", HeaderValue::from_static("no"));
@@ -123,14 +126,15 @@ impl Dashboard {
     }
 }
 
-/// Whether the client names this type as one it wants.
+/// Returns whether the `Accept` header lists the media type `kind`.
 fn accepts(headers: &HeaderMap, kind: &str) -> bool {
     let accepted = headers.get_all(header::ACCEPT).iter();
     let mut accepted = accepted.filter_map(|value| value.to_str().ok());
     accepted.any(|value| value.to_ascii_lowercase().contains(kind))
 }
 
-/// The page runs our own scripts only, talks to this control plane only, and in no frame.
+/// Adds security headers. The page may run only its own scripts, may connect only to this control
+/// plane, and may not be framed.
 fn secure(headers: &mut HeaderMap) {
     for (name, value) in [
         (

@@ -1,4 +1,4 @@
-//! All metrics of a replica, for `/metrics` and for a collector.
+//! Collects all metrics of a replica, for `/metrics` and for OTLP export.
 
 mod changes;
 mod regions;
@@ -10,10 +10,11 @@ use crate::{
     backup::losses, endpoint_drains, metrics::STATES, outages, plane::Plane, quota, splits,
 };
 
-/// The labels of a backend. `region` and `backend_name` are the agents', too, whose `backend` is the whole name.
+/// The label names of per-backend metrics. Agents' metrics also have `region` and `backend_name`,
+/// but their `backend` label is the full name.
 const BACKEND: [&str; 4] = ["service", "backend", "region", "backend_name"];
 
-/// All metrics now.
+/// Returns the current values of all metrics.
 pub fn all(plane: &Plane) -> Families {
     let mut all = Families::default();
     replica(plane, &mut all);
@@ -36,17 +37,17 @@ fn replica(plane: &Plane, all: &mut Families) {
         "Agents connected to this replica.",
     )
     .set(plane.agents.connected().len());
-    all.gauge("rampmeter_control_store_up", "The store answers.")
+    all.gauge("rampmeter_control_store_up", "Whether the store is reachable.")
         .set(*plane.store_up.borrow());
     all.gauge(
         "rampmeter_control_config_revision",
-        "Configuration in force; 0 for none.",
+        "Revision of the active configuration, or 0 if there is none.",
     )
     .set(plane.fleet().map_or(0, |fleet| fleet.revision));
-    let help = "The fleet file on this replica's disk is refused.";
+    let help = "Whether the fleet file on this replica's disk was rejected.";
     all.gauge("rampmeter_control_config_refused", help)
         .set(*plane.config_refused.borrow());
-    let help = "The fleet file on this replica's disk is not what is in force.";
+    let help = "Whether the fleet file on this replica's disk differs from the active configuration.";
     all.gauge("rampmeter_control_config_file_differs", help)
         .set(!plane.config_file.borrow().problem.is_empty());
     all.gauge(
@@ -54,7 +55,7 @@ fn replica(plane: &Plane, all: &mut Families) {
         "Endpoints that operators have drained.",
     )
     .set(endpoint_drains::in_force(plane).len());
-    let help = "Decisions were lost within the last hour, and could not be restored.";
+    let help = "Whether decisions were lost within the last hour and could not be restored.";
     all.gauge("rampmeter_control_decisions_lost", help)
         .set(!losses::sentences(plane).is_empty());
     let splits = splits::all(plane).into_iter();
@@ -64,7 +65,7 @@ fn replica(plane: &Plane, all: &mut Families) {
             split.rolled_back,
         )
     });
-    let help = "The target of a split gets no requests until somebody resumes it.";
+    let help = "Whether a split is rolled back. Its target gets no requests until the split is resumed.";
     all.gauge("rampmeter_control_split_rolled_back", help)
         .by(&["service", "target"], splits);
 }
@@ -84,7 +85,7 @@ fn backends(plane: &Plane, all: &mut Families) {
             )
         })
     });
-    let help = "State of each backend's breaker: 1 for the one it is in.";
+    let help = "State of each backend's breaker: 1 for the current state, 0 for the others.";
     all.gauge("rampmeter_control_backend_state", help)
         .by(&with(&["state"]), states);
     let admissions = backends.iter().map(|(labels, _, seen, policy)| {
@@ -92,20 +93,21 @@ fn backends(plane: &Plane, all: &mut Families) {
     });
     all.gauge(
         "rampmeter_control_backend_admission",
-        "Share of requests let through, 0 to 1.",
+        "Share of requests that are admitted to the backend, from 0 to 1.",
     )
     .by(&BACKEND, admissions);
     let transitions = backends.iter().flat_map(|(labels, name, ..)| {
         let counts = plane.metrics.transitions_of(name);
         counts.map(|(scope, to, count)| (labels.and(scope.word()).and(to.as_str()), count))
     });
-    let help = "Transitions of each backend that this replica committed, for the fleet or one POP.";
+    let help = "Breaker state changes that this replica committed, for the whole fleet or for one POP.";
     all.counter("rampmeter_control_backend_transitions_total", help)
         .by(&with(&["scope", "to"]), transitions);
     let throttles = backends.iter().filter_map(|(labels, _, seen, _)| {
         Some((labels.clone(), seen.breaker.throttle?.admission))
     });
-    let help = "Share of requests that the throttle lets through; absent: all.";
+    let help = "Share of requests that the backend's throttle admits. Absent if the backend is not \
+         throttled.";
     all.gauge("rampmeter_control_backend_throttle", help)
         .by(&BACKEND, throttles);
     let slow = backends
@@ -113,19 +115,20 @@ fn backends(plane: &Plane, all: &mut Families) {
         .map(|(labels, name, seen, _)| (labels.clone(), plane.board.is_slow(name, seen, now)));
     all.gauge(
         "rampmeter_control_backend_slow",
-        "Requests take much longer than usual.",
+        "Whether the backend's latency is far above its baseline.",
     )
     .by(&BACKEND, slow);
     let patience = backends
         .iter()
         .filter_map(|(labels, name, ..)| Some((labels.clone(), plane.board.queue(name).patience?)));
-    let help = "Time after which two of three callers have left; absent: they were not seen to.";
+    let help = "Estimated client timeout: the wait after which two thirds of clients have disconnected. \
+         Absent if no clients were seen to give up.";
     all.gauge("rampmeter_control_backend_patience_seconds", help)
         .by(&BACKEND, patience);
     let limits = backends.iter().filter_map(|(labels, name, ..)| {
         Some((labels.clone(), plane.usage.limits.get(name)?.memory.places))
     });
-    let help = "The fleet's learned limit on requests in flight; absent: none is in force.";
+    let help = "Learned fleet-wide concurrency limit of the backend. Absent if no limit is active.";
     all.gauge("rampmeter_control_backend_limit", help)
         .by(&BACKEND, limits);
 }
@@ -143,13 +146,14 @@ fn add_outages(plane: &Plane, all: &mut Families) {
         (labels.and(cause), outage.start_ms / 1000)
     });
     let help =
-        "When a backend's outage began, in Unix time, with its latest cause; absent: it has none.";
+        "Start of the backend's ongoing outage in Unix time, labelled with its latest cause. \
+         Absent if there is no outage.";
     all.gauge("rampmeter_control_outage_start_seconds", help)
         .by(&with(&["cause"]), starts);
     let trials = each().map(|(labels, outage)| (labels, outages::failed_trials(outage)));
     all.gauge(
         "rampmeter_control_outage_failed_trials",
-        "Trials that have failed in that outage.",
+        "Trial requests that have failed during the backend's ongoing outage.",
     )
     .by(&BACKEND, trials);
     let requests = each().flat_map(|(labels, outage)| {
@@ -160,12 +164,13 @@ fn add_outages(plane: &Plane, all: &mut Families) {
         ];
         counts.map(|(fate, count)| (labels.and(fate), count.round()))
     });
-    let help = "Requests of the service that failed, were refused or were moved in that outage.";
+    let help = "Requests of the service that failed, were rejected or were moved to another region \
+         during the backend's ongoing outage.";
     all.gauge("rampmeter_control_outage_requests", help)
         .by(&with(&["fate"]), requests);
 }
 
-/// The labels of a backend, and more.
+/// Returns the per-backend label names, followed by `more`.
 fn with(more: &[&'static str]) -> Vec<&'static str> {
     [&BACKEND, more].concat()
 }

@@ -1,4 +1,5 @@
-//! gRPC health by service. While the store is away, only services that still work are SERVING.
+//! Implements the gRPC health service. While the store is unreachable, only the services that work
+//! without it report SERVING.
 
 use std::sync::Arc;
 
@@ -17,8 +18,8 @@ use tonic_health::{
 
 use crate::plane::{Plane, until_set};
 
-/// The library's service, with a `Watch` that ends with the process and waits for
-/// services that it does not know.
+/// A wrapper around tonic's health service. Its `Watch` ends at shutdown, and stays open for
+/// unknown services instead of failing.
 pub(crate) struct Health {
     plane: Arc<Plane>,
     statuses: HealthService,
@@ -77,7 +78,7 @@ fn response(status: WireStatus) -> HealthCheckResponse {
     }
 }
 
-/// Keeps the statuses up to date until the process ends.
+/// Updates each service's health status as the store comes and goes, until the process shuts down.
 pub async fn run(plane: Arc<Plane>, reporter: HealthReporter) {
     let mut store_up = plane.store_up.subscribe();
     loop {
@@ -91,7 +92,7 @@ pub async fn run(plane: Arc<Plane>, reporter: HealthReporter) {
             ("", ServingStatus::Serving),
             ("rampmeter.v1.AgentService", ServingStatus::Serving),
             ("rampmeter.v1.FleetService", ServingStatus::Serving),
-            // Nothing can be changed without the store.
+            // Operators cannot change anything while the store is unreachable.
             ("rampmeter.v1.OperatorService", operators),
         ];
         for (service, status) in statuses {

@@ -1,4 +1,4 @@
-//! The HTTP port: the dashboard, Prometheus and probes.
+//! Serves the HTTP port: the dashboard, Prometheus metrics, and liveness and readiness checks.
 
 mod lease;
 
@@ -30,20 +30,21 @@ use crate::{
     plane::{Plane, until_set},
 };
 
-/// Connections at a time: open dashboards, and as many others, so that scrapers and probes have
-/// room.
+/// The maximum number of concurrent connections. This is twice the dashboard limit, so that
+/// scrapers and health checks can always connect.
 const CONNECTIONS: usize = 2 * READERS;
 
-/// How long a request's head may take.
+/// The timeout for a request's headers.
 const HEAD_WITHIN: Duration = Duration::from_secs(5);
 
-/// How long a connection may live, unless a feed is read on it: others come back.
+/// The maximum lifetime of a connection that is not streaming the dashboard feed. Other clients
+/// simply reconnect.
 const CONNECTION_LIMIT: Duration = Duration::from_secs(60);
 
-/// How long the last answer on a connection may take.
+/// The time allowed for the last response on a connection that is being closed.
 const LAST_ANSWER: Duration = Duration::from_secs(10);
 
-/// Serves until the process ends.
+/// Serves HTTP on `listener` until the process shuts down.
 pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
     let room = Arc::new(Semaphore::new(CONNECTIONS));
     let dashboard = Arc::new(Dashboard::new(plane.clone()));
@@ -54,7 +55,7 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
         };
         let (Ok((stream, address)), Ok(permit)) = (accepted, room.clone().try_acquire_owned())
         else {
-            // No descriptors, or no room: the scraper comes back.
+            // File descriptors or the connection limit are exhausted. The client will retry.
             tokio::time::sleep(Duration::from_millis(10)).await;
             continue;
         };
@@ -97,7 +98,7 @@ pub async fn serve(plane: Arc<Plane>, listener: TcpListener) {
                 .header_read_timeout(HEAD_WITHIN)
                 .serve_connection(TokioIo::new(stream), service);
             let mut connection = pin!(connection);
-            // A broken connection is the peer's affair.
+            // Connection errors are the client's problem, so they are ignored.
             tokio::select! {
                 _ = &mut connection => {}
                 () = lease.over() => {
@@ -143,15 +144,15 @@ fn answer(plane: &Plane, peer: &Peer, request: &Request<Incoming>) -> Response<F
     }
 }
 
-/// Ready once decisions may be sent. It stays ready while the store is away, as its last
-/// decisions are better for agents than none.
+/// Responds to `/readyz`. A replica is ready once it can send decisions. It stays ready while the
+/// store is unreachable, because its last decisions are better for agents than none.
 fn ready(plane: &Plane) -> Response<Full<Bytes>> {
     let configured = plane.fleet().is_some();
     let settled = *plane.settled.borrow();
     let store = if *plane.store_up.borrow() {
         "ok"
     } else {
-        "unavailable: last decisions stay in force"
+        "unavailable: the last decisions stay active"
     };
     let code = if configured && settled {
         StatusCode::OK
@@ -186,7 +187,7 @@ fn index(plane: &Plane) -> String {
     )
 }
 
-/// The page of `/metrics`.
+/// Renders the `/metrics` page in the Prometheus text format.
 pub fn metrics(plane: &Plane) -> String {
     families::all(plane).to_string()
 }

@@ -1,4 +1,4 @@
-//! gRPC services for readers and operators.
+//! The gRPC services that people and scripts use to inspect and operate the fleet.
 
 pub(super) mod configs;
 mod endpoints;
@@ -34,11 +34,11 @@ use self::{
 };
 use crate::plane::Plane;
 
-/// Largest call of an operator: a fleet file at its cap, with actor and reason.
-/// The default of 4 MiB for the whole message is just too small.
+/// The maximum size of an operator's request: the largest fleet file, plus room for the actor and
+/// reason. tonic's default of 4 MiB is slightly too small.
 pub const OPERATOR_MESSAGE: usize = fleet_config::MAX_FILE_BYTES + (64 << 10);
 
-/// All of them.
+/// Returns the routes of all gRPC services for people and scripts.
 pub fn all(plane: &Arc<Plane>) -> Routes {
     let operator = OperatorServiceServer::new(Operator::new(plane.clone()));
     Routes::new(operator.max_decoding_message_size(OPERATOR_MESSAGE))

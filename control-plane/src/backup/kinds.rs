@@ -1,4 +1,5 @@
-//! What a backup has. A new table of the journal is in it without a change here.
+//! Defines the kinds of decisions that a backup contains, and how each is saved and restored. New
+//! journal tables are included without any change here.
 
 use std::{fmt, time::SystemTime};
 
@@ -12,19 +13,21 @@ use crate::{
     store::{AccessRecord, ConfigRecord, codec},
 };
 
-/// A kind of decisions.
+/// A kind of decision that is saved as one part of a backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// Without its candidate.
+    /// The active configuration, without the candidate configuration.
     Config,
-    /// A table of the journal.
+    /// The journal table with this name.
     Journal(&'static str),
-    /// Without the uses and makers of tokens, which change with every agent that joins.
+    /// The revocations. Token uses and creators are omitted, because they change whenever an agent
+    /// joins.
     Revocations,
 }
 
 impl Kind {
-    /// In the order of restoring: the journal's records are about the configuration.
+    /// Returns all kinds in the order of restoring. The configuration comes first, because journal
+    /// records refer to it.
     pub(super) fn all(plane: &Plane) -> Vec<Self> {
         let mut all = vec![Self::Config];
         all.extend(
@@ -46,7 +49,8 @@ impl Kind {
         }
     }
 
-    /// What this replica knows. Replicas that know the same give the same bytes.
+    /// Encodes this replica's decisions of this kind. Replicas with the same state produce the same
+    /// bytes.
     pub(super) fn save(self, plane: &Plane) -> v1::BackupPart {
         let mut part = v1::BackupPart::default();
         self.name().clone_into(&mut part.kind);
@@ -63,7 +67,7 @@ impl Kind {
         part
     }
 
-    /// Whether a backup has decisions that this replica lacks.
+    /// Returns whether `backup` has decisions of this kind that this replica lacks.
     pub(super) fn lacks(self, plane: &Plane, backup: &v1::Backup) -> bool {
         match self {
             Self::Config => config_of(backup).is_some_and(|copy| config::lacks(plane, &copy)),
@@ -74,7 +78,8 @@ impl Kind {
         }
     }
 
-    /// Merges them. The store gets them as it gets this replica's own.
+    /// Merges the decisions of this kind from `backup`. They reach the store in the same way as
+    /// this replica's own changes.
     pub(super) async fn restore(self, plane: &Plane, backup: &v1::Backup) {
         match self {
             Self::Config => {
@@ -115,7 +120,8 @@ pub(super) fn config_of(backup: &v1::Backup) -> Option<ConfigRecord> {
     record.filter(config::is_plausible)
 }
 
-/// The same with the digests of rollouts, whose files a restart may have found on its disk.
+/// Returns the backup's configuration, with the digests of its rollouts added. A restarted replica
+/// may have found one of those rollouts' files on its disk.
 pub(super) fn config_with_staged(backup: &v1::Backup) -> Option<ConfigRecord> {
     let (mut record, rollouts) = (
         config_of(backup)?,

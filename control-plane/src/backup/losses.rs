@@ -1,4 +1,5 @@
-//! Decisions that were lost and could not be restored: an event, and for an hour a problem in `status` and a metric.
+//! Reports decisions that were lost and could not be restored. Each loss creates an event, and
+//! appears for an hour in `rampctl status` and in a metric.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,13 +12,13 @@ use crate::{
     plane::{Plane, pause},
 };
 
-/// Time for agents and other replicas to bring back what an emptied store had.
+/// How long agents and other replicas have to restore an empty store before a loss is reported.
 pub(super) const RESTORED_WITHIN: Duration = Duration::from_secs(15);
 
-/// An authority of this age was not made for the fleet's first start.
+/// The age above which the CA shows that this is not the fleet's first start.
 const OLD_AUTHORITY: Duration = Duration::from_hours(1);
 
-/// The key of the loss of everything.
+/// The key of the loss record for a store that lost all its data.
 const EVERYTHING: &str = "everything";
 
 impl Record for Loss {
@@ -35,21 +36,21 @@ impl Record for Loss {
     }
 }
 
-/// One for each loss of the last hour.
+/// Returns one sentence for each loss within the last hour.
 pub(crate) fn sentences(plane: &Plane) -> Vec<String> {
     let losses = &plane.journal.lock().losses;
     let texts = losses.all().map(|loss| loss.text.clone());
     texts.filter(|text| !text.is_empty()).collect()
 }
 
-/// Reports a loss, unless one with this key is shown already.
+/// Reports a loss, unless a loss with this key is already being shown.
 pub(crate) async fn report(plane: &Plane, key: &str, text: String) {
     if set(plane, key, &text) {
         super::report(plane, text).await;
     }
 }
 
-/// Begins a loss, or ends it with an empty text. Returns whether that is news.
+/// Starts showing a loss, or clears it if `text` is empty. Returns whether that changed anything.
 fn set(plane: &Plane, key: &str, text: &str) -> bool {
     let losses = &mut plane.journal.lock().losses;
     let mut loss = losses.get(key).cloned().unwrap_or_default();
@@ -62,12 +63,13 @@ fn set(plane: &Plane, key: &str, text: &str) -> bool {
     is_news
 }
 
-/// Reports that the store has begun anew and nobody has restored it, and takes that back if somebody does.
+/// Reports a loss if the store started empty and nothing has restored it, and clears the report if
+/// it is restored later.
 pub(crate) async fn run(plane: Arc<Plane>) {
     let has_old_authority = plane.access.pki.as_ref().and_then(Pki::age) > Some(OLD_AUTHORITY);
     let mut is_reported = false;
     while pause(&plane, journal::EVERY).await {
-        // Agents have named the fleet.
+        // If agents supplied the fleet's identity, the fleet existed before.
         let is_remembered = plane
             .identity
             .borrow()
@@ -81,20 +83,20 @@ pub(crate) async fn run(plane: Arc<Plane>) {
         };
         if !is_reported && age >= RESTORED_WITHIN && (is_remembered || has_old_authority) {
             is_reported = true;
-            let text = "the store was empty, and no replica or agent had a backup: unless this fleet is new, make \
-                its revocations, rollbacks, drains and applied files again";
+            let text = "the store was empty, and no replica or agent had a backup: unless this fleet is \
+                 new, repeat its revocations, rollbacks, drains and configuration changes";
             report(&plane, EVERYTHING, text.to_owned()).await;
         }
     }
 }
 
-/// Notes that this replica has given a store its first configuration.
+/// Records that this replica gave an empty store its first configuration.
 pub(crate) fn note_beginning(plane: &Plane, applied: Timestamp) {
     plane.backups.state().began = Some(applied);
 }
 
-/// The time since then, while the configuration's history still begins there. Whoever restores anything brings an
-/// earlier beginning.
+/// Returns the time since this replica gave the store its first configuration, as long as the
+/// history still starts there. Any restore brings in an earlier start.
 fn age_of_new_history(plane: &Plane) -> Option<Duration> {
     let began = plane.backups.state().began?;
     (plane.fleet()?.changes.last()?.applied == began).then(|| plane.clock.now().since(began))

@@ -1,5 +1,5 @@
-//! A backup's digests and signature. Without `--pki` it has no signature: whoever may connect as an agent may then
-//! change everything anyway.
+//! Computes and verifies a backup's digests and signature. Without `--pki`, backups are unsigned,
+//! because anyone who can connect as an agent can then change everything anyway.
 
 use std::time::SystemTime;
 
@@ -8,13 +8,14 @@ use ring::digest::{Context, SHA256};
 
 use crate::{access::Access, status};
 
-/// Most parts: many times the kinds that there are.
+/// The maximum number of parts in a backup, far more than the number of kinds that exist.
 const MOST_PARTS: usize = 64;
 
-/// Longest reason of a refusal, which may quote the agent's certificate.
+/// The maximum length of the reason for rejecting a signature, which may quote a certificate sent
+/// by the agent.
 const REASON_LIMIT: usize = 200;
 
-/// Fills in digests and signature.
+/// Fills in the backup's digests, and signs it if `--pki` is set.
 pub(super) fn sign(access: &Access, backup: &mut v1::Backup) {
     for part in &mut backup.parts {
         part.digest = of_part(part);
@@ -27,19 +28,20 @@ pub(super) fn sign(access: &Access, backup: &mut v1::Backup) {
     {
         Some(Ok(signed)) => (backup.signature, backup.certificate) = signed,
         Some(Err(error)) => {
-            tracing::error!(%error, "agents' backups cannot be signed, and will restore nothing");
+            tracing::error!(%error, "cannot sign agents' backups, so they cannot be used to restore decisions");
         }
         None => {}
     }
 }
 
-/// Checks that it is as a control plane of this authority made it.
+/// Checks that `backup` is unmodified and, with `--pki`, was signed by a control plane under this
+/// CA.
 pub(super) fn check(access: &Access, backup: &v1::Backup) -> Result<(), String> {
     let is_whole = backup.parts.len() <= MOST_PARTS
         && backup.digest == of_whole(backup)
         && backup.parts.iter().all(|part| part.digest == of_part(part));
     if !is_whole {
-        return Err("it was changed".to_owned());
+        return Err("the backup was modified".to_owned());
     }
     let Some(pki) = &access.pki else {
         return Ok(());
@@ -52,7 +54,7 @@ pub(super) fn check(access: &Access, backup: &v1::Backup) -> Result<(), String> 
     );
     checked.map_err(|why| {
         format!(
-            "its signature does not count: {}",
+            "the backup's signature is invalid: {}",
             status::shorten(&why.to_string(), REASON_LIMIT)
         )
     })

@@ -1,4 +1,5 @@
-//! Backups on one agent's stream: first it hands in its own, if that may have news; then it gets each new one.
+//! Exchanges backups on one agent's stream. The agent first uploads its own backup if this replica
+//! does not know it, and then receives each new backup.
 
 use std::{future::ready, sync::Arc, time::Duration};
 
@@ -19,28 +20,31 @@ use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 use super::Outline;
 use crate::plane::Plane;
 
-/// The longest that an agent goes on with what it holds, while its backup is not merged.
+/// The longest time that decisions are withheld from an agent while its backup is being merged.
 const HELD_BACK: Duration = Duration::from_secs(10);
 
-/// The longest that it waits to be asked: those before it may never answer.
+/// The longest time that an agent waits for its turn to upload, because the agents ahead of it may
+/// never respond.
 const QUEUED: Duration = Duration::from_secs(3);
 
-/// What the writing half has to do.
+/// An instruction from the backup exchange to the writing half of the stream.
 pub(crate) enum Step {
     Send(Bytes),
-    /// The agent may be told what is decided.
+    /// Decisions may be sent to the agent from now on.
     Release,
 }
 
-/// The exchange with one agent.
+/// The backup exchange with one agent.
 pub(crate) struct Exchange {
-    /// The agent may know better than this replica, so it is told nothing before [`Step::Release`].
+    /// Whether decisions are withheld until [`Step::Release`], because the agent's backup may be
+    /// newer than this replica's state.
     pub(crate) holds_back: bool,
     pub(crate) steps: BoxStream<'static, Step>,
 }
 
 impl Exchange {
-    /// `digest` is from the hello; `None`: the agent keeps no backups. The reading half passes on its `answer`.
+    /// Starts the exchange. `digest` comes from the agent's `Hello`, and is `None` if the agent
+    /// keeps no backups. The reading half delivers the uploaded backup through `answer`.
     pub(crate) fn new(
         plane: &Arc<Plane>,
         agent: &AgentId,
@@ -59,7 +63,8 @@ impl Exchange {
         }
         let (plane, agent) = (plane.clone(), agent.clone());
         let (sender, steps) = mpsc::channel(1);
-        // A task, as the stream of an agent that does not read is not polled.
+        // Merge in a separate task, because the stream is not polled while the agent is not
+        // reading.
         let merging = tokio::spawn(async move {
             let handed_in = tokio::select! {
                 biased;
@@ -81,7 +86,8 @@ impl Exchange {
     }
 }
 
-/// The agent's backup, with its turn among those that are asked. `None`: it is known by now, or the stream has ended.
+/// Requests the agent's backup, and returns it with the permit that limits concurrent uploads.
+/// Returns `None` if the backup has become known in the meantime, or the stream has ended.
 async fn ask<'a>(
     plane: &'a Plane,
     digest: &[u8],
@@ -108,7 +114,8 @@ async fn ask<'a>(
     Some((answer.await.ok()?, turn.ok().and_then(Result::ok)))
 }
 
-/// The newest backup and each later one. Even the same one is sent, as its signature is fresher.
+/// Streams the newest backup and every later one. The first is sent even if the agent has it,
+/// because its signature is more recent.
 fn updates(plane: &Plane, mut held: Outline) -> BoxStream<'static, Step> {
     let newest = WatchStream::new(plane.backups.newest.subscribe()).filter_map(ready);
     let update = move |backup: Arc<v1::Backup>| {

@@ -1,4 +1,4 @@
-//! A backup of one replica, handed to another on an empty store.
+//! Tests that restore one replica's backup into another replica with an empty store.
 
 use std::time::SystemTime;
 
@@ -30,7 +30,7 @@ services:
     backends: {east: {endpoints: ['http://a']}, west: {endpoints: ['http://b']}}
 ";
 
-/// A replica that starts at this minute, with [`FILE`] and an empty store.
+/// Starts a replica with [`FILE`] and an empty store, whose clock starts at `minute`.
 async fn replica(pki: &TempDir, fleet: &str, minute: u64) -> Arc<Plane> {
     let (name, start) = (ReplicaId::new("r"), Duration::from_mins(minute));
     let store = MemoryStore::starting_at(start, EventsKept::default(), name.clone());
@@ -61,7 +61,7 @@ async fn replica(pki: &TempDir, fleet: &str, minute: u64) -> Arc<Plane> {
     Arc::new(plane)
 }
 
-/// An authority, a replica, and the one that follows it after a loss.
+/// Returns a PKI directory, a replica, and the replica that replaces it after the store is lost.
 async fn before_and_after() -> (TempDir, Arc<Plane>, Arc<Plane>) {
     let pki = TempDir::new().unwrap();
     let (before, after) = (replica(&pki, "f", 1).await, replica(&pki, "f", 2).await);
@@ -169,7 +169,7 @@ async fn a_backup_that_no_replica_signed_restores_nothing_and_is_reported() {
         assert_eq!(after.backups.known(&backup.digest).is_some(), counts);
         assert_eq!(losses::sentences(&after).is_empty(), counts);
         assert_eq!(
-            has_event(&after, "lacks changes of revocations").await,
+            has_event(&after, "has lost changes to revocations").await,
             !counts
         );
     }

@@ -1,4 +1,4 @@
-//! Services as readers are shown them.
+//! Caches the last evaluated state of each service, for the API, dashboard and metrics.
 
 use std::{
     collections::BTreeMap,
@@ -10,21 +10,22 @@ use rampmeter_api::v1;
 
 use crate::store::ServiceView;
 
-/// All services.
+/// The last evaluated state of all services.
 #[derive(Debug, Default)]
 pub struct Services(RwLock<BTreeMap<ServiceName, Arc<SeenService>>>);
 
-/// One service as last seen.
+/// The state of one service at its last evaluation.
 #[derive(Debug, Clone, Default)]
 pub struct SeenService {
-    /// What is committed about it.
+    /// The service's committed failover plan, drains and drill.
     pub steering: Steering,
-    /// Figures of all replicas.
+    /// The service's statistics, summed over all replicas.
     pub figures: ServiceView,
 }
 
 impl SeenService {
-    /// Requests a second that prefer a region, and that the plan moves to others, and sheds.
+    /// Returns how many requests per second that prefer `region` the plan moves to other regions,
+    /// and how many it sheds.
     pub(crate) fn moved_and_shed(&self, region: &str) -> (f64, f64) {
         let (mut moved, mut shed) = (0.0, 0.0);
         for (order, origin) in self.steering.plan.iter().flat_map(|plan| &plan.origins) {
@@ -39,12 +40,12 @@ impl SeenService {
 }
 
 impl Services {
-    /// One service.
+    /// Returns the state of one service.
     pub fn get(&self, name: &str) -> Option<Arc<SeenService>> {
         self.read().get(name).cloned()
     }
 
-    /// All services, by name.
+    /// Returns the state of all services, sorted by name.
     pub fn all(&self) -> Vec<(ServiceName, Arc<SeenService>)> {
         let services = self.read();
         let seen = services.iter();
@@ -52,7 +53,7 @@ impl Services {
             .collect()
     }
 
-    /// Shows new figures.
+    /// Updates a service's statistics.
     pub fn show_figures(&self, name: &ServiceName, figures: ServiceView) {
         let mut services = self.0.write().unwrap_or_else(PoisonError::into_inner);
         let held = services.get(name);
@@ -60,7 +61,7 @@ impl Services {
         services.insert(name.clone(), Arc::new(SeenService { steering, figures }));
     }
 
-    /// Shows a new decision; an older one than is shown stays away.
+    /// Updates a service's decision, unless it is older than the current one.
     pub fn show(&self, name: &ServiceName, steering: &Steering) {
         let mut services = self.0.write().unwrap_or_else(PoisonError::into_inner);
         let held = services.get(name);
@@ -74,7 +75,7 @@ impl Services {
         services.insert(name.clone(), Arc::new(seen));
     }
 
-    /// Keeps only these services.
+    /// Removes the services for which `keep` returns false.
     pub fn retain(&self, keep: impl Fn(&ServiceName) -> bool) {
         let mut services = self.0.write().unwrap_or_else(PoisonError::into_inner);
         services.retain(|name, _| keep(name));
@@ -85,7 +86,7 @@ impl Services {
     }
 }
 
-/// The last ten seconds, for people.
+/// Summarises a service's traffic over the last ten seconds, for the API.
 pub fn traffic(figures: &ServiceView) -> v1::ServiceTraffic {
     v1::ServiceTraffic {
         demand: Some(figures.demand().into()),
@@ -98,13 +99,13 @@ pub fn traffic(figures: &ServiceView) -> v1::ServiceTraffic {
     }
 }
 
-/// Now `views.into_iter().sum()`.
+/// Kept for compatibility. Use `views.into_iter().sum()` instead.
 #[doc(hidden)]
 pub fn merge(views: impl IntoIterator<Item = ServiceView>) -> ServiceView {
     views.into_iter().sum()
 }
 
-/// Now [`ServiceView::demand`].
+/// Kept for compatibility. Use [`ServiceView::demand`] instead.
 #[doc(hidden)]
 pub fn demand(figures: &ServiceView) -> breaker_core::ByPriority {
     figures.demand()

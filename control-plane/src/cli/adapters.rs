@@ -1,4 +1,4 @@
-//! The flags for Envoys and HAProxys.
+//! Defines the flags for Envoy and HAProxy, and opens the HAProxy ports.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -10,11 +10,12 @@ use crate::adapters::{AdapterOptions, Sender};
 #[derive(clap::Args)]
 #[command(next_help_heading = "Envoy and HAProxy")]
 pub(super) struct AdapterFlags {
-    /// The shortest time between two reports of an Envoy, each of 61 KB: 20ms to 2s; without it 100ms
+    /// Minimum interval between an Envoy's load reports, which are 61 KB each: 20ms to 2s. Defaults
+    /// to 100ms
     #[arg(long, value_name = "DURATION", env = "RAMPMETER_ENVOY_REPORT_INTERVAL", value_parser = interval)]
     envoy_report_interval: Option<Duration>,
 
-    /// Answer HAProxy's agent checks at this TCP address, for example 0.0.0.0:7702
+    /// TCP listen address for HAProxy's agent checks, for example 0.0.0.0:7702
     #[arg(
         long,
         value_name = "ADDRESS",
@@ -23,7 +24,7 @@ pub(super) struct AdapterFlags {
     )]
     haproxy_checks: Option<SocketAddr>,
 
-    /// Take HAProxy's log lines at this UDP address, for example 0.0.0.0:7702
+    /// UDP listen address for HAProxy's log lines, for example 0.0.0.0:7702
     #[arg(
         long,
         value_name = "ADDRESS",
@@ -32,7 +33,8 @@ pub(super) struct AdapterFlags {
     )]
     haproxy_log: Option<SocketAddr>,
 
-    /// Who may send those, and from which POP, for example fra1=10.1.0.0/16; may be repeated
+    /// Address range that may send HAProxy agent checks and log lines, and its POP, for example
+    /// fra1=10.1.0.0/16. May be repeated
     #[arg(
         long,
         value_name = "POP=RANGE",
@@ -73,5 +75,5 @@ impl AdapterFlags {
 fn interval(text: &str) -> Result<Duration, String> {
     let allowed = Duration::from_millis(20)..=Duration::from_secs(2);
     let parsed = fleet_config::parse_duration(text).filter(|time| allowed.contains(time));
-    parsed.ok_or_else(|| "use 20ms to 2s".to_owned())
+    parsed.ok_or_else(|| "use a duration from 20ms to 2s".to_owned())
 }

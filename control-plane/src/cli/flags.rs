@@ -1,4 +1,5 @@
-//! The whole command line: [`Args`], which is released and gains no field, and the newer flags.
+//! Combines [`Args`] with the newer flags to form the whole command line. `Args` is a released
+//! public struct, so it cannot gain fields.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -13,12 +14,12 @@ use crate::{
     },
 };
 
-/// How often an unfilled `--pki` is read.
+/// The interval at which `--wait-for-pki` checks the PKI directory.
 const WAIT_EVERY: Duration = Duration::from_millis(500);
 
 /// All flags of `control-plane`.
 pub struct Flags {
-    /// Those of the first releases.
+    /// The flags that the first releases had.
     pub args: Args,
     newer: Newer,
     providers: Providers,
@@ -30,28 +31,28 @@ struct Newer {
     #[command(flatten)]
     log_format: program::log::LogFormat,
 
-    /// Trust no address, not even 127.0.0.1: plain text gets only health checks. Needed behind any
-    /// proxy or sidecar. This machine's admin uses `rampctl --local-pki DIR`
+    /// Require TLS from every address, including 127.0.0.1, except for health checks. Needed behind
+    /// any proxy or sidecar. An admin on this machine can use `rampctl --local-pki DIR`
     #[arg(long, env = "RAMPMETER_REQUIRE_TLS", requires = "pki")]
     require_tls: bool,
 
-    /// Let everybody read /metrics, in spite of --require-tls and --require-login
+    /// Allow anyone to read /metrics, even with --require-tls or --require-login
     #[arg(long, env = "RAMPMETER_PUBLIC_METRICS")]
     public_metrics: bool,
 
-    /// Make no authority in --pki: wait until something else has put valid files there
+    /// Do not create a CA in --pki. Instead, wait until another program has put valid files there
     #[arg(long, env = "RAMPMETER_WAIT_FOR_PKI", requires = "pki")]
     wait_for_pki: bool,
 
-    /// How long a call to the store may take; without it four round trips, 300ms to 2s
+    /// Timeout for each call to the store. Defaults to four round trips, within 300ms to 2s
     #[arg(long, value_name = "DURATION", env = "RAMPMETER_STORE_TIMEOUT", value_parser = timeout)]
     store_timeout: Option<Duration>,
 
-    /// How long connecting to it may take; without it 500ms, doubled after each time-out up to 4s
+    /// Timeout for connecting to the store. Defaults to 500ms, doubled after each timeout up to 4s
     #[arg(long, value_name = "DURATION", env = "RAMPMETER_STORE_CONNECT_TIMEOUT", value_parser = timeout)]
     store_connect_timeout: Option<Duration>,
 
-    /// User at the sentinels
+    /// User name for the Redis sentinels
     #[arg(
         long,
         value_name = "NAME",
@@ -60,7 +61,7 @@ struct Newer {
     )]
     store_sentinel_user: Option<String>,
 
-    /// Password of the sentinels, if it is not that of --store
+    /// Password for the Redis sentinels, if it differs from the one in --store
     #[arg(
         long,
         value_name = "PASSWORD",
@@ -70,33 +71,33 @@ struct Newer {
     store_sentinel_password: Option<String>,
 }
 
-/// Why a control plane does not start.
+/// The reason why a control plane failed to start.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
-    /// A flag or a file is wrong.
+    /// A flag or a file is invalid, so restarting will not help.
     #[error("{0}")]
     Usage(String),
-    /// Starting again may help.
+    /// The failure may be temporary, so restarting may help.
     #[error("{0}")]
     Temporary(String),
 }
 
 impl Flags {
-    /// For the parser.
+    /// Returns the clap command with all flags.
     pub fn command() -> Command {
         AdapterFlags::augment_args(Providers::augment(Newer::augment_args(Args::command())))
     }
 
-    /// Whether the log is JSON.
+    /// Returns whether logs are written as JSON.
     pub fn logs_json(&self) -> bool {
         self.newer.log_format.is_json()
     }
 
-    /// From what [`Self::command`] has parsed.
+    /// Reads the flags from the matches of [`Self::command`].
     ///
     /// # Errors
-    /// A flag is wrong.
+    /// Fails if a flag is invalid.
     pub fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
         Ok(Self {
             args: Args::from_arg_matches(matches)?,
@@ -106,22 +107,23 @@ impl Flags {
         })
     }
 
-    /// The settings for Envoys and HAProxys, with their ports bound.
+    /// Returns the settings for Envoy and HAProxy, with the HAProxy ports bound.
     ///
     /// # Errors
-    /// A flag is wrong, or a port is in use.
+    /// Fails if a flag is invalid or a port is in use.
     pub async fn adapters(&self) -> Result<crate::adapters::AdapterOptions, StartError> {
         self.adapters.open().await
     }
 
-    /// Who may call the replica of this name.
+    /// Sets up access control for the replica called `name`.
     ///
     /// # Errors
-    /// A flag or a file is wrong.
+    /// Fails if a flag or a file is invalid.
     pub async fn access(&self, name: &str) -> Result<Access, StartError> {
-        // Not for the parser to settle, which lets a flag win over the environment.
+        // Check this conflict here, because clap would silently let a flag override the environment
+        // variable.
         if self.newer.require_tls && self.args.insecure {
-            let why = "--require-tls (RAMPMETER_REQUIRE_TLS) and --insecure exclude each other";
+            let why = "--require-tls (RAMPMETER_REQUIRE_TLS) and --insecure cannot be used together";
             return Err(StartError::Usage(why.to_owned()));
         }
         let providers = self.providers.open().map_err(StartError::Usage)?;
@@ -150,10 +152,10 @@ impl Flags {
         Ok(access)
     }
 
-    /// Opens the store, with the certificates that [`Self::access`] has read.
+    /// Opens the store, using the certificates that [`Self::access`] has read.
     ///
     /// # Errors
-    /// Its URL is wrong, or it answers as no usable Redis.
+    /// Fails if the store's URL is invalid, or the server is not a usable Redis.
     pub async fn store(
         &self,
         access: &Access,
@@ -195,7 +197,8 @@ impl Flags {
 async fn wait_for(dir: &Path) {
     let mut logged = String::new();
     while let Err(why) = Pki::check_filled(dir) {
-        // Without the age of an expired certificate, which changes all the time.
+        // Ignore digits when comparing errors, because the age of an expired certificate changes
+        // constantly.
         let kind = why.replace(char::is_numeric, "");
         if std::mem::replace(&mut logged, kind) != logged {
             tracing::warn!("waiting for --pki {}: {why}", dir.display());
@@ -207,5 +210,5 @@ async fn wait_for(dir: &Path) {
 fn timeout(text: &str) -> Result<Duration, String> {
     let allowed = Duration::from_millis(10)..=Duration::from_secs(60);
     let parsed = fleet_config::parse_duration(text).filter(|limit| allowed.contains(limit));
-    parsed.ok_or_else(|| "use 10ms to 60s".to_owned())
+    parsed.ok_or_else(|| "use a duration from 10ms to 60s".to_owned())
 }

@@ -1,4 +1,5 @@
-//! The `--oidc-…` flags. A value that begins with `ISSUER#` is for that provider.
+//! Parses the `--oidc-…` flags for one or more identity providers. A value that begins with
+//! `ISSUER#` applies only to that provider.
 
 use std::path::PathBuf;
 
@@ -6,7 +7,7 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 
 use crate::access::{Oidc, RoleRule};
 
-/// As `--help` has it.
+/// The default of `--oidc-audience`. It must match the default that `--help` shows.
 const DEFAULT_AUDIENCE: &str = "rampmeter";
 
 #[derive(Args)]
@@ -18,7 +19,7 @@ pub(super) struct Providers {
     #[arg(skip)]
     roles: Vec<String>,
 
-    /// PEM file with authorities of identity providers, trusted beside the system's
+    /// PEM file with the CAs of identity providers, trusted in addition to the system's CAs
     #[arg(
         long,
         value_name = "FILE",
@@ -27,8 +28,8 @@ pub(super) struct Providers {
     )]
     oidc_ca: Option<PathBuf>,
 
-    /// File with a token to read the first provider's keys with, as Kubernetes wants one; ISSUER#FILE
-    /// for another provider
+    /// File with a bearer token for fetching the first provider's keys, which Kubernetes requires.
+    /// Use ISSUER#FILE for another provider
     #[arg(
         long,
         value_name = "FILE",
@@ -40,7 +41,8 @@ pub(super) struct Providers {
 }
 
 impl Providers {
-    /// Adds its flags, and lets the released ones take lists. `Args` gets the first of each.
+    /// Adds the newer OIDC flags to `command`, and lets the released ones accept lists. `Args`
+    /// receives only the first value of each list.
     pub(super) fn augment(command: Command) -> Command {
         let several = |arg: Arg| arg.action(ArgAction::Append).value_delimiter(',');
         let first = |text: &str| {
@@ -86,7 +88,8 @@ impl Providers {
     }
 
     fn open_one(&self, issuer: &str) -> Result<Oidc, String> {
-        // Never for all: another provider's users may name their groups as they like.
+        // A value without an issuer applies only to the first provider, because users of another
+        // provider could give their groups any name.
         let own = |value: &str| {
             let (of, rest) = self.split(value);
             (of.unwrap_or(&self.issuers[0]) == issuer).then(|| rest.to_owned())
@@ -103,7 +106,7 @@ impl Providers {
         }
         if roles.is_empty() && of_owners.is_empty() {
             tracing::warn!(
-                "nobody of {issuer} has a role: add --oidc-role '{issuer}#CLAIM=VALUE=ROLE'"
+                "no user of {issuer} has a role: add --oidc-role '{issuer}#CLAIM=VALUE=ROLE'"
             );
         }
         let audience = |of: Option<&str>| {
@@ -111,7 +114,7 @@ impl Providers {
             match all.filter(|(named, _)| *named == of).collect::<Vec<_>>()[..] {
                 [] => Ok(None),
                 [(_, audience)] => Ok(Some(audience)),
-                _ => Err("--oidc-audience: give one, or one ISSUER#NAME for each --oidc-issuer"),
+                _ => Err("--oidc-audience: give one audience, or one ISSUER#NAME for each --oidc-issuer"),
             }
         };
         let audience = audience(Some(issuer))?
@@ -123,7 +126,8 @@ impl Providers {
         Ok(provider.with_files(self.oidc_ca.clone(), token.map(PathBuf::from)))
     }
 
-    /// The issuer that a value names, if any, and the rest.
+    /// Splits a flag value into its `ISSUER#` prefix, if that names a configured issuer, and the
+    /// rest.
     fn split<'v>(&self, value: &'v str) -> (Option<&'v str>, &'v str) {
         match value.split_once('#') {
             Some((issuer, rest)) if self.issuers.iter().any(|known| known == issuer) => {

@@ -1,5 +1,6 @@
-//! A configuration beside the one in force: checked as if it were to be applied,
-//! kept in the same record, and without effect.
+//! Sets and drops the candidate configuration. A candidate is validated like a file that is being
+//! applied, and stored in the same record as the active configuration, but it has no effect on
+//! traffic.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -21,11 +22,11 @@ use crate::{
     store::{self, ConfigRecord, PutConfig},
 };
 
-/// Backends named in a refusal.
+/// The maximum number of backends that one error names.
 const NAMED: usize = 5;
 
-/// Puts a file beside the one in force, in place of the candidate before.
-/// `expected` 0 means beside whatever runs now.
+/// Sets the candidate configuration, replacing any previous one. `expected` is the revision that
+/// must be active, or 0 for any.
 pub async fn set_candidate(
     plane: &Plane,
     yaml: &str,
@@ -58,7 +59,7 @@ pub async fn set_candidate(
             source: source.to_owned(),
         };
         let summary = format!(
-            "a candidate was set beside revision {} {}: {}",
+            "a candidate was set alongside revision {} {}: {}",
             live.revision,
             by(plane, source, &caller),
             in_words(&changes)
@@ -78,7 +79,8 @@ pub async fn set_candidate(
     })
 }
 
-/// A sentence about the changes that a candidate says nothing of.
+/// Returns a warning that lists the changes that a candidate cannot evaluate, which is all but
+/// breaker settings.
 pub(crate) fn not_judged(changes: &[String]) -> Option<String> {
     let others = Vec::from_iter(
         changes
@@ -86,10 +88,11 @@ pub(crate) fn not_judged(changes: &[String]) -> Option<String> {
             .filter(|line| !line.contains(".breaker."))
             .cloned(),
     );
-    (!others.is_empty()).then(|| format!("a candidate judges only breaker settings, so this is not judged (`rampctl apply --dry-run` and `--staged` do that): {}", in_words(&others)))
+    (!others.is_empty()).then(|| format!("a candidate evaluates only breaker settings, so these changes are not evaluated (use \
+         `rampctl apply --dry-run` or `--staged`): {}", in_words(&others)))
 }
 
-/// Ends the candidate.
+/// Removes the candidate configuration.
 pub async fn drop_candidate(plane: &Plane, caller: &Caller) -> Result<(), ApplyError> {
     refresh(plane).await?;
     let live = plane.in_force().ok_or(ApplyError::NothingLive)?;
@@ -105,8 +108,9 @@ pub async fn drop_candidate(plane: &Plane, caller: &Caller) -> Result<(), ApplyE
     put(plane, &live, None, event).await
 }
 
-/// The revision stays, and agents get nothing. Of concurrent calls the last one wins, and a file
-/// that is put in force in the same instant wins over them.
+/// Stores or removes the candidate without changing the revision, so nothing is sent to agents.
+/// Among concurrent calls the last one wins, and a file that is applied at the same moment wins
+/// over all of them.
 async fn put(
     plane: &Plane,
     live: &InForce,
@@ -129,7 +133,8 @@ async fn put(
     }
 }
 
-/// It is judged by what the live backends do, so it must have them, and no others.
+/// Checks that the candidate has exactly the live backends, because it is evaluated on their
+/// traffic.
 fn check_backends(live: &model::Fleet, candidate: &model::Fleet) -> Result<(), ApplyError> {
     let names = |config: &model::Fleet| -> BTreeSet<BackendName> {
         config

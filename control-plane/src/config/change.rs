@@ -1,4 +1,5 @@
-//! From files to a revision or a rollout: joins them with the file in force, and holds the result against the fleet.
+//! Turns submitted files into a new revision or a rollout. The files are merged with the active
+//! configuration, and the result is checked against the fleet's agents and traffic.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -15,24 +16,26 @@ use super::{
 };
 use crate::{events::Caller, plane::Plane, rollouts, store::StoreError, traffic};
 
-/// Each attempt that fails means that another change was made.
+/// The maximum number of retries after a conflict. Each conflict means that another change
+/// succeeded.
 const ATTEMPTS: usize = 20;
 
-/// Files to apply.
+/// A request to apply configuration files.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Change {
     pub(crate) files: Vec<File>,
-    /// They are an earlier revision, so nothing of the one in force stays.
+    /// Whether the files are an earlier revision. If so, they replace the active configuration
+    /// instead of being merged with it.
     pub(crate) is_earlier: bool,
     pub(crate) source: String,
-    /// Without an actor for files on a control plane's disk.
+    /// Who makes the change. The actor is empty for files on a control plane's disk.
     pub(crate) caller: Caller,
-    /// The revision that must be in force; 0: any.
+    /// The revision that must be active, or 0 for any.
     pub(crate) expected: u64,
     pub(crate) is_dry_run: bool,
-    /// `None`: as the file says.
+    /// Whether to roll the change out in stages, or `None` to follow the file's `rollout` setting.
     pub(crate) staged: Option<bool>,
-    /// Set if the caller acts for these owners only.
+    /// The owners to which the client is limited, or `None` if it may change anything.
     pub(crate) only: Option<BTreeSet<String>>,
 }
 
@@ -49,7 +52,7 @@ pub(crate) enum ChangeError {
     Apply(#[from] ApplyError),
     #[error("{}", .0.join("; "))]
     Forbidden(Vec<String>),
-    #[error("rollout {0} runs: wait for its end, abort it, or skip the stages")]
+    #[error("rollout {0} is still running: wait for it to finish, abort it, or skip the stages")]
     Busy(String),
 }
 
@@ -65,7 +68,7 @@ impl From<StoreError> for ChangeError {
     }
 }
 
-/// Identifies files that are only a part of the fleet's.
+/// Returns the digest of files that make up only part of the fleet's configuration.
 pub(super) fn digest_of_parts(files: &[File]) -> String {
     history::digest(&String::from_iter(
         files.iter().map(|file| file.text.as_str()),
@@ -73,9 +76,11 @@ pub(super) fn digest_of_parts(files: &[File]) -> String {
 }
 
 impl Change {
-    /// Teams' files are joined anew with a change that came first.
+    /// Applies the change. If another change is committed first, teams' partial files are merged
+    /// with it and tried again.
     pub(crate) async fn make(self, plane: &Plane) -> Result<Changed, ChangeError> {
-        // One at a time, for the other work of this replica. Dry runs keep nobody else waiting.
+        // Process one change at a time, to leave CPU for this replica's other work. Dry runs have
+        // their own lock, so they never delay real changes.
         let _turn = plane.config_work.changes[usize::from(self.is_dry_run)]
             .lock()
             .await;
@@ -87,8 +92,8 @@ impl Change {
                 Some(teams) => teams
                     .difference(only)
                     .next()
-                    .map(|other| format!("the files are those of {other}")),
-                None => Some("its files must have owner and services, and no pops".to_owned()),
+                    .map(|other| format!("the files belong to {other}")),
+                None => Some("the files must contain owner and services, and must not contain pops".to_owned()),
             };
             why.map_or(Ok(()), |why| Err(ChangeError::Forbidden(vec![why])))?;
         }
@@ -123,7 +128,8 @@ impl Change {
         let (own, parts, known) = (self.clone(), files.clone(), live.clone());
         let mut next = off_runtime(size, move || own.assemble(&parts, known.as_ref())).await?;
         refreshed?;
-        // The store got its history back after the replica had looked at it.
+        // Detect a start-up file that is out of date after all, because the store's history was
+        // restored after this replica checked it.
         let is_old = |live: &InForce| {
             next.is_on_disk()
                 && self.caller.reason == merge::AT_START
@@ -226,7 +232,8 @@ impl Change {
         })
     }
 
-    /// A service in use goes only with break-glass. A file on disk is applied with that service kept.
+    /// Prevents the removal of a service that still has traffic, unless `break_glass` is set. A
+    /// file on disk is still applied, but with that service kept.
     async fn guard_services(
         &self,
         plane: &Plane,
@@ -259,7 +266,8 @@ impl Change {
     }
 }
 
-/// Comments, owners, new POPs and `rollout` itself need no stages.
+/// Returns whether a change can affect clients. Changes to comments, owners, new POPs and `rollout`
+/// itself cannot, so they need no staged rollout.
 fn concerns_callers(live: &model::Fleet, next: &model::Fleet) -> bool {
     let differs = |name| {
         let [old, new] = [live, next].map(|fleet| {

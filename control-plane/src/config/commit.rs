@@ -1,4 +1,4 @@
-//! Stores a checked file as the next revision, with its event.
+//! Stores a validated fleet file as the next revision, together with the event that records it.
 
 use std::sync::Arc;
 
@@ -15,21 +15,21 @@ use crate::{
     store::{ConfigRecord, PutConfig},
 };
 
-/// A checked file, and who wants it.
+/// A validated fleet file that is ready to be committed, and who submitted it.
 #[derive(Debug, Clone)]
 pub(crate) struct Revision {
     pub(crate) file: Arc<model::Fleet>,
     pub(crate) text: String,
-    /// Of what was handed in, which may be a part of `text`.
+    /// The digest of the submitted files, which may be only a part of `text`.
     pub(crate) input_digest: String,
-    /// In words.
+    /// A one-line summary of the changes.
     pub(crate) changes: String,
     pub(crate) source: String,
-    /// Without an actor for a file on a control plane's disk.
+    /// Who makes the change. The actor is empty for a file on a control plane's disk.
     pub(crate) caller: Caller,
 }
 
-/// An actor or a source, as it follows "was applied".
+/// Returns the phrase that follows "was applied": "by ACTOR" or "from SOURCE on REPLICA".
 pub(super) fn by(plane: &Plane, source: &str, caller: &Caller) -> String {
     match (caller.actor.as_str(), caller.reason.as_str()) {
         ("", _) => format!("from {source} on {}", plane.name),
@@ -43,7 +43,8 @@ impl Revision {
         self.caller.actor.is_empty()
     }
 
-    /// Replaces `in_force`, unless another change was first. Returns the new revision.
+    /// Replaces the active configuration `in_force`, and returns the new revision number. Fails if
+    /// another change was committed first.
     pub(crate) async fn commit(
         self,
         plane: &Plane,
@@ -56,7 +57,8 @@ impl Revision {
             current.map_or(0, |live| live.revision),
         );
         let mut summary = self.summary(plane, current, &record);
-        // Whoever saves a file gets no answer.
+        // Put the warnings in the log and the event, because whoever saves a file on disk gets no
+        // response.
         if self.is_on_disk() && !warnings.is_empty() {
             let warnings = in_words(warnings);
             tracing::warn!(source = self.source, "{warnings}");
@@ -86,19 +88,20 @@ impl Revision {
         Ok(expected + 1)
     }
 
-    /// One line about a change: revision, actor, and the change by hand that it undoes.
+    /// Returns the event summary of a change, with its revision, its actor, and any manual change
+    /// that it replaces.
     fn summary(&self, plane: &Plane, current: Option<&Fleet>, next: &ConfigRecord) -> String {
         let digest = next.digests.first().map(String::as_str);
         let before = current.zip(digest);
         let again = match before.and_then(|(live, digest)| live.had(digest)) {
-            Some(earlier) => format!(", which is revision {earlier} again,"),
+            Some(earlier) => format!(", which is the same as revision {earlier},"),
             None => String::new(),
         };
         let by_hand = current.and_then(|live| live.changes.first());
         let by_hand = by_hand.filter(|last| self.is_on_disk() && !last.actor.is_empty());
         let undone = match by_hand {
             Some(last) => format!(
-                " (in place of revision {}, which {} applied by hand)",
+                " (replacing revision {}, which {} applied manually)",
                 last.revision, last.actor
             ),
             None => String::new(),
@@ -145,7 +148,7 @@ impl Revision {
             applied,
             source: source.clone(),
             digests: history::digests(&change.digest, digests),
-            // A candidate that is in force now is no candidate any more.
+            // Drop the candidate if it is the file that is being applied.
             candidate: beside.filter(|candidate| candidate.yaml != *text),
             changes: history::changes(change, changes),
             backends_since: history::backends_since(current, file, applied),

@@ -1,11 +1,12 @@
-//! `--config`, a file or a folder: read at the start, then watched.
+//! Reads the file or directory given by `--config` at start-up, and then watches it for changes.
 //!
-//! At the start the store may hold another configuration. A file that the fleet
-//! has replaced since is an old one, left on a host that missed a change, or put
-//! back to undo one: the store's stays, with an event, a metric and a problem in
-//! `rampctl status`. A file never seen before is news and is applied. A change
-//! made while this replica runs is intended and applied, unless this disk is only catching up
-//! with those of other replicas.
+//! At start-up, the store may hold a different configuration. If the fleet has run the file before
+//! and replaced it, the file is out of date: its host missed a change, or someone put it back to
+//! undo one. The store's configuration then stays active, and an event, a metric and a problem in
+//! `rampctl status` report this. A file that the fleet has never run is applied.
+//!
+//! A file that changes while the replica is running is applied, unless this disk is only catching
+//! up with the disks of other replicas.
 
 use std::{
     path::{Path, PathBuf},
@@ -35,27 +36,27 @@ use crate::{
     store::{About, ConfigChange, ConfigRecord, FileStanding},
 };
 
-/// How often the file is looked at.
+/// The interval at which the file is checked for changes.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// How often the store is asked for a configuration, in looks: hints announce a
-/// change at once, this is for lost ones.
+/// The number of file checks between polls of the store's configuration. Polling is only a fallback
+/// for lost change notifications.
 const REFRESH_EVERY: u32 = 5;
 
-/// A fleet file on disk.
+/// The fleet file, or directory of files, that `--config` names.
 #[derive(Debug, Clone)]
 pub struct ConfigFile {
     path: PathBuf,
     files: Vec<File>,
-    /// Empty if it is invalid.
+    /// The digest of the files, or empty if they are invalid.
     digest: String,
 }
 
 impl ConfigFile {
-    /// Reads a file and checks it.
+    /// Reads and validates the fleet file or directory at `path`.
     ///
     /// # Errors
-    /// Why it cannot be read, or everything that is wrong in it.
+    /// Returns why the file cannot be read, or a list of all errors in it.
     pub fn read(path: &Path) -> Result<Self, String> {
         let files = read(path)?;
         Ok(Self {
@@ -86,7 +87,7 @@ impl ConfigFile {
             ..Change::default()
         };
         match change.clone().make(plane).await {
-            // Another replica was faster, perhaps with the same file.
+            // Another replica committed first, possibly the same file, so try once more.
             Err(ChangeError::Apply(ApplyError::Conflict { .. })) => change.make(plane).await,
             done => done,
         }
@@ -97,7 +98,7 @@ fn read(path: &Path) -> Result<Vec<File>, String> {
     files::read(path).map_err(|(path, why)| format!("{}: {why}", path.display()))
 }
 
-/// Checks them, and returns what identifies them in the history.
+/// Validates `files`, and returns the digest that identifies them in the configuration history.
 fn digest_of(files: &[File]) -> Result<String, ConfigErrors> {
     let parsed = Files::parse(files)?;
     match parsed.are_partial() {
@@ -106,8 +107,8 @@ fn digest_of(files: &[File]) -> Result<String, ConfigErrors> {
     }
 }
 
-/// Keeps the configuration in force up to date until the process ends: from the
-/// file, if there is one, and from the store.
+/// Keeps the active configuration up to date from the store and from `file`, if given, until the
+/// process shuts down.
 pub async fn watch(plane: &Plane, file: Option<ConfigFile>) {
     let mut file = file.map(WatchedFile::new);
     if let Some(file) = &mut file {
@@ -119,7 +120,7 @@ pub async fn watch(plane: &Plane, file: Option<ConfigFile>) {
             file.look(plane).await;
         }
         if looks.is_multiple_of(REFRESH_EVERY) {
-            // `ask` logs that the store is away.
+            // Ignore the error, because `ask` already logs that the store is unreachable.
             let _ = refresh(plane).await;
         }
         looks = looks.wrapping_add(1);
@@ -131,24 +132,25 @@ pub async fn watch(plane: &Plane, file: Option<ConfigFile>) {
 
 struct WatchedFile {
     file: ConfigFile,
-    /// What the last look found: a file is taken when it is the same at two looks, so
-    /// that none is taken while it is written.
+    /// The result of the last read. A file is applied only once two consecutive reads match, so
+    /// that a partly written file is never used.
     seen: Result<Vec<File>, String>,
-    /// The file's content was put in force, or refused for good.
+    /// Whether the file's current content has been applied or permanently rejected.
     settled: bool,
-    /// The start is over: what comes now is a change.
+    /// Whether start-up is over, so that any new content is a deliberate change.
     started: bool,
-    /// When the fleet applied the last file that this disk had.
+    /// When the fleet applied the most recent file that this disk has had.
     reached: Option<Timestamp>,
-    /// The change that it made in an empty store, while a backup may still replace that.
+    /// The change that this file made to an empty store, as long as a backup may still replace it.
     provisional: Option<ConfigChange>,
-    /// The rollout that it waits for.
+    /// The ID of the rollout that must finish before this file can be applied.
     waits_for: Option<String>,
-    /// Why it is refused; empty if it is not. Reported once.
+    /// The reason why the file was rejected, or empty if it was not. Each reason is reported once.
     refused: String,
-    /// Services that it drops and that were kept, with the revision that has them.
+    /// The services that the file removes but that were kept, and the revision that kept them.
     kept: (u64, InUse),
-    /// Whether the file with this digest means the same as this revision, however it is written.
+    /// A cached result: whether the file with this digest is equivalent to this revision, however
+    /// it is formatted.
     means_the_same: Option<(String, u64, bool)>,
 }
 
@@ -187,7 +189,8 @@ impl WatchedFile {
         });
     }
 
-    /// A provisional file that has given way is a change like any other, unless the fleet has run it before.
+    /// Handles a provisional start-up file that a restored configuration has replaced. The file is
+    /// applied again as a normal change, unless the fleet has run it before.
     fn follow_backup(&mut self, plane: &Plane, fleet: &InForce) {
         if let Some(own) = self.provisional.take_if(|own| fleet.applied < own.applied) {
             let mut earlier = ConfigRecord {
@@ -201,7 +204,7 @@ impl WatchedFile {
         }
     }
 
-    /// Acts on what is on the disk.
+    /// Applies the file that was last read from disk, or reports why it is not applied.
     async fn take(&mut self, plane: &Plane) {
         match &self.seen {
             Err(error) => return self.refuse(plane, error.clone()).await,
@@ -223,7 +226,7 @@ impl WatchedFile {
             Ok(_) => {}
         }
         if self.settled && !self.may_have_all(plane) {
-            // It may have been out of reach.
+            // Clear an earlier error, because the file may only have been temporarily unreadable.
             if !self.file.digest.is_empty() {
                 self.refused.clear();
             }
@@ -258,9 +261,10 @@ impl WatchedFile {
                 let is_news = !kept.is_empty() && self.kept.1.names().ne(kept.names());
                 if is_news {
                     let text = format!(
-                        "{} drops {kept}, which callers use: that stays, and the rest of the file is \
-                         in force. It goes once its callers are gone or its regions are drained, or \
-                         at once with `rampctl apply --break-glass`",
+                        "{} removes {kept}, which clients still use, so that was kept and the \
+                         rest of the file was applied. A kept service is removed once it has no \
+                         traffic or its regions are drained, or immediately with `rampctl apply \
+                         --break-glass`",
                         self.file.source()
                     );
                     tracing::error!(revision, "{text}");
@@ -274,22 +278,24 @@ impl WatchedFile {
                 self.file.digest.clear();
                 self.refuse(plane, error.to_string()).await;
             }
-            // The next look tries again; `ask` has logged that the store is away.
+            // The next check tries again. `ask` has already logged that the store is unreachable.
             Err(error) => tracing::debug!(%error, "the configuration is not applied yet"),
         }
     }
 
-    /// A kept service may go now, and the configuration has not changed since.
+    /// Returns whether a service that was kept can now be removed, and the configuration has not
+    /// changed since it was kept.
     fn may_have_all(&self, plane: &Plane) -> bool {
         let (revision, kept) = &self.kept;
         let fleet = plane.in_force().filter(|fleet| fleet.revision == *revision);
         fleet.is_some_and(|fleet| kept.may_one_go(plane, &fleet.file))
     }
 
-    /// The fleet has run this file before the start, or before it reached this disk. One that it has replaced since
-    /// changes nothing, which is logged and an event.
+    /// Returns whether the fleet already ran this file before this replica started, or before the
+    /// file reached this disk. If the fleet has replaced the file since, that is logged and
+    /// recorded as an event.
     async fn is_old(&mut self, plane: &Plane) -> bool {
-        // While the store is away, the known configuration stands.
+        // If the store is unreachable, use the configuration that this replica already has.
         let _ = refresh(plane).await;
         let Some(fleet) = plane.in_force() else {
             return false;
@@ -307,7 +313,7 @@ impl WatchedFile {
         };
         if is_old && let Some(problem) = self.problem(plane, &fleet).await {
             let text = format!(
-                "{} {problem}; revision {} stays in force",
+                "{} {problem}; revision {} stays active",
                 self.file.source(),
                 fleet.revision
             );
@@ -317,7 +323,8 @@ impl WatchedFile {
         is_old
     }
 
-    /// Whether the file is one that other disks have had since this one's last, and that was replaced.
+    /// Returns whether this disk is only catching up: other replicas applied this file after this
+    /// disk's previous one, and it has since been replaced.
     fn catches_up(&mut self, fleet: &InForce) -> bool {
         let replaced = fleet.changes.iter().skip(1).rev();
         let mut missed = replaced
@@ -325,7 +332,7 @@ impl WatchedFile {
         let Some(change) = missed.find(|change| input_digest(change) == self.file.digest) else {
             return false;
         };
-        // It may have left out files, up to one that was put back.
+        // If the same file is active again, this disk may have skipped the files in between.
         let is_in_force = fleet.digests.first() == Some(&change.digest);
         self.reached = Some(if is_in_force {
             fleet.applied
@@ -336,39 +343,43 @@ impl WatchedFile {
         true
     }
 
-    /// Why the file is not what is in force, as it follows its name.
+    /// Returns why the file differs from the active configuration, as a phrase that follows the
+    /// file's name.
     async fn problem(&mut self, plane: &Plane, fleet: &InForce) -> Option<String> {
         let (revision, kept) = &self.kept;
         if !self.refused.is_empty() {
-            return Some("is refused: `rampctl events` says why".to_owned());
+            return Some("was rejected: `rampctl events` shows why".to_owned());
         }
         if *revision == fleet.revision && !kept.is_empty() {
-            return Some(format!("drops {kept}, which callers use: that stays"));
+            return Some(format!("removes {kept}, which was kept because clients still use it: drain it first, or \
+                 run `rampctl apply --break-glass`"));
         }
         if fleet.digests.first() == Some(&self.file.digest) || self.means(fleet).await {
             return None;
         }
         if let Some(other) = &self.waits_for {
-            return Some(format!("waits for the end of rollout {other}"));
+            return Some(format!("is waiting for rollout {other} to finish"));
         }
         if let Some(rollout) = rollouts::of_input(plane, &self.file.digest)
             .filter(|last| last.state() != v1::RolloutState::Done)
         {
-            return (!rollout.is_open()).then(|| format!("is not in force, as its rollout {} did not finish: mend it, or try again with `rampctl apply`", rollout.id));
+            return (!rollout.is_open()).then(|| format!("is not active, because its rollout {} did not finish: fix the file, or try \
+                 again with `rampctl apply`", rollout.id));
         }
         Some(match fleet.had(&self.file.digest) {
             Some(earlier) => format!(
-                "is revision {earlier}, which was replaced since: `rampctl apply --revision {earlier}` \
-                 goes back to it"
+                "is revision {earlier}, which has since been replaced: `rampctl apply --revision \
+                 {earlier}` restores it"
             ),
             None => format!(
-                "was replaced since: `rampctl apply {}` there goes back to it",
+                "has since been replaced: `rampctl apply {}` on that host restores it",
                 self.file.path.display()
             ),
         })
     }
 
-    /// Whether the file means the configuration in force. Parsing takes long, so it is done once.
+    /// Returns whether the file is equivalent to the active configuration. The result is cached,
+    /// because parsing is slow.
     async fn means(&mut self, fleet: &InForce) -> bool {
         let known = self.means_the_same.as_ref();
         let known = known.filter(|(digest, revision, _)| {
@@ -393,14 +404,14 @@ impl WatchedFile {
             return;
         }
         let stays = plane.fleet().map_or(0, |f| f.revision);
-        tracing::error!(file = %self.file.path.display(), stays, "the configuration is refused:\n{errors}");
+        tracing::error!(file = %self.file.path.display(), stays, "the configuration was rejected:\n{errors}");
         let source = self.file.source();
-        let summary = format!("{source} was refused, revision {stays} stays: {errors}");
+        let summary = format!("{source} was rejected, and revision {stays} stays active: {errors}");
         self.report(plane, summary).await;
         self.refused = errors;
     }
 
-    /// Writes an event about a file that is not applied as it is.
+    /// Records an event about a file that was rejected or only partly applied.
     async fn report(&self, plane: &Plane, summary: String) {
         let source = self.file.source();
         let event = events::of_config(plane, v1::EventKind::ConfigRefused, summary, &source);

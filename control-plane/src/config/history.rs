@@ -1,4 +1,5 @@
-//! Changes of the configuration, and digests of its files.
+//! Keeps the history of configuration changes, and the digests of earlier files. Replicas use it to
+//! recognise an out-of-date file on their disk.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +12,15 @@ use crate::{
     store::{ConfigChange, ConfigRecord, MAX_VERSION},
 };
 
-/// Digests kept in the store: an older file than this many changes ago counts as
-/// new.
+/// The number of file digests kept in the store. A file from longer ago is treated as new.
 const DIGESTS_KEPT: usize = 32;
 
-/// Changes kept with the file in force; as many as there are earlier files.
+/// The number of changes kept with the active configuration, which equals the number of earlier
+/// files that are stored.
 const CHANGES_KEPT: usize = crate::store::FILES_KEPT.0;
 
-/// Identifies a file, not against a forger: FNV-1a, 128 bits.
+/// Returns a 128-bit FNV-1a digest that identifies a file. It offers no protection against
+/// deliberate collisions.
 pub(crate) fn digest(yaml: &str) -> String {
     const OFFSET: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
     const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
@@ -28,21 +30,22 @@ pub(crate) fn digest(yaml: &str) -> String {
     format!("{hash:032x}")
 }
 
-/// The digests with that of a new file, newest first.
+/// Returns the list of digests with `new` moved or added to the front.
 pub(super) fn digests(new: &str, earlier: &[String]) -> Vec<String> {
     let others = earlier.iter().filter(|digest| *digest != new).cloned();
     let all = std::iter::once(new.to_owned()).chain(others);
     all.take(DIGESTS_KEPT).collect()
 }
 
-/// Whether a control plane can have written this record. Comparing longer histories would take too long.
+/// Returns whether `record` is within the limits that a control plane writes. Longer histories
+/// would take too long to compare.
 pub(crate) fn is_plausible(record: &ConfigRecord) -> bool {
     record.revision <= MAX_VERSION.revision
         && record.digests.len() <= DIGESTS_KEPT
         && record.changes.len() <= CHANGES_KEPT
 }
 
-/// The digests of two histories.
+/// Combines the digests of two histories without duplicates, preferring those in `first`.
 pub(super) fn all_digests(first: &[String], second: &[String]) -> Vec<String> {
     let others = second.iter().filter(|digest| !first.contains(digest));
     first
@@ -53,13 +56,13 @@ pub(super) fn all_digests(first: &[String], second: &[String]) -> Vec<String> {
         .collect()
 }
 
-/// The changes with a new one, newest first.
+/// Returns the change history with `new` added at the front.
 pub(super) fn changes(new: ConfigChange, earlier: &[ConfigChange]) -> Vec<ConfigChange> {
     let all = std::iter::once(new).chain(earlier.iter().cloned());
     all.take(CHANGES_KEPT).collect()
 }
 
-/// The change that leads to a file.
+/// Builds the history entry for applying `yaml` as `revision`.
 pub(super) fn change(
     revision: u64,
     yaml: &str,
@@ -81,17 +84,19 @@ pub(super) fn change(
     }
 }
 
-/// Stands before an input's digest. A file on disk has no reason of its own, and older control planes keep that field.
+/// The marker before an input digest in a change's `reason`. That field is used because files on
+/// disk have no reason, and older control planes preserve it.
 const INPUT: &str = "; input ";
 
-/// Notes which files on disk led to a change, if they were only a part of its file.
+/// Records the digest of the files on disk that caused a change, if they were only part of the
+/// resulting fleet file.
 pub(super) fn set_input_digest(change: &mut ConfigChange, digest: &str) {
     if change.digest != digest {
         change.reason.extend([INPUT, digest]);
     }
 }
 
-/// The digest of what was handed in for a change.
+/// Returns the digest of the files that were submitted for a change.
 pub(super) fn input_digest(change: &ConfigChange) -> &str {
     let noted = change
         .reason
@@ -100,7 +105,7 @@ pub(super) fn input_digest(change: &ConfigChange) -> &str {
     noted.map_or(&change.digest, |(_, digest)| digest)
 }
 
-/// Since when each backend of the file that is put in force `now` is configured.
+/// Returns when each backend of `next` was first configured. New backends get the time `now`.
 pub(super) fn backends_since(
     current: Option<&Fleet>,
     next: &model::Fleet,
@@ -117,13 +122,14 @@ pub(super) fn backends_since(
 }
 
 impl Fleet {
-    /// Since when a backend is configured.
+    /// Returns when a backend was added to the configuration.
     pub fn since(&self, backend: &BackendName) -> Timestamp {
         let since = self.backends_since.get(backend.as_str());
         since.copied().unwrap_or(self.applied)
     }
 
-    /// Whether that revision had another file: `record` is from a store that counted anew.
+    /// Returns whether this history has a different file for `record`'s revision. That happens when
+    /// a store restarted its revision numbers.
     pub(crate) fn contradicts(&self, record: &ConfigRecord) -> bool {
         let digest = digest(&record.yaml);
         self.changes
@@ -135,7 +141,7 @@ impl Fleet {
         self.digests.contains(digest) || self.had(digest).is_some()
     }
 
-    /// The last revision that had this file.
+    /// Returns the most recent revision that had the file with this digest.
     pub(super) fn had(&self, digest: &str) -> Option<u64> {
         let same = self
             .changes
@@ -197,7 +203,7 @@ mod tests {
         let kept = store.config().await.expect("it is up").expect("a file");
         assert_eq!((kept.revision, kept.yaml), (2, second.yaml));
 
-        // Another history, as after an emptied store.
+        // Store an unrelated history, as after the store was emptied.
         let other = ConfigRecord {
             yaml: first.yaml.replace("p1", "other"),
             revision: 1,

@@ -1,4 +1,5 @@
-//! Holds a new file against the requests of the last minutes. Pure.
+//! Predicts how a new fleet file would affect the requests of the last few minutes, so that
+//! `rampctl apply` can warn about lost routes and tight timeouts. This module does no I/O.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,19 +13,20 @@ use rampmeter_api::v1::{RequestSample, RouteTraffic};
 
 use super::in_words;
 
-/// A time-out needs this margin over the latency of 99 % of the answers.
+/// The factor by which a timeout must exceed the p99 latency to avoid a warning.
 const MARGIN: u32 = 2;
 
-/// `routes`: by their keys, in requests a second.
+/// Returns warnings about requests that `next` would route differently or time out. `routes` has
+/// the recent traffic of each route key, in requests per second.
 pub(super) fn warnings(
     live: &Fleet,
     next: &Fleet,
     routes: &BTreeMap<u64, RouteTraffic>,
 ) -> Vec<String> {
     let [before, after] = [live, next].map(|fleet| Router::of(fleet, Some));
-    // By what happens to them: routes, with their requests a second.
+    // Maps each effect to the affected routes and their requests per second.
     let mut found = BTreeMap::<String, BTreeMap<String, f64>>::new();
-    // A service that leaves has a check of its own.
+    // Skip removed services, which `leaving.rs` checks separately.
     for old in live
         .routes()
         .filter(|old| next.services.contains_key(old.name))
@@ -47,7 +49,7 @@ pub(super) fn warnings(
         for sample in &samples {
             let mut name = format!("{} ({})", old.name, old.route.conditions());
             let what = match (route(&after, old.route, sample), p99) {
-                (None, _) => "would find no route, and get 404".to_owned(),
+                (None, _) => "would match no route and get 404".to_owned(),
                 (Some(new), _) if new.name != old.name => format!(
                     "would go to {} ({}) instead",
                     new.name,
@@ -56,7 +58,7 @@ pub(super) fn warnings(
                 (Some(new), Some(p99)) if time_out(new) < time_out(old).min(MARGIN * p99) => {
                     name += &format!(", whose p99 is {},", show_duration(p99));
                     format!(
-                        "would get a time-out of {}, which is below or near their latency",
+                        "would get a timeout of {}, which is below or near their latency",
                         show_duration(time_out(new))
                     )
                 }
@@ -83,7 +85,8 @@ pub(super) fn warnings(
     sentences.collect()
 }
 
-/// Samples have no fields and no query, so a request has just those that its route asks for.
+/// Routes a sampled request. Samples have no headers or query, so the request is given exactly
+/// those that its route `of` requires.
 fn route<'f>(
     router: &Router<RouteEntry<'f>>,
     of: &Route,
@@ -107,7 +110,7 @@ fn examples(route: &Route) -> impl Iterator<Item = RequestSample> {
     })
 }
 
-/// For an answer's header.
+/// Returns a route's effective timeout for the response headers.
 fn time_out(entry: RouteEntry<'_>) -> Duration {
     let timeouts = entry.route.timeouts.unwrap_or(entry.service.timeouts);
     timeouts

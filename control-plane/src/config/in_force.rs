@@ -1,4 +1,5 @@
-//! The configuration in force: its model, and the released [`Fleet`].
+//! Combines the active configuration's internal model with the released [`Fleet`] type, and caches
+//! data that is derived from it.
 
 use std::{
     collections::HashSet,
@@ -15,17 +16,18 @@ use crate::{
     store::{self, ConfigRecord},
 };
 
-/// A [`Fleet`] with its model; cheap to clone.
+/// The active configuration: a [`Fleet`] and its internal model. Cheap to clone.
 #[derive(Debug, Clone)]
 pub(crate) struct InForce {
     pub(crate) fleet: Arc<Fleet>,
     pub(crate) file: Arc<model::Fleet>,
-    /// Empty where there is no candidate.
+    /// The candidate configuration's model, which is empty if there is no candidate.
     pub(crate) candidate_file: Arc<model::Fleet>,
     pub(crate) route_keys: Arc<HashSet<u64>>,
-    /// By feature level, the file for agents that lack what a service requires.
+    /// For each feature level, the fleet file without the services that agents of that level cannot
+    /// serve.
     for_older_agents: Arc<[Option<String>]>,
-    /// Made for the first Envoy.
+    /// The index of Envoy cluster names, built when the first Envoy needs it.
     clusters: Arc<OnceLock<ClusterIndex>>,
 }
 
@@ -38,7 +40,7 @@ impl Deref for InForce {
 }
 
 impl InForce {
-    /// A record whose text means `file`.
+    /// Builds the active configuration from a stored record and its parsed text, `file`.
     pub(super) fn of(mut record: ConfigRecord, file: Arc<model::Fleet>) -> Self {
         let candidate = record.candidate.take().and_then(read_candidate);
         let alone = Self {
@@ -56,7 +58,7 @@ impl InForce {
         }
     }
 
-    /// The same beside another candidate, or none.
+    /// Returns a copy of this configuration with a different candidate, or with none.
     pub(super) fn beside(&self, candidate: Option<(store::Candidate, Arc<model::Fleet>)>) -> Self {
         let (candidate, file) = candidate
             .map(|(record, file)| (Candidate::of(record, file.view()), file))
@@ -71,29 +73,30 @@ impl InForce {
         }
     }
 
-    /// The file for an agent of this version; `None`: the one in force.
+    /// Returns the reduced fleet file for an agent of this version, or `None` if it can use the
+    /// full file.
     pub(crate) fn file_for(&self, version: &str) -> Option<&str> {
         self.for_older_agents
             .get(features::level_of(version))?
             .as_deref()
     }
 
-    /// Its backends by what Envoys call them.
+    /// Returns the index from Envoy cluster names and addresses to backends.
     pub(crate) fn clusters(&self) -> &ClusterIndex {
         self.clusters.get_or_init(|| ClusterIndex::of(&self.file))
     }
 
-    /// What tunes a backend's breaker.
+    /// Returns the tuning settings of a backend's breaker.
     pub(crate) fn tuning(&self, name: &BackendName) -> Tuning {
         self.file.service(name.service()).tuning
     }
 
-    /// The same by the candidate.
+    /// Returns the tuning settings of a backend's breaker in the candidate configuration.
     pub(crate) fn candidate_tuning(&self, name: &BackendName) -> Tuning {
         self.candidate_file.service(name.service()).tuning
     }
 
-    /// The candidate has other breaker settings for a backend.
+    /// Returns whether the candidate configuration has different breaker settings for a backend.
     pub(crate) fn candidate_differs(&self, name: &BackendName) -> bool {
         let policy = self.candidate.as_ref().and_then(|c| c.config.policy(name));
         let live = (self.config.policy(name), self.tuning(name));
@@ -101,12 +104,13 @@ impl InForce {
     }
 }
 
-/// Another replica, perhaps a newer one, has checked it strictly.
+/// Parses a stored candidate leniently, because another replica, possibly a newer one, has already
+/// validated it.
 fn read_candidate(record: store::Candidate) -> Option<(store::Candidate, Arc<model::Fleet>)> {
     match model::Fleet::parse_lenient(&record.yaml, &record.source) {
         Ok(file) => Some((record, Arc::new(file))),
         Err(errors) => {
-            tracing::error!(%errors, "the store's candidate cannot be read: it is not judged");
+            tracing::error!(%errors, "cannot parse the candidate configuration in the store, so it is not evaluated");
             None
         }
     }

@@ -1,5 +1,5 @@
-//! Services that a file drops while callers use them: removing one must be deliberate, and a
-//! file that was cut short does not.
+//! Finds services that a new file removes while they still have traffic. Removing such a service
+//! must be confirmed, so that a truncated file cannot cause an outage.
 
 use std::{collections::HashSet, fmt, sync::Arc};
 
@@ -12,12 +12,13 @@ use fleet_config::{
 use super::{Fleet, Revision};
 use crate::plane::Plane;
 
-/// Services that callers use, and how many requests a second they want.
+/// Services that still have traffic, each with its demand in requests per second.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct InUse(Vec<(ServiceName, f64)>);
 
 impl InUse {
-    /// Services in use of which `next` has neither the name nor all routes.
+    /// Returns the services with traffic that `next` removes. A renamed service that keeps all its
+    /// routes does not count.
     pub(super) fn dropped(plane: &Plane, live: &model::Fleet, next: &model::Fleet) -> Self {
         let keys: HashSet<_> = next.routes().map(|entry| entry.route.key()).collect();
         let dropped = live.services.iter().filter(|(name, service)| {
@@ -39,7 +40,8 @@ impl InUse {
         self.0.iter().map(|(name, _)| name)
     }
 
-    /// Callers left one of them, or an operator drained it: it may go now.
+    /// Returns whether any of these services can now be removed, because it has no traffic or is
+    /// fully drained.
     pub(super) fn may_one_go(&self, plane: &Plane, live: &model::Fleet) -> bool {
         let is_used = |name: &ServiceName| {
             let service = live.services.get(name);
@@ -48,7 +50,8 @@ impl InUse {
         self.0.iter().any(|(name, _)| !is_used(name))
     }
 
-    /// A file with these services as they are in force; `None` if they do not fit in.
+    /// Returns `next` with these services copied in from the active configuration, or `None` if
+    /// they conflict with it.
     pub(super) fn kept_in(&self, next: Revision, live: &Fleet) -> Option<Revision> {
         let names = Vec::from_iter(self.0.iter().map(|(name, _)| name.as_str()));
         let text = fleet_config::with_services_of(&next.text, &live.yaml, &names)?;
@@ -66,7 +69,7 @@ impl InUse {
     }
 }
 
-/// `payments (45 requests/s), search (2 requests/s)`.
+/// Formats the services as `payments (45 requests/s), search (2 requests/s)`.
 impl fmt::Display for InUse {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (place, (name, wanted)) in self.0.iter().enumerate() {
@@ -78,8 +81,8 @@ impl fmt::Display for InUse {
     }
 }
 
-/// Requests a second over the last ten seconds; `None` if there are none, or an operator
-/// drains all its regions.
+/// Returns a service's demand in requests per second over the last ten seconds, or `None` if it has
+/// none or all its regions are drained.
 fn wanted(plane: &Plane, name: &ServiceName, service: &Service) -> Option<f64> {
     let seen = plane.board.services.get(name.as_str())?;
     let drains = &seen.steering.drains;

@@ -1,7 +1,8 @@
-//! Which of two copies of the configuration stands. Pure.
+//! Decides which of two copies of the configuration wins. This module does no I/O.
 //!
-//! Revisions cannot say that: a store that lost data counts anew. The copy that was decided later stands. A file that a
-//! replica found at its start is no decision if the other copy shows that the fleet had run it before.
+//! Revision numbers cannot decide this, because a store that lost its data restarts them. The copy
+//! with the more recent deliberate change wins instead. A file that a replica found at start-up is
+//! not a deliberate change if the other copy shows that the fleet had run it before.
 
 use std::time::Duration;
 
@@ -10,26 +11,30 @@ use breaker_core::Timestamp;
 use super::history::{self, input_digest};
 use crate::store::{ConfigChange, ConfigRecord};
 
-/// Marks a change that a replica makes as it starts. It is stored as the reason, which older control planes keep.
+/// The marker for a change that a replica makes at start-up. It is stored as the change's reason,
+/// which older control planes preserve.
 pub(super) const AT_START: &str = "found at the start";
 
-/// Marks the first file of an empty store, if it has `rollout` or `owners`. It gives way to any earlier copy, and is then
-/// applied to that as a change: in stages, and with the teams' services.
+/// The marker for an empty store's first file, if that file has `rollout` or `owners`. Any earlier
+/// copy wins over it, and the file is then applied to that copy as a normal change, with stages and
+/// with the teams' services.
 pub(super) const PROVISIONAL: &str = "found at the start, provisional";
 
-/// For so long after an emptied store got its first file, agents may show which fleet it was.
+/// How long after an emptied store got its first file an agent's backup may still show which fleet
+/// the store belonged to.
 const RECOGNISED_WITHIN: Duration = Duration::from_mins(10);
 
-/// How many disks may have a fleet file.
+/// Whether one replica or several may have a fleet file on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Disks {
-    /// The store is in memory. Its replica has missed no file, so any other than its last one is intended.
+    /// The store is in memory, so there is one replica. It cannot have missed a file, so any file
+    /// other than its last one is a deliberate change.
     One,
     Several,
 }
 
-/// The configuration that follows from both; `first` if they differ only in their candidate. Its revision is higher
-/// than that of a copy which it replaces.
+/// Merges two copies of the configuration. Returns `first` if they differ only in their candidate.
+/// The result has a higher revision than a copy that it replaces.
 pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -> ConfigRecord {
     let rank = |one: &ConfigRecord, other| {
         (
@@ -55,8 +60,8 @@ pub(super) fn merge(first: &ConfigRecord, second: &ConfigRecord, disks: Disks) -
     merged
 }
 
-/// Whether two copies are of one fleet, although their stores have different identities. A store gets a new one if it is
-/// emptied and a new agent is the first to come.
+/// Returns whether two copies belong to the same fleet, although their stores have different
+/// identities. An emptied store gets a new identity if the first agent to connect is a new one.
 pub(super) fn is_same_fleet(own: &ConfigRecord, other: &ConfigRecord, now: Timestamp) -> bool {
     let began_anew = decided(own, other, Disks::Several).is_none()
         && other.applied < own.applied
@@ -64,7 +69,7 @@ pub(super) fn is_same_fleet(own: &ConfigRecord, other: &ConfigRecord, now: Times
     began_anew || follows(own, other) || follows(other, own)
 }
 
-/// Whether `one` has the last change of `other`.
+/// Returns whether the history of `one` includes the last change of `other`.
 fn follows(one: &ConfigRecord, other: &ConfigRecord) -> bool {
     let is_it = |change: &ConfigChange| {
         change.applied == other.applied && Some(&change.digest) == other.digests.first()
@@ -80,9 +85,10 @@ pub(super) fn is_provisional(change: &ConfigChange) -> bool {
     change.actor.is_empty() && change.reason.starts_with(PROVISIONAL)
 }
 
-/// When somebody last decided about `one`.
+/// Returns the time of the last deliberate change in `one`. Start-up files that `other` had already
+/// run do not count.
 fn decided(one: &ConfigRecord, other: &ConfigRecord, disks: Disks) -> Option<Timestamp> {
-    // The first release kept no changes.
+    // Records from the first release have no change history.
     if one.changes.is_empty() {
         return Some(one.applied);
     }
@@ -94,7 +100,8 @@ fn decided(one: &ConfigRecord, other: &ConfigRecord, disks: Disks) -> Option<Tim
         .map(|change| change.applied)
 }
 
-/// Older control planes give no reason.
+/// Returns whether a replica made `change` at start-up. Older control planes store no marker, so
+/// revision 1 counts too.
 fn is_at_start(change: &ConfigChange) -> bool {
     change.actor.is_empty() && (change.reason.starts_with(AT_START) || change.revision == 1)
 }
@@ -119,7 +126,8 @@ mod tests {
     use super::*;
     use crate::events::Caller;
 
-    /// From changes, oldest first: a file's letter; `s` at a start, `p` provisional, `d` on disk later, or `h` by hand; the minute.
+    /// Builds a record from changes, oldest first. Each has the file's letter, its kind (`s`
+    /// start-up, `p` provisional, `d` later on disk, `h` by hand), and the minute.
     fn record(changes: &str) -> ConfigRecord {
         changes
             .split(' ')

@@ -1,4 +1,4 @@
-//! Agents and control planes that are too old for what services require.
+//! Detects agents and control planes that are too old for the features that services require.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,10 +7,11 @@ use fleet_config::{ConfigErrors, Kind, features, model::Fleet};
 use super::InForce;
 use crate::plane::Plane;
 
-/// Most agents or services that one sentence names.
+/// The maximum number of agents or services that one message names.
 const NAMED: usize = 20;
 
-/// Refuses a file that requires something new while a control plane runs that would not see to it.
+/// Rejects a file that newly requires a feature while a control plane that cannot enforce it is
+/// running.
 pub(super) fn check(
     plane: &Plane,
     live: Option<&InForce>,
@@ -29,7 +30,8 @@ pub(super) fn check(
     }
 }
 
-/// A sentence for each feature that agents lack, and one for old control planes.
+/// Returns one warning for each required feature that some agents lack, and one if any control
+/// planes are too old.
 pub(crate) fn unmet(plane: &Plane, fleet: &Fleet) -> Vec<String> {
     let users = users(fleet);
     let needed = BTreeSet::from_iter(needs(fleet).into_iter().map(|(feature, _)| feature));
@@ -39,7 +41,8 @@ pub(crate) fn unmet(plane: &Plane, fleet: &Fleet) -> Vec<String> {
     if users.is_empty() {
         return Vec::from_iter(old);
     }
-    // Its own agents may be newer than what it has told the other replicas.
+    // Include this replica's live sessions, which may be more recent than the agent list that it
+    // shared.
     let (own, all) = (plane.agents.connected(), plane.peers.agents());
     let own = own
         .iter()
@@ -57,7 +60,8 @@ pub(crate) fn unmet(plane: &Plane, fleet: &Fleet) -> Vec<String> {
         let lacking = BTreeSet::from_iter(lacking.map(|(agent, _)| agent.as_str()));
         (!lacking.is_empty()).then(|| {
             format!(
-                "these agents lack {feature}, and answer 503 for {} until they are upgraded: {}",
+                "some agents do not support {feature}, and respond with 503 for {} until they \
+                 are upgraded: {}",
                 some(services),
                 some(&lacking)
             )
@@ -66,8 +70,8 @@ pub(crate) fn unmet(plane: &Plane, fleet: &Fleet) -> Vec<String> {
     old.into_iter().chain(sentences).collect()
 }
 
-/// The features that every control plane must have, each with what uses it. An agent may lack splits, and then sends
-/// their targets nothing.
+/// Returns the features that every control plane must support, each with what uses it. Agents need
+/// not support splits; one that does not simply sends the targets no traffic.
 fn needs(fleet: &Fleet) -> BTreeSet<(String, String)> {
     let splits = fleet.splits().into_keys();
     let mut needs = BTreeSet::from_iter(
@@ -83,7 +87,7 @@ fn needs(fleet: &Fleet) -> BTreeSet<(String, String)> {
     needs
 }
 
-/// The services that require each feature.
+/// Returns the services that require each feature.
 fn users(fleet: &Fleet) -> BTreeMap<String, BTreeSet<&str>> {
     let mut users = BTreeMap::<_, BTreeSet<_>>::new();
     for service in fleet.services.keys() {

@@ -1,4 +1,4 @@
-//! The configuration of a service's steering.
+//! Derives a service's failover settings and region orders from the configuration.
 
 use std::collections::BTreeSet;
 
@@ -12,13 +12,13 @@ use fleet_config::Service;
 
 use super::Fleet;
 
-/// The steering settings of a service.
+/// Returns the failover settings of a service.
 pub fn settings(service: &Service) -> SteeringSettings {
     service.failover.unwrap_or_default().into()
 }
 
 impl Fleet {
-    /// Regions of a service in the order a POP prefers them.
+    /// Returns a service's regions in the order that a POP prefers them.
     pub fn order(&self, pop: &PopId, service: &ServiceName) -> RegionOrder {
         let (Some(pop), Some(service)) =
             (self.config.pops.get(pop), self.config.services.get(service))
@@ -29,7 +29,8 @@ impl Fleet {
         pop.region_order.iter().filter(has).cloned().collect()
     }
 
-    /// The orders of all POPs, those without a region of the service left out.
+    /// Returns the distinct region orders of all POPs for a service. POPs that use none of its
+    /// regions are left out.
     pub fn orders(&self, service: &ServiceName) -> BTreeSet<RegionOrder> {
         let pops = self.config.pops.keys();
         let orders = pops.map(|pop| self.order(pop, service));

@@ -1,7 +1,8 @@
-//! Keeps a replica's configuration and the store's the same.
+//! Keeps a replica's configuration in sync with the store's.
 //!
-//! Several tasks do that at once, and answers of the store overtake each other. So each task
-//! replaces only the configuration that was in force when it asked, and asks again otherwise.
+//! Several tasks do this concurrently, and the store's responses can arrive out of order. Each task
+//! therefore replaces only the configuration that was active when it made its request, and
+//! otherwise tries again.
 
 use std::sync::{Arc, PoisonError};
 
@@ -19,10 +20,12 @@ use crate::{
     store::{ConfigRecord, PutConfig, StoreError},
 };
 
-/// Each attempt that fails means that another task or replica has made progress.
+/// The maximum number of attempts to sync. Each failed attempt means that another task or replica
+/// made progress.
 const ATTEMPTS: usize = 20;
 
-/// Takes over a configuration that another replica has put in force, or gives the store back one that it has lost.
+/// Adopts a configuration that another replica has applied, or writes this replica's back to a
+/// store that has lost it.
 pub async fn refresh(plane: &Plane) -> Result<(), StoreError> {
     for _ in 0..ATTEMPTS {
         let before = plane.fleet();
@@ -42,14 +45,15 @@ pub async fn refresh(plane: &Plane) -> Result<(), StoreError> {
     Err(StoreError::Repairing)
 }
 
-/// Whether a copy from a backup has a later file than the one in force.
+/// Returns whether the configuration `copy` from a backup is more recent than the active one.
 pub(crate) fn lacks(plane: &Plane, copy: &ConfigRecord) -> bool {
     plane
         .fleet()
         .is_none_or(|own| merge(&(&*own).into(), copy, disks(plane)).yaml != own.yaml)
 }
 
-/// Merges a copy from a backup. A store has accepted it once, so it is in force also while the store is away.
+/// Merges the configuration from a backup. A store accepted it once, so it is activated even while
+/// the store is unreachable.
 pub(crate) async fn restore(plane: &Plane, copy: &ConfigRecord) {
     for _ in 0..ATTEMPTS {
         let before = plane.fleet();
@@ -61,11 +65,11 @@ pub(crate) async fn restore(plane: &Plane, copy: &ConfigRecord) {
             break;
         }
     }
-    // Tried again by the watcher of the configuration.
+    // If this fails, the configuration watcher tries again.
     let _ = refresh(plane).await;
 }
 
-/// See [`merge::is_same_fleet`].
+/// Returns whether `copy` belongs to this replica's fleet. See [`merge::is_same_fleet`].
 pub(crate) fn is_same_fleet(plane: &Plane, copy: &ConfigRecord) -> bool {
     plane
         .fleet()
@@ -79,7 +83,8 @@ pub(super) fn disks(plane: &Plane) -> Disks {
     }
 }
 
-/// Puts a record in force, if it is news and can be read. Returns false if `before` is no longer in force.
+/// Activates `record` if it is new and can be parsed. Returns false if `before` is no longer the
+/// active configuration.
 async fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) -> bool {
     if before.is_some_and(|own| is_known(own, &record)) {
         return true;
@@ -89,7 +94,8 @@ async fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) 
         return false;
     }
     let (revision, size) = (record.revision, record.yaml.len());
-    // Another replica, perhaps a newer one, has checked it strictly.
+    // Parse leniently, because another replica, possibly a newer one, has already validated the
+    // file.
     let read = move || {
         model::Fleet::parse_lenient(&record.yaml, &record.source)
             .map(|file| InForce::of(record, Arc::new(file)))
@@ -97,16 +103,16 @@ async fn take(plane: &Plane, before: Option<&Arc<Fleet>>, record: ConfigRecord) 
     match off_runtime(size, read).await {
         Ok(next) => replace(plane, before, next),
         Err(errors) => {
-            tracing::error!(revision, %errors, "the store's configuration cannot be read; the one before stays");
+            tracing::error!(revision, %errors, "cannot parse the configuration in the store; the previous one stays active");
             true
         }
     }
 }
 
-/// Puts in force what this replica has just stored in place of `before`.
+/// Activates the configuration that this replica has just stored in place of `before`.
 pub(super) async fn stored(plane: &Plane, before: Option<&InForce>, next: InForce) {
     if !replace(plane, before.map(|before| &before.fleet), next) {
-        // Tried again by the watcher of the configuration.
+        // If this fails, the configuration watcher tries again.
         let _ = refresh(plane).await;
     }
 }
@@ -120,7 +126,7 @@ fn is_known(fleet: &Fleet, record: &ConfigRecord) -> bool {
     same && fleet.digests == record.digests && fleet.yaml == record.yaml && candidate
 }
 
-/// Replaces what a store has after a loss. Returns false if another replica was first.
+/// Writes `next` to a store that has lost it. Returns false if another replica wrote first.
 async fn repair(
     plane: &Plane,
     stored: Option<ConfigRecord>,
@@ -131,7 +137,7 @@ async fn repair(
     let is_done = plane.ask("put_config", put).await? == PutConfig::Done;
     if is_done && stored.is_none_or(|stored| stored.yaml != next.yaml) {
         let text = format!(
-            "the store had lost the configuration and has it back, as revision {}",
+            "the store had lost the configuration, which was restored as revision {}",
             next.revision
         );
         backup::report(plane, text).await;
@@ -139,7 +145,8 @@ async fn repair(
     Ok(is_done)
 }
 
-/// Does nothing, and returns false, if `before` is no longer in force.
+/// Activates `next`. Does nothing and returns false if `before` is no longer the active
+/// configuration.
 fn replace(plane: &Plane, before: Option<&Arc<Fleet>>, next: InForce) -> bool {
     let mut affected = plane
         .config_work
@@ -166,7 +173,8 @@ fn is_in_force(plane: &Plane, fleet: Option<&Arc<Fleet>>) -> bool {
     plane.fleet().as_ref().map(Arc::as_ptr) == fleet.map(Arc::as_ptr)
 }
 
-/// The last revision that affected a service since this replica started, and its time.
+/// Returns the last revision that affected a service since this replica started, and when it was
+/// applied.
 pub(crate) fn last_change(plane: &Plane, service: &str) -> Option<(u64, Timestamp)> {
     let affected = plane.config_work.replacing.lock();
     affected
@@ -196,7 +204,7 @@ fn put_in_force(plane: &Plane, fleet: InForce) {
         .collect();
     tracing::info!(
         revision = fleet.revision, source = %fleet.source, backends = backends.len(),
-        "a configuration is in force"
+        "activated a configuration"
     );
     let services: Vec<_> = fleet.config.services.keys().cloned().collect();
     plane.set_in_force(fleet);

@@ -1,4 +1,4 @@
-//! What a valid file would do to the running fleet that its author may not want.
+//! Warns about effects on the running fleet that the author of a valid fleet file may not intend.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::{
     store::{AgentPresence, ReplicaId},
 };
 
-/// A sentence for each.
+/// Returns all warnings about replacing `live` with `next`, one sentence each.
 pub(super) fn all(plane: &Plane, live: Option<&InForce>, next: &Fleet) -> Vec<String> {
     let agents = plane.peers.agents();
     let mut warnings = stranded(&agents, next);
@@ -24,7 +24,8 @@ pub(super) fn all(plane: &Plane, live: Option<&InForce>, next: &Fleet) -> Vec<St
     warnings
 }
 
-/// Agents that a file would cut off, as it does not have their POP.
+/// Warns about connected agents whose POP is missing from `next`, because they would be
+/// disconnected.
 fn stranded(agents: &[(ReplicaId, AgentPresence)], next: &Fleet) -> Vec<String> {
     let mut pops = BTreeMap::<&PopId, usize>::new();
     for (_, agent) in agents {
@@ -35,15 +36,15 @@ fn stranded(agents: &[(ReplicaId, AgentPresence)], next: &Fleet) -> Vec<String> 
     let warnings = pops.into_iter().map(|(pop, count)| {
         let agents = if count == 1 { "agent is" } else { "agents are" };
         format!(
-            "{count} connected {agents} of POP {pop}, which the file does not have: they are cut off, \
-             and go on with the last configuration that they had"
+            "{count} connected {agents} in POP {pop}, which is not in the file: such agents are \
+             disconnected, and keep running with their last configuration"
         )
     });
     warnings.collect()
 }
 
-/// New backends in a region that is drained: a drain holds for the services that it was set for, so
-/// not for one that is added or renamed.
+/// Warns about new backends in a drained region. A drain applies only to the services that it was
+/// set for, not to added or renamed ones.
 fn undrained(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
     let services = plane.board.services.all();
     let drains: BTreeMap<_, _> = services
@@ -57,8 +58,8 @@ fn undrained(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
     let warnings = new.filter_map(|name| {
         let (region, drain) = drains.iter().find(|(r, _)| r.as_str() == name.region())?;
         Some(format!(
-            "{} drains {region}, but {name} is new and gets requests: \
-             `rampctl drain {region} --service {}` stops that",
+            "{} has drained {region}, but {name} is new and will get requests: drain it too with \
+             `rampctl drain {region} --service {}`",
             drain.actor,
             name.service()
         ))
@@ -66,7 +67,7 @@ fn undrained(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
     warnings.collect()
 }
 
-/// Services whose new capacity is below what callers want now.
+/// Warns about services whose new capacity is below their current demand.
 fn too_small(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
     let capacity = |config: &Fleet, name: &ServiceName| {
         let regions = config.services.get(name)?.backends.values();
@@ -86,15 +87,16 @@ fn too_small(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
         let is_new = capacity(live, name) != Some(takes);
         (is_new && takes < wanted).then(|| {
             format!(
-                "callers want {wanted:.0} requests/s of {name}, and its capacity_rps add up to \
-                 {takes}: the rest is shed"
+                "clients send {wanted:.0} requests/s to {name}, but its capacity_rps values add \
+                 up to {takes}: the excess will be shed"
             )
         })
     });
     shrunk.collect()
 }
 
-/// Services whose new quota is below what callers want now. Callers are known only by the key that is in force.
+/// Warns about services whose new quota is below their current demand. Per-client rates are known
+/// only for the active quota key.
 fn over_quota(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
     let lowered = next.services.iter().filter_map(|(name, service)| {
         let before = live.service(name.as_str()).quota.as_ref();
@@ -107,14 +109,15 @@ fn over_quota(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
             .filter(|_| before.is_none_or(|before| quota.rate < before.rate))?;
         let (who, wanted) = match quota.key {
             None => (
-                "callers want",
+                "clients send",
                 seen.figures.demand().total() + seen.figures.rates.over_quota,
             ),
-            Some(_) => ("one caller wants", before.and(plane.quotas.busiest(name))?),
+            Some(_) => ("one client sends", before.and(plane.quotas.busiest(name))?),
         };
         (quota.rate < wanted).then(|| {
             format!(
-                "{who} {wanted:.0} requests/s of {name}, and its quota is {}: the rest gets 429",
+                "{who} {wanted:.0} requests/s to {name}, but its quota is {}: the excess will \
+                 get 429",
                 quota.rate
             )
         })

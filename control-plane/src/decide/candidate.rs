@@ -1,7 +1,9 @@
-//! Evaluates a candidate configuration: a second breaker and controller with its policy for each
-//! backend, driven by the same figures. Nothing acts on it and nothing is stored: all replicas have
-//! the same figures and get the same result, as far back as they run. Each backend is judged by
-//! itself, without the blast-radius limit.
+//! Evaluates a candidate configuration by running a second breaker and controller for each backend,
+//! with the candidate's policy and the live statistics.
+//!
+//! The results are neither enforced nor stored. All replicas see the same statistics, so they get
+//! the same results for the time that they have been running. Each backend is evaluated on its own,
+//! without the blast-radius limit.
 
 mod room;
 
@@ -25,64 +27,67 @@ use crate::{
     store::ReplicaView,
 };
 
-/// Episodes kept for a backend.
+/// The maximum number of episodes kept for each backend. Older ones only count towards the totals.
 const EPISODES: usize = 20;
 
-/// The candidate's breakers.
+/// The simulated breakers of the candidate configuration.
 #[derive(Debug, Default)]
 pub struct Candidates(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// When their candidate was set.
+    /// When the candidate that these breakers belong to was set.
     set: Timestamp,
     backends: BTreeMap<BackendName, Beside>,
 }
 
-/// A period in which the candidate would have been open.
+/// A period during which the candidate's breaker would have been open.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Episode {
-    /// When it would have opened.
+    /// When the breaker would have opened.
     pub opened: Timestamp,
-    /// When it would have closed; `None` while it lasts.
+    /// When the breaker would have closed, or `None` if it would still be open.
     pub closed: Option<Timestamp>,
-    /// The reason to open.
+    /// The rule that would have opened the breaker.
     pub reason: TripReason,
-    /// Requests that wanted the backend meanwhile, and for which no other region had room.
+    /// The number of requests that would have been rejected, because no other region had capacity
+    /// for them.
     pub rejected: f64,
-    /// The highest rate for which other regions had room, requests a second.
+    /// The highest rate, in requests per second, that would have moved to other regions.
     pub moved: f64,
 }
 
-/// One backend as the candidate would have it.
+/// The simulated state of one backend under the candidate configuration.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Beside {
     breaker: Breaker,
     controller: Controller,
-    /// As the live controller measures it.
+    /// The backend's queue, as measured by the live controller.
     queue: QueueState,
     looked: Timestamp,
-    /// Oldest first.
+    /// The most recent episodes, oldest first.
     episodes: VecDeque<Episode>,
-    /// Episodes that are no longer kept, and their requests.
+    /// The number of episodes that were dropped from the list, and their total of rejected
+    /// requests.
     forgotten: (usize, f64),
 }
 
-/// The figures that it is judged by.
+/// The inputs for evaluating one backend under the candidate configuration.
 #[derive(Debug, Clone, Copy)]
 pub struct Samples<'a> {
-    /// The backend's figures over all replicas.
+    /// The backend's statistics, summed over all replicas.
     pub figures: &'a ReplicaView,
-    /// The live breaker admits requests, without which there is no evidence.
+    /// Whether the live breaker admits requests. Without requests there is no evidence to evaluate.
     pub flowing: bool,
-    /// Requests a second that other regions could take.
+    /// The spare capacity of the other regions, in requests per second.
     pub room: f64,
-    /// Uniform in [0, 1).
+    /// A uniform random number in [0, 1), for jitter.
     pub jitter: f64,
 }
 
 impl Candidates {
-    /// Evaluates one backend, if the candidate's policy differs.
+    /// Evaluates one backend under the candidate configuration, if its breaker settings differ
+    /// there.
     pub fn look(&self, plane: &Plane, live: &Breaker, name: &BackendName, figures: &ReplicaView) {
         let Some(fleet) = plane.in_force() else {
             return;
@@ -119,14 +124,15 @@ impl Candidates {
         beside.look(&samples, &policy, now);
     }
 
-    /// One backend; `None` before it was looked at.
+    /// Returns a backend's simulated state for the candidate set at `set`, or `None` before its
+    /// first evaluation.
     pub fn get(&self, set: Timestamp, name: &BackendName) -> Option<Beside> {
         let state = self.lock();
         let of_this = state.set == set;
         state.backends.get(name).filter(|_| of_this).cloned()
     }
 
-    /// Keeps only these backends.
+    /// Removes the backends for which `keep` returns false.
     pub fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
         self.lock().backends.retain(|name, _| keep(name));
     }
@@ -136,14 +142,14 @@ impl Candidates {
     }
 }
 
-/// The candidate's policy for a backend, and when it was set; `None` where it
-/// would judge as the live one does, or not at all.
+/// Returns when the candidate was set, and its policy for a backend. Returns `None` if that policy
+/// equals the live one or is disabled.
 pub fn policies(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
     let differs = fleet.candidate.as_ref()?.config.policy(name) != fleet.config.policy(name);
     differs.then(|| in_shadow(fleet, name))?
 }
 
-/// As [`policies`], also where only its tuning differs.
+/// Works like [`policies`], but also returns the policy if only the tuning settings differ.
 pub(crate) fn judged_by(fleet: &InForce, name: &BackendName) -> Option<(Timestamp, BreakerPolicy)> {
     fleet
         .candidate_differs(name)
@@ -157,7 +163,7 @@ fn in_shadow(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPol
     (policy.mode != Mode::Disabled).then(|| {
         let policy = BreakerPolicy {
             mode: Mode::Shadow,
-            // Agents count as slow what is slow by the live one.
+            // Use the live threshold for slow calls, because agents count them by that threshold.
             slow_call_duration: policy.slow_call_duration.and(live.slow_call_duration),
             ..policy.clone()
         };
@@ -165,7 +171,8 @@ fn in_shadow(fleet: &Fleet, name: &BackendName) -> Option<(Timestamp, BreakerPol
     })
 }
 
-/// The live policy, but with samples kept for as long as the candidate looks back.
+/// Returns the live policy with its window widened to the candidate's, so that enough samples are
+/// kept for both.
 pub fn widened<'a>(
     fleet: &Fleet,
     name: &BackendName,
@@ -181,7 +188,7 @@ pub fn widened<'a>(
 }
 
 impl Beside {
-    /// Closed, and not looked at yet.
+    /// Creates a closed breaker that has not been evaluated yet.
     pub fn new(now: Timestamp) -> Self {
         Self {
             breaker: Breaker::new(0, now),
@@ -193,8 +200,8 @@ impl Beside {
         }
     }
 
-    /// Counts what would have been refused since the last look, and judges.
-    /// `policy` is in SHADOW: all traffic flows, so it answers for trials.
+    /// Counts the requests that would have been rejected since the last evaluation, and evaluates
+    /// the breaker. `policy` is in SHADOW mode, so normal traffic stands in for trial requests.
     pub fn look(&mut self, samples: &Samples<'_>, policy: &BreakerPolicy, now: Timestamp) {
         let figures = samples.figures;
         let demand = figures.demand_milli as f64 / 1000.0;
@@ -205,7 +212,8 @@ impl Beside {
             open.moved = open.moved.max(demand.min(samples.room));
         }
         let open = self.breaker.fleet.state() != StateName::Closed;
-        // While the live breaker admits nothing, missing failures are no recovery.
+        // While the live breaker admits no requests, the absence of failures does not show a
+        // recovery.
         if open && !samples.flowing {
             return;
         }
@@ -213,7 +221,7 @@ impl Beside {
         observed.queue = Some(self.queue);
         let look = self.controller.look(&observed, policy);
         let (conclusion, _) = look.run(&mut self.breaker, &(), now);
-        // Metering is not counted as an episode.
+        // Only opening the breaker starts an episode. Throttling does not.
         match (open, self.breaker.fleet.state()) {
             (false, StateName::Open | StateName::HalfOpen) => {
                 self.episodes.push_back(Episode {
@@ -243,24 +251,25 @@ impl Beside {
         self.episodes.back_mut().filter(|e| e.closed.is_none())
     }
 
-    /// Its state now.
+    /// Returns the simulated breaker's current state.
     pub fn state(&self) -> StateName {
         self.breaker.fleet.state()
     }
 
-    /// Episodes that are kept, oldest first.
+    /// Returns the most recent episodes, oldest first.
     pub fn episodes(&self) -> impl ExactSizeIterator<Item = &Episode> {
         self.episodes.iter()
     }
 
-    /// How often it would have opened, and the requests it would have refused.
+    /// Returns how often the breaker would have opened, and how many requests it would have
+    /// rejected.
     pub fn total(&self) -> (usize, f64) {
         let kept: f64 = self.episodes.iter().map(|e| e.rejected).sum();
         let (count, rejected) = self.forgotten;
         (count + self.episodes.len(), rejected + kept)
     }
 
-    /// POPs it would be open for, alone.
+    /// Returns the POPs whose own breaker for this backend would not be closed.
     pub fn pops(&self) -> impl Iterator<Item = &PopId> {
         let pops = self.breaker.pops.iter();
         pops.filter(|(_, circuit)| circuit.state() != StateName::Closed)

@@ -1,4 +1,5 @@
-//! Decides, commits, then publishes. A transition that the store did not accept has no effect.
+//! Commits a decision to the store, and only then publishes it. A state change that the store did
+//! not accept has no effect, so all replicas share one history.
 
 use breaker_core::{
     BackendName, Breaker, BreakerPolicy, Steering, Timestamp, Version,
@@ -16,20 +17,21 @@ use crate::{
 
 pub use BackendRecord as Known;
 
-/// Attempts when another replica commits first. Each lost one means that the other made
-/// progress.
+/// The maximum number of commit attempts. Each lost attempt means that another replica committed a
+/// change.
 pub const ATTEMPTS: usize = breaker_core::controller::ATTEMPTS;
 
 /// A backend's record, as last read from the store.
 #[derive(Debug, Clone)]
 pub struct BackendRecord {
-    /// The backend.
+    /// The backend's name.
     pub name: BackendName,
-    /// What the next commit has to expect.
+    /// The stored version that the next compare-and-swap must match, or `None` if there is no
+    /// record.
     pub version: Option<Version>,
-    /// The breaker: one that was always closed if there is no record.
+    /// The breaker's state. Without a stored record, this is a breaker that has always been closed.
     pub breaker: Breaker,
-    /// What brought it where it is; may be empty.
+    /// The encoded event of the breaker's last state change. May be empty.
     pub last_transition: Bytes,
     epoch: u64,
 }
@@ -37,28 +39,29 @@ pub struct BackendRecord {
 /// A service's record, as last read from the store.
 #[derive(Debug, Clone)]
 pub struct KnownService {
-    /// The service.
+    /// The service's name.
     pub name: ServiceName,
-    /// What the next commit has to expect.
+    /// The stored version that the next compare-and-swap must match, or `None` if there is no
+    /// record.
     pub version: Option<Version>,
-    /// The record: an empty one if there is none.
+    /// The service's plan, drains and drill, which are empty if there is no stored record.
     pub steering: Steering,
     epoch: u64,
 }
 
-/// How an attempt ended.
+/// The result of an attempt to commit a decision.
 #[derive(Debug)]
 pub enum Attempt<S = Step> {
     /// There was nothing to commit.
     Unchanged(S),
-    /// It is committed and published.
+    /// The change was committed and published.
     Done(S),
-    /// Another replica was faster: decide again.
+    /// Another replica committed first, so the decision must be made again.
     Lost,
 }
 
 impl BackendRecord {
-    /// From the store's answer.
+    /// Builds the record from the store's response.
     pub fn of(state: BackendState) -> Self {
         let mut known = Self {
             name: state.name,
@@ -78,23 +81,23 @@ impl BackendRecord {
                 self.last_transition = record.last_transition;
             }
             None => {
-                // Closed from the beginning, so that evidence of any age counts.
+                // Treat the breaker as closed since time zero, so that evidence of any age counts.
                 self.breaker = Breaker::new(self.epoch, Timestamp::default());
                 self.last_transition = Bytes::new();
             }
         }
     }
 
-    /// Shows the record to agents and readers.
+    /// Publishes the record to agents and to the API.
     pub fn publish(&self, plane: &Plane, policy: &BreakerPolicy) {
-        // The board first, as the table wakes watchers that read it.
+        // Update the board first, because the table wakes watchers that read the board.
         plane
             .board
             .show_breaker(&self.name, &self.breaker, &self.last_transition);
         plane.table.publish(&self.name, &self.breaker, policy);
     }
 
-    /// Decides once; commits and publishes what changed.
+    /// Applies `input` to the breaker once, and commits and publishes any change.
     pub async fn attempt(
         &mut self,
         plane: &Plane,
@@ -105,7 +108,7 @@ impl BackendRecord {
         self.attempt_by(plane, policy, input, now, None).await
     }
 
-    /// As [`attempt`](Self::attempt), for an operator.
+    /// Works like [`attempt`](Self::attempt), and records the operator `caller` in the events.
     pub async fn attempt_by(
         &mut self,
         plane: &Plane,
@@ -148,7 +151,7 @@ impl BackendRecord {
 }
 
 impl KnownService {
-    /// From the store's answer.
+    /// Builds the record from the store's response.
     pub fn of(state: ServiceState) -> Self {
         let mut known = Self {
             name: state.name,
@@ -170,14 +173,14 @@ impl KnownService {
         });
     }
 
-    /// Shows the record to agents and readers.
+    /// Publishes the record to agents and to the API.
     pub fn publish(&self, plane: &Plane) {
         plane.board.services.show(&self.name, &self.steering);
         plane.table.publish_service(&self.name, &self.steering);
     }
 
-    /// Decides once; commits and publishes what changed. `caller`: the operator,
-    /// if one asks for it.
+    /// Applies `input` to the service's record once, and commits and publishes any change. `caller`
+    /// is the operator who requested it, if any.
     pub async fn attempt(
         &mut self,
         plane: &Plane,

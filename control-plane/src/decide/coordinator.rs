@@ -1,12 +1,13 @@
-//! The loop that decides. It sleeps until a backend or a service is due: because
-//! its record said when to look again, because an agent reported trouble, or
-//! because another replica hinted at a change. Then it syncs what is due with the
-//! store in one call, hands the figures of all replicas to each backend's controller, and commits what
-//! that decides. A backend that opens or closes moves traffic at once: the plan of its
-//! service is decided in the same turn, on its latest figures.
+//! The main decision loop.
 //!
-//! Any replica may decide about anything at any time; compare-and-swap keeps one
-//! history. So there is no election, and a lost race costs one call.
+//! The coordinator sleeps until a backend or service is due for evaluation, because a timer
+//! expired, an agent reported a fault, or another replica announced a change. It then syncs
+//! everything that is due with the store in one call, passes all replicas' statistics to each
+//! backend's controller, and commits the resulting decisions. When a breaker opens or closes, the
+//! service's failover plan is recomputed in the same round, so traffic moves immediately.
+//!
+//! Any replica may decide about anything at any time, and compare-and-swap keeps a single history.
+//! There is therefore no leader election, and a lost race costs one call.
 
 mod due;
 mod health;
@@ -43,57 +44,60 @@ use memory::BackendMemory;
 use steering::ServiceSteering;
 use surroundings::Population;
 
-/// Backends, and services, looked at in one round, so that an urgent one does not wait behind a
-/// thousand calm ones.
+/// The maximum number of backends, and of services, evaluated in one round. This keeps an urgent
+/// one from waiting behind a thousand healthy ones.
 const ROUND: usize = 16;
 
-/// Sync interval of healthy backends and services.
+/// The sync interval for healthy backends and services.
 pub const CALM: Duration = controller::CALM;
 
-/// Sync interval of backends with failures or not CLOSED, and of their services.
+/// The sync interval for backends that have failures or are not CLOSED, and for their services.
 pub const HOT: Duration = controller::HOT;
 
-/// Sync interval of backends and services without traffic. A report wakes them.
+/// The sync interval for backends and services without traffic. An agent's report makes them due
+/// sooner.
 pub const IDLE: Duration = Duration::from_secs(10);
 
-/// The same with thousands of backends: so long for each, up to [`LONGEST_IDLE`].
+/// The idle sync interval per configured backend. With thousands of backends, the interval grows by
+/// this much for each, up to [`LONGEST_IDLE`].
 const IDLE_FOR_EACH: Duration = Duration::from_millis(3);
 const LONGEST_IDLE: Duration = Duration::from_mins(1);
 
-/// Least time between two looks at one backend, however many agents report.
+/// The minimum time between two evaluations of one backend, however many agents report.
 pub const SPACING: Duration = controller::SPACING;
 
-/// Least time between two looks at a service because of its backends, which are looked at with
-/// every report while they fail.
+/// The minimum time between evaluations of a service that its backends trigger. A failing backend
+/// is evaluated on every report.
 const ALONG: Duration = Duration::from_millis(50);
 
-/// How soon the store is tried again after it failed.
+/// The retry delay after a failed call to the store.
 const AWAY: Duration = Duration::from_millis(250);
 
-/// One replica's coordinator.
+/// The decision loop of one replica, and the state that it keeps between evaluations.
 pub struct Coordinator {
     plane: Arc<Plane>,
     due: Due<BackendName>,
     due_services: Due<ServiceName>,
     memory: BTreeMap<BackendName, BackendMemory>,
     services: BTreeMap<ServiceName, ServiceSteering>,
-    /// This replica's views of the services of this round.
+    /// This replica's statistics for the services in the current round.
     views: BTreeMap<ServiceName, Option<ServiceView>>,
     population: Population,
-    /// See [`Peers::moved`](crate::peers::Peers::moved), and when it was learned.
+    /// The cached result of [`Peers::moved`](crate::peers::Peers::moved), and when it was computed.
     moved: (Instant, BTreeMap<ReplicaId, f64>),
-    /// Revision of the configuration that the above is for, and when it was cleaned.
+    /// The configuration revision for which removed backends and services were last purged, and
+    /// when.
     cleaned: (u64, Instant),
-    /// [`IDLE`], or longer with many backends.
+    /// The current idle sync interval: [`IDLE`], or longer if there are many backends.
     idle: Duration,
     /// The last epoch that was logged.
     epoch: u64,
-    /// Backends whose records only a later version can read.
+    /// The backends whose stored records were written by a newer version and cannot be read.
     unread: BTreeSet<BackendName>,
 }
 
 impl Coordinator {
-    /// A coordinator that knows nothing yet.
+    /// Creates a coordinator with an empty schedule.
     pub fn new(plane: Arc<Plane>) -> Self {
         Self {
             plane,
@@ -111,7 +115,7 @@ impl Coordinator {
         }
     }
 
-    /// Decides until the process ends.
+    /// Runs the decision loop until the process shuts down.
     pub async fn run(mut self) {
         let plane = self.plane.clone();
         let mut hints = plane.store.hints();
@@ -145,7 +149,7 @@ impl Coordinator {
     }
 
     fn trial_ended(&mut self, answer: TrialAnswer, now: Instant) {
-        // An agent may name any backend.
+        // Ignore unknown backends, because an agent can send any name.
         let fleet = self.plane.fleet();
         if fleet.is_none_or(|fleet| fleet.config.backend(&answer.backend).is_none()) {
             return;
@@ -164,7 +168,7 @@ impl Coordinator {
             Hint::Service(name) => self.due_services.urge(name, now),
             Hint::Events => {}
             Hint::Config => {
-                // Tried again by the watcher of the configuration.
+                // If this fails, the configuration watcher tries again.
                 let _ = crate::config::refresh(&self.plane).await;
             }
             Hint::Everything => {
@@ -188,7 +192,8 @@ impl Coordinator {
             return;
         };
         self.forget_others_than(&fleet);
-        // Hints and letters may be about another revision of the configuration.
+        // Skip backends that are not configured, because notifications may refer to another
+        // revision.
         let due = self.due.take(start, ROUND).into_iter();
         let due = due.filter(|name| fleet.config.backend(name).is_some());
         let due: BTreeSet<_> = due.collect();
@@ -221,7 +226,8 @@ impl Coordinator {
         self.plane.metrics.decide.observe(took);
     }
 
-    /// Looks again later at those whose records only a later version can read.
+    /// Reschedules the backends and services whose records are missing from `reply`, because only a
+    /// newer version can read them.
     fn postpone_unread(
         &mut self,
         reply: &SyncReply,
@@ -241,8 +247,8 @@ impl Coordinator {
         }
     }
 
-    /// Services that are due, and those of backends that are: they cost no further
-    /// call, and from then on fall due together.
+    /// Takes the services that are due, and the services of the backends that are due. Including
+    /// those costs no extra store call, and aligns their schedules.
     fn take_services(
         &mut self,
         due: &BTreeSet<BackendName>,
@@ -315,8 +321,8 @@ impl Coordinator {
         request
     }
 
-    /// Logs a new epoch once on each replica: one that a known backend is in. The first epoch of a
-    /// new backend is no news.
+    /// Logs a new epoch once per replica, when an already known backend moves into it. The first
+    /// epoch seen for a backend is not a change.
     async fn notice_epoch(&mut self, reply: &SyncReply) {
         let mut newest = 0;
         for state in &reply.backends {
@@ -331,15 +337,15 @@ impl Coordinator {
             return;
         }
         self.epoch = newest;
-        tracing::warn!(epoch = newest, "the store lost or changed its history");
+        tracing::warn!(epoch = newest, "a new epoch began, because the store lost or changed its history");
         if self.plane.peers.is_first(&self.plane.name) {
             let news = vec![events::of_epoch(&self.plane, newest)];
             self.plane.append(About::Fleet, news).await;
         }
     }
 
-    /// `start` is the round's start, so that backends looked at together stay due together and
-    /// share one call to the store.
+    /// Evaluates everything in a sync reply. The next evaluations are scheduled from the round's
+    /// `start`, so that backends evaluated together stay together and share one store call.
     async fn decide_all(&mut self, reply: SyncReply, fleet: &Fleet, start: Instant) {
         self.notice_epoch(&reply).await;
         self.count_moved();
@@ -354,18 +360,18 @@ impl Coordinator {
             }
             let decided = self.decide(state, fleet).await;
             let next = decided.unwrap_or_else(|error| {
-                // `ask` has logged that the store is away.
-                tracing::debug!(backend = %name, %error, "not decided");
+                // `ask` has already logged that the store is unreachable.
+                tracing::debug!(backend = %name, %error, "could not commit a decision");
                 wait_after(&error)
             });
-            // Plan before the next backend, as agents need new routes for one that has just
-            // opened.
+            // Update the plan before evaluating the next backend, because agents need new routes as
+            // soon as a breaker opens.
             if let Some(service) = self.unsettled(&name) {
                 services.remove(&service);
                 self.steer_at(service, fleet, start).await;
             }
             self.due.at(name, start + next);
-            // Agents' messages come first.
+            // Yield between backends, so that agents' messages are not delayed.
             tokio::task::yield_now().await;
         }
         for service in services {
@@ -377,7 +383,7 @@ impl Coordinator {
     async fn steer_at(&mut self, service: ServiceName, fleet: &Fleet, start: Instant) {
         let decided = self.steer(&service, fleet).await;
         let next = decided.unwrap_or_else(|error| {
-            tracing::debug!(%service, %error, "not decided");
+            tracing::debug!(%service, %error, "could not commit a decision");
             wait_after(&error)
         });
         self.due_services.at(service, start + next);
@@ -393,13 +399,13 @@ impl Coordinator {
         self.moved = (Instant::now(), moved);
     }
 
-    /// Time until a point on the store's clock.
+    /// Returns the time remaining until `at` on the store's clock.
     fn until(&self, at: Timestamp) -> Duration {
         self.plane.clock.now().until(at)
     }
 }
 
-/// Waits until `at`. A timer would add up to a millisecond to what is due already.
+/// Waits until `at`. If that time has passed, skips the timer, which would add up to a millisecond.
 async fn reach(at: Instant) {
     match at > Instant::now() {
         true => tokio::time::sleep_until(at).await,
@@ -408,14 +414,14 @@ async fn reach(at: Instant) {
 }
 
 fn policy<'a>(fleet: &'a Fleet, name: &BackendName) -> &'a BreakerPolicy {
-    // Callers ask for configured backends only.
+    // The calling code only passes configured backends.
     fleet
         .config
         .policy(name)
         .expect("a configured backend has a policy")
 }
 
-/// How soon to look again when the store failed.
+/// Returns the retry delay after a store error.
 fn wait_after(error: &StoreError) -> Duration {
     match error {
         StoreError::Repairing => REPAIR_GRACE / 4,

@@ -1,4 +1,5 @@
-//! Observes a drill over all replicas, and finds breakers to reset after it.
+//! Measures a drill's effect across all replicas, and finds the breakers that must be reset after
+//! it ends.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,24 +21,24 @@ use crate::{
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Age of complete figures before a drill, when agents report once a second.
+/// The age at which statistics are complete before a drill, when agents report once per second.
 const CALM_DELAY: Duration = Duration::from_secs(2);
 
-/// Age of complete figures during a drill, beside the time between two reports.
+/// The age at which statistics are complete during a drill, in addition to the report interval.
 const HOT_DELAY: Duration = Duration::from_millis(150);
 
-/// Least requests for a p99.
+/// The minimum number of requests needed to compute a p99 latency.
 const SLOWEST_OF: u64 = 20;
 
-/// How long after its end a drill's breaker is reset. Later it has recovered by itself.
+/// How long after a drill ends its breaker may still be reset. After that, the breaker has
+/// recovered by itself.
 const UNDONE_WITHIN: Duration = Duration::from_secs(10);
 
-/// Requests that a drill delayed fail up to this much after its end, and may open
-/// the breaker once more.
+/// How long after a drill ends the requests that it delayed can still fail and reopen the breaker.
 const STRAGGLERS: Duration = Duration::from_secs(2);
 
-/// The current observation of a running drill. `figures` are the service's, of all
-/// replicas.
+/// Measures the current effect of a running drill. `figures` are the service's statistics, summed
+/// over all replicas.
 pub fn observe(
     plane: &Plane,
     fleet: &Fleet,
@@ -62,7 +63,8 @@ pub fn observe(
     }
 }
 
-/// The drill that a service had last, with a report up to now if it still runs.
+/// Returns a service's most recent drill. If it is still running, its report is updated to the
+/// present.
 pub fn shown(plane: &Plane, fleet: &Fleet, seen: &SeenService) -> Option<Drill> {
     let steering = &seen.steering;
     let Some(drill) = steering.running_drill() else {
@@ -76,8 +78,9 @@ pub fn shown(plane: &Plane, fleet: &Fleet, seen: &SeenService) -> Option<Drill> 
     Some(drill)
 }
 
-/// Whether a drill has just ended and its breaker must still be reset, maybe again after the
-/// drill's last requests. It depends on stored state only, so any replica can do it.
+/// Returns whether a drill has just ended and its breaker still needs a reset, possibly a second
+/// one after the drill's last requests. This depends only on stored state, so any replica can do
+/// the reset.
 pub fn left_behind(drill: &Drill, breaker: &Breaker, now: Timestamp) -> bool {
     let ended = drill.state != DrillState::Running && now.since(drill.ends) < UNDONE_WITHIN;
     ended
@@ -89,7 +92,7 @@ pub fn left_behind(drill: &Drill, breaker: &Breaker, now: Timestamp) -> bool {
         })
 }
 
-/// The breaker admits no requests where the drill is.
+/// Returns whether the breaker admits no requests from any of the POPs that the drill covers.
 fn is_open(plane: &Plane, fleet: &Fleet, drill: &Drill) -> bool {
     let (Some(seen), Some(policy)) = (
         plane.board.get(&drill.backend),
@@ -121,8 +124,8 @@ fn latency_p99(latency: &[(u32, u32)]) -> Option<Duration> {
     Some(Duration::from_micros(micros))
 }
 
-/// Requests a second that each region of the service got within the second that
-/// began at `from`; those that the drill failed are among them.
+/// Returns the number of requests that each region of the service received in the second starting
+/// at `from`, including those that the drill failed.
 fn rates(
     plane: &Plane,
     fleet: &Fleet,
@@ -208,7 +211,7 @@ mod tests {
         assert!(left_behind(&ended, &straggler, now));
         let ill = open(ENDED + SECOND * 3);
         assert!(!left_behind(&ended, &ill, ENDED + SECOND * 4));
-        // Unnoticed failures of a drill must not count later.
+        // Reset even a breaker that never opened, so that the drill's failures do not count later.
         let unnoticed = Breaker::new(1, ENDED - SECOND * 9);
         assert!(left_behind(&ended, &unnoticed, now));
     }

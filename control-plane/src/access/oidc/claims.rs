@@ -1,4 +1,4 @@
-//! What the claims of a provider's token say about its holder.
+//! Reads the holder's names and the times from the claims of an OIDC token.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -6,21 +6,23 @@ use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use breaker_core::text::escape;
 use serde_json::Value;
 
-/// Longest name of a person, in bytes.
+/// The maximum length of a person's name, in bytes.
 pub(crate) const MAX_NAME: usize = 400;
 
-/// e8bd73a cut names to so many characters, and stored revocations under those.
+/// The number of characters to which release e8bd73a truncated names. It stored revocations under
+/// the truncated names, so those must still match.
 const RELEASED_NAME: usize = 100;
 
-/// The claims of a token, without a check of its signature.
+/// Decodes all claims of a token, without verifying the signature.
 pub(super) fn read_all(token: &str) -> Option<serde_json::Map<String, Value>> {
     serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()
 }
 
-/// The same without an unverified e-mail address.
+/// Decodes a token's claims without verifying the signature, and removes an unverified e-mail
+/// address.
 pub(super) fn read(token: &str) -> Option<Value> {
     let mut claims = read_all(token)?;
-    // Cognito sends a text; Entra ID has a claim of its own.
+    // Cognito sends the flag as a string, and Entra ID uses its own claim, `xms_edov`.
     let denies = |name: &str| {
         claims
             .get(name)
@@ -39,7 +41,7 @@ pub(super) fn read(token: &str) -> Option<Value> {
     Some(claims.into())
 }
 
-/// All names by which the holder can be revoked. Events have the first.
+/// Returns every name under which the token's holder can be revoked. Events show the first name.
 pub(super) fn names(claims: &Value) -> Vec<String> {
     let mut names = Vec::new();
     for claim in ["email", "preferred_username", "sub"] {
@@ -52,7 +54,8 @@ pub(super) fn names(claims: &Value) -> Vec<String> {
     names
 }
 
-/// A claim in Unix time, which may have a fraction; 1970 if it is none.
+/// Parses a claim as Unix time in seconds, possibly fractional. Returns 1970 if the claim is
+/// missing or invalid.
 pub(super) fn time(claim: &Value) -> SystemTime {
     let since = claim
         .as_f64()

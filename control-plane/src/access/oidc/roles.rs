@@ -1,22 +1,22 @@
-//! The rules of `--oidc-role`: how they are written, and which claims meet them.
+//! Parses the rules of `--oidc-role`, and matches them against a token's claims.
 
 use identity::Role;
 use serde_json::Value;
 
-/// What the parts of an LDAP name begin with.
+/// The attribute names that can start a component of an LDAP distinguished name.
 const LDAP_ATTRIBUTES: [&str; 8] = ["c", "cn", "dc", "l", "o", "ou", "st", "uid"];
 
-/// Claims that are words with spaces between them (RFC 8693 §4.2).
+/// The claims whose value is a space-separated list (RFC 8693 §4.2).
 const SCOPES: [&str; 2] = ["scope", "scp"];
 
-/// What a token must say for a role: `CLAIM=VALUE=ROLE`.
+/// A rule that grants a role to tokens with a given claim value, written `CLAIM=VALUE=ROLE`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RoleRule {
-    /// The claim; dots lead into nested ones.
+    /// The name of the claim. Dots select nested claims.
     pub claim: String,
-    /// What it must be, or contain.
+    /// The value that the claim must equal or, if the claim is a list, contain.
     pub value: String,
-    /// What that allows.
+    /// The role that a matching token gets.
     pub role: Role,
 }
 
@@ -43,8 +43,8 @@ impl std::str::FromStr for RoleRule {
 }
 
 impl RoleRule {
-    /// Reads rules with commas between them. The commas of an LDAP name belong to it, as does `\,`. Each comes with the
-    /// owner of `ROLE:OWNER`.
+    /// Parses a comma-separated list of rules. Commas within an LDAP name, and `\,`, do not
+    /// separate rules. A rule that ends in `ROLE:OWNER` is returned together with its owner.
     pub(crate) fn parse_list(text: &str) -> Result<Vec<(Self, Option<String>)>, String> {
         let mut rules: Vec<String> = Vec::new();
         for part in text.split(',') {
@@ -84,7 +84,8 @@ impl RoleRule {
     }
 }
 
-/// Whether `rule` is `CLAIM=CN=sre` or the like, still without a role, and `next` is `OU=…`.
+/// Returns whether `next` continues an LDAP name in `rule`, as `OU=…` does after `CLAIM=CN=sre`. A
+/// rule that already has its role is complete.
 fn continues_ldap_name(rule: &str, next: &str) -> bool {
     let is_attribute = |part: &str| {
         let (name, _) = part.split_once('=').unwrap_or_default();
@@ -97,7 +98,8 @@ fn continues_ldap_name(rule: &str, next: &str) -> bool {
     is_attribute(value) && !has_role && is_attribute(next)
 }
 
-/// The claim at a path. Names may have dots themselves: `kubernetes.io.namespace`.
+/// Looks up a claim by its dotted path. A claim's own name may contain dots too, as in
+/// `kubernetes.io.namespace`.
 fn find<'c>(claims: &'c Value, path: &str) -> Option<&'c Value> {
     claims.get(path).or_else(|| {
         let mut dots = path.match_indices('.');

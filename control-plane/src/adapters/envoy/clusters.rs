@@ -1,8 +1,9 @@
-//! Maps an Envoy's clusters to backends, and their counts to outcomes. Nothing is guessed: a name or an address that fits
-//! two backends maps to none.
+//! Maps an Envoy's clusters to backends, and converts their request counts to outcomes. A name or
+//! address that matches two backends maps to neither, so that nothing is guessed.
 //!
-//! A cluster is a backend's by `envoy_clusters` of the fleet file, else by its name, `SERVICE-REGION`, else by the
-//! addresses of its endpoints. Lower priorities, and clusters that span regions, count by their localities or addresses.
+//! A cluster is matched first by `envoy_clusters` in the fleet file, then by its name
+//! (`SERVICE-REGION`), and last by its endpoints' addresses. Requests at lower Envoy priorities,
+//! and in clusters that span regions, are attributed by locality or address.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -15,24 +16,27 @@ use rampmeter_api::envoy::{ClusterStats, UpstreamEndpointStats, UpstreamLocality
 
 use crate::adapters::outcomes::Outcomes;
 
-/// Most clusters of one Envoy that are read, and the longest name of one.
+/// The maximum number of clusters that are read from one Envoy, and the maximum length of a cluster
+/// name.
 const CLUSTERS_LIMIT: usize = 10_000;
 const NAME_LIMIT: usize = 256;
 
-/// More is no count of one report; sums of such counts stay far from overflowing.
+/// The cap on each count in a report. No real report exceeds it, and it keeps sums from
+/// overflowing.
 const COUNT_LIMIT: u64 = 10_000_000;
 
-/// The cluster that leads to us, as `rampctl envoy bootstrap` names it.
+/// The name that `rampctl envoy bootstrap` gives to the cluster for the control plane itself.
 const OWN_CLUSTER: &str = "rampmeter";
 
-/// The names and addresses of one configuration's backends. `None`: of several.
+/// An index from cluster names and endpoint addresses to the backends of one configuration. A
+/// `None` value marks a key that matches several backends.
 #[derive(Debug, Default)]
 pub(crate) struct ClusterIndex {
     names: HashMap<String, Option<BackendName>>,
     addresses: HashMap<SocketAddr, Option<BackendName>>,
-    /// The service of each cluster that the file names.
+    /// The service of each cluster that is named in the fleet file.
     services: HashMap<String, Option<String>>,
-    /// By `envoy_weights`.
+    /// The relative weight of each cluster, from `envoy_weights` in the fleet file.
     weights: HashMap<String, u32>,
 }
 
@@ -80,7 +84,8 @@ impl ClusterIndex {
         self.addresses.get(&address(endpoint)?)?.as_ref()
     }
 
-    /// The service whose regions a cluster's localities may name.
+    /// Returns the service that a cluster belongs to. The cluster's localities are matched against
+    /// that service's regions.
     fn service_of<'a>(&'a self, cluster: &'a str) -> &'a str {
         let by_name = || Some(self.names.get(cluster)?.as_ref()?.service());
         self.services
@@ -97,25 +102,26 @@ fn address(endpoint: &UpstreamEndpointStats) -> Option<SocketAddr> {
     Some(SocketAddr::new(ip, address.port_value.try_into().ok()?))
 }
 
-/// The clusters of one Envoy that get weights.
+/// The clusters of one Envoy that receive weights from the control plane.
 #[derive(Debug, Default)]
 pub(super) struct Steered {
-    /// Each with its backend, and its part of that backend's weight.
+    /// Each cluster's backend, and the cluster's share of that backend's weight.
     pub(super) clusters: BTreeMap<String, (BackendName, f64)>,
-    /// Backends with several clusters of unknown proportion, and those. Their services get no weights.
+    /// The backends that have several clusters without known proportions, each with its cluster
+    /// names. The services of these backends get no weights.
     pub(super) unknown: BTreeMap<BackendName, Vec<String>>,
 }
 
-/// One Envoy's clusters.
+/// The clusters of one Envoy, and how each maps to a backend.
 #[derive(Debug, Default)]
 pub(super) struct Clusters(BTreeMap<String, Cluster>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Cluster {
     Named(BackendName),
-    /// All its endpoints that were seen are this backend's.
+    /// Every endpoint seen in the cluster so far belongs to this backend.
     Addressed(BackendName),
-    /// Its requests count, but it takes no weight.
+    /// The cluster spans several backends. Its requests are counted, but it gets no weight.
     Mixed,
     Unmapped,
 }
@@ -128,7 +134,7 @@ impl Cluster {
         }
     }
 
-    /// Learns of an endpoint of its first priority.
+    /// Updates the cluster's mapping after seeing an endpoint of `backend` at Envoy priority 0.
     fn saw(&mut self, backend: Option<&BackendName>) {
         *self = match (&*self, backend) {
             (Self::Unmapped, Some(name)) => Self::Addressed(name.clone()),
@@ -138,12 +144,13 @@ impl Cluster {
     }
 }
 
-/// Counts of one backend in one report.
+/// One backend's request counts in one report: issued, successful, failed and in progress.
 #[derive(Debug, Default)]
 struct Counts([u64; 4]);
 
 impl Clusters {
-    /// Reads a report. Also returns whether the clusters have changed.
+    /// Converts a load report to outcomes for each backend. Also returns whether the clusters or
+    /// their mapping changed.
     pub(super) fn read(
         &mut self,
         (index, config): (&ClusterIndex, &Fleet),
@@ -214,7 +221,7 @@ impl Clusters {
         steered
     }
 
-    /// The clusters that are one backend's.
+    /// Returns the clusters that map to exactly one backend.
     fn mapped(&self) -> impl Iterator<Item = (&String, &BackendName)> {
         self.0
             .iter()
@@ -320,7 +327,8 @@ impl Counts {
         ])
     }
 
-    /// Envoy's errors are any 5xx, reset or time-out; a 429 is a success.
+    /// Adds these counts to `sum`. Envoy counts any 5xx, reset or timeout as an error, and a 429 as
+    /// a success.
     fn add_to(self, sum: &mut Outcomes) {
         let [sent, served, failed, in_flight] = self.0.map(|count| count.min(COUNT_LIMIT));
         sum.sent += sent;

@@ -1,19 +1,22 @@
-//! Writes weights as an Envoy's runtime keys. These three kinds of keys are all that is ever sent.
+//! Converts weights to Envoy runtime keys. Only three kinds of key are ever sent: cluster weights,
+//! maintenance mode and `max_requests`.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::clusters::Steered;
 use crate::adapters::proxy::Proxy;
 
-/// The sum of a service's weights. None is 0, as a route whose weights all are stops matching; one request in so many
-/// may thus reach a region that is out.
+/// The sum of a service's cluster weights. No weight is ever 0, because an Envoy route stops
+/// matching when all its weights are 0. One request in this many may therefore reach a region that
+/// is out of rotation.
 const WHOLE: f64 = 1e8;
 
-/// How long a layer outlives the control plane, if it refuses requests or gives weights only.
+/// How long Envoy keeps a layer without a refresh from the control plane. A layer that rejects
+/// requests expires sooner than one that only sets weights.
 const TTL_REFUSING: Duration = Duration::from_secs(3);
 const TTL_MOVING: Duration = Duration::from_secs(30);
 
-/// One Envoy's runtime layer.
+/// The runtime keys and values for one Envoy.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Layer {
     pub(super) keys: BTreeMap<String, u64>,
@@ -31,13 +34,13 @@ impl Layer {
             let Some(weight) = steering.and_then(|steering| steering.weight(backend)) else {
                 continue;
             };
-            // Whole thousandths, so that a ramp does not change the layer with every report.
+            // Round up to thousandths, so that a ramp does not change the layer on every report.
             let share = ((weight.share * 1e3).ceil() * part * WHOLE / 1e3).max(1.0);
             layer.keys.insert(
                 format!("rampmeter.{}.{cluster}", backend.service()),
                 share as u64,
             );
-            // Envoy takes whole percents.
+            // Envoy's maintenance mode only accepts whole percentages.
             let refused = (weight.refused * 100.0 + 1e-6) as u64;
             if refused > 0 {
                 layer
@@ -53,7 +56,7 @@ impl Layer {
         layer
     }
 
-    /// `None`: an empty layer may stay.
+    /// Returns the layer's time to live, or `None` for an empty layer, which need not expire.
     pub(super) fn ttl(&self) -> Option<Duration> {
         (!self.keys.is_empty()).then_some(if self.refuses {
             TTL_REFUSING

@@ -1,4 +1,5 @@
-//! `StreamLoadStats`: takes in an Envoy's reports, says how often they are to come, and keeps its layer up to date.
+//! Implements `StreamLoadStats`: receives an Envoy's load reports, sets their interval, and keeps
+//! the Envoy's runtime layer up to date.
 
 use std::{
     convert::Infallible,
@@ -33,32 +34,38 @@ use crate::{
     plane::Plane,
 };
 
-/// The default of the shortest time between two reports. Half of it passes until the fleet learns of a failure.
+/// The default minimum interval between load reports. On average, the fleet learns of a failure
+/// after half this time.
 const REPORT_EVERY: Duration = Duration::from_millis(100);
 
-/// The time between two reports of an idle Envoy; no Envoy reports less often than every [`LONGEST`].
+/// The report interval of an idle Envoy. [`LONGEST`] caps the interval when many Envoys share a
+/// replica.
 const IDLE_EVERY: Duration = Duration::from_secs(1);
 const LONGEST: Duration = Duration::from_secs(2);
 
-/// While a trial is offered: the offer ends with the first report that counts it.
+/// The report interval while a trial request is offered. It is short because the offer stays open
+/// until a report counts the request.
 const TRIAL_EVERY: Duration = Duration::from_millis(10);
 
-/// Reports a second that one replica asks of all its Envoys together: 18 MB, and less than a fifth of a core.
+/// The total number of reports per second that a replica requests from all its Envoys. This costs
+/// 18 MB/s and less than a fifth of a core.
 const REPORTS_A_SECOND: u32 = 300;
 
-/// An Envoy reports no more often than so many times for each of its requests.
+/// The maximum number of reports per proxied request, so that an Envoy with little traffic reports
+/// less often.
 const REPORTS_A_REQUEST: f64 = 4.0;
 
-/// A report on a longer time, as after an interruption, does not say when its requests failed.
+/// The longest period that a report may cover. A longer one, as after an interruption, is ignored
+/// because it does not show when its requests failed.
 const EVIDENCE_WITHIN: Duration = Duration::from_secs(3);
 
-/// Longest pause between two looks at decisions that time changes, such as a ramp.
+/// The maximum interval between re-evaluations of decisions that change over time, such as a ramp.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-/// Most services without weights that are named.
+/// The maximum number of unsteered services that are named in an Envoy's notes.
 const PROBLEMS_NAMED: usize = 5;
 
-/// A runtime stream that has not come by then is missed.
+/// How long to wait for an Envoy's runtime stream before reporting it as missing.
 const PAIRED_WITHIN: Duration = Duration::from_secs(3);
 
 pub(crate) fn serve(
@@ -93,26 +100,28 @@ pub(crate) fn serve(
     })
 }
 
-/// One Envoy that reports.
+/// The state of one Envoy's load report stream.
 struct Envoy {
     proxy: Proxy,
     paired: Paired,
     outbound: mpsc::Sender<Outbound>,
     clusters: Clusters,
     steered: Steered,
-    /// The revision of the configuration that `clusters` are mapped by; `None` before the first report.
+    /// The configuration revision that `clusters` was mapped with, or `None` before the first
+    /// report.
     revision: Option<u64>,
-    /// What `rampctl agents` says of its clusters.
+    /// The notes about this Envoy's clusters that `rampctl agents` shows.
     cluster_notes: Vec<String>,
-    /// The interval that it was asked for.
+    /// The report interval that was last requested from the Envoy.
     interval: Duration,
     connected: Instant,
-    /// The end of the time that its reports have covered.
+    /// The end of the period that the Envoy's reports have covered so far.
     covered: Instant,
 }
 
 impl Envoy {
-    /// Reads the first message, whose counts are of the time before.
+    /// Registers the Envoy from its first message. That message's counts are ignored, because they
+    /// predate the stream.
     async fn join(
         plane: &Arc<Plane>,
         caller: &Caller,
@@ -125,7 +134,7 @@ impl Envoy {
         *id = node.id.chars().take(80).collect();
         let fleet = plane
             .fleet()
-            .ok_or_else(|| Status::unavailable("there is no configuration yet"))?;
+            .ok_or_else(|| Status::unavailable("the control plane has no configuration yet"))?;
         let mut envoy = Self {
             proxy: node::join(plane, &fleet, &node, caller)?,
             paired: plane
@@ -141,7 +150,7 @@ impl Envoy {
             connected: Instant::now(),
             covered: Instant::now(),
         };
-        // Its first report names its clusters.
+        // Request the first report soon, because it names the Envoy's clusters.
         envoy.ask(REPORT_EVERY)?;
         Ok(envoy)
     }
@@ -165,7 +174,8 @@ impl Envoy {
                 report = inbound.next::<LoadStatsRequest>() => Some(report?),
                 _ = decided.changed() => None,
             };
-            // Also if this process was stalled: what has piled up is old.
+            // This also closes the stream after this process has stalled, because the queued
+            // reports are then stale.
             if heard.elapsed() >= SILENCE {
                 return Err(silent());
             }
@@ -200,10 +210,10 @@ impl Envoy {
         for (name, outcomes) in &mut counts {
             outcomes.waited =
                 length.saturating_mul(u32::try_from(outcomes.in_flight).unwrap_or(u32::MAX));
-            // A request that found no connection is an error, but was not issued.
+            // Envoy counts a request that got no connection as an error, but not as issued.
             let begun =
                 (outcomes.ended() + outcomes.in_flight).saturating_sub(self.proxy.in_flight(name));
-            // One whose client left was issued, and no more.
+            // Envoy counts a request whose client disconnected as issued, but gives it no outcome.
             outcomes.client_gone = outcomes.sent.saturating_sub(begun);
             outcomes.sent = outcomes.sent.max(begun);
         }
@@ -211,7 +221,8 @@ impl Envoy {
             self.covered = now;
             return;
         }
-        // Reports that were held up come together. A tenth more lets the dates catch up with a clock that is slow.
+        // Delayed reports arrive together, so date each one from the end of the previous one. The
+        // extra 10% lets the dates catch up if the Envoy's clock runs slow.
         self.covered = (self.covered + length.mul_f64(1.1))
             .clamp(now.checked_sub(SILENCE).unwrap_or(now), now);
         self.proxy.report(
@@ -234,7 +245,8 @@ impl Envoy {
                 .collect(),
         );
         let unknown = self.steered.unknown.iter().take(PROBLEMS_NAMED).map(|(backend, names)| {
-            format!("{} is not steered, as {backend} has the clusters {}: state their proportion in envoy_weights", backend.service(), some(names.iter()))
+            format!("{} gets no weights, because {backend} has several clusters ({}): set their \
+                 proportions in envoy_weights", backend.service(), some(names.iter()))
         });
         let unmapped = Some(self.clusters.unmapped()).filter(|names| !names.is_empty());
         self.cluster_notes = unknown
@@ -256,12 +268,15 @@ impl Envoy {
 
         let obeys = self.paired.0.has(Role::Runtime);
         let reports_only = (!obeys && self.connected.elapsed() >= PAIRED_WITHIN)
-            .then(|| "reports only: it asks for no runtime layer".to_owned());
+            .then(|| "reports only: this Envoy has not requested a runtime layer, so it applies no \
+                 decisions".to_owned());
         let disobeyed = self.proxy.disobeyed().next().filter(|_| obeys).map(|name| {
-            format!("a route to {name} has ignored its weight: it needs runtime_key_prefix rampmeter.{}", name.service())
+            format!("a route to {name} ignored its weight: set runtime_key_prefix to rampmeter.{} on \
+                 the route", name.service())
         });
         let stopped = self.proxy.stopped().next().map(|name| {
-            format!("requests to {name} have stopped: Envoy reports none while a cluster has no healthy host")
+            format!("requests to {name} have stopped: Envoy reports no requests while a cluster has \
+                 no healthy host")
         });
         self.proxy.set_notes(
             [reports_only, disobeyed, stopped]
@@ -284,7 +299,7 @@ impl Envoy {
         let often =
             (REPORTS_A_REQUEST * self.proxy.demand(None)).max(1.0 / IDLE_EVERY.as_secs_f64());
         let wanted = shortest.max(Duration::from_secs_f64(1.0 / often));
-        // Each change restarts Envoy's timer, so small ones are left out.
+        // Skip small changes, because every change restarts Envoy's report timer.
         let is_near = self.interval >= shortest.mul_f64(0.8)
             && (0.5..2.0).contains(&self.interval.div_duration_f64(wanted));
         match is_near && (wanted > shortest || self.interval <= shortest.mul_f64(1.2)) {
@@ -319,5 +334,5 @@ impl Drop for Envoy {
 }
 
 fn silent() -> Status {
-    Status::deadline_exceeded(format!("no report came within {} s", SILENCE.as_secs()))
+    Status::deadline_exceeded(format!("no load report was received within {} s", SILENCE.as_secs()))
 }

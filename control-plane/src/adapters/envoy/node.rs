@@ -1,4 +1,4 @@
-//! An Envoy's name and POP, from its `node` and its token or certificate.
+//! Derives an Envoy's agent name and POP from its `node` message and its token or certificate.
 
 use std::sync::Arc;
 
@@ -20,10 +20,10 @@ use crate::{
     status,
 };
 
-/// Most characters of a node's id that are read.
+/// The maximum number of characters that are read from a node ID.
 const ID_LIMIT: usize = 256;
 
-/// Most characters of a name, and of its start if a hash follows.
+/// The maximum length of an agent name, and of the prefix that is kept when a hash is appended.
 const MAX_NAME_CHARS: usize = 63;
 const MAX_CHARS_BEFORE_HASH: usize = 54;
 
@@ -36,7 +36,8 @@ pub(super) fn decode(plane: &Plane, bytes: Bytes) -> Result<Node, Status> {
     Ok(node)
 }
 
-/// Registers an Envoy. Many fleets give all their Envoys one id, or none: all but the first then get a longer name.
+/// Registers an Envoy as an agent. Many fleets give all their Envoys the same node ID, or none, so
+/// a hash is appended if the name is already in use.
 pub(super) fn join(
     plane: &Arc<Plane>,
     fleet: &Fleet,
@@ -79,10 +80,11 @@ pub(super) fn join(
     names
         .into_iter()
         .find_map(join)
-        .ok_or_else(|| Status::already_exists("another live agent has this Envoy's name"))
+        .ok_or_else(|| Status::already_exists("another connected agent already has this Envoy's name"))
 }
 
-/// The caller's proof under an agent's name, so that revoking that name ends it.
+/// Returns the Envoy's credential under its agent name, so that revoking that name disconnects the
+/// Envoy.
 pub(super) fn proof(caller: &Caller, who: &Identity) -> Option<Known> {
     let holder = Holder::Agent {
         pop: who.pop.clone(),
@@ -94,7 +96,8 @@ pub(super) fn proof(caller: &Caller, who: &Identity) -> Option<Known> {
     })
 }
 
-/// A node's id as an agent's name. `twin` tells it from another Envoy with this id.
+/// Converts a node ID to a valid agent name. `twin` is hashed into the name to distinguish Envoys
+/// with the same ID.
 fn name(id: &str, twin: Option<&str>) -> Option<AgentId> {
     let allowed = |c: char| {
         if c.is_ascii_alphanumeric() || "._-".contains(c) {
@@ -115,7 +118,8 @@ fn name(id: &str, twin: Option<&str>) -> Option<AgentId> {
     AgentId::new(&name).ok()
 }
 
-/// A token or a certificate decides; else the only POP, or the first of the node's region, zone and cluster that is a POP.
+/// Determines an Envoy's POP. The POP in its token or certificate takes precedence. Otherwise this
+/// is the fleet's only POP, or the first of the node's region, zone and cluster that names a POP.
 fn pop(fleet: &Fleet, node: &Node, caller: &Caller) -> Result<PopId, Status> {
     let locality = node.locality.clone().unwrap_or_default();
     let pops = &fleet.config.pops;
@@ -130,7 +134,7 @@ fn pop(fleet: &Fleet, node: &Node, caller: &Caller) -> Result<PopId, Status> {
         let known = status::few(&given, pops.keys().map(PopId::as_str));
         status::invalid(
             "node.locality.region",
-            format!("{given:?} is no POP of the configuration: known are {known}"),
+            format!("{given:?} is not a POP in the configuration; the POPs are {known}"),
         )
     })
 }

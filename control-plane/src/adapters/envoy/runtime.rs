@@ -1,4 +1,5 @@
-//! `StreamRuntime`: sends an Envoy its layer when that changes, and again before it expires.
+//! Implements `StreamRuntime`: sends an Envoy its runtime layer whenever the layer changes, and
+//! again before it expires.
 
 use std::{convert::Infallible, sync::Arc};
 
@@ -25,7 +26,8 @@ use crate::{
     status,
 };
 
-/// A layer is sent so many times within its TTL. Envoy extends that only for the whole layer.
+/// The number of times that a layer is sent within its TTL. Envoy extends the TTL only when it
+/// receives the whole layer again.
 const SENT_PER_TTL: u32 = 3;
 
 pub(crate) fn serve(
@@ -46,9 +48,9 @@ async fn run(
     outbound: mpsc::Sender<Outbound>,
 ) -> Result<Infallible, Status> {
     let first = timeout(SILENCE, inbound.next::<DiscoveryRequest>()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("no request came"))??;
+    let first = first.map_err(|_| Status::deadline_exceeded("no discovery request was received in time"))??;
     let Ok([name]) = <[String; 1]>::try_from(first.resource_names) else {
-        return Err(status::invalid("resource_names", "must name one layer"));
+        return Err(status::invalid("resource_names", "must name exactly one runtime layer"));
     };
     let id = node::decode(&plane, first.node)?.id;
     let paired = plane
@@ -77,14 +79,14 @@ async fn run(
                     if let Some(error) = answer?.error_detail {
                         let why: String = error.message.chars().take(200).collect();
                         return Err(Status::failed_precondition(why)).inspect_err(|error| {
-                            tracing::warn!(id, error = error.message(), "an Envoy refuses its runtime layer");
+                            tracing::warn!(id, error = error.message(), "an Envoy rejected its runtime layer");
                         });
                     }
                 }
             }
         }
     }
-    Err(Status::unavailable("no version is left"))
+    Err(Status::unavailable("the stream has run out of version numbers"))
 }
 
 fn response(name: &str, layer: &Layer, version: u64) -> DiscoveryResponse {

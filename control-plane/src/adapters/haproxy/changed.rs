@@ -1,4 +1,5 @@
-//! The backends whose weights we have changed at one HAProxy. Only those get one: any weight undoes an operator's `set weight`.
+//! Tracks the backends whose weights we have changed at one HAProxy. Only these backends get a
+//! weight in agent check responses, because sending any weight undoes an operator's `set weight`.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,15 +8,18 @@ use tokio::time::Instant;
 
 use super::lines::percent;
 
-/// The whole weight is sent for this long, so that each server of the backend has asked.
+/// How long the full weight is sent after a backend recovers, so that every server of the backend
+/// receives it in an agent check.
 const RESTORED_FOR: Duration = Duration::from_secs(15);
 
-/// With the time since which the whole weight is sent again.
+/// The backends with a changed weight, each with the time at which we began to restore its full
+/// weight.
 #[derive(Debug, Default)]
 pub(super) struct Changed(BTreeMap<BackendName, Option<Instant>>);
 
 impl Changed {
-    /// Whether the answer must have a weight.
+    /// Records a backend's current weight, and returns whether the agent check response must
+    /// include a weight.
     pub(super) fn follow(&mut self, backend: &BackendName, weight: Option<Weight>) -> bool {
         let is_down = percent(weight).is_none() && weight.is_some_and(|weight| weight.is_out);
         if percent(weight).is_some_and(|percent| percent < 100) {

@@ -1,4 +1,4 @@
-//! HAProxy's log lines, its agent checks, and our answers.
+//! Parses HAProxy's log lines and agent checks, and formats the responses to agent checks.
 
 use std::time::Duration;
 
@@ -10,17 +10,19 @@ use fleet_config::FleetConfig;
 use super::Refused;
 use crate::adapters::{Message, outcomes::Outcomes};
 
-/// Longest line.
+/// The maximum length of a log line or agent check, in bytes.
 pub(super) const LINE_LIMIT: usize = 512;
 
-/// Parts of the names of further lines for one machine: one that gets requests only while its region has a weight, and the last resort.
+/// Name parts that mark additional `server` lines for the same machine. A `ramp` server gets
+/// requests only while its region has a weight, and a `last` server is the last resort.
 const RAMP: &str = "ramp";
 const LAST: &str = "last";
 
-/// A request that took longer counts with this time.
+/// The cap on the request durations that are read from a log line.
 const LONGEST: Duration = Duration::from_hours(24);
 
-/// The backend of `SERVICE/REGION`, which may be followed by a dot and anything.
+/// Returns the backend for a server name of the form `SERVICE/REGION`, which may have any suffix
+/// after a dot.
 pub(super) fn backend<'c>(config: &'c FleetConfig, server: &str) -> Option<&'c BackendName> {
     let (service, mut region) = server.split_once('/')?;
     let backends = &config.services.get(service)?.backends;
@@ -34,26 +36,26 @@ fn text(line: &[u8]) -> Result<&str, Refused> {
     if line.len() > LINE_LIMIT {
         return Err((
             Message::Oversized,
-            format!("it has more than {LINE_LIMIT} bytes"),
+            format!("the line is longer than {LINE_LIMIT} bytes"),
         ));
     }
     let line = line.trim_ascii();
     let text = str::from_utf8(line)
         .ok()
         .filter(|_| line.iter().all(|byte| (b' '..=b'~').contains(byte)));
-    text.ok_or_else(|| (Message::Malformed, "it is no printable ASCII".to_owned()))
+    text.ok_or_else(|| (Message::Malformed, "the line is not printable ASCII".to_owned()))
 }
 
-/// `%b/%s %ST %Tr %Ta %ts %rc`, and perhaps the HAProxy's name.
+/// A log line in the format `%b/%s %ST %Tr %Ta %ts %rc`, optionally followed by the HAProxy's name.
 #[derive(Debug, PartialEq)]
 pub(super) struct LogLine<'a> {
     pub(super) server: &'a str,
-    /// `None`: HAProxy itself has ended the request.
+    /// The request's outcome, or `None` if HAProxy itself ended the request.
     class: Option<OutcomeClass>,
-    /// Until the response's header.
+    /// The time until the response headers arrived.
     latency: Option<Duration>,
     pub(super) took: Duration,
-    /// It has failed at another server before, which the line does not name.
+    /// Whether the request first failed at another server, which the log line does not name.
     pub(super) is_redispatched: bool,
     pub(super) name: &'a str,
 }
@@ -73,7 +75,7 @@ impl<'a> LogLine<'a> {
     fn of_words(text: &'a str) -> Option<Self> {
         let mut words = text.split_ascii_whitespace();
         let server = words.next().filter(|server| server.contains('/'))?;
-        // -1 stands for none.
+        // HAProxy logs -1 for a missing value.
         let mut number = || {
             words
                 .next()?
@@ -102,7 +104,7 @@ impl<'a> LogLine<'a> {
         words.next().is_none().then_some(line)
     }
 
-    /// As `<NOSRV>` or `<STATS>`.
+    /// Returns whether the request reached no server, which HAProxy logs as `<NOSRV>` or `<STATS>`.
     pub(super) fn reached_no_server(&self) -> bool {
         self.server.ends_with('>')
     }
@@ -146,23 +148,26 @@ impl<'a> LogLine<'a> {
     }
 }
 
-/// By the termination state: who ended the request, and in which phase.
+/// Classifies a request by HAProxy's termination state, which says who ended the request and in
+/// which phase.
 fn class(status: Option<u16>, state: [u8; 2], has_header: bool) -> Option<OutcomeClass> {
     let failure = |kind| Some(OutcomeClass::Failure(kind));
     match state {
-        // A body may be silent by design, as a stream of events is.
+        // A timeout during the body is not a failure, because a body such as an event stream may be
+        // idle by design.
         [b'-', _] | [b'C' | b'c' | b's', b'D' | b'L'] => status.map(OutcomeClass::of_http_status),
         [b'C' | b'c', _] => Some(OutcomeClass::ClientGone),
         [b'S' | b's', b'C'] => failure(FailureKind::Connect),
         [b's', b'H'] => failure(FailureKind::Timeout),
-        // A client's bad upload, or one of HAProxy's own rules on responses.
+        // The backend is not at fault: the client sent a bad upload, or one of HAProxy's own
+        // response rules applied.
         [b'P', b'H'] if has_header || status != Some(502) => Some(OutcomeClass::Success),
         [b'S', b'D' | b'L'] | [b'S' | b'P', b'H'] => failure(FailureKind::Reset),
         _ => None,
     }
 }
 
-/// `SERVICE/REGION`, and perhaps the HAProxy's name.
+/// An agent check, of the form `SERVICE/REGION`, optionally followed by the HAProxy's name.
 #[derive(Debug, PartialEq)]
 pub(super) struct Question<'a> {
     pub(super) server: &'a str,
@@ -181,8 +186,11 @@ impl<'a> Question<'a> {
         }
     }
 
-    /// `weight` is `None` while HAProxy's own configuration stands. Only a ramp's server is made `ready`, as that would
-    /// undo an operator's `maint`. For the same reason, the others get a weight only if we have changed it: `is_changed`.
+    /// Formats the response to this agent check. `weight` is `None` while HAProxy's own
+    /// configuration applies.
+    ///
+    /// Only `ramp` servers are set to `ready`, because that would undo an operator's `maint`.
+    /// Likewise, other servers get a weight only if we have changed it (`is_changed`).
     pub(super) fn answer(&self, weight: Option<Weight>, is_changed: bool) -> String {
         match (
             percent(weight),
@@ -193,14 +201,15 @@ impl<'a> Question<'a> {
             (None, false) if weight.is_some_and(|weight| weight.is_out) => {
                 "down #Rampmeter\n".to_owned()
             }
-            // A backup that is not needed stays usable.
+            // Keep a backup server usable, even while its region gets no traffic.
             (percent, false) if is_changed => format!("up {}%\n", percent.unwrap_or(100)),
             (_, false) => "up\n".to_owned(),
         }
     }
 }
 
-/// The weight of a region that gets requests.
+/// Returns a region's weight as a percentage of at least 1, or `None` if the region gets no
+/// requests.
 pub(super) fn percent(weight: Option<Weight>) -> Option<u8> {
     weight
         .filter(|weight| weight.share > 0.0 && weight.refused < 1.0)

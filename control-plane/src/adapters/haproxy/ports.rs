@@ -1,4 +1,4 @@
-//! The sockets for log lines and agent checks.
+//! Serves the UDP socket for HAProxy's log lines and the TCP listener for its agent checks.
 
 use std::{future::pending, sync::Arc, time::Duration};
 
@@ -12,14 +12,14 @@ use tokio::{
 use super::{HaProxyOptions, HaProxys, lines::LINE_LIMIT};
 use crate::{adapters::Message, plane::Plane};
 
-/// Agent checks at a time, and how long one may take.
+/// The maximum number of concurrent agent checks, and the timeout for each.
 const CHECKS: usize = 64;
 const CHECK_WITHIN: Duration = Duration::from_secs(1);
 
-/// A pause after a socket's error, which would repeat at once.
+/// The delay after a socket error, which would otherwise repeat in a busy loop.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Serves for ever; returns at once if no port is open.
+/// Serves the HAProxy ports forever. Returns immediately if neither port is open.
 pub(crate) async fn run(plane: Arc<Plane>, options: HaProxyOptions) {
     let HaProxyOptions {
         checks,
@@ -36,7 +36,7 @@ async fn receive(all: &HaProxys, socket: Option<UdpSocket>) {
     let Some(socket) = socket else {
         return pending().await;
     };
-    // A longer datagram is cut, and still too long.
+    // The extra byte ensures that a truncated datagram is still detected as too long.
     let mut line = [0; LINE_LIMIT + 1];
     loop {
         match socket.recv_from(&mut line).await {
@@ -51,14 +51,14 @@ async fn accept(all: &Arc<HaProxys>, listener: Option<TcpListener>) {
         return pending().await;
     };
     let places = Arc::new(Semaphore::new(CHECKS));
-    // Further checks wait in the listener's queue.
+    // At the concurrency limit, further checks wait in the listener's backlog.
     while let Ok(place) = places.clone().acquire_owned().await {
         let Ok((stream, from)) = listener.accept().await else {
             sleep(PAUSE).await;
             continue;
         };
         let (all, from) = (all.clone(), from.ip().to_canonical());
-        // A stranger holds no place.
+        // Reject unlisted addresses immediately, so that they cannot occupy a concurrency slot.
         if let Err(refused) = all.pop_of(from) {
             all.count(from, Err(refused));
             continue;
@@ -72,7 +72,7 @@ async fn accept(all: &Arc<HaProxys>, listener: Option<TcpListener>) {
                     from,
                     Err((
                         Message::Malformed,
-                        "no line came: end agent-send with \\n".to_owned(),
+                        "the agent check sent no complete line: end agent-send with \\n".to_owned(),
                     )),
                 );
             }

@@ -1,4 +1,5 @@
-//! Writes a proxy's counts as the report that an agent would have sent.
+//! Converts a proxy's request counts to the report that a gateway agent would have sent, so that
+//! the rest of the control plane treats both alike.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,10 +18,10 @@ use crate::{
     figures::SPAN,
 };
 
-/// A proxy's demand is a mean over about this time.
+/// The time constant of the moving average of a proxy's request rate.
 const DEMAND_OVER: Duration = Duration::from_secs(1);
 
-/// One report in the making.
+/// The outcome report and the diversion report that are being built.
 #[derive(Default)]
 struct Reports {
     outcomes: v1::Report,
@@ -28,7 +29,7 @@ struct Reports {
 }
 
 impl Proxy {
-    /// Takes in its counts of a span of time.
+    /// Submits the proxy's counts for the period `span` as an agent report.
     pub(in crate::adapters) fn report(
         &mut self,
         fleet: &Fleet,
@@ -36,7 +37,8 @@ impl Proxy {
         span: Span,
     ) {
         let now = self.plane.clock.now();
-        // A backend without requests is reported too, or its last seconds would count as not known yet.
+        // Also report recently used backends that had no requests. Otherwise their last few seconds
+        // would count as not yet reported.
         let lately = self
             .backends
             .iter()
@@ -73,7 +75,8 @@ impl Proxy {
         }
     }
 
-    /// Returns how many requests wanted the service.
+    /// Adds one service's counts to `reports`, and returns the total number of requests for the
+    /// service.
     fn add_service(
         &mut self,
         fleet: &Fleet,
@@ -120,7 +123,8 @@ impl Proxy {
             of_service.succeeded += outcomes.served;
             of_service.failed += outcomes.failed + outcomes.overloads;
             of_service.refused += outcomes.refused;
-            // As at an agent, a request that went to a later region has wanted the earlier ones.
+            // As at a gateway, a request that went to a later region also counts as demand for the
+            // earlier regions.
             let demand = routed
                 .get(at..in_order)
                 .filter(|later| !later.is_empty())
@@ -144,7 +148,8 @@ impl Proxy {
             drop(recent);
             used.record(&self.plane, name, &mut outcomes, now);
 
-            // The proxy does not count what a weight moves, so that is estimated.
+            // The proxy does not count the requests that a weight moves to another region, so
+            // estimate them.
             let weight = steering
                 .and_then(|steering| steering.weight(name))
                 .unwrap_or_default();
@@ -195,19 +200,20 @@ impl Proxy {
     }
 }
 
-/// Of the requests that were `routed` to a region, those that these weights would have kept from it.
+/// Returns how many of the requests `routed` to a region the weight `would` have kept away from it.
 fn held_back(would: &Weight, routed: u64, total: u64) -> f64 {
     (routed as f64 - would.share * (1.0 - would.refused) * total as f64).max(0.0)
 }
 
-/// Adds to a sum, and takes its whole part.
+/// Adds `more` to `carried` and returns the whole part of the sum, leaving the fraction in
+/// `carried`.
 fn whole(carried: &mut f64, more: f64) -> u64 {
     let sum = *carried + more;
     *carried = sum.fract();
     sum as u64
 }
 
-/// Such a proxy knows no priorities.
+/// Counts all requests as NORMAL priority, because Envoy and HAProxy do not report priorities.
 fn normal(requests: u64) -> v1::ByPriority {
     let mut all = ByPriority::default();
     all[Priority::Normal] = requests as f64;

@@ -1,16 +1,19 @@
-//! Names the endpoint that fails while its siblings serve, as an agent does.
+//! Identifies an endpoint that fails while other endpoints of its backend succeed, as a gateway
+//! agent does in its reports.
 
 use breaker_core::{Accused, Timestamp, Window, shed::ShedKey};
 use rampmeter_api::v1;
 
 use crate::{adapters::outcomes::AtEndpoint, figures::SPAN};
 
-/// The two endpoints of a backend that served last and have not failed since, with the time.
+/// The two endpoints of a backend that succeeded most recently and have not failed since, each with
+/// the time of its success.
 #[derive(Debug, Default)]
 pub(super) struct Siblings(Vec<(ShedKey, Timestamp)>);
 
 impl Siblings {
-    /// Takes in one report with these `slots`.
+    /// Processes one report's endpoint counts. Returns the endpoint with the most failures, spread
+    /// over `slots`, if another endpoint is healthy.
     pub(super) fn accuse(
         &mut self,
         endpoints: &[AtEndpoint],

@@ -1,6 +1,6 @@
-//! Collects decisions of agents for a store without an identity: a new one, or one that lost
-//! its data. A single agent may belong to another fleet or be wrong, so all that connect in the
-//! first moments are considered together.
+//! Collects agents' decisions for a store that has no fleet identity, because it is new or has lost
+//! its data. A single agent may be wrong or belong to another fleet, so all agents that connect in
+//! the first moments are considered together.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,48 +14,51 @@ use tokio::time::Instant;
 use super::HELD_KEPT;
 use crate::store::plausible;
 
-/// Fleets that agents may come from: the right one, and some mistakes.
+/// The maximum number of fleet identities that are tracked. This allows for the right fleet and a
+/// few misdirected agents.
 const FLEETS_KEPT: usize = 16;
 
-/// Overrides and drains are restored if this many agents hold them, or all that hold anything.
+/// The number of agents that must hold an override or drain for it to be restored. If fewer agents
+/// brought any decisions, all of them must hold it.
 const CONFIRMED_BY: usize = 2;
 
-/// What one agent holds.
+/// The decisions that one agent brought when it connected.
 #[derive(Debug, Default)]
 pub struct Brought {
-    /// The fleet whose decisions it holds; empty if it does not know.
+    /// The identity of the fleet that the decisions belong to, or empty if the agent does not know
+    /// it.
     pub fleet: String,
-    /// Its decisions about backends.
+    /// The agent's decisions about backends.
     pub backends: Vec<Decision>,
-    /// Its decisions about services.
+    /// The agent's decisions about services.
     pub services: Vec<(ServiceName, Steering)>,
 }
 
-/// See the module.
+/// The decisions that agents brought while the fleet's identity was unknown, grouped by fleet.
 #[derive(Debug, Default)]
 pub struct Gathering(Mutex<Came>);
 
 #[derive(Debug, Default)]
 struct Came {
     first: Option<Instant>,
-    /// Agents that connected, with the fleet that each names.
+    /// The agents that have connected, each with the fleet identity that it sent.
     agents: BTreeMap<AgentId, String>,
     fleets: BTreeMap<String, OfFleet>,
 }
 
-/// The newest decision of each backend and service, and the agents that hold each override or
-/// drain.
+/// One fleet's newest decision for each backend and service, and the agents that hold each override
+/// or drain.
 #[derive(Debug, Default)]
 struct OfFleet {
     backends: BTreeMap<BackendName, Decision>,
     services: BTreeMap<ServiceName, Steering>,
-    /// Agents that brought any; no more than [`CONFIRMED_BY`].
+    /// Up to [`CONFIRMED_BY`] of the agents that brought any decisions.
     holders: BTreeSet<AgentId>,
     orders: BTreeMap<String, BTreeSet<AgentId>>,
 }
 
 impl Gathering {
-    /// Adds what a connecting agent holds.
+    /// Adds the decisions that a connecting agent brought.
     pub fn add(&self, agent: &AgentId, brought: Brought) {
         let mut came = self.lock();
         came.first.get_or_insert_with(Instant::now);
@@ -88,13 +91,13 @@ impl Gathering {
         }
     }
 
-    /// When the first agent connected.
+    /// Returns when the first agent connected.
     pub fn first(&self) -> Option<Instant> {
         self.lock().first
     }
 
-    /// How many agents connected, by the fleet that they name. Those that hold nothing and
-    /// name none are not counted.
+    /// Returns the number of connected agents for each fleet identity. Agents with neither an
+    /// identity nor decisions are not counted.
     pub fn votes(&self) -> BTreeMap<String, u32> {
         let came = self.lock();
         let mut votes = BTreeMap::new();
@@ -108,8 +111,9 @@ impl Gathering {
         votes
     }
 
-    /// Takes what agents of `fleet` hold, without overrides and drains that only one of several
-    /// holds; and the number of other agents. The rest is forgotten.
+    /// Removes and returns the decisions of `fleet`, and the number of agents from other fleets.
+    /// Overrides and drains that only one of several agents holds are left out. Everything else
+    /// that was gathered is discarded.
     pub fn take(&self, fleet: &str) -> (Brought, usize) {
         let mut came = std::mem::take(&mut *self.lock());
         let Some(mut of_fleet) = came.fleets.remove(fleet) else {
@@ -122,8 +126,9 @@ impl Gathering {
         if let Some(first) = left_out.first() {
             tracing::warn!(
                 count = left_out.len(), %first,
-                "only one of the agents that came back holds what an operator set: it is not taken \
-                 over unless a backup has it; else set it again if it is wanted"
+                "only one of the reconnected agents holds an override or drain, so it is \
+                 restored only if a backup contains it; otherwise, set it again if it is still \
+                 needed"
             );
         }
         for decision in of_fleet.backends.values_mut() {
@@ -151,7 +156,7 @@ impl Gathering {
 }
 
 impl Came {
-    /// Drops the fleet with the fewest agents to make room.
+    /// Drops the fleet with the fewest agents if that is necessary to add `fleet`.
     fn make_room(&mut self, fleet: &str) {
         if self.fleets.len() < FLEETS_KEPT || self.fleets.contains_key(fleet) {
             return;
@@ -174,7 +179,8 @@ impl OfFleet {
     }
 }
 
-/// An override for comparison, without its expiry, which agents send as the time left.
+/// Returns a key for comparing overrides between agents. The key omits the expiry, which differs
+/// because agents send it as the time remaining.
 fn order_of(decision: &Decision) -> Option<String> {
     let over = decision.over.as_ref()?;
     let name = &decision.backend;

@@ -1,5 +1,5 @@
-//! Recognizes held decisions by their bytes. After a restart thousands of agents bring the same ones,
-//! and most are known.
+//! Recognises already known decisions by their encoded bytes. After a restart, thousands of agents
+//! bring the same decisions, and this avoids decoding them each time.
 
 use std::{
     collections::HashSet,
@@ -11,7 +11,7 @@ use bytes::Bytes;
 
 use super::HELD_KEPT;
 
-/// Hashes of encoded decisions that the control plane has, or newer ones.
+/// The hashes of encoded decisions for which the control plane has the same or a newer version.
 #[derive(Debug, Default)]
 pub struct KnownBytes {
     inner: Mutex<Inner>,
@@ -20,27 +20,30 @@ pub struct KnownBytes {
 
 #[derive(Debug, Default)]
 struct Inner {
-    /// Of the configuration that they are known for: a backend that leaves is forgotten.
+    /// The configuration revision that the hashes are valid for. A new revision clears them,
+    /// because it may remove backends.
     revision: u64,
     hashes: HashSet<u64>,
 }
 
 impl KnownBytes {
-    /// Those of `held` that are not known for this revision of the configuration.
+    /// Returns the encoded decisions in `held` that are not yet known for this configuration
+    /// revision.
     pub fn without(&self, revision: u64, mut held: Vec<Bytes>) -> Vec<Bytes> {
         let inner = self.of(revision);
         held.retain(|bytes| !inner.hashes.contains(&self.hasher.hash_one(bytes)));
         held
     }
 
-    /// Takes note that these are known.
+    /// Records that these encoded decisions are known.
     pub fn add(&self, revision: u64, known: &[Bytes]) {
         if known.is_empty() {
             return;
         }
         let mut inner = self.of(revision);
         for bytes in known {
-            // Agents may send anything. What is forgotten is only looked at again.
+            // Bound the set, because agents can send anything. A forgotten decision is merely
+            // decoded again.
             if inner.hashes.len() >= 4 * HELD_KEPT {
                 inner.hashes.clear();
             }

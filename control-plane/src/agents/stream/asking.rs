@@ -1,4 +1,5 @@
-//! Asks agents for prompt reports, when and as [`breaker_core::asking`] says.
+//! Asks agents to report immediately. [`breaker_core::asking`] decides when to ask, and which
+//! agents.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +17,8 @@ use tokio::{sync::Notify, time::Instant};
 
 use crate::plane::Plane;
 
-/// Asks about backends that refuse requests, so that the throttle knows what they serve.
+/// Requests reports about backends that are rejecting requests, so that the throttle can measure
+/// how many they serve.
 pub(crate) fn for_throttle(plane: &Arc<Plane>, backends: &[BackendName]) {
     for name in plane.asked.due(backends) {
         let users = plane.figures.users(&name);
@@ -27,7 +29,8 @@ pub(crate) fn for_throttle(plane: &Arc<Plane>, backends: &[BackendName]) {
     }
 }
 
-/// Asks about a backend that would open if nobody has been served since the last reports.
+/// Requests reports about a backend whose breaker will open unless a request has succeeded since
+/// the last reports.
 pub(crate) fn for_verdict(plane: &Arc<Plane>, name: &BackendName) {
     let users = || plane.figures.users(name);
     let turns = plane
@@ -59,7 +62,7 @@ fn ask(plane: &Plane, name: &BackendName, agents: &[AgentId]) {
     }
 }
 
-/// When this replica last asked about each backend, by this host's clock.
+/// When this replica last requested reports about each backend, by this host's clock.
 #[derive(Debug)]
 pub struct Asked {
     start: Instant,
@@ -76,7 +79,7 @@ impl Default for Asked {
 }
 
 impl Asked {
-    /// Returns those of `backends` that agents should be asked about now.
+    /// Returns the `backends` for which reports should be requested now.
     pub fn due(&self, backends: &[BackendName]) -> Vec<BackendName> {
         let is_due = |name: &&BackendName| self.with(name, Asking::is_due_for_throttle);
         backends.iter().filter(is_due).cloned().collect()
@@ -90,7 +93,7 @@ impl Asked {
     }
 }
 
-/// Backends to ask one agent about, until its stream has room.
+/// The pending report requests for one agent, which accumulate until its stream can send them.
 #[derive(Debug, Default)]
 pub struct Slot {
     waiting: Mutex<BTreeSet<BackendName>>,
@@ -98,18 +101,18 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// Asks about these backends, too.
+    /// Adds `backends` to the pending report request.
     pub fn put(&self, backends: &[BackendName]) {
         self.lock().extend(backends.iter().cloned());
         self.filled.notify_one();
     }
 
-    /// Waits until there is something to ask. Cancel safe.
+    /// Waits until a report request is pending. Cancel safe.
     pub async fn filled(&self) {
         self.filled.notified().await;
     }
 
-    /// Takes what is to be asked; `None` if nothing is.
+    /// Removes and returns the pending report request, if there is one.
     pub fn take(&self) -> Option<v1::ReportNow> {
         let waiting = std::mem::take(&mut *self.lock());
         let names = waiting.iter().map(|name| name.as_str().to_owned());

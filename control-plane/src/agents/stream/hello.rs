@@ -1,4 +1,5 @@
-//! Lets agents in: checks their names, keeps ids unique, and takes the decisions that they hold.
+//! Handles the `Hello` message that opens an agent's stream. Validates the agent's names, keeps
+//! agent IDs unique, and accepts the decisions that the agent brings.
 
 use std::{
     fmt,
@@ -29,30 +30,33 @@ use crate::{
     status,
 };
 
-/// Longest free text of a hello: instance, version, address.
+/// The maximum length of a free-text field in a `Hello` (instance, version or address), in bytes.
 const TEXT_LIMIT: usize = 200;
 
-/// How long the first message may take.
+/// The timeout for the first message of a stream.
 const HELLO_WITHIN: Duration = SILENCE;
 
-/// When to try again with an id in use: by then other replicas have reported agents that left.
+/// The retry delay for an agent whose ID is in use. By then, other replicas will have reported the
+/// agents that disconnected.
 const RETRY_DUPLICATE: Duration = Duration::from_secs(1);
 
-/// How long another replica's list may still have an agent that has left: a second to write it, and one
-/// to read it. Agents wait 3 s for Welcome.
+/// How long another replica may still list an agent that has disconnected: one second to write its
+/// list, and one to read it. This must stay below the 3 s that agents wait for `Welcome`.
 const LISTED_FOR: Duration = Duration::from_millis(2200);
 
-/// A stream that was let in.
+/// An agent's stream that passed the `Hello` checks.
 pub(super) struct Accepted {
     pub(super) session: Arc<Session>,
     pub(super) granted: mpsc::Receiver<Grant>,
-    /// It reconnects, and gets no decisions before those that it holds were checked.
+    /// Whether the agent is reconnecting. If so, it gets no decisions until the ones that it
+    /// brought have been checked.
     pub(super) returns: bool,
-    /// Hash of the fleet file that it holds.
+    /// The hash of the fleet file that the agent already has.
     pub(super) config_hash: u64,
 }
 
-/// Waits for the hello. Its decisions are still in the message that comes with it.
+/// Waits for the `Hello`. Also returns the enclosing message, which contains the agent's decisions
+/// in encoded form.
 pub(super) async fn receive(
     inbound: &mut (impl Stream<Item = Result<Inbound, Status>> + Unpin),
 ) -> Result<(v1::Hello, Inbound), Status> {
@@ -60,11 +64,11 @@ pub(super) async fn receive(
     let Ok(first) = first else {
         let within = HELLO_WITHIN.as_secs();
         return Err(Status::deadline_exceeded(format!(
-            "no hello came within {within} s"
+            "no Hello message was received within {within} s"
         )));
     };
     let Some(mut first) = first? else {
-        let ended = "the stream ended before its hello";
+        let ended = "the stream ended before a Hello message was received";
         return Err(status::invalid("message", ended));
     };
     match first.message.take() {
@@ -76,7 +80,8 @@ pub(super) async fn receive(
     }
 }
 
-/// Lets an agent in, or refuses it with a reason. `known` is from the connection's certificate.
+/// Validates and registers an agent, or rejects it with a reason. `known` is the identity from the
+/// connection's certificate.
 pub(super) async fn accept(
     plane: &Arc<Plane>,
     hello: v1::Hello,
@@ -102,8 +107,8 @@ pub(super) async fn accept(
     let holds = !(held.backends.is_empty() && held.services.is_empty());
     let brought = brought(plane, &identity, &hello.fleet, held);
     adoption::take(plane, &identity.agent, brought).await;
-    // Nothing is awaited from here until the stream runs: a caller that gives up
-    // would leave an agent behind that never leaves.
+    // Do not await between here and the start of the stream. If the call were cancelled in between,
+    // the agent would stay registered forever.
     let reported = Told {
         config_revision: hello.config_revision,
         ..Told::default()
@@ -112,7 +117,8 @@ pub(super) async fn accept(
         .agents
         .join(identity.clone(), reported, plane.clock.now());
     let (session, granted) = joined.map_err(|other| duplicate(&identity, &other))?;
-    // It may have been revoked since its call came; from now on that ends its session.
+    // The certificate may have been revoked since the call was authorised. Later revocations close
+    // the session directly.
     let counts = known.map_or(Ok(()), |known| {
         plane.access.still_counts(known, SystemTime::now())
     });
@@ -132,7 +138,8 @@ pub(super) async fn accept(
     })
 }
 
-/// Waits while another replica lists the id: that may be this agent's process before a restart.
+/// Waits while another replica lists this agent ID, because the entry may be from the agent's own
+/// process before a restart.
 async fn wait_for_id(plane: &Plane, identity: &Identity, longest: Duration) -> Result<(), Status> {
     let started = tokio::time::Instant::now();
     while let Some(other) = plane
@@ -147,7 +154,8 @@ async fn wait_for_id(plane: &Plane, identity: &Identity, longest: Duration) -> R
     Ok(())
 }
 
-/// An agent's certificate decides its name and its POP: it cannot pass for another vantage.
+/// Checks that the agent's name and POP match its certificate, so that it cannot report as another
+/// agent or POP.
 fn check_holder(identity: &Identity, holder: &Holder) -> Result<(), Status> {
     let claimed = Holder::Agent {
         pop: identity.pop.clone(),
@@ -156,14 +164,14 @@ fn check_holder(identity: &Identity, holder: &Holder) -> Result<(), Status> {
     match claimed == *holder {
         true => Ok(()),
         false => Err(Status::permission_denied(format!(
-            "the agent says that it is {}, but its certificate is of {}",
+            "the agent claims to be {}, but its certificate was issued to {}",
             claimed.in_words(),
             holder.in_words()
         ))),
     }
 }
 
-/// A name that an agent claims may have any length.
+/// Truncates a claimed agent name for display, because an unvalidated name may have any length.
 pub(super) fn shown(name: &str) -> String {
     name.chars().take(80).collect()
 }
@@ -184,7 +192,7 @@ fn read_identity(hello: &v1::Hello, fleet: Option<&Fleet>) -> Result<Identity, S
         ));
     }
     if hello.fleet.contains(char::is_whitespace) {
-        let error = "must be the identity that a control plane told";
+        let error = "must be the fleet identity that a control plane sent";
         return Err(status::invalid("hello.fleet", error));
     }
     text("hello.fleet", &hello.fleet)?;
@@ -197,14 +205,15 @@ fn read_identity(hello: &v1::Hello, fleet: Option<&Fleet>) -> Result<Identity, S
     })
 }
 
-/// The configuration's own copy of the name: all agents of a POP share it, so comparing is cheap.
+/// Looks up `pop` in the configuration, and returns the configuration's copy of the name. All
+/// agents of a POP share that copy, which makes comparisons cheap.
 fn known_pop(pop: &PopId, fleet: &Fleet) -> Result<PopId, Status> {
     if let Some((known, _)) = fleet.config.pops.get_key_value(pop) {
         return Ok(known.clone());
     }
     let known = fleet.config.pops.keys().map(PopId::as_str);
     let message = format!(
-        "POP {pop} is not in the configuration (revision {}): known are {}",
+        "POP {pop} is not in the configuration (revision {}); the POPs are {}",
         fleet.revision,
         status::few(pop.as_str(), known)
     );
@@ -222,12 +231,12 @@ fn text(field: &'static str, value: &str) -> Result<String, Status> {
 fn duplicate(identity: &Identity, other: &Duplicate) -> Status {
     tracing::warn!(
         agent = %identity.agent, refused = %identity.address, serving = %other.address,
-        "two agents use one id: the one that is connected keeps it"
+        "two agents use the same ID: rejecting the new one and keeping the connected one"
     );
     status::already_exists(
         format!(
-            "agent id {:?} is in use by another live agent at {:?} (instance {:?}): \
-             give each agent an id of its own",
+            "agent id {:?} is in use by another live agent at {:?} (instance {:?}): give each \
+             agent a unique id",
             identity.agent.as_str(),
             other.address,
             other.instance
@@ -236,8 +245,8 @@ fn duplicate(identity: &Identity, other: &Duplicate) -> Status {
     )
 }
 
-/// The decisions that the agent holds, as far as they can be read and are news. They go to the
-/// store before the agent is answered.
+/// Decodes the decisions that the agent brought, skipping unreadable and already known ones. They
+/// are written to the store before the agent gets a response.
 fn brought(plane: &Plane, identity: &Identity, fleet: &str, held: HeldDecisions) -> Brought {
     let now = plane.clock.now();
     let version = |wire: Option<v1::Version>| wire.map(Version::from).unwrap_or_default();
@@ -260,14 +269,15 @@ fn brought(plane: &Plane, identity: &Identity, fleet: &str, held: HeldDecisions)
     }
 }
 
-/// Of these encoded decisions those that are not known yet.
+/// Decodes the decisions in `held`, and returns those that the control plane does not have yet.
 fn news<Wire: prost::Message + Default, Decision>(
     plane: &Plane,
     identity: &Identity,
     held: Vec<Bytes>,
     read: impl Fn(Wire) -> (bool, Result<Decision, WireError>),
 ) -> Vec<Decision> {
-    // Until the fleet is known, its agents are compared with each other.
+    // Until the fleet's identity is known, agents' decisions are compared with each other, so none
+    // may be skipped.
     let compares = plane.identity.borrow().is_none();
     let revision = plane.fleet().map_or(0, |fleet| fleet.revision);
     let held = match compares {
@@ -275,7 +285,7 @@ fn news<Wire: prost::Message + Default, Decision>(
         false => plane.held.known.without(revision, held),
     };
     let unread = |error: &dyn fmt::Display| {
-        tracing::warn!(agent = %identity.agent, %error, "a held decision cannot be read");
+        tracing::warn!(agent = %identity.agent, %error, "cannot decode a decision that an agent brought");
     };
     let (mut news, mut known) = (Vec::new(), Vec::new());
     for bytes in held {

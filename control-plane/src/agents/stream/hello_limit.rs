@@ -1,4 +1,5 @@
-//! Limits how fast agents are let in, so that a restart is not a storm.
+//! Limits the rate at which agents are admitted, so that the reconnections after a restart do not
+//! overload the control plane.
 
 use std::{
     collections::HashMap,
@@ -12,54 +13,57 @@ use tonic::Status;
 
 use crate::{clock::jitter, status};
 
-/// Hellos let in a second where there are no backends.
+/// The number of agents admitted per second, if the configuration has no backends.
 const HELLOS_PER_SECOND: f64 = 1000.0;
 
-/// So many backends make a hello twice as dear: each is in it, and in the snapshot.
+/// The number of backends that doubles the cost of admitting an agent. Each backend appears in the
+/// `Hello` and in the first snapshot.
 const BACKENDS: f64 = 3000.0;
 
-/// Hellos let in at once.
+/// The number of agents that can be admitted in one burst.
 const BURST: u32 = 200;
 
-/// An agent may come back so much before its time.
+/// How much earlier than its reserved time an agent may retry and still be admitted.
 const EARLY: Duration = Duration::from_millis(100);
 
-/// An agent whose place is this near waits for it on its stream. That saves both sides a connection,
-/// and agents wait three seconds for an answer.
+/// The longest time that an agent waits on its open stream instead of being told to retry. Waiting
+/// saves both sides a connection, and agents allow three seconds for a response.
 const HELD: Duration = Duration::from_secs(1);
 
-/// How often this process measures how late it is.
+/// The interval at which this process measures its scheduling delay.
 const MEASURED: Duration = Duration::from_millis(50);
 
-/// Tasks that wait longer than this for their turn show that there is too much to do: fewer agents
-/// are let in. After the longer time, none is until that is over.
+/// The scheduling delays that indicate overload. Above `LATE`, agents are admitted more slowly.
+/// Above `VERY_LATE`, none are admitted until the delay falls.
 const LATE: Duration = Duration::from_millis(50);
 const VERY_LATE: Duration = Duration::from_millis(500);
 
-/// The most by which hellos are slowed down.
+/// The maximum factor by which admission is slowed under load.
 const SLOWEST: f64 = 50.0;
 
-/// The last place is so far ahead. An agent that finds none comes back within this time: names that
-/// somebody makes up cannot keep others away for longer.
+/// How far ahead an admission time may be reserved. An agent that gets no reservation retries
+/// within this time, so invented agent names cannot lock out real agents for longer.
 const LAST: Duration = Duration::from_secs(60);
 
-/// The same while this process is late. Places are far apart then, and would stay so after that.
+/// How far ahead an admission time may be reserved while this process is overloaded. Reservations
+/// are widely spaced then, and would remain so after the overload.
 const LAST_WHILE_LATE: Duration = Duration::from_secs(10);
 
-/// Places kept for agents that were told to come back: more than one replica serves.
+/// The maximum number of reservations for agents that were told to retry. This is more agents than
+/// one replica serves.
 const PLACES: usize = 20_000;
 
-/// Lets agents in one after the other. One that comes too soon is told when to come back, and then
-/// its place is free: a fleet that lost its control plane needs two attempts each.
+/// A rate limiter for agent connections. An agent that arrives too early gets a reserved time at
+/// which to retry, so each agent needs only two attempts after a control plane restart.
 #[derive(Debug)]
 pub struct HelloLimit(Mutex<Places>);
 
 #[derive(Debug)]
 struct Places {
-    /// The first that is free.
+    /// The earliest admission time that is not reserved.
     next: Instant,
     taken: HashMap<AgentId, Instant>,
-    /// How much further apart hellos are than they should be, because this process is late.
+    /// The factor by which admissions are currently slowed because this process is overloaded.
     slower: f64,
     late: Duration,
 }
@@ -71,7 +75,8 @@ impl Default for HelloLimit {
 }
 
 impl HelloLimit {
-    /// Lets in fewer agents while this process has too much to do. Never returns.
+    /// Measures the scheduling delay, and slows admission while this process is overloaded. Never
+    /// returns.
     pub async fn follow_load(&self) {
         loop {
             let due = Instant::now() + MEASURED;
@@ -81,7 +86,8 @@ impl HelloLimit {
         }
     }
 
-    /// How long the agent has to wait on its stream.
+    /// Returns how long the agent must wait on its open stream, or an error that tells it when to
+    /// retry.
     pub(super) fn admit(&self, agent: &AgentId, backends: usize) -> Result<Duration, Status> {
         let each = (1.0 + backends as f64 / BACKENDS) / HELLOS_PER_SECOND;
         let each = Duration::from_secs_f64(each);
@@ -93,7 +99,7 @@ impl HelloLimit {
                 Ok(wait)
             }
             Some(wait) => Err(status::try_later(
-                "too many agents connect at once".to_owned(),
+                "too many agents are connecting at once".to_owned(),
                 wait,
             )),
         }
@@ -101,7 +107,7 @@ impl HelloLimit {
 }
 
 impl Places {
-    /// All places are free.
+    /// Creates a schedule with no reservations and the full burst available.
     fn from(now: Instant) -> Self {
         Self {
             next: now.checked_sub(Duration::from_mins(1)).unwrap_or(now),
@@ -111,14 +117,15 @@ impl Places {
         }
     }
 
-    /// This process was so late.
+    /// Adjusts the admission rate to the measured scheduling delay `late`.
     fn follow(&mut self, late: Duration) {
         self.late = late;
         let factor = if late > LATE { 1.5 } else { 0.9 };
         self.slower = (self.slower * factor).clamp(1.0, SLOWEST);
     }
 
-    /// How long an agent has to wait for its place; `None`: it is let in. Hellos are `each` apart.
+    /// Returns how long `agent` must wait for its turn, or `None` if it is admitted now. `each` is
+    /// the normal interval between admissions.
     fn wait(&mut self, agent: &AgentId, each: Duration, now: Instant) -> Option<Duration> {
         let each = each.mul_f64(self.slower);
         let overloaded = self.late > VERY_LATE;
@@ -144,7 +151,7 @@ impl Places {
             return None;
         }
         if self.taken.len() >= PLACES {
-            // Those that did not come back went elsewhere.
+            // Drop past reservations, whose agents have presumably connected to another replica.
             self.taken.retain(|_, place| *place > now);
         }
         if self.taken.len() < PLACES {
@@ -214,7 +221,8 @@ mod tests {
             .wait(&agent("c"), each, start)
             .expect("it has to wait");
         assert!(wait >= Duration::from_secs(2), "{wait:?}");
-        // At its place it is still so, and then not any more.
+        // The process is still overloaded at the agent's reserved time, and recovers before the
+        // next one.
         let later = start + wait;
         let wait = places
             .wait(&agent("c"), each, later)

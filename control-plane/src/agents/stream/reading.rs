@@ -1,4 +1,5 @@
-//! The reading half: takes in an agent's messages, within bounds.
+//! The reading half of an agent's stream. Processes the agent's messages, and enforces limits on
+//! their size and on the silence between them.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -24,22 +25,22 @@ use crate::{
     status,
 };
 
-/// Longest reason of a refused configuration that is kept.
+/// The maximum stored length of an agent's reason for rejecting a configuration, in characters.
 const CONFIG_ERROR_LIMIT: usize = 2000;
 
-/// Longest lease id: ours are UUIDs.
+/// The maximum length of a lease ID, in bytes. The control plane issues UUIDs, which are shorter.
 const LEASE_LIMIT: usize = 64;
 
-/// How a stream ended.
+/// The reason why an agent's stream ended.
 #[derive(Debug)]
 pub(super) enum End {
-    /// The agent went away on purpose.
+    /// The agent disconnected deliberately.
     Goodbye,
-    /// The connection ended.
+    /// The connection closed without a goodbye.
     Lost,
-    /// It sent nothing for too long.
+    /// The agent sent nothing for too long.
     Silent,
-    /// It sent an invalid message.
+    /// The agent sent an invalid message.
     Refused(Status),
 }
 
@@ -49,7 +50,7 @@ impl fmt::Display for End {
             Self::Goodbye => f.write_str("goodbye"),
             Self::Lost => f.write_str("connection ended"),
             Self::Silent => write!(f, "silent for {} s", SILENCE.as_secs()),
-            Self::Refused(status) => write!(f, "refused: {}", status.message()),
+            Self::Refused(status) => write!(f, "rejected: {}", status.message()),
         }
     }
 }
@@ -58,12 +59,12 @@ struct Reader<'a> {
     plane: &'a Arc<Plane>,
     session: &'a Session,
     answers: mpsc::Sender<u64>,
-    /// A stream hands in one backup at most.
+    /// The channel for the agent's backup. Each stream delivers at most one backup.
     backup: Option<oneshot::Sender<Box<v1::Backup>>>,
     ingest: Ingest,
 }
 
-/// Reads until the stream ends.
+/// Processes the agent's messages until the stream ends, and returns why it ended.
 pub(super) async fn run(
     plane: &Arc<Plane>,
     session: &Session,
@@ -79,7 +80,7 @@ pub(super) async fn run(
         ingest: Ingest::default(),
     };
     let mut last_message = Instant::now();
-    // Set again when it fires, which is cheaper than with each message.
+    // The timer is reset only when it fires, which is cheaper than resetting it for every message.
     let silence = sleep_until(last_message + SILENCE);
     tokio::pin!(silence);
     loop {
@@ -89,7 +90,8 @@ pub(super) async fn run(
                 if last_message.elapsed() >= SILENCE {
                     return End::Silent;
                 }
-                // The writing half cannot end the stream of an agent that does not read.
+                // Check for dismissal here too, because the writing half cannot close the stream of
+                // an agent that is not reading.
                 if !session.dismissed.borrow().is_empty() {
                     return End::Lost;
                 }
@@ -106,7 +108,7 @@ pub(super) async fn run(
             Ok(Some(message)) => message,
         };
         if std::mem::replace(&mut last_message, Instant::now()).elapsed() >= SILENCE {
-            // This process was stalled, so the message is old.
+            // This process was stalled, so the message is stale.
             return End::Silent;
         }
         session.hear(plane.clock.now());
@@ -122,7 +124,7 @@ impl Reader<'_> {
         let has_figures = inbound.diversions.is_some() || inbound.usage.is_some();
         if (is_report || has_figures) && inbound.size > REPORT_LIMIT {
             let size = inbound.size;
-            let allowed = format!("a report has {size} bytes: allowed are {REPORT_LIMIT}");
+            let allowed = format!("the report has {size} bytes, but the limit is {REPORT_LIMIT}");
             return Some(End::Refused(status::invalid("report", allowed)));
         }
         if let Some(report) = &inbound.diversions {
@@ -137,7 +139,7 @@ impl Reader<'_> {
         if let Some(backup) = inbound.backup
             && let Some(asked) = self.backup.take()
         {
-            // Nobody may wait for it.
+            // The send fails if nothing is waiting for the backup, which is harmless.
             let _ = asked.send(backup);
         }
         match inbound.message {
@@ -153,7 +155,7 @@ impl Reader<'_> {
                 let again = "only the first message of a stream may be hello";
                 return Some(End::Refused(status::invalid("hello", again)));
             }
-            // A newer agent's message.
+            // Ignore message types that only newer agents know.
             None => {}
         }
         None
@@ -162,7 +164,8 @@ impl Reader<'_> {
     fn acknowledge(&self, ack: v1::Acknowledge) {
         let mut reported = self.session.told();
         if ack.decisions_sequence > reported.acknowledged {
-            // The snapshot includes changes older than the stream.
+            // Leave the first snapshot out of the convergence metric, because it includes changes
+            // that predate the stream.
             let snapshot = reported.acknowledged == 0;
             let lag = self.plane.table.age(ack.decisions_sequence);
             let ago = ack.applied_ago.as_ref();
@@ -179,7 +182,7 @@ impl Reader<'_> {
         let error: String = ack.config_error.chars().take(CONFIG_ERROR_LIMIT).collect();
         if !error.is_empty() && error != reported.config_error {
             let agent = &self.session.who.agent;
-            tracing::warn!(%agent, %error, "an agent refuses the configuration");
+            tracing::warn!(%agent, %error, "an agent rejected the configuration");
         }
         reported.config_error = error;
     }
@@ -197,21 +200,21 @@ impl Reader<'_> {
                     slow: result.slow,
                 };
                 if !self.plane.mailbox.trial(answer) {
-                    tracing::warn!(%agent, "too many trial results at once; one is dropped");
+                    tracing::warn!(%agent, "dropped a trial result, because too many arrived at once");
                 }
             }
             (Err(error), _) | (_, Err(error)) => {
-                tracing::warn!(%agent, %error, "a trial result cannot be read");
+                tracing::warn!(%agent, %error, "cannot decode a trial result");
             }
-            (Ok(_), Ok(_)) => tracing::warn!(%agent, "a trial result names no lease of ours"),
+            (Ok(_), Ok(_)) => tracing::warn!(%agent, "ignoring a trial result with a lease ID that this control plane did not issue"),
         }
     }
 
-    /// Answers a heartbeat of the agent's own; an answer to ours is the round
-    /// trip.
+    /// Responds to a heartbeat that the agent started. A response to our own heartbeat only updates
+    /// the round-trip time.
     fn heartbeat(&self, nonce: u64) {
         if !self.session.pong(nonce) && nonce < super::writing::OUR_NONCES {
-            // Full: the answer before this one is still on its way.
+            // If the channel is full, the previous response is still waiting to be sent.
             let _ = self.answers.try_send(nonce);
         }
     }

@@ -1,5 +1,6 @@
-//! What makes the writing half send, besides decisions. Each source is polled only after it woke,
-//! so a decision for thousands of agents touches none of them.
+//! Defines the events, other than new decisions, that make the writing half of a stream send a
+//! message. Each source is polled only after it has been woken, so sending a decision to thousands
+//! of agents does not touch any of them.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,42 +22,43 @@ use crate::{
     plane::Plane,
 };
 
-/// An agent that was silent for this long gets a heartbeat, and has time to answer before it is
-/// lost.
+/// The silence after which an agent is sent a heartbeat. This leaves it time to respond before it
+/// is considered lost.
 const QUIET: Duration = Duration::from_secs(2);
 
-/// Every agent gets one this often, to measure the round trip.
+/// The interval at which every agent is sent a heartbeat, to measure the round-trip time.
 const MEASURED: Duration = Duration::from_secs(10);
 
-/// The first measurement is confirmed after this time.
+/// The delay before the second round-trip measurement, which confirms the first.
 const CONFIRMED: Duration = Duration::from_secs(4);
 
-/// Heartbeats go out this often to agents that do not answer.
+/// The interval between heartbeats to an agent that does not respond.
 const HEARTBEAT: Duration = Duration::from_secs(1);
 
 pub(super) enum Trigger {
-    /// The configuration, a rollout or the fleet's identity changed, decisions may be sent, or the agent must go.
+    /// The configuration, a rollout or the fleet's identity changed, decisions became ready to
+    /// send, or the agent must disconnect.
     State,
-    /// The certificate authorities changed.
+    /// The trusted CAs changed.
     Authority,
     Probes(Option<Arc<Assignment>>),
     Trial(Grant),
     Quotas,
     Allowances,
-    /// The list of drained endpoints is known, or has changed.
+    /// The list of drained endpoints was loaded or has changed.
     DrainedEndpoints,
-    /// The same of the splits that are rolled back.
+    /// The list of rolled-back splits was loaded or has changed.
     Rollbacks,
     Backup(Step),
-    /// Reports are wanted.
+    /// The agent should be asked to report immediately.
     Ask,
     /// A heartbeat is due.
     Ping,
-    /// The agent's heartbeat needs its answer.
+    /// The agent sent a heartbeat with this nonce, which needs a response.
     Pong(u64),
-    /// Time to look for decisions that wake no stream.
+    /// A periodic check for decision changes that are not urgent enough to wake the stream.
     Tick,
-    /// The reading half has ended, perhaps by refusing a message.
+    /// The reading half has ended, with an error status if it rejected a message.
     End(Option<Box<Status>>),
 }
 
@@ -64,7 +66,7 @@ type Source = BoxStream<'static, Trigger>;
 
 pub(super) type Triggers = SelectAll<Source>;
 
-/// The triggers of one stream, from now on.
+/// Subscribes to every trigger source for one stream.
 pub(super) fn all(
     plane: &Arc<Plane>,
     session: &Arc<Session>,
@@ -121,7 +123,8 @@ fn state<T: Clone + Send + Sync + 'static>(value: &watch::Sender<T>) -> Source {
     changes.map(|_| Trigger::State).boxed()
 }
 
-/// A heartbeat or a tick at least every [`QUIET`]. The first heartbeat measures the round trip soon.
+/// Produces a heartbeat or a tick at least every [`QUIET`]. The first trigger is a heartbeat, so
+/// that the round-trip time is measured early.
 fn timer(plane: Arc<Plane>, session: Arc<Session>) -> Source {
     let start = (plane, session, QUIET, None::<Instant>);
     let timer = unfold(start, |(plane, session, wait, due)| async move {

@@ -1,5 +1,6 @@
-//! The writing half: what changed since it last wrote. The connection polls it for one message at a
-//! time, so a decision reaches the socket without a queue in between.
+//! The writing half of an agent's stream, which sends whatever has changed since its last message.
+//! The connection polls it for one message at a time, so a decision reaches the socket without
+//! passing through a queue.
 
 use std::{
     collections::VecDeque,
@@ -41,43 +42,45 @@ use crate::{
     splits,
 };
 
-/// Numbers of our heartbeats start here, so that an agent's own never look like
-/// answers to ours.
+/// The first nonce of the control plane's heartbeats. Agents use lower nonces, so their own
+/// heartbeats never look like responses to ours.
 pub(super) const OUR_NONCES: u64 = 1 << 63;
 
-/// An agent's decisions are stale after this long without a confirmation.
+/// How long an agent's decisions stay valid without confirmation from the control plane.
 const VALID_FOR: Duration = Duration::from_secs(30);
 
-/// Agents sent away come back over this span.
+/// The period over which agents spread their reconnections after being told to disconnect.
 const COME_BACK_WITHIN: Duration = Duration::from_secs(2);
 
-/// The messages to one agent.
+/// The stream of messages to one agent.
 pub(crate) struct Writer {
     plane: Arc<Plane>,
     session: Arc<Session>,
     table: WatchStream<u64>,
     triggers: Triggers,
-    /// The messages of one trigger: four at most.
+    /// The encoded messages that are ready to send. One trigger produces at most four.
     waiting: VecDeque<Bytes>,
-    /// The stream ends after them, with or without an error.
+    /// When set, the stream ends with this result once the waiting messages are sent.
     end: Option<Result<(), Box<Status>>>,
-    /// Which changes to look for next.
+    /// The kind of changes to fetch from the decision table next, if a fetch is due.
     due: Option<Changes>,
-    /// Up to where decisions were sent; `None` before the snapshot.
+    /// The position in the decision table that has been sent, or `None` before the first snapshot.
     sent: Option<Position>,
-    /// Decisions may be sent.
+    /// Whether the control plane is ready to send decisions to this agent.
     is_settled: bool,
-    /// The fleet's identity as sent to the agent; empty before that.
+    /// The fleet identity that was sent to the agent, or empty if none was sent yet.
     fleet: String,
-    /// See [`Accepted::returns`].
+    /// Whether the agent is reconnecting. See [`Accepted::returns`].
     returns: bool,
-    /// See [`Exchange::holds_back`].
+    /// Whether messages are withheld until the agent's backup is merged. See
+    /// [`Exchange::holds_back`].
     holds_back: bool,
-    /// Revision and hash of the last fleet file sent.
+    /// The revision and hash of the last fleet file that was sent.
     config_sent: (u64, u64),
-    /// Hash of the fleet file that the agent had when it came; 0: none, or another was sent.
+    /// The hash of the fleet file that the agent had when it connected. It is 0 if the agent had
+    /// none, or once a file has been sent.
     config_hash: u64,
-    /// Its part in a rollout, as it was sent.
+    /// The rollout stage that was last sent to the agent.
     stage: v1::Stage,
     nonce: u64,
 }
@@ -108,8 +111,8 @@ impl Stream for Writer {
 }
 
 impl Writer {
-    /// Begins with Welcome. The reading half passes on the agent's `heartbeats`, and ends the stream
-    /// through `refused`.
+    /// Creates the writer, with `Welcome` as its first message. The reading half forwards the
+    /// agent's `heartbeats`, and closes the stream through `refused`.
     pub(super) fn new(
         plane: Arc<Plane>,
         accepted: Accepted,
@@ -120,7 +123,7 @@ impl Writer {
         let session = accepted.session;
         session.told().acknowledges_within = pace::acknowledge_within(plane.agents.count());
         let mut writer = Self {
-            // Subscribes before it reads, so that no change is missed.
+            // Subscribe before reading the table, so that no change is missed.
             table: WatchStream::from_changes(plane.table.watch()),
             triggers: triggers::all(&plane, &session, accepted.granted, heartbeats, refused),
             fleet: identity_of(&plane),
@@ -133,8 +136,8 @@ impl Writer {
             is_settled: false,
             returns: accepted.returns,
             holds_back: backups.holds_back,
-            // Sent again whatever revision the agent holds: a store that was lost counts
-            // its revisions anew, so equal numbers may be different files.
+            // Always send the configuration, whatever revision the agent has. A store that lost its
+            // data restarts its revision numbers, so equal numbers may be different files.
             config_sent: (0, 0),
             config_hash: accepted.config_hash,
             stage: v1::Stage::default(),
@@ -152,7 +155,7 @@ impl Writer {
         let now = self.plane.clock.now();
         let message = match trigger {
             Trigger::State => return self.follow_state(),
-            // It must know a new authority before that signs for this replica.
+            // The agent must trust a new CA before that CA signs this replica's certificate.
             Trigger::Authority => Some(Message::Welcome(self.welcome())),
             Trigger::Probes(assigned) => assigned.map(|a| Message::ProbeAssignment(a.wire())),
             Trigger::Trial(grant) => grant.wire(now).map(Message::TrialGrant),
@@ -181,7 +184,7 @@ impl Writer {
         }
     }
 
-    /// Sends what was held back.
+    /// Sends the messages that were withheld while the agent's backup was being merged.
     fn release(&mut self) {
         if !std::mem::take(&mut self.holds_back) {
             return;
@@ -195,7 +198,7 @@ impl Writer {
 
     fn follow_state(&mut self) {
         if *self.plane.ending.borrow() {
-            return self.go_away("this replica shuts down");
+            return self.go_away("this replica is shutting down");
         }
         let dismissed = self.session.dismissed.borrow().clone();
         if !dismissed.is_empty() {
@@ -235,8 +238,9 @@ impl Writer {
         }
     }
 
-    /// An agent that connected before the store's identity was known gets it before the
-    /// first decision: what it holds of another fleet means nothing here.
+    /// Sends the fleet's identity if it has changed, followed by a new snapshot. The agent needs
+    /// the identity before any decision, because the versions that it holds from another fleet are
+    /// not comparable.
     fn send_identity(&mut self) {
         let now = identity_of(&self.plane);
         if now != self.fleet {
@@ -246,7 +250,8 @@ impl Writer {
         }
     }
 
-    /// `reduced`: the file without the services that need a newer agent.
+    /// Sends the fleet file if it has changed. `reduced`, if given, is the file without the
+    /// services that need a newer agent.
     fn send_config(&mut self, current: &Fleet, reduced: Option<&str>) {
         if !current.config.pops.contains_key(&self.session.who.pop) {
             let pop = &self.session.who.pop;
@@ -257,7 +262,7 @@ impl Writer {
             return;
         }
         self.config_sent = (current.revision, current.yaml_hash);
-        // The agent ends its stage with a new file.
+        // A new fleet file ends the agent's rollout stage.
         self.stage = v1::Stage::default();
         let held = std::mem::take(&mut self.config_hash);
         let unchanged = held != 0 && held == current.yaml_hash && reduced.is_none();
@@ -272,7 +277,7 @@ impl Writer {
         self.send(Message::Config(config));
     }
 
-    /// The decisions that are due and not sent yet.
+    /// Returns an encoded message with the decisions that are due and not yet sent.
     fn decisions(&mut self) -> Option<Bytes> {
         let changes = self.due.take().filter(|_| self.is_settled)?;
         let now = self.plane.clock.now();

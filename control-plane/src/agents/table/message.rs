@@ -1,4 +1,4 @@
-//! Makes the message with the decisions that a stream lacks.
+//! Builds the message that contains the decisions that a stream has not been sent yet.
 
 use breaker_core::{BackendName, Timestamp, ids::ServiceName};
 use rampmeter_api::{
@@ -43,7 +43,8 @@ impl Inner {
         }
     }
 
-    /// A snapshot replaces everything, so it need not name what is gone.
+    /// Fills in a full snapshot. A snapshot replaces the agent's state, so it need not list removed
+    /// backends.
     fn tell_all(&self, message: &mut v1::Decisions, now: Timestamp) {
         let entries = self.entries.iter();
         message.decisions = entries.map(|(name, e)| e.wire(name, now)).collect();

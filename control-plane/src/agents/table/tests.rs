@@ -207,7 +207,7 @@ fn what_only_control_planes_know_of_a_service_is_not_sent() {
             revision: 2
         }
     ));
-    // It outdoes what an agent may hold.
+    // A skipped revision must be sent, because it supersedes a version that an agent may hold.
     table.publish_service(&shop, &learned(9, 200.0));
     assert_eq!(table.sequence(), sequence + 1);
 }

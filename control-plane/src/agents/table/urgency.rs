@@ -1,24 +1,26 @@
-//! Whether, and how soon, agents must know of a change.
+//! Decides whether a change must be sent to agents, and how soon. Waking thousands of streams is
+//! expensive, so minor changes wait.
 
 use breaker_core::{Breaker, BreakerPolicy, Steering, Version};
 
-/// How long agents may go without a change.
+/// How soon a change must reach the agents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Urgency {
-    /// Until the next heartbeat: every ten seconds.
+    /// The change can wait for the next heartbeat, which is sent every ten seconds.
     None,
-    /// Two seconds: each stream looks by itself.
+    /// The change can wait up to two seconds, until each stream checks the table by itself.
     Soon,
-    /// It wakes all streams.
+    /// The change wakes all streams immediately.
     Now,
 }
 
-/// Versions are left out to outdo what agents hold: then they must get the decision again.
+/// Returns whether `new` directly follows `held`. Versions are skipped in order to supersede what
+/// agents hold, and the decision must then be sent again.
 pub(super) fn is_next(held: Version, new: Version) -> bool {
     new.epoch == held.epoch && new.revision == held.revision + 1
 }
 
-/// Whether agents get the same by two policies: see [`decision`].
+/// Returns whether agents would be sent the same decision under both policies. See [`decision`].
 pub(super) fn tells_the_same_of(
     breaker: &Breaker,
     one: &BreakerPolicy,
@@ -28,9 +30,9 @@ pub(super) fn tells_the_same_of(
     told(one) == told(other)
 }
 
-/// Whether agents get the same of two records, but for the version.
+/// Returns whether agents would be sent the same content for both records, ignoring the version.
 pub(super) fn tells_the_same(one: &Steering, other: &Steering) -> bool {
-    // Every field is named, so that nobody adds one without a thought to this.
+    // Name every field, so that adding one forces a decision about whether to compare it here.
     let Steering {
         version: _,
         plan,
@@ -43,15 +45,17 @@ pub(super) fn tells_the_same(one: &Steering, other: &Steering) -> bool {
     (plan, drains, drill, mix) == (&other.plan, &other.drains, &other.drill, &other.mix)
 }
 
-/// How soon agents must know a service's new record. To wake thousands of streams for each change of
-/// demand, or for each step of a return, takes most of a core.
+/// Returns how soon agents need a service's new record. Waking thousands of streams for every
+/// change in demand, or for every step of returning traffic to a region, would use most of a core.
 pub(super) fn urgency_of(held: &Steering, new: &Steering, are_many: bool) -> Urgency {
     let is_next = is_next(held.version, new.version);
     let same = (&held.drains, &held.drill, &held.mix) == (&new.drains, &new.drill, &new.mix);
     match held.plan.as_ref().zip(new.plan.as_ref()) {
-        // Versions are left out to outdo what an agent holds: see `is_next`.
+        // A skipped version must be sent immediately, because it supersedes what an agent holds.
+        // See `is_next`.
         Some((held, new)) if same && is_next && held.only_figures_differ(new) => {
-            // Agents fail over by the headroom when their own or their POP's breaker opens.
+            // Headroom changes matter, because agents use them to fail over when their local or POP
+            // breaker opens.
             match (held.headroom_differs(new), are_many) {
                 (false, _) => Urgency::None,
                 (true, true) => Urgency::Soon,

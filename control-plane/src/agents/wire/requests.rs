@@ -1,5 +1,5 @@
-//! Splits a request's body into gRPC messages. Nothing is kept between messages: tonic's
-//! decoder keeps a buffer as large as the hello, for each agent.
+//! Splits a request body into gRPC messages. No buffer is kept between messages, whereas tonic's
+//! decoder keeps one as large as the `Hello` for each agent.
 
 use std::{
     pin::Pin,
@@ -13,10 +13,12 @@ use tonic::{Status, body::Body};
 
 use super::{Inbound, PREFIX};
 
-/// Largest message of an agent: a hello carries every decision that the agent holds.
+/// The maximum size of an agent's message in bytes. It is large because a `Hello` carries all of
+/// the agent's decisions.
 const MESSAGE_LIMIT: usize = 4 << 20;
 
-/// An agent's messages. Not to be polled after an error.
+/// Decodes a request body as a stream of agent messages. The stream must not be polled after an
+/// error.
 pub(super) fn of_agent(body: Body) -> impl Stream<Item = Result<Inbound, Status>> + Unpin {
     let mut is_first = true;
     Messages::new(body, MESSAGE_LIMIT).map(move |bytes| match std::mem::take(&mut is_first) {
@@ -25,16 +27,16 @@ pub(super) fn of_agent(body: Body) -> impl Stream<Item = Result<Inbound, Status>
     })
 }
 
-/// The messages of a call, still encoded. Not to be polled after an error.
+/// The stream of encoded messages in a gRPC request body. It must not be polled after an error.
 pub(crate) struct Messages {
     body: Body,
-    /// Most bytes of one.
+    /// The maximum size of one message, in bytes.
     limit: usize,
-    /// The rest of the last frame.
+    /// The unread remainder of the last body frame.
     unread: Bytes,
-    /// The start of a prefix or message that spans frames.
+    /// The beginning of a prefix or message that spans several frames.
     partial: BytesMut,
-    /// Length of the message whose prefix was read.
+    /// The length of the current message, once its prefix has been read.
     length: Option<usize>,
 }
 
@@ -49,7 +51,7 @@ impl Messages {
         }
     }
 
-    /// The next message, if all of it has arrived.
+    /// Returns the next message if it has arrived completely.
     fn message(&mut self) -> Result<Option<Bytes>, Status> {
         if self.length.is_none() {
             self.length = self
@@ -64,12 +66,12 @@ impl Messages {
         Ok(Some(bytes))
     }
 
-    /// The next `count` bytes; `None` if the frame ends before.
+    /// Returns the next `count` bytes, or `None` if more frames are needed.
     fn read(&mut self, count: usize) -> Option<Bytes> {
         let missing = count - self.partial.len();
         let part = match missing < self.unread.len() {
             true => self.unread.split_to(missing),
-            // Releases the connection's buffer.
+            // Take the whole remainder, which releases the connection's buffer.
             false => std::mem::take(&mut self.unread),
         };
         if part.len() == count {
@@ -82,12 +84,12 @@ impl Messages {
 
 fn length(mut prefix: Bytes, limit: usize) -> Result<usize, Status> {
     if prefix.get_u8() != 0 {
-        return Err(Status::internal("compressed messages are not read"));
+        return Err(Status::internal("compressed messages are not supported"));
     }
     match prefix.get_u32() as usize {
         length if length <= limit => Ok(length),
         length => Err(Status::out_of_range(format!(
-            "a message has {length} bytes: allowed are {limit}"
+            "the message has {length} bytes, but the limit is {limit}"
         ))),
     }
 }

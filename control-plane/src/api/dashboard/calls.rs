@@ -1,8 +1,8 @@
-//! The API's unary calls with JSON bodies, as the Connect protocol has them:
+//! Serves the API's unary calls with JSON bodies, following the Connect protocol:
 //! `POST /rampmeter.v1.SERVICE/METHOD`.
 //!
-//! Each becomes a gRPC call to the same service behind the same guard, so rights, events and the
-//! audit log are the same. The body is read only once the guard has let the call through.
+//! Each request is translated into a gRPC call to the same service, so permissions, events and the
+//! audit log are identical. The body is read only after the call has been authorised.
 
 use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -24,15 +24,16 @@ use crate::{
     api::services::OPERATOR_MESSAGE,
 };
 
-/// Largest body. A fleet file has many line ends and quotes, which take two bytes in JSON.
+/// The maximum body size for calls that carry a fleet file. It is twice the gRPC limit, because
+/// newlines and quotes take two bytes in JSON.
 const FILE_BODY: usize = 2 * OPERATOR_MESSAGE;
-/// As [`FILE_BODY`], for calls without a file.
+/// The maximum body size, in bytes, for calls to which [`FILE_BODY`] does not apply.
 const BODY: usize = 64 << 10;
 
-/// gRPC puts a flag and a length before each message.
+/// The length of the gRPC message prefix: a compression flag and the message length.
 const PREFIX: usize = 5;
 
-/// Makes the call.
+/// Validates a JSON request, forwards it to the gRPC service, and returns the result as JSON.
 pub(super) async fn answer(
     services: Guarded<Routes>,
     access: &Access,
@@ -44,19 +45,19 @@ pub(super) async fn answer(
         return failed(StatusCode::NOT_FOUND, &status);
     };
     if request.method() != Method::POST {
-        let status = Status::unimplemented("a call is a POST with a JSON body");
+        let status = Status::unimplemented("an API call must be a POST with a JSON body");
         let mut refusal = failed(StatusCode::METHOD_NOT_ALLOWED, &status);
         let allowed = HeaderValue::from_static("POST");
         refusal.headers_mut().insert(header::ALLOW, allowed);
         return refusal;
     }
     if !is_json(request.headers()) {
-        let message = "only \"Content-Type: application/json\" is taken, without compression";
+        let message = "the request must have \"Content-Type: application/json\" and no compression";
         let status = Status::invalid_argument(message);
         return failed(StatusCode::UNSUPPORTED_MEDIA_TYPE, &status);
     }
     if method.is_server_streaming() || method.is_client_streaming() {
-        let message = format!("{} is a stream: call it with gRPC", method.name());
+        let message = format!("{} is a streaming call: use gRPC for it", method.name());
         return refused(&Status::unimplemented(message));
     }
     if let Err(status) = origin::check(request.headers(), access, peer) {
@@ -108,7 +109,7 @@ async fn call(
     let kind = HeaderValue::from_static("application/grpc");
     call.headers_mut().insert(header::CONTENT_TYPE, kind);
     call.extensions_mut().insert(peer.clone());
-    // A service answers with a status, never with an error.
+    // The service is infallible, because it reports failures as a gRPC status.
     let Ok(answer) = services.oneshot(call).await;
     let headers = answer.headers().clone();
     let answer = answer.into_body().collect().await?;
@@ -129,12 +130,12 @@ fn internal(error: impl std::fmt::Display) -> Status {
     Status::internal(error.to_string())
 }
 
-/// The message of a JSON body, as gRPC sends it.
+/// Reads a JSON body, and converts it to a framed gRPC message.
 async fn message(body: Incoming, limit: usize, kind: MessageDescriptor) -> Result<Bytes, Status> {
     let body = Limited::new(body, limit).collect().await;
     let body = body.map_err(|error| match error.is::<LengthLimitError>() {
         true => Status::resource_exhausted(format!("the body is longer than {limit} bytes")),
-        false => Status::cancelled("the body is not complete"),
+        false => Status::cancelled("the request body is incomplete"),
     })?;
     let body = match body.to_bytes() {
         none if none.is_empty() => Bytes::from_static(b"{}"),
@@ -142,7 +143,7 @@ async fn message(body: Incoming, limit: usize, kind: MessageDescriptor) -> Resul
     };
     let name = kind.name().to_owned();
     let wrong =
-        |error: serde_json::Error| Status::invalid_argument(format!("no JSON of {name}: {error}"));
+        |error: serde_json::Error| Status::invalid_argument(format!("the body is not valid JSON for {name}: {error}"));
     let mut json = Deserializer::from_slice(&body);
     let message = DynamicMessage::deserialize(kind, &mut json).map_err(wrong)?;
     json.end().map_err(wrong)?;
@@ -154,12 +155,12 @@ async fn message(body: Incoming, limit: usize, kind: MessageDescriptor) -> Resul
     Ok(framed.freeze())
 }
 
-/// An error with the HTTP status that Connect has for its code.
+/// Builds an error response, with the HTTP status that Connect defines for the gRPC code.
 pub(super) fn refused(status: &Status) -> Response<Body> {
     failed(word(status.code()).1, status)
 }
 
-/// An error with another HTTP status.
+/// Builds a Connect error response with the given HTTP status.
 pub(super) fn failed(http: StatusCode, status: &Status) -> Response<Body> {
     let mut error = serde_json::json!({
         "code": word(status.code()).0,
@@ -198,7 +199,7 @@ fn with_json(status: StatusCode, text: Vec<u8>) -> Response<Body> {
     answer
 }
 
-/// A code as Connect spells it, with its HTTP status.
+/// Returns the Connect name and the HTTP status for a gRPC code.
 fn word(code: Code) -> (&'static str, StatusCode) {
     match code {
         Code::Ok => ("ok", StatusCode::OK),

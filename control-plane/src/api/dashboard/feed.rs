@@ -1,6 +1,7 @@
-//! One feed for all open dashboards: the whole picture first, then what changed.
+//! Streams the fleet's state to all open dashboards: first a full snapshot, then the changes.
 //!
-//! It is worked out and written down once, however many read it, and not at all while nobody does.
+//! Each update is computed and serialised once for all readers, and not at all while there are
+//! none.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -23,24 +24,25 @@ use crate::{
     status,
 };
 
-/// Open dashboards at a time.
+/// The maximum number of dashboards that can be open at once.
 pub const READERS: usize = 100;
 
-/// How often figures are sent.
+/// The interval at which statistics are sent.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// Least time between two messages, when states change one after the other.
+/// The minimum time between two updates, when states change in quick succession.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Messages that a slow reader may be behind. Then it is dropped, and asks for the whole picture.
+/// The number of updates that a slow reader may fall behind. It is then disconnected, and
+/// reconnects for a full snapshot.
 const BEHIND: usize = 16;
 
-/// How long a reader may take for a message.
+/// The time within which a reader must accept each update.
 const READ_WITHIN: Duration = Duration::from_secs(20);
 
 pub(super) struct Feed {
     plane: Arc<Plane>,
-    /// With the time at which it was right.
+    /// The current snapshot, and the time at which it was taken.
     picture: Mutex<(Picture, Instant)>,
     changes: broadcast::Sender<Bytes>,
     opened: Notify,
@@ -48,7 +50,8 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    /// Works until the process ends. `version` is that of the page.
+    /// Starts the feed's task, which runs until the process shuts down. `version` identifies the
+    /// page's files.
     pub(super) fn start(plane: Arc<Plane>, version: String) -> Arc<Self> {
         let feed = Arc::new(Self {
             picture: Mutex::new((Picture::new(&plane, version), Instant::now())),
@@ -78,7 +81,7 @@ impl Feed {
             let mut picture = self.picture.lock().await;
             let changes = picture.0.look(&self.plane).await;
             picture.1 = Instant::now();
-            // Without readers it goes nowhere.
+            // The send fails only if there are no readers.
             let _ = self.changes.send(changes);
             drop(picture);
             sleep(PAUSE).await;
@@ -89,10 +92,11 @@ impl Feed {
         }
     }
 
-    /// The whole picture, then its changes, for as long as `who` may read them and does.
+    /// Returns a body that streams a full snapshot and then its changes, until the client
+    /// disconnects or its credential (`who`) becomes invalid.
     pub(super) async fn open(&self, who: Vec<Known>, lease: Arc<Lease>) -> Result<Body, Status> {
         let place = self.room.clone().try_acquire_owned().map_err(|_| {
-            let message = format!("{READERS} dashboards are open already");
+            let message = format!("the limit of {READERS} open dashboards is reached");
             status::try_later(message, Duration::from_secs(5))
         })?;
         let mut picture = self.picture.lock().await;
@@ -103,7 +107,8 @@ impl Feed {
         }
         let whole = picture.0.whole(&self.plane);
         let changes = BroadcastStream::new(self.changes.subscribe());
-        // Whoever is too far behind gets the whole picture with a new connection.
+        // End the stream of a reader that lags too far behind. It reconnects and gets a full
+        // snapshot.
         let changes = tokio_stream::StreamExt::map_while(changes, Result::ok);
         drop(picture);
         self.opened.notify_one();
@@ -116,7 +121,7 @@ impl Feed {
         };
         let all = stream::once(async move { whole }).chain(changes);
         let all = all.take_until(Box::pin(end)).map(move |message| {
-            // A message is taken when the one before it is on its way.
+            // This runs only after the previous update was sent, so the client is still reading.
             lease.extend(READ_WITHIN);
             let _ = &place;
             Ok::<_, Infallible>(Frame::data(message))

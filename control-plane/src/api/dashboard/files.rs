@@ -1,4 +1,5 @@
-//! The page and what it loads, as parts of this program.
+//! Serves the dashboard's static files, which are compiled into the binary so that nothing else
+//! must be deployed.
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
@@ -10,7 +11,7 @@ use super::calls;
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// Path, type and content.
+/// The path, content type and content of each file.
 static FILES: [(&str, &str, &[u8]); 21] = [
     (
         "/",
@@ -103,21 +104,21 @@ static FILES: [(&str, &str, &[u8]); 21] = [
     ),
 ];
 
-/// All files, with their hashes.
+/// The path and `ETag` of each static file.
 pub(super) struct Files(Vec<(&'static str, HeaderValue)>);
 
 impl Files {
     pub(super) fn new() -> Self {
         let tags = FILES.iter().map(|(path, _, content)| {
             let tag = format!("\"{}\"", hash(content));
-            // Hexadecimal digits are a valid header.
+            // The conversion cannot fail, because hexadecimal digits are valid in a header.
             let tag = HeaderValue::from_str(&tag);
             (*path, tag.unwrap_or(HeaderValue::from_static("\"\"")))
         });
         Self(tags.collect())
     }
 
-    /// Changes with any file, so that an open page learns that it is an old one.
+    /// Returns a hash of all files, from which an open page can tell that it is out of date.
     pub(super) fn version(&self) -> String {
         let tags = self.0.iter().flat_map(|(_, tag)| tag.as_bytes());
         hash(&tags.copied().collect::<Vec<u8>>())
@@ -142,7 +143,7 @@ impl Files {
             (header::CONTENT_TYPE, HeaderValue::from_static(kind)),
             (header::ETAG, tag.clone()),
             (header::CACHE_CONTROL, ask_again),
-            // `/` is a text for others than browsers.
+            // `/` is served as plain text to clients other than browsers.
             (header::VARY, HeaderValue::from_static("accept")),
         ] {
             answer.headers_mut().insert(name, value);

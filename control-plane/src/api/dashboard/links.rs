@@ -1,16 +1,17 @@
-//! Links from the page to the team's own dashboards.
+//! Parses `--dashboard-link`, which adds links from the dashboard to a team's own dashboards.
 
 use std::str::FromStr;
 
-/// What a link may name, each in braces.
+/// The placeholders that a link's URL may contain in braces.
 const PLACES: [&str; 5] = ["service", "region", "backend", "pop", "agent"];
 
-/// A link to a dashboard elsewhere, which the page shows wherever it knows all that the link names.
+/// A link to an external dashboard. The page shows it wherever it has values for all of the link's
+/// placeholders.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
-    /// What people read.
+    /// The text of the link.
     pub name: String,
-    /// Its address, with places such as `{backend}`.
+    /// The URL, which may contain placeholders such as `{backend}`.
     pub url: String,
 }
 
@@ -27,7 +28,7 @@ impl FromStr for Link {
             let place = place.split_once('}').map(|(place, _)| place);
             if !place.is_some_and(|place| PLACES.contains(&place)) {
                 return Err(format!(
-                    "in braces only {} may stand, {example}",
+                    "the only placeholders allowed in braces are {}, {example}",
                     PLACES.join(", ")
                 ));
             }

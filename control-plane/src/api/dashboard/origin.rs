@@ -1,8 +1,9 @@
-//! Whether a request may come from a browser: not on behalf of another site.
+//! Rejects requests that a browser makes on behalf of another site.
 //!
-//! Plain text from this machine needs no token, and a browser there sends requests for whatever
-//! page is open in it. So a page of another origin is refused by its `Origin`, and one whose name
-//! was pointed at this machine (DNS rebinding) by its `Host`.
+//! Plain-text requests from this machine need no token, and a browser on this machine sends
+//! requests for any page that is open in it. A page from another origin is therefore rejected by
+//! its `Origin` header, and a page whose name was pointed at this machine (DNS rebinding) by its
+//! `Host` header.
 
 use std::net::IpAddr;
 
@@ -11,26 +12,26 @@ use tonic::Status;
 
 use crate::access::{Access, Peer, Proof, bearer};
 
-/// Endings of names that nobody can register.
+/// The domain suffixes under which nobody can register a public name.
 const PRIVATE: [&str; 4] = [".localhost", ".local", ".internal", ".home.arpa"];
 
-/// Refuses requests of other sites.
+/// Rejects cross-site requests, and requests without a token that may come from DNS rebinding.
 pub(super) fn check(headers: &HeaderMap, access: &Access, peer: &Peer) -> Result<(), Status> {
     let text = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let host = text(header::HOST).and_then(|host| host.parse::<Authority>().ok());
     let Some(host) = host else {
-        return Err(Status::permission_denied("the Host header names no host"));
+        return Err(Status::permission_denied("the Host header is missing or invalid"));
     };
     let site = text(header::HeaderName::from_static("sec-fetch-site"));
     if site.is_some_and(|site| site != "same-origin" && site != "none") {
-        let message = "this call comes from the page of another site";
+        let message = "this call comes from a page on another site";
         return Err(Status::permission_denied(message));
     }
-    // Another site has no token, and the guard checks it.
+    // Another site cannot have the user's token. The token itself is verified later.
     if bearer(headers).is_some() {
         return Ok(());
     }
-    // The page then shows its login form.
+    // An `UNAUTHENTICATED` status makes the page show its login form.
     let needs_token = |message: String| match access.pki {
         Some(_) => Status::unauthenticated(message),
         None => Status::permission_denied(message),
@@ -39,28 +40,29 @@ pub(super) fn check(headers: &HeaderMap, access: &Access, peer: &Peer) -> Result
         let origin = text(header::ORIGIN).and_then(|origin| origin.parse::<Uri>().ok());
         if origin.as_ref().and_then(Uri::authority) != Some(&host) {
             return Err(needs_token(format!(
-                "this call comes from another site than {host}, the one it is for; behind a \
-                 proxy, show a token or let it pass the Host header on"
+                "this call comes from a site other than {host}; behind a proxy, send a token or \
+                 make the proxy forward the Host header"
             )));
         }
     }
-    // A proxy is not its clients.
+    // A proxy on this machine must not pass its trust on to its clients.
     if network::is_forwarded(headers) {
         let message = "this call came through a proxy, so it needs a token";
         return Err(Status::unauthenticated(message));
     }
-    // Over TLS the browser has checked the name.
+    // With TLS, the browser has already verified the host name.
     if !matches!(peer.proof, Proof::Plain) || is_ours(host.host(), &access.addresses) {
         return Ok(());
     }
     Err(needs_token(format!(
-        "anybody could point the name {} at this control plane: use its address or localhost, or \
-         name it in --advertise, or show a token",
+        "the host name {} is not trusted, because anybody could point it at this control plane: \
+         use the IP address or localhost, add the name to --advertise, or send a token",
         host.host()
     )))
 }
 
-/// Whether only its owners can point this name at a control plane.
+/// Returns whether `host` is safe from DNS rebinding: an IP address, a private name, or a name in
+/// `--advertise`.
 fn is_ours(host: &str, advertised: &[String]) -> bool {
     let host = host.trim_end_matches('.').to_ascii_lowercase();
     let bare = host.trim_start_matches('[').trim_end_matches(']');

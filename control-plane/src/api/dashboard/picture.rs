@@ -1,7 +1,8 @@
-//! What the page shows of the fleet, and what changed of it since the last look.
+//! Builds the dashboard's snapshot of the fleet, and the changes since the previous snapshot.
 //!
-//! Messages are the API's as JSON, by kind and name, without what only the page of one backend
-//! shows. Figures are rounded to two digits, as what does not change is not sent.
+//! The snapshot holds API messages as JSON, grouped by kind and name, without the details that only
+//! a backend's own page shows. Statistics are rounded to two digits, because unchanged values are
+//! not sent again.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -25,25 +26,25 @@ use crate::{
     traffic,
 };
 
-/// Events that a new reader gets; the page asks for older ones.
+/// The number of events that a new reader gets. The page requests older ones separately.
 const EVENTS: usize = 100;
 
-/// How soon an event is found whose hint was lost.
+/// The interval for polling events, in case a notification was lost.
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 
-/// The fleet as readers have it.
+/// The state of the fleet as it was last sent to dashboard readers.
 pub(super) struct Picture {
     reader: Reader,
-    /// By kind, then by name.
+    /// The last sent value of each message, keyed by kind and then by name.
     known: BTreeMap<&'static str, BTreeMap<String, Known>>,
-    /// Newest first.
+    /// The recent events with their IDs, newest first.
     events: Vec<(String, Value)>,
     news: watch::Receiver<u64>,
-    /// When events were last looked for.
+    /// When events were last polled.
     looked: Option<Instant>,
-    /// Parts of the whole picture that stay as they are: the page's version and links.
+    /// The parts of the full snapshot that never change, such as the page's version and links.
     fixed: Map<String, Value>,
-    /// All of it as text, until it changes.
+    /// The serialised full snapshot, cached until the next change.
     whole: Option<Bytes>,
 }
 
@@ -53,14 +54,14 @@ struct Known {
 }
 
 impl Picture {
-    /// Nothing yet, for a page of this version.
+    /// Creates an empty snapshot for the page with this `version`.
     pub(super) fn new(plane: &Arc<Plane>, version: String) -> Self {
         let links = plane.links.iter();
         let links = links.map(|link| serde_json::json!({"name": link.name, "url": link.url}));
         let mut fixed = Map::new();
         fixed.insert("links".to_owned(), links.collect());
         fixed.insert("page".to_owned(), version.into());
-        // Tells it from a message with changes only.
+        // This flag distinguishes a full snapshot from a message that has only changes.
         fixed.insert("whole".to_owned(), true.into());
         Self {
             reader: Reader::new(plane.clone()),
@@ -73,12 +74,12 @@ impl Picture {
         }
     }
 
-    /// Whether nobody has looked yet.
+    /// Returns whether no snapshot has been taken yet.
     pub(super) fn is_empty(&self) -> bool {
         self.known.is_empty()
     }
 
-    /// Everything, for a new reader.
+    /// Returns the full snapshot, for a new reader.
     pub(super) fn whole(&mut self, plane: &Plane) -> Bytes {
         if let Some(whole) = &self.whole {
             return whole.clone();
@@ -94,7 +95,7 @@ impl Picture {
         self.whole.insert(message(all, plane)).clone()
     }
 
-    /// Looks at the fleet; returns what changed, for readers who have the rest.
+    /// Takes a new snapshot, and returns the changes for readers that have the previous one.
     pub(super) async fn look(&mut self, plane: &Plane) -> Bytes {
         let mut overview = self.reader.overview();
         shorten(&mut overview);
@@ -166,10 +167,10 @@ impl Picture {
         message(changes, plane)
     }
 
-    /// Events that readers do not have, newest first.
+    /// Returns the events that readers have not been sent yet, newest first.
     async fn new_events(&mut self, plane: &Plane) -> Vec<Value> {
         let is_due = self.looked.is_none_or(|at| at.elapsed() >= LOOK_AGAIN);
-        // The sender lives in the plane: no errors.
+        // `has_changed` cannot fail, because `plane` owns the sender.
         if !is_due && !self.news.has_changed().unwrap_or_default() {
             return Vec::new();
         }
@@ -179,7 +180,7 @@ impl Picture {
             limit: EVENTS,
             ..EventQuery::default()
         };
-        // If the store is away, the next look tries again.
+        // If the store is unreachable, the next poll tries again.
         let found = plane.events(query).await.unwrap_or_default().events;
         let found = found.into_iter().filter_map(|event| {
             let event = v1::Event {
@@ -203,7 +204,7 @@ impl Picture {
     }
 }
 
-/// The hosts of these agents, without their times.
+/// Returns the host records of `agents`, without their timestamps.
 fn hosts_of(plane: &Plane, agents: &[v1::Agent]) -> Vec<v1::Host> {
     let hosts = &plane.journal.lock().hosts;
     let host = |agent: &v1::Agent| {
@@ -222,7 +223,8 @@ fn named<M: Message>(
     messages.map(|m| (name(&m), m.encode_to_vec())).collect()
 }
 
-/// Brings `known` up to date. Returns the fields that changed, by name; `null` is what is gone.
+/// Updates `known` from `now`, and returns the changed fields of each message by name. `null` marks
+/// a removed field or message.
 fn changed(
     known: &mut BTreeMap<String, Known>,
     message: &str,
@@ -253,29 +255,31 @@ fn changed(
     changes
 }
 
-/// A message as JSON, without fields that have their default.
+/// Converts an encoded message to JSON, omitting fields that have their default value.
 fn fields(name: &str, encoded: &[u8]) -> Map<String, Value> {
     let message = json::decode(&format!("rampmeter.v1.{name}"), encoded);
     match message.map(|message| serde_json::to_value(&message)) {
         Ok(Ok(Value::Object(fields))) => fields,
-        // Our own messages are in our own descriptor set.
+        // This cannot happen, because the descriptor set contains all of our own messages.
         _ => Map::new(),
     }
 }
 
-/// An event of the stream, with the time of the store's clock.
+/// Formats `fields` as a server-sent event, and adds the current time on the store's clock.
 fn message(mut fields: Map<String, Value>, plane: &Plane) -> Bytes {
     fields.insert("time".to_owned(), plane.clock.now().as_millis().into());
     format!("data: {}\n\n", Value::Object(fields)).into()
 }
 
-/// Leaves out what changes all the time and what the overview does not show.
+/// Removes the fields that change constantly or that the overview does not show, to keep updates
+/// small.
 fn shorten(all: &mut Overview) {
     for replica in &mut all.fleet.replicas {
         replica.last_heard = None;
     }
     for service in &mut all.services {
-        // It counts seconds; the plan has a summary of its own.
+        // The service summary contains countdowns that change every second, and the plan has its
+        // own summary.
         service.summary.clear();
         service.quotas.clear();
         if let Some(of) = &mut service.service {
@@ -290,7 +294,7 @@ fn shorten(all: &mut Overview) {
     }
     for agent in &mut all.agents {
         agent.round_trip = None;
-        // In minutes, and only for the lost.
+        // Keep `last_heard` only for lost agents, rounded down to minutes.
         let silence = agent.last_heard.take().filter(|_| agent.lost);
         agent.last_heard = silence.map(|silence| prost_types::Duration {
             seconds: silence.seconds / 60 * 60,
@@ -319,7 +323,7 @@ fn shorten_traffic(traffic: &mut v1::ServiceTraffic) {
 
 fn shorten_backend(backend: &mut v1::Backend) {
     backend.mix = None;
-    // The page has the outage by itself.
+    // Remove the outage sentence, because the page shows outages separately.
     if let Some((_, last)) = backend.last_change.rsplit_once(". Last change: ") {
         backend.last_change = last.to_owned();
     }
@@ -356,7 +360,7 @@ fn shorten_backend(backend: &mut v1::Backend) {
     }
 }
 
-/// Rounded, but all only if it is all.
+/// Rounds a share to two digits, but never up to 1, which would hide a partial restriction.
 fn share(share: f64) -> f64 {
     match share < 1.0 {
         true => two_digits(share).min(0.999),
@@ -369,7 +373,7 @@ fn two_digits(value: f64) -> f64 {
         return value;
     }
     let digits = 1 - value.abs().log10().floor() as i32;
-    // Dividing by a whole number gives the value with the fewest digits.
+    // Scale by a whole power of ten, so that the result prints with the fewest digits.
     match digits {
         0.. => (value * 10f64.powi(digits)).round() / 10f64.powi(digits),
         _ => (value / 10f64.powi(-digits)).round() * 10f64.powi(-digits),

@@ -1,4 +1,4 @@
-//! The metrics of rollouts, owners, and requests without a route.
+//! Exports metrics about rollouts, service owners, and requests that match no route.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,8 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
     let open = rollouts::open(plane);
     all.gauge(
         "rampmeter_control_rollout_stage",
-        "Stage of the rollout that runs or is paused; 0: none has agents.",
+        "Current stage of the running or paused rollout, or 0 if no rollout has reached any \
+         agents.",
     )
     .set(open.first().map_or(0, |one| u64::from(one.stage)));
     let taken_back = rollouts::lately_taken_back(plane)
@@ -27,12 +28,13 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
         });
     all.gauge(
         "rampmeter_control_rollout_taken_back",
-        "A rollout was taken back within the last hour, and its owners have begun no other.",
+        "Present if a rollout was rolled back within the last hour and its owners have not \
+         started another.",
     )
     .by(&["rollout", "owner", "why"], taken_back);
     all.gauge(
         "rampmeter_control_unrouted_per_second",
-        "Requests of all gateways that match no route, per second.",
+        "Requests per second that match no route, over all gateways.",
     )
     .set(traffic::unrouted(plane).requests_per_second);
     let file = plane.in_force().map(|live| live.file).unwrap_or_default();
@@ -41,7 +43,7 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
     });
     all.gauge(
         "rampmeter_control_service_owner",
-        "The owner of a service; always 1.",
+        "Maps each service to its owner. The value is always 1.",
     )
     .by(&["service", "owner"], owners);
 }

@@ -1,4 +1,4 @@
-//! The metrics of regions: their outages, and what their loss would mean.
+//! Exports metrics about region outages, and the predicted effect of losing each region.
 
 use program::metrics::{Families, Labels};
 use rampmeter_api::v1::{Fate, Survival};
@@ -14,7 +14,8 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
             time(outage.start_time).as_millis() / 1000,
         )
     });
-    let help = "When a region's outage began, in Unix time; absent: it has none, or a drill.";
+    let help = "Start of the region's ongoing outage in Unix time. Absent if there is no outage, or if \
+         it is a drill.";
     all.gauge("rampmeter_control_region_outage_start_seconds", help)
         .by(&["region"], starts);
     let services = outages.iter().flat_map(|outage| {
@@ -37,7 +38,7 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
             )
         })
     });
-    let help = "Services that are down in that outage, by what became of their callers.";
+    let help = "Services that are down in the region's ongoing outage, by what happens to their traffic.";
     all.gauge("rampmeter_control_region_outage_services", help)
         .by(&["region", "fate"], services);
 
@@ -57,10 +58,11 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
         ]
         .map(|(word, answer)| (labels.and(word), total.survival() == answer))
     });
-    let help = "Whether all requests would be served without a region, now or at the last day's peak: 1 for the answer.";
+    let help = "Whether all requests would still be served if the region were lost, at current demand \
+         or at the last day's peak: 1 for the answer that applies.";
     all.gauge("rampmeter_control_region_loss_survived", help)
         .by(&["region", "demand", "answer"], answers);
-    let help = "Requests a second that would not be served without a region.";
+    let help = "Requests per second that would not be served if the region were lost.";
     all.gauge("rampmeter_control_region_loss_unserved_per_second", help)
         .by(
             &["region", "demand"],

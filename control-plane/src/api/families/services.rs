@@ -1,4 +1,4 @@
-//! The metrics of services: plans, drains and drills.
+//! Exports metrics about each service's failover plan, drains and drills.
 
 use program::metrics::{Families, Labels};
 
@@ -11,25 +11,26 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
     let of_services: [(&str, &str, Value); 5] = [
         (
             "drill_running",
-            "A drill fails requests of the service.",
+            "Whether a drill is injecting failures into the service.",
             |seen| f64::from(seen.steering.running_drill().is_some()),
         ),
         (
             "plan_revision",
-            "Revision of what is decided about a service; 0 before the first plan.",
+            "Revision of the service's plan, drains and drill, or 0 before the first plan.",
             |seen| seen.steering.version.revision as f64,
         ),
-        ("plan_proposed", "A plan waits for approval.", |seen| {
+        ("plan_proposed", "Whether a failover plan is waiting for approval.", |seen| {
             f64::from(seen.steering.proposed.is_some())
         }),
         (
             "service_demand_per_second",
-            "Requests that callers want, per second.",
+            "Demand for the service in requests per second, before any are moved or shed.",
             |seen| seen.figures.demand().total(),
         ),
         (
             "plan_shed_per_second",
-            "Requests that the plan sheds because they fit nowhere, per second.",
+            "Requests per second that the failover plan sheds because no region has capacity for \
+             them.",
             |seen| seen.steering.plan.as_ref().map_or(0.0, |plan| plan.shed),
         ),
     ];
@@ -49,12 +50,13 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
             )
         })
     });
-    let help = "Requests that the plan sends to a backend, per second.";
+    let help = "Requests per second that the failover plan sends to the backend.";
     all.gauge("rampmeter_control_plan_backend_per_second", help)
         .by(&BACKEND, planned);
     let drained = services.iter().flat_map(|(service, seen)| {
         let (plan, drains) = (&seen.steering.plan, &seen.steering.drains);
-        // A service without requests has no plan, and one that agents have brought back names no regions.
+        // List the drained regions too, because a service without requests has no plan, and a plan
+        // restored from agents names no regions.
         let planned = plan.iter().flat_map(|plan| plan.regions.keys());
         let regions = planned
             .filter(|region| !drains.contains_key(*region))
@@ -68,7 +70,7 @@ pub(super) fn add(plane: &Plane, all: &mut Families) {
     });
     all.gauge(
         "rampmeter_control_backend_drained",
-        "An operator drains a backend.",
+        "Whether an operator has drained the backend.",
     )
     .by(&BACKEND, drained);
 }

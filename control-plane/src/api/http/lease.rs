@@ -1,4 +1,5 @@
-//! How long a connection may live.
+//! Limits the lifetime of an HTTP connection, so that idle clients do not use up the connection
+//! limit.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -7,23 +8,23 @@ use std::{
 
 use tokio::time::{Instant, sleep_until};
 
-/// A time that may be put off.
+/// A connection's deadline, which can be extended.
 #[derive(Debug)]
 pub struct Lease(Mutex<Instant>);
 
 impl Lease {
-    /// Over after this time.
+    /// Creates a lease that expires after `life`.
     pub fn new(life: Duration) -> Self {
         Self(Mutex::new(Instant::now() + life))
     }
 
-    /// Not over before this time has passed.
+    /// Extends the lease to at least `life` from now.
     pub fn extend(&self, life: Duration) {
         let mut end = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         *end = (*end).max(Instant::now() + life);
     }
 
-    /// Waits until it is over.
+    /// Waits until the lease has expired.
     pub async fn over(&self) {
         loop {
             let end = *self.0.lock().unwrap_or_else(PoisonError::into_inner);

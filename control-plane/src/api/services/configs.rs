@@ -1,4 +1,5 @@
-//! `ConfigService`.
+//! Implements `ConfigService`, which checks, applies and reverts changes to the fleet file, and
+//! lists owners.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,7 +19,7 @@ use crate::{
     status, traffic,
 };
 
-/// Most objections that a refusal names.
+/// The maximum number of permission violations that one error lists.
 const NAMED: usize = 5;
 
 pub(super) struct Configs(pub(super) Arc<Plane>);
@@ -32,7 +33,8 @@ impl ConfigService for Configs {
     }
 
     async fn check_config(&self, mut request: Request<v1::ChangeConfigRequest>) -> Answer {
-        // A team's job learns what its own apply would be refused.
+        // Apply the client's owner restrictions to the check too, so that a team's CI job learns
+        // what a real apply would reject.
         let OwnerRoles(roles) = request.extensions().get().cloned().unwrap_or_default();
         if !roles.is_empty() && !is_admin(&self.0, &request) {
             request
@@ -54,7 +56,8 @@ impl ConfigService for Configs {
         let (asked, previous) = (request.get_mut(), current - 1);
         if !is_admin && ![0, previous].contains(&asked.revision) {
             return Err(Status::permission_denied(format!(
-                "an operator may go back only to the previous revision, {previous}: others need the role admin"
+                "an operator may only revert to the previous revision, {previous}: other \
+                 revisions need the role admin"
             )));
         }
         for (given, default) in [
@@ -66,7 +69,7 @@ impl ConfigService for Configs {
         if asked.revision == 0 {
             return Err(status::precondition(
                 "NO_PREVIOUS_REVISION",
-                "revision 1 is the first",
+                "there is no revision before revision 1",
             ));
         }
         self.change(request, false).await
@@ -149,7 +152,7 @@ impl Configs {
         if asked.files.is_empty() == (revision == 0) || size > MAX_FILE_BYTES {
             return Err(status::invalid(
                 "files",
-                "give either files of 4 MiB together at most, or a revision",
+                "give either a revision, or files of at most 4 MiB in total",
             ));
         }
         if revision == 0 {
@@ -167,7 +170,7 @@ impl Configs {
     }
 }
 
-/// Those of the fleet file, and those that a caller has a role for.
+/// Returns the owners in the fleet file, and any other owners for which the client has a role.
 pub(in crate::api) fn owners(plane: &Plane, roles: &OwnerRoles) -> Vec<v1::Owner> {
     let (file, mut all) = (
         plane.in_force().map(|live| live.file).unwrap_or_default(),

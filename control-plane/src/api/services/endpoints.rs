@@ -1,4 +1,5 @@
-//! `EndpointService`: single endpoints out of traffic, for a limited time.
+//! Implements `EndpointService`, which takes individual endpoints out of traffic for a limited
+//! time.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -15,10 +16,11 @@ use tonic::{Request, Response, Status};
 use super::operator::fields;
 use crate::{config::Fleet, endpoint_drains, events::Caller, journal, plane::Plane, status};
 
-/// Most drains in force: every agent gets all of them with each change.
+/// The maximum number of active endpoint drains. It is limited because every change sends the whole
+/// list to every agent.
 const MOST: usize = 2000;
 
-/// The service.
+/// The `EndpointService` implementation.
 pub(super) struct Endpoints(pub(super) Arc<Plane>);
 
 #[tonic::async_trait]
@@ -36,7 +38,7 @@ impl EndpointService for Endpoints {
         let lasting = fields::expiry(request.expires_in.as_ref())?;
         let in_force = self.in_force().await?;
         if in_force.len() + drains.len() > MOST {
-            let message = format!("at most {MOST} endpoints can be drained: drain a region");
+            let message = format!("at most {MOST} endpoints can be drained: drain a region instead");
             return Err(status::precondition("TOO_MANY_DRAINS", message));
         }
         for drain in &mut drains {
@@ -56,7 +58,8 @@ impl EndpointService for Endpoints {
     ) -> Result<Response<v1::ClearEndpointDrainResponse>, Status> {
         let from = fields::origin(&request);
         let request = request.into_inner();
-        // The endpoint may have left the fleet file since.
+        // Search the active drains instead of the fleet file, from which the endpoint may have been
+        // removed.
         let mut drains = self.in_force().await?;
         drains.retain(|drain| {
             is_meant(&drain.endpoint, &request.endpoint)
@@ -67,7 +70,8 @@ impl EndpointService for Endpoints {
         if drains.is_empty() {
             let endpoint = status::shorten(&request.endpoint, 300);
             let message =
-                format!("{endpoint:?} is not drained: `rampctl endpoint list` lists all that are");
+                format!("{endpoint:?} is not drained: `rampctl endpoint list` shows the drained \
+                     endpoints");
             return Err(status::precondition("NO_DRAIN", message));
         }
         drains.iter_mut().for_each(|drain| drain.expire_time = None);
@@ -88,15 +92,15 @@ impl EndpointService for Endpoints {
 }
 
 impl Endpoints {
-    /// The drains of all replicas, as of now.
+    /// Syncs with the store, and returns the active endpoint drains from all replicas.
     async fn in_force(&self) -> Result<Vec<v1::EndpointDrain>, Status> {
         let exchanged = journal::exchange(&self.0).await;
         exchanged.map_err(|error| status::of_store(&error))?;
         Ok(endpoint_drains::in_force(&self.0))
     }
 
-    /// Stores changed drains, and waits until other replicas have read them: a deploy goes on when the call
-    /// returns. Returns warnings.
+    /// Stores changed drains and returns any warnings. Waits until the other replicas have read the
+    /// change, because a deployment script continues as soon as the call returns.
     async fn put(
         &self,
         call: &str,
@@ -115,7 +119,7 @@ impl Endpoints {
             );
         }
         if journal::exchange(plane).await.is_err() {
-            return vec!["the store is away: agents get this change when it is back".to_owned()];
+            return vec!["the store is unreachable: agents get this change once it is reachable again".to_owned()];
         }
         for drain in &*drains {
             endpoint_drains::report(plane, drain, Some(caller)).await;
@@ -127,7 +131,7 @@ impl Endpoints {
     }
 }
 
-/// Whether `asked` names this endpoint, with or without its scheme.
+/// Returns whether `asked` names `endpoint`, with or without its scheme.
 fn is_meant(endpoint: &str, asked: &str) -> bool {
     let asked = asked.trim().trim_end_matches('/');
     let authority = endpoint
@@ -136,7 +140,8 @@ fn is_meant(endpoint: &str, asked: &str) -> bool {
     asked.eq_ignore_ascii_case(endpoint) || asked.eq_ignore_ascii_case(authority)
 }
 
-/// A drain for each backend that has the endpoint, or for the one that is named.
+/// Creates a drain for each backend that has `endpoint`, or only for `backend` if that is not
+/// empty.
 fn targets(fleet: &Fleet, endpoint: &str, backend: &str) -> Result<Vec<v1::EndpointDrain>, Status> {
     if endpoint.trim().is_empty() {
         let message = "must be set, for example \"10.0.0.10:8080\"";
@@ -190,7 +195,8 @@ fn check_others_remain(
         return Ok(());
     }
     let message = format!(
-        "{} is the last endpoint of {name} in traffic, so nothing was drained: use `rampctl drain {} --service {}`",
+        "{} is the last undrained endpoint of {name}, so nothing was drained: use `rampctl drain \
+         {} --service {}`",
         drain.endpoint,
         name.region(),
         name.service()
@@ -198,7 +204,8 @@ fn check_others_remain(
     Err(status::precondition("LAST_ENDPOINT", message))
 }
 
-/// A warning about agents that will go on sending requests: they, or their replicas, cannot drain an endpoint.
+/// Returns a warning about agents that will keep using a drained endpoint, because they or their
+/// replicas do not support endpoint drains.
 fn unable(plane: &Plane) -> Option<String> {
     let lacks = |version: &str| features::lacks(features::level_of(version), ENDPOINT_DRAIN);
     let replicas = plane.peers.replicas().into_iter();
@@ -215,7 +222,7 @@ fn unable(plane: &Plane) -> Option<String> {
             "these agents, or their control planes, are too old to drain an endpoint",
             ours,
         ),
-        ("Envoys and HAProxys drain no endpoint", proxies),
+        ("Envoys and HAProxys cannot drain an endpoint", proxies),
     ];
     let sentences = sentences
         .iter()

@@ -1,5 +1,6 @@
-//! `FleetService`: reads, answered from the board and the replicas' presence.
-//! Only events are read from the store.
+//! Implements `FleetService`, the read-only API. Responses come from the replica's in-memory state
+//! (the board and the replicas' agent lists), so they work without the store. Only events are read
+//! from the store.
 
 mod candidate;
 mod diversions;
@@ -31,7 +32,7 @@ use crate::{
     store::{EventCursor, EventQuery},
 };
 
-/// The service.
+/// The `FleetService` implementation.
 #[derive(Clone)]
 pub struct Reader {
     plane: Arc<Plane>,
@@ -41,7 +42,7 @@ pub struct Reader {
 type Streamed<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl Reader {
-    /// Reads from this replica.
+    /// Creates the service for this replica.
     pub fn new(plane: Arc<Plane>) -> Self {
         Self {
             plane,
@@ -53,7 +54,7 @@ impl Reader {
         self.plane.fleet().ok_or_else(status::no_config)
     }
 
-    /// The drill that runs, or the last one, of each service.
+    /// Returns each service's running drill, or else its most recent one.
     fn drills(&self, fleet: &Fleet) -> Vec<Drill> {
         let services = self.plane.board.services.all().into_iter();
         services
@@ -61,7 +62,7 @@ impl Reader {
             .collect()
     }
 
-    /// Only backends of this service; all when empty.
+    /// Returns the backends of `service` sorted by name, or all backends if `service` is empty.
     fn backends(&self, fleet: &Fleet, service: &str) -> Result<Vec<v1::Backend>, Status> {
         if !service.is_empty() {
             status::known_service(fleet, service)?;
@@ -125,7 +126,7 @@ impl FleetService for Reader {
         for state in &request.states {
             if v1::BreakerState::try_from(*state).is_err() {
                 let message =
-                    format!("{state} is no state: allowed are CLOSED, OPEN and HALF_OPEN");
+                    format!("{state} is not a breaker state: use CLOSED, OPEN or HALF_OPEN");
                 return Err(status::invalid("states", message));
             }
         }
@@ -254,7 +255,8 @@ impl FleetService for Reader {
         let is_first = query.before.is_none();
         let page = self.plane.events(query).await;
         let page = page.map_err(|e| status::of_store(&e))?;
-        // Events outlive what they are about, so a name without any is a misspelt one.
+        // Events outlive removed backends and services, so check the name for typos only if it has
+        // no events.
         if let (true, true, Some(fleet)) = (is_first, page.events.is_empty(), self.plane.fleet()) {
             if !request.backend.is_empty() {
                 status::backend(&fleet, &request.backend)?;
@@ -332,7 +334,8 @@ impl FleetService for Reader {
     }
 }
 
-/// Events outlive what they are about, so the name need not be configured.
+/// Parses the backend or service to filter events by. The name need not be configured, because
+/// events outlive removed backends and services.
 fn event_filter(
     backend: &str,
     service: &str,
@@ -346,7 +349,8 @@ fn event_filter(
             .map(|name| (Some(name), None))
             .map_err(|e| status::invalid("backend", e.to_string())),
         (_, _) => {
-            let message = "must be empty where a backend is named: its events are its own";
+            let message = "must be empty if a backend is given, because events are filtered by only one of \
+                 them";
             Err(status::invalid("service", message))
         }
     }
@@ -354,6 +358,6 @@ fn event_filter(
 
 pub(super) fn decode(events: &[bytes::Bytes]) -> Vec<v1::Event> {
     let decoded = events.iter().map(|bytes| v1::Event::decode(bytes.clone()));
-    // An event that cannot be read is one of a newer version.
+    // Skip events that cannot be decoded, which come from a newer version.
     decoded.filter_map(Result::ok).collect()
 }

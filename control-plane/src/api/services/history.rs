@@ -1,4 +1,5 @@
-//! `HistoryService`: outages and graphs.
+//! Implements `HistoryService`, which returns past and ongoing outages, and the data for the
+//! dashboard's graphs.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,14 +22,15 @@ use crate::{
     what_if,
 };
 
-/// Events from this long before an outage may explain it, and those until this long after it end it.
+/// How long before and after an outage events are included in its report. Earlier events may
+/// explain the outage, and later ones record its end.
 const BEFORE: Duration = Duration::from_mins(5);
 const AFTER: Duration = Duration::from_secs(10);
 
-/// Points in one page of graphs: a MiB.
+/// The number of graph points per response page, which is about 1 MiB.
 const POINTS: usize = 20_000;
 
-/// The service.
+/// The `HistoryService` implementation.
 pub(super) struct History(pub(super) Arc<Plane>);
 
 #[tonic::async_trait]
@@ -143,7 +145,8 @@ impl HistoryService for History {
 }
 
 impl History {
-    /// Outages outlive their backends, so only a name without any can be a misspelt one.
+    /// Checks that `name` is a configured backend or service. This is only called for names without
+    /// outages, because outages outlive removed backends.
     fn check_name(&self, name: &str) -> Result<(), Status> {
         match self.0.fleet().filter(|_| !name.is_empty()) {
             None => Ok(()),
@@ -152,7 +155,8 @@ impl History {
         }
     }
 
-    /// The events of an outage's backend and service, and changes of the fleet file. `None`: the store is away.
+    /// Returns the events of an outage's backend and service, and the configuration changes around
+    /// it. Returns `None` if the store is unreachable.
     async fn events(&self, outage: &OutageRecord) -> Option<Vec<v1::FoldedEvent>> {
         let backend = BackendName::parse(&outage.backend).ok()?;
         let service = ServiceName::new(backend.service()).ok()?;
@@ -172,7 +176,7 @@ impl History {
                     .rev(),
             );
         }
-        // Before the start, only what people did is of interest.
+        // From before the outage, keep only operators' actions.
         events.retain(|event| {
             time(event.event_time) >= start - AFTER || !event.actor_reason.is_empty()
         });
@@ -182,7 +186,7 @@ impl History {
             kind: v1::EventKind::ConfigApplied.into(),
             event_time: Some(timestamp(change.applied)),
             summary: format!(
-                "revision {} of the fleet file is in force, from {}",
+                "revision {} of the fleet file was applied, from {}",
                 change.revision, change.source
             ),
             actor: change.actor,

@@ -1,4 +1,4 @@
-//! `HostService`: the machines of agents.
+//! Implements `HostService`, which lists the machines that agents run on.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 use super::paging;
 use crate::plane::Plane;
 
-/// The service.
+/// The `HostService` implementation.
 pub(super) struct Hosts(pub(super) Arc<Plane>);
 
 #[tonic::async_trait]

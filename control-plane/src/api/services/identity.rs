@@ -1,4 +1,5 @@
-//! `IdentityService`: certificates for agents, tokens for people, revocation.
+//! Implements `IdentityService`, which issues certificates to agents and tokens to people, and
+//! revokes both.
 
 mod joining;
 mod revocations;
@@ -26,20 +27,21 @@ use crate::{
     store::{About, AccessRecord},
 };
 
-/// Shortest and longest life of a token.
+/// The minimum and maximum lifetime of a token.
 const MIN_LIFE: Duration = Duration::from_mins(1);
 const MAX_LIFE: Duration = Duration::from_hours(365 * 24);
 
-/// Of a join token, if nothing is said.
+/// The default lifetime of a join token.
 const JOIN_WITHIN: Duration = Duration::from_hours(1);
 
-/// Of a person's token, if nothing is said.
+/// The default lifetime of a person's token.
 const PERSON_FOR: Duration = Duration::from_hours(90 * 24);
 
-/// Most agents that a join token can be limited to: their names are kept.
+/// The highest usage limit that a join token can have. It is bounded because the name of each agent
+/// that uses the token is stored.
 const MAX_USES: u32 = 1000;
 
-/// The service.
+/// The implementation of `IdentityService` and the related token and revocation services.
 #[derive(Clone)]
 pub struct Identities {
     plane: Arc<Plane>,
@@ -47,7 +49,7 @@ pub struct Identities {
 }
 
 impl Identities {
-    /// Signs with this replica's authority.
+    /// Creates the service, which signs with this replica's CA.
     pub fn new(plane: Arc<Plane>) -> Self {
         Self {
             plane,
@@ -55,27 +57,28 @@ impl Identities {
         }
     }
 
-    /// Runs `sign` with the authority, if it is here.
+    /// Calls `sign` with the CA. Fails if this replica does not have the CA's key.
     fn with_authority<T>(
         &self,
         sign: impl FnOnce(&Authority, &Roots) -> Result<T, Status>,
     ) -> Result<T, Status> {
         let Some(pki) = &self.plane.access.pki else {
-            let message = "this control plane has no authority: start it with --pki DIR";
+            let message = "this control plane has no CA: start it with --pki DIR";
             return Err(status::precondition("NO_AUTHORITY", message));
         };
         let current = pki.current();
         match &current.authority {
             Some(authority) => sign(authority, &current.roots),
             None => {
-                let message = "this fleet's authority is kept elsewhere (there is no ca.key in \
-                               --pki): get certificates there";
+                let message = "this fleet uses an external CA (there is no ca.key in --pki): get \
+                     certificates from that CA";
                 Err(status::precondition("FOREIGN_AUTHORITY", message))
             }
         }
     }
 
-    /// Notes who makes a token. That works without the store, too: people need tokens in an outage.
+    /// Records who created a token. If the store is unreachable, the record is kept on this
+    /// replica, because people need tokens during an outage.
     async fn note_maker(&self, maker: &[Known], id: &str, until: SystemTime) -> Result<(), Status> {
         if maker.is_empty() {
             return Ok(());
@@ -83,7 +86,8 @@ impl Identities {
         let note = |record: &mut AccessRecord| makers::note(record, maker, id, until);
         let stored = access::change(&self.plane, note).await;
         match stored {
-            // A replica that has never read the store does not know whether the maker was revoked.
+            // A replica that has never read the store must fail, because it cannot know whether the
+            // creator was revoked.
             Err(status)
                 if status.code() != tonic::Code::PermissionDenied
                     && self.plane.access.has_synced() =>
@@ -94,7 +98,7 @@ impl Identities {
         }
     }
 
-    /// Writes an event and a line in the audit log.
+    /// Records an access change as an event and in the audit log.
     async fn report(&self, summary: String, caller: Option<&Caller>) {
         let summary = match caller {
             Some(caller) if !caller.reason.is_empty() => {
@@ -116,13 +120,14 @@ impl Identities {
 
 fn check_person(name: &str) -> Result<(), Status> {
     let holder = format!("/role/{}/{name}", Role::Viewer).parse::<Holder>();
-    let message = "must have 1 to 100 letters, digits and -_.@";
+    let message = "must be 1 to 100 letters, digits or the characters -_.@";
     holder
         .map(drop)
         .map_err(|_| status::invalid("name", message))
 }
 
-/// The caller under each of its names; empty without a token or a certificate.
+/// Returns the client's identity under each of its names. Empty if the client has no token or
+/// certificate.
 fn maker<T>(request: &Request<T>) -> Vec<Known> {
     let known = request.extensions().get::<Who>().and_then(Who::known);
     let token = access::bearer(request.metadata().as_ref());
@@ -147,7 +152,7 @@ fn life(value: Option<&prost_types::Duration>, default: Duration) -> Result<Dura
     parsed
         .filter(|life| (MIN_LIFE..=MAX_LIFE).contains(life))
         .ok_or_else(|| {
-            let message = format!("is {} s: allowed are 1 min to 365 days", value.seconds);
+            let message = format!("is {} s, but must be 1 min to 365 days", value.seconds);
             status::invalid("expires_in", message)
         })
 }
@@ -232,7 +237,7 @@ impl IdentityService for Identities {
             }
         }
         if request.uses > MAX_USES {
-            let message = format!("is {}: at most {MAX_USES} are allowed", request.uses);
+            let message = format!("is {}, but must be at most {MAX_USES}", request.uses);
             return Err(status::invalid("uses", message));
         }
         let until = SystemTime::now() + life(request.expires_in.as_ref(), JOIN_WITHIN)?;
@@ -243,7 +248,7 @@ impl IdentityService for Identities {
         self.note_maker(&maker, id, until).await?;
         self.list_token(id, pop.as_str(), "join", Vec::new(), until, &caller)
             .await;
-        let summary = format!("join token {id} was made for POP {pop}");
+        let summary = format!("join token {id} was created for POP {pop}");
         self.report(summary, Some(&caller)).await;
         Ok(Response::new(v1::CreateJoinTokenResponse {
             id: id.clone(),

@@ -1,5 +1,5 @@
-//! `OperatorService`: changes by people. Each is an event with actor, reason and address, and a
-//! line in the audit log.
+//! Implements `OperatorService`, through which operators change the fleet. Each change is recorded
+//! as an event with its actor, reason and address, and in the audit log.
 
 pub(super) mod configs;
 pub(super) mod drains;
@@ -16,14 +16,14 @@ use tonic::{Request, Response, Status};
 
 use crate::{orders, plane::Plane};
 
-/// The service.
+/// The `OperatorService` implementation.
 #[derive(Clone)]
 pub struct Operator {
     plane: Arc<Plane>,
 }
 
 impl Operator {
-    /// Writes through this replica.
+    /// Creates the service for this replica.
     pub fn new(plane: Arc<Plane>) -> Self {
         Self { plane }
     }

@@ -1,29 +1,29 @@
-//! Pages of lists that are ordered by name: the token is the last name sent, so
-//! a page stays right when the list changes between two calls.
+//! Paginates lists that are sorted by name. The page token is the last name sent, so paging stays
+//! correct when the list changes between calls.
 
 use tonic::Status;
 
 use crate::status;
 
-/// Page size when none is asked for.
+/// The default page size.
 const DEFAULT: usize = 100;
 
-/// Largest page.
+/// The maximum page size.
 const MAX: u32 = 1000;
 
-/// Checks a page size.
+/// Validates a requested page size, and returns the default for 0.
 pub(super) fn size(asked: u32) -> Result<usize, Status> {
     match asked {
         0 => Ok(DEFAULT),
         1..=MAX => Ok(asked as usize),
         _ => Err(status::invalid(
             "page_size",
-            format!("is {asked}: allowed are 1 to {MAX}, 0 means {DEFAULT}"),
+            format!("is {asked}, but must be 1 to {MAX}; 0 means {DEFAULT}"),
         )),
     }
 }
 
-/// Cuts a page out of a list that is ordered by name; returns the next token.
+/// Returns the page after `token` from a list that is sorted by name, and the next page's token.
 pub(super) fn page<T>(
     items: impl Iterator<Item = T>,
     name: impl Fn(&T) -> &str,

@@ -1,4 +1,5 @@
-//! `RegionService` and `ShadowService`.
+//! Implements `RegionService` (region outages, loss predictions and drains) and `ShadowService`
+//! (the report on SHADOW mode).
 
 use std::{sync::Arc, time::Duration};
 

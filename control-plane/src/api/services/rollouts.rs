@@ -1,4 +1,5 @@
-//! `RolloutService`.
+//! Implements `RolloutService`, which lists, pauses, resumes, promotes and aborts configuration
+//! rollouts.
 
 use std::sync::Arc;
 
@@ -53,7 +54,8 @@ impl Rollouts {
             fields::caller(&asked.actor, &asked.reason, from)?,
         );
         let _turn = plane.rollouts.turn.lock().await;
-        // Without the store, this replica's agents still obey.
+        // Continue if the store is unreachable, because this replica's own agents can still apply
+        // the change.
         let is_shared = journal::catch_up(plane).await;
         let rollout = rollouts::open(plane)
             .into_iter()
@@ -62,13 +64,13 @@ impl Rollouts {
         let rollout = rollout.ok_or_else(|| {
             status::precondition(
                 "NO_ROLLOUT",
-                "no such rollout runs: `rampctl rollout list` has those that have ended",
+                "no such rollout is running: `rampctl rollout list` shows the finished ones",
             )
         })?;
         if let Some(only) = only.filter(|only| {
             rollout.owners.is_empty() || !rollout.owners.iter().all(|owner| only.0.contains(owner))
         }) {
-            return Err(only.refusal(format_args!("rollout {} is not theirs", rollout.id)));
+            return Err(only.refusal(format_args!("rollout {} is not limited to those services", rollout.id)));
         }
         let why = format!("by {} ({})", caller.actor, caller.reason);
         let mut rollout = match state {
@@ -83,7 +85,8 @@ impl Rollouts {
         rollout
             .notes
             .extend((!is_shared).then(|| {
-                "the store is away: other replicas learn this when it is back".to_owned()
+                "the store is unreachable: other replicas get this change once it is reachable \
+                 again".to_owned()
             }));
         Ok(Response::new(rollout))
     }

@@ -8,7 +8,7 @@ use tonic::{Request, Response, Status};
 use super::operator::fields;
 use crate::{events::Caller, journal, plane::Plane, splits, status};
 
-/// The service.
+/// The `SplitService` implementation.
 pub(super) struct Splits(pub(super) Arc<Plane>);
 
 #[tonic::async_trait]
@@ -48,7 +48,8 @@ impl SplitService for Splits {
 }
 
 impl Splits {
-    /// A split belongs to the service whose routes have it.
+    /// Checks that the client may change the splits that `name` selects. A split belongs to the
+    /// service whose routes define it.
     fn check_owns(&self, from: &fields::Origin, name: &str) -> Result<(), Status> {
         let mut meant = splits::all(&self.0)
             .into_iter()
@@ -56,7 +57,8 @@ impl Splits {
         meant.try_for_each(|(_, split)| from.check_owns(&self.0, &split.service))
     }
 
-    /// Changes the splits that have this service or target. Those that are in that state already stay as they are.
+    /// Rolls back or resumes the splits whose service or target is `name`. Splits that are already
+    /// in that state are left unchanged.
     async fn change(
         &self,
         name: &str,
@@ -104,7 +106,7 @@ impl Splits {
             fields::audit(call, &format!("{} to {}", name.0, name.1), caller);
             splits::report(plane, name, split, Some(caller)).await;
         }
-        // If this fails, the next exchange stores them.
+        // If this exchange fails, the next one stores the changes.
         let _ = journal::exchange(plane).await;
         Ok(meant.into_iter().map(|(_, split)| split).collect())
     }

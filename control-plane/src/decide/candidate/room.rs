@@ -1,11 +1,12 @@
-//! Room in other regions for the requests of a backend that would be open.
+//! Estimates the spare capacity that other regions have for a backend whose breaker the candidate
+//! configuration would open.
 
 use breaker_core::{BackendName, Timestamp};
 
 use crate::{config::Fleet, plane::Plane};
 
-/// Requests a second that the service's other regions have room for beside their own callers; without end where a
-/// capacity is not known.
+/// Returns the spare capacity of the service's other regions beyond their own traffic, in requests
+/// per second. It is infinite if a region's capacity is unknown.
 pub fn room(plane: &Plane, fleet: &Fleet, name: &BackendName, now: Timestamp) -> f64 {
     let Some(service) = fleet.config.services.get(name.service()) else {
         return 0.0;
@@ -37,7 +38,8 @@ pub fn room(plane: &Plane, fleet: &Fleet, name: &BackendName, now: Timestamp) ->
     rooms.sum()
 }
 
-/// Room in one region, which `fills` up to so many requests a second.
+/// Returns one region's spare capacity in requests per second. `fills` is the rate up to which the
+/// region may be filled.
 fn room_in(fills: Option<f64>, admission: f64, load: f64) -> f64 {
     match fills {
         _ if admission <= 0.0 => 0.0,

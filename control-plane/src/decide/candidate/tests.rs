@@ -1,4 +1,4 @@
-//! A candidate on scripted figures.
+//! Tests a candidate configuration's breaker with scripted statistics.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ fn policy() -> BreakerPolicy {
     }
 }
 
-/// A backend with two agents in one POP, and the candidate beside it.
+/// A simulated backend with two agents in one POP, and the candidate's breaker for it.
 struct Scene {
     now: Timestamp,
     windows: [Window; 2],
@@ -30,10 +30,9 @@ struct Scene {
     policy: BreakerPolicy,
     room: f64,
     flowing: bool,
-    /// Calls take fifty times as long as usual.
+    /// Whether calls take fifty times their baseline latency.
     slow: bool,
-    /// Requests that wait for an answer.
-    /// The Retry-After that each agent saw, the larger first.
+    /// The `Retry-After` value that each agent saw, the larger first.
     retry_after: [Option<Duration>; 2],
 }
 
@@ -52,7 +51,8 @@ impl Scene {
         }
     }
 
-    /// 200 requests a second want the backend; some of those that reach it fail.
+    /// Simulates a demand of 200 requests per second for `lasting`. With `failing`, the requests
+    /// that reach the backend fail.
     fn run(&mut self, lasting: Duration, failing: bool) {
         for _ in 0..lasting.as_millis() / TICK.as_millis() {
             self.now = self.now + TICK;

@@ -1,4 +1,5 @@
-//! Schedules backends and services.
+//! Schedules the evaluations of backends and services. Urgent ones go first, but are spaced out so
+//! that frequent reports cannot use all of the CPU.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,24 +10,26 @@ use tokio::time::Instant;
 
 use super::{CALM, HOT, SPACING};
 
-/// Entries due this soon are included, to share one call to the store.
+/// How far ahead of their time entries are taken, so that they share one call to the store.
 const NEARLY: Duration = Duration::from_millis(2);
 
-/// Looking takes at most a third of the time.
+/// The spacing between evaluations as a multiple of their duration, so that they use at most a
+/// third of the time.
 const SHARE: u32 = 3;
 
-/// Looks at one name within [`CALM`] that need no spacing: see [`Due::hurry`].
+/// The number of evaluations of one name per [`CALM`] period that may skip the spacing. See
+/// [`Due::hurry`].
 const HURRIED: u8 = 16;
 
-/// Names by the time at which they are due.
+/// A schedule of backend or service names, ordered by when each must next be evaluated.
 #[derive(Debug)]
 pub(super) struct Due<Name> {
     entries: BTreeMap<Name, Entry>,
-    /// Those that are due at some time, the first first.
+    /// The scheduled names, earliest first.
     order: BTreeSet<(Instant, Name)>,
-    /// Of them, those that something has happened to.
+    /// The scheduled names that are urgent, because an event made them due.
     urged: BTreeSet<Name>,
-    /// Least time between two looks at one.
+    /// The minimum time between two evaluations of the same name.
     spacing: Duration,
 }
 
@@ -34,7 +37,8 @@ pub(super) struct Due<Name> {
 struct Entry {
     due: Option<Instant>,
     looked: Option<Instant>,
-    /// Looks without spacing since a moment.
+    /// The start of the current period, and the number of evaluations in it that skipped the
+    /// spacing.
     hurried: Option<(Instant, u8)>,
 }
 
@@ -50,19 +54,20 @@ impl<Name> Default for Due<Name> {
 }
 
 impl<Name: Ord + Clone> Due<Name> {
-    /// Looks at one that is urgent every `took` × [`SHARE`], but not more often than every
-    /// [`SPACING`]: where a look takes long, looking leaves time for everything else.
+    /// Sets the spacing to `took` × [`SHARE`], but at least [`SPACING`]. Slow evaluations then
+    /// still leave time for other work.
     pub(super) fn space(&mut self, took: Duration) {
         self.spacing = (took * SHARE).clamp(SPACING, HOT);
     }
 
-    /// Due now, but not too soon after the last look.
+    /// Marks `name` as urgent and schedules it now, subject to the minimum spacing.
     pub(super) fn urge(&mut self, name: Name, now: Instant) {
         self.urged.insert(name.clone());
         self.at(name, now);
     }
 
-    /// The next report may decide, so its look need not wait for the spacing.
+    /// Lets the next evaluation of `name` skip the spacing, because the next report may open its
+    /// breaker.
     pub(super) fn hurry(&mut self, name: &Name, now: Instant) {
         let Some(entry) = self.entries.get_mut(name) else {
             return;
@@ -75,7 +80,7 @@ impl<Name: Ord + Clone> Due<Name> {
         }
     }
 
-    /// Due at `at`, or before if it already is.
+    /// Schedules `name` for `at`, unless it is already due earlier.
     pub(super) fn at(&mut self, name: Name, at: Instant) {
         let entry = self.entries.entry(name.clone()).or_default();
         let spaced = match entry.looked {
@@ -91,13 +96,13 @@ impl<Name: Ord + Clone> Due<Name> {
         self.order.insert((spaced, name));
     }
 
-    /// When the first is due.
+    /// Returns when the earliest entry is due.
     pub(super) fn next(&self) -> Option<Instant> {
         self.order.first().map(|(at, _)| *at)
     }
 
-    /// Takes at most `limit` that are due, or nearly, the longest due first. Urged ones go before
-    /// the others and without them, unless one has waited for [`HOT`].
+    /// Takes up to `limit` names that are due or nearly due, earliest first. If some are urgent,
+    /// only those are taken, unless any name is overdue by [`HOT`].
     pub(super) fn take(&mut self, now: Instant, limit: usize) -> Vec<Name> {
         let due = self.order.iter().take_while(|(at, _)| *at <= now + NEARLY);
         let due = due.map(|(_, name)| name);
@@ -115,7 +120,7 @@ impl<Name: Ord + Clone> Due<Name> {
         taken
     }
 
-    /// It is looked at, and due no more.
+    /// Records that `name` was evaluated, and removes it from the schedule.
     fn look(&mut self, name: &Name, now: Instant) {
         self.urged.remove(name);
         let entry = self.entries.entry(name.clone()).or_default();
@@ -125,8 +130,8 @@ impl<Name: Ord + Clone> Due<Name> {
         }
     }
 
-    /// Takes one that is not due yet along with others, unless it was looked at less
-    /// than `spacing` ago, or is unknown.
+    /// Takes `name` early, so that it is evaluated together with others. Returns false if it is
+    /// unknown or was evaluated less than `spacing` ago.
     pub(super) fn take_along(&mut self, name: &Name, spacing: Duration, now: Instant) -> bool {
         let Some(entry) = self.entries.get(name) else {
             return false;
@@ -138,14 +143,15 @@ impl<Name: Ord + Clone> Due<Name> {
         true
     }
 
-    /// Keeps only these: an agent may name any backend in a trial's result.
+    /// Removes the names for which `keep` returns false. This bounds the schedule, because an
+    /// agent's trial result can name any backend.
     pub(super) fn retain(&mut self, keep: impl Fn(&Name) -> bool) {
         self.entries.retain(|name, _| keep(name));
         self.urged.retain(&keep);
         self.order.retain(|(_, name)| keep(name));
     }
 
-    /// Forgets everything.
+    /// Removes all entries from the schedule.
     pub(super) fn clear(&mut self) {
         self.entries.clear();
         self.urged.clear();

@@ -1,4 +1,4 @@
-//! Health checks: merges what probers find, and tells agents which endpoints are unhealthy.
+//! Merges the health check results from all agents, and publishes which endpoints are unhealthy.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,13 @@ use crate::{
     store::{BackendState, EndpointView, ReplicaId, ReplicaView},
 };
 
-/// What is known of a backend's endpoints.
+/// A backend's unhealthy endpoints, and where each is unhealthy.
 pub(super) type EndpointHealth = BTreeMap<String, Unhealthy>;
 
 impl Coordinator {
-    /// Merges the findings of all replicas, and sends agents, and records as events, what
-    /// changed. Until this replica has findings about every endpoint, or about one that is
-    /// unhealthy, agents keep what they hold from before.
+    /// Merges all replicas' health check results for a backend, sends any changes to agents, and
+    /// records them as events. Nothing is sent until there are results for every endpoint or one is
+    /// unhealthy, so agents keep their previous state after a restart.
     pub(super) async fn judge_endpoints(
         &mut self,
         state: &BackendState,
@@ -45,7 +45,7 @@ impl Coordinator {
         if known && before == health {
             return;
         }
-        // Update readers first, so that they are not behind agents.
+        // Update the board first, so that the API never lags behind the agents.
         self.plane.board.show_figures(name, figures);
         self.plane
             .table
@@ -66,8 +66,8 @@ impl Coordinator {
         }
     }
 
-    /// Every replica sees the change and nothing is committed, so one of them writes the event:
-    /// the first by name whose agents probe the endpoint.
+    /// Returns whether this replica records the endpoint's health event. Every replica sees the
+    /// change, so only the first by name whose agents check the endpoint writes it.
     fn writes_event(&self, state: &BackendState, endpoint: &str) -> bool {
         let probes = |view: &ReplicaView| view.endpoints.iter().any(|v| v.endpoint == endpoint);
         let memory = self.memory.get(&state.name);
@@ -85,13 +85,14 @@ impl Coordinator {
                 .into_iter()
                 .map(|(name, _)| name)
         };
-        // No agent probes it any more.
+        // If no agent checks the endpoint any more, fall back to the first live replica.
         let first: Option<ReplicaId> = probing.min().cloned().or_else(|| live().min());
         first.is_none_or(|first| first == self.plane.name)
     }
 }
 
-/// Whether health checks find every endpoint of a backend unhealthy, at a POP or everywhere.
+/// Returns whether every endpoint of a backend fails its health checks, at `pop` or, for `None`,
+/// everywhere.
 pub(super) fn is_all_unhealthy(
     fleet: &Fleet,
     name: &BackendName,
@@ -122,12 +123,13 @@ fn in_words<'a>(
             let finders = probers(&mut views.clone().filter(|v| v.unhealthy > 0));
             let error = probes::why(views);
             let why = if error.is_empty() {
-                "no reason known"
+                "reason unknown"
             } else {
                 &error
             };
             let text = format!(
-                "{endpoint} of {name} takes no requests {}: health checks of {finders} fail: {why}",
+                "{endpoint} of {name} gets no requests {}, because health checks by {finders} \
+                 fail: {why}",
                 probes::place(unhealthy)
             );
             (v1::EventKind::EndpointUnhealthy, text)
@@ -135,7 +137,8 @@ fn in_words<'a>(
         None => {
             let finders = probers(&mut views.clone());
             let text = format!(
-                "{endpoint} of {name} takes requests again everywhere: it is probed by {finders}"
+                "{endpoint} of {name} gets requests from every POP again; it is health-checked \
+                 by {finders}"
             );
             (v1::EventKind::EndpointHealthy, text)
         }

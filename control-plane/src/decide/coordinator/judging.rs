@@ -1,5 +1,5 @@
-//! Drives the controller of one backend: gathers figures, commits its decisions, and publishes
-//! them. Every rule is in [`breaker_core::controller`].
+//! Runs one backend's controller: gathers its statistics, then commits and publishes its decisions.
+//! The rules themselves are all in [`breaker_core::controller`].
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::{
 };
 
 impl Coordinator {
-    /// Decides about one backend; returns when to look again.
+    /// Evaluates one backend and commits its decisions. Returns the time until its next evaluation.
     pub(super) async fn decide(
         &mut self,
         state: BackendState,
@@ -83,14 +83,16 @@ impl Coordinator {
                     look.applied(&step);
                     report_suppressed(plane, &record, recent, &step.happenings, now).await;
                 }
-                // The record now is the other replica's, and the controller decides again.
+                // `record` now holds the other replica's state, on which the controller decides
+                // again.
                 Attempt::Lost => {}
             }
             now = plane.clock.now();
         }
         let conclusion = look.finish(&record.breaker, now);
 
-        // This replica's agents are a sample of all.
+        // The queue is measured only from this replica's agents, so scale it up to the whole
+        // fleet's demand.
         let own_demand = memory.view.as_ref().map_or(0, |own| own.demand_milli);
         let factor = figures.demand_milli.max(1) as f64 / own_demand.max(1) as f64;
         memory.queue = memory.controller.queue().times(factor);
@@ -111,15 +113,16 @@ impl Coordinator {
             wake_at: conclusion.wake_at,
         };
         plane.board.show(name, seen);
-        // A region that takes another one's callers may be full any moment.
+        // Evaluate more often while traffic fails over to this region, because it may become
+        // overloaded at any moment.
         Ok(match others.elsewhere.sends_callers {
             true => conclusion.next_look.min(HOT),
             false => conclusion.next_look,
         })
     }
 
-    /// Whether this replica sets a backend's throttle: the first by name of those whose agents send
-    /// it much.
+    /// Returns whether this replica sets a backend's throttle. That is the first replica by name
+    /// among those with at least half the highest demand.
     fn meters(&self, state: &BackendState) -> bool {
         let own = self.memory.get(&state.name).and_then(|m| m.view.as_ref());
         let own = (&self.plane.name, own.map_or(0, |view| view.demand_milli));
@@ -137,7 +140,8 @@ impl Coordinator {
         busy.map(|(id, _)| id).min() == Some(own.0)
     }
 
-    /// The sum of all replicas' views, with the agents that are known, report and are connected.
+    /// Sums a backend's statistics over all replicas, and adds the counts of known, reporting and
+    /// connected agents.
     fn figures(&mut self, state: &BackendState) -> ReplicaView {
         let own = self.memory.get(&state.name).and_then(|m| m.view.clone());
         let others = state.others.iter().map(|(_, view)| view.clone());
@@ -150,7 +154,7 @@ impl Coordinator {
     }
 }
 
-/// Sends the leases that a committed step granted.
+/// Sends each trial lease that a committed step granted to its agent.
 fn send_leases(plane: &Plane, name: &BackendName, happenings: &[Happening]) {
     for happening in happenings {
         if let Happening::TrialGranted(lease) = happening {
@@ -169,12 +173,13 @@ fn send_lease(plane: &Plane, name: &BackendName, lease: &TrialLease) {
     let session = plane.agents.get(&lease.agent);
     let sent = session.is_some_and(|s| s.grants.try_send(grant).is_ok());
     if !sent {
-        // Its lease runs out, then another agent gets one.
-        tracing::warn!(agent = %lease.agent, backend = %name, "a trial lease found no agent");
+        // The lease will expire, and another agent then gets one.
+        tracing::warn!(agent = %lease.agent, backend = %name, "could not deliver a trial lease to its agent");
     }
 }
 
-/// Writes events of suppressed trips, which change nothing and have no commit.
+/// Records events for trips that were suppressed. These change no state, so they are not part of a
+/// commit.
 async fn report_suppressed(
     plane: &Plane,
     record: &BackendRecord,
@@ -182,7 +187,7 @@ async fn report_suppressed(
     happenings: &[Happening],
     now: Timestamp,
 ) {
-    // Every replica sees it, and one writes the event.
+    // Every replica sees the suppressed trip, but only the first one records it.
     if happenings.is_empty() || !plane.peers.is_first(&plane.name) || !recent.shadowed(now) {
         return;
     }
@@ -204,7 +209,7 @@ async fn report_suspects(
         return;
     }
     let mut new = recent.new_suspects(evidence, now);
-    // Each replica writes of its own agents.
+    // Each replica records events only about its own agents.
     new.retain(|suspect| plane.agents.get(&suspect.agent).is_some());
     if new.is_empty() {
         return;
@@ -213,7 +218,7 @@ async fn report_suspects(
         tracing::warn!(
             backend = %record.name, agent = %suspect.agent, pop = %suspect.pop,
             bad = suspect.score.bad, requests = suspect.score.requests,
-            "an agent sees failures that nobody else confirms"
+            "an agent reports failures that no other agent confirms"
         );
     }
     let news = new

@@ -1,4 +1,4 @@
-//! The coordinator's state of a backend between two looks.
+//! Holds the in-memory state that the coordinator keeps for each backend between evaluations.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,35 +11,35 @@ use fleet_config::Endpoint;
 use super::health::EndpointHealth;
 use crate::{config::Fleet, store::ReplicaView};
 
-/// Time without suspicion after which a new event is written.
+/// How long an agent must go without unconfirmed failures before new ones create another event.
 const SUSPECT_AGAIN: Duration = Duration::from_secs(60);
 
-/// Time for the reports of far POPs to confirm what an agent sees.
+/// The time allowed for reports from distant POPs to confirm an agent's failures.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(2);
 
-/// Interval of events about a suppressed trip.
+/// The minimum time between events about a suppressed trip.
 const SHADOW_AGAIN: Duration = Duration::from_secs(30);
 
-/// One backend between two looks.
+/// The coordinator's state for one backend between evaluations.
 #[derive(Debug, Default)]
 pub(super) struct BackendMemory {
     pub(super) controller: Controller,
-    /// Its queue, for the requests of all replicas.
+    /// The backend's queue, scaled to the requests of all replicas.
     pub(super) queue: QueueState,
-    /// This replica's register, as last sent.
+    /// This replica's statistics for the backend, as last written to the store.
     pub(super) view: Option<ReplicaView>,
-    /// Endpoints without requests, as last sent to agents; `None` before
-    /// anything was found.
+    /// The unhealthy endpoints as last sent to agents, or `None` before the first health check
+    /// results.
     pub(super) health: Option<EndpointHealth>,
-    /// The newest epoch in which it was seen.
+    /// The newest epoch in which the backend's record was seen.
     pub(super) epoch: u64,
     pub(super) recent_events: RecentEvents,
-    /// As configured at the last look.
+    /// The backend's configured endpoints at the last evaluation.
     endpoints: Vec<Endpoint>,
 }
 
 impl BackendMemory {
-    /// Returns whether the fleet file has replaced its endpoints since the last call.
+    /// Returns whether the fleet file has replaced the backend's endpoints since the last call.
     pub(super) fn follow_endpoints(&mut self, fleet: &Fleet, name: &BackendName) -> bool {
         let configured = fleet
             .config
@@ -54,16 +54,19 @@ impl BackendMemory {
     }
 }
 
-/// When events without a commit were written, so that not every look repeats them.
+/// Tracks events that are recorded without a commit, so that they are not repeated at every
+/// evaluation.
 #[derive(Debug, Default)]
 pub(super) struct RecentEvents {
-    /// When each was first suspected, unless it has had its event, and when last.
+    /// For each agent with unconfirmed failures: when they were first seen (`None` once reported),
+    /// and when they were last seen.
     suspects: BTreeMap<AgentId, (Option<Timestamp>, Timestamp)>,
     shadowed: Option<Timestamp>,
 }
 
 impl RecentEvents {
-    /// Suspects without an event yet, whom others have had time to confirm.
+    /// Returns the agents with unconfirmed failures that have no event yet, once other agents have
+    /// had time to confirm them.
     pub(super) fn new_suspects<'a>(
         &mut self,
         evidence: &'a Evidence,
@@ -82,7 +85,7 @@ impl RecentEvents {
         evidence.suspects.iter().filter(is_due).collect()
     }
 
-    /// A trip is suppressed; `true` if an event is due.
+    /// Records a suppressed trip, and returns whether it is time for an event about it.
     pub(super) fn shadowed(&mut self, now: Timestamp) -> bool {
         let again = self
             .shadowed

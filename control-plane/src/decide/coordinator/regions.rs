@@ -1,4 +1,5 @@
-//! Whether a backend's callers could be served in its service's other regions, and how well.
+//! Estimates whether a service's other regions could take over a backend's traffic, and how much
+//! spare capacity they have.
 
 use breaker_core::{
     BackendName, Breaker, TripReason,
@@ -11,16 +12,16 @@ use fleet_config::{Backend, Service};
 use super::{Coordinator, health::is_all_unhealthy, policy};
 use crate::config::Fleet;
 
-/// The other regions of one backend.
+/// The state of the other regions of a backend's service.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Others {
-    /// None can take its callers.
+    /// Whether the other regions lack the capacity to take over the backend's traffic.
     pub(super) is_alone: bool,
     pub(super) elsewhere: Elsewhere,
 }
 
 impl Coordinator {
-    /// The other regions as of the last looks at them.
+    /// Summarises the other regions of a backend's service, as of their last evaluations.
     pub(super) fn others(&self, fleet: &Fleet, name: &BackendName, breaker: &Breaker) -> Others {
         let service = fleet.config.backend(name).map(|(service, _)| service);
         let regions = service.iter().flat_map(|service| service.backends.values());
@@ -89,8 +90,8 @@ impl Coordinator {
         }
     }
 
-    /// Adds the room of regions that refuse nothing, and that every agent which uses this backend
-    /// may use instead.
+    /// Adds to `elsewhere` the spare capacity of the regions that admit all requests, and that
+    /// every agent using this backend can fail over to.
     fn find_room(
         &self,
         fleet: &Fleet,
@@ -126,7 +127,8 @@ impl Coordinator {
         self.memory.get(name).map(|m| m.queue).unwrap_or_default()
     }
 
-    /// A backend as of the last look at it. One that was not judged yet counts as healthy.
+    /// Returns a backend's availability as of its last evaluation. A backend that has not been
+    /// evaluated yet counts as healthy.
     fn availability(&self, fleet: &Fleet, name: &BackendName) -> Availability {
         let (board, now) = (&self.plane.board, self.plane.clock.now());
         let judged = board.get(name).map(|seen| {
@@ -142,7 +144,7 @@ impl Coordinator {
             .unhealthy(is_all_unhealthy(fleet, name, health, None))
     }
 
-    /// Requests a second that a region may get with other regions' callers.
+    /// Returns the rate, in requests per second, up to which failover may fill a region.
     fn room(&self, service: Option<&Service>, backend: &Backend) -> f64 {
         let failover = service.and_then(|service| service.failover);
         let utilization = failover.unwrap_or_default().target_utilization;

@@ -1,5 +1,5 @@
-//! Plans one service from its regions' breakers and capacities and the demand of all replicas'
-//! agents.
+//! Computes a service's failover plan from its regions' breakers and capacities, and from the
+//! demand at all replicas' agents.
 
 mod regions;
 
@@ -27,29 +27,31 @@ use crate::{
 };
 use regions::Regions;
 
-/// Change of demand between two calm looks that switches to the hot rate.
+/// The relative change in demand between two evaluations that switches a service to the fast
+/// evaluation interval.
 const STEADY: f64 = 0.2;
 
-/// An origin with this share of its demand in its first region counts as being there.
+/// The share of a POP group's demand that must go to its first region for the group to count as not
+/// failed over.
 const HOME: f64 = 0.99;
 
-/// What the coordinator remembers of a service between two looks.
+/// The coordinator's state for one service between evaluations.
 #[derive(Debug)]
 pub(super) struct ServiceSteering {
-    /// Its record, as last read from the store.
+    /// The service's record, as last read from the store.
     known: KnownService,
-    /// The other replicas' views, merged.
+    /// The other replicas' statistics for the service, summed.
     others: ServiceView,
-    /// The breakers that the last decision was made on.
+    /// The version of each region's breaker that the last plan was based on.
     breakers: BTreeMap<RegionName, Version>,
-    /// Learned capacities of regions without a configured one.
+    /// The learned capacities of the regions that have no configured capacity.
     capacities: BTreeMap<RegionName, LearnedCapacity>,
-    /// Requests a second at the last look.
+    /// The service's demand at the last evaluation, in requests per second.
     demand: f64,
 }
 
 impl Coordinator {
-    /// Views of services for a sync.
+    /// Returns this replica's statistics for the `due` services, to send to the store in a sync.
     pub(super) fn request_services(
         &mut self,
         due: &[ServiceName],
@@ -61,7 +63,7 @@ impl Coordinator {
         views
     }
 
-    /// Takes in the store's state of a service.
+    /// Updates a service's record, quotas and other replicas' statistics from the store's response.
     pub(super) fn update_service(&mut self, state: ServiceState, fleet: &Fleet) {
         let Some(service) = fleet.config.services.get(&state.name) else {
             return;
@@ -70,7 +72,8 @@ impl Coordinator {
             let quotas = state.others.iter().map(|(id, view)| (id, &view.quotas));
             self.plane.quotas.learn(&state.name, quotas);
         }
-        // Agents that have moved here are in this replica's own view.
+        // Discount agents that have moved to this replica, because its own statistics already count
+        // them.
         let (_, moved) = &self.moved;
         let others = state.others.iter().map(|(replica, view)| {
             let left = 1.0 - moved.get(replica).copied().unwrap_or_default();
@@ -96,8 +99,8 @@ impl Coordinator {
         }
     }
 
-    /// The service of a backend whose breaker is not the one that its plan was
-    /// made on.
+    /// Returns the backend's service if the breaker has changed since that service's plan was
+    /// computed.
     pub(super) fn unsettled(&self, backend: &BackendName) -> Option<ServiceName> {
         let (name, held) = self.services.get_key_value(backend.service())?;
         let seen = self.plane.board.get(backend)?;
@@ -105,25 +108,26 @@ impl Coordinator {
         (decided != Some(&seen.breaker.version)).then(|| name.clone())
     }
 
-    /// Whether callers wait in a queue, so that those of other regions should return at once.
+    /// Returns whether requests are queueing at any region of the service. If so, failed-over
+    /// traffic should return to its own region immediately.
     fn is_any_region_full(&self, name: &ServiceName, fleet: &Fleet) -> bool {
         let service = fleet.config.services.get(name);
         let mut backends = service.iter().flat_map(|service| service.backends.values());
         backends.any(|backend| self.queue(&backend.name).is_full)
     }
 
-    /// Decides about one service; returns when to look again.
+    /// Evaluates one service and commits its plan. Returns the time until its next evaluation.
     pub(super) async fn steer(
         &mut self,
         name: &ServiceName,
         fleet: &Fleet,
     ) -> Result<Duration, StoreError> {
-        // Wait for agents: after a loss of the store, they may hold drains that a first plan
-        // must respect.
+        // Wait for agents to reconnect. After the store has lost its data, they may bring drains
+        // that the first plan must respect.
         if !*self.plane.settled.borrow() {
             return Ok(HOT);
         }
-        // A plan needs to know all breakers.
+        // Do not plan while any of the service's breakers is unreadable.
         if self
             .unread
             .iter()
@@ -143,7 +147,8 @@ impl Coordinator {
         let figures: ServiceView = own.into_iter().chain([held.others.clone()]).sum();
         plane.board.services.show_figures(name, figures.clone());
         let mut settings = config::settings(service);
-        // Agents may have returned by themselves while the store was away.
+        // Fail back immediately if a region is overloaded, or if the store was unreachable and
+        // agents may have failed back by themselves.
         if (is_full || plane.store_has_just_returned())
             && settings.failback_per_second == SteeringSettings::default().failback_per_second
         {
@@ -157,7 +162,8 @@ impl Coordinator {
         let observed = Observed {
             regions: regions.inputs(),
             demand: of_orders(fleet, name, &figures),
-            // Replicas have learned from different times, and would overwrite each other.
+            // Only the first replica commits learned capacities. Replicas learn over different
+            // periods, and would overwrite each other.
             learned: match plane.peers.is_first(&plane.name) {
                 true => held.learned(),
                 false => BTreeMap::new(),
@@ -177,7 +183,8 @@ impl Coordinator {
         let steering = &held.known.steering;
         let rehearsed = steering.running_drill().is_some();
         if rehearsed {
-            // The drill's guard needs frequent looks.
+            // Evaluate the backends frequently during a drill, so that its abort conditions are
+            // checked in time.
             let next = Instant::now() + HOT;
             for backend in service.backends.values() {
                 self.due.at(backend.name.clone(), next);
@@ -212,8 +219,8 @@ impl ServiceSteering {
         }
     }
 
-    /// Decides on what is observed, and commits; `None` if other replicas were faster
-    /// each time.
+    /// Computes and commits the service's next state. Returns `None` if every attempt lost a race
+    /// to another replica.
     async fn decide(
         &mut self,
         plane: &Plane,
@@ -235,7 +242,7 @@ impl ServiceSteering {
         Ok(None)
     }
 
-    /// Drains, and a drill, of regions that are no longer configured.
+    /// Clears the drains and stops the drill of regions that are no longer configured.
     async fn forget_gone_regions(
         &mut self,
         plane: &Plane,
@@ -251,7 +258,7 @@ impl ServiceSteering {
         for region in gone.cloned().collect::<Vec<_>>() {
             let input = SteeringInput::Drain(region, None);
             let now = plane.clock.now();
-            // Lost: the next look tries again.
+            // If this commit loses a race, the next evaluation tries again.
             self.known
                 .attempt(plane, settings, input, now, None)
                 .await?;
@@ -289,8 +296,8 @@ impl ServiceSteering {
             .collect()
     }
 
-    /// Some traffic is not in its first region: others are fuller than usual, or requests are
-    /// shed, so demand is followed closely.
+    /// Returns whether some traffic is not going to its first region. Other regions are then fuller
+    /// or requests are shed, so demand must be tracked closely.
     fn away_from_home(&self) -> bool {
         let plan = self.known.steering.plan.iter();
         let mut origins = plan.flat_map(|plan| plan.origins.values());
@@ -299,8 +306,8 @@ impl ServiceSteering {
     }
 }
 
-/// The share of each origin's demand that comes from POPs with a bad path to their first
-/// region, while others reach it.
+/// Returns, for each region order, the share of its demand from POPs that cannot reach their first
+/// region while other POPs can.
 fn cut_off(
     plane: &Plane,
     fleet: &Fleet,
@@ -328,7 +335,8 @@ fn cut_off(
             let demand = wants.clone().map(|c| c.demand).sum::<f64>();
             let shut_out = wants.filter(|c| shut(&c.pop)).map(|c| c.demand);
             let by_demand = shut_out.sum::<f64>() / demand.max(1e-9);
-            // The list of agents is limited, so use the larger of both estimates.
+            // The list of agents with demand is truncated, so also estimate by agent count and use
+            // the larger share.
             let part = by_demand.max(population.share(of_order, shut));
             if part > 0.0 {
                 shares.insert(order, part.min(1.0));
@@ -338,7 +346,7 @@ fn cut_off(
     shares
 }
 
-/// This replica's view; `None` without activity.
+/// Returns this replica's statistics for a service, or `None` if it has had no activity.
 fn own_view(plane: &Plane, name: &ServiceName, fleet: &Fleet) -> Option<ServiceView> {
     let order = |pop: &PopId| fleet.order(pop, name);
     let (figures, now) = (&plane.figures, plane.clock.now());
@@ -365,8 +373,8 @@ fn own_view(plane: &Plane, name: &ServiceName, fleet: &Fleet) -> Option<ServiceV
     }
 }
 
-/// The demand of every order that agents may have. Those of another revision of
-/// the configuration are left out: its regions may be gone.
+/// Returns the demand for each region order in the current configuration. Orders from other
+/// revisions are left out, because their regions may no longer exist.
 fn of_orders(
     fleet: &Fleet,
     name: &ServiceName,

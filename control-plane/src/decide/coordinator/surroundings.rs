@@ -1,5 +1,5 @@
-//! Gathers what a decision about one backend depends on beside its own figures: other regions, other
-//! backends, agents and health checks.
+//! Provides the controller with what it needs beyond a backend's own statistics: the state of other
+//! regions, other backends, agents and health checks.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,10 +15,10 @@ use super::{
 };
 use crate::{config::Fleet, decide::drills, plane::Plane, store::ReplicaView};
 
-/// Interval at which agents are counted by POP.
+/// The interval at which the agents in each POP are recounted.
 const COUNTED: Duration = Duration::from_secs(1);
 
-/// Connected agents by POP.
+/// The number of connected agents in each POP.
 #[derive(Debug, Default)]
 pub(super) struct Population {
     pops: BTreeMap<PopId, u32>,
@@ -26,7 +26,8 @@ pub(super) struct Population {
 }
 
 impl Population {
-    /// The share of agents in `which` POPs among those in `of` POPs.
+    /// Returns the share of the agents in the POPs selected by `of` that are also in the POPs
+    /// selected by `which`.
     pub(super) fn share(&self, of: impl Fn(&PopId) -> bool, which: impl Fn(&PopId) -> bool) -> f64 {
         let all = self.pops.iter().filter(|(pop, _)| of(pop));
         let (part, all) = all.fold((0, 0), |(part, all), (pop, agents)| {
@@ -37,7 +38,7 @@ impl Population {
 }
 
 impl Coordinator {
-    /// Adds the number of connected agents to each POP's view.
+    /// Adds the number of connected agents to each POP's statistics.
     pub(super) fn count_agents(&mut self, figures: &mut ReplicaView) {
         let population = &mut self.population;
         let fresh = |counted: Instant| counted.elapsed() < COUNTED;
@@ -51,19 +52,19 @@ impl Coordinator {
     }
 }
 
-/// Answers the controller's questions about one backend.
+/// The context that the controller queries while it evaluates one backend.
 pub(super) struct BackendSurroundings<'a> {
     pub(super) plane: &'a Plane,
     pub(super) fleet: &'a Fleet,
     pub(super) name: &'a BackendName,
     pub(super) health: Option<&'a EndpointHealth>,
-    /// This replica sets its throttle.
+    /// Whether this replica is the one that sets the backend's throttle.
     pub(super) meters: bool,
     pub(super) has_new_endpoints: bool,
 }
 
 impl BackendSurroundings<'_> {
-    /// How often its endpoints are probed; `None` without health checks.
+    /// Returns the backend's health check interval, or `None` if it has no health checks.
     pub(super) fn check_interval(&self) -> Option<Duration> {
         let (service, _) = self.fleet.config.backend(self.name)?;
         service.health_check.as_ref().map(|check| check.interval)

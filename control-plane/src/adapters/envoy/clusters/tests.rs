@@ -17,7 +17,8 @@ services:
   a-b: {routes: [{path_prefix: /b}], backends: {east: {endpoints: ['http://ab:80']}}}
 ";
 
-/// One served request for each (priority, region of the locality, address).
+/// Builds cluster statistics with one successful request for each (priority, locality region,
+/// address).
 fn cluster(name: &str, endpoints: &[(u32, &str, &str)]) -> ClusterStats {
     let mut stats = ClusterStats::default();
     stats.cluster_name = name.to_owned();
@@ -44,7 +45,8 @@ fn cluster(name: &str, endpoints: &[(u32, &str, &str)]) -> ClusterStats {
     stats
 }
 
-/// The backends that the requests count for, and the one whose weight the cluster takes.
+/// Returns the backends that the cluster's requests are attributed to, and the backend whose weight
+/// the cluster gets.
 fn read(name: &str, endpoints: &[(u32, &str, &str)]) -> (String, String) {
     let file = Fleet::parse_lenient(FLEET, "test").unwrap();
     let (index, mut clusters) = (ClusterIndex::of(&file), Clusters::default());

@@ -61,7 +61,7 @@ fn come(gathering: &Gathering, name: &str, fleet: &str, held: Decision) {
     gathering.add(&AgentId::new(name).expect("a valid name"), brought);
 }
 
-/// The decision's revision, the actor of its override, and the number of drains.
+/// Returns the gathered decision's revision, the actor of its override, and the number of drains.
 fn taken(gathering: &Gathering, fleet: &str) -> (u64, Option<String>, usize) {
     let (brought, _) = gathering.take(fleet);
     let decision = brought.backends.first().expect("an agent held one");

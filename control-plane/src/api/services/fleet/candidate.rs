@@ -1,4 +1,4 @@
-//! What the candidate configuration would have done, in words and figures.
+//! Reports what the candidate configuration would have done, as statistics and as sentences.
 
 use breaker_core::{BackendName, Mode, Timestamp, breaker::StateName};
 use rampmeter_api::{convert::timestamp, v1};
@@ -12,7 +12,7 @@ use crate::{
 pub(super) fn render(plane: &Plane, fleet: &InForce, service: &str) -> v1::GetCandidateResponse {
     let Some(candidate) = &fleet.candidate else {
         return v1::GetCandidateResponse {
-            summary: "there is no candidate: `rampctl candidate set` sets one".to_owned(),
+            summary: "there is no candidate configuration: set one with `rampctl candidate set`".to_owned(),
             ..v1::GetCandidateResponse::default()
         };
     };
@@ -84,31 +84,32 @@ fn in_words(
 ) -> String {
     let policy = candidate.config.policy(name);
     if policy.is_some_and(|policy| policy.mode == Mode::Disabled) {
-        return "would neither decide nor act: its mode is DISABLED".to_owned();
+        return "would do nothing, because its mode is DISABLED".to_owned();
     }
     let mut text = match beside {
-        None => "not looked at yet".to_owned(),
+        None => "not evaluated yet".to_owned(),
         Some(beside) => outcome(beside, now),
     };
     let alone: Vec<_> = beside.iter().flat_map(|b| b.pops()).collect();
     if !alone.is_empty() {
         let pops: Vec<_> = alone.iter().map(|pop| pop.as_str()).collect();
-        text += &format!("; would be open for {} alone", pops.join(", "));
+        text += &format!("; would be open only for {}", pops.join(", "));
     }
     let live = fleet.config.policy(name);
     let slow = policy.and_then(|policy| policy.slow_call_duration);
     match live.and_then(|live| live.slow_call_duration) {
         _ if slow.is_none() => {}
-        None => text += "; slow calls are not judged: the live configuration does not count them",
+        None => text += "; slow calls are not evaluated, because the live configuration does not count them",
         counted if counted != slow => {
-            text += "; slow calls are those that are slow by the live configuration";
+            text += "; slow calls are counted by the live configuration's threshold";
         }
         _ => {}
     }
     text
 }
 
-/// "would have opened 14:02–14:06, rejected 31,000, moved 8,000 requests/s".
+/// Describes what a candidate's breaker would have done, such as "would have opened 14:02–14:06,
+/// rejected 31,000, moved 8,000 requests/s".
 fn outcome(beside: &Beside, now: Timestamp) -> String {
     let (count, rejected) = beside.total();
     let Some(last) = beside.episodes().last() else {
@@ -128,7 +129,7 @@ fn outcome(beside: &Beside, now: Timestamp) -> String {
             clock(last.opened, now)
         ),
         (_, Some(_)) => format!(
-            "would have opened {count} times, last {}, {figures}",
+            "would have opened {count} times, most recently {}, {figures}",
             times(last, now)
         ),
     }
@@ -142,8 +143,8 @@ fn times(episode: &Episode, now: Timestamp) -> String {
     }
 }
 
-/// UTC, to the minute; to the second while that is what matters, and with its day
-/// once that is another.
+/// Formats a time in UTC. Shows seconds for times within the last hour, and the date for older
+/// times on another day.
 fn clock(at: Timestamp, now: Timestamp) -> String {
     const HOUR_MS: u64 = 3_600_000;
     let text = timestamp(at).to_string();
@@ -158,7 +159,7 @@ fn clock(at: Timestamp, now: Timestamp) -> String {
     }
 }
 
-/// `31,000`.
+/// Formats a number with thousands separators, such as `31,000`.
 fn thousands(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut text = String::new();
@@ -178,23 +179,24 @@ fn summary(
     now: Timestamp,
 ) -> String {
     let since = format!(
-        "beside revision {} since {}",
+        "compared with revision {} since {}",
         fleet.revision,
         clock(candidate.applied, now)
     );
     if backends.is_empty() {
-        return format!("{since}: no breaker's settings differ, so it would have decided the same");
+        return format!("{since}: no breaker settings differ, so the candidate would have made the same \
+             decisions");
     }
     let opened = backends.iter().filter(|b| !b.episodes.is_empty()).count();
     let rejected: u64 = backends.iter().map(|b| b.would_have_rejected).sum();
     let of = match backends.len() {
-        1 => "the one backend that it judges differently".to_owned(),
-        all => format!("the {all} backends that it judges differently"),
+        1 => "the one backend whose settings differ".to_owned(),
+        all => format!("the {all} backends whose settings differ"),
     };
     match opened {
         0 => format!("{since}: would have opened none of {of}"),
         some => format!(
-            "{since}: would have opened {some} of {of}, and rejected {}",
+            "{since}: would have opened {some} of {of}, and rejected {} requests",
             thousands(rejected as f64)
         ),
     }

@@ -1,4 +1,5 @@
-//! "Who moves or refuses its requests apart from the plan, and why?", in sentences.
+//! Describes which agents move or reject a backend's requests outside the failover plan, and why.
+//! The sentences appear in `rampctl explain` and `rampctl service`.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -7,14 +8,14 @@ use rampmeter_api::v1::{DiversionReason, OutageCause};
 
 use crate::{outages::words, plane::Plane, store::DiversionView};
 
-/// Sentences in one answer, those about most requests.
+/// The maximum number of sentences in one response. Those that cover the most requests are kept.
 const MAX_SENTENCES: usize = 6;
 
-/// POPs that one sentence names, those with most requests.
+/// The maximum number of POPs that one sentence names. Those with the most requests are named.
 const NAMED_POPS: usize = 5;
 
-/// One sentence for each of these backends and each reason, each with a space in front; empty without
-/// diversions.
+/// Returns one sentence for each backend and diversion reason, each with a leading space. Returns
+/// an empty string if no requests are diverted.
 pub(super) fn of<'a>(plane: &Plane, backends: impl IntoIterator<Item = &'a BackendName>) -> String {
     let (diversions, now) = (&plane.figures.diversions, plane.clock.now());
     let views = backends
@@ -40,12 +41,13 @@ fn sentences(views: &[DiversionView]) -> String {
     if !rest.is_empty() {
         let rest = rest.iter().map(|(_, sum)| sum.total_milli());
         let rest = rate(rest.fold(0, u64::saturating_add));
-        text.push_str(&format!(" Agents move or refuse {rest} requests/s more."));
+        text.push_str(&format!(" Agents move or reject another {rest} requests/s."));
     }
     text
 }
 
-/// A plan's summary while agents depart from it: it says what is planned, not where requests go.
+/// Rewords a plan's summary for when agents deviate from the plan, so that it does not claim that
+/// requests go where planned.
 pub(super) fn as_planned(summary: &str) -> String {
     summary.replace(
         "go to their first region",
@@ -53,7 +55,8 @@ pub(super) fn as_planned(summary: &str) -> String {
     )
 }
 
-/// One backend and reason over all POPs and replicas; rates in thousandths of a request a second.
+/// The diversions for one backend and reason, summed over all POPs and replicas. Rates are in
+/// thousandths of a request per second.
 #[derive(Default)]
 struct Sum<'a> {
     agents: u32,
@@ -77,8 +80,8 @@ impl<'a> Sum<'a> {
 
     fn sentence(&self, name: &BackendName, reason: DiversionReason) -> String {
         let (agents, moves, refuses) = match self.agents {
-            1 => ("1 agent".to_owned(), "moves", "refuses"),
-            many => (format!("{many} agents"), "move", "refuse"),
+            1 => ("1 agent".to_owned(), "moves", "rejects"),
+            many => (format!("{many} agents"), "move", "reject"),
         };
         let moved = format!("{moves} {} requests/s", rate(self.moved_milli));
         let refused = format!("{refuses} {} requests/s", rate(self.refused_milli));
@@ -90,7 +93,7 @@ impl<'a> Sum<'a> {
         format!(" {agents} at {} {what}: {}.", self.pops(), why(reason))
     }
 
-    /// "fra1, iad1 and 3 more", the busiest first.
+    /// Formats the POPs as a list such as "fra1, iad1 and 3 more", busiest first.
     fn pops(&self) -> String {
         let mut pops: Vec<_> = self.pops.iter().collect();
         pops.sort_by_key(|(_, rate)| Reverse(**rate));
@@ -109,25 +112,26 @@ impl<'a> Sum<'a> {
 
 fn why(reason: DiversionReason) -> &'static str {
     match reason {
-        DiversionReason::RetryAfter => "it keeps refusing, with a Retry-After",
-        DiversionReason::Resets => "connections to all of its endpoints keep breaking",
-        DiversionReason::Loaded => "it is a loaded standby, and another one has more room",
-        DiversionReason::Slow => "it is much slower than usual from there",
-        DiversionReason::Unhealthy => "health checks find none of its endpoints healthy",
-        DiversionReason::FailingUrl => "they are for a URL that fails at this backend",
+        DiversionReason::RetryAfter => "the backend keeps rejecting requests with a Retry-After header",
+        DiversionReason::Resets => "connections to all of the backend's endpoints keep breaking",
+        DiversionReason::Loaded => "the backend is a heavily loaded standby, and another standby has more spare capacity",
+        DiversionReason::Slow => "the backend's latency from there is far above its baseline",
+        DiversionReason::Unhealthy => "all of the backend's endpoints fail their health checks",
+        DiversionReason::FailingUrl => "the requests are for a URL that fails at this backend",
         DiversionReason::LocalOpen => "the local breaker is open",
-        DiversionReason::LocalRamp => "the local breaker ramps up after it was open",
+        DiversionReason::LocalRamp => "the local breaker is ramping up after being open",
         DiversionReason::Limit => words::cause(OutageCause::Limit),
-        DiversionReason::AfterRefusal => "it refused them, so they are retried in another region",
-        DiversionReason::AfterFailure => "they failed there, so they are retried in another region",
+        DiversionReason::AfterRefusal => "the backend rejected the requests, so they are retried in another region",
+        DiversionReason::AfterFailure => "the requests failed at the backend, so they are retried in another region",
         DiversionReason::Decision => {
-            "its breaker for the fleet or the POP, its learned limit, its throttle or an override does not admit them"
+            "the requests are not admitted by the fleet or POP breaker, the concurrency limit, \
+             the throttle or an override"
         }
         _ => "this control plane is too old to know the reason",
     }
 }
 
-/// Requests a second, with a decimal below 10.
+/// Formats a rate given in thousandths as requests per second, with one decimal below 10.
 fn rate(milli: u64) -> String {
     match milli as f64 / 1000.0 {
         few if few < 9.95 => format!("{:.1}", few.max(0.1)),
@@ -161,8 +165,8 @@ mod tests {
         ];
         assert_eq!(
             sentences(&views),
-            " 3 agents at iad1 and fra1 move 40 requests/s away from pay/east and refuse 1.0 \
-             requests/s: the local breaker is open. 1 agent at fra1 refuses 2.0 requests/s for \
+            " 3 agents at iad1 and fra1 move 40 requests/s away from pay/east and reject 1.0 \
+             requests/s: the local breaker is open. 1 agent at fra1 rejects 2.0 requests/s for \
              pay/east: limits.max_concurrency, fleet_concurrency or max_connections is reached."
         );
     }
@@ -176,7 +180,7 @@ mod tests {
         let reasons = (1..=8).filter_map(|n| DiversionReason::try_from(n).ok());
         let views: Vec<_> = reasons.map(|reason| view(reason, "p", 1, 0)).collect();
         let text = sentences(&views);
-        let end = ". Agents move or refuse 2.0 requests/s more.";
+        let end = ". Agents move or reject another 2.0 requests/s.";
         assert!(text.ends_with(end), "{text}");
     }
 }

@@ -1,4 +1,5 @@
-//! "Why is it in the state it is in?", in one answer.
+//! Implements `ExplainBackend` (`rampctl explain`), which says in one response why a backend is in
+//! its current state and what will happen next.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use crate::{
     store::{EventQuery, ReplicaView},
 };
 
-/// Events in the history.
+/// The number of recent events that an explanation includes.
 const HISTORY: usize = 20;
 
 pub(super) async fn explain(
@@ -56,7 +57,7 @@ pub(super) async fn explain(
         && evidence.summary == explain::NO_TROUBLE
     {
         if plane.peers.population().is_empty() {
-            "no agent is connected, so its requests are unknown".clone_into(&mut evidence.summary);
+            "no agent is connected, so there is no data about the backend's requests".clone_into(&mut evidence.summary);
         } else if is_troubled || is_refusing(plane, name) {
             "no request has failed in the window".clone_into(&mut evidence.summary);
         }
@@ -73,7 +74,7 @@ pub(super) async fn explain(
         limit: HISTORY,
         ..EventQuery::default()
     };
-    // Without the store the answer has no history, but is an answer.
+    // If the store is unreachable, respond without the event history instead of failing.
     let history = plane.events(query).await.unwrap_or_default();
     let mut health = health(fleet, name, seen.as_ref().map(|s| &s.figures));
     let is_discovered = plane
@@ -81,7 +82,7 @@ pub(super) async fn explain(
         .and_then(|fleet| Some(fleet.file.backend(name)?.is_discovered()));
     if !health.text.is_empty() && is_discovered == Some(true) {
         health.text.push_str(
-            " Discovered endpoints are not checked or listed here: an agent's /state has them.",
+            " Discovered endpoints are not health-checked or listed here: see /state on an agent.",
         );
     }
     let (next, next_time) = next(breaker, policy, health.hopeless, now);
@@ -89,7 +90,7 @@ pub(super) async fn explain(
     let backend = render::backend(plane, fleet, name);
     let outage = outages::sentence_about(plane, name);
     let mut text = outage.map_or_else(String::new, |outage| format!("{outage}. "));
-    // Before the state, as a drill or a drain explains failures.
+    // Mention a drill or drain before the state, because it explains the failures.
     text.push_str(&services::done_to(plane, name, now));
     text.push_str(&summary(
         name,
@@ -103,14 +104,14 @@ pub(super) async fn explain(
     let limit = plane.usage.limits.explain(name);
     if let Some(limit) = &limit {
         let waits = explain::waits(&plane.board.queue(name));
-        text.push_str(&format!(" It is slow: {waits}; it {limit}."));
+        text.push_str(&format!(" The backend is slow: {waits}; it {limit}."));
     } else if is_slow || breaker.is_metered_for_slowness() {
         let queue = explain::queue(&plane.board.queue(name));
-        text.push_str(&format!(" It is slow: {queue}."));
+        text.push_str(&format!(" The backend is slow: {queue}."));
     }
     text.push_str(&diverted);
     if let Some(seen) = &seen {
-        // A throttle that stands for the limit would say the same again.
+        // Skip a throttle that only stands in for the concurrency limit, which was described above.
         if limit.is_none() || !breaker.is_metered_for_slowness() {
             text.push_str(&throttle(name, seen, now));
         }
@@ -138,7 +139,7 @@ pub(super) async fn explain(
     })
 }
 
-/// Whether any caller of its service is refused.
+/// Returns whether any requests to the backend's service are being rejected.
 fn is_refusing(plane: &Plane, name: &BackendName) -> bool {
     let service = plane.board.services.get(name.service());
     service.is_some_and(|seen| seen.figures.rates.refused > 0.0)
@@ -154,7 +155,7 @@ fn summary(
     now: Timestamp,
 ) -> String {
     let mut text = match forced(breaker) {
-        // The breaker's own state does not change meanwhile, and would mislead.
+        // Omit the breaker's own state, which is frozen during the override and would mislead.
         Some((over, how)) => format!(
             "{name} {how} by {} for another {:.0} s: {}.",
             over.actor,
@@ -163,7 +164,7 @@ fn summary(
         ),
         None => decided(name, breaker, policy, last, is_drained, now),
     };
-    // While nothing passes, the figures are those of the last transition.
+    // While no requests are admitted, the statistics date from the last state change, so omit them.
     let live = breaker.admission(policy, None, now) > 0.0;
     if let (true, Some(evidence)) = (live, evidence) {
         text.push_str(&format!(" Now: {}.", evidence.summary));
@@ -172,50 +173,53 @@ fn summary(
     text
 }
 
-/// Says so if POPs see failures while too few agents report for a decision of the fleet.
+/// Returns a sentence if POPs see failures but too few agents are reporting to open the breaker
+/// fleet-wide.
 fn low_coverage(evidence: &v1::Evidence, policy: &BreakerPolicy) -> String {
     if evidence.pops_failing == 0 || evidence.coverage >= policy.min_coverage {
         return String::new();
     }
     format!(
-        " Only {:.0} % of the agents report, and {:.0} % are needed to open it for the fleet (breaker.min_coverage).",
+        " Only {:.0} % of the agents are reporting, but {:.0} % are needed to open the breaker \
+         fleet-wide (breaker.min_coverage).",
         (evidence.coverage * 100.0).floor(),
         policy.min_coverage * 100.0
     )
 }
 
-/// How requests failed lately, with the time-out that ended them, where it is one number.
+/// Describes how recent requests failed, and names the configured timeout if any requests timed
+/// out.
 fn failed_how(fleet: &Fleet, name: &BackendName, seen: &Seen, live: bool) -> String {
     let counts = seen.figures.failures();
     let mut text = match (live, explain::failures(&counts)) {
-        // The evidence has it.
+        // While requests are admitted, the evidence summary already lists the failures.
         (true, _) => String::new(),
         (false, none) if none.is_empty() => none,
-        (false, kinds) => format!(" In the last 10 s: {kinds}."),
+        (false, kinds) => format!(" Failures in the last 10 s: {kinds}."),
     };
     let service = fleet.config.backend(name).map(|(service, _)| service);
     if let Some(service) = service.filter(|_| counts.timeout > 0) {
         let wait = service.timeouts.response_headers.as_secs_f64();
         text.push_str(&format!(
-            " We wait {wait} s for an answer (timeouts.response_headers)."
+            " The response timeout is {wait} s (timeouts.response_headers)."
         ));
     }
     text
 }
 
-/// The override that leaves the breaker nothing to decide, if there is one, and
-/// what clients meet by it.
+/// Returns the override that replaces the breaker's decisions, if there is one, and a phrase for
+/// its effect on requests.
 fn forced(breaker: &Breaker) -> Option<(&Override, &'static str)> {
     let over = breaker.over.as_ref()?;
     match over.mode {
-        Mode::ForcedOpen => Some((over, "admits no request, forced open")),
-        Mode::ForcedClosed => Some((over, "admits every request, forced closed")),
-        Mode::Disabled => Some((over, "admits every request, its breaker disabled")),
+        Mode::ForcedOpen => Some((over, "admits no requests because it is forced open")),
+        Mode::ForcedClosed => Some((over, "admits all requests because it is forced closed")),
+        Mode::Disabled => Some((over, "admits all requests because its breaker is disabled")),
         Mode::Enforce | Mode::Shadow => None,
     }
 }
 
-/// What clients meet while the breaker decides.
+/// Describes the breaker's state and its last change, for a backend that no override has forced.
 fn decided(
     name: &BackendName,
     breaker: &Breaker,
@@ -234,16 +238,16 @@ fn decided(
     let since = now.since(convert::backend::since(circuit)).as_secs_f64();
     match last {
         Some(last) => {
-            // The summary begins with the name, which the text has already.
+            // The event's summary starts with the backend's name, which the sentence already has.
             let what = last.summary.strip_prefix(name.as_str());
             let what = what.unwrap_or(&last.summary).trim_start();
-            text.push_str(&format!(" for {since:.1} s: {what}."));
+            text.push_str(&format!(" (state changed {since:.1} s ago): {what}."));
         }
-        None => text.push_str(" and never left that state."),
+        None => text.push_str(" and has never changed state."),
     }
     for (pop, circuit) in &breaker.pops {
         text.push_str(&format!(
-            " For {pop} alone it is {}.",
+            " For POP {pop} only, the breaker is {}.",
             circuit.state().as_str()
         ));
     }
@@ -251,18 +255,19 @@ fn decided(
         let left = now.until(over.expires).as_secs_f64();
         let mode = over.mode.as_str();
         text.push_str(&format!(
-            " {} holds it {mode} for another {left:.0} s: {}.",
+            " An override by {} sets the mode to {mode} for another {left:.0} s: {}.",
             over.actor, over.reason
         ));
     } else if policy.mode != Mode::Enforce {
         let mode = policy.mode.as_str();
-        text.push_str(&format!(" Its mode is {mode}: decisions are not acted on."));
+        text.push_str(&format!(" The mode is {mode}, so decisions are not enforced."));
     }
     text
 }
 
-/// Refusals that SHADOW holds back, of `wanted` requests a second: a sentence with a space
-/// in front, or nothing.
+/// Returns a sentence, with a leading space, about the requests that would be rejected without
+/// SHADOW mode. `wanted` is the demand in requests per second. Returns an empty string if there are
+/// none.
 fn would_have_refused(
     breaker: &Breaker,
     policy: &BreakerPolicy,
@@ -273,13 +278,13 @@ fn would_have_refused(
     let refused = wanted * (1.0 - breaker.fleet.admission(now).min(throttle));
     match breaker.mode(policy) {
         Mode::Shadow if refused > 0.0 => {
-            format!(" But for SHADOW it would refuse {refused:.1} of {wanted:.1} requests/s.")
+            format!(" Without SHADOW mode, {refused:.1} of {wanted:.1} requests/s would be rejected.")
         }
         _ => String::new(),
     }
 }
 
-/// The throttle, with the figures it is decided by.
+/// Describes the backend's throttle, and the request rates that it is based on.
 fn throttle(name: &BackendName, seen: &Seen, now: Timestamp) -> String {
     let Some(throttle) = &seen.breaker.throttle else {
         return String::new();
@@ -292,21 +297,22 @@ fn throttle(name: &BackendName, seen: &Seen, now: Timestamp) -> String {
     let what = explain::throttle(name.as_str(), throttle.admission, took, wanted);
     let shed = match explain::shedding(seen.breaker.mix, throttle.admission) {
         shed if shed.is_empty() => shed,
-        shed => format!("; it sheds {shed}"),
+        shed => format!("; shedding {shed}"),
     };
     format!(
-        " For {:.0} s {what} over the last {:.0} s{shed}.",
+        " Throttled for {:.0} s: {what} over the last {:.0} s{shed}.",
         now.since(throttle.since).as_secs_f64(),
         load.span.as_secs_f64()
     )
 }
 
-/// The findings of health checks.
+/// A summary of a backend's health check results.
 #[derive(Default)]
 struct ProbeSummary {
-    /// Sentences, each with a space in front; empty without health checks.
+    /// The sentences to show, each with a leading space. Empty if the backend has no health checks.
     text: String,
-    /// Every endpoint is unhealthy everywhere; `None` without health checks.
+    /// Whether every endpoint is unhealthy from every POP, or `None` if the backend has no health
+    /// checks.
     hopeless: Option<bool>,
 }
 
@@ -321,15 +327,15 @@ fn health(fleet: &Fleet, name: &BackendName, figures: Option<&ReplicaView>) -> P
     let hopeless = probes::is_hopeless(&fleet.config, name, &unhealthy, None);
     let mut text = match (figures.endpoints.is_empty(), unhealthy.len()) {
         (true, _) => {
-            " No health check was heard of lately, so every endpoint counts as healthy.".to_owned()
+            " There are no recent health check results, so every endpoint counts as healthy.".to_owned()
         }
         (false, 0) => format!(
-            " Health checks find every endpoint healthy ({}).",
+            " All endpoints ({}) pass their health checks.",
             status.len()
         ),
         (false, out) => {
             format!(
-                " Health checks find {out} of {} endpoints unhealthy:",
+                " {out} of {} endpoints fail their health checks:",
                 status.len()
             )
         }
@@ -338,13 +344,13 @@ fn health(fleet: &Fleet, name: &BackendName, figures: Option<&ReplicaView>) -> P
         let place = probes::place(unhealthy);
         let of_endpoint = status.iter().find(|s| s.endpoint == *endpoint);
         let error = of_endpoint.map_or("", |s| s.error.as_str());
-        text.push_str(&format!(" {endpoint} takes no requests {place} ({error})."));
+        text.push_str(&format!(" {endpoint} gets no requests {place} ({error})."));
     }
     for (endpoint, error) in probes::partly_failing(figures) {
-        text.push_str(&format!(" Of {endpoint}, {error}."));
+        text.push_str(&format!(" For {endpoint}, {error}."));
     }
     if hopeless {
-        text.push_str(" Other regions are preferred; without one, requests go to any endpoint.");
+        text.push_str(" Requests go to other regions if possible, and otherwise to any endpoint.");
     }
     ProbeSummary {
         text,
@@ -359,14 +365,15 @@ fn next(
     now: Timestamp,
 ) -> (String, Option<Timestamp>) {
     if let Some((over, _)) = forced(breaker) {
-        return ("the override ends".to_owned(), Some(over.expires));
+        return ("the override expires".to_owned(), Some(over.expires));
     }
     match &breaker.fleet {
         Circuit::Open { until, .. } => {
             let left = now.until(*until).as_secs_f64();
             let text = match policy.tries_side_by_side() {
                 true => {
-                    format!("HALF_OPEN in {left:.1} s: no other region can serve all its callers")
+                    format!("HALF_OPEN in {left:.1} s, because no other region can serve all of this \
+                         backend's clients")
                 }
                 false => format!("HALF_OPEN in {left:.1} s, then one trial request at a time"),
             };
@@ -382,18 +389,22 @@ fn next(
             let last_resort = *since + policy.max_open_duration;
             let text = match (leases.first(), hopeless) {
                 (Some(lease), _) => format!(
-                    "{} sends a trial request; {missing} more successes close it, one failure opens it again",
+                    "agent {} sends a trial request; {missing} more successes close the breaker, \
+                     and one failure reopens it",
                     lease.agent
                 ),
                 (None, Some(true)) if now < last_resort => format!(
-                    "waits for a health check to succeed, since every endpoint fails them; in {:.0} s a request is tried anyway",
+                    "waiting for a health check to pass, because every endpoint is failing them; \
+                     a trial request is sent anyway in {:.0} s",
                     now.until(last_resort).as_secs_f64()
                 ),
                 (None, Some(_)) => format!(
-                    "waits for an agent that wants to send a request, or without any for health checks to stand in; {missing} more successes close it"
+                    "waiting for an agent with a request to use as a trial, or for health checks \
+                     if there is no traffic; {missing} more successes close the breaker"
                 ),
                 (None, None) => format!(
-                    "waits for an agent that wants to send a request; {missing} more successes close it"
+                    "waiting for an agent with a request to use as a trial; {missing} more \
+                     successes close the breaker"
                 ),
             };
             (text, leases.iter().map(|l| l.expires).min())
@@ -401,24 +412,25 @@ fn next(
         Circuit::Closed {
             ramp: Some(ramp), ..
         } => (
-            "full admission at the end of the ramp".to_owned(),
+            "all requests are admitted when the ramp ends".to_owned(),
             Some(ramp.ends()),
         ),
         Circuit::Closed { ramp: None, .. } => match (&breaker.over, &breaker.throttle) {
-            (Some(over), _) => ("the override ends".to_owned(), Some(over.expires)),
+            (Some(over), _) => ("the override expires".to_owned(), Some(over.expires)),
             (None, Some(_)) if breaker.slow => (
-                "the throttle lets through what is answered in time, and ends with the queue; the \
-                 rest goes to regions with room"
+                "the throttle admits as many requests as the backend serves in time, until its \
+                 queue is gone; the rest go to regions with spare capacity"
                     .to_owned(),
                 None,
             ),
             (None, Some(_)) => (
-                "the throttle lets a tenth more through than is taken, until everything is"
+                "the throttle admits 10 % more than the backend accepts, until it accepts all \
+                 requests"
                     .to_owned(),
                 None,
             ),
             (None, None) => (
-                "nothing, as long as the evidence stays as it is".to_owned(),
+                "no change is expected unless the request outcomes change".to_owned(),
                 None,
             ),
         },
@@ -472,7 +484,8 @@ mod tests {
         };
         assert_eq!(
             said(2, 0.499),
-            " Only 49 % of the agents report, and 50 % are needed to open it for the fleet (breaker.min_coverage)."
+            " Only 49 % of the agents are reporting, but 50 % are needed to open the breaker \
+             fleet-wide (breaker.min_coverage)."
         );
         assert_eq!(said(2, 0.5), "");
         assert_eq!(said(0, 0.2), "");
@@ -490,13 +503,13 @@ mod tests {
         };
         let closed = Breaker::new(1, now).fleet;
         for (mode, fleet, met) in [
-            (Mode::ForcedOpen, closed, "no request, forced open"),
+            (Mode::ForcedOpen, closed, "no requests because it is forced open"),
             (
                 Mode::ForcedClosed,
                 open.clone(),
-                "every request, forced closed",
+                "all requests because it is forced closed",
             ),
-            (Mode::Disabled, open, "every request, its breaker disabled"),
+            (Mode::Disabled, open, "all requests because its breaker is disabled"),
         ] {
             let over = Override {
                 mode,
@@ -515,7 +528,7 @@ mod tests {
                 format!("pay/us-east admits {met} by ada for another 600 s: the database moves.")
             );
             let (next, at) = next(&breaker, &policy, None, now);
-            assert_eq!(next, "the override ends");
+            assert_eq!(next, "the override expires");
             assert_eq!(at, Some(now + Duration::from_secs(600)));
         }
     }
@@ -544,7 +557,7 @@ mod tests {
         assert_eq!(text(open.clone(), Mode::Enforce), "", "it does refuse them");
         assert_eq!(
             text(open, Mode::Shadow),
-            " But for SHADOW it would refuse 200.0 of 200.0 requests/s."
+            " Without SHADOW mode, 200.0 of 200.0 requests/s would be rejected."
         );
     }
 }

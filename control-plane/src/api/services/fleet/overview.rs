@@ -1,14 +1,14 @@
-//! Everything that is known of the fleet, in one look.
+//! Collects the state of the whole fleet in one pass, for the dashboard.
 
 use rampmeter_api::v1;
 
 use super::{Reader, render, services};
 
-/// The fleet for somebody who watches all of it.
+/// The state of the whole fleet: its summary, services, backends and agents.
 #[derive(Debug, Default)]
 pub(in crate::api) struct Overview {
     pub(in crate::api) fleet: v1::GetFleetResponse,
-    /// Without their backends.
+    /// The services, without their backends, which are listed in `backends`.
     pub(in crate::api) services: Vec<v1::GetServiceResponse>,
     pub(in crate::api) backends: Vec<v1::Backend>,
     pub(in crate::api) agents: Vec<v1::Agent>,
@@ -30,7 +30,7 @@ impl Reader {
         let names = fleet.config.services.keys();
         let of = |name: &str| services::service(&self.plane, &fleet, name, Vec::new());
         overview.services = names.map(|name| of(name.as_str())).collect();
-        // All services: none of them is unknown.
+        // This cannot fail, because an empty service name selects all backends.
         overview.backends = self.backends(&fleet, "").unwrap_or_default();
         overview
     }

@@ -1,4 +1,5 @@
-//! Problems that an operator should look at, each with the command that shows more.
+//! Builds the list of problems that `rampctl status` and the dashboard show. Each problem names the
+//! command that gives more detail.
 
 use std::collections::BTreeMap;
 
@@ -15,13 +16,14 @@ use crate::{
     rollouts, splits, traffic,
 };
 
-/// Problems of one kind that are named.
+/// The maximum number of problems of one kind that are listed. The rest are counted.
 const NAMED: usize = 5;
 
-/// For how many seconds a lost agent is a problem; it is listed for longer.
+/// How long a lost agent is reported as a problem, in seconds. It stays in the agent list for
+/// longer.
 const LOST_FOR: i64 = 3600;
 
-/// Everything, the most urgent first.
+/// Returns all current problems, most urgent first.
 pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) -> Vec<String> {
     let mut all = Vec::new();
     let mut add = |found: Vec<String>, what: &str| {
@@ -31,7 +33,8 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
             all.push(format!("{more} more {what}"));
         }
     };
-    // `rampctl` and the dashboard know a region's outage by this command.
+    // `rampctl` and the dashboard recognise a region outage by the command at the end, so that must
+    // not change.
     let regions = outages::region::ongoing(plane).into_iter();
     add(
         regions
@@ -45,7 +48,7 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
     );
     add(
         losses::sentences(plane),
-        "decisions are lost: `rampctl events`",
+        "decisions were lost: `rampctl events`",
     );
     add(Vec::from_iter(traffic::problem(plane)), "");
     add(
@@ -53,38 +56,39 @@ pub(super) fn all(plane: &Plane, fleet: Option<&Fleet>, agents: &[v1::Agent]) ->
             .iter()
             .map(|one| format!("{}: `rampctl rollout`", one.summary))
             .collect(),
-        "rollouts were taken back",
+        "rollouts were rolled back",
     );
-    add(refusing(plane), "services refuse requests");
+    add(refusing(plane), "services are rejecting requests");
     if let Some(live) = plane.in_force() {
-        add(requires::unmet(plane, &live.file), "features are lacking");
+        add(requires::unmet(plane, &live.file), "required features are unsupported");
     }
     add(
         splits::sentences(plane, None),
         "splits are rolled back: `rampctl split list`",
     );
-    add(of_agents(plane, agents), "problems of agents");
+    add(of_agents(plane, agents), "problems are reported by agents");
     add(missing(plane), "");
     add(slow(plane), "backends are slow");
-    add(foreign(plane), "control planes have another authority");
-    add(waiting(plane), "plans wait for approval");
+    add(foreign(plane), "control planes use a different CA");
+    add(waiting(plane), "plans are waiting for approval");
     add(empty_pops(fleet, agents), "POPs have no agent");
     let lost = agents.iter().filter(|agent| agent.lost && is_recent(agent));
     let lost = lost.map(|a| {
         format!(
-            "agent {} of POP {} is lost: `rampctl agents`",
+            "agent {} in POP {} has lost its connection: `rampctl agents`",
             a.name, a.pop
         )
     });
-    add(lost.collect(), "agents are lost");
-    add(host_files(plane, agents), "agents refuse their host file");
-    add(files(plane), "fleet files are not in force");
+    add(lost.collect(), "agents have lost their connection");
+    add(host_files(plane, agents), "agents rejected their host file");
+    add(files(plane), "fleet files are not active");
     all.extend(durability::problem(plane));
     all.extend(plane.backups.problem());
     all
 }
 
-/// A host that was taken away for good is no problem for a whole day.
+/// Returns whether an agent was lost recently. A host that was removed for good should not be a
+/// problem for a whole day.
 fn is_recent(agent: &v1::Agent) -> bool {
     let silence = agent.last_heard.as_ref();
     silence.is_some_and(|ago| ago.seconds < LOST_FOR)
@@ -95,7 +99,8 @@ fn missing(plane: &Plane) -> Vec<String> {
     let names: Vec<_> = agents.iter().take(NAMED).map(|a| a.as_str()).collect();
     let more = if agents.len() > NAMED { ", …" } else { "" };
     let text = format!(
-        "agents missing from this view: {} ({}{more}); their replica is gone or has no store",
+        "agents missing from this view: {} ({}{more}); their replica is down or cannot reach the \
+         store",
         agents.len(),
         names.join(", ")
     );
@@ -129,14 +134,16 @@ fn refusing(plane: &Plane) -> Vec<String> {
         let wanted = rates.succeeded + rates.failed + refused;
         (refused > 0.0).then(|| {
             format!(
-                "{name} refuses {refused:.1} of {wanted:.1} requests/s: `rampctl service {name}`"
+                "{name} is rejecting {refused:.1} of {wanted:.1} requests/s: `rampctl service \
+                 {name}`"
             )
         })
     });
     refusing.collect()
 }
 
-/// Agents of one control plane would be refused by the other.
+/// Reports replicas whose CA this replica does not trust. The agents of one would be rejected by
+/// the other.
 fn foreign(plane: &Plane) -> Vec<String> {
     let Some(pki) = &plane.access.pki else {
         return Vec::new();
@@ -146,7 +153,7 @@ fn foreign(plane: &Plane) -> Vec<String> {
     let foreign = replicas.filter(|(_, p)| !trusted.contains(&p.authority));
     let foreign = foreign.map(|(replica, _)| {
         format!(
-            "{replica} has another authority than {}: copy --pki from one to the other",
+            "{replica} uses a different CA from {}: copy the --pki directory from one to the other",
             plane.name
         )
     });
@@ -157,7 +164,7 @@ fn waiting(plane: &Plane) -> Vec<String> {
     let services = plane.board.services.all().into_iter();
     let waiting = services.filter(|(_, seen)| seen.steering.proposed.is_some());
     let waiting = waiting
-        .map(|(name, _)| format!("a plan of {name} waits for approval: `rampctl plan {name}`"));
+        .map(|(name, _)| format!("a failover plan for {name} is waiting for approval: `rampctl plan {name}`"));
     waiting.collect()
 }
 
@@ -174,12 +181,13 @@ fn host_files(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
     let hosts = connected.filter_map(|agent| hosts.get(&agent.name));
     let refusing = hosts.filter(|host| !host.file_error.is_empty());
     let said = refusing.map(|v1::Host { agent, name, .. }| {
-        format!("agent {agent} on {name} refuses its host file or a certificate: `rampctl agents`")
+        format!("agent {agent} on {name} rejected its host file or a certificate: `rampctl agents`")
     });
     said.collect()
 }
 
-/// What agents lack for the fleet file, each thing once.
+/// Reports what agents lack in order to apply the fleet file. Identical problems from several
+/// agents are combined.
 fn of_agents(plane: &Plane, agents: &[v1::Agent]) -> Vec<String> {
     let hosts = &plane.journal.lock().hosts;
     let connected = agents.iter().filter(|agent| !agent.lost);

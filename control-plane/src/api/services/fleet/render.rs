@@ -1,4 +1,4 @@
-//! Messages for readers, from the replica's state.
+//! Converts the replica's state to the API's messages for backends, services, agents and replicas.
 
 use std::{collections::BTreeMap, time::SystemTime};
 
@@ -21,7 +21,7 @@ use crate::{
     store::{FileStanding, ReplicaId, ReplicaView, ServiceView},
 };
 
-/// A backend; `None` before the coordinator has looked at it.
+/// Builds the API message for a backend, or returns `None` if the backend is not configured.
 pub(super) fn backend(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Option<v1::Backend> {
     let (service, configured) = fleet.config.backend(name)?;
     let now = plane.clock.now();
@@ -29,7 +29,7 @@ pub(super) fn backend(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Optio
     let fresh = breaker_core::Breaker::new(0, fleet.since(name));
     let breaker = seen.as_ref().map_or(&fresh, |s| &s.breaker);
     let mut backend = convert::backend::backend(name, breaker, &service.breaker, now);
-    // A breaker that never tripped is closed since it is configured.
+    // A breaker that has never opened has been closed since its backend was configured.
     if backend.state_time.is_none_or(|t| t.seconds == 0) {
         backend.state_time = Some(timestamp(fleet.since(name)));
     }
@@ -40,7 +40,7 @@ pub(super) fn backend(plane: &Plane, fleet: &Fleet, name: &BackendName) -> Optio
     backend.traffic = figures.map(|figures| board::traffic(figures, now));
     backend.pop_traffic = figures.map_or_else(Vec::new, |figures| board::by_pop(figures, now));
     let last = seen.as_ref().map(|s| s.last_transition.clone());
-    // The event is our own; an empty one has no summary.
+    // The bytes are our own event. If they are empty, they decode to an event without a summary.
     let last = v1::Event::decode(last.unwrap_or_default()).unwrap_or_default();
     backend.last_change = match (outages::sentence_about(plane, name), last.summary) {
         (None, last) => last,
@@ -90,7 +90,7 @@ pub(super) fn agents(plane: &Plane) -> Vec<v1::Agent> {
     let others = plane.peers.agents().into_iter();
     agents.extend(others.filter(|(replica, _)| *replica != plane.name));
     agents.extend(plane.peers.lost(now));
-    // The first entry of each agent stays.
+    // The sort is stable, so deduplication keeps the first entry added for each agent.
     agents.sort_by(|(_, a), (_, b)| a.agent.cmp(&b.agent));
     agents.dedup_by(|(_, a), (_, b)| a.agent == b.agent);
     let mut suspects = plane.board.suspects();
@@ -122,7 +122,7 @@ pub(super) fn fleet(plane: &Plane) -> v1::GetFleetResponse {
     fleet_with(plane, agents(plane))
 }
 
-/// The fleet with these agents, which are [`agents`].
+/// Builds the fleet summary. `all` is the result of [`agents`].
 pub(super) fn fleet_with(plane: &Plane, all: Vec<v1::Agent>) -> v1::GetFleetResponse {
     let fleet = plane.fleet();
     let problems = problems::all(plane, fleet.as_deref(), &all);
@@ -188,7 +188,7 @@ fn replicas(plane: &Plane, agents: &[v1::Agent]) -> Vec<v1::Replica> {
     rendered.collect()
 }
 
-/// The fleet file of each live replica, by name.
+/// Returns the status of each live replica's fleet file, keyed by replica name.
 pub(super) fn files(plane: &Plane) -> BTreeMap<ReplicaId, FileStanding> {
     let replicas = plane.peers.replicas().into_iter();
     let mut files: BTreeMap<_, _> = replicas.map(|(name, of)| (name, of.file)).collect();
@@ -196,7 +196,7 @@ pub(super) fn files(plane: &Plane) -> BTreeMap<ReplicaId, FileStanding> {
     files
 }
 
-/// Callers that this replica refused as agents.
+/// Returns the clients that this replica rejected when they tried to connect as agents.
 pub(super) fn refused(plane: &Plane) -> Vec<v1::RefusedAgent> {
     let refused = plane.access.refusals.agents(SystemTime::now()).into_iter();
     let refused = refused.map(|caller| v1::RefusedAgent {

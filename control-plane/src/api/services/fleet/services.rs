@@ -1,4 +1,4 @@
-//! "Where does its traffic go, and why?"
+//! Describes where a service's traffic goes and why: its failover plan, drains, drill and quotas.
 
 use breaker_core::{
     BackendName, Plan, Steering, Timestamp,
@@ -15,7 +15,7 @@ use rampmeter_api::{
 use super::{diversions, render};
 use crate::{board, config::Fleet, decide::drills, plane::Plane, quota, splits, usage::LoadLimit};
 
-/// One configured service, with its backends.
+/// Builds the `GetService` response for a configured service and its `backends`.
 pub(super) fn service(
     plane: &Plane,
     fleet: &Fleet,
@@ -31,7 +31,8 @@ pub(super) fn service(
     let diverted = diversions::of(plane, configured.backends.values().map(|b| &b.name));
     let mut in_force = steering.plan.as_ref().map(rendered);
     if let Some((plan, made)) = in_force.as_mut().zip(steering.plan.as_ref()) {
-        // A plan that moves nothing outlives the demand that it was made for.
+        // Remove the request rate from the summary, because a plan that moves nothing is kept when
+        // demand changes.
         plan.summary = plan.summary.replace(
             &format!("all {} requests/s go", whole(made.demand())),
             "all requests go",
@@ -68,8 +69,8 @@ pub(super) fn service(
     }
 }
 
-/// The drill, the drain and the reported load of a backend, in sentences that others follow: its breaker
-/// does not explain them. Empty without any.
+/// Describes a backend's drill, drain and reported load, which its breaker state does not explain.
+/// Each sentence has a trailing space. Returns an empty string if there are none.
 pub(super) fn done_to(plane: &Plane, name: &BackendName, now: Timestamp) -> String {
     let Some(seen) = plane.board.services.get(name.service()) else {
         return String::new();
@@ -84,8 +85,8 @@ pub(super) fn done_to(plane: &Plane, name: &BackendName, now: Timestamp) -> Stri
     sentences.map(|text| format!("{} ", text.trim())).collect()
 }
 
-/// The effect of the service's plan on a backend, in a sentence that follows others; empty
-/// without one.
+/// Describes the failover plan's effect on a backend in one sentence with a leading space. Returns
+/// an empty string if there is no effect.
 pub(super) fn by_plan(plane: &Plane, name: &BackendName) -> String {
     let planned = plane.board.services.get(name.service()).and_then(|seen| {
         let Steering { plan, version, .. } = &seen.steering;
@@ -98,14 +99,15 @@ pub(super) fn by_plan(plane: &Plane, name: &BackendName) -> String {
     })
 }
 
-/// The drain of a backend's region.
+/// Returns the drain of a backend's region, if there is one.
 pub(super) fn drain_of(plane: &Plane, name: &BackendName) -> Option<v1::Drain> {
     let seen = plane.board.services.get(name.service())?;
     let (region, of) = seen.steering.drains.get_key_value(name.region())?;
     Some(drain(region, of))
 }
 
-/// Requests a second that a region takes: configured, else learned.
+/// Returns a backend's capacity in requests per second: the configured value, or else the learned
+/// one.
 pub(super) fn capacity(plane: &Plane, name: &BackendName, configured: Option<f64>) -> Option<f64> {
     configured.or_else(|| {
         let seen = plane.board.services.get(name.service())?;
@@ -113,16 +115,18 @@ pub(super) fn capacity(plane: &Plane, name: &BackendName, configured: Option<f64
     })
 }
 
-/// What remains at a drained backend, and the limit by its load reports, each with a space in front.
+/// Describes the traffic that remains at a drained backend, and the rate limit derived from its
+/// load reports. Each sentence has a leading space.
 fn usage(plane: &Plane, name: &BackendName, steering: &Steering) -> String {
     let is_drained = steering.drains.contains_key(name.region());
     let remaining = is_drained.then(|| match plane.usage.remaining(name) {
-        0 => format!(" No request or connection remains at {name}."),
+        0 => format!(" No requests or connections remain at {name}."),
         1 => format!(" 1 request or connection remains at {name}."),
         count => format!(" {count} requests or connections remain at {name}."),
     });
     let load = plane.usage.load_limit(name).map(|LoadLimit { load, full_at, rate }| {
-        format!(" {name} reports a load of {load:.2} and is full at {full_at}: it gets at most {rate:.0} requests/s.")
+        format!(" {name} reports a load of {load:.2} and counts as full at {full_at}, so it is \
+             limited to {rate:.0} requests/s.")
     });
     remaining.into_iter().chain(load).collect()
 }
@@ -130,7 +134,7 @@ fn usage(plane: &Plane, name: &BackendName, steering: &Steering) -> String {
 fn drained(region: &RegionName, drain: &Drain, now: Timestamp) -> String {
     let left = now.until(drain.expires).as_secs_f64();
     let Drain { actor, reason, .. } = drain;
-    format!(" {actor} drains {region} for another {left:.0} s: {reason}.")
+    format!(" {region} is drained by {actor} for another {left:.0} s: {reason}.")
 }
 
 fn summary(
@@ -142,7 +146,8 @@ fn summary(
 ) -> String {
     let mut text = match in_force {
         Some(plan) => format!("{}.", plan.summary),
-        None => format!("{name} has no plan yet: its regions are tried in their order."),
+        None => format!("{name} has no failover plan yet, so each POP tries the regions in its configured \
+             order."),
     };
     text.push_str(diverted);
     for (region, drain) in &steering.drains {
@@ -150,7 +155,7 @@ fn summary(
     }
     if let Some(proposed) = &steering.proposed {
         let plan = in_words(name.as_str(), proposed);
-        text.push_str(&format!(" A plan waits for approval: {plan}."));
+        text.push_str(&format!(" A plan is waiting for approval: {plan}."));
     }
     if let Some(drill) = steering.running_drill() {
         text.push_str(&format!(" {}", injected(drill, now)));

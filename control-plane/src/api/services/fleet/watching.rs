@@ -1,5 +1,5 @@
-//! Streams for readers. Each compares the current state with what it has sent, so a slow reader
-//! skips intermediate states and nothing queues up.
+//! Implements the `WatchBackends` and `WatchEvents` streams. Each stream compares the current state
+//! with what it has sent, so a slow reader skips intermediate states and nothing queues up.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -23,29 +23,32 @@ use crate::{
     store::{EventQuery, StoreError},
 };
 
-/// Streams of readers at a time: people and dashboards, not machines.
+/// The maximum number of concurrent watch streams. They are meant for people and dashboards, not
+/// for large numbers of machines.
 const WATCHERS: usize = 256;
 
-/// Messages between a watcher's task and its connection.
+/// The number of messages that are buffered between a watcher's task and its connection.
 const WAITING: usize = 16;
 
-/// Events looked back for at each hint, and remembered as sent. More at once are
-/// found with `ListEvents`.
+/// The number of recent events that are fetched on each notification. If more occur at once,
+/// clients must use `ListEvents` to see the rest.
 const EVENTS: usize = 200;
 
-/// Readers are told this much after agents, which need a change more urgently.
+/// The delay before watchers are notified of a change, so that agents get it first.
 pub(in crate::api) const AGENTS_FIRST: Duration = Duration::from_millis(20);
 
-/// And more so if there are many of them: each looks at everything.
+/// The notification delay for each open watcher. It grows with their number, because each watcher
+/// scans every backend.
 const FOR_EACH_READER: Duration = Duration::from_millis(5);
 
-/// Learned capacities change without a decision for agents: readers get them this often.
+/// The interval at which watchers are refreshed without a new decision, because learned capacities
+/// change without one.
 const CAPACITIES: Duration = Duration::from_secs(30);
 
-/// Longest delay of an event whose hint was lost.
+/// The interval for polling events, in case a notification was lost.
 const LOOK: Duration = Duration::from_secs(2);
 
-/// Room for watchers.
+/// The limit on concurrent watch streams.
 #[derive(Clone)]
 pub(super) struct Watchers(Arc<Semaphore>);
 
@@ -58,20 +61,20 @@ impl Default for Watchers {
 impl Watchers {
     pub(super) fn enter(&self) -> Result<OwnedSemaphorePermit, Status> {
         self.0.clone().try_acquire_owned().map_err(|_| {
-            let message = format!("{WATCHERS} streams of readers are open already");
+            let message = format!("the limit of {WATCHERS} open watch streams is reached");
             status::try_later(message, Duration::from_secs(5))
         })
     }
 }
 
-/// How much later than agents a reader is told.
+/// Returns how long a watcher waits after a change, so that agents get the change first.
 fn pause(watcher: &OwnedSemaphorePermit) -> Duration {
     let readers = WATCHERS.saturating_sub(watcher.semaphore().available_permits());
     let readers = u32::try_from(readers).unwrap_or(u32::MAX);
     AGENTS_FIRST.max(FOR_EACH_READER * readers)
 }
 
-/// Every backend once, then every change.
+/// Streams the current state of every backend, and then each change.
 pub(super) fn backends(
     plane: Arc<Plane>,
     service: String,
@@ -102,7 +105,8 @@ pub(super) fn backends(
     Box::pin(ReceiverStream::new(receiver))
 }
 
-/// Whether watchers get an update: for a new state, not for new figures.
+/// Returns the backends whose state differs from `sent`, and updates `sent`. New statistics alone
+/// do not count as a change.
 fn changed(
     plane: &Plane,
     service: &str,
@@ -129,7 +133,7 @@ fn changed(
             admission: None,
             trial_leases: Vec::new(),
             pop_traffic: Vec::new(),
-            // It has an outage's counts.
+            // `last_change` contains an outage's request counts, which change constantly.
             last_change: String::new(),
             ..backend.clone()
         };
@@ -141,7 +145,7 @@ fn changed(
     changes
 }
 
-/// New events as they happen.
+/// Streams new events as they occur.
 pub(super) async fn events(
     plane: Arc<Plane>,
     query: EventQuery,
@@ -159,7 +163,7 @@ pub(super) async fn events(
                 () = sender.closed() => return,
                 () = until_set(&plane.ending) => return,
             }
-            // If the store is late or away, the next look tries again.
+            // If the store is slow or unreachable, the next poll tries again.
             let found = latest(&plane, &query).await.unwrap_or_default();
             for event in sent.new_of(found) {
                 let message = v1::WatchEventsResponse { event: Some(event) };
@@ -172,7 +176,7 @@ pub(super) async fn events(
     Ok(Box::pin(ReceiverStream::new(receiver)))
 }
 
-/// The latest events, oldest first.
+/// Returns the most recent events, oldest first.
 async fn latest(plane: &Plane, query: &EventQuery) -> Result<Vec<v1::Event>, StoreError> {
     let query = EventQuery {
         limit: EVENTS,
@@ -184,7 +188,7 @@ async fn latest(plane: &Plane, query: &EventQuery) -> Result<Vec<v1::Event>, Sto
     Ok(events)
 }
 
-/// Ids of events that were sent, twice as many as one look can find.
+/// The IDs of the events already sent. Twice as many are kept as one poll can return.
 #[derive(Default)]
 struct Sent {
     ids: BTreeSet<String>,

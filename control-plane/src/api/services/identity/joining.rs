@@ -1,4 +1,5 @@
-//! How an agent gets its certificate: with a join token, and with the one it has.
+//! Issues agents' certificates, either in exchange for a join token or as a renewal of an existing
+//! certificate.
 
 use std::{
     collections::BTreeSet,
@@ -19,28 +20,29 @@ use crate::{
     store::{AccessRecord, JoinTokenUse},
 };
 
-/// When to try again with a name that is in use.
+/// The retry delay for an agent whose name is in use.
 const RETRY_DUPLICATE: Duration = Duration::from_secs(2);
 
-/// Agents that join within this time are one event.
+/// The period within which joins are combined into one event.
 const JOINS_GATHERED: Duration = Duration::from_secs(5);
 
-/// Joins that are not reported again.
+/// The number of joins that are remembered, so that a repeated join is not reported again.
 const JOINS_REMEMBERED: usize = 10_000;
 
-/// The agents' own name at their admin ports, whatever their addresses.
+/// The host name in every agent's certificate, by which clients can verify its admin port
+/// regardless of its address.
 const AGENT_NAME: &str = "agent.rampmeter";
 
-/// Agents that have joined here.
+/// The agents that have joined through this replica.
 #[derive(Default)]
 pub(super) struct Joined {
     reported: BTreeSet<String>,
-    /// For the next event.
+    /// The joins to include in the next event.
     waiting: Vec<String>,
 }
 
 impl Identities {
-    /// A certificate for an agent, and the authorities to trust.
+    /// Signs a certificate for an agent. Returns the certificate and the trusted CAs, in PEM form.
     pub(super) fn certify(
         &self,
         request: &str,
@@ -48,7 +50,8 @@ impl Identities {
     ) -> Result<(String, String), Status> {
         if !self.plane.access.knows_revocations() {
             return Err(Status::unavailable(
-                "the store is away: no certificates before it says what was revoked",
+                "the store is unreachable: no certificates are issued until the revocations can \
+                 be read from it",
             ));
         }
         let mut validity = Validity::of_machine(SystemTime::now());
@@ -65,7 +68,8 @@ impl Identities {
         })
     }
 
-    /// Counts an agent that uses a token for a limited number of them.
+    /// Counts `agent` against the join token's usage limit, if it has one. Fails if the token is
+    /// used up.
     async fn use_up(&self, token: &JoinToken, agent: &AgentId) -> Result<(), Status> {
         let Some(uses) = token.uses else {
             return Ok(());
@@ -76,11 +80,12 @@ impl Identities {
                 agents: BTreeSet::new(),
                 until: token.until,
             });
-            // Its answer may have been lost.
+            // An agent that joins again is not counted twice, because the first response may have
+            // been lost.
             let is_new = entry.agents.insert(agent.to_string());
             if is_new && entry.agents.len() > uses as usize {
                 return Err(Status::permission_denied(format!(
-                    "the join token is used up ({uses} of {uses}): make a new one with {}",
+                    "the join token is used up ({uses} of {uses}): create a new one with {}",
                     JoinToken::MADE_BY
                 )));
             }
@@ -89,13 +94,13 @@ impl Identities {
         access::change(&self.plane, count).await
     }
 
-    /// Neither the token nor the agent was revoked after the token was made.
+    /// Checks that neither the join token nor the agent was revoked after the token was created.
     fn check_revoked(&self, token: &JoinToken, agent: &AgentId) -> Result<(), Status> {
         let record = self.plane.access.record.borrow();
         for subject in [Subject::Token(&token.id), Subject::Agent(agent.as_str())] {
             if let Some(revoked) = subject.revocation(&record, token.made) {
                 return Err(Status::permission_denied(format!(
-                    "{subject} was revoked by {}: {}; make a new token with {}",
+                    "{subject} was revoked by {}: {}; create a new token with {}",
                     revoked.actor,
                     revoked.reason,
                     JoinToken::MADE_BY
@@ -105,7 +110,7 @@ impl Identities {
         Ok(())
     }
 
-    /// Checks the token and signs.
+    /// Verifies a join request's token, and issues the agent's certificate.
     pub(super) async fn join_checked(
         &self,
         request: &v1::JoinRequest,
@@ -123,10 +128,11 @@ impl Identities {
             pop: token.pop.clone(),
             agent: agent.clone(),
         };
-        // Before the token counts as used: a wrong request costs nothing.
+        // Sign before counting the use, so that an invalid signing request does not use up the
+        // token.
         let (certificate, authorities) = self.certify(&request.signing_request, &holder)?;
         self.use_up(&token, &agent).await?;
-        // An admin made the token after the revocation.
+        // Lift an indefinite revocation of the agent, because an admin created this token after it.
         let subject = Subject::Agent(agent.as_str()).to_string();
         let until = self
             .plane
@@ -145,7 +151,7 @@ impl Identities {
         })
     }
 
-    /// No certificate in the name of an agent that is connected, here or at another POP.
+    /// Checks that no connected agent, in any POP, already has this name.
     fn check_name(&self, agent: &AgentId, pop: &PopId) -> Result<(), Status> {
         let known = self.plane.peers.agents().into_iter();
         let other = known.map(|(_, a)| a).find(|a| a.agent == *agent);
@@ -153,8 +159,8 @@ impl Identities {
             None => Ok(()),
             Some(other) => Err(status::already_exists(
                 format!(
-                    "agent {agent} is connected at POP {}, and this token is for {pop}: stop it, or \
-                     choose another --id",
+                    "agent {agent} is already connected at POP {}, and this token is for {pop}: \
+                     stop that agent, or choose another --id",
                     other.pop
                 ),
                 RETRY_DUPLICATE,
@@ -166,7 +172,8 @@ impl Identities {
         self.joined.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reports agents that joined, all of a moment in one event, and each name once.
+    /// Reports that an agent joined. Joins that happen close together share one event, and a
+    /// repeated join is reported only once.
     fn report_join(&self, token: &JoinToken, agent: &AgentId) {
         let mut joined = self.joined();
         if joined.reported.len() >= JOINS_REMEMBERED {

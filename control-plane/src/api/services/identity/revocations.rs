@@ -27,7 +27,7 @@ impl Identities {
         }
         let caller = fields::caller(&request.actor, &request.reason, from)?;
         if self.plane.access.pki.is_none() {
-            let message = "nothing was ever issued: this control plane runs without --pki";
+            let message = "there is nothing to revoke, because this control plane runs without --pki";
             return Err(status::precondition("NO_AUTHORITY", message));
         }
         let subject = match &request.what {
@@ -35,7 +35,7 @@ impl Identities {
             Some(What::Person(name)) => Subject::Person(name),
             Some(What::TokenId(id)) => Subject::Token(id),
             None => {
-                let message = "must be an agent, a person or a token's id";
+                let message = "must be an agent, a person or a token ID";
                 return Err(status::invalid("what", message));
             }
         };
@@ -48,7 +48,8 @@ impl Identities {
         let subject = subject.to_string();
         let at = end_of_second(SystemTime::now());
         let made = access::change(&self.plane, |record| {
-            // The later one wins when records are merged, whatever the clocks say.
+            // Date the new revocation after any earlier one, regardless of clocks, because the
+            // later one wins when records are merged.
             let earlier = record
                 .revoked(&subject)
                 .map(|earlier| earlier.at + Duration::from_millis(1));
@@ -69,12 +70,13 @@ impl Identities {
         let summary = format!("{subject} was revoked");
         self.report(summary, Some(&caller)).await;
         warnings.extend(access::durability::check(&self.plane).await);
-        // A token that the caller makes next must not be revoked, too.
+        // Wait until the revocation's time has passed, so that it does not cover a token that the
+        // client creates next.
         let rest = at.duration_since(SystemTime::now()).unwrap_or_default();
         tokio::time::sleep(rest.min(Duration::from_secs(1))).await;
         if !made.is_empty() {
             warnings.push(format!(
-                "the tokens that {subject} made {fate}: {}",
+                "the tokens that {subject} created {fate}: {}",
                 made.join(", ")
             ));
         }
@@ -84,7 +86,8 @@ impl Identities {
         }))
     }
 
-    /// Whether something can be revoked; a warning if it is not known.
+    /// Validates the name to revoke. Returns a warning if no such agent is connected, and otherwise
+    /// an empty string.
     fn check_subject(&self, subject: Subject<'_>) -> Result<String, Status> {
         match subject {
             Subject::Agent(name) => {
@@ -93,10 +96,10 @@ impl Identities {
                 let agents = self.plane.peers.agents();
                 Ok(match agents.iter().any(|(_, a)| a.agent == agent) {
                     true => String::new(),
-                    false => format!("no agent {agent} is connected: is the name right?"),
+                    false => format!("agent {agent} is not connected: check that the name is correct"),
                 })
             }
-            // An identity provider's names may be anything.
+            // Accept any printable name, because identity providers allow arbitrary names.
             Subject::Person(name) => match name.len() {
                 1..=MAX_NAME if !name.contains(is_unprintable) => Ok(String::new()),
                 _ => Err(status::invalid("person", "must have 1 to 400 bytes")),
@@ -105,8 +108,8 @@ impl Identities {
                 Ok(String::new())
             }
             Subject::Token(_) => {
-                let message = "must be a token's id, 12 hexadecimal digits, as rampctl events shows \
-                               it; not the token itself";
+                let message = "must be a token ID (12 hexadecimal digits, as shown by rampctl events), not \
+                     the token itself";
                 Err(status::invalid("token_id", message))
             }
         }
@@ -124,8 +127,9 @@ impl RevocationService for Identities {
         let caller = fields::caller(&request.actor, &request.reason, from)?;
         let subject = &request.subject;
         access::change(&self.plane, |record| {
-            let why = "nobody of this name is locked out: use agent/NAME or person/NAME of rampctl \
-                       revoke list. What was revoked stays so; a new token or certificate counts";
+            let why = "this name has no revocation that can be lifted: use agent/NAME or person/NAME \
+                 from rampctl revoke list. Revoked credentials stay revoked, but a new token or \
+                 certificate is accepted";
             access::lift(record, subject)
                 .then_some(())
                 .ok_or_else(|| Status::not_found(why))
@@ -140,7 +144,8 @@ impl RevocationService for Identities {
     }
 }
 
-/// Tokens carry the end of the second in which they were made, so a revocation covers its whole second.
+/// Rounds `time` up to the end of its second. Tokens are dated that way, so a revocation must cover
+/// its whole second.
 fn end_of_second(time: SystemTime) -> SystemTime {
     let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     UNIX_EPOCH + Duration::from_secs(since.as_secs() + 1)

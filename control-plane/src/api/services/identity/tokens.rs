@@ -1,4 +1,5 @@
-//! `TokenService`: which tokens were made, for whom and by whom.
+//! Creates tokens for people, and implements `TokenService`, which lists each token's holder and
+//! creator.
 
 use std::time::{Duration, SystemTime};
 
@@ -52,7 +53,7 @@ impl OwnerTokenService for Identities {
 }
 
 impl Identities {
-    /// Without owners, its role holds for the whole fleet.
+    /// Creates a person's token. If `owners` is empty, the token's role applies to the whole fleet.
     pub(super) async fn make_token(
         &self,
         request: Request<v1::CreateTokenRequest>,
@@ -64,7 +65,7 @@ impl Identities {
         let caller = fields::caller_with_any_reason(&request.actor, &request.reason, from)?;
         let role = Role::parse(&request.role).ok_or_else(|| {
             let given = &request.role;
-            let message = format!("is {given:?}: allowed are viewer, operator and admin");
+            let message = format!("is {given:?}, but must be viewer, operator or admin");
             status::invalid("role", message)
         })?;
         check_person(&request.name)?;
@@ -82,7 +83,7 @@ impl Identities {
         let of = String::from_iter(owners.iter().map(|owner| format!(", owner {owner}")));
         self.list_token(id, name, &role.to_string(), owners, until, &caller)
             .await;
-        let summary = format!("token {id} was made for {role} {name}{of}");
+        let summary = format!("token {id} was created for {role} {name}{of}");
         self.report(summary, Some(&caller)).await;
         Ok(Response::new(v1::CreateTokenResponse {
             id: id.clone(),
@@ -91,7 +92,7 @@ impl Identities {
         }))
     }
 
-    /// Adds a new token to the list.
+    /// Records a new token in the journal, so that it can be listed.
     pub(super) async fn list_token(
         &self,
         id: &str,
@@ -108,7 +109,7 @@ impl Identities {
         token.create_time = Some(SystemTime::now().into());
         token.expire_time = Some(until.into());
         self.plane.journal.lock().tokens.put(token);
-        // If the store is away, it gets the record later.
+        // If the store is unreachable, a later exchange writes the record.
         let _ = journal::exchange(&self.plane).await;
     }
 }
@@ -119,7 +120,7 @@ impl TokenService for Identities {
         &self,
         _: Request<v1::ListTokensRequest>,
     ) -> Result<Response<v1::ListTokensResponse>, Status> {
-        // Without the store, this replica's copy is the answer.
+        // If the store is unreachable, respond with this replica's copy.
         let _ = journal::exchange(&self.plane).await;
         let (now, revocations) = (
             self.plane.clock.now(),

@@ -1,4 +1,5 @@
-//! The fleet file: applied whole or not at all.
+//! Implements the calls that read and apply the fleet file. A file is applied completely or not at
+//! all.
 
 use fleet_config::{ConfigErrors, secrets};
 use identity::{Holder, Role};
@@ -17,10 +18,10 @@ use crate::{
     store::{ConfigChange, ConfigRecord},
 };
 
-/// Violations in one answer, and the bytes that each may take: they travel in a header,
-/// beside the text.
+/// The maximum number of field violations in one error. They are limited because they are sent in a
+/// header, alongside the error text.
 const VIOLATIONS: usize = 20;
-/// See [`VIOLATIONS`].
+/// The maximum length in bytes of each of the [`VIOLATIONS`].
 const VIOLATION_LIMIT: usize = 150;
 
 pub(super) async fn apply(
@@ -32,12 +33,12 @@ pub(super) async fn apply(
     if request.yaml.len() > fleet_config::MAX_FILE_BYTES {
         let allowed = fleet_config::MAX_FILE_BYTES;
         let message = format!(
-            "has {} bytes: at most {allowed} are allowed",
+            "has {} bytes, but the limit is {allowed}",
             request.yaml.len()
         );
         return Err(status::invalid("yaml", message));
     }
-    // A rampctl of f72f49e gives no reason.
+    // The reason is optional, because `rampctl` of release f72f49e does not send one.
     let caller = Caller {
         broke_glass: request.break_glass,
         ..fields::caller_with_any_reason(&request.actor, &request.reason, from)?
@@ -52,7 +53,7 @@ pub(super) async fn apply(
     let applied = applied.map_err(apply_status)?;
     if applied.applied {
         let subject = match request.candidate {
-            true => format!("candidate beside revision {}", applied.revision),
+            true => format!("candidate for revision {}", applied.revision),
             false => format!("revision {}", applied.revision),
         };
         fields::audit("ApplyConfig", &subject, &caller);
@@ -120,7 +121,7 @@ pub(in crate::api) fn is_admin<T>(plane: &Plane, request: &Request<T>) -> bool {
             }
         ),
         (None, Some(peer)) => plane.access.role_without_token(peer) == Some(Role::Admin),
-        // A program calls the service itself.
+        // A request without a peer is an in-process call, which is trusted.
         (None, None) => true,
     }
 }
@@ -135,8 +136,8 @@ pub(in crate::api) async fn earlier(
     let found = found.map_err(|e| status::of_store(&e))?;
     found.filter(|record| !fleet.contradicts(record)).ok_or_else(|| {
         let message = format!(
-            "revision {revision} is not kept; revision {} is in force, and `rampctl config --history` \
-             lists those before it",
+            "revision {revision} is not stored; the active revision is {}, and `rampctl config \
+             --history` lists the earlier ones",
             fleet.revision
         );
         Status::not_found(message)
@@ -145,7 +146,7 @@ pub(in crate::api) async fn earlier(
 
 fn change(mut change: ConfigChange) -> v1::ConfigChange {
     secrets::hide_in_summary(&mut change.summary);
-    // Only an operator gives a reason.
+    // Only changes made by an operator have a reason to show.
     if change.actor.is_empty() {
         change.reason.clear();
     }
@@ -165,7 +166,7 @@ pub(in crate::api) fn apply_status(error: ApplyError) -> Status {
     match error {
         ApplyError::Invalid(errors) => invalid_config(&errors),
         ApplyError::Conflict { .. } => {
-            let message = format!("{error}: read it with `rampctl config` and try again");
+            let message = format!("{error}: read the current configuration with `rampctl config` and try again");
             status::with_details(
                 Code::Aborted,
                 message,
@@ -179,13 +180,13 @@ pub(in crate::api) fn apply_status(error: ApplyError) -> Status {
         ApplyError::NothingLive => status::no_config(),
         ApplyError::OtherBackends(_) => status::invalid("yaml", error.to_string()),
         ApplyError::NoCandidate => {
-            let message = format!("{error}: `rampctl candidate set` sets one");
+            let message = format!("{error}: set one with `rampctl candidate set`");
             status::precondition("NO_CANDIDATE", message)
         }
         ApplyError::InUse(_) => {
             let message = format!(
-                "{error}: they would get 404. Drain its regions first (`rampctl drain`), or remove \
-                 it with --break-glass"
+                "{error}: those requests would get 404. Drain the service's regions first \
+                 (`rampctl drain`), or remove it with --break-glass"
             );
             status::precondition("SERVICE_IN_USE", message)
         }

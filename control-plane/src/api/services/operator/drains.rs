@@ -1,4 +1,5 @@
-//! Drains: a region of one service, or of all, out of traffic for a limited time.
+//! Implements region drains, which take a region out of traffic for a limited time, for one service
+//! or for all.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -20,10 +21,11 @@ use crate::{
     status, what_if,
 };
 
-/// Reasons named in one refusal.
+/// The maximum number of reasons that one error lists.
 const NAMED: usize = 5;
 
-/// `only_movable` leaves out the services that have no other region.
+/// Drains a region for the requested services. With `only_movable`, services that have no other
+/// region are skipped.
 pub(in crate::api) async fn set(
     plane: &Plane,
     request: Request<v1::DrainRegionRequest>,
@@ -61,7 +63,7 @@ pub(in crate::api) async fn set(
         .filter_map(|s| s.others_ramp(region.as_str(), now));
     let mut warnings: Vec<_> = ramping.collect();
     warnings.extend(
-        (!left.is_empty()).then(|| format!("left out, as {region} is their only region: {left}")),
+        (!left.is_empty()).then(|| format!("not drained, because {region} is their only region: {left}")),
     );
     warnings.extend(shedding(
         what_if::loss(plane, &fleet, &region, services.clone(), true).await,
@@ -131,7 +133,8 @@ pub(super) async fn clear(
     Ok(v1::ClearDrainResponse { services })
 }
 
-/// A warning for each service that the other regions have too little room for.
+/// Returns a warning for each service whose other regions lack the capacity for the drained
+/// traffic.
 fn shedding(loss: v1::PredictLossResponse) -> impl Iterator<Item = String> {
     loss.services.into_iter().filter_map(|loss| {
         let now = loss.now.filter(|now| now.fate() == v1::Fate::Shed)?;
@@ -139,7 +142,8 @@ fn shedding(loss: v1::PredictLossResponse) -> impl Iterator<Item = String> {
     })
 }
 
-/// The region, and the services that are meant.
+/// Resolves the region and the services that a request refers to. An empty `service` selects all
+/// services in the region.
 pub(in crate::api) fn targets<'a>(
     fleet: &'a Fleet,
     region: &str,
@@ -169,7 +173,7 @@ pub(in crate::api) fn targets<'a>(
         let of = services.get(service).map(|s| &s.backends);
         let regions: Vec<_> = of.into_iter().flatten().map(|(r, _)| r.as_str()).collect();
         let message = format!(
-            "{service} is not in {region}: it is in {}",
+            "{service} has no backend in {region}; its regions are {}",
             regions.join(", ")
         );
         return Err(status::invalid("region", message));
@@ -177,8 +181,8 @@ pub(in crate::api) fn targets<'a>(
     Ok(((*region).clone(), chosen))
 }
 
-/// Checks all services before any is drained. Returns whether the glass has to be broken, for
-/// each.
+/// Checks every service before any is drained. Returns, for each service, whether the drain needs
+/// `break_glass`.
 fn check_all(
     standings: &[ServiceStanding<'_>],
     region: &RegionName,
@@ -237,7 +241,8 @@ async fn put(
     Err(status::too_fast(known.name.as_str()))
 }
 
-/// Restores the drains from before, as far as the store allows.
+/// Rolls back a partly applied drain by restoring each service's previous drain. Failures are only
+/// logged.
 async fn undo(
     plane: &Plane,
     fleet: &Arc<Fleet>,
@@ -246,7 +251,7 @@ async fn undo(
     caller: &Caller,
 ) {
     let caller = Caller {
-        reason: "it could not be drained for all services".to_owned(),
+        reason: "rolled back because the region could not be drained for all services".to_owned(),
         ..caller.clone()
     };
     for (known, before) in done {
@@ -254,7 +259,7 @@ async fn undo(
         if let Err(error) = put(plane, fleet, known, region, before, &caller).await {
             tracing::error!(
                 %service, %region, error = error.message(),
-                "a drain that was to be undone stays in force until it runs out"
+                "failed to roll back a drain, so it stays active until it expires"
             );
         }
     }

@@ -1,4 +1,5 @@
-//! Drills: a failure of one backend, rehearsed for a limited time.
+//! Starts and stops drills. A drill simulates a failure of one backend for a limited time, to
+//! rehearse failover.
 
 use std::{collections::BTreeSet, ops::RangeInclusive, time::Duration};
 
@@ -25,13 +26,14 @@ use crate::{
     status,
 };
 
-/// Shorter, nothing would be noticed in time; longer, it would be forgotten.
+/// The allowed duration of a drill. A shorter one would end before it is detected, and a longer one
+/// might be forgotten.
 const LASTING: RangeInclusive<Duration> = Duration::from_secs(5)..=Duration::from_secs(3600);
 
-/// How late requests may be made, and how late the guard may let them be.
+/// The allowed range for an injected delay, and for the latency at which a drill is aborted.
 const LATE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(60);
 
-/// How long the guard may look away.
+/// The allowed range for the grace period, during which a drill's abort conditions are not checked.
 const GRACE: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(60);
 
 const DEFAULT_GRACE: Duration = Duration::from_secs(3);
@@ -55,10 +57,10 @@ pub(super) async fn start(
             .iter()
             .all(|(_, agent)| !Kind::of(&agent.version).can().reads_fleet_file)
     {
-        return Err(status::precondition("NO_AGENT_DRILLS", "all agents are Envoys or HAProxys, which cannot rehearse a failure: drain the region instead".to_owned()));
+        return Err(status::precondition("NO_AGENT_DRILLS", "all agents are Envoys or HAProxys, which cannot run a drill: drain the region instead".to_owned()));
     }
     for _ in 0..ATTEMPTS {
-        // A change by another replica may forbid it.
+        // Check again on every attempt, because another replica's change may now forbid the drill.
         let standing = ServiceStanding::of_service(plane, &fleet, service).await?;
         let now = plane.clock.now();
         standing.may_drill(asked.backend.region(), now)?;
@@ -125,7 +127,7 @@ async fn end(
             .running_drill()
             .filter(|drill| drill.id == id);
         let Some(drill) = drill else {
-            let message = format!("the drill {id} of {service} has ended already");
+            let message = format!("drill {id} of {service} has already ended");
             return Err(status::precondition("NO_DRILL_RUNS", message));
         };
         let seen = plane.board.services.get(service.as_str());
@@ -150,7 +152,7 @@ fn backend_of(plane: &Plane, id: &str) -> Result<BackendName, Status> {
     if id.is_empty() {
         return Err(status::invalid(
             "id",
-            "must be set, as `rampctl drill list` shows it",
+            "must be set to an ID from `rampctl drill list`",
         ));
     }
     let services = plane.board.services.all().into_iter();
@@ -173,7 +175,7 @@ fn service<'a>(
     Ok((name, config::settings(service)))
 }
 
-/// A drill as it was asked for, found to make sense.
+/// The validated parameters of a requested drill.
 struct CheckedDrill {
     backend: BackendName,
     fault: Fault,
@@ -231,7 +233,7 @@ fn fault(request: &v1::StartDrillRequest) -> Result<Fault, Status> {
         Some(v1::DrillFault::Dead) => Fault::Dead,
         Some(v1::DrillFault::Unspecified) | None => {
             let message = format!(
-                "is {}: allowed are DRILL_FAULT_ERROR, DRILL_FAULT_DELAY and DRILL_FAULT_DEAD",
+                "is {}, but must be DRILL_FAULT_ERROR, DRILL_FAULT_DELAY or DRILL_FAULT_DEAD",
                 request.fault
             );
             return Err(status::invalid("fault", message));
@@ -241,7 +243,8 @@ fn fault(request: &v1::StartDrillRequest) -> Result<Fault, Status> {
         None => Ok(fault),
         Some(delay) => {
             let message = format!(
-                "is {}: only DRILL_FAULT_DELAY has one, leave it out or choose that fault",
+                "is {}, but only DRILL_FAULT_DELAY takes a delay: omit the delay or choose that \
+                 fault",
                 in_words(&delay)
             );
             Err(status::invalid("delay", message))
@@ -254,7 +257,7 @@ fn share(field: &str, value: f64, default: f64) -> Result<f64, Status> {
         0.0 => Ok(default),
         value if value > 0.0 && value <= 1.0 => Ok(value),
         value => {
-            let message = format!("is {value}: allowed is above 0, at most 1; 0 means {default}");
+            let message = format!("is {value}, but must be above 0 and at most 1; 0 means the default, {default}");
             Err(status::invalid(field, message))
         }
     }
@@ -287,7 +290,8 @@ fn guard(guard: v1::DrillGuard, lasting: Duration) -> Result<Guard, Status> {
         true => Ok(read),
         false => {
             let message = format!(
-                "is {}: it must be shorter than the drill, which lasts {}, or the guard never looks",
+                "is {}, but must be shorter than the drill ({}), or the abort conditions would \
+                 never be checked",
                 seconds(read.grace),
                 seconds(lasting)
             );
@@ -302,7 +306,7 @@ fn required(
     allowed: &RangeInclusive<Duration>,
 ) -> Result<Duration, Status> {
     optional(field, value, allowed)?.ok_or_else(|| {
-        let message = format!("must be set: allowed are {}", span(allowed));
+        let message = format!("must be set to a duration from {}", span(allowed));
         status::invalid(field, message)
     })
 }
@@ -316,7 +320,7 @@ fn optional(
     let read = Duration::try_from(*value).ok();
     let read = read.filter(|read| allowed.contains(read));
     read.map(Some).ok_or_else(|| {
-        let message = format!("is {}: allowed are {}", in_words(value), span(allowed));
+        let message = format!("is {}, but must be {}", in_words(value), span(allowed));
         status::invalid(field, message)
     })
 }
@@ -329,7 +333,7 @@ fn span(allowed: &RangeInclusive<Duration>) -> String {
     )
 }
 
-/// "1 ms", "5 s", "1 h".
+/// Formats a duration, such as "1 ms", "5 s" or "1 h".
 fn seconds(time: Duration) -> String {
     match time.as_millis() {
         ms if ms >= 3_600_000 && ms % 3_600_000 == 0 => format!("{} h", ms / 3_600_000),
@@ -338,7 +342,7 @@ fn seconds(time: Duration) -> String {
     }
 }
 
-/// As it was sent, which may be below zero.
+/// Formats a duration from a request, which may be negative.
 fn in_words(value: &prost_types::Duration) -> String {
     match Duration::try_from(*value) {
         Ok(time) => seconds(time),

@@ -1,4 +1,5 @@
-//! Fields that calls of operators share: actor, reason, duration.
+//! Validates the fields that operators' calls share (actor, reason and duration), and writes the
+//! audit log.
 
 use std::time::Duration;
 
@@ -12,26 +13,25 @@ use crate::{
     status,
 };
 
-/// Shortest and longest override or drain: long enough to act, short enough that
-/// none is forgotten.
+/// The minimum duration of an override or drain, which is long enough for it to take effect.
 const MIN_LASTING: Duration = Duration::from_secs(1);
-/// See [`MIN_LASTING`].
+/// The maximum duration of an override or drain, so that a forgotten one expires by itself.
 const MAX_LASTING: Duration = Duration::from_secs(24 * 3600);
 
-/// Longest reason and actor, in bytes.
+/// The maximum length of a reason or an actor name, in bytes.
 const TEXT_LIMIT: usize = 500;
 
-/// Where a call came from.
+/// The address and identity of the client that made a call.
 pub(in crate::api) struct Origin {
     address: String,
-    /// The name of the caller's token or certificate.
+    /// The name in the client's token or certificate, if it presented one.
     verified: Option<String>,
-    /// Set if it acts for some owners only.
+    /// The owners to which the client is limited, or `None` if it may change any service.
     pub(in crate::api) only: Option<OnlyOwners>,
 }
 
 impl Origin {
-    /// Refuses a service, or its backend, that belongs to another owner.
+    /// Rejects the service or backend `name` if the client is limited to other owners.
     pub(in crate::api) fn check_owns(&self, plane: &Plane, name: &str) -> Result<(), Status> {
         let (Some(only), Some(service)) = (&self.only, name.split('/').next()) else {
             return Ok(());
@@ -46,7 +46,7 @@ impl Origin {
         }
     }
 
-    /// Leaves out what belongs to other owners, and refuses if that is all.
+    /// Removes the items of other owners from `all`. Fails if that removes every item.
     pub(in crate::api) fn keep_own<T>(
         &self,
         plane: &Plane,
@@ -61,7 +61,7 @@ impl Origin {
     }
 }
 
-/// Where a call came from.
+/// Reads the client's address and identity from a request.
 pub(in crate::api) fn origin<T>(request: &Request<T>) -> Origin {
     let extensions = request.extensions();
     let peer = extensions.get::<Peer>();
@@ -76,18 +76,18 @@ pub(in crate::api) fn origin<T>(request: &Request<T>) -> Origin {
     }
 }
 
-/// The caller, with a reason that must be given.
+/// Builds the record of who makes a change and why. Fails if `reason` is empty.
 pub(in crate::api) fn caller(name: &str, reason: &str, from: Origin) -> Result<Caller, Status> {
     if reason.trim().is_empty() {
         return Err(status::invalid(
             "reason",
-            "must say why, for whoever looks at 3 a.m.",
+            "must say why the change is made, so that whoever is on call can understand it",
         ));
     }
     caller_with_any_reason(name, reason, from)
 }
 
-/// As [`caller`], where the reason may be missing.
+/// Builds the record of who makes a change, like [`caller`], but allows an empty reason.
 pub(in crate::api) fn caller_with_any_reason(
     name: &str,
     reason: &str,
@@ -116,15 +116,15 @@ pub(in crate::api) fn caller_with_any_reason(
 
 fn bounded(field: &str, text: &str) -> Result<String, Status> {
     if text.len() > TEXT_LIMIT {
-        let message = format!("has {} bytes: at most {TEXT_LIMIT} are allowed", text.len());
+        let message = format!("has {} bytes, but the limit is {TEXT_LIMIT}", text.len());
         return Err(status::invalid(field, message));
     }
-    // Older clients and grpcurl print it as it is.
+    // Escape control characters, because older clients and grpcurl print the text as it is.
     Ok(breaker_core::text::escape(text).into_owned())
 }
 
 pub(in crate::api) fn expiry(value: Option<&prost_types::Duration>) -> Result<Duration, Status> {
-    let allowed = "allowed are 1 s to 24 h (as JSON: \"600s\"); repeat the call to extend it";
+    let allowed = "use 1 s to 24 h (as JSON: \"600s\"), and repeat the call to extend it";
     let Some(value) = value else {
         return Err(status::invalid(
             "expires_in",
@@ -140,7 +140,7 @@ pub(in crate::api) fn expiry(value: Option<&prost_types::Duration>) -> Result<Du
         })
 }
 
-/// One line for each write, apart from the rest of the log.
+/// Logs an operator's change under the `audit` target, so that it can be separated from other logs.
 pub(in crate::api) fn audit(call: &str, subject: &str, caller: &Caller) {
     let Caller {
         actor,
@@ -151,6 +151,6 @@ pub(in crate::api) fn audit(call: &str, subject: &str, caller: &Caller) {
     } = caller;
     tracing::info!(
         target: "audit", call, subject, actor, address, reason, broke_glass, is_verified,
-        "a write by an operator"
+        "an operator made a change"
     );
 }

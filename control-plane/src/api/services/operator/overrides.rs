@@ -1,4 +1,4 @@
-//! Overrides: a backend's breaker forced for a limited time.
+//! Implements overrides, which force a backend's breaker into a given mode for a limited time.
 
 use breaker_core::{
     BreakerPolicy, Mode,
@@ -30,7 +30,7 @@ pub(super) async fn set(
         .filter(|mode| *mode != Mode::Enforce)
         .ok_or_else(|| {
             let allowed =
-                "allowed are MODE_FORCED_OPEN, MODE_FORCED_CLOSED, MODE_DISABLED and MODE_SHADOW";
+                "must be MODE_FORCED_OPEN, MODE_FORCED_CLOSED, MODE_DISABLED or MODE_SHADOW";
             status::invalid("mode", allowed)
         })?;
     let mut caller = fields::caller(&request.actor, &request.reason, from)?;
@@ -75,7 +75,7 @@ pub(super) async fn clear(
     let standing = ServiceStanding::of_backend(plane, &fleet, &name).await?;
     let known = standing.backend(name.region())?;
     if known.breaker.over.is_none() {
-        let message = format!("{name} has no override in force");
+        let message = format!("{name} has no active override");
         return Err(status::precondition("NO_OVERRIDE", message));
     }
     let known = put(plane, standing.policy, known, None, &caller).await?;

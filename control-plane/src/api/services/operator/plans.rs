@@ -1,4 +1,4 @@
-//! Plans that wait for an operator (failover mode manual).
+//! Implements the approval of failover plans, which services in manual failover mode require.
 
 use breaker_core::{
     Version, explain::steering::plan as in_words, ids::ServiceName, plan::Plan,
@@ -31,7 +31,7 @@ pub(super) async fn approve(
     let (name, service) = found.ok_or_else(status::no_config)?;
     let caller = fields::caller(&request.actor, &request.reason, from)?;
     let Some(version) = request.version.map(Version::from) else {
-        let message = "must be the proposed plan's, as `rampctl plan` shows it";
+        let message = "must be the version of the proposed plan, as shown by `rampctl plan`";
         return Err(status::invalid("version", message));
     };
     let settings = config::settings(service);
@@ -40,7 +40,8 @@ pub(super) async fn approve(
         .known;
     let seen = proposed(&known, version)?;
     for _ in 0..ATTEMPTS {
-        // A plan that has changed meanwhile is not the one that the operator approved.
+        // If the proposed plan has changed in the meantime, it is not the one that the operator
+        // approved.
         if known.steering.proposed.as_ref() != Some(&seen) {
             return Err(another(name, known.steering.version));
         }
@@ -62,7 +63,7 @@ pub(super) async fn approve(
     Err(status::too_fast(name.as_str()))
 }
 
-/// The plan that the operator means.
+/// Returns the proposed plan, provided that it still has the `version` that the operator saw.
 fn proposed(known: &KnownService, version: Version) -> Result<Plan, Status> {
     let plan = known.steering.proposed.clone();
     let plan = plan.ok_or_else(|| nothing(&known.name))?;
@@ -73,14 +74,14 @@ fn proposed(known: &KnownService, version: Version) -> Result<Plan, Status> {
 }
 
 fn nothing(service: &ServiceName) -> Status {
-    let message = format!("no plan of {service} waits for approval");
+    let message = format!("no plan for {service} is waiting for approval");
     status::precondition("NO_PROPOSED_PLAN", message)
 }
 
 fn another(service: &ServiceName, version: Version) -> Status {
     let message = format!(
-        "the plan of {service} that waits now has version {}.{}: see it with `rampctl plan`, and \
-         approve that one",
+        "the proposed plan for {service} has changed to version {}.{}: review it with `rampctl \
+         plan`, and approve that version",
         version.epoch, version.revision
     );
     status::precondition("ANOTHER_PLAN", message)

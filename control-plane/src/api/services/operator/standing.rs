@@ -1,5 +1,6 @@
-//! A service's current state, read from the store before an operator's change, so that the
-//! checks against turning a service off do not use outdated data.
+//! Implements the safety checks that stop an operator from turning a service off by accident. The
+//! service's state is read from the store before each change, so that the checks never use stale
+//! data.
 
 use std::collections::BTreeMap;
 
@@ -18,10 +19,10 @@ use crate::{
     store::SyncRequest,
 };
 
-/// Services read in one call, so that it ends in time.
+/// The number of services that are read in one store call, so that the call does not time out.
 const CHUNK: usize = 100;
 
-/// One service.
+/// One service's current state in the store: its plan, drains, drill and breakers.
 pub(super) struct ServiceStanding<'a> {
     pub(super) policy: &'a BreakerPolicy,
     pub(super) known: KnownService,
@@ -29,7 +30,7 @@ pub(super) struct ServiceStanding<'a> {
 }
 
 impl<'a> ServiceStanding<'a> {
-    /// The service of a configured backend.
+    /// Reads the state of the service that the backend `name` belongs to.
     pub(super) async fn of_backend(
         plane: &Plane,
         fleet: &'a Fleet,
@@ -40,7 +41,7 @@ impl<'a> ServiceStanding<'a> {
         Self::of_service(plane, fleet, service).await
     }
 
-    /// A configured service.
+    /// Reads one service's state from the store.
     pub(super) async fn of_service(
         plane: &Plane,
         fleet: &'a Fleet,
@@ -48,12 +49,12 @@ impl<'a> ServiceStanding<'a> {
     ) -> Result<Self, Status> {
         let standings = Self::of_services(plane, fleet, &[service]).await?;
         standings.into_iter().next().ok_or_else(|| {
-            tracing::error!(%service, "the store did not answer for a service it was asked for");
-            Status::internal("the store gave no answer for this service")
+            tracing::error!(%service, "the store returned no record for a requested service");
+            Status::internal("the store returned no record for this service")
         })
     }
 
-    /// Configured services.
+    /// Reads the state of several services from the store.
     pub(super) async fn of_services(
         plane: &Plane,
         fleet: &'a Fleet,
@@ -91,17 +92,18 @@ impl<'a> ServiceStanding<'a> {
         Ok(standings)
     }
 
-    /// One region's record.
+    /// Returns the stored record of the service's backend in `region`.
     pub(super) fn backend(&self, region: &str) -> Result<BackendRecord, Status> {
         self.backends.get(region).cloned().ok_or_else(|| {
-            tracing::error!(service = %self.known.name, region, "the store has no record of this backend that can be read");
+            tracing::error!(service = %self.known.name, region, "the store has no readable record for this backend");
             Status::failed_precondition(
-                "this control plane cannot read the backend's record, which is of a later version: ask one of that version",
+                "this control plane cannot read the backend's record, which a newer version \
+                 wrote: use a control plane of that version",
             )
         })
     }
 
-    /// Whether any other region takes requests: neither drained nor held open.
+    /// Returns whether any other region admits requests, because it is neither drained nor open.
     fn others_admitted(&self, region: &str, now: Timestamp) -> bool {
         let others = self.backends.iter().filter(|(r, _)| r.as_str() != region);
         others.into_iter().any(|(other, known)| {
@@ -111,7 +113,7 @@ impl<'a> ServiceStanding<'a> {
         })
     }
 
-    /// Says so if every other region that takes requests takes only a part of them yet.
+    /// Returns a warning if even the best of the other regions admits only part of its requests.
     pub(super) fn others_ramp(&self, region: &str, now: Timestamp) -> Option<String> {
         let others = self.backends.iter().filter(|(other, _)| {
             let drain = self.known.steering.drains.get(*other);
@@ -124,15 +126,16 @@ impl<'a> ServiceStanding<'a> {
         let (admission, other) = admitted.max_by(|a, b| a.0.total_cmp(&b.0))?;
         (admission > 0.0 && admission < 0.99).then(|| {
             format!(
-                "{}: {other} takes only {:.0} % of its requests now, and the rest may be refused",
+                "{}: {other} admits only {:.0} % of its requests now, and the rest may be rejected",
                 self.known.name,
                 admission * 100.0
             )
         })
     }
 
-    /// Refuses to turn the service off unless the operator breaks the glass; `true` if that was
-    /// needed. `doing` names the change.
+    /// Rejects a change that would take the service's last region out of traffic, unless
+    /// `break_glass` is set. Returns whether `break_glass` was needed. `doing` names the change in
+    /// the error.
     pub(super) fn may_lose(
         &self,
         region: &str,
@@ -148,21 +151,21 @@ impl<'a> ServiceStanding<'a> {
         }
         let service = &self.known.name;
         let message = format!(
-            "{region} is the last admitted region of {service}{}: {doing} turns the service off. \
-             To do it anyway, set break_glass (rampctl: --break-glass)",
+            "{region} is the last region of {service} that admits requests{}: {doing} turns the \
+             service off. To do it anyway, set break_glass (rampctl: --break-glass)",
             self.why_others_are_not(region, now)
         );
         Err(status::precondition("LAST_ADMITTED_REGION", message))
     }
 
-    /// Refuses to rehearse a failure that would turn the service off, or that could
-    /// not be distinguished from real failures: at its end, the breaker is closed.
+    /// Rejects a drill that would turn the service off, or that could be confused with a real
+    /// failure. The latter matters because the breaker is closed when a drill ends.
     pub(super) fn may_drill(&self, region: &str, now: Timestamp) -> Result<(), Status> {
         let service = &self.known.name;
         if let Some(drill) = self.known.steering.running_drill() {
             let message = format!(
-                "{service} has a drill already, {} on {} by {}, for another {:.0} s ({}): stop it \
-                 first, or wait",
+                "{service} already has a running drill, {} on {} by {}, for another {:.0} s \
+                 ({}): stop it first, or wait",
                 drill.id,
                 drill.backend,
                 drill.actor,
@@ -173,8 +176,8 @@ impl<'a> ServiceStanding<'a> {
         }
         if !self.others_admitted(region, now) {
             let message = format!(
-                "{region} is the last admitted region of {service}{}: a drill there would turn the \
-                 service off",
+                "{region} is the last region of {service} that admits requests{}: a drill there \
+                 would turn the service off",
                 self.why_others_are_not(region, now)
             );
             return Err(status::precondition("LAST_ADMITTED_REGION", message));
@@ -182,7 +185,8 @@ impl<'a> ServiceStanding<'a> {
         let drain = self.known.steering.drains.get(region);
         if let Some(drain) = drain.filter(|drain| drain.expires > now) {
             let message = format!(
-                "{region} is drained for {service} by {} ({}): nothing goes there that could fail",
+                "{region} is drained for {service} by {} ({}), so it has no requests for a drill \
+                 to fail",
                 drain.actor, drain.reason
             );
             return Err(status::precondition("DRAINED", message));
@@ -204,13 +208,14 @@ impl<'a> ServiceStanding<'a> {
         };
         let place = pop.map(|pop| format!(" at {pop}")).unwrap_or_default();
         let message = format!(
-            "{service}/{region} is {}{place}: a drill starts from a CLOSED breaker",
+            "{service}/{region} is {}{place}: a drill can only start while the breaker is CLOSED",
             circuit.state().as_str()
         );
         Err(status::precondition("NOT_CLOSED", message))
     }
 
-    /// " (us-west is drained by ada, eu-west is OPEN)"; empty without others.
+    /// Explains why the other regions admit no requests, such as " (us-west is drained by ada,
+    /// eu-west is OPEN)". Returns an empty string if there are no other regions.
     fn why_others_are_not(&self, region: &str, now: Timestamp) -> String {
         let others = self.backends.iter().filter(|(r, _)| r.as_str() != region);
         let whys = others.map(|(other, known)| {
@@ -218,7 +223,7 @@ impl<'a> ServiceStanding<'a> {
             match (drain.filter(|d| d.expires > now), &known.breaker.over) {
                 (Some(drain), _) => format!("{other} is drained by {}", drain.actor),
                 (None, Some(over)) if over.mode == Mode::ForcedOpen => {
-                    format!("{other} is held open by {}", over.actor)
+                    format!("{other} is forced open by {}", over.actor)
                 }
                 (None, _) => {
                     let state = known.breaker.fleet.state().as_str();
@@ -232,8 +237,8 @@ impl<'a> ServiceStanding<'a> {
         }
     }
 
-    /// Refuses to hold a drained region closed: it would not be clear which of the two
-    /// holds.
+    /// Rejects forcing a drained region's breaker closed, because the override and the drain would
+    /// contradict each other.
     pub(super) fn may_force_closed(&self, region: &str, now: Timestamp) -> Result<(), Status> {
         let drain = self.known.steering.drains.get(region);
         let Some(drain) = drain.filter(|drain| drain.expires > now) else {
@@ -249,7 +254,7 @@ impl<'a> ServiceStanding<'a> {
         Err(status::precondition("CONTRADICTS_DRAIN", message))
     }
 
-    /// Refuses to drain a region that an operator holds closed.
+    /// Rejects draining a region whose breaker an operator has forced closed.
     pub(super) fn may_drain(&self, region: &str, now: Timestamp) -> Result<(), Status> {
         let over = self.backend(region)?.breaker.over;
         let contradicts = |over: &breaker_core::breaker::Override| {
@@ -259,7 +264,7 @@ impl<'a> ServiceStanding<'a> {
             return Ok(());
         };
         let message = format!(
-            "{}/{region} is held closed by {} for another {:.0} s ({}): clear the override first",
+            "{}/{region} is forced closed by {} for another {:.0} s ({}): clear the override first",
             self.known.name,
             over.actor,
             now.until(over.expires).as_secs_f64(),
@@ -329,7 +334,7 @@ mod tests {
         };
         let warning = standing.others_ramp("east", NOW).expect("west ramps");
         assert!(
-            warning.starts_with("pay: west takes only 20 % of its requests now"),
+            warning.starts_with("pay: west admits only 20 % of its requests now"),
             "{warning}"
         );
         assert_eq!(standing.others_ramp("west", NOW), None);

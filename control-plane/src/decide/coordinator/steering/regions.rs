@@ -1,4 +1,5 @@
-//! The regions of a service as their breakers have them.
+//! Converts the breaker states and capacities of a service's regions into inputs for its failover
+//! plan.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -10,23 +11,22 @@ use fleet_config::{Backend, Service};
 
 use crate::{board::Seen, plane::Plane};
 
-/// Age of the second that served requests are read from, as reports arrive up to two seconds
-/// late.
+/// How far back served requests are measured, because reports arrive up to two seconds late.
 const COMPLETE_AFTER: Duration = Duration::from_secs(2);
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// All regions of one service.
+/// A snapshot of all regions of one service.
 pub(super) struct Regions {
     regions: BTreeMap<RegionName, Region>,
     now: Timestamp,
 }
 
 struct Region {
-    /// `None` before the coordinator has looked at it.
+    /// The backend's last evaluated state, or `None` before its first evaluation.
     seen: Option<Arc<Seen>>,
     input: RegionInput,
-    /// What it serves says something about its capacity.
+    /// Whether the rate that the region currently serves can be used to learn its capacity.
     shows_capacity: bool,
 }
 
@@ -34,7 +34,8 @@ impl Regions {
     pub(super) fn read(plane: &Plane, service: &Service) -> Self {
         let now = plane.clock.now();
         let is_empty = |backend: &Backend| plane.usage.capacity(backend) == Some(0.0);
-        // Then the plan sheds nothing, so that the first endpoint to come gets requests at once.
+        // If no region has endpoints, the plan sheds nothing, so that the first endpoint to appear
+        // gets requests immediately.
         let are_all_empty = service.backends.values().all(is_empty);
         let regions = service.backends.iter().map(|(region, backend)| {
             let seen = plane.board.get(&backend.name);
@@ -44,7 +45,8 @@ impl Regions {
                 .map(|limit| limit.rate);
             let capacity = plane.usage.capacity(backend).filter(|_| !is_empty(backend));
             let capacity = capacity.into_iter().chain(by_load).reduce(f64::min);
-            // The plan of a service in SHADOW moves and sheds nothing, whatever its agents are.
+            // Ignore capacities in SHADOW mode, so that the plan moves and sheds nothing for any
+            // kind of agent.
             let capacity = capacity.filter(|_| service.breaker.mode != Mode::Shadow);
             let mut read = Region::read(seen, capacity, &service.breaker, now);
             if is_empty(backend) && !are_all_empty {
@@ -63,7 +65,7 @@ impl Regions {
         regions.map(|(name, r)| (name.clone(), r.input)).collect()
     }
 
-    /// The breakers that this was read from.
+    /// Returns the version of each region's breaker in this snapshot.
     pub(super) fn versions(&self) -> BTreeMap<RegionName, Version> {
         let version = |(name, region): (&RegionName, &Region)| {
             let seen = region.seen.as_ref()?;
@@ -72,7 +74,8 @@ impl Regions {
         self.regions.iter().filter_map(version).collect()
     }
 
-    /// Requests a second that healthy regions of unknown capacity served, and when.
+    /// Returns the requests per second served by each healthy region without a configured capacity,
+    /// with the time of measurement.
     pub(super) fn served(&self) -> impl Iterator<Item = (&RegionName, f64, Timestamp)> {
         let to_learn = |region: &Region| region.shows_capacity && !region.input.configured;
         let regions = self.regions.iter().filter(move |(_, r)| to_learn(r));
@@ -90,7 +93,7 @@ impl Regions {
         })
     }
 
-    /// Whether all regions are CLOSED, without a ramp.
+    /// Returns whether every region's breaker is CLOSED and not ramping up.
     pub(super) fn all_closed(&self) -> bool {
         let mut seen = self.regions.values().filter_map(|r| r.seen.as_ref());
         seen.all(|seen| seen.breaker.is_steady())
