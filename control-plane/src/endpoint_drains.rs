@@ -1,5 +1,6 @@
-//! Endpoints that operators have taken out of traffic. Agents get the whole list, and end each drain by
-//! themselves when it expires.
+//! Tracks the endpoints that operators have drained (taken out of traffic). Agents receive the
+//! whole list and expire each drain on their own, so a drain ends on time even if the control plane
+//! is unreachable.
 
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ use crate::{
 impl Record for v1::EndpointDrain {
     const KIND: &'static str = "endpoint-drain";
     const MOST: usize = 20_000;
-    /// Longer than any drain: a cleared one must outlive older copies of itself.
+    /// How long a drain record is kept. This is longer than any drain can last, because the record
+    /// of a cleared drain must outlive older copies that still show it as active.
     const KEPT_FOR: Duration = Duration::from_hours(25);
 
     fn key(&self) -> String {
@@ -31,7 +33,7 @@ impl Record for v1::EndpointDrain {
     }
 }
 
-/// Drains that have not ended, by backend and endpoint.
+/// Returns the active endpoint drains, sorted by backend and endpoint.
 pub(crate) fn in_force(plane: &Plane) -> Vec<v1::EndpointDrain> {
     let now = plane.clock.now();
     let drains = &plane.journal.lock().endpoint_drains;
@@ -39,7 +41,7 @@ pub(crate) fn in_force(plane: &Plane) -> Vec<v1::EndpointDrain> {
     drains.cloned().collect()
 }
 
-/// The same as a message for agents.
+/// Builds the message that lists the active endpoint drains for agents.
 pub(crate) fn for_agents(plane: &Plane) -> v1::DrainedEndpoints {
     let now = plane.clock.now();
     let mut message = v1::DrainedEndpoints::default();
@@ -52,29 +54,31 @@ pub(crate) fn for_agents(plane: &Plane) -> v1::DrainedEndpoints {
     message
 }
 
-/// One sentence for each drained endpoint of a backend, each with a space in front.
+/// Describes each drained endpoint of a backend in one sentence. Every sentence starts with a
+/// space, so the result can be appended to other text.
 pub(crate) fn sentences(plane: &Plane, name: &BackendName) -> String {
     let now = plane.clock.now();
     let drains = in_force(plane).into_iter();
     let said = drains.filter(|d| d.backend == name.as_str()).map(|drain| {
         let left = now.until(time(drain.expire_time)).as_secs_f64();
         let (actor, endpoint, reason) = (drain.actor, drain.endpoint, drain.reason);
-        format!(" {actor} drains {endpoint} for another {left:.0} s: {reason}.")
+        format!(" Endpoint {endpoint} is drained by {actor} for another {left:.0} s: {reason}.")
     });
     said.collect()
 }
 
-/// Sets or clears a drain. It is stored with the next exchange.
+/// Sets or clears an endpoint drain. The change reaches the store with the next journal exchange.
 pub(crate) fn put(plane: &Plane, drain: &mut v1::EndpointDrain) {
     let drains = &mut plane.journal.lock().endpoint_drains;
     let before = drains.get(&drain.key()).map(Record::time);
-    // Later than the copy that it replaces, whatever the clocks say.
+    // The newer copy wins a merge, so this timestamp must be later than that of the copy it
+    // replaces, even if clocks disagree.
     let after = before.unwrap_or_default() + Duration::from_millis(1);
     drain.update_time = Some(timestamp(plane.clock.now().max(after)));
     drains.put(drain.clone());
 }
 
-/// Writes the event about a drain that was set or has ended.
+/// Logs and stores the event for an endpoint drain that was set, was cleared or has expired.
 pub(crate) async fn report(plane: &Plane, drain: &v1::EndpointDrain, caller: Option<&Caller>) {
     let Ok(name) = BackendName::parse(&drain.backend) else {
         return;
@@ -83,15 +87,15 @@ pub(crate) async fn report(plane: &Plane, drain: &v1::EndpointDrain, caller: Opt
     let (kind, summary) = match (drain.expire_time, caller) {
         (Some(_), _) => {
             let lasts = time(drain.expire_time).since(drain.time()).as_secs_f64();
-            let text = format!("{actor} drains {endpoint} of {name} for {lasts:.0} s: {reason}");
+            let text = format!("{actor} drained endpoint {endpoint} of {name} for {lasts:.0} s: {reason}");
             (v1::EventKind::DrainSet, text)
         }
         (None, Some(_)) => {
-            let text = format!("{actor} ends the drain of {endpoint} of {name}: {reason}");
+            let text = format!("{actor} ended the drain of endpoint {endpoint} of {name}: {reason}");
             (v1::EventKind::DrainCleared, text)
         }
         (None, None) => {
-            let text = format!("the drain of {endpoint} of {name} by {actor} ran out");
+            let text = format!("the drain of endpoint {endpoint} of {name}, set by {actor}, expired");
             (v1::EventKind::DrainCleared, text)
         }
     };
@@ -103,7 +107,8 @@ pub(crate) async fn report(plane: &Plane, drain: &v1::EndpointDrain, caller: Opt
     plane.append(name, vec![event.encode_to_vec().into()]).await;
 }
 
-/// Clears drains that have expired, with an event. One replica does that.
+/// Clears expired endpoint drains and records an event for each. Only the first replica by name
+/// does this, to avoid duplicate events.
 pub(crate) async fn report_expired(plane: &Plane) {
     if !plane.peers.is_first(&plane.name) {
         return;
@@ -115,7 +120,8 @@ pub(crate) async fn report_expired(plane: &Plane) {
         let expired = drains.filter(|d| d.expire_time.is_some() && time(d.expire_time) <= now);
         let mut expired: Vec<_> = expired.cloned().collect();
         for drain in &mut expired {
-            // Just after its own copy, so that it loses to a new drain from another replica.
+            // Advance the timestamp by the minimum, so that a new drain set on another replica wins
+            // the merge against this expiry.
             drain.update_time = Some(timestamp(drain.time() + Duration::from_millis(1)));
             drain.expire_time = None;
             tables.endpoint_drains.put(drain.clone());

@@ -1,4 +1,5 @@
-//! Events for operators, with their evidence.
+//! Builds the events that operators see in the event log. Each event includes the evidence for what
+//! happened, so that a decision can be understood afterwards.
 
 use breaker_core::{
     BackendName, Breaker, Steering, Version,
@@ -21,21 +22,23 @@ use crate::{
     store::{AgentPresence, QuotaView},
 };
 
-/// Longest summary: a refused file can have a thousand errors.
+/// The maximum length of an event summary, in bytes. Without a limit, a rejected fleet file could
+/// list a thousand errors.
 const SUMMARY_LIMIT: usize = 4000;
 
-/// The caller of a change, with its reason.
+/// The person or program that requested a change, and the reason they gave.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Caller {
-    /// Its name: of its token or certificate, else as claimed.
+    /// The requester's name, taken from their token or certificate. Without either, this is the
+    /// name they supplied.
     pub actor: String,
-    /// Why.
+    /// The reason that the requester gave for the change.
     pub reason: String,
-    /// Where the call came from.
+    /// The network address that the request came from.
     pub address: String,
-    /// The operator confirmed that it turns a service off.
+    /// Whether the operator confirmed, with `--break-glass`, a change that turns a service off.
     pub broke_glass: bool,
-    /// The name was checked.
+    /// Whether `actor` was authenticated rather than merely supplied by the requester.
     pub is_verified: bool,
 }
 
@@ -57,7 +60,7 @@ impl Caller {
     }
 }
 
-/// A caller without a name.
+/// Creates an anonymous `Caller` from a network address.
 impl From<&str> for Caller {
     fn from(address: &str) -> Self {
         Self {
@@ -73,7 +76,7 @@ impl From<&Caller> for Caller {
     }
 }
 
-/// An event about the configuration.
+/// Builds an event about the configuration, truncating the summary if it is too long.
 pub fn of_config(plane: &Plane, kind: v1::EventKind, summary: String, source: &str) -> v1::Event {
     let mut summary = summary;
     if summary.len() > SUMMARY_LIMIT {
@@ -89,18 +92,19 @@ pub fn of_config(plane: &Plane, kind: v1::EventKind, summary: String, source: &s
     }
 }
 
-/// The store lost or changed its history.
+/// Builds the encoded event for a new epoch, which starts when the store has lost or changed its
+/// history.
 pub fn of_epoch(plane: &Plane, epoch: u64) -> Bytes {
     let summary = format!(
-        "epoch {epoch} started: the store lost or changed its history; what replicas and agents \
-         held was committed again"
+        "epoch {epoch} started because the store lost or changed its data; the decisions held by \
+         replicas and agents were written to the store again"
     );
     let event = stamp(plane, None, None).event(v1::EventKind::EpochStarted, summary);
     Bytes::from(event.encode_to_vec())
 }
 
-/// Events of one step, encoded, and the one that the record keeps: the last
-/// transition of the fleet's circuit.
+/// Builds the encoded events for one step of a backend's breaker. Also returns the last fleet-wide
+/// state transition among them, which is kept in the backend's record.
 pub fn of_step(
     plane: &Plane,
     name: &BackendName,
@@ -116,7 +120,7 @@ pub fn of_step(
             match happening {
                 Happening::OverrideEnded(_, false) => caller.explain(&mut event),
                 Happening::OverrideSet(_) if caller.broke_glass => {
-                    let text = " (break-glass: no other region takes requests)";
+                    let text = " (break-glass: no other region is accepting requests)";
                     event.summary.push_str(text);
                 }
                 _ => {}
@@ -133,7 +137,8 @@ pub fn of_step(
     (encoded, transition)
 }
 
-/// As [`of_step`], for a service.
+/// Builds the encoded events for one change to a service's failover plan, drains or drill. See
+/// [`of_step`] for backends.
 pub fn of_steering(
     plane: &Plane,
     name: &ServiceName,
@@ -144,7 +149,7 @@ pub fn of_steering(
     let encoded = happenings.iter().map(|happening| {
         let stamp = stamp(plane, None, Some(next.version));
         let mut event = steered(name, happening, stamp);
-        // An expired drain has no caller.
+        // A drain that expired was not ended by anyone, so its event has no actor.
         if let Some(caller) = caller.filter(|_| !matches!(happening, Steered::DrainEnded(.., true)))
         {
             if let Steered::DrainEnded(..) | Steered::PlanApproved(_) | Steered::DrillEnded(_) =
@@ -159,7 +164,8 @@ pub fn of_steering(
     encoded.collect()
 }
 
-/// As [`tell`], for a service.
+/// Logs one line for each change to a service's failover plan, drains or drill. See [`tell`] for
+/// backends.
 pub fn tell_steering(plane: &Plane, name: &ServiceName, version: Version, happenings: &[Steered]) {
     for happening in happenings {
         let wide = steered(name, happening, stamp(plane, None, Some(version)));
@@ -170,17 +176,18 @@ pub fn tell_steering(plane: &Plane, name: &ServiceName, version: Version, happen
     }
 }
 
-/// An override that agents had kept for a store that lost it; the log has it, too.
+/// Logs an override that was restored from agents after the store lost it, and returns the encoded
+/// event.
 pub fn of_adopted(plane: &Plane, name: &BackendName, over: &Override) -> Bytes {
     let happening = Happening::OverrideSet(over.clone());
     let mut event = event::event(&happening, stamp(plane, Some(name), None));
-    let text = " (taken over from agents: the store had lost it)";
+    let text = " (restored from agents after the store lost it)";
     event.summary.push_str(text);
     tracing::warn!(backend = %name, "{}", event.summary);
     Bytes::from(event.encode_to_vec())
 }
 
-/// Encoded event of lost agents; the log has it, too.
+/// Logs the agents that disconnected unexpectedly, and returns the encoded event.
 pub fn of_lost(plane: &Plane, lost: &[AgentPresence]) -> Bytes {
     const NAMED: usize = 20;
     let named = lost.iter().take(NAMED);
@@ -196,7 +203,8 @@ pub fn of_lost(plane: &Plane, lost: &[AgentPresence]) -> Bytes {
         _ => ("agents", "are"),
     };
     let summary = format!(
-        "{agents} {}{more} {are} lost: the connection ended, or nothing was heard, without a goodbye",
+        "{agents} {}{more} {are} lost: the connection closed or went silent without a clean \
+         shutdown",
         named.join(", ")
     );
     tracing::warn!("{summary}");
@@ -204,13 +212,14 @@ pub fn of_lost(plane: &Plane, lost: &[AgentPresence]) -> Bytes {
     Bytes::from(event.encode_to_vec())
 }
 
-/// Encoded event of a lone failing agent.
+/// Builds the encoded event for an agent that reports failures which no other agent confirms.
 pub fn of_suspect(plane: &Plane, name: &BackendName, suspect: &Suspect) -> Bytes {
     let event = event::suspect(suspect, stamp(plane, Some(name), None));
     Bytes::from(event.encode_to_vec())
 }
 
-/// A quota began, or ceased, to refuse requests. `total` is the fleet's.
+/// Builds the event for a quota that has started or stopped rejecting requests. `total` is the
+/// demand summed over the fleet.
 pub fn of_quota(
     plane: &Plane,
     service: &ServiceName,
@@ -230,19 +239,19 @@ pub fn of_quota(
         ..
     } = total;
     let who = match agents {
-        1 => "1 agent wants".to_owned(),
-        agents => format!("{agents} agents want"),
+        1 => "1 agent receives".to_owned(),
+        agents => format!("{agents} agents receive"),
     };
     let (kind, what) = match news {
         News::Exhausted => (
             v1::EventKind::QuotaExhausted,
-            format!("is exhausted: {who} {wanted:.0}/s, {admitted:.0}/s pass"),
+            format!("is exhausted: {who} {wanted:.0}/s, of which {admitted:.0}/s are admitted"),
         ),
         News::Recovered { lasted, refused } => (
             v1::EventKind::QuotaRecovered,
             format!(
-                "refuses nothing any more: {who} {wanted:.0}/s; over {:.0} s it \
-                 refused {refused:.0} requests",
+                "has stopped rejecting requests: {who} {wanted:.0}/s; over {:.0} s it rejected \
+                 {refused:.0} requests",
                 lasted.as_secs_f64()
             ),
         ),
@@ -254,7 +263,7 @@ pub fn of_quota(
     }
 }
 
-/// Encoded event about a backend that comes with no commit.
+/// Builds an encoded event about a backend that does not accompany a change to its stored record.
 pub fn of_backend(
     plane: &Plane,
     name: &BackendName,
@@ -265,7 +274,8 @@ pub fn of_backend(
     Bytes::from(event.encode_to_vec())
 }
 
-/// Counts and logs transitions, one line each.
+/// Logs one line for each thing that happened to a backend's breaker, and counts state transitions
+/// and failed trial requests.
 pub fn tell(plane: &Plane, name: &BackendName, version: Version, happenings: &[Happening]) {
     for happening in happenings {
         let stamp = stamp(plane, Some(name), Some(version));
@@ -283,7 +293,7 @@ pub fn tell(plane: &Plane, name: &BackendName, version: Version, happenings: &[H
     }
 }
 
-/// The fields of an event that happens now.
+/// Returns the common fields (ID, time, actor) for an event that happens now.
 pub(crate) fn stamp<'a>(
     plane: &'a Plane,
     backend: Option<&'a BackendName>,
@@ -299,7 +309,7 @@ pub(crate) fn stamp<'a>(
     }
 }
 
-/// A version 7 UUID on the store's clock: sortable by time, unique.
+/// Returns a unique event ID that sorts by time: a version 7 UUID based on the store's clock.
 pub fn id(millis: u64) -> String {
     static CONTEXT: std::sync::Mutex<uuid::ContextV7> =
         std::sync::Mutex::new(uuid::ContextV7::new());
@@ -309,7 +319,8 @@ pub fn id(millis: u64) -> String {
     uuid::Uuid::new_v7(at).to_string()
 }
 
-/// Hides the secrets that e8bd73a wrote into an event about a fleet file.
+/// Redacts secrets from a stored event about a fleet file. The version at commit e8bd73a wrote
+/// health check headers into such events.
 pub(crate) fn hide_secrets(stored: &mut Bytes) {
     let key = secrets::PROBE_HEADERS.as_bytes();
     if stored.windows(key.len()).any(|part| part == key)

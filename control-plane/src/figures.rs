@@ -1,5 +1,7 @@
-//! Reports of this replica's agents by backend and agent: windows for the evidence, and figures
-//! for operators.
+//! Aggregates the reports of this replica's agents, per backend and per agent.
+//!
+//! The aggregates serve two purposes: the sliding windows of outcomes are the evidence on which
+//! breakers open, and the statistics are shown to operators.
 
 mod backend;
 mod diversions;
@@ -31,33 +33,35 @@ pub use services::{Services, claims};
 
 use crate::store::ReplicaView;
 
-/// Figures for people, and demand, cover this much.
+/// The period over which demand and the statistics for operators are measured.
 pub const SPAN: Duration = Duration::from_secs(10);
 
-/// Candidates in a register; enough to prefer a POP that has not tried yet.
+/// The maximum number of trial request candidates in a replica snapshot. This is enough to prefer a
+/// POP that has not sent a trial request yet.
 pub const CANDIDATES_TOLD: usize = controller::CANDIDATES_TOLD;
 
-/// How long requests take is compared over this much: two calm reports.
+/// The period over which current latency is compared with baseline latency. It spans two
+/// steady-state reports.
 const TOOK_SPAN: Duration = Duration::from_secs(2);
 
-/// All figures of this replica.
+/// All statistics that this replica has collected from its agents.
 #[derive(Debug, Default)]
 pub struct Figures {
-    /// Demand on quotas.
+    /// The demand on each quota.
     pub quotas: quotas::Quotas,
     backends: Mutex<IndexMap<BackendName, BackendFigures>>,
-    /// Requests that agents move or refuse apart from the plan.
+    /// Counts of requests that agents reroute or reject on their own, outside the failover plan.
     pub(crate) diversions: diversions::Diversions,
-    /// Findings of health checks.
+    /// The results of health checks.
     pub probes: probes::Probes,
-    /// Figures of whole services.
+    /// Statistics for whole services, across their regions.
     pub services: Services,
 }
 
 impl Figures {
-    /// This replica's view of a backend, for its register; `None` without
-    /// activity. The worst agents are those by evidence since `since`. The caller
-    /// counts the agents that report.
+    /// Returns this replica's snapshot of a backend, which is shared with other replicas, or `None`
+    /// if the backend has no activity. The worst agents are ranked by their outcomes after `since`.
+    /// The calling code must fill in the number of reporting agents.
     pub fn view(
         &self,
         name: &BackendName,
@@ -69,7 +73,8 @@ impl Figures {
         self.view_keeping(name, policy, policy.window, baseline, since, now)
     }
 
-    /// The same with all outcomes of the time `kept`, which may be longer than the policy's window.
+    /// Returns this replica's snapshot of a backend like `view`, but retains outcomes for the
+    /// duration `kept`, which may be longer than the policy's window.
     pub(crate) fn view_keeping(
         &self,
         name: &BackendName,
@@ -89,8 +94,8 @@ impl Figures {
         Some(of_backend.view(policy, baseline, since, now))
     }
 
-    /// Removes an agent's figures when its stream has ended, or an agent that reconnects under
-    /// new names would count as several witnesses.
+    /// Removes an agent's statistics when its stream has closed. Otherwise an agent that reconnects
+    /// under new names would count as several independent reporters.
     pub fn forget(&self, agent: &AgentId) {
         self.diversions.forget(agent);
         let mut backends = self.lock();
@@ -99,7 +104,7 @@ impl Figures {
         }
     }
 
-    /// Agents that lately used a backend.
+    /// Returns the agents that have recently used a backend, each with its POP.
     pub(crate) fn users(&self, name: &BackendName) -> Vec<(AgentId, PopId)> {
         let backends = self.lock();
         let Some(backend) = backends.get(name) else {
@@ -111,7 +116,8 @@ impl Figures {
             .collect()
     }
 
-    /// Agents of this replica that want the backend, by demand.
+    /// Returns this replica's agents that have requests for the backend and could send a trial
+    /// request, highest demand first.
     pub fn candidates(&self, name: &BackendName, now: Timestamp) -> Vec<TrialCandidate> {
         let backends = self.lock();
         backends
@@ -119,8 +125,9 @@ impl Figures {
             .map_or_else(Vec::new, |b| b.candidates(now, usize::MAX))
     }
 
-    /// Agents of this replica that wanted the backend some seconds ago. With little traffic, the next
-    /// request is as likely to come to one of them.
+    /// Returns this replica's agents that last had requests for the backend a few seconds ago. When
+    /// traffic is low, the next request is as likely to arrive at one of these as at any other
+    /// agent.
     pub(crate) fn quiet_candidates(
         &self,
         name: &BackendName,
@@ -132,13 +139,14 @@ impl Figures {
             .map_or_else(Vec::new, |b| b.quiet_candidates(now))
     }
 
-    /// Whether an agent has reported since `since`, again and again, that none of its requests
-    /// is in flight at the backend.
+    /// Returns whether an agent has consistently reported, for long enough after `since`, that it
+    /// has no request in flight to the backend.
     pub fn is_idle(&self, name: &BackendName, agent: &AgentId, since: Timestamp) -> bool {
         self.idle_for(name, agent, since) >= controller::IDLE_FOR
     }
 
-    /// For how long after `since` it has reported that.
+    /// Returns how long an agent has been reporting no requests in flight to the backend, counted
+    /// from `since` at the earliest.
     pub(crate) fn idle_for(
         &self,
         name: &BackendName,
@@ -150,8 +158,8 @@ impl Figures {
         agent.map_or(Duration::ZERO, |a| a.last_report.since(a.busy.max(since)))
     }
 
-    /// Latency of the last second or two, over a service's backends: a sparse
-    /// histogram.
+    /// Returns a sparse histogram of a service's latency over the last one to two seconds, summed
+    /// over its backends.
     pub fn recent_latency(&self, service: &ServiceName, now: Timestamp) -> Vec<(u32, u32)> {
         let backends = self.lock();
         let of_service = backends

@@ -1,5 +1,5 @@
-//! The figures of each backend over the last hour, in this replica's memory: 5 KiB for a backend with traffic,
-//! nothing for one without.
+//! Keeps the last hour of each backend's statistics for graphs. The data lives only in this
+//! replica's memory, and takes 5 KiB for a backend with traffic and nothing for an idle one.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -17,13 +17,13 @@ use crate::{
     plane::{Plane, pause},
 };
 
-/// How far back graphs go.
+/// The length of history that a graph covers.
 pub(crate) const KEPT: Duration = Duration::from_hours(1);
 
-/// Points of one graph, one for each [`SPAN`].
+/// The number of points in a graph, one for each [`SPAN`].
 const POINTS: usize = (KEPT.as_secs() / SPAN.as_secs()) as usize;
 
-/// Backends that are read before other tasks get a turn.
+/// The number of backends sampled before yielding to other tasks.
 const AT_ONCE: usize = 100;
 
 /// The graphs of all backends.
@@ -32,22 +32,25 @@ pub(crate) struct Graphs(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// When points were taken, oldest first.
+    /// The times at which points were sampled, oldest first.
     times: VecDeque<Timestamp>,
-    /// Each ends with the last of `times`. Before its first point the backend was quiet.
+    /// The points of each backend. Every series ends at the last entry of `times`, and the backend
+    /// was idle before the series starts.
     graphs: BTreeMap<BackendName, VecDeque<Point>>,
 }
 
-/// The figures of a [`v1::GraphPoint`] in their order, each as the upper half of an `f32`.
+/// The values of a [`v1::GraphPoint`] in field order. Each is stored as the upper 16 bits of an
+/// `f32` to save memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Point([u16; 7]);
 
 impl Point {
-    /// No requests, and all would be admitted.
+    /// The point of an idle backend: no requests and full admission.
     const QUIET: Self = Self([0, 0, 0, 0, (1_f32.to_bits() >> 16) as u16, 0, 0]);
 
     fn new(figures: [f64; 7]) -> Self {
-        // Less than this is a rounding error of a plan's shares.
+        // Treat tiny values as zero, because they are rounding errors from the failover plan's
+        // shares.
         let figures = figures.map(|figure| if figure > 1e-6 { figure as f32 } else { 0.0 });
         Self(figures.map(|figure| ((figure.to_bits() + 0x8000) >> 16) as u16))
     }
@@ -69,12 +72,12 @@ impl Point {
 }
 
 impl Graphs {
-    /// Backends that were not quiet all the time, by name.
+    /// Returns the names of the backends that had any activity in the last hour, sorted.
     pub(crate) fn names(&self) -> Vec<BackendName> {
         self.lock().graphs.keys().cloned().collect()
     }
 
-    /// A backend's points from `since` on, oldest first.
+    /// Returns a backend's points from `since` onwards, oldest first.
     pub(crate) fn points(&self, name: &BackendName, since: Timestamp) -> Vec<v1::GraphPoint> {
         let state = self.lock();
         let points = state.graphs.get(name).into_iter().flatten().rev();
@@ -88,7 +91,8 @@ impl Graphs {
         points
     }
 
-    /// Adds a point to each graph. Graphs of other backends go.
+    /// Appends a point to the graph of each listed backend, and removes the graphs of all other
+    /// backends.
     fn add(&self, time: Timestamp, points: Vec<(BackendName, Point)>) {
         let state = &mut *self.lock();
         push(&mut state.times, time);
@@ -119,10 +123,11 @@ fn push<T>(all: &mut VecDeque<T>, newest: T) {
     all.push_back(newest);
 }
 
-/// Takes points until the process ends.
+/// Samples a point for every backend at regular intervals until the process exits.
 pub(crate) async fn run(plane: Arc<Plane>) {
     while pause(&plane, SPAN).await {
-        // Without the store, figures stand still.
+        // Skip the sample while the store is unreachable, because the statistics are not being
+        // updated.
         let Some(fleet) = plane.fleet().filter(|_| *plane.store_up.borrow()) else {
             continue;
         };

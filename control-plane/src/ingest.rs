@@ -1,4 +1,5 @@
-//! Takes in one agent's reports, whatever its kind: adds them to the figures, and wakes the coordinator.
+//! Processes one agent's reports: adds them to the statistics, and wakes the coordinator when a
+//! backend needs evaluating. All kinds of agent, including Envoy and HAProxy, share this path.
 
 mod demand;
 
@@ -14,20 +15,20 @@ use crate::{
     plane::Plane,
 };
 
-/// Unknown names of one agent that are logged by name.
+/// The maximum number of unknown backend or service names that are logged for one agent.
 const NAMED_IN_LOG: usize = 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct Ingest {
-    /// Of the last report.
+    /// The sequence number of the last report, used to drop duplicates.
     sequence: u64,
-    /// Unknown names already logged, and whether a cut was.
+    /// The unknown backend and service names that have already been logged.
     logged: BTreeSet<String>,
     cut_logged: bool,
 }
 
 impl Ingest {
-    /// `waits` is `None` for an agent that times no request.
+    /// Processes one report. `waits` is `None` for an agent that does not time its requests.
     pub(crate) fn report(
         &mut self,
         plane: &Arc<Plane>,
@@ -86,7 +87,8 @@ impl Ingest {
         }
         if !intake.urgent.is_empty() {
             metrics.reports_urgent.add(1);
-            // One that is open gets trials, which have letters of their own.
+            // Only closed breakers need an urgent evaluation. Other breakers act on trial results,
+            // which reach the coordinator as separate messages.
             let board = &plane.board;
             intake.urgent.retain(|name| {
                 let seen = board.get(name);
@@ -107,7 +109,8 @@ impl Ingest {
         self.count_cuts(plane, session, &quotas);
     }
 
-    /// Asks the agents that use them what they saw of backends that refuse requests.
+    /// Requests immediate reports from the other agents that use the overloaded backends, if those
+    /// backends can be throttled.
     fn ask_others(plane: &Arc<Plane>, overloaded: &[BackendName], fleet: &Fleet) {
         let metered = |name: &&BackendName| {
             let policy = fleet.config.policy(name);
@@ -141,13 +144,15 @@ impl Ingest {
         if cut.count > 0 && !std::mem::replace(&mut self.cut_logged, true) {
             tracing::warn!(
                 agent = %session.who.agent, count = cut.count, first = %cut.first,
-                "a report claims more than can be true; it is cut, and cuts are counted from here on"
+                "an agent reported implausible values, which were capped; further cases from \
+                 this agent are counted but not logged"
             );
         }
     }
 
     fn log_unknown(&mut self, plane: &Plane, session: &Session, name: String) {
-        // Agents that try a file report its new services.
+        // Do not warn during a rollout, because agents in its stages report services that exist
+        // only in the new fleet file.
         if name.is_empty()
             || self.logged.len() >= NAMED_IN_LOG
             || self.logged.contains(&name)
@@ -157,8 +162,8 @@ impl Ingest {
         }
         tracing::warn!(
             agent = %session.who.agent, %name,
-            "a report names a backend or a service that is not in the configuration; the rest of \
-             it is kept"
+            "a report names a backend or service that is not in the configuration; the rest of \
+             the report is still used"
         );
         self.logged.insert(name);
     }

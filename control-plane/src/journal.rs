@@ -1,9 +1,12 @@
-//! Records that replicas share and merge: drained endpoints, splits, rollouts, orders, losses, outages, peaks, SHADOW's estimates, hosts and tokens.
+//! The journal: records that replicas share through the store and merge. It holds endpoint drains,
+//! splits, rollouts, overrides and region drains, lost decisions, outages, demand peaks, SHADOW
+//! mode estimates, hosts and tokens.
 //!
-//! Every replica has all of them in memory. Once a second it appends those that it changed to the store's journal,
-//! removes their older entries, and merges what others appended. There is no compare-and-set: two copies of a
-//! record merge to the same result in any order. A store that lost any writes gets all records again, and agents
-//! keep a backup of those that are decisions.
+//! Every replica keeps all records in memory. Once per second it appends the records that it
+//! changed to the store's journal, removes their older entries, and merges what other replicas
+//! appended. No compare-and-set is needed, because two copies of a record merge to the same result
+//! in any order. If the store loses writes, all records are written again. Agents also keep a
+//! backup of the records that are decisions.
 
 mod table;
 
@@ -27,13 +30,14 @@ use crate::{
     store::{JournalId, JournalReply, JournalRequest, StoreError},
 };
 
-/// Time between two exchanges.
+/// The interval between journal exchanges with the store.
 pub(crate) const EVERY: Duration = Duration::from_secs(1);
 
-/// The same while entries wait to be written or read.
+/// The shorter interval between journal exchanges while entries are waiting to be written or read.
 const WITH_BACKLOG: Duration = Duration::from_millis(20);
 
-/// Most exchanges in a row for a caller that waits.
+/// The maximum number of consecutive exchanges that `catch_up` performs while the calling code
+/// waits.
 const CATCH_UP: usize = 8;
 
 /// How often old records are removed.
@@ -43,17 +47,20 @@ const SWEEP_EVERY: Duration = Duration::from_mins(1);
 #[derive(Debug, Default)]
 pub(crate) struct Journal {
     tables: Mutex<Tables>,
-    /// The journal's name and the last entry read. Locked for a whole exchange.
+    /// The name of the store's journal and the ID of the last entry read. The lock is held for a
+    /// whole exchange.
     position: tokio::sync::Mutex<(String, JournalId)>,
-    /// Counts changes of the drained endpoints; 0 until they are known.
+    /// A counter that increases when the endpoint drains change. It is 0 until the journal has been
+    /// read.
     pub(crate) drains_changed: watch::Sender<u64>,
-    /// The same of splits.
+    /// A counter that increases when a split changes. It is 0 until the journal has been read.
     pub(crate) splits_changed: watch::Sender<u64>,
-    /// The same of all decisions.
+    /// A counter that increases when any record that agents back up changes. It is 0 until the
+    /// journal has been read.
     pub(crate) decisions_changed: watch::Sender<u64>,
 }
 
-/// All records.
+/// All journal records, with one table for each kind.
 #[derive(Debug, Default)]
 pub(crate) struct Tables {
     pub(crate) endpoint_drains: Table<v1::EndpointDrain>,
@@ -69,7 +76,7 @@ pub(crate) struct Tables {
     pub(crate) peaks: Table<Peak>,
     pub(crate) shadow_hours: Table<ShadowHour>,
     pub(crate) hosts: Table<v1::Host>,
-    /// The store's journal was read to its end once.
+    /// Whether this replica has read the store's journal to its end at least once.
     pub(crate) is_read: bool,
 }
 
@@ -80,7 +87,7 @@ impl Journal {
 }
 
 impl Tables {
-    /// The tables that agents keep a backup of.
+    /// Returns the tables that agents keep a backup of.
     pub(crate) fn decisions(&mut self) -> impl Iterator<Item = &mut dyn AnyTable> {
         self.all().into_iter().filter(|table| table.has_decisions())
     }
@@ -103,7 +110,8 @@ impl Tables {
         ]
     }
 
-    /// Merges a reply to a request that was about the journal at `position`. Returns whether entries wait.
+    /// Merges the store's reply into the tables and advances `position`. Returns whether more
+    /// entries are waiting to be read or written.
     fn merge(&mut self, reply: &JournalReply, position: &mut (String, JournalId)) -> bool {
         let is_same = position.0 == reply.journal;
         if !is_same {
@@ -126,7 +134,8 @@ impl Tables {
     }
 }
 
-/// Writes this replica's changes, and reads those of others. Returns whether more entries wait.
+/// Writes this replica's journal changes to the store and reads those of other replicas. Returns
+/// whether more entries are waiting.
 pub(crate) async fn exchange(plane: &Plane) -> Result<bool, StoreError> {
     let journal = &plane.journal;
     let mut position = journal.position.lock().await;
@@ -142,7 +151,8 @@ pub(crate) async fn exchange(plane: &Plane) -> Result<bool, StoreError> {
     let reply = plane.measure("journal", plane.store.journal(request));
     let reply = reply.await?;
     if reply.journal != position.0 && !position.0.is_empty() {
-        // The store gets the configuration back before the records that are about it.
+        // The store has lost data. Restore the configuration first, because journal records refer
+        // to it.
         let _ = config::refresh(plane).await;
     }
     let has_backlog = journal.lock().merge(&reply, &mut position);
@@ -150,7 +160,8 @@ pub(crate) async fn exchange(plane: &Plane) -> Result<bool, StoreError> {
     Ok(has_backlog)
 }
 
-/// Exchanges until nothing waits. Returns whether that was reached.
+/// Repeats the journal exchange until no entries are waiting, up to a fixed number of times.
+/// Returns whether it caught up.
 pub(crate) async fn catch_up(plane: &Plane) -> bool {
     for _ in 0..CATCH_UP {
         match exchange(plane).await {
@@ -161,10 +172,12 @@ pub(crate) async fn catch_up(plane: &Plane) -> bool {
     false
 }
 
-/// Has the lists that have changed sent to agents.
+/// Notifies the agents' streams of any change to endpoint drains, splits or backed-up decisions, so
+/// that they send the new lists.
 pub(crate) fn announce(plane: &Plane) {
     let (journal, mut tables) = (&plane.journal, plane.journal.lock());
-    // An incomplete list would end drains and rollbacks at agents.
+    // Wait until the whole journal has been read. An incomplete list would make agents cancel
+    // drains and rollbacks.
     if !tables.is_read {
         return;
     }
@@ -181,11 +194,12 @@ pub(crate) fn announce(plane: &Plane) {
     }
 }
 
-/// Exchanges until the process ends.
+/// Exchanges journal entries with the store and removes old records, until the process exits.
 pub(crate) async fn run(plane: Arc<Plane>) {
     let mut swept = Instant::now();
     loop {
-        // Changes wait in memory while the store is away.
+        // An error needs no handling here, because changes stay in memory until the store is
+        // reachable again.
         let exchanged = exchange(&plane).await;
         if exchanged.is_ok() {
             endpoint_drains::report_expired(&plane).await;

@@ -1,4 +1,5 @@
-//! Parse, open, bind, serve.
+//! The control plane's entry point: parses the command line, binds the listeners, opens the store
+//! and serves until a signal arrives.
 
 use std::{io::Write, net::SocketAddr, process::ExitCode};
 
@@ -17,10 +18,11 @@ use tokio::{
 };
 use tracing_subscriber::EnvFilter;
 
-/// Exit code for wrong usage or configuration, as clap has it.
+/// The exit code for invalid usage or configuration. It matches the code that clap uses.
 const USAGE: u8 = 2;
 
-/// Thousands of agents report a second, each in many small pieces.
+/// The global allocator. mimalloc is used because thousands of agents report every second, and each
+/// report needs many small allocations.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
@@ -77,7 +79,7 @@ async fn run(flags: Flags) -> Result<(), (u8, String)> {
         .map_err(with_code)?;
     let address = |listener: &TcpListener| listener.local_addr().map_err(|e| (1, e.to_string()));
     let (grpc, http) = (address(&listeners.grpc)?, address(&listeners.http)?);
-    // A closed stdout is no reason not to serve.
+    // Ignore write errors, because a closed stdout should not stop the server.
     let _ = writeln!(
         std::io::stdout(),
         "control-plane {name} listening on {grpc}, http on {http}"
@@ -115,24 +117,26 @@ async fn bind(flag: &str, address: SocketAddr) -> Result<TcpListener, (u8, Strin
     })
 }
 
-/// Logs SIGHUP, which must not end the process. The fleet file is read without it.
+/// Logs each SIGHUP instead of letting it terminate the process. The fleet file is polled for
+/// changes, so no signal is needed to reload it.
 async fn log_hang_ups(mut hang_ups: Signal, has_file: bool) {
     while hang_ups.recv().await.is_some() {
         match has_file {
             true => tracing::info!(
-                "SIGHUP: the fleet file is read every second; a change is applied now"
+                "received SIGHUP, which is not needed: the fleet file is read every second and \
+                 changes are applied automatically"
             ),
-            false => tracing::info!("SIGHUP: there is no --config to read again"),
+            false => tracing::info!("received SIGHUP, but there is nothing to reload because --config is not set"),
         }
     }
 }
 
-/// SIGTERM or ctrl-C.
+/// Waits for SIGTERM or Ctrl-C.
 async fn ended() {
     let mut terminate = match signal(SignalKind::terminate()) {
         Ok(terminate) => terminate,
         Err(error) => {
-            tracing::error!(%error, "SIGTERM cannot be caught");
+            tracing::error!(%error, "cannot install the SIGTERM handler");
             return std::future::pending().await;
         }
     };

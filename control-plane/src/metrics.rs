@@ -1,4 +1,5 @@
-//! What a replica counts.
+//! The counters and histograms that a replica keeps about its own work, for export to Prometheus or
+//! OTLP.
 
 mod released;
 
@@ -18,8 +19,8 @@ use rampmeter_api::v1::Scope;
 #[doc(hidden)]
 pub use self::released::Page;
 
-/// Upper bounds of the buckets of every duration, in microseconds: from a
-/// memory store's answer to the slowest call that is allowed.
+/// The upper bounds of the buckets of every duration histogram, in microseconds. They range from a
+/// call to the in-memory store up to the slowest call allowed.
 const BOUNDS_US: [u64; 10] = [
     100, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 100_000, 250_000, 1_000_000,
 ];
@@ -27,29 +28,30 @@ const BOUNDS_US: [u64; 10] = [
 /// The states of a breaker.
 pub(crate) const STATES: [StateName; 3] = [StateName::Closed, StateName::Open, StateName::HalfOpen];
 
-/// What a breaker decides for: the whole fleet, or one POP.
+/// The scopes that a breaker transition can apply to: the whole fleet, or one POP.
 const SCOPES: [Scope; 2] = [Scope::Fleet, Scope::Pop];
 
-/// Transitions by scope and state, in the order of [`SCOPES`] and [`STATES`].
+/// Counts of breaker transitions, indexed by scope and new state in the order of [`SCOPES`] and
+/// [`STATES`].
 type Transitions = [[u64; STATES.len()]; SCOPES.len()];
 
-/// Counts up.
+/// A monotonically increasing counter that can be shared between threads.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// Counts `n` more.
+    /// Increments the counter by `n`.
     pub fn add(&self, n: u64) {
         self.0.fetch_add(n, Ordering::Relaxed);
     }
 
-    /// The count.
+    /// Returns the counter's current value.
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-/// Durations, in buckets.
+/// A histogram of durations with fixed buckets.
 #[derive(Debug, Default)]
 pub struct Durations {
     buckets: [Counter; BOUNDS_US.len()],
@@ -58,7 +60,7 @@ pub struct Durations {
 }
 
 impl Durations {
-    /// Adds one duration.
+    /// Records one duration in the histogram.
     pub fn observe(&self, took: Duration) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         if let Some(at) = BOUNDS_US.iter().position(|bound| micros <= *bound) {
@@ -78,50 +80,52 @@ impl Durations {
     }
 }
 
-/// Calls of one kind.
+/// The error count and latency histogram for one kind of store call.
 #[derive(Debug, Default)]
 struct Calls {
     failed: Counter,
     took: Durations,
 }
 
-/// Everything this replica counts.
+/// All counters and histograms of this replica.
 #[derive(Debug, Default)]
 pub struct Metrics {
-    /// Reports taken in.
+    /// The number of reports received from agents.
     pub reports: Counter,
-    /// Of those, with trouble.
+    /// The number of reports that contained failed or slow requests and were evaluated immediately.
     pub reports_urgent: Counter,
-    /// Reports dropped because their sequence was seen.
+    /// The number of reports dropped as duplicates because their sequence number had already been
+    /// seen.
     pub reports_repeated: Counter,
-    /// Figures of backends and services that are not configured.
+    /// The number of report entries that named a backend or service that is not configured.
     pub unknown_backends: Counter,
-    /// Figures cut to what can be true.
+    /// The number of reported values that were implausible and have been capped.
     pub figures_cut: Counter,
-    /// Transitions this replica committed, by the state they lead to.
+    /// The number of breaker transitions to OPEN that this replica committed.
     pub opened: Counter,
-    /// See [`Metrics::opened`].
+    /// The number of breaker transitions to HALF_OPEN that this replica committed.
     pub half_opened: Counter,
-    /// See [`Metrics::opened`].
+    /// The number of breaker transitions to CLOSED that this replica committed.
     pub closed: Counter,
-    /// Trial leases this replica granted.
+    /// The number of trial request leases that this replica granted.
     pub trials: Counter,
-    /// Commits that another replica was faster with.
+    /// The number of commits that failed because another replica changed the record first.
     pub commits_lost: Counter,
-    /// From a decision to its acknowledgement by an agent.
+    /// The time from a decision until an agent acknowledges it.
     pub convergence: Durations,
-    /// From a report of trouble to the end of the round that looked at it.
+    /// The time from a report of failed or slow requests until the end of the evaluation that it
+    /// triggered.
     pub decide: Durations,
-    /// Quota leases this replica granted or renewed.
+    /// The number of quota leases that this replica granted or renewed.
     pub quota_grants: Counter,
-    /// Connections turned away at the gRPC port.
+    /// The number of connections rejected at the gRPC port.
     pub turned_away: Counter,
     transitions: Mutex<BTreeMap<BackendName, Transitions>>,
     calls: Mutex<BTreeMap<&'static str, Calls>>,
 }
 
 impl Metrics {
-    /// A call to the store ended.
+    /// Records the duration and result of a completed call to the store.
     pub fn store_call(&self, call: &'static str, ok: bool, took: Duration) {
         let mut calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
         let calls = calls.entry(call).or_default();
@@ -131,7 +135,7 @@ impl Metrics {
         }
     }
 
-    /// This replica committed a transition, for the fleet or for one POP.
+    /// Records that this replica committed a breaker transition, for the fleet or for one POP.
     pub fn transition(&self, backend: &BackendName, scope: Scope, to: StateName) {
         let total = match to {
             StateName::Open => &self.opened,
@@ -148,7 +152,8 @@ impl Metrics {
         }
     }
 
-    /// Transitions of a backend that this replica committed, by scope and the state they lead to.
+    /// Returns how many transitions of a backend's breaker this replica has committed, by scope and
+    /// new state.
     pub(super) fn transitions_of(
         &self,
         backend: &BackendName,
@@ -161,7 +166,7 @@ impl Metrics {
         })
     }
 
-    /// Forgets other backends.
+    /// Drops the transition counts of backends for which `keep` returns false.
     pub(crate) fn retain(&self, keep: impl Fn(&BackendName) -> bool) {
         self.transitions().retain(|name, _| keep(name));
     }
@@ -172,44 +177,47 @@ impl Metrics {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds all counters.
+    /// Adds all of this replica's counters and histograms to `all` for export.
     pub(super) fn add_to(&self, all: &mut Families) {
         for (name, help, counter) in [
-            ("reports", "Reports taken in.", &self.reports),
+            ("reports", "Reports received from agents.", &self.reports),
             (
                 "reports_urgent",
-                "Reports with trouble.",
+                "Reports that contained failed or slow requests and were evaluated immediately.",
                 &self.reports_urgent,
             ),
             (
                 "reports_repeated",
-                "Reports dropped because their sequence was seen.",
+                "Reports dropped as duplicates because their sequence number had already been \
+                 seen.",
                 &self.reports_repeated,
             ),
             (
                 "reports_unknown_backend",
-                "Figures of backends and services that are not configured.",
+                "Entries in agents' reports that named a backend or service that is not \
+                 configured.",
                 &self.unknown_backends,
             ),
             (
                 "figures_cut",
-                "Figures cut to what can be true.",
+                "Values in agents' reports that were implausible and have been capped.",
                 &self.figures_cut,
             ),
-            ("trials_granted", "Trial leases granted here.", &self.trials),
+            ("trials_granted", "Trial request leases granted by this replica.", &self.trials),
             (
                 "commits_lost",
-                "Commits another replica was faster with.",
+                "Writes to the store that were discarded because another replica changed the \
+                 record first.",
                 &self.commits_lost,
             ),
             (
                 "quota_leases_granted",
-                "Quota leases granted or renewed here.",
+                "Quota leases granted or renewed by this replica.",
                 &self.quota_grants,
             ),
             (
                 "connections_refused",
-                "Connections turned away at the gRPC port.",
+                "Connections rejected at the gRPC port.",
                 &self.turned_away,
             ),
         ] {
@@ -223,16 +231,17 @@ impl Metrics {
         ];
         all.counter(
             "rampmeter_control_transitions_total",
-            "Transitions this replica committed.",
+            "Breaker state transitions committed by this replica.",
         )
         .by(
             &["to"],
             by_state.map(|(state, counter)| (Labels::of([state]), counter.get())),
         );
-        let help = "From a decision to its acknowledgement by an agent.";
+        let help = "Time from a decision until an agent acknowledges it.";
         all.histogram("rampmeter_control_convergence_seconds", help)
             .set(self.convergence.histogram());
-        let help = "From waking up for a report of trouble to its decision.";
+        let help = "Time from starting to process a report of failed or slow requests until the \
+             resulting decision.";
         all.histogram("rampmeter_control_decide_seconds", help)
             .set(self.decide.histogram());
         let calls = self.calls.lock().unwrap_or_else(PoisonError::into_inner);
@@ -243,7 +252,7 @@ impl Metrics {
         };
         all.histogram(
             "rampmeter_control_store_call_seconds",
-            "Calls to the store.",
+            "Duration of calls to the store.",
         )
         .by(
             &["call"],

@@ -1,10 +1,14 @@
-//! Overrides and drains of regions, as records of the journal.
+//! Keeps overrides and region drains in the journal, so that they survive a loss of data in the
+//! store.
 //!
-//! They are in force as parts of committed records. But those change all the time, so after a loss a fresh plan would
-//! outrank the drain that somebody still knows. So each is also an order, which only a later order replaces.
+//! Overrides and drains take effect as parts of a backend's or service's committed record. Those
+//! records change constantly, so after a data loss a fresh failover plan would supersede a drain
+//! that some replica or agent still remembers. Each override and drain is therefore also saved as a
+//! separate journal record, an `Order`, which only a later `Order` can replace.
 //!
-//! Within the epoch of an order's commit the store has lost nothing, and the order follows the committed record: an
-//! older control plane may change that. In any other epoch the order is committed again.
+//! If the committed record is still in the epoch in which the `Order` was committed, the store has
+//! lost nothing. The `Order` is then updated to match the record, which an older control plane may
+//! have changed. In any other epoch, the `Order` is committed again.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -28,7 +32,8 @@ use crate::{
 impl Record for Order {
     const KIND: &'static str = "order";
     const MOST: usize = 20_000;
-    /// Longer than any lasts: a cleared one must outlive older copies of itself.
+    /// How long a record is kept. This is longer than any override or drain can last, because the
+    /// record of a cleared one must outlive older copies that still show it as active.
     const KEPT_FOR: Duration = Duration::from_hours(25);
 
     fn key(&self) -> String {
@@ -44,14 +49,15 @@ fn key(backend: &str, is_drain: bool) -> String {
     format!("{backend} {}", if is_drain { "drain" } else { "override" })
 }
 
-/// What a backend's record says of its override.
+/// Builds the journal record (`Order`) that matches the override in a backend's committed breaker.
 pub(crate) fn of_breaker(name: &BackendName, breaker: &Breaker) -> Order {
     let mut order = Order::default();
     (order.backend, order.over) = (name.to_string(), breaker.over.as_ref().map(codec::over));
     at_version(order, breaker.version)
 }
 
-/// What a service's record says of a region's drain.
+/// Builds the journal record (`Order`) that matches a region's drain in a service's committed
+/// state.
 pub(crate) fn of_steering(
     service: &ServiceName,
     region: &RegionName,
@@ -71,10 +77,11 @@ fn at_version(mut order: Order, version: Version) -> Order {
     order
 }
 
-/// Notes what an operator has just committed.
+/// Saves to the journal an override or drain that an operator has just committed.
 pub(crate) fn note(plane: &Plane, mut order: Order) {
     let orders = &mut plane.journal.lock().orders;
-    // Later than the one that it replaces, and than what others make of that, whatever the clocks say.
+    // The timestamp must be later than that of the record being replaced, even if clocks disagree.
+    // Add 2 ms, because another replica's reconciliation may add 1 ms to the old record.
     let after = orders
         .get(&order.key())
         .map_or(0, |before| before.time_ms + 2);
@@ -82,23 +89,26 @@ pub(crate) fn note(plane: &Plane, mut order: Order) {
     orders.put(order);
 }
 
-/// Runs an operator's call on records that have all orders, and shares those that it notes.
+/// Runs an operator's API call. Beforehand, all overrides and drains in the journal are applied to
+/// the committed records; afterwards, any new ones are written to the store.
 pub(crate) async fn around<T>(plane: &Plane, call: impl Future<Output = T>) -> T {
     reconcile(plane).await;
     let answer = call.await;
-    // If this fails, the next exchange stores them.
+    // If this write fails, the next periodic journal exchange stores the changes.
     let _ = journal::exchange(plane).await;
     answer
 }
 
-/// Reconciles until the process ends.
+/// Periodically reconciles the journal's overrides and drains with the committed records, until the
+/// process exits.
 pub(crate) async fn run(plane: Arc<Plane>) {
     while pause(&plane, journal::EVERY).await {
         reconcile(&plane).await;
     }
 }
 
-/// Makes orders and committed records agree, as far as the store allows now.
+/// Makes the journal's overrides and drains agree with the committed records, as far as the store
+/// currently allows.
 pub(crate) async fn reconcile(plane: &Plane) {
     for _ in 0..ATTEMPTS {
         if reconcile_once(plane).await.is_none() {
@@ -107,7 +117,8 @@ pub(crate) async fn reconcile(plane: &Plane) {
     }
 }
 
-/// `None`: nothing was to do, or nothing can be done now.
+/// Runs one round of reconciliation. Returns `None` if there was nothing to do or nothing can be
+/// done at the moment.
 async fn reconcile_once(plane: &Plane) -> Option<()> {
     let fleet = plane.fleet()?;
     let orders = Vec::from_iter(plane.journal.lock().orders.all().cloned());
@@ -118,13 +129,15 @@ async fn reconcile_once(plane: &Plane) -> Option<()> {
     };
     let due = Vec::from_iter(orders.iter().filter_map(is_due));
     let mut records = Records::read(plane, &due).await?;
-    // Between reading and committing: an order is shared before it is committed again, so a replica with an older one
-    // either learns of it here, or loses its commit.
+    // Catch up on the journal between reading the records and committing. An `Order` is always
+    // shared before it is committed again, so a replica with an outdated one either learns of the
+    // newer one here or loses the compare-and-set.
     journal::catch_up(plane).await.then_some(())?;
     for (key, place) in &due {
         let order = plane.journal.lock().orders.get(key).cloned()?;
         if let Some(mut next) = records.reconcile(plane, &fleet, place, &order).await {
-            // Just after its own copy, so that it loses to any later order.
+            // Advance the timestamp by the minimum, so that any later change by an operator wins
+            // the merge.
             next.time_ms = order.time_ms + 1;
             plane.journal.lock().orders.merge(next);
         }
@@ -132,15 +145,17 @@ async fn reconcile_once(plane: &Plane) -> Option<()> {
     Some(())
 }
 
-/// How an order stands to its committed record.
+/// The result of comparing an override or drain in the journal with the committed record.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Agrees,
-    /// The record was changed since.
+    /// The committed record was changed later in the same epoch, so the journal must be updated to
+    /// match.
     Follow,
-    /// The record says the same in another epoch. A commit keeps older copies from replacing it.
+    /// The committed record has the same content but is from another epoch. Committing it again
+    /// prevents older copies from replacing it.
     Confirm,
-    /// The record has lost it.
+    /// The committed record has lost the override or drain, which must be committed again.
     Restore,
 }
 
@@ -158,7 +173,8 @@ fn judge(order: &Order, committed: &Order, now: Timestamp) -> Verdict {
     }
 }
 
-/// One that has expired is as good as cleared.
+/// Returns a copy of `order` without an override or drain that has expired, so that expired and
+/// cleared ones compare equal.
 fn lasting(order: &Order, now: Timestamp) -> Order {
     let mut order = order.clone();
     order
@@ -170,14 +186,15 @@ fn lasting(order: &Order, now: Timestamp) -> Order {
     order
 }
 
-/// The committed record that an order belongs in.
+/// The committed record that holds an override (a backend's) or a region drain (a service's).
 enum Place {
     Backend(BackendName),
     Service(ServiceName, RegionName),
 }
 
 impl Place {
-    /// `None`: the backend is not configured.
+    /// Returns the committed record that `order` belongs to, or `None` if its backend is not
+    /// configured.
     fn of(order: &Order, fleet: &Fleet) -> Option<Self> {
         let name = BackendName::parse(&order.backend).ok()?;
         fleet.config.backend(&name)?;
@@ -190,7 +207,7 @@ impl Place {
         })
     }
 
-    /// What this replica's agents are told.
+    /// Returns the override or drain that this replica currently publishes to its agents.
     fn published(&self, plane: &Plane) -> Option<Order> {
         match self {
             Self::Backend(name) => plane
@@ -203,7 +220,8 @@ impl Place {
     }
 }
 
-/// Committed records, all read at one moment. Each is good for one commit.
+/// Committed records that were read from the store in one call. Each can be used for at most one
+/// commit.
 struct Records {
     backends: BTreeMap<BackendName, BackendRecord>,
     services: BTreeMap<ServiceName, KnownService>,
@@ -233,7 +251,8 @@ impl Records {
         })
     }
 
-    /// Returns what replaces the order, if anything does.
+    /// Reconciles one override or drain with its committed record. Returns the updated journal
+    /// record, if it needs to change.
     async fn reconcile(
         &mut self,
         plane: &Plane,
@@ -319,7 +338,8 @@ async fn reconcile_drain(
             if committed.drain.is_none() && is_one_too_many(plane, order, &known.name, service) =>
         {
             let text = format!(
-                "the drain of {} is not restored, as all other regions were drained since",
+                "the drain of {} was not restored, because all other regions have since been \
+                 drained",
                 order.backend
             );
             losses::report(plane, &order.key(), text).await;
@@ -348,7 +368,8 @@ fn confirmed<R>(order: Order, commit: Commit<R>) -> Option<Order> {
     }
 }
 
-/// Whether this is the oldest of drains that together turn a service off, which nobody has agreed to.
+/// Returns whether restoring this drain would turn the service off: every other region has a later
+/// drain, and none of the drains was confirmed with `--break-glass`.
 fn is_one_too_many(
     plane: &Plane,
     order: &Order,

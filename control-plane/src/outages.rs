@@ -1,8 +1,10 @@
-//! Outages: each is one record from a backend's first opening or throttle until it has its traffic back. They
-//! are for people; no decision reads them.
+//! Records outages. An outage lasts from the moment a backend's breaker first opens or it is first
+//! throttled until the backend has its traffic back. Outage records are only for operators; no
+//! decision depends on them.
 //!
-//! Every replica sees the same breakers and figures, and so advances its own copy of each record once a second.
-//! The [journal](crate::journal) merges the copies, and keeps them over restarts.
+//! All replicas see the same breakers and statistics, so each one updates its own copy of every
+//! record once per second. The [journal](crate::journal) merges the copies and preserves them
+//! across restarts.
 
 mod record;
 pub(crate) mod region;
@@ -29,13 +31,15 @@ use crate::{
     plane::{Plane, pause},
 };
 
-/// Time between two looks at all backends.
+/// The interval at which outage records are updated.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// An outage names a revision of its service that came within this time before it.
+/// If a service's configuration changed within this time before an outage began, the outage record
+/// names that revision.
 const JUST_AFTER: Duration = Duration::from_mins(2);
 
-/// Failed trials that this replica has committed since the last look, by backend.
+/// The number of failed trial requests per backend that this replica has committed but not yet
+/// added to an outage record.
 #[derive(Debug, Default)]
 pub(crate) struct FailedTrials(Mutex<BTreeMap<BackendName, u64>>);
 
@@ -51,7 +55,7 @@ impl FailedTrials {
     }
 }
 
-/// Begins, advances and ends outages until the process ends.
+/// Opens, updates and closes outage records until the process exits.
 pub(crate) async fn run(plane: Arc<Plane>) {
     while pause(&plane, EVERY).await {
         let Some(fleet) = plane.fleet() else { continue };
@@ -78,9 +82,11 @@ pub(crate) async fn run(plane: Arc<Plane>) {
     }
 }
 
-/// Brings a backend's outage up to date.
+/// Updates a backend's outage record from its current state, opening or closing the record if
+/// necessary.
 pub(crate) fn observe(plane: &Plane, fleet: &Fleet, name: &BackendName) {
-    // Without the store, figures stand still. Before the journal is read, an outage may have a record already.
+    // Do nothing while the store is unreachable, because the statistics are stale. Also wait until
+    // the journal has been read, because it may already contain a record of this outage.
     if !*plane.store_up.borrow() || !plane.journal.lock().is_read {
         return;
     }
@@ -108,7 +114,8 @@ pub(crate) fn observe(plane: &Plane, fleet: &Fleet, name: &BackendName) {
     }
 }
 
-/// A backend's latest outage. Where two replicas have each begun the same one, the later record is removed.
+/// Returns a backend's most recent outage. If two replicas each opened a record for the same
+/// outage, the later record is removed.
 fn latest(outages: &mut Table<OutageRecord>, backend: &str) -> Option<OutageRecord> {
     loop {
         let mut newest = outages.of(backend).rev().cloned();
@@ -123,7 +130,7 @@ fn latest(outages: &mut Table<OutageRecord>, backend: &str) -> Option<OutageReco
     }
 }
 
-/// Outages that have not ended, the oldest first and one for each backend.
+/// Returns the records of ongoing outages, oldest first and at most one per backend.
 pub(crate) fn ongoing_records(plane: &Plane) -> Vec<OutageRecord> {
     let outages = &plane.journal.lock().outages;
     let mut ongoing: Vec<_> = outages.all().filter(|o| o.end_ms == 0).cloned().collect();
@@ -132,7 +139,7 @@ pub(crate) fn ongoing_records(plane: &Plane) -> Vec<OutageRecord> {
     ongoing
 }
 
-/// The same for readers.
+/// Returns the ongoing outages as API messages, oldest first.
 pub(crate) fn ongoing(plane: &Plane) -> Vec<v1::Outage> {
     let now = plane.clock.now();
     ongoing_records(plane)
@@ -141,7 +148,8 @@ pub(crate) fn ongoing(plane: &Plane) -> Vec<v1::Outage> {
         .collect()
 }
 
-/// One sentence for each outage, unless its backend already recovers; those that hurt most callers first.
+/// Describes each ongoing outage in one sentence, starting with the one that affects the most
+/// requests. Backends that are already recovering are omitted.
 pub(crate) fn sentences(plane: &Plane) -> Vec<String> {
     let (mut outages, now) = (ongoing_records(plane), plane.clock.now());
     outages.retain(|outage| state(outage.state) != OutageState::Recovering);
@@ -155,7 +163,8 @@ pub(crate) fn sentences(plane: &Plane) -> Vec<String> {
         .collect()
 }
 
-/// Requests of a backend's service that fail or are refused, and those that are given up at the backend.
+/// Returns the requests per second that fail or are rejected for the service that a backend belongs
+/// to.
 fn hurt_per_second(plane: &Plane, name: &BackendName) -> f64 {
     let rates = plane
         .board
@@ -166,7 +175,7 @@ fn hurt_per_second(plane: &Plane, name: &BackendName) -> f64 {
     rates.failed + rates.refused
 }
 
-/// The sentence about a backend's outage, while it lasts.
+/// Describes a backend's ongoing outage in one sentence, or returns `None` if there is none.
 pub(crate) fn sentence_about(plane: &Plane, name: &BackendName) -> Option<String> {
     let outages = &plane.journal.lock().outages;
     let latest = outages.of(name.as_str()).next_back();
@@ -176,7 +185,7 @@ pub(crate) fn sentence_about(plane: &Plane, name: &BackendName) -> Option<String
     ))
 }
 
-/// An outage for readers.
+/// Converts an outage record to its API message.
 pub(crate) fn wire(record: &OutageRecord, now: Timestamp) -> v1::Outage {
     let mut outage = v1::Outage::default();
     (outage.id, outage.backend) = (record.key(), record.backend.clone());

@@ -1,4 +1,6 @@
-//! Other replicas and their agents, from their presence in the store.
+//! Tracks the other replicas and their agents. Replicas do not talk to each other directly, so each
+//! one regularly writes a presence record with its list of agents to the store and reads those of
+//! the others.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,46 +18,49 @@ use crate::{
     store::{About, AgentPresence, Presence, ReplicaId},
 };
 
-/// How often presence is written and read.
+/// The interval at which presence records are written to and read from the store.
 const PRESENCE: Duration = Duration::from_secs(1);
 
-/// A replica's figures may have the traffic of agents that it heard this lately.
+/// How recently a replica must have heard from an agent for its statistics to still include that
+/// agent's traffic.
 const COUNTED: Duration = Duration::from_secs(2);
 
-/// What is known of replicas and agents, this replica's included.
+/// The known replicas and their agents, including this replica.
 #[derive(Debug, Default)]
 pub struct Peers(Mutex<Known>);
 
 #[derive(Debug, Default)]
 struct Known {
     replicas: Vec<(ReplicaId, Presence)>,
-    /// When they were listed.
+    /// The time at which `replicas` was read from the store.
     learned: Timestamp,
-    /// Connected agents by POP.
+    /// The number of connected agents in each POP.
     population: BTreeMap<PopId, u32>,
-    /// The last message of each listed agent.
+    /// The time of the last message from each listed agent.
     heard: Vec<Timestamp>,
-    /// The same of agents that only a replica listed which is gone.
+    /// The time of the last message from each agent that was listed only by a replica that has
+    /// since disappeared.
     orphans: BTreeMap<AgentId, Timestamp>,
-    /// Their cached number, as each report needs it.
+    /// The cached result of `coverage` and the time it was computed. It is cached because every
+    /// report needs it.
     counted: Option<(Timestamp, (u32, u32))>,
 }
 
 impl Peers {
-    /// Live replicas with their agents.
+    /// Returns the live replicas with their agents.
     pub fn replicas(&self) -> Vec<(ReplicaId, Presence)> {
         self.lock().replicas.clone()
     }
 
-    /// All agents with the replica that serves them, by id; of an agent that two
-    /// replicas list, where its last message arrived.
+    /// Returns all connected agents, sorted by ID, each with the replica that serves it. If two
+    /// replicas list an agent, the one that heard from it last is returned.
     pub fn agents(&self) -> Vec<(ReplicaId, AgentPresence)> {
         let known = self.lock();
         let connected = latest(&known.replicas, is_connected).into_iter();
         connected.map(|(r, a)| (r.clone(), a.clone())).collect()
     }
 
-    /// Whether another replica than `me` lives.
+    /// Returns whether any replica other than `me` is alive.
     pub(crate) fn has_others(&self, me: &ReplicaId) -> bool {
         self.lock()
             .replicas
@@ -63,7 +68,8 @@ impl Peers {
             .any(|(replica, _)| replica != me)
     }
 
-    /// Whether no live replica comes before `me` by name.
+    /// Returns whether `me` is the first live replica in name order. This selects a single replica
+    /// for work that should not be done twice.
     pub(crate) fn is_first(&self, me: &ReplicaId) -> bool {
         self.lock()
             .replicas
@@ -71,17 +77,19 @@ impl Peers {
             .all(|(replica, _)| replica >= me)
     }
 
-    /// Agents of the last minute whose replica is gone, and that no other one lists.
+    /// Returns the agents heard from in the last minute whose replica has disappeared and that no
+    /// other replica lists.
     pub(crate) fn missing(&self) -> Vec<AgentId> {
         self.lock().orphans.keys().cloned().collect()
     }
 
-    /// Connected agents by POP.
+    /// Returns the number of connected agents in each POP.
     pub(crate) fn population(&self) -> BTreeMap<PopId, u32> {
         self.lock().population.clone()
     }
 
-    /// Lost agents that did not come back, by the replica that served them last.
+    /// Returns the agents that disconnected unexpectedly and have not reconnected, each with the
+    /// replica that served it last.
     pub fn lost(&self, now: Timestamp) -> Vec<(ReplicaId, AgentPresence)> {
         let known = self.lock();
         let gone = |a: &AgentPresence| !is_connected(a) && now.since(a.heard) >= SILENCE;
@@ -94,7 +102,7 @@ impl Peers {
         lost.map(|(r, a)| (r.clone(), a.clone())).collect()
     }
 
-    /// When a replica was last known to live.
+    /// Returns the last time at which `replica` was known to be alive.
     pub fn heard(&self, me: &ReplicaId, replica: &ReplicaId, now: Timestamp) -> Timestamp {
         if me == replica {
             now
@@ -103,8 +111,9 @@ impl Peers {
         }
     }
 
-    /// The share of each other replica's agents for which `is_here` says that they are connected here by
-    /// now: a replica that stops leaves its figures behind for some seconds.
+    /// Returns, for each other replica, the fraction of its agents that have since connected to
+    /// this replica according to `is_here`. A stopped replica's statistics stay in the store for a
+    /// few seconds, so those agents would otherwise be counted twice.
     pub fn moved(
         &self,
         me: &ReplicaId,
@@ -114,7 +123,8 @@ impl Peers {
         let known = self.lock();
         let others = known.replicas.iter().filter(|(replica, _)| replica != me);
         let shares = others.map(|(replica, presence)| {
-            // Heard as of the list, which may be old itself.
+            // Measure recency from the newest entry in the list, because the list itself may be
+            // old.
             let latest = presence.agents.iter().map(|agent| agent.heard).max();
             let since = latest.unwrap_or(now).min(now) - COUNTED;
             let counted = presence.agents.iter().filter(|agent| agent.heard >= since);
@@ -126,7 +136,8 @@ impl Peers {
         shares.collect()
     }
 
-    /// (known in the last minute, reporting), as of the last second.
+    /// Returns the number of agents heard from in the last minute, and the number that are
+    /// currently reporting. The result may be up to a second old.
     pub fn coverage(&self, now: Timestamp) -> (u32, u32) {
         let mut known = self.lock();
         if let Some((at, counts)) = known.counted
@@ -144,7 +155,8 @@ impl Peers {
         counts
     }
 
-    /// A live agent of another replica that uses the id from another process.
+    /// Looks for a different agent process that is connected to another replica with the same agent
+    /// ID.
     pub fn duplicate(
         &self,
         me: &ReplicaId,
@@ -177,7 +189,8 @@ impl Peers {
         let heard = all.map(|(_, agent)| agent.heard).collect();
         let mut known = self.lock();
         let before = std::mem::take(&mut known.replicas);
-        // An agent that is gone from a live replica's list said goodbye there.
+        // Only agents of vanished replicas become orphans. An agent that is missing from a live
+        // replica's list has shut down cleanly.
         let is_gone = |replica: &ReplicaId| replicas.iter().all(|(live, _)| live != replica);
         if before.iter().any(|(replica, _)| is_gone(replica)) {
             let all = latest(&before, |_| true).into_iter();
@@ -195,12 +208,13 @@ impl Peers {
         known.heard = heard;
         known.learned = now;
         known.counted = None;
-        // Reports do not wait while the old lists are freed.
+        // Release the lock first, so that reports are not blocked while the old lists are freed.
         drop(known);
     }
 }
 
-/// The agents that `keep` selects, by id; of one that several replicas list, the latest entry.
+/// Returns the agents that `keep` selects, sorted by ID. If several replicas list an agent, the
+/// most recent entry is used.
 fn latest(
     replicas: &[(ReplicaId, Presence)],
     keep: impl Fn(&AgentPresence) -> bool,
@@ -208,7 +222,7 @@ fn latest(
     let lists = replicas.iter();
     let all = lists.flat_map(|(replica, p)| p.agents.iter().map(move |agent| (replica, agent)));
     let mut all: Vec<_> = all.filter(|(_, agent)| keep(agent)).collect();
-    // Each list is sorted.
+    // A single replica's list is already sorted and has no duplicates.
     if replicas.len() > 1 {
         all.sort_by(|(_, a), (_, b)| a.agent.cmp(&b.agent).then(b.heard.cmp(&a.heard)));
         all.dedup_by(|(_, a), (_, b)| a.agent == b.agent);
@@ -216,19 +230,19 @@ fn latest(
     all
 }
 
-/// An agent in a replica's list, which is sorted.
+/// Looks up an agent in a replica's sorted list of agents.
 fn listed<'a>(presence: &'a Presence, agent: &AgentId) -> Option<&'a AgentPresence> {
     let at = presence.agents.binary_search_by(|a| a.agent.cmp(agent));
     presence.agents.get(at.ok()?)
 }
 
-/// A lost agent is listed without its instance: it still
-/// counts as known, but has no stream.
+/// Returns whether a listed agent is connected. An agent that disconnected unexpectedly stays in
+/// the list, but with an empty `instance`.
 pub fn is_connected(agent: &AgentPresence) -> bool {
     !agent.instance.is_empty()
 }
 
-/// Writes and reads presence until the process ends.
+/// Exchanges presence records with the store until the process exits.
 pub async fn run(plane: &Plane) {
     loop {
         refresh(plane).await;
@@ -238,7 +252,7 @@ pub async fn run(plane: &Plane) {
     }
 }
 
-/// Writes and reads presence once.
+/// Writes this replica's presence record to the store and reads those of the other replicas.
 pub async fn refresh(plane: &Plane) {
     let now = plane.clock.now();
     let presence = Presence {
@@ -251,7 +265,7 @@ pub async fn refresh(plane: &Plane) {
         },
     };
     settle::remember_identity(plane).await;
-    // While the store is away the last known peers stand; `ask` has logged it.
+    // If the store is unreachable, keep the last known peers. `ask` has already logged the error.
     if let Ok(replicas) = plane
         .ask("heartbeat", plane.store.heartbeat(presence))
         .await
@@ -267,7 +281,7 @@ pub async fn refresh(plane: &Plane) {
     }
 }
 
-/// Exchanges with other replicas what agents move or refuse by themselves.
+/// Exchanges with other replicas the counts of requests that agents reroute or reject on their own.
 async fn share_diversions(plane: &Plane, has_others: bool, now: Timestamp) {
     let diversions = &plane.figures.diversions;
     let own = diversions.own(now);
@@ -280,7 +294,8 @@ async fn share_diversions(plane: &Plane, has_others: bool, now: Timestamp) {
     }
 }
 
-/// Forgets lost agents that are connected to another replica.
+/// Removes agents from this replica's list of lost agents once they have connected to another
+/// replica.
 fn forget_moved(plane: &Plane) {
     let known = plane.peers.lock();
     let agents = latest(&known.replicas, is_connected).into_iter();
@@ -290,7 +305,7 @@ fn forget_moved(plane: &Plane) {
     plane.agents.forget_moved(|agent| elsewhere.contains(agent));
 }
 
-/// Writes an event about lost agents that did not come back.
+/// Records an event for agents that disconnected unexpectedly and have not reconnected.
 async fn report_lost(plane: &Plane, now: Timestamp) {
     let lost = plane.agents.newly_lost(now);
     if lost.is_empty() {
@@ -300,8 +315,8 @@ async fn report_lost(plane: &Plane, now: Timestamp) {
     plane.append(About::Fleet, news).await;
 }
 
-/// Ends streams of agents that have moved to another replica. If two agents use one id on two
-/// replicas, the first keeps it.
+/// Closes the streams of agents that have moved to another replica. If two agents connect to
+/// different replicas with the same ID, the one that connected first keeps it.
 fn settle_moved(plane: &Plane) {
     for session in plane.agents.connected() {
         let peers = plane.peers.lock();
@@ -313,13 +328,14 @@ fn settle_moved(plane: &Plane) {
         let lost = other.instance != session.who.instance
             && (other.connected, &other.instance) < (session.connected, &session.who.instance);
         if moved {
-            session.dismiss("the agent has a newer stream at another replica");
+            session.dismiss("the agent has opened a newer stream to another replica");
         } else if lost {
             tracing::warn!(
                 agent = %session.who.agent, sent_away = %session.who.address, serving = %other.address,
-                "two agents took one id at two replicas: the first keeps it"
+                "two agents connected to different replicas with the same ID; disconnecting the \
+                 later one"
             );
-            session.dismiss("another agent has this id and was first");
+            session.dismiss("another agent with this ID connected first");
         }
     }
 }
@@ -344,7 +360,7 @@ mod tests {
             config_revision: 1,
             config_error: String::new(),
         };
-        // The last one left long before.
+        // Agent c was last heard from long before the others.
         let agents = vec![agent("a", 9_500), agent("b", 9_900), agent("c", 1_000)];
         let presence = Presence {
             agents,
@@ -354,13 +370,13 @@ mod tests {
         let replicas = ["one", "two"].map(|name| (ReplicaId::new(name), presence.clone()));
         peers.learn(replicas.into(), at(10_000));
         let is_here = |agent: &AgentId| agent.as_str() != "b";
-        // Two seconds later, its figures are still there.
+        // Two seconds later, the statistics of replica "two" are still in the store.
         let moved = peers.moved(&ReplicaId::new("one"), is_here, at(12_000));
         assert_eq!(moved, BTreeMap::from([(ReplicaId::new("two"), 0.5)]));
         assert_eq!(peers.coverage(at(10_000)), (3, 2), "each counts once");
         assert_eq!(peers.population().into_values().sum::<u32>(), 3);
 
-        // Agents of a replica that is gone stay known for a minute.
+        // The agents of a replica that has disappeared remain known for a minute.
         peers.learn(Vec::new(), at(20_000));
         assert_eq!(peers.coverage(at(20_000)), (3, 0));
         let third = |agents| {

@@ -1,4 +1,5 @@
-//! The shared state of one replica.
+//! Defines `Plane`, the state shared by all tasks of one replica. Store calls go through its
+//! methods so that they are timed and the store's availability is tracked in one place.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -44,98 +45,103 @@ use crate::{
     usage::Usage,
 };
 
-/// Most trial results that wait for the coordinator. A dropped one only lets its lease expire.
+/// The maximum number of trial results queued for the coordinator. Dropping a result is safe,
+/// because the trial's lease simply expires.
 const TRIALS_WAITING: usize = 1024;
 
-/// How often the log names a stored record that cannot be read.
+/// The minimum interval between log messages about the same unreadable stored record.
 const LOG_AGAIN: Duration = Duration::from_mins(1);
 
-/// After this time without a store, agents soon take their decisions for stale.
+/// The length of a store outage after which agents are close to treating their decisions as stale.
 const LONG_ABSENCE: Duration = Duration::from_secs(20);
 
-/// Time for all replicas to write their figures to a store that is back, and for one look at them.
+/// How long a store counts as having just recovered. This gives all replicas time to write their
+/// statistics and evaluate them once.
 const JUST_RETURNED: Duration = Duration::from_secs(3);
 
 /// One replica of the control plane.
 pub struct Plane {
-    /// Its name.
+    /// The name of this replica.
     pub name: ReplicaId,
     /// The store that replicas share.
     pub store: Arc<dyn Store>,
     /// The store's address, without credentials.
     pub store_name: String,
-    /// Who may call what.
+    /// The authentication and authorisation rules for API calls.
     pub access: Access,
-    /// The store's clock.
+    /// This replica's estimate of the store's clock, which all replicas use as their common time.
     pub clock: Clock,
-    /// The configuration in force; `None` until there is one.
+    /// The active configuration, or `None` until one has been loaded.
     pub fleet: watch::Sender<Option<Arc<Fleet>>>,
-    /// The decisions in force.
+    /// The active decisions, as published to agents.
     pub table: Table,
-    /// This replica's agents.
+    /// The agents connected to this replica.
     pub agents: Agents,
-    /// Envoys and HAProxys among them.
+    /// The state of the adapters for Envoy and HAProxy agents.
     pub(crate) adapters: Adapters,
-    /// Figures from their reports.
+    /// The statistics aggregated from this replica's agents' reports.
     pub figures: Figures,
-    /// What they want of quotas, and what other replicas' agents do.
+    /// The demand on each quota, at this replica and at the others.
     pub quotas: Quotas,
-    /// What they use of things that the fleet shares.
+    /// Agents' usage of resources that the whole fleet shares, such as concurrency limits.
     pub(crate) usage: Usage,
-    /// Outages, hosts, drained endpoints and tokens.
+    /// The records that replicas share and merge, such as outages, hosts, endpoint drains and
+    /// tokens.
     pub(crate) journal: Journal,
-    /// What agents keep for a store that loses its data.
+    /// The backups of decisions that agents keep in case the store loses its data.
     pub(crate) backups: Backups,
-    /// Failed trials that no outage has counted yet.
+    /// Failed trial requests that have not been added to an outage record yet.
     pub(crate) failed_trials: FailedTrials,
-    /// The last hour of each backend.
+    /// The last hour of each backend's statistics, for graphs.
     pub(crate) graphs: Graphs,
     pub(crate) what_if: crate::what_if::WhatIf,
-    /// Which backends agents were asked about.
+    /// The backends for which agents have been asked to report immediately.
     pub asked: Asked,
-    /// The state for readers.
+    /// The most recently evaluated state of each backend and service, for the read APIs.
     pub board: Board,
     /// What the candidate configuration would have done.
     pub candidates: Candidates,
-    /// How fast agents are let in.
+    /// The rate limit on new agent connections.
     pub hellos: HelloLimit,
     /// Other replicas and their agents.
     pub peers: Peers,
-    /// Decisions of agents that are not in the store yet.
+    /// Decisions that agents have handed back and that are not in the store yet.
     pub held: Held,
-    /// What the coordinator must look at now.
+    /// The queue of backends, services and trial results that need the coordinator's immediate
+    /// attention.
     pub mailbox: Mailbox,
     /// Counters for Prometheus.
     pub metrics: Metrics,
-    /// The store answers.
+    /// Whether the store is currently available.
     pub store_up: watch::Sender<bool>,
-    /// The fleet file on this replica's disk is refused.
+    /// Whether the fleet file on this replica's disk was rejected.
     pub config_refused: watch::Sender<bool>,
-    /// How that file stands to what is in force.
+    /// How the fleet file on this replica's disk relates to the active configuration.
     pub config_file: watch::Sender<FileStanding>,
-    /// Decisions may be sent: what agents hold has been gathered.
+    /// Whether this replica may send decisions to agents. It is set at startup, once the decisions
+    /// that agents hold have been collected.
     pub settled: watch::Sender<bool>,
-    /// The store's identity; `None` until the store has sent it.
+    /// The fleet identity kept in the store, or `None` until it has been read.
     pub identity: watch::Sender<Option<Arc<Identity>>>,
-    /// Rises when there are new events.
+    /// A counter that increases whenever there are new events.
     pub news: watch::Sender<u64>,
-    /// The process ends.
+    /// Whether the process is shutting down.
     pub ending: watch::Sender<bool>,
-    /// Links from the dashboard to others.
+    /// Links to other tools that the dashboard shows.
     pub links: Vec<Link>,
     pub(crate) config_work: crate::config::Work,
     pub(crate) rollouts: crate::rollouts::Rollouts,
     pub(crate) traffic: crate::traffic::Traffic,
-    /// `fleet` with its model.
+    /// The active configuration (`fleet`) together with the full parsed model of its file.
     in_force: watch::Sender<Option<InForce>>,
-    /// When `store_up` last changed, and how long it had been as before.
+    /// The time at which `store_up` last changed, and how long it had its previous value.
     store_changed: Mutex<(Instant, Duration)>,
-    /// Keys of the store that cannot be read, and when that was logged.
+    /// The keys of unreadable stored records, each with the time it was last logged.
     unreadable: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Plane {
-    /// A replica that has not started yet, and believes everybody.
+    /// Creates a replica that has not started yet and does not authenticate its clients.
     pub fn new(name: ReplicaId, store: Arc<dyn Store>, store_name: String) -> Self {
         Self {
             name,
@@ -180,30 +186,31 @@ impl Plane {
         }
     }
 
-    /// The same, for those that `access` lets in.
+    /// Sets the authentication and authorisation rules for this replica.
     #[must_use]
     pub fn with(self, access: Access) -> Self {
         Self { access, ..self }
     }
 
-    /// The configuration in force.
+    /// Returns the active configuration, or `None` until one has been loaded.
     pub fn fleet(&self) -> Option<Arc<Fleet>> {
         self.fleet.borrow().clone()
     }
 
-    /// The same with its model.
+    /// Returns the active configuration together with the full parsed model of its file.
     pub(crate) fn in_force(&self) -> Option<InForce> {
         self.in_force.borrow().clone()
     }
 
-    /// The model comes first: whoever sees the new configuration finds it.
+    /// Activates a configuration. The parsed model is published first, so that any task that sees
+    /// the new `fleet` also finds its model.
     pub(crate) fn set_in_force(&self, next: InForce) {
         let fleet = next.fleet.clone();
         self.in_force.send_replace(Some(next));
         self.fleet.send_replace(Some(fleet));
     }
 
-    /// What tunes a backend's breaker, by the configuration in force.
+    /// Returns the tuning parameters for a backend's breaker from the active configuration.
     pub(crate) fn tuning(&self, name: &BackendName) -> Tuning {
         let in_force = self.in_force.borrow();
         in_force
@@ -212,8 +219,8 @@ impl Plane {
             .unwrap_or_default()
     }
 
-    /// Syncs with the store and sets the clock by its answer. Brings along what
-    /// agents hold.
+    /// Sends a sync request to the store and adjusts this replica's clock from the reply. Decisions
+    /// that agents have handed back are added to the request.
     pub async fn sync(&self, mut request: SyncRequest) -> Result<SyncReply, StoreError> {
         let start = Instant::now();
         let fleet = self.fleet();
@@ -226,7 +233,8 @@ impl Plane {
         let (held, services) = (request.held.clone(), request.held_services.clone());
         let asks = !request.is_empty();
         let answer = self.store.sync(request);
-        // Nothing asked is nothing written.
+        // An empty request writes nothing, so its success does not show that the store accepts
+        // writes.
         let reply = match asks {
             true => self.ask("sync", answer).await?,
             false => self.look("sync", answer).await?,
@@ -240,7 +248,7 @@ impl Plane {
         Ok(reply)
     }
 
-    /// Logs each record that cannot be read, once a minute.
+    /// Logs each stored record that cannot be read, at most once a minute.
     fn log_unreadable(&self, records: &[Corrupt]) {
         if records.is_empty() {
             return;
@@ -263,7 +271,8 @@ impl Plane {
         let Some(over) = &brought.breaker.over else {
             return;
         };
-        // When it was received is part of it, so that an equal one is this one.
+        // An override includes its timestamps, so an equal override in the store must be the one
+        // that was restored.
         let adopted = |state: &BackendState| {
             let record = state.record.as_ref();
             state.name == *name && record.is_some_and(|r| r.breaker.over.as_ref() == Some(over))
@@ -274,22 +283,23 @@ impl Plane {
         }
     }
 
-    /// Writes events that belong to no change of a record. If the store is away they are lost:
-    /// the log has them.
+    /// Stores events that do not accompany a change to a record. If the store is unreachable, the
+    /// events are dropped and appear only in the log.
     pub async fn append(&self, about: impl Into<About>, events: Vec<Bytes>) {
         let append = self.store.append(about.into(), events);
         let _ = self.ask("append", append).await;
     }
 
-    /// Reads a page of events. A time-out here does not mark the store as down, as such reads
-    /// are slow.
+    /// Reads a page of events. Such reads can be slow, so a timeout does not mark the store as
+    /// unavailable.
     pub async fn events(&self, query: EventQuery) -> Result<EventPage, StoreError> {
         let mut page = self.measure("events", self.store.events(query)).await?;
         page.events.iter_mut().for_each(events::hide_secrets);
         Ok(page)
     }
 
-    /// Waits for an answer of the store, without judging whether it is up.
+    /// Awaits a store call and records its metrics, without changing whether the store counts as
+    /// available.
     pub(crate) async fn measure<T>(
         &self,
         call: &'static str,
@@ -302,7 +312,8 @@ impl Plane {
         result
     }
 
-    /// Waits for an answer of the store, and notes whether it is up.
+    /// Awaits a store call that writes, and marks the store as available or unavailable according
+    /// to the result.
     pub async fn ask<T>(&self, call: &'static str, answer: Answer<'_, T>) -> Result<T, StoreError> {
         let result = self.look(call, answer).await;
         if let Ok(_) | Err(StoreError::Repairing | StoreError::Corrupt(_)) = &result {
@@ -311,8 +322,8 @@ impl Plane {
         result
     }
 
-    /// As [`Self::ask`] for reads. Their success does not mark the store as up, since a full
-    /// store answers reads but refuses writes.
+    /// Like [`Self::ask`], but for reads. A successful read does not mark the store as available,
+    /// because a store that is out of memory still serves reads while rejecting writes.
     pub async fn look<T>(
         &self,
         call: &'static str,
@@ -325,7 +336,8 @@ impl Plane {
         result
     }
 
-    /// Whether the store has just come back after so long that agents may know better than its records.
+    /// Returns whether the store has just recovered from an outage so long that agents' local state
+    /// may be more accurate than the stored records.
     pub(crate) fn store_has_just_returned(&self) -> bool {
         let (changed, lasted) = *self
             .store_changed
@@ -334,7 +346,7 @@ impl Plane {
         *self.store_up.borrow() && lasted >= LONG_ABSENCE && changed.elapsed() < JUST_RETURNED
     }
 
-    /// For how long the store has been away, if it is.
+    /// Returns how long the store has been unavailable, or `None` if it is available.
     pub(crate) fn store_away_for(&self) -> Option<Duration> {
         let changed = || {
             self.store_changed
@@ -362,49 +374,50 @@ impl Plane {
         drop(last);
         self.table.set_store_unavailable(!up);
         match error {
-            None => tracing::info!(store = %self.store_name, "the store is back"),
+            None => tracing::info!(store = %self.store_name, "the store is available again"),
             Some(error) => tracing::warn!(
                 store = %self.store_name, %error,
-                "the store is away: the last decisions stay in force, local breakers act"
+                "the store is unavailable; the last decisions remain active and agents rely on \
+                 their local breakers"
             ),
         }
     }
 }
 
-/// A trial's end, as an agent reported it.
+/// The result of a trial request, as reported by an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrialAnswer {
-    /// The backend.
+    /// The backend that the trial request was sent to.
     pub backend: BackendName,
-    /// The lease.
+    /// The ID of the lease under which the trial request was sent.
     pub lease: String,
-    /// How it ended.
+    /// The outcome of the trial request.
     pub outcome: TrialOutcome,
-    /// It was served, but took much longer than such requests usually do.
+    /// Whether the trial request succeeded but took much longer than the baseline latency.
     pub slow: bool,
 }
 
-/// What the coordinator must look at now. Bounded: one entry for each backend
-/// and service, and `TRIALS_WAITING` trials.
+/// The queue of work that needs the coordinator's immediate attention. It holds at most one entry
+/// per backend and service, and `TRIALS_WAITING` trial results.
 #[derive(Debug, Default)]
 pub struct Mailbox {
     letters: Mutex<Letters>,
     arrived: Notify,
 }
 
-/// What has arrived.
+/// The pending work in the coordinator's `Mailbox`.
 #[derive(Debug, Default)]
 pub struct Letters {
-    /// Backends to look at, without waiting for their turn.
+    /// Backends to evaluate immediately, ahead of their regular schedule.
     pub urgent: BTreeSet<BackendName>,
-    /// Services to look at.
+    /// Services to evaluate immediately.
     pub services: BTreeSet<ServiceName>,
-    /// Trials that ended.
+    /// The results of completed trial requests.
     pub trials: Vec<TrialAnswer>,
 }
 
 impl Mailbox {
-    /// Look at these backends now.
+    /// Asks the coordinator to evaluate these backends immediately.
     pub fn urge(&self, backends: impl IntoIterator<Item = BackendName>) {
         let mut letters = self.letters.lock().unwrap_or_else(PoisonError::into_inner);
         let before = letters.urgent.len();
@@ -414,7 +427,7 @@ impl Mailbox {
         }
     }
 
-    /// Look at these services now.
+    /// Asks the coordinator to evaluate these services immediately.
     pub fn urge_services(&self, services: impl IntoIterator<Item = ServiceName>) {
         let mut letters = self.letters.lock().unwrap_or_else(PoisonError::into_inner);
         let before = letters.services.len();
@@ -424,7 +437,7 @@ impl Mailbox {
         }
     }
 
-    /// A trial ended; `false` if there is no room.
+    /// Queues a trial result for the coordinator. Returns `false` if the queue is full.
     pub fn trial(&self, answer: TrialAnswer) -> bool {
         let mut letters = self.letters.lock().unwrap_or_else(PoisonError::into_inner);
         if letters.trials.len() >= TRIALS_WAITING {
@@ -435,12 +448,12 @@ impl Mailbox {
         true
     }
 
-    /// Waits until something arrives.
+    /// Waits until new work is added to the mailbox.
     pub async fn arrived(&self) {
         self.arrived.notified().await;
     }
 
-    /// Takes everything.
+    /// Removes and returns all pending work.
     pub fn take(&self) -> Letters {
         std::mem::take(&mut *self.letters.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -448,11 +461,11 @@ impl Mailbox {
 
 /// Waits until a flag is set.
 pub async fn until_set(flag: &watch::Sender<bool>) {
-    // The sender is borrowed, so it lives, and the wait cannot fail.
+    // The wait cannot fail, because the borrow keeps the sender alive.
     let _ = flag.subscribe().wait_for(|set| *set).await;
 }
 
-/// Waits, but not past the end of the process; `false` if it ends.
+/// Sleeps for `wait`. Returns `false` early if the process starts shutting down.
 pub async fn pause(plane: &Plane, wait: Duration) -> bool {
     tokio::select! {
         () = tokio::time::sleep(wait) => true,

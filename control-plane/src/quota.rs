@@ -1,15 +1,18 @@
-//! Fleet quotas. While a caller is within its quota (`bucket.rs`), each agent's lease is the whole rate. Once
-//! it is not, each agent gets a fair part (`fair.rs`), and replicas split the rate by the demand they report
-//! to each other.
+//! Enforces fleet-wide quotas (rate limits) by leasing a rate to each agent.
 //!
-//! Those parts add up to the rate, also while agents come, go and are cut off. A lease
-//! expires when its agent was silent for `granting::VALID`, which both ends know. From then on a
-//! part gives way to the fallback rate, which is reserved before the rest is split. An agent that
-//! leaves normally frees its part at once. A replica takes a larger part only after the others
-//! had time to see why.
+//! While a client is within its quota (`bucket.rs`), every agent's lease is the whole rate. Once
+//! the client exceeds it, each agent gets a fair share (`fair.rs`), and replicas divide the rate
+//! according to the demand that they report to each other.
 //!
-//! Without the store, a replica takes the others to use what they last did, but never its own agents' equal
-//! parts. Those are also what it splits for a caller above its quota.
+//! The shares add up to the rate even while agents join, leave or are cut off. A lease expires when
+//! its agent has been silent for `granting::VALID`, which both sides know. The agent then drops to
+//! the fallback rate, which is reserved before the rest is divided. An agent that shuts down
+//! cleanly frees its share immediately. A replica increases its share only after the other replicas
+//! have had time to see the demand that justifies it.
+//!
+//! While the store is unreachable, a replica assumes that the other replicas keep using what they
+//! last reported, but it always keeps an equal share of the rate for each of its own agents. For a
+//! client that is over its quota, the replica divides just those equal shares.
 
 mod bucket;
 mod crew;

@@ -1,4 +1,5 @@
-//! Where items were at the first release, for programs written against it.
+//! Keeps public items available under the paths and names of the first release, so that programs
+//! written against it still compile.
 
 use breaker_core::{BackendName, Timestamp};
 use bytes::Bytes;
@@ -10,7 +11,7 @@ pub use crate::{
 };
 
 impl table::Table {
-    /// Now [`Table::news`](table::Table::news).
+    /// A compatibility wrapper for [`Table::news`](table::Table::news), which new code should use.
     pub fn frame(&self, since: Option<u64>, now: Timestamp) -> Option<(Bytes, u64)> {
         let told = since.map(table::Position::all_of);
         let news = self.news(told, table::Changes::All, now);
@@ -18,12 +19,12 @@ impl table::Table {
     }
 }
 
-/// Now [`crate::board::Board`].
+/// Compatibility wrappers for functions that have moved to [`crate::board::Board`].
 pub mod budget {
     use super::*;
     use crate::board;
 
-    /// Now [`board::Board::may_open`].
+    /// A compatibility wrapper for [`board::Board::may_open`], which new code should use.
     pub fn may_open(board: &board::Board, name: &BackendName, now: Timestamp) -> bool {
         board.may_open(name, now)
     }

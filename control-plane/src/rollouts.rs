@@ -1,14 +1,15 @@
-//! Staged rollouts. The store's configuration stays as it is until the last stage has passed, so a file that is taken back
-//! was never in force, and nothing that restarts or is older can bring it back.
+//! Staged rollouts of a new fleet file.
 //!
-//! A rollout is a record of the journal, and its file another. Any replica can go on with it.
+//! The configuration in the store does not change until the last stage has passed. A file that is
+//! rolled back was therefore never active, and no restarted or older process can bring it back.
 //!
-//! | module | what |
-//! |---|---|
-//! | `stage` | which agent has which part, and what they report |
-//! | `drive` | takes a rollout back, or on to its next stage |
-//! | `scope` | which requests can show what a change does |
-//! | `words` | rollouts for people |
+//! A rollout and its fleet file are two separate journal records, so any replica can continue the
+//! rollout.
+//!
+//! * `stage` decides which agents get the new file, and collects their reports.
+//! * `drive` rolls the file back or advances to the next stage.
+//! * `scope` determines which requests can show the effect of a change.
+//! * `words` describes rollouts for operators.
 
 mod drive;
 mod scope;
@@ -39,7 +40,8 @@ use crate::{
     store::About,
 };
 
-/// Most bytes of a text in a record: agents keep all records as a backup.
+/// The maximum length of a text field in a rollout record, in bytes. Records must stay small
+/// because agents keep a backup of all of them.
 const LONGEST: usize = 400;
 
 impl Record for v1::Rollout {
@@ -55,7 +57,8 @@ impl Record for v1::Rollout {
         time(self.update_time)
     }
 
-    /// An end holds for good. Until then the later stage holds, and the later state.
+    /// Merges another copy of the rollout. A finished state is final and always wins. Otherwise the
+    /// later stage and the most recently set state are kept.
     fn merge_copy(&mut self, mut other: Self) {
         let end = |of: &Self| if of.is_open() { 0 } else { of.state };
         let rank = |of: &Self| {
@@ -91,7 +94,7 @@ impl Record for v1::StagedFile {
     }
 }
 
-/// Oldest first.
+/// Returns the rollouts that match `is_meant`, oldest first.
 fn all(plane: &Plane, is_meant: impl Fn(&v1::Rollout) -> bool) -> Vec<v1::Rollout> {
     let mut all = Vec::from_iter(
         plane
@@ -106,17 +109,19 @@ fn all(plane: &Plane, is_meant: impl Fn(&v1::Rollout) -> bool) -> Vec<v1::Rollou
     all
 }
 
-/// Those that run or are paused. Only the first counts: others were begun at the same moment.
+/// Returns the rollouts that are running or paused, oldest first. Only the first is carried out;
+/// any others were started concurrently.
 pub(crate) fn open(plane: &Plane) -> Vec<v1::Rollout> {
     all(plane, v1::Rollout::is_open)
 }
 
-/// The latest rollout of these files.
+/// Returns the most recent rollout whose input files have the given digest.
 pub(crate) fn of_input(plane: &Plane, digest: &str) -> Option<v1::Rollout> {
     all(plane, |one| one.input_digest == digest).pop()
 }
 
-/// Begins a rollout, or returns the one that has this file. A file on disk is not tried twice.
+/// Starts a rollout, or returns the existing rollout of the same fleet file. A file on a replica's
+/// disk whose rollout ended without success is not tried again.
 pub(crate) async fn begin(
     plane: &Plane,
     live: &InForce,
@@ -138,7 +143,8 @@ pub(crate) async fn begin(
         }
         (None, None) => {}
     }
-    // Replicas that find the same file on their disks begin the same rollout.
+    // Derive the ID from the file, so that replicas that find the same file on their disks start
+    // the same rollout.
     let last = all(plane, |_| true).pop().unwrap_or_default();
     let (hash, mut rollout) = (
         ShedKey::of(format!("{digest} {}", last.id).as_bytes()).bits(),
@@ -176,7 +182,7 @@ pub(crate) async fn begin(
         format!(". Warning: {}", config::in_words(warnings))
     };
     let said = format!(
-        "rollout {} from {} begins: {}{warned}",
+        "rollout {} from {} started: {}{warned}",
         rollout.id, next.source, next.changes
     );
     store(
@@ -215,7 +221,8 @@ fn keep_file(plane: &Plane, rollout: &v1::Rollout, next: &Revision) {
     }
 }
 
-/// A rollout's file, if this replica has it and can read it.
+/// Returns a rollout's fleet file as a configuration revision, or `None` if this replica does not
+/// have the file or cannot parse it.
 async fn revision_of(plane: &Plane, rollout: &v1::Rollout) -> Option<Revision> {
     let v1::StagedFile {
         yaml,
@@ -252,7 +259,8 @@ async fn revision_of(plane: &Plane, rollout: &v1::Rollout) -> Option<Revision> {
     })
 }
 
-/// Puts a rollout's file in force. Hold [`Rollouts::turn`].
+/// Completes a rollout by making its fleet file the active configuration. The calling code must
+/// hold [`Rollouts::turn`].
 pub(crate) async fn finish(
     plane: &Plane,
     mut rollout: v1::Rollout,
@@ -271,7 +279,8 @@ pub(crate) async fn finish(
     Ok(set_state(plane, rollout, RolloutState::Done, why, caller).await)
 }
 
-/// Ends the rollout of a file on disk that has changed since.
+/// Aborts the rollout of a fleet file on this replica's disk, because the file has changed since
+/// the rollout started.
 pub(crate) async fn abort_file(plane: &Plane, digest: &str) {
     let _turn = plane.rollouts.turn.lock().await;
     if let Some(rollout) =
@@ -281,14 +290,15 @@ pub(crate) async fn abort_file(plane: &Plane, digest: &str) {
             plane,
             rollout,
             RolloutState::Aborted,
-            "as its file has changed".to_owned(),
+            "because its fleet file changed on disk".to_owned(),
             None,
         )
         .await;
     }
 }
 
-/// Hold [`Rollouts::turn`].
+/// Changes a rollout's state, stores it and records an event. The calling code must hold
+/// [`Rollouts::turn`].
 pub(crate) async fn set_state(
     plane: &Plane,
     mut rollout: v1::Rollout,
@@ -303,7 +313,8 @@ pub(crate) async fn set_state(
     } else {
         shorten(&why, LONGEST)
     };
-    // Later than the copy that it replaces, whatever the clocks say.
+    // The newer copy wins a merge, so this timestamp must be later than that of the copy it
+    // replaces, even if clocks disagree.
     rollout.update_time = Some(timestamp(
         plane
             .clock
@@ -314,12 +325,14 @@ pub(crate) async fn set_state(
     words::with_summary(plane, rollout)
 }
 
-/// Tells this replica's agents, the other replicas, and people. Released clients know no kinds of events for rollouts.
+/// Saves a changed rollout, notifies this replica's agents and the other replicas, and records an
+/// event. The event reuses an existing kind, because released clients know no event kinds for
+/// rollouts.
 async fn store(plane: &Plane, rollout: &v1::Rollout, said: String, caller: Option<&Caller>) {
     plane.journal.lock().rollouts.merge(rollout.clone());
     journal::announce(plane);
     plane.rollouts.follow(plane);
-    // While the store is away, the record waits in memory.
+    // If the store is unreachable, the record stays in memory until a later exchange succeeds.
     let _ = journal::exchange(plane).await;
     let kind = match rollout.state() {
         RolloutState::TakenBack => v1::EventKind::ConfigRefused,

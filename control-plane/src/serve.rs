@@ -1,5 +1,5 @@
-//! Runs one replica. The caller provides sockets, store and shutdown, so tests and the demo use
-//! the same entry as `main`.
+//! Runs one replica. The calling code provides the sockets, the store and the shutdown signal, so
+//! tests and the demo use the same entry point as `main`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,46 +28,49 @@ use crate::{
     what_if,
 };
 
-/// HTTP/2 pings on a quiet connection, and how long the answer may take.
+/// The interval between HTTP/2 keepalive pings on an idle connection.
 const KEEPALIVE: Duration = Duration::from_secs(15);
-/// See [`KEEPALIVE`].
+/// The time allowed for the reply to a keepalive ping. See [`KEEPALIVE`].
 const KEEPALIVE_WITHIN: Duration = Duration::from_secs(10);
 
-/// Calls at a time on one connection: every watcher that a replica takes may be on it, and
-/// a hundred calls beside them. A client waits in silence for a place.
+/// The maximum number of concurrent calls on one connection. This allows for all the watch streams
+/// that a replica accepts plus 100 other calls, because a client at the limit waits without any
+/// error.
 const STREAMS: u32 = 256 + 100;
 
-/// Largest header list: errors of a configuration travel in it.
+/// The maximum size of an HTTP/2 header list, in bytes. Configuration errors are returned in
+/// headers.
 const HEADERS: u32 = 16 << 10;
 
-/// How long streams may take to end.
+/// The time allowed for streams to close during shutdown.
 const DRAIN: Duration = Duration::from_secs(5);
 
-/// What a replica needs.
+/// The settings needed to run a replica.
 pub struct Options {
-    /// Its name, unique for each start of a process.
+    /// The replica's name, which must be unique for each start of a process.
     pub name: ReplicaId,
-    /// The fleet file; `None` waits for `ApplyConfig`.
+    /// The fleet file. If this is `None`, the replica waits for an `ApplyConfig` call.
     pub config: Option<config::ConfigFile>,
     /// The store that replicas share.
     pub store: Arc<dyn Store>,
-    /// The store's address for people, without credentials.
+    /// The store's address without credentials, for use in logs and status output.
     pub store_name: String,
 }
 
-/// Bound sockets.
+/// The bound sockets that a replica listens on.
 #[derive(Debug)]
 pub struct Listeners {
-    /// For agents, readers and operators.
+    /// The gRPC listener, for agents and API clients such as `rampctl`.
     pub grpc: TcpListener,
-    /// For browsers, Prometheus and probes.
+    /// The HTTP listener, for the dashboard, Prometheus, and liveness and readiness checks.
     pub http: TcpListener,
 }
 
-/// Serves until `shutdown`, then sends the agents away and waits for them. Believes everybody.
+/// Runs a replica without authentication until `shutdown` completes, then disconnects the agents
+/// and waits for their streams to close.
 ///
 /// # Errors
-/// The reflection service cannot be built, or the server fails.
+/// Fails if the gRPC reflection service cannot be built or the server fails.
 pub async fn serve(
     options: Options,
     listeners: Listeners,
@@ -76,10 +79,10 @@ pub async fn serve(
     serve_with(options, Access::default(), listeners, shutdown).await
 }
 
-/// [`serve`], to those that `access` lets in.
+/// Like [`serve`], but authenticates and authorises clients according to `access`.
 ///
 /// # Errors
-/// The reflection service cannot be built, or the server fails.
+/// Fails if the gRPC reflection service cannot be built or the server fails.
 pub async fn serve_with(
     options: Options,
     access: Access,
@@ -89,19 +92,19 @@ pub async fn serve_with(
     serve_beside(options, access, Beside::default(), listeners, shutdown).await
 }
 
-/// Other tools of the team.
+/// Integrations with external tools.
 #[derive(Debug, Default)]
 pub struct Beside {
-    /// Links from the dashboard to them.
+    /// Links to external tools that the dashboard shows.
     pub links: Vec<Link>,
-    /// Gets the metrics.
+    /// The OTLP collector that metrics are exported to.
     pub collector: Option<Collector>,
 }
 
-/// [`serve_with`], beside other tools.
+/// Like [`serve_with`], but also sets up dashboard links and metric export.
 ///
 /// # Errors
-/// The reflection service cannot be built, or the server fails.
+/// Fails if the gRPC reflection service cannot be built or the server fails.
 pub async fn serve_beside(
     options: Options,
     access: Access,
@@ -118,10 +121,10 @@ pub async fn serve_beside(
     .await
 }
 
-/// [`serve_beside`], with settings for Envoys and HAProxys.
+/// Like [`serve_beside`], but also takes settings for Envoy and HAProxy agents.
 ///
 /// # Errors
-/// The reflection service cannot be built, or the server fails.
+/// Fails if the gRPC reflection service cannot be built or the server fails.
 pub async fn serve_adapters(
     options: Options,
     (access, beside, adapters): (Access, Beside, AdapterOptions),
@@ -135,7 +138,8 @@ pub async fn serve_adapters(
     let plane = Arc::new(plane);
     let mut tasks = JoinSet::new();
     spawn(&mut tasks, &plane, options.config);
-    // A simulated replica has no operators, and needs none of these.
+    // The following tasks are not part of `spawn`, because a simulated replica has no operators and
+    // does not need them.
     tasks.spawn(journal::run(plane.clone()));
     tasks.spawn(crate::rollouts::run(plane.clone()));
     tasks.spawn(crate::traffic::run(plane.clone()));
@@ -163,18 +167,18 @@ pub async fn serve_adapters(
     let server = grpc(plane.clone(), listeners.grpc)?;
     tokio::pin!(server);
     tokio::select! {
-        ended = &mut server => return ended.context("the gRPC server ended"),
+        ended = &mut server => return ended.context("the gRPC server stopped"),
         () = shutdown => plane.ending.send_replace(true),
     };
     tracing::info!(
         agents = plane.agents.connected().len(),
-        "sending the agents away"
+        "shutting down: disconnecting agents"
     );
     match tokio::time::timeout(DRAIN, server).await {
-        Ok(ended) => ended.context("the gRPC server ended")?,
+        Ok(ended) => ended.context("the gRPC server stopped")?,
         Err(_) => tracing::warn!(
             seconds = DRAIN.as_secs(),
-            "some streams did not end in time"
+            "some streams did not close before the shutdown timeout"
         ),
     }
     exports.join_next().await;

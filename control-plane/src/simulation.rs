@@ -1,5 +1,5 @@
-//! A whole replica with an in-process store, without sockets. With tokio's clock paused it runs in
-//! virtual time, and with `fastrand` seeded a run repeats.
+//! Runs a complete replica with an in-process store and no sockets, for simulations. It runs in
+//! virtual time if tokio's clock is paused, and is reproducible if `fastrand` is seeded.
 
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
@@ -21,34 +21,34 @@ use crate::{
     store::{EventsKept, ReplicaId, Store, memory::MemoryStore},
 };
 
-/// The name of a replica that is the only one.
+/// The replica's name in a simulation that has only one replica.
 const NAME: &str = "simulated";
 
-/// An empty store whose clock starts at this Unix time.
+/// Creates an empty in-memory store whose clock starts at the given Unix time.
 pub fn store(unix: Timestamp) -> MemoryStore {
     let since = Duration::from_millis(unix.as_millis());
     MemoryStore::starting_at(since, EventsKept::default(), ReplicaId::new(NAME))
 }
 
-/// A running replica. Dropping it ends its tasks.
+/// A running simulated replica. Dropping it cancels its tasks.
 pub struct Replica {
     plane: Arc<Plane>,
     _tasks: JoinSet<()>,
 }
 
 impl Replica {
-    /// Starts one with this fleet file, at this Unix time.
+    /// Starts a replica with the given fleet file at the given Unix time.
     ///
     /// # Errors
-    /// The file is invalid.
+    /// Fails if the fleet file is invalid.
     pub async fn start(yaml: &str, unix: Timestamp) -> anyhow::Result<Self> {
         Self::on_store(yaml, unix, ReplicaId::new(NAME), Arc::new(store(unix))).await
     }
 
-    /// The same as one of several, with its handle to their [`store`].
+    /// Starts one of several replicas, given its handle to the [`store`] that they share.
     ///
     /// # Errors
-    /// The file is invalid, or the store is away.
+    /// Fails if the fleet file is invalid or the store is unreachable.
     pub async fn on_store(
         yaml: &str,
         unix: Timestamp,
@@ -66,17 +66,18 @@ impl Replica {
         })
     }
 
-    /// The configuration in force.
+    /// Returns the active configuration.
     pub fn fleet(&self) -> Option<Arc<Fleet>> {
         self.plane.fleet()
     }
 
-    /// Its `FleetService`.
+    /// Returns the replica's `FleetService`, the read-only API.
     pub fn reader(&self) -> Reader {
         Reader::new(self.plane.clone())
     }
 
-    /// Answers an Envoy's stream of load reports, or that for its runtime layer.
+    /// Serves an Envoy's runtime layer stream if `is_runtime` is set, and otherwise its load report
+    /// stream.
     pub fn envoy(
         &self,
         is_runtime: bool,
@@ -89,7 +90,7 @@ impl Replica {
         }
     }
 
-    /// Starts to serve these HAProxys.
+    /// Starts serving the given HAProxy instances.
     pub fn haproxys(&self, senders: Vec<Sender>) -> HaProxyPorts {
         let all = Arc::new(HaProxys::new(self.plane.clone(), senders));
         let ports = HaProxyPorts(all.clone());
@@ -97,10 +98,11 @@ impl Replica {
         ports
     }
 
-    /// Answers one `Connect` of an agent. Messages are encoded and decoded as on the wire.
+    /// Serves one `Connect` call from an agent. Messages are encoded and decoded as they would be
+    /// on the network.
     ///
     /// # Errors
-    /// The agent is refused.
+    /// Fails if the replica rejects the agent.
     pub async fn connect<Up>(
         &self,
         up: Up,
@@ -119,17 +121,17 @@ impl Replica {
     }
 }
 
-/// A replica's ports for HAProxys.
+/// The simulated log and agent-check ports that a replica offers to HAProxy.
 #[derive(Clone)]
 pub struct HaProxyPorts(Arc<HaProxys>);
 
 impl HaProxyPorts {
-    /// Takes a log line.
+    /// Delivers one HAProxy log line to the replica.
     pub fn log(&self, from: IpAddr, line: &str) {
         self.0.log(from, line.as_bytes());
     }
 
-    /// Answers an agent check, or not.
+    /// Delivers an HAProxy agent check, and returns the replica's response if it sends one.
     pub fn check(&self, from: IpAddr, line: &str) -> Option<String> {
         self.0.answer(from, line.as_bytes())
     }

@@ -1,5 +1,6 @@
-//! Rollbacks of splits. One lasts until somebody resumes the split, or it leaves the fleet file. Agents get the whole
-//! list; `usage/splits.rs` has the evidence.
+//! Tracks which traffic splits have been rolled back. A rollback lasts until an operator resumes
+//! the split or the split is removed from the fleet file. Agents receive the whole list. The
+//! evidence for automatic rollbacks is collected in `usage/splits.rs`.
 
 use std::time::Duration;
 
@@ -14,13 +15,16 @@ use crate::{
     plane::Plane,
 };
 
-/// A service, and a target of its splits.
+/// Identifies a split by the service whose traffic is split and the target service that receives a
+/// share.
 pub(crate) type SplitName = (ServiceName, ServiceName);
 
-/// For so long a change is also shared with the replica's usage, which others read sooner than the journal.
+/// How long a change to a split is also included in the replica's usage snapshot, which other
+/// replicas read sooner than the journal.
 const URGENT_FOR: Duration = Duration::from_secs(3);
 
-/// A replica may have a fleet file later than another one, so a new rollback of an unknown split is kept this long.
+/// How long a new rollback of an unknown split is kept. This replica may receive the fleet file
+/// that defines the split later than another replica.
 const CONFIG_LAG: Duration = Duration::from_secs(5);
 
 impl Record for v1::Split {
@@ -37,7 +41,7 @@ impl Record for v1::Split {
     }
 }
 
-/// The record of a split; a blank one if it was never rolled back.
+/// Returns the journal record of a split, or a blank record if the split was never rolled back.
 pub(crate) fn get(plane: &Plane, (service, target): &SplitName) -> v1::Split {
     let mut blank = v1::Split::default();
     (blank.service, blank.target) = (service.to_string(), target.to_string());
@@ -45,7 +49,7 @@ pub(crate) fn get(plane: &Plane, (service, target): &SplitName) -> v1::Split {
     stored.unwrap_or(blank)
 }
 
-/// The splits of the fleet file, with their shares.
+/// Returns all splits in the fleet file, with their configured shares.
 pub(crate) fn all(plane: &Plane) -> Vec<(SplitName, v1::Split)> {
     let configured = plane.in_force().map(|fleet| fleet.file.splits());
     let with_share = |(name, share)| {
@@ -56,7 +60,8 @@ pub(crate) fn all(plane: &Plane) -> Vec<(SplitName, v1::Split)> {
     configured.into_iter().flatten().map(with_share).collect()
 }
 
-/// The same with how both versions do.
+/// Returns all splits in the fleet file, with the recent request outcomes of both the service and
+/// the target.
 pub(crate) fn with_outcomes(plane: &Plane) -> Vec<v1::Split> {
     let mut splits = Vec::new();
     for (name, mut split) in all(plane) {
@@ -75,7 +80,7 @@ pub(crate) fn with_outcomes(plane: &Plane) -> Vec<v1::Split> {
     splits
 }
 
-/// The message for agents.
+/// Builds the message that lists the rolled-back splits for agents.
 pub(crate) fn for_agents(plane: &Plane) -> v1::RolledBackSplits {
     let mut message = v1::RolledBackSplits::default();
     for stored in plane
@@ -92,7 +97,8 @@ pub(crate) fn for_agents(plane: &Plane) -> v1::RolledBackSplits {
     message
 }
 
-/// A sentence for each split that is rolled back; with `about`, only those that involve this service.
+/// Describes each rolled-back split in one sentence. If `about` is given, only splits that involve
+/// that service are included.
 pub(crate) fn sentences(plane: &Plane, about: Option<&str>) -> Vec<String> {
     let tables = plane.journal.lock();
     let involves =
@@ -108,13 +114,15 @@ pub(crate) fn sentences(plane: &Plane, about: Option<&str>) -> Vec<String> {
                         ..
                     }: &v1::Split| {
         format!(
-            "the split of {service} to {target} is rolled back ({reason}): `rampctl split resume {target}`"
+            "the split of {service} to {target} is rolled back ({reason}): to resume it, run \
+             `rampctl split resume {target}`"
         )
     };
     rolled_back.map(sentence).collect()
 }
 
-/// Rolls a split back or resumes it, and tells this replica's agents. Without a caller, the replica has decided.
+/// Rolls back or resumes a split, and notifies this replica's agents. `caller` is `None` if the
+/// replica made the decision automatically.
 pub(crate) fn change(
     plane: &Plane,
     name: &SplitName,
@@ -123,7 +131,8 @@ pub(crate) fn change(
     caller: Option<&Caller>,
 ) -> v1::Split {
     let mut split = get(plane, name);
-    // Later than the copy that it replaces, whatever the clocks say.
+    // The newer copy wins a merge, so this timestamp must be later than that of the copy it
+    // replaces, even if clocks disagree.
     let at = plane
         .clock
         .now()
@@ -137,14 +146,16 @@ pub(crate) fn change(
     split
 }
 
-/// Repeats a rollback, so that it outranks a resume which the store has lost and an agent may still bring.
+/// Refreshes the timestamp of a rollback, so that it wins against an earlier resume that the store
+/// has lost but an agent's backup may still contain.
 pub(crate) fn repeat(plane: &Plane, name: &SplitName) {
     let mut split = get(plane, name);
     split.update_time = Some(timestamp(plane.clock.now()));
     plane.journal.lock().splits.merge(split);
 }
 
-/// Writes the event about a change. Released clients know no kind for it, and a drain's is the nearest.
+/// Logs and stores the event for a split that was rolled back or resumed. The event uses the kinds
+/// for drains, because released clients know no event kind for splits.
 pub(crate) async fn report(
     plane: &Plane,
     name: &SplitName,
@@ -159,7 +170,7 @@ pub(crate) async fn report(
         true => (v1::EventKind::DrainSet, "rolled back"),
         false => (v1::EventKind::DrainCleared, "resumed"),
     };
-    let summary = format!("the split of {service} to {target} is {what}{by}: {reason}");
+    let summary = format!("the split of {service} to {target} was {what}{by}: {reason}");
     tracing::warn!(%service, %target, "{summary}");
     let mut event = events::stamp(plane, None, None).event(kind, summary);
     event.service = service.to_string();
@@ -171,7 +182,7 @@ pub(crate) async fn report(
         .await;
 }
 
-/// The latest changes, encoded for other replicas.
+/// Returns the most recent changes to splits, encoded for other replicas.
 pub(crate) fn urgent_changes(plane: &Plane) -> Vec<Vec<u8>> {
     let (now, tables) = (plane.clock.now(), plane.journal.lock());
     let recent = tables
@@ -181,7 +192,7 @@ pub(crate) fn urgent_changes(plane: &Plane) -> Vec<Vec<u8>> {
     recent.map(Message::encode_to_vec).collect()
 }
 
-/// Takes in the latest changes of another replica.
+/// Merges another replica's most recent changes to splits.
 pub(crate) fn learn(plane: &Plane, changes: &[Vec<u8>]) {
     for split in changes
         .iter()
@@ -192,10 +203,11 @@ pub(crate) fn learn(plane: &Plane, changes: &[Vec<u8>]) {
     journal::announce(plane);
 }
 
-/// Ends the rollbacks of splits that have left the fleet file: the next canary may have the same name. One replica
-/// does that.
+/// Clears the rollbacks of splits that have been removed from the fleet file, because the next
+/// canary may reuse the name. Only the first replica by name does this.
 pub(crate) async fn forget_removed(plane: &Plane) {
-    // The file here may be one that this replica has put into an emptied store.
+    // Refresh the configuration first, because this replica may have written an outdated file to a
+    // store that lost its data.
     if removed(plane).is_empty() || config::refresh(plane).await.is_err() {
         return;
     }
@@ -204,7 +216,7 @@ pub(crate) async fn forget_removed(plane: &Plane) {
             plane,
             name,
             false,
-            "it left the fleet file".to_owned(),
+            "it was removed from the fleet file".to_owned(),
             None,
         );
     }

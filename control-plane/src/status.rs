@@ -1,5 +1,5 @@
-//! Errors as callers see them: a code, a sentence, and details for programs.
-//! Internal detail goes to the log instead.
+//! Builds the gRPC errors returned to API clients. Each has a status code, a message for people and
+//! structured details for programs. Internal details go to the log instead.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -9,20 +9,22 @@ use tonic_types::{ErrorDetails, StatusExt};
 
 use crate::{config::Fleet, store::StoreError};
 
-/// In `ErrorInfo.domain`.
+/// The value of `ErrorInfo.domain` in error details.
 const DOMAIN: &str = "rampmeter";
 
-/// What the fields of a status may take: HTTP/2 clients allow 16 KiB for a whole header,
-/// and refuse the answer if it is longer.
+/// The maximum encoded size of a status message and its details, in bytes. HTTP/2 clients allow 16
+/// KiB for all headers together and reject a response that exceeds it.
 const HEADER_ROOM: usize = 12 << 10;
 
-/// Names that are listed in a message.
+/// The maximum number of names listed in an error message.
 const NAMED: usize = 20;
 
-/// A status that arrives: of a text that is too long for a header, the beginning.
+/// Builds a status with details, truncating `text` if necessary so that the status fits into the
+/// response headers.
 pub fn with_details(code: Code, text: impl Into<String>, details: ErrorDetails) -> Status {
     let text = text.into();
-    // Percent-encoded, and in base64 beside the details.
+    // Estimate each character's encoded size. The text is sent twice: percent-encoded in the
+    // message, and in base64 with the details.
     let cost = |c: char| match c.is_ascii_alphanumeric() {
         true => 3,
         false => 5 * c.len_utf8(),
@@ -40,7 +42,7 @@ pub fn with_details(code: Code, text: impl Into<String>, details: ErrorDetails) 
     }
 }
 
-/// The beginning of a text, for details of which there may be many.
+/// Truncates `text` to at most `limit` bytes and appends an ellipsis if anything was removed.
 pub fn shorten(text: &str, limit: usize) -> String {
     match text
         .char_indices()
@@ -51,7 +53,7 @@ pub fn shorten(text: &str, limit: usize) -> String {
     }
 }
 
-/// A field of the request is wrong.
+/// Returns an `INVALID_ARGUMENT` error for one field of the request.
 pub fn invalid(field: &str, message: impl Into<String>) -> Status {
     let message = message.into();
     let details = ErrorDetails::with_bad_request_violation(field, shorten(&message, 1000));
@@ -62,25 +64,27 @@ pub fn invalid(field: &str, message: impl Into<String>) -> Status {
     )
 }
 
-/// Too much at once.
+/// Returns a `RESOURCE_EXHAUSTED` error that tells the client to retry after `wait`.
 pub fn try_later(message: impl Into<String>, wait: Duration) -> Status {
     let details = ErrorDetails::with_retry_info(Some(wait));
     with_details(Code::ResourceExhausted, message, details)
 }
 
-/// The name is in use.
+/// Returns an `ALREADY_EXISTS` error for a name that is in use, telling the client to retry after
+/// `wait`.
 pub fn already_exists(message: impl Into<String>, wait: Duration) -> Status {
     let details = ErrorDetails::with_retry_info(Some(wait));
     with_details(Code::AlreadyExists, message, details)
 }
 
-/// The state of the fleet forbids it.
+/// Returns a `FAILED_PRECONDITION` error for a call that the fleet's current state does not allow.
 pub fn precondition(reason: &str, message: impl Into<String>) -> Status {
     let details = ErrorDetails::with_error_info(reason, DOMAIN, HashMap::new());
     with_details(Code::FailedPrecondition, message, details)
 }
 
-/// There is no such name; `known` names are for a guess.
+/// Returns a `NOT_FOUND` error that suggests the closest of the `known` names, and the command
+/// `list` for listing them all.
 pub fn not_found<'a>(
     what: &str,
     name: &str,
@@ -88,10 +92,10 @@ pub fn not_found<'a>(
     list: &str,
 ) -> Status {
     let guess = guess(name, known).unwrap_or_else(|| ":".to_owned());
-    missing(what, name, &format!("{guess} `{list}` lists all"))
+    missing(what, name, &format!("{guess} `{list}` lists them all"))
 }
 
-/// There is no such thing among the few there are.
+/// Returns a `NOT_FOUND` error that lists the `known` names. Use this when there are only a few.
 pub fn not_among<'a>(
     what: &str,
     name: &str,
@@ -100,7 +104,7 @@ pub fn not_among<'a>(
     missing(what, name, &format!(" among {}", few(name, known)))
 }
 
-/// Some of the names there are, and the one that may be meant.
+/// Lists the first few `known` names, followed by a suggestion if one of them resembles `name`.
 pub fn few<'a>(name: &str, known: impl Iterator<Item = &'a str> + Clone) -> String {
     let all: Vec<_> = known.clone().take(NAMED).collect();
     let more = if known.clone().count() > NAMED {
@@ -126,35 +130,37 @@ fn guess<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<String>
     Some(format!(": did you mean {near:?}?"))
 }
 
-/// A caller's name may have any length.
+/// Truncates a client-supplied name, which may be of any length, for use in a message.
 fn shown(name: &str) -> String {
     name.chars().take(80).collect()
 }
 
-/// Other writers change the same record again and again.
+/// Returns an `ABORTED` error for a change that repeatedly lost the race against other writers of
+/// the same record.
 pub fn too_fast(name: &str) -> Status {
-    Status::aborted(format!("{name} changes too fast right now: try again"))
+    Status::aborted(format!("{name} is being changed concurrently by other writers: try again"))
 }
 
-/// The store failed.
+/// Logs a store error and returns the `UNAVAILABLE` error that the client sees.
 pub fn of_store(error: &StoreError) -> Status {
-    tracing::warn!(%error, "a call failed with the store");
+    tracing::warn!(%error, "an API call failed because of a store error");
     let mut details = ErrorDetails::with_retry_info(Some(Duration::from_secs(1)));
     details.set_error_info("STORE_UNAVAILABLE", DOMAIN, HashMap::new());
-    let message = "the store is unavailable: nothing can be changed until it is back; \
-                   decisions in force stay in force";
+    let message = "the store is unavailable: nothing can be changed until it recovers; existing decisions \
+         remain active";
     with_details(Code::Unavailable, message, details)
 }
 
-/// There is no configuration yet.
+/// Returns the error for a call made before the fleet has a configuration.
 pub fn no_config() -> Status {
     precondition(
         "NO_CONFIG",
-        "the fleet has no configuration yet: start a control plane with --config FILE, or `rampctl apply -f FILE`",
+        "the fleet has no configuration yet: start a control plane with --config FILE, or run \
+         `rampctl apply -f FILE`",
     )
 }
 
-/// Looks a service up.
+/// Checks that a service is configured, and returns a `NOT_FOUND` error if it is not.
 pub fn known_service(fleet: &Fleet, name: &str) -> Result<(), Status> {
     if fleet.config.services.contains_key(name) {
         return Ok(());
@@ -163,7 +169,7 @@ pub fn known_service(fleet: &Fleet, name: &str) -> Result<(), Status> {
     Err(not_found("service", name, known, "rampctl services"))
 }
 
-/// Parses a backend's name and looks it up.
+/// Parses a backend name and checks that the backend is configured.
 pub fn backend(fleet: &Fleet, name: &str) -> Result<BackendName, Status> {
     if name.is_empty() {
         let message = "must be set: SERVICE/REGION, for example \"payments/us-east\"";
@@ -178,7 +184,7 @@ pub fn backend(fleet: &Fleet, name: &str) -> Result<BackendName, Status> {
         })
 }
 
-/// The known name that is most alike, if any is alike at all.
+/// Returns the known name that is most similar to `name`, or `None` if none is similar enough.
 fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     let alike = known.map(|k| (strsim::levenshtein(name, k), k)).min()?;
     let limit = (name.len().max(alike.1.len()) / 3).max(1);
@@ -195,11 +201,11 @@ mod tests {
         let check = |name: &str| not_found("backend", name, known(), "rampctl backends");
         assert_eq!(
             check("pay/us-eats").message(),
-            "no backend \"pay/us-eats\": did you mean \"pay/us-east\"? `rampctl backends` lists all"
+            "no backend \"pay/us-eats\": did you mean \"pay/us-east\"? `rampctl backends` lists them all"
         );
         assert_eq!(
             check("something/else").message(),
-            "no backend \"something/else\": `rampctl backends` lists all"
+            "no backend \"something/else\": `rampctl backends` lists them all"
         );
         assert_eq!(check("x").code(), Code::NotFound);
     }

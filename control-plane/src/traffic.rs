@@ -1,4 +1,6 @@
-//! Which routes are in use, by which requests, and how many requests have no route. No decision reads it.
+//! Tracks which routes are in use, with sample requests for each, and how many requests match no
+//! route. This is used to check a new fleet file against real traffic and to warn operators. It
+//! does not affect breakers or failover.
 
 use std::{
     collections::BTreeMap,
@@ -17,21 +19,23 @@ use crate::{
     plane::{Plane, pause},
 };
 
-/// Seconds in which requests fade.
+/// The time constant with which request counts decay, in seconds.
 const FADES: f64 = 120.0;
 
-/// A route with fewer faded requests is not in use.
+/// The decayed request count below which a route is considered unused.
 const LEAST: f64 = 0.05;
 
-/// The latest samples of a route that are kept, and the most bytes of each.
+/// The number of recent sample requests kept for each route, and the size limit for each sample in
+/// bytes.
 const SAMPLES: usize = 32;
 const SAMPLE_BYTES: usize = 700;
 
-/// Other replicas are told this often, and a second later for so many bytes.
+/// The base interval at which route traffic is shared with other replicas. One second is added for
+/// every `BYTES_A_SECOND` bytes of data, to bound the bandwidth.
 const SHARED_EVERY: Duration = Duration::from_secs(5);
 const BYTES_A_SECOND: usize = 10_000;
 
-/// Agents report at least this often.
+/// The longest interval between an agent's traffic reports.
 const SELDOM: Duration = Duration::from_secs(65);
 
 #[derive(Debug, Default)]
@@ -40,14 +44,15 @@ pub(crate) struct Traffic(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     routes: BTreeMap<u64, Used>,
-    /// By session: requests a second without a route, and until when that holds.
+    /// For each agent session, the requests per second that match no route and the time at which
+    /// that rate expires.
     unrouted: BTreeMap<u64, (f64, Timestamp)>,
     example: String,
 }
 
 #[derive(Debug)]
 struct Used {
-    /// As of `at`.
+    /// The route's decayed request counts as of `at`.
     faded: v1::RouteTraffic,
     at: Timestamp,
     since: Timestamp,
@@ -68,12 +73,12 @@ impl Record for v1::ReplicaTraffic {
     }
 }
 
-/// What is left after a time.
+/// Returns the fraction of a count that remains after decaying for `time`.
 fn kept(time: Duration) -> f64 {
     (-time.as_secs_f64() / FADES).exp()
 }
 
-/// Adds `new` to this share of `sum`.
+/// Scales the counts in `sum` by `share`, then adds the counts and samples of `new`.
 fn add(sum: &mut v1::RouteTraffic, share: f64, new: &v1::RouteTraffic) {
     let sane = |count: f64| if count > 0.0 { count.min(1e12) } else { 0.0 };
     (sum.route, sum.requests) = (new.route, share * sum.requests + sane(new.requests));
@@ -104,7 +109,7 @@ impl Traffic {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes in one agent's report.
+    /// Records one agent's traffic report.
     pub(crate) fn record(
         &self,
         live: &InForce,
@@ -153,7 +158,7 @@ impl Traffic {
         }
     }
 
-    /// At this replica's agents, in requests a second.
+    /// Returns the routes in use at this replica's agents, with their rates in requests per second.
     fn routes(&self, now: Timestamp) -> Vec<v1::RouteTraffic> {
         let (routes, left) = (&mut self.lock().routes, |used: &Used| {
             used.faded.requests * kept(now.since(used.at))
@@ -167,7 +172,7 @@ impl Traffic {
         rates.collect()
     }
 
-    /// At this replica's agents.
+    /// Returns the rate of requests that match no route at this replica's agents, with an example.
     pub(crate) fn unrouted(&self, now: Timestamp) -> v1::Unrouted {
         let (mut state, mut own) = (self.lock(), v1::Unrouted::default());
         state.unrouted.retain(|_, (_, until)| now < *until);
@@ -181,7 +186,8 @@ impl Traffic {
     }
 }
 
-/// The routes in use over all replicas, by their keys. Where agents are too old to say, a service's routes share its demand.
+/// Returns the traffic of every route in use across all replicas, keyed by route. If agents are too
+/// old to report traffic per route, a service's demand is divided evenly among its routes.
 pub(crate) fn by_route(plane: &Plane, live: &InForce) -> BTreeMap<u64, v1::RouteTraffic> {
     let mut all = BTreeMap::from_iter(
         plane
@@ -217,7 +223,7 @@ pub(crate) fn by_route(plane: &Plane, live: &InForce) -> BTreeMap<u64, v1::Route
     all
 }
 
-/// Requests without a route, over all replicas.
+/// Returns the rate of requests that match no route, summed over all replicas.
 pub(crate) fn unrouted(plane: &Plane) -> v1::Unrouted {
     let mut all = plane.traffic.unrouted(plane.clock.now());
     for (_, theirs) in plane
@@ -230,7 +236,8 @@ pub(crate) fn unrouted(plane: &Plane) -> v1::Unrouted {
     all
 }
 
-/// A sentence for `status`, from one request in a hundred on: scanners always find no route.
+/// Returns a warning for `rampctl status` if more than 1% of requests match no route. Smaller
+/// amounts are normal, because scanners always request unknown paths.
 pub(crate) fn problem(plane: &Plane) -> Option<String> {
     let v1::Unrouted {
         requests_per_second: lost,
@@ -245,10 +252,12 @@ pub(crate) fn problem(plane: &Plane) -> Option<String> {
             .iter()
             .map(|(_, seen)| seen.figures.demand().total())
             .sum::<f64>();
-    (100.0 * lost > all).then(|| format!("{lost:.1} requests/s have no route and get 404, such as {example}: `rampctl config --history`"))
+    (100.0 * lost > all).then(|| format!("{lost:.1} requests/s match no route and get 404, such as {example}: check recent \
+         changes with `rampctl config --history`"))
 }
 
-/// Tells the other replicas, until the process ends.
+/// Periodically shares this replica's route traffic with the other replicas, until the process
+/// exits.
 pub(crate) async fn run(plane: Arc<Plane>) {
     let mut size = 0;
     while pause(
@@ -263,7 +272,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
             now.as_millis(),
             plane.traffic.routes(now),
         );
-        // Many routes share the room for samples.
+        // Keep fewer samples per route when there are many routes, to bound the size of the record.
         let each = (200 * SAMPLES / own.routes.len().max(1)).max(1);
         own.routes
             .iter_mut()

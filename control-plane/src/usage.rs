@@ -1,10 +1,14 @@
-//! What agents use of things that the whole fleet shares, beside the outcomes of their requests: limits, slots,
-//! quotas, a shedding service's room, a backend's own load, a drained region's connections, the outcomes of
-//! splits, ready endpoints.
+//! Tracks how agents use the resources that the whole fleet shares, and grants each agent its
+//! share. This covers adaptive concurrency limits, fixed concurrency slots, quotas, heavy clients
+//! of a service that sheds load, the load that backends report, connections to a drained region,
+//! the outcomes of splits, and ready endpoints.
 //!
-//! None of it is committed. Each replica adds up what its agents report, and exchanges that with the others
-//! several times a second in one register. While that fails a replica is apart: agents may come to it, and
-//! nobody can hand over what they had. So it can then count on its agents' equal parts of slots and quotas.
+//! None of this data is committed. Each replica sums its agents' reports and exchanges the result
+//! with the other replicas several times per second, as one snapshot (`UsageRegister`).
+//!
+//! While the exchange fails, a replica is partitioned (`is_apart`). Agents may move to it, and no
+//! other replica can hand over their shares. The replica therefore assumes an equal share of the
+//! slots and quotas for each of its agents.
 
 mod allowances;
 mod callers;
@@ -36,19 +40,21 @@ use crate::{
     store::{REPLICA_TTL, ReplicaId},
 };
 
-/// A replica is apart once exchanges have failed for this long: a single time-out changes nothing, and requests
-/// that wait for a slot still get one.
+/// How long exchanges must keep failing before a replica considers itself partitioned. This is long
+/// enough to ignore a single timeout, and short enough that requests waiting for a concurrency slot
+/// still get one.
 const APART_AFTER: Duration = Duration::from_millis(500);
 
-/// The registers of the other replicas.
+/// The usage snapshots of the other replicas.
 type Others = [(ReplicaId, UsageRegister)];
 
-/// All usage that this replica knows of.
+/// Everything that this replica knows about the fleet's use of shared resources.
 #[derive(Debug, Default)]
 pub(crate) struct Usage {
     state: Mutex<State>,
     pub(crate) limits: limits::Limits,
-    /// Of backends with `capacity_rps_per_endpoint`, as of the last pass.
+    /// The capacity, in requests per second, of each backend that sets `capacity_rps_per_endpoint`,
+    /// as of the last exchange.
     capacities: Mutex<BTreeMap<BackendName, f64>>,
     hurry: Notify,
 }
@@ -63,17 +69,18 @@ struct State {
     splits: splits::Splits,
     endpoints: endpoints::Endpoints,
     others: Vec<(ReplicaId, UsageRegister)>,
-    /// When `others` was read.
+    /// The time at which `others` was read from the store.
     read: Timestamp,
-    /// The agents of all replicas at that time.
+    /// The number of agents across all replicas at the last successful exchange.
     agents_known: u32,
-    /// When the first exchange after it began, if that failed.
+    /// The start time of the first failed exchange since the last successful one.
     fails_since: Option<Timestamp>,
     is_apart: bool,
 }
 
 impl State {
-    /// Takes the registers of an exchange that began at `now`; `None`: it failed.
+    /// Records the result of an exchange that started at `now`. `others` holds the other replicas'
+    /// snapshots, or is `None` if the exchange failed.
     fn learn(&mut self, others: Option<Vec<(ReplicaId, UsageRegister)>>, now: Timestamp) {
         if let Some(others) = others {
             self.quotas.learn(&others);
@@ -90,7 +97,8 @@ impl State {
 }
 
 impl Usage {
-    /// Takes in one agent's report. Names that the fleet file does not have are ignored.
+    /// Records one agent's usage report. Entries for backends or services that are not in the fleet
+    /// file are ignored.
     pub(crate) fn record(&self, plane: &Plane, session: &Session, report: &v1::UsageReport) {
         let Some(fleet) = plane.in_force() else {
             return;
@@ -141,7 +149,8 @@ impl Usage {
                 self.hurry();
             }
         }
-        // Reports of demand take these two locks in the other order.
+        // Release the lock to avoid a deadlock, because processing a demand report takes this lock
+        // and the statistics lock in the opposite order.
         drop(state);
         for wire in &report.callers {
             if let Some((name, _)) = fleet.config.services.get_key_value(wire.service.as_str()) {
@@ -153,7 +162,8 @@ impl Usage {
         }
     }
 
-    /// Reads from the other replicas' registers.
+    /// Applies `read` to each other replica's usage snapshot, and returns the results that are not
+    /// `None`.
     pub(crate) fn of_others<T>(
         &self,
         read: impl Fn(&UsageRegister) -> Option<T>,
@@ -165,35 +175,38 @@ impl Usage {
             .collect()
     }
 
-    /// Brings the next pass forward.
+    /// Makes the exchange loop run its next pass early.
     pub(crate) fn hurry(&self) {
         self.hurry.notify_one();
     }
 
-    /// Requests a second that a backend takes: as configured, or by its ready endpoints.
+    /// Returns a backend's capacity in requests per second, either as configured or as computed
+    /// from its ready endpoints.
     pub(crate) fn capacity(&self, backend: &fleet_config::Backend) -> Option<f64> {
         let by_endpoints = || lock(&self.capacities).get(&backend.name).copied();
         backend.capacity_rps.or_else(by_endpoints)
     }
 
-    /// The recent outcomes of a split's service and of its target.
+    /// Returns the recent request outcomes of a split's service and of its target.
     pub(crate) fn split_outcomes(&self, name: &SplitName, now: Timestamp) -> [Outcomes; 2] {
         let state = self.lock();
         state.splits.recent(name, &state.others, now)
     }
 
-    /// The limit that follows from a backend's load reports, if there is one.
+    /// Returns the rate limit derived from the load that a backend reports, if there is one.
     pub(crate) fn load_limit(&self, name: &BackendName) -> Option<LoadLimit> {
         self.lock().loads.limit(name)
     }
 
-    /// Requests and connections that are still at a drained backend.
+    /// Returns the number of requests and connections that remain at a drained backend, across all
+    /// replicas.
     pub(crate) fn remaining(&self, name: &BackendName) -> u64 {
         let state = self.lock();
         state.drains.remaining(name, &state.others)
     }
 
-    /// Hands over what this replica's agents used of a service's quotas, and takes what those of others did.
+    /// Queues this replica's request counts for a service's quota keys to be shared, and returns
+    /// the counts received from other replicas.
     pub(crate) fn exchange_quotas(
         &self,
         service: &ServiceName,
@@ -202,12 +215,13 @@ impl Usage {
         self.lock().quotas.exchange(service, own)
     }
 
-    /// Whether this replica cannot learn what the others use.
+    /// Returns whether this replica is partitioned and cannot learn the other replicas' usage.
     pub(crate) fn is_apart(&self) -> bool {
         self.lock().is_apart
     }
 
-    /// The agents of all replicas. Those of others do not age out while the store cannot list them.
+    /// Returns the number of agents across all replicas. While exchanges fail, the last known
+    /// number is kept instead of `listed`, so that other replicas' agents do not age out.
     fn agents_known(&self, listed: u32) -> u32 {
         let mut state = self.lock();
         if state.fails_since.is_none() {
@@ -216,7 +230,7 @@ impl Usage {
         state.agents_known
     }
 
-    /// Whether a replica shares its usage; older versions do not.
+    /// Returns whether a replica shares its usage, which older versions do not.
     pub(crate) fn is_shared_by(&self, replica: &ReplicaId) -> bool {
         self.lock().others.iter().any(|(id, _)| id == replica)
     }

@@ -1,10 +1,10 @@
-//! What the planner would do if a region were lost, or if a service in SHADOW were enforced. For people: no decision reads it.
+//! Predicts what the failover planner would do if a region were lost, or if a service in SHADOW
+//! mode were switched to ENFORCE. The predictions are only shown to operators; no decision depends
+//! on them.
 //!
-//! | file | what |
-//! |---|---|
-//! | `demand.rs` | each service's demand now, and at its peak |
-//! | `prediction.rs` | one service without one region; pure |
-//! | `shadow.rs` | requests that ENFORCE would have saved and refused |
+//! * `demand.rs` tracks each service's current and peak demand.
+//! * `prediction.rs` predicts the loss of one region for one service, without any I/O.
+//! * `shadow.rs` estimates the requests that ENFORCE mode would have saved and rejected.
 
 mod demand;
 pub(crate) mod prediction;
@@ -33,10 +33,10 @@ use crate::{
     plane::{Plane, pause},
 };
 
-/// Time between two looks at all services.
+/// The interval at which the demand of all services is sampled.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// Every region's loss is predicted once in so many looks.
+/// The number of demand samples between two predictions of each region's loss.
 const LOOKS_PER_PREDICTION: u64 = 10;
 
 #[derive(Debug, Default)]
@@ -45,12 +45,13 @@ pub(crate) struct WhatIf(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     demand: BTreeMap<ServiceName, MeanDemand>,
-    /// Without their services.
+    /// The latest prediction for the loss of each region. Only the totals are kept, not the
+    /// per-service details.
     losses: BTreeMap<RegionName, v1::PredictLossResponse>,
 }
 
 impl WhatIf {
-    /// The latest totals of each region.
+    /// Returns the latest predicted totals for the loss of each region.
     pub(crate) fn losses(&self) -> BTreeMap<RegionName, v1::PredictLossResponse> {
         self.lock().losses.clone()
     }
@@ -68,11 +69,12 @@ impl WhatIf {
     }
 }
 
-/// Follows all services until the process ends.
+/// Samples the demand of all services and refreshes the predictions, until the process exits.
 pub(crate) async fn run(plane: Arc<Plane>) {
     let (mut looks, mut estimator) = (0_u64, shadow::Estimator::default());
     while pause(&plane, EVERY).await {
-        // Without the store, figures stand still.
+        // Skip the sample while the store is unreachable, because the statistics are not being
+        // updated.
         let Some(fleet) = plane
             .fleet()
             .filter(|_| *plane.store_up.borrow() && plane.journal.lock().is_read)
@@ -117,7 +119,7 @@ pub(crate) fn regions(fleet: &Fleet) -> BTreeSet<&RegionName> {
         .collect()
 }
 
-/// The loss of a region for those of these services that are in it.
+/// Predicts the effect of losing `region` on those of the given services that run in it.
 pub(crate) async fn loss(
     plane: &Plane,
     fleet: &Fleet,
@@ -133,7 +135,8 @@ pub(crate) async fn loss(
     prediction::sum_up(losses)
 }
 
-/// `None`: the service is not in that region.
+/// Predicts the effect of losing `region` on one service. Returns `None` if the service does not
+/// run in that region.
 pub(crate) fn service_loss(
     plane: &Plane,
     fleet: &Fleet,
@@ -181,7 +184,8 @@ pub(crate) fn service_loss(
     Some(loss)
 }
 
-/// The planner's input for a service as it is, with this demand. A region that is down or fails takes nothing, in any mode.
+/// Builds the failover planner's input from a service's current state and the given demand. A
+/// region that is down or failing gets no traffic, whatever the breaker's mode.
 fn input(
     plane: &Plane,
     fleet: &Fleet,

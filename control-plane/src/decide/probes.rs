@@ -1,10 +1,11 @@
-//! Assigns health checks to agents. Each replica computes the assignment for the whole fleet,
-//! with the same result, and sends it to its own agents.
+//! Assigns health checks to agents. Every replica computes the same assignment for the whole fleet
+//! and sends it to its own agents.
 //!
-//! An agent whose stream ended is replaced at once, a silent one after [`SILENCE`],
-//! and at other replicas when they read its new presence: within 2 intervals, unless
-//! those are shorter than that. While the store is away, replicas do not see each
-//! other and assign among their own agents only: each then has findings of its own.
+//! An agent whose stream has closed is replaced immediately, and a silent agent is replaced after
+//! [`SILENCE`]. Other replicas follow when they read this replica's updated list of agents. That
+//! takes at most two health check intervals, unless the intervals are very short. While the store
+//! is unreachable, replicas cannot see each other, so each one assigns checks among its own agents
+//! and has its own results.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,10 +26,10 @@ use crate::{
     store::{EndpointView, ReplicaView},
 };
 
-/// How often probers are assigned anew.
+/// The interval at which the assignment of health checks is recomputed.
 const LOOK: Duration = Duration::from_millis(250);
 
-/// What one agent probes, ordered.
+/// The sorted list of (backend, endpoint) pairs that one agent health-checks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Assignment(Vec<(BackendName, String)>);
 
@@ -42,7 +43,7 @@ impl Assignment {
         Self(targets)
     }
 
-    /// The backend of a target, if it is in here.
+    /// Returns the parsed backend name if this assignment includes the given backend and endpoint.
     pub fn backend_of(&self, backend: &str, endpoint: &str) -> Option<&BackendName> {
         let wanted = (backend, endpoint);
         let at = self
@@ -51,7 +52,7 @@ impl Assignment {
         at.ok().map(|at| &self.0[at].0)
     }
 
-    /// The message for the agent.
+    /// Converts the assignment to the message that is sent to the agent.
     pub fn wire(&self) -> v1::ProbeAssignment {
         let target = |(backend, endpoint): &(BackendName, String)| v1::ProbeTarget {
             backend: backend.as_str().to_owned(),
@@ -63,14 +64,15 @@ impl Assignment {
     }
 }
 
-/// The input of an assignment.
+/// The endpoints to check and the agents available to check them. The assignment is recomputed only
+/// when these change.
 #[derive(Debug, Default, PartialEq)]
 struct Survey {
     endpoints: Vec<Probed>,
     agents: BTreeMap<PopId, BTreeSet<AgentId>>,
 }
 
-/// Assigns until the process ends.
+/// Keeps the agents' health check assignments up to date until the process exits.
 pub async fn run(plane: &Plane) {
     let mut survey = Survey::default();
     let mut assigned = BTreeMap::<AgentId, Arc<Assignment>>::new();
@@ -115,7 +117,8 @@ fn look(plane: &Plane) -> Survey {
     Survey { endpoints, agents }
 }
 
-/// Agents that can probe: connected, and not silent.
+/// Returns the agents that can run health checks, grouped by POP. An agent must be connected to
+/// some replica and have been heard from recently.
 fn live(plane: &Plane) -> BTreeMap<PopId, BTreeSet<AgentId>> {
     let now = plane.clock.now();
     let mut pops = BTreeMap::<PopId, BTreeSet<AgentId>>::new();
@@ -136,8 +139,8 @@ fn live(plane: &Plane) -> BTreeMap<PopId, BTreeSet<AgentId>> {
     pops
 }
 
-/// Sends assignments that changed or whose stream is new. Empty ones are sent as well, as the
-/// agent may still have an old one.
+/// Sends each agent its assignment if the assignment has changed or the agent's stream is new. An
+/// empty assignment is also sent, because the agent may still have an old one.
 fn send(plane: &Plane, assigned: &BTreeMap<AgentId, Arc<Assignment>>) {
     for session in plane.agents.connected() {
         let theirs = assigned.get(&session.who.agent).cloned();
@@ -155,7 +158,7 @@ fn send(plane: &Plane, assigned: &BTreeMap<AgentId, Arc<Assignment>>) {
     }
 }
 
-/// Endpoints of a backend with health checks; none without.
+/// Returns the configured endpoints of a backend, or nothing if its service has no health check.
 pub fn configured<'a>(
     config: &'a FleetConfig,
     name: &BackendName,
@@ -168,7 +171,8 @@ pub fn configured<'a>(
     endpoints.map(ToString::to_string)
 }
 
-/// Unhealthy configured endpoints, by all findings.
+/// Combines all agents' health check results and returns the configured endpoints that are
+/// unhealthy.
 pub fn unhealthy(
     config: &FleetConfig,
     name: &BackendName,
@@ -187,7 +191,8 @@ pub fn unhealthy(
     merge(findings.filter(|finding| configured.contains(finding.endpoint)))
 }
 
-/// Endpoints of which a prober finds only some addresses unhealthy, each with its error.
+/// Returns the endpoints for which only some of the resolved addresses fail their health check,
+/// each with its error message.
 pub(crate) fn partly_failing(figures: &ReplicaView) -> BTreeMap<&str, &str> {
     let views = figures.endpoints.iter();
     let views = views.filter(|view| {
@@ -197,13 +202,14 @@ pub(crate) fn partly_failing(figures: &ReplicaView) -> BTreeMap<&str, &str> {
     views.map(|view| (&*view.endpoint, &*view.error)).collect()
 }
 
-/// Every endpoint of a backend was probed lately.
+/// Returns whether every endpoint of the backend has a recent health check result.
 pub fn is_complete(config: &FleetConfig, name: &BackendName, figures: &ReplicaView) -> bool {
     let probed: BTreeSet<&str> = figures.endpoints.iter().map(|v| &*v.endpoint).collect();
     !probed.is_empty() && configured(config, name).all(|endpoint| probed.contains(&*endpoint))
 }
 
-/// Every endpoint takes no requests, at a POP or everywhere.
+/// Returns whether every endpoint of the backend is unhealthy, either as seen from `pop` or, if
+/// `pop` is `None`, from all POPs.
 pub fn is_hopeless(
     config: &FleetConfig,
     name: &BackendName,
@@ -218,7 +224,7 @@ pub fn is_hopeless(
     !unhealthy.is_empty() && configured(config, name).all(hopeless)
 }
 
-/// A backend's unhealthy endpoints, as sent to agents.
+/// Builds the message that lists a backend's unhealthy endpoints for agents.
 pub fn wire(name: &BackendName, unhealthy: &BTreeMap<String, Unhealthy>) -> v1::BackendHealth {
     let endpoint = |(endpoint, unhealthy): (&String, &Unhealthy)| v1::UnhealthyEndpoint {
         endpoint: endpoint.clone(),
@@ -230,7 +236,7 @@ pub fn wire(name: &BackendName, unhealthy: &BTreeMap<String, Unhealthy>) -> v1::
     }
 }
 
-/// Every configured endpoint with its findings, for readers.
+/// Returns every configured endpoint with its health check results, for the status API.
 pub fn status(
     config: &FleetConfig,
     name: &BackendName,
@@ -252,7 +258,8 @@ pub fn status(
     endpoints.collect()
 }
 
-/// The error of a recent failed probe, if possible from a POP that finds the endpoint unhealthy.
+/// Returns the error of a recent failed health check, preferring one from a POP that considers the
+/// endpoint unhealthy.
 pub fn why<'a>(views: impl Iterator<Item = &'a EndpointView> + Clone) -> String {
     let failing = views
         .clone()
@@ -264,7 +271,7 @@ pub fn why<'a>(views: impl Iterator<Item = &'a EndpointView> + Clone) -> String 
         .unwrap_or_default()
 }
 
-/// Empty: everywhere.
+/// Returns the POPs at which an endpoint is unhealthy. An empty list means all POPs.
 fn pops(unhealthy: &Unhealthy) -> Vec<String> {
     match unhealthy {
         Unhealthy::Everywhere => Vec::new(),
@@ -272,7 +279,8 @@ fn pops(unhealthy: &Unhealthy) -> Vec<String> {
     }
 }
 
-/// Where, for people: "at every POP", "at fra1, iad1".
+/// Describes where an endpoint is unhealthy, for use in messages: "at every POP" or "at fra1,
+/// iad1".
 pub fn place(unhealthy: &Unhealthy) -> String {
     match unhealthy {
         Unhealthy::Everywhere => "at every POP".to_owned(),

@@ -1,6 +1,9 @@
-//! The start of a replica. An empty store may be new, or may have lost its data while agents
-//! hold decisions. So before agents learn that everything is CLOSED, the replica waits for
-//! those that reconnect. If the store's identity is missing, their majority decides it.
+//! Determines when a starting replica may begin to send decisions to agents.
+//!
+//! An empty store may be new, or it may have lost its data while agents still hold decisions. The
+//! replica therefore waits for agents to reconnect before it announces that every breaker is
+//! CLOSED. If the store has no fleet identity, the identity reported by the majority of agents is
+//! used.
 
 use std::time::Duration;
 
@@ -19,10 +22,11 @@ const WAIT_FOR_FIRST: Duration = Duration::from_secs(1);
 /// How long to wait for others after the first agent, in case it belongs to another fleet.
 const WAIT_FOR_OTHERS: Duration = Duration::from_millis(500);
 
-/// How often the store is tried.
+/// The interval between attempts to read the store.
 const RETRY: Duration = Duration::from_millis(250);
 
-/// Releases decisions as soon as they can be trusted.
+/// Runs at startup, and lets the replica send decisions to agents as soon as the store's contents
+/// can be trusted.
 pub async fn run(plane: &Plane) {
     let start = Instant::now();
     until_configured(plane).await;
@@ -38,14 +42,16 @@ pub async fn run(plane: &Plane) {
         if let Some(identity) = &identity {
             adoption::adopt(plane, identity).await;
         }
-        // Gathered decisions wait until the other agents have connected.
+        // If agents have handed back decisions but the fleet identity is still unknown, wait for
+        // more agents to connect.
         let waiting = identity.is_none() && !plane.held.gathering.votes().is_empty();
         let settled = *plane.settled.borrow();
         if (!settled || identity.is_some()) && !waiting && publish(plane, waited).await {
             plane.settled.send_replace(true);
             if let Some(identity) = identity {
                 plane.identity.send_replace(Some(identity.clone()));
-                // Agents that connected in between were still gathered.
+                // Adopt again, to pick up decisions from agents that connected since the first
+                // call.
                 adoption::adopt(plane, &identity).await;
                 return;
             }
@@ -58,7 +64,9 @@ pub async fn run(plane: &Plane) {
     }
 }
 
-/// The configuration may have to come from an agent's backup, which is taken only once the fleet is known.
+/// Waits until this replica has a configuration. The configuration may have to come from an agent's
+/// backup, which is accepted only once the fleet identity is known, so this function also
+/// determines the identity.
 async fn until_configured(plane: &Plane) {
     let (mut fleet, gathering) = (plane.fleet.subscribe(), &plane.held.gathering);
     while timeout(RETRY, fleet.wait_for(Option::is_some))
@@ -79,7 +87,8 @@ async fn until_configured(plane: &Plane) {
     }
 }
 
-/// Publishes the store's records; `false` if it is away, or empty and not trusted yet.
+/// Reads all records from the store and publishes them to agents. Returns `false` if the store is
+/// unreachable, or if it is empty and `believe_empty` is not set.
 async fn publish(plane: &Plane, believe_empty: bool) -> bool {
     let Some(configured) = plane.fleet() else {
         return false;
@@ -110,15 +119,16 @@ async fn publish(plane: &Plane, believe_empty: bool) -> bool {
     true
 }
 
-/// Restores the identity of a store that lost it, and takes over another one: the fleet agreed on
-/// it while this replica did not reach the store.
+/// Writes the fleet identity back to a store that has lost it. If the store holds a different
+/// identity, this replica adopts that one, because the other replicas agreed on it while this
+/// replica could not reach the store.
 pub async fn remember_identity(plane: &Plane) {
     let known = plane.identity.borrow().clone();
     let Some(known) = known else { return };
     if let Some(stored) = adoption::identify(plane, false).await
         && stored.fleet != known.fleet
     {
-        tracing::warn!(was = %known.fleet, now = %stored.fleet, "the store is another fleet's now");
+        tracing::warn!(was = %known.fleet, now = %stored.fleet, "the store has a different fleet identity; adopting it");
         plane.identity.send_replace(Some(stored));
     }
 }

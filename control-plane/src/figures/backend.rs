@@ -1,7 +1,8 @@
-//! One backend's figures, and the view of them that is judged.
+//! Holds one backend's statistics and builds the snapshot that its breaker is evaluated on.
 //!
-//! Each report adds to its POP's sum. A view reads the sums, and the windows of those agents only that
-//! saw trouble: the others may be thousands.
+//! Each report is added to a running total for the agent's POP. A snapshot reads those totals, plus
+//! the individual windows of only the agents that saw failed or slow requests, because there may be
+//! thousands of other agents.
 
 use std::time::Duration;
 
@@ -21,10 +22,11 @@ use super::{
 };
 use crate::store::ReplicaView;
 
-/// A backend's Retry-After counts for this long after it was seen.
+/// How long a `Retry-After` value from a backend is taken into account after an agent saw it.
 const RETRY_AFTER_SPAN: Duration = Duration::from_secs(10);
 
-/// What is old is forgotten this often: a look at thousands of agents takes no longer for it.
+/// The minimum interval between removals of old data. Removing it on every evaluation would be slow
+/// with thousands of agents.
 const FORGET_EVERY: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
@@ -32,24 +34,26 @@ pub(super) struct BackendFigures {
     pub(super) agents: IndexMap<AgentId, AgentFigures>,
     /// Every POP that has reported since the backend was last idle.
     pub(super) pops: Vec<PopFigures>,
-    /// Demand of all agents, those included that have left.
+    /// The demand of all agents, including agents that have since disconnected.
     pub(super) rates: Rates,
-    /// The last compaction of the sums.
+    /// The parameters of the most recent compaction of the per-POP totals.
     pub(super) compacted: Compaction,
     pub(super) refusals: Refusals,
     pub(super) latency: Latency,
-    /// The last report with requests.
+    /// The time of the last report that contained requests.
     pub(super) used_at: Timestamp,
-    /// Requests since the last look.
+    /// The wait times of requests reported since the last evaluation.
     pub(super) waits: Waits,
 }
 
 #[derive(Debug)]
 pub(super) struct PopFigures {
     pub(super) name: PopId,
-    /// The sum of its agents' windows; `None`: summed at the next look.
+    /// The sum of the outcome windows of the POP's agents. `None` means that the sum is recomputed
+    /// at the next evaluation.
     pub(super) total: Option<Window>,
-    /// How requests went, agents included that have left.
+    /// Failure causes and latencies of the POP's requests, including those of agents that have
+    /// since disconnected.
     pub(super) how: How,
 }
 
@@ -72,39 +76,43 @@ struct Sums {
 
 #[derive(Debug, Default)]
 pub(super) struct AgentFigures {
-    /// Index of its POP.
+    /// The index of the agent's POP in `BackendFigures::pops`.
     pub(super) pop: usize,
-    /// Without trouble it lags behind its POP's sum: [`compact`](Self::compact) it before any use.
+    /// The agent's recent request outcomes. A window without failed or slow requests is compacted
+    /// lazily and lags behind the POP's total, so call [`compact`](Self::compact) before using it.
     pub(super) window: Window,
-    /// The window has a bad outcome.
+    /// Whether `window` contains a failed or slow request.
     pub(super) has_trouble: bool,
-    /// Time of its newest outcome.
+    /// The time of the agent's most recent request outcome.
     pub(super) newest: Timestamp,
-    /// What the throttle, the ramp and its limit refused; the latter are its
-    /// overloads.
+    /// Requests rejected by the throttle, the ramp or the agent's own limit. Rejections by the
+    /// agent's limit are stored in the `overloads` count.
     pub(super) metered: Window,
     pub(super) lately: Lately,
-    /// Requests it may still claim, and as of when.
+    /// The number of requests that the agent may still report, and the time at which that number
+    /// was computed.
     pub(super) budget: (u64, Timestamp),
     pub(super) in_flight: u64,
-    /// When it was last known to have a request in flight.
+    /// The last time at which the agent was known to have a request in flight.
     pub(super) busy: Timestamp,
     pub(super) waiting: u64,
     pub(super) waits: AgentWaits,
     pub(super) queued: u64,
-    /// Its own breaker is open.
+    /// Whether the agent's local breaker is open.
     pub(super) is_open: bool,
     pub(super) last_report: Timestamp,
-    /// Its outcomes left the backend this much earlier than their ages say.
+    /// The one-way network delay from the backend through the agent to this replica. Outcomes
+    /// happened this much earlier than their reported ages suggest.
     pub(super) flight: Duration,
     pub(super) retry_after: Option<(Timestamp, Duration)>,
     pub(super) accused: Vec<Accused>,
-    /// Time of the last compaction that the window had.
+    /// The time of the last compaction applied to `window`.
     pub(super) compacted: Timestamp,
 }
 
 impl AgentFigures {
-    /// It has been silent for long: only its outcomes still count.
+    /// Resets the gauges of an agent that has been silent for a long time, so that only its request
+    /// outcomes still count.
     fn forget_gauges(&mut self) {
         (
             self.in_flight,
@@ -115,7 +123,8 @@ impl AgentFigures {
         ) = Default::default();
     }
 
-    /// Gives its window the same slots as its POP's sum, so that it can be subtracted.
+    /// Compacts the agent's window to the same time slots as its POP's total, so that the window
+    /// can be subtracted from the total.
     pub(super) fn compact(&mut self, like: Compaction) {
         if std::mem::replace(&mut self.compacted, like.at) != like.at {
             self.window.compact(like.at, like.keep);
@@ -124,21 +133,22 @@ impl AgentFigures {
     }
 }
 
-/// What a view needs of one POP's agents.
+/// The data about one POP's agents that is needed to build a snapshot.
 #[derive(Default)]
 struct PopAgents<'a> {
-    /// Those that saw trouble.
+    /// The agents that saw failed or slow requests, with their outcome windows.
     witnesses: Vec<(&'a AgentId, &'a Window)>,
-    /// One with traffic, in case it is the only one.
+    /// Any one agent that has traffic. This is used when the POP has only one such agent.
     any: Option<(&'a AgentId, &'a Window)>,
-    /// The last report of each with traffic, and of those without trouble.
+    /// The time of the last report from each agent with traffic. `heard_well` lists only the agents
+    /// without failed or slow requests.
     heard: Vec<Timestamp>,
     heard_well: Vec<Timestamp>,
     accused: Vec<Accused>,
 }
 
 impl BackendFigures {
-    /// The index of a POP.
+    /// Returns the index of a POP in `pops`, adding the POP if it is new.
     pub(super) fn pop(&mut self, name: &PopId) -> usize {
         let known = self.pops.iter().position(|pop| pop.name == *name);
         known.unwrap_or_else(|| {
@@ -151,29 +161,32 @@ impl BackendFigures {
         })
     }
 
-    /// Removes an agent with all that it reported.
+    /// Removes an agent and everything that it reported.
     pub(super) fn remove(&mut self, agent: &AgentId) {
         if let Some(gone) = self.agents.swap_remove(agent) {
             self.pops[gone.pop].total = None;
         }
     }
 
-    /// The age of its oldest evidence.
+    /// Returns the age of the oldest outcome that still counts as evidence for the backend's
+    /// breaker.
     fn reach(&self, window: Duration, now: Timestamp) -> Duration {
         reach(self.pops.iter().flat_map(|pop| &pop.total), window, now)
     }
 
-    /// Forgets what is older than `span`, except outcomes from `since` on that are still evidence.
+    /// Discards data older than `span`, except for outcomes after `since` that the breaker still
+    /// uses as evidence.
     pub(super) fn forget(&mut self, span: Duration, since: Timestamp, now: Timestamp) {
         let before = self.compacted;
-        // The clock may have jumped back.
+        // Skip the work if it was done recently, unless the clock has jumped backwards.
         if now >= before.at && now.since(before.at) < FORGET_EVERY {
             return;
         }
         self.sum_missing();
         let keep = self.reach(span, now).min(now.since(since)).max(span);
         self.compacted = Compaction { at: now, keep };
-        // A later compaction includes an earlier one, unless it keeps older outcomes.
+        // An agent's window can skip the previous compaction if this one subsumes it. That is not
+        // the case if this one keeps older outcomes.
         let includes = now > before.at && now - keep >= before.at - before.keep;
         for pop in &mut self.pops {
             pop.how.forget(now);
@@ -204,7 +217,7 @@ impl BackendFigures {
         self.latency.forget(now);
     }
 
-    /// Sums the windows of POPs that are new, or that an agent has left.
+    /// Recomputes the total for each POP that is new or has lost an agent.
     fn sum_missing(&mut self) {
         if self.pops.iter().all(|pop| pop.total.is_some()) {
             return;
@@ -222,7 +235,7 @@ impl BackendFigures {
         }
     }
 
-    /// The largest and the second largest Retry-After that agents saw lately.
+    /// Returns the largest and second largest `Retry-After` values that agents have seen recently.
     fn retry_after(&self, now: Timestamp) -> [Option<Duration>; 2] {
         let fresh =
             |(at, wait): (Timestamp, Duration)| (now.since(at) <= RETRY_AFTER_SPAN).then_some(wait);
@@ -283,7 +296,8 @@ impl BackendFigures {
         }
     }
 
-    /// One pass over the agents: there may be thousands, and each look sums them.
+    /// Sums the gauges of all agents. This uses a single pass because it runs on every evaluation
+    /// and there may be thousands of agents.
     fn sums(&self) -> Sums {
         let mut sums = Sums::default();
         for agent in self.agents.values() {
@@ -296,7 +310,7 @@ impl BackendFigures {
         sums
     }
 
-    /// The views of POPs with agents, by name.
+    /// Returns a snapshot of each POP that has agents, sorted by POP name.
     fn pop_views(
         &self,
         policy: &BreakerPolicy,
@@ -339,7 +353,8 @@ impl BackendFigures {
         views
     }
 
-    /// By the index of the POP; `None` where it has no agent.
+    /// Groups the agents by POP. The result is indexed like `pops`, with `None` for a POP that has
+    /// no agents.
     fn by_pop(&self) -> Vec<Option<PopAgents<'_>>> {
         let mut pops: Vec<Option<PopAgents<'_>>> = self.pops.iter().map(|_| None).collect();
         for (id, agent) in &self.agents {
@@ -359,7 +374,8 @@ impl BackendFigures {
         pops
     }
 
-    /// Agents that want the backend, most demand first.
+    /// Returns up to `at_most` agents that have recent requests for the backend, highest demand
+    /// first.
     pub(super) fn candidates(&self, now: Timestamp, at_most: usize) -> Vec<TrialCandidate> {
         let span = rates::LATELY.as_secs_f64();
         let lately = self.agents.iter().map(|(id, agent)| {

@@ -1,6 +1,9 @@
-//! Requests that this replica's agents move or refuse apart from the plan, by backend, reason and
-//! POP. They are figures for people: no decision reads them, so an agent that lies here moves no
-//! traffic. It can name only configured backends, its own POP, and a bounded rate.
+//! Counts diversions: requests that this replica's agents reroute or reject on their own, outside
+//! the failover plan. Counts are kept per backend, reason and POP.
+//!
+//! The counts are only shown to operators. No decision depends on them, so an agent that reports
+//! false values cannot move traffic. An agent can report only on configured backends, for its own
+//! POP, and up to a bounded rate.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -14,37 +17,41 @@ use rampmeter_api::v1;
 use super::{Intake, SPAN, seconds};
 use crate::store::{DiversionView, REPLICA_TTL};
 
-/// Most requests that one agent may report in one second for one backend and reason: as many as it
-/// may report outcomes of.
+/// The maximum number of requests that one agent may report per second for one backend and reason.
+/// This equals the limit on reported outcomes.
 pub(super) const SECOND_LIMIT: u64 = 1_000_000;
 
-/// Most entries that other replicas are told, the busiest: 300 KiB at worst.
+/// The maximum number of entries shared with other replicas. The busiest entries are kept, and they
+/// take at most 300 KiB.
 const MAX_SHARED: usize = 2000;
 
-/// The diversions of all backends.
+/// Counts of the requests that agents reroute or reject outside the failover plan, for all
+/// backends.
 #[derive(Debug, Default)]
 pub(crate) struct Diversions {
     own: Mutex<HashMap<BackendName, Groups>>,
-    /// Those of other replicas, and when they were read.
+    /// The counts from other replicas, and the time at which they were read from the store.
     others: Mutex<(Timestamp, Vec<DiversionView>)>,
 }
 
 type Groups = BTreeMap<(v1::DiversionReason, PopId), Group>;
 
-/// The agents of one POP that divert a backend's requests for one reason. It keeps sums, so that a
-/// view need not look at each of thousands.
+/// The agents of one POP that reroute or reject a backend's requests for the same reason. Running
+/// totals are kept so that a snapshot does not have to visit thousands of agents.
 #[derive(Debug, Default)]
 struct Group {
-    /// The second of each agent's last report, and the requests that it reported in that second.
+    /// For each agent, the second of its last report and the number of requests that it reported in
+    /// that second.
     agents: HashMap<AgentId, (u64, u64)>,
-    /// Moved and refused requests by the second, of agents that have left as well.
+    /// The number of rerouted and rejected requests in each second, including those of agents that
+    /// have since disconnected.
     counts: BTreeMap<u64, [f64; 2]>,
-    /// The second in which old figures were last dropped.
+    /// The second in which old counts were last removed.
     pruned: u64,
 }
 
 impl Diversions {
-    /// Takes in one agent's report, received at `now`.
+    /// Records one agent's report, received at `now`.
     pub(crate) fn record(
         &self,
         agent: &AgentId,
@@ -67,12 +74,13 @@ impl Diversions {
                 continue;
             };
             let groups = backends.entry(name).or_default();
-            // All reasons of newer agents count as one, `Unspecified`.
+            // Reasons that only newer agents know are all counted as `Unspecified`.
             let group = groups.entry((wire.reason(), pop.clone())).or_default();
             let said = [wire.moved, wire.refused];
             let kept = group.limit(agent, said, now);
             if kept != said {
-                let words = || format!("{text}: moved, refused {said:?} cut to {kept:?}");
+                let words = || format!("{text}: the counts of moved and rejected requests {said:?} were capped at \
+                     {kept:?}");
                 intake.cut.note(words);
             }
             group.add(kept, covers, now);
@@ -80,7 +88,8 @@ impl Diversions {
         intake
     }
 
-    /// Those of this replica's agents over the last [`SPAN`], the busiest first. Forgets older ones.
+    /// Returns the rerouted and rejected request rates of this replica's agents over the last
+    /// [`SPAN`], busiest first, and discards older data.
     pub(crate) fn own(&self, now: Timestamp) -> Vec<DiversionView> {
         let mut views = Vec::new();
         self.lock().retain(|name, groups| {
@@ -92,12 +101,13 @@ impl Diversions {
         views
     }
 
-    /// Keeps those of other replicas, for as long as the store would.
+    /// Stores the counts read from other replicas. They expire after the same time as they would in
+    /// the store.
     pub(crate) fn set_others(&self, views: Vec<DiversionView>, now: Timestamp) {
         *self.others.lock().unwrap_or_else(PoisonError::into_inner) = (now, views);
     }
 
-    /// One backend's, over all replicas.
+    /// Returns the rerouted and rejected request rates of one backend, from all replicas.
     pub(crate) fn of(&self, name: &BackendName, now: Timestamp) -> Vec<DiversionView> {
         let own = self
             .lock()
@@ -111,7 +121,7 @@ impl Diversions {
         views
     }
 
-    /// Requests a second that agents of all replicas move away from a backend.
+    /// Returns the requests per second that the agents of all replicas reroute away from a backend.
     pub(crate) fn moved(&self, name: &BackendName, now: Timestamp) -> f64 {
         let views = self.of(name, now);
         views
@@ -120,7 +130,8 @@ impl Diversions {
             .sum()
     }
 
-    /// Requests a second that they refuse at a limit of the fleet file.
+    /// Returns the requests per second to a backend that agents reject because of a limit set in
+    /// the fleet file.
     pub(crate) fn refused_at_limit(&self, name: &BackendName, now: Timestamp) -> f64 {
         let views = self.of(name, now).into_iter();
         views
@@ -129,7 +140,8 @@ impl Diversions {
             .sum()
     }
 
-    /// An agent has left: it may count at another replica from now on.
+    /// Stops counting an agent that has disconnected, because another replica may count it from now
+    /// on.
     pub(super) fn forget(&self, agent: &AgentId) {
         for group in self.lock().values_mut().flat_map(Groups::values_mut) {
             group.agents.remove(agent);
@@ -146,7 +158,8 @@ impl Diversions {
     }
 }
 
-/// A backend's groups that still have agents; drops the others.
+/// Removes the groups that have no agents left, and returns a snapshot of each remaining group of
+/// the backend.
 fn view(name: &BackendName, groups: &mut Groups, now: Timestamp) -> Vec<DiversionView> {
     groups.retain(|_, group| {
         group.prune(now);
@@ -159,7 +172,8 @@ fn view(name: &BackendName, groups: &mut Groups, now: Timestamp) -> Vec<Diversio
 }
 
 impl Group {
-    /// Cuts an agent's counts to what is left of its [`SECOND_LIMIT`].
+    /// Caps an agent's reported counts at what remains of its [`SECOND_LIMIT`] for the current
+    /// second.
     fn limit(&mut self, agent: &AgentId, said: [u64; 2], now: Timestamp) -> [u64; 2] {
         let (second, claimed) = self.agents.entry(agent.clone()).or_default();
         if *second != seconds(now) {
@@ -172,7 +186,7 @@ impl Group {
         })
     }
 
-    /// Spreads counts over the seconds that their report covers.
+    /// Spreads a report's counts evenly over the seconds that the report covers.
     fn add(&mut self, counts: [u64; 2], covers: Duration, now: Timestamp) {
         self.prune(now);
         let parts = covers.as_secs().clamp(1, SPAN.as_secs());
@@ -189,7 +203,7 @@ impl Group {
         if std::mem::replace(&mut self.pruned, now) == now {
             return;
         }
-        // The clock may have jumped back.
+        // Use the absolute difference, because the clock may have jumped backwards.
         let is_recent = |second: u64| second.abs_diff(now) < SPAN.as_secs();
         self.agents.retain(|_, (second, _)| is_recent(*second));
         self.counts.retain(|second, _| is_recent(*second));

@@ -1,5 +1,5 @@
-//! How requests to one backend went: what failed them, how long they took,
-//! and which URLs and callers they have in common.
+//! Tracks details of the requests to one backend: why they failed, how long they took, and which
+//! URLs and clients the failures have in common.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -15,24 +15,27 @@ use super::{
     seconds,
 };
 
-/// Slots of one URL or caller in a report: as many as of a backend.
+/// The maximum number of time slots accepted for one URL or client in a report. This equals the
+/// limit for a whole backend.
 const SLOTS_LIMIT: usize = 501;
 
-/// Most requests that one agent's share counts for: those that 16 cores remember.
+/// The maximum sample size, in requests, that one agent may claim for a URL's or client's share of
+/// traffic. This is the number of requests that an agent with 16 cores remembers.
 const SHARED_LIMIT: u64 = 1024;
 
-/// Longest that all requests of a report may have taken: a million for a minute each.
+/// The maximum total latency accepted in one report, in microseconds: a million requests of one
+/// minute each.
 const TOOK_LIMIT_US: u64 = 60_000_000 * 1_000_000;
 
-/// By the second, oldest first, over [`SPAN`].
+/// Failure causes and latency totals for each second of the last [`SPAN`], oldest first.
 #[derive(Debug, Default)]
 pub(super) struct How(VecDeque<(u64, Second)>);
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Second {
     failures: FailureCounts,
-    /// How long requests took, how long such ones usually do, in microseconds, and how
-    /// many they were.
+    /// The total latency of the requests in microseconds, their total baseline latency in
+    /// microseconds, and their number.
     took: [u64; 3],
 }
 
@@ -72,7 +75,8 @@ impl How {
         sum
     }
 
-    /// How long requests took lately, how long such ones usually do, and how many.
+    /// Returns the total latency of recent requests, their total baseline latency (both in
+    /// microseconds), and their number.
     pub(super) fn took(&self, now: Timestamp) -> [u64; 3] {
         let oldest = seconds(now).saturating_sub(TOOK_SPAN.as_secs());
         let recent = self.0.iter().filter(|(second, _)| *second > oldest);
@@ -85,8 +89,9 @@ pub(super) fn added(one: [u64; 3], other: [u64; 3]) -> [u64; 3] {
 }
 
 impl AgentFigures {
-    /// Records URLs and callers whose requests failed, behind the slots of the same report. An
-    /// agent can take back only its own reports.
+    /// Records the URLs and clients whose requests failed. Call this after recording the same
+    /// report's time slots, because the counts are capped at the agent's own outcomes. An agent can
+    /// therefore discount only failures that it reported itself.
     pub(super) fn record_accused(
         &mut self,
         wire: &v1::BackendReport,
@@ -120,7 +125,8 @@ impl AgentFigures {
                     .map_or(LEAST_SHARED, u64::from)
                     .min(SHARED_LIMIT),
             };
-            // Only the newest report of an agent's share counts.
+            // Only the latest share of traffic that the agent reported counts, so give the earlier
+            // one no weight.
             let same = |a: &&mut Accused| (a.kind, a.hash) == (kind, sent.hash);
             if let Some(known) = self.accused.iter_mut().find(same) {
                 known.share_of = 0;

@@ -1,5 +1,6 @@
-//! Validates reports: only known backends and plausible counts. Excess is cut and counted, the
-//! rest is used.
+//! Validates and records agents' reports. Only configured backends and plausible counts are
+//! accepted. An implausible value is capped and counted as a problem, and the rest of the report is
+//! still used.
 
 use std::time::Duration;
 
@@ -16,48 +17,51 @@ use super::{
     AgentFigures, BackendFigures, Figures, SPAN, load::directed, rates::Demand, services::oldest,
 };
 
-/// Most requests of one agent for one backend in one slot: a million a second.
+/// The maximum number of requests that one agent may report for one backend in one time slot,
+/// equivalent to a million per second.
 pub(super) const SLOT_LIMIT: u32 = 1_000_000 / 50;
 
-/// Most requests of one agent for one backend over ten seconds: half a million a
-/// second, more than a gateway with dozens of cores forwards.
+/// The maximum number of requests that one agent may report for one backend over ten seconds. Half
+/// a million per second is more than a gateway with dozens of cores can forward.
 pub(super) const BUDGET: u64 = 5_000_000;
 
-/// Most requests of one agent in one report, over everything: ten seconds of a
-/// million.
+/// The maximum value accepted for any request count in one report: ten seconds at a million
+/// requests per second.
 pub(super) const COUNT_LIMIT: u64 = 10_000_000;
 
-/// Oldest slot that counts, in milliseconds.
+/// The maximum age of a time slot that is accepted in a report, in milliseconds.
 pub(super) const AGE_LIMIT_MS: u32 = 10_000;
 
-/// Slots of a backend in one report: every one that is young enough.
+/// The maximum number of time slots per backend in one report, which is enough for every slot
+/// within the age limit.
 const SLOTS_LIMIT: usize = AGE_LIMIT_MS as usize / SLOT.as_millis() as usize + 1;
 
-/// Longer round trips are stalls, not distance.
+/// The cap on a round-trip time. Longer round trips are caused by stalls rather than by distance.
 const LONGEST_ROUND_TRIP: Duration = Duration::from_millis(400);
 
 /// The result of accepting a report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Intake {
-    /// Backends that had no traffic of this replica's agents lately.
+    /// Backends that had no recent traffic from this replica's agents before this report.
     pub woken: Vec<BackendName>,
-    /// Backends with failures, to be judged at once.
+    /// Backends with failed or slow requests, which must be evaluated immediately.
     pub urgent: Vec<BackendName>,
-    /// Of those, backends with overloads that a throttle may meter, for which other agents'
-    /// reports are needed as well.
+    /// The backends in `urgent` that are rejecting requests as overloaded and may need a throttle.
+    /// Setting a throttle also requires reports from the other agents.
     pub overloaded: Vec<BackendName>,
-    /// Names that are no backends of ours.
+    /// Reported backend names that are not in the configuration.
     pub unknown: Noted,
-    /// Figures that were cut.
+    /// Reported values that were implausible and have been capped.
     pub cut: Noted,
 }
 
-/// A count of problems with the first one's text, as a report can contain thousands.
+/// A count of problems of one kind. Only the first problem's text is kept, because a report can
+/// contain thousands.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Noted {
-    /// How often.
+    /// The number of problems.
     pub count: u64,
-    /// The first case; empty if there was none.
+    /// The description of the first problem, or an empty string if there was none.
     pub first: String,
 }
 
@@ -79,7 +83,7 @@ pub(crate) struct Reporter<'a> {
 }
 
 impl Figures {
-    /// Takes in one agent's report, received at `now`.
+    /// Records one agent's report, received at `now`.
     pub fn record(
         &self,
         agent: &AgentId,
@@ -96,8 +100,9 @@ impl Figures {
         self.record_with_waits(reporter, report, Some(&[]), known, now)
     }
 
-    /// The same with the agent's round trip, and the waits of the report's backends, which older agents do
-    /// not send. `None`: the agent times no request, so its demand says nothing about a queue.
+    /// Records one agent's report together with its round-trip time and the request wait times for
+    /// each backend, which older agents do not send. `waits` is `None` if the agent does not time
+    /// requests, in which case its demand is not used to estimate the backend's queue.
     pub(crate) fn record_with_waits(
         &self,
         reporter: Reporter<'_>,
@@ -142,21 +147,23 @@ impl Figures {
     }
 }
 
-/// The time of flight from a backend over its agent to this replica.
+/// Estimates the one-way network delay from a backend through the agent to this replica.
 fn flight(to_agent: Duration, waits: Option<&v1::WaitsReport>) -> Duration {
     let to_backend = Duration::from_millis(waits.map_or(0, |w| w.round_trip_ms).into());
     (to_agent.min(LONGEST_ROUND_TRIP) + to_backend.min(LONGEST_ROUND_TRIP)) / 2
 }
 
 impl BackendFigures {
-    /// Whether it refuses more requests than a few, which are everyday.
+    /// Records the report's overload responses, and returns whether the backend sends more of them
+    /// than the few that occur in normal operation.
     fn refuses(&mut self, wire: &v1::BackendReport, now: Timestamp) -> bool {
         let overloads = wire.slots.iter().map(|slot| slot.overloads);
         let overloads = overloads.fold(0, u32::saturating_add);
         self.refusals.add(overloads, now)
     }
 
-    /// Whether there was trouble.
+    /// Records one agent's report for this backend. Returns whether the report contained failed,
+    /// overloaded or slow requests.
     fn record(
         &mut self,
         reporter: Reporter<'_>,
@@ -166,7 +173,8 @@ impl BackendFigures {
         cut: &mut Noted,
     ) -> bool {
         let index = self.agents.get_index_of(reporter.agent);
-        // Searching the POPs by name misses the cache for each of them.
+        // Try the agent's previous POP first, because searching by name causes a CPU cache miss for
+        // every POP.
         let last_pop = index.map(|index| self.agents[index].pop);
         let same_pop = last_pop.filter(|pop| self.pops[*pop].name == *reporter.pop);
         let pop = same_pop.unwrap_or_else(|| self.pop(reporter.pop));
@@ -225,7 +233,7 @@ impl AgentFigures {
         let sent = wire.max_retry_after.as_ref();
         let wait = match duration_up_to("max_retry_after", sent, MAX_RETRY_AFTER) {
             Ok(wait) => wait,
-            // Longer than the limit.
+            // The value exceeds the maximum, so cap it.
             Err(_) if sent.is_some_and(|d| d.seconds > 0) => MAX_RETRY_AFTER,
             Err(_) => return,
         };
@@ -235,7 +243,8 @@ impl AgentFigures {
         self.retry_after = held.or((!wait.is_zero()).then_some((now, wait)));
     }
 
-    /// What the agent may still claim: [`BUDGET`] over [`SPAN`].
+    /// Returns how many more requests the agent may report. The allowance refills at a rate of
+    /// [`BUDGET`] per [`SPAN`].
     pub(super) fn left(&mut self, now: Timestamp) -> u32 {
         let (left, at) = self.budget;
         let earned = now.since(at).as_millis() as u64 * BUDGET / SPAN.as_millis() as u64;
@@ -244,7 +253,7 @@ impl AgentFigures {
     }
 
     /// Adds the report's outcomes to the agent's window and to its POP's `total`. Returns whether
-    /// there was trouble.
+    /// any request failed, was slow or got an overload response.
     fn record_slots(
         &mut self,
         wire: &v1::BackendReport,
@@ -257,7 +266,7 @@ impl AgentFigures {
             let slots = wire.slots.len();
             cut.note(|| {
                 format!(
-                    "{}: {slots} slots: at most {SLOTS_LIMIT} count",
+                    "{}: the report has {slots} time slots, but only {SLOTS_LIMIT} are accepted",
                     wire.backend
                 )
             });
@@ -267,7 +276,7 @@ impl AgentFigures {
                 let age = slot.age_ms;
                 cut.note(|| {
                     format!(
-                        "{}: age_ms {age}: at most {AGE_LIMIT_MS} counts",
+                        "{}: age_ms {age} exceeds the maximum of {AGE_LIMIT_MS}",
                         wire.backend
                     )
                 });
@@ -292,7 +301,7 @@ impl AgentFigures {
     }
 }
 
-/// Cuts a slot to plausible counts.
+/// Converts a reported time slot, capping its counts at plausible values.
 pub(super) fn seen(backend: &str, slot: &v1::Slot, left: u32, cut: &mut Noted) -> Seen {
     let requests = slot.requests.min(SLOT_LIMIT).min(left);
     let failures = slot.failures.min(requests);
@@ -311,7 +320,8 @@ pub(super) fn seen(backend: &str, slot: &v1::Slot, left: u32, cut: &mut Noted) -
     ];
     if kept != said {
         cut.note(|| format!(
-            "{backend}: requests, failures, overloads, slow, overdue, late calls of one slot {said:?} cut to {kept:?}"
+            "{backend}: one time slot's counts of requests, failures, overloads, slow, overdue \
+             and late calls {said:?} were capped at {kept:?}"
         ));
     }
     Seen {
@@ -342,7 +352,7 @@ fn demand(wire: &v1::BackendReport, cut: &mut Noted) -> Demand {
     if (wanted, rejected) != (wire.demand, said) {
         cut.note(|| {
             format!(
-                "{}: demand {} and rejections {said} cut to {COUNT_LIMIT}",
+                "{}: demand {} and rejections {said} were capped at {COUNT_LIMIT}",
                 wire.backend, wire.demand
             )
         });

@@ -1,4 +1,5 @@
-//! One backend's latencies, by the second.
+//! Keeps a latency histogram for each recent second of one backend's traffic, so that old data can
+//! be dropped a second at a time.
 
 use std::collections::VecDeque;
 
@@ -7,7 +8,7 @@ use rampmeter_api::convert::histogram::Buckets;
 
 use super::{SPAN, intake::COUNT_LIMIT, seconds};
 
-/// Buckets with their counts, in order.
+/// A histogram as (bucket index, count) pairs, sorted by bucket.
 type Sparse = Vec<(u32, u32)>;
 
 /// One histogram for each second of [`SPAN`], newest last.
@@ -15,7 +16,7 @@ type Sparse = Vec<(u32, u32)>;
 pub(super) struct Latency(VecDeque<(u64, Sparse)>);
 
 impl Latency {
-    /// Adds a checked histogram.
+    /// Adds a histogram that has already been validated to the current second.
     pub(super) fn add(&mut self, buckets: Buckets, now: Timestamp) {
         if self.0.back().is_none_or(|(at, _)| *at < seconds(now)) {
             self.forget(now);
@@ -39,7 +40,7 @@ impl Latency {
     }
 }
 
-/// The sum over backends, from the second `since` on.
+/// Sums the latency histograms of the given backends, starting at the second `since`.
 pub(super) fn sum<'a>(backends: impl IntoIterator<Item = &'a Latency>, since: u64) -> Sparse {
     let mut all = [0_u32; BUCKETS];
     let seconds = backends.into_iter().flat_map(|latency| &latency.0);

@@ -1,17 +1,19 @@
-//! A backend's load, for its throttle and its mix of priorities.
+//! Computes a backend's load: its demand per priority, the rate that it accepts, and the requests
+//! that agents reject. The throttle and the priority mix are derived from these values.
 
 use breaker_core::{ByPriority, Counts, Priority, Timestamp, Window, window::slot_start};
 use rampmeter_api::{convert::steering::from_by_priority, v1};
 
 use super::{AgentFigures, BackendFigures, SPAN, intake::Noted};
 
-/// Demand of [`SPAN`] a second. It was counted in whole seconds, the last of them not over.
+/// Converts request counts over the last [`SPAN`] to requests per second. The counts are kept in
+/// whole seconds, so the divisor allows for the current second being incomplete.
 pub(super) fn per_second(directed: ByPriority, now: Timestamp) -> ByPriority {
     let covered = SPAN.as_secs_f64() - 1.0 + (now.as_millis() % 1000) as f64 / 1000.0;
     ByPriority(directed.0.map(|count| count / covered))
 }
 
-/// Completed without overload, requests a second.
+/// Returns the requests per second that completed without an overload response.
 pub(super) fn accepted<'a>(windows: impl Iterator<Item = &'a Window>, now: Timestamp) -> f64 {
     let mut sum = Counts::default();
     for window in windows {
@@ -21,8 +23,8 @@ pub(super) fn accepted<'a>(windows: impl Iterator<Item = &'a Window>, now: Times
 }
 
 impl BackendFigures {
-    /// Requests refused by the throttle, the ramp and agents' limits. With several agents, the
-    /// one that its own limit stops most is left out.
+    /// Returns the requests rejected by the throttle, the ramp and agents' own limits. If there are
+    /// several agents, the limit rejections of the agent that has the most are excluded.
     pub(super) fn metered(&self) -> Window {
         let limited =
             |agent: &AgentFigures| agent.metered.total_since(Timestamp::default()).overloads;
@@ -51,8 +53,9 @@ fn without_limited(metered: &Window) -> Window {
 }
 
 impl AgentFigures {
-    /// What the throttle, the ramp and the agent's own limit refused: as of now,
-    /// because reports are ten a second where any of them acts.
+    /// Records the requests rejected by the throttle, the ramp and the agent's own limit. They are
+    /// all attributed to `now`, because agents report ten times per second while any of these is
+    /// active.
     pub(super) fn record_metered(
         &mut self,
         wire: &v1::BackendReport,
@@ -70,7 +73,8 @@ impl AgentFigures {
         if kept != said {
             cut.note(|| {
                 format!(
-                    "{}: refused by throttle, ramp and limit {said:?} cut to {kept:?}",
+                    "{}: the counts of requests rejected by throttle, ramp and limit {said:?} \
+                     were capped at {kept:?}",
                     wire.backend
                 )
             });
@@ -87,7 +91,8 @@ impl AgentFigures {
     }
 }
 
-/// `demand` by priority. Agents of an older version do not report it.
+/// Returns the report's demand split by priority. Older agents do not report priorities, so all
+/// their demand counts as normal priority.
 pub(super) fn directed(wire: &v1::BackendReport, wanted: u64, cut: &mut Noted) -> ByPriority {
     let Some(sent) = &wire.directed else {
         let mut all = ByPriority::default();
@@ -95,11 +100,12 @@ pub(super) fn directed(wire: &v1::BackendReport, wanted: u64, cut: &mut Noted) -
         return all;
     };
     match from_by_priority("directed", sent) {
-        // As doubles, sums of whole numbers are a little off.
+        // Allow a small tolerance, because the counts are summed as floating-point numbers.
         Ok(directed) if directed.total() <= wanted as f64 * 1.001 => directed,
         Ok(directed) => {
             let total = directed.total();
-            cut.note(|| format!("{}: {total} directed of a demand of {wanted}", wire.backend));
+            cut.note(|| format!("{}: the demand by priority adds up to {total}, more than the total demand of \
+                 {wanted}", wire.backend));
             ByPriority(directed.0.map(|count| count / total * wanted as f64))
         }
         Err(error) => {

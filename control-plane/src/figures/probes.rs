@@ -1,5 +1,5 @@
-//! What this replica's agents found of endpoints. Bounded: one finding for each
-//! endpoint that an agent is assigned, dropped when it is no longer fresh.
+//! Stores the health check results reported by this replica's agents. Memory is bounded because
+//! there is one result for each endpoint assigned to an agent, and stale results are dropped.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -20,18 +20,18 @@ use crate::{
     store::{EndpointView, ReplicaView},
 };
 
-/// Most probes of one endpoint that one report may claim: the shortest interval
-/// over [`SPAN`].
+/// The maximum number of health checks of one endpoint that a report may claim. This many fit into
+/// [`SPAN`] at the shortest interval.
 const PROBES_LIMIT: u32 = 100;
 
-/// Longest reason of a failed probe that is kept.
+/// The maximum number of characters kept of a failed health check's error message.
 const ERROR_LIMIT: usize = 200;
 
-/// Findings of this replica's agents.
+/// The health check results of this replica's agents.
 #[derive(Debug, Default)]
 pub struct Probes(Mutex<HashMap<BackendName, ByEndpoint>>);
 
-/// By endpoint, then by prober.
+/// Health check results, keyed by endpoint and then by the agent that ran the check.
 type ByEndpoint = BTreeMap<String, BTreeMap<AgentId, ProbeFinding>>;
 
 #[derive(Debug)]
@@ -39,17 +39,18 @@ struct ProbeFinding {
     pop: PopId,
     healthy: bool,
     error: String,
-    /// Until when it counts.
+    /// The time at which this result becomes stale.
     until: Timestamp,
-    /// The newest probe that succeeded.
+    /// The time of the most recent successful health check.
     succeeded: Option<Timestamp>,
-    /// Probes by second, newest last.
+    /// The number of health checks sent in each second, newest last.
     sent: VecDeque<(u64, u32)>,
 }
 
 impl Probes {
-    /// Takes in an agent's findings about endpoints that it is assigned, and ignores
-    /// others. Returns backends to look at now, as an endpoint's health changed.
+    /// Records an agent's health check results, ignoring endpoints that are not assigned to the
+    /// agent. Returns the backends that must be evaluated immediately because an endpoint's health
+    /// changed.
     pub fn record(
         &self,
         prober: &Identity,
@@ -79,7 +80,8 @@ impl Probes {
         news
     }
 
-    /// Adds fresh findings to a view, or makes one of them.
+    /// Adds the current health check results to a backend's snapshot, creating the snapshot if
+    /// there are results but `view` is `None`.
     pub fn join(
         &self,
         view: Option<ReplicaView>,
@@ -107,7 +109,8 @@ impl Probes {
         })
     }
 
-    /// When a probe of any endpoint last succeeded; only from a POP if one is given.
+    /// Returns the last time that a health check of any of the backend's endpoints succeeded. If
+    /// `pop` is given, only checks from that POP count.
     pub fn succeeded(&self, name: &BackendName, pop: Option<&PopId>) -> Option<Timestamp> {
         let backends = self.lock();
         let found = backends.get(name)?.values().flat_map(BTreeMap::values);
@@ -139,8 +142,8 @@ impl ProbeFinding {
         }
     }
 
-    /// Replaces the prober's finding from before. Returns whether the endpoint's health
-    /// changed by it, or is bad at first sight.
+    /// Stores this result in place of the same agent's previous one. Returns whether the endpoint's
+    /// health changed, or whether this is the first result and the endpoint is unhealthy.
     fn take_place(
         mut self,
         prober: &Identity,
@@ -170,7 +173,7 @@ impl ProbeFinding {
     }
 }
 
-/// One endpoint, POP by POP.
+/// Summarises the health check results for one endpoint, with one entry per POP.
 fn views(
     endpoint: &str,
     probers: &BTreeMap<AgentId, ProbeFinding>,

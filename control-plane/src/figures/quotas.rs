@@ -1,4 +1,5 @@
-//! Demand and admitted requests for quotas, as rates that decay within about two seconds.
+//! Tracks the demand on each quota and the requests admitted under it. Both are exponentially
+//! weighted rates that follow a change within about two seconds.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -16,34 +17,35 @@ use super::{
 };
 use crate::usage::QuotaCounts;
 
-/// Rates forget with this time constant: nine tenths within two seconds. Short
-/// enough that a shift of demand is followed within a few grants, long enough that
-/// an agent's calm reports (one a second) do not make its part jump.
+/// The time constant with which rates decay; about 90% of a change shows within two seconds. This
+/// is short enough for quota grants to follow a shift in demand quickly, and long enough that
+/// steady-state reports (one per second) do not make an agent's share jump.
 const FORGET: Duration = Duration::from_secs(1);
 
-/// A report covers no more than this, however long ago the one before was, unless it
-/// says so: agents with demand report at least once a second, while they can.
+/// The longest period that a report is assumed to cover, unless the report states a longer one.
+/// Agents with demand normally report at least once per second.
 const COVERS: Duration = Duration::from_secs(1);
 
 /// Reports closer than this are treated as this far apart.
 const COVERS_LEAST: Duration = Duration::from_millis(20);
 
-/// An agent that reported no demand for this long has none: a calm interval, and
-/// some for the way.
+/// The time without reported demand after which an agent's rate starts to decay: one steady-state
+/// report interval plus a margin for network delay.
 const DUE: Duration = Duration::from_millis(1_200);
 
-/// Keys of all agents that are kept for one service, each for each of its agents:
-/// some hundred bytes each, and a grant a second. What finds no room is let
-/// through at the rate for agents on their own.
+/// The maximum number of (agent, quota key) pairs tracked for one service. Each pair costs a few
+/// hundred bytes and one grant per second. Keys beyond the limit are admitted at the fallback rate
+/// that agents use without a control plane.
 const KEYS: usize = 10_000;
 
-/// Of those, one agent's: it takes several to crowd out the others.
+/// The maximum number of quota keys tracked for one agent and service, so that a single agent
+/// cannot use up the whole limit.
 const KEYS_OF_AGENT: usize = 2_000;
 
-/// Below this many requests a second a key is forgotten.
+/// The rate, in requests per second, below which a quota key is no longer tracked.
 const NOTHING: f64 = 0.01;
 
-/// Requests a second that one agent can want.
+/// The highest demand accepted from one agent, in requests per second.
 const RATE_LIMIT: f64 = (BUDGET / SPAN.as_secs()) as f64;
 
 /// All quotas with demand at this replica.
@@ -64,22 +66,22 @@ struct AgentDemand {
 /// One agent's demand on one quota, in requests a second.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Rates {
-    /// All that asked.
+    /// The rate of all requests, whether admitted or not.
     pub wanted: f64,
-    /// Of those, let through.
+    /// The rate of requests that the quota admitted.
     pub admitted: f64,
-    /// As of when.
+    /// The time at which the rates were last updated.
     at: Timestamp,
-    /// Requests since the demand was last read.
+    /// The number of requests since the demand was last read.
     pub(crate) unread: QuotaCounts,
 }
 
-/// Demand on one key, by agent.
+/// The demand on one quota key, per agent.
 pub type OfKey = BTreeMap<AgentId, Rates>;
 
 impl Quotas {
-    /// Takes in one agent's report, received at `now`. `known` is true for
-    /// services that have a quota.
+    /// Records one agent's report, received at `now`. `known` must return true for services that
+    /// have a quota.
     pub fn record(
         &self,
         agent: &AgentId,
@@ -90,7 +92,8 @@ impl Quotas {
         let mut cut = Noted::default();
         for wire in report.services.iter().filter(|s| !s.quotas.is_empty()) {
             let Some(name) = ServiceName::new(&wire.service).ok().filter(&known) else {
-                // Its quota was just taken away, or the name is counted as unknown.
+                // Either the service's quota was just removed, or the name is already counted as
+                // unknown elsewhere.
                 continue;
             };
             let mut services = self.lock();
@@ -100,8 +103,8 @@ impl Quotas {
         cut
     }
 
-    /// Demand on the quotas of one service as of each agent's `last_message`; agents without
-    /// one are forgotten.
+    /// Returns the demand on each quota key of a service, as of each agent's `last_message`. Agents
+    /// for which `last_message` returns `None` are removed.
     pub fn demand(
         &self,
         service: &ServiceName,
@@ -159,7 +162,7 @@ impl QuotaDemand {
         for quota in &wire.quotas {
             let full = room == 0 || of_agent.keys.len() >= KEYS_OF_AGENT;
             if full && !of_agent.keys.contains_key(&quota.key_hash) {
-                cut.note(|| format!("{}: too many keys: one is left out", wire.service));
+                cut.note(|| format!("{}: too many quota keys; one was ignored", wire.service));
                 continue;
             }
             let rates = of_agent.keys.entry(quota.key_hash).or_insert_with(|| {
@@ -187,13 +190,14 @@ impl Rates {
             let said = (wire.wanted, wire.admitted);
             cut.note(|| {
                 format!(
-                    "{service}: wanted, admitted {said:?} cut to {:?}",
+                    "{service}: the counts of received and admitted requests {said:?} were \
+                     capped at {:?}",
                     (wanted, admitted)
                 )
             });
         }
-        // Nothing was wanted between the last report that named the key and the
-        // time that this one covers.
+        // There was no demand between the last report that named this key and the start of the
+        // period that this report covers.
         self.fade(now.since(self.at).saturating_sub(covers));
         let weight = 1.0 - faded(covers);
         let blend = |rate: &mut f64, count: u64| {
@@ -202,7 +206,8 @@ impl Rates {
         blend(&mut self.wanted, wanted);
         blend(&mut self.admitted, admitted);
         self.at = now;
-        // What was delayed on its way is no burst.
+        // Count only the recent share of a delayed report, so that its requests do not look like a
+        // burst.
         let recent = REPORTED_WITHIN.div_duration_f64(covers).min(1.0);
         self.unread += QuotaCounts {
             wanted: recent * wanted as f64,
@@ -210,8 +215,8 @@ impl Rates {
         };
     }
 
-    /// As of the agent's last message. A silent agent keeps its demand; one that sends
-    /// messages, but reports no demand, has none.
+    /// Returns the rates as of the agent's last message. A silent agent keeps its demand, whereas
+    /// the demand of an agent that sends messages without reporting any decays to zero.
     fn as_of(self, last_message: Timestamp) -> Self {
         let mut now = self;
         now.fade(last_message.since(self.at).saturating_sub(DUE));
@@ -225,7 +230,7 @@ impl Rates {
     }
 }
 
-/// What is left of a rate after some time without requests.
+/// Returns the fraction of a rate that remains after the time `over` without requests.
 fn faded(over: Duration) -> f64 {
     (-over.as_secs_f64() / FORGET.as_secs_f64()).exp()
 }
@@ -273,7 +278,8 @@ mod tests {
         rates.map_or(0.0, |rates| rates.wanted)
     }
 
-    /// Reports at `every` for five seconds; returns when the last one came.
+    /// Sends a report at the interval `every` for five seconds, and returns the time of the last
+    /// one.
     fn steady(quotas: &Quotas, every: Duration, per_second: f64) -> Timestamp {
         let count = (per_second * every.as_secs_f64()) as u64;
         let reports = Duration::from_secs(5).div_duration_f64(every) as u32;

@@ -1,4 +1,5 @@
-//! Demand for one backend, by the second.
+//! Tracks the demand for one backend in one-second buckets, so that old demand can be dropped a
+//! second at a time.
 
 use std::{collections::VecDeque, ops::AddAssign, time::Duration};
 
@@ -6,26 +7,27 @@ use breaker_core::{ByPriority, Timestamp};
 
 use super::{SPAN, seconds};
 
-/// Requests of some stretch of time.
+/// Request counts for one backend over some period.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Demand {
-    /// Wanted the backend, also those refused.
+    /// All requests for the backend, including rejected ones.
     pub(super) wanted: u64,
-    /// Of those, idempotent ones.
+    /// The number of `wanted` requests that are idempotent.
     pub(super) idempotent: u64,
-    /// Refused by us.
+    /// Requests that agents rejected.
     pub(super) rejected: u64,
-    /// Retries that were sent to it.
+    /// Retries that were sent to the backend.
     pub(super) retries: u64,
-    /// Their client left first.
+    /// Requests whose client disconnected before the response.
     pub(super) client_gone: u64,
-    /// Wanted by priority, without those that the plan sent elsewhere.
+    /// Requests for the backend by priority, excluding those that the failover plan sent elsewhere.
     pub(super) directed: ByPriority,
 }
 
 impl Demand {
-    /// Spreads demand evenly over the seconds in which it was counted, oldest first: what waited
-    /// for the control plane to come back is no sudden demand.
+    /// Spreads the demand evenly over the seconds in which it was counted, oldest first. This keeps
+    /// counts that built up while the control plane was unreachable from looking like a traffic
+    /// spike.
     pub(super) fn by_second(
         self,
         covers: Duration,
@@ -39,7 +41,8 @@ impl Demand {
         })
     }
 
-    /// The `nth` of so many parts, which add up to it.
+    /// Splits the counts into `of` nearly equal parts that add up to the original, and returns the
+    /// `nth` part.
     fn part(self, nth: u64, of: u64) -> Self {
         let part = |count: u64| count / of + u64::from(nth < count % of);
         Self {
@@ -64,7 +67,7 @@ impl AddAssign for Demand {
     }
 }
 
-/// A ring of seconds over [`SPAN`], oldest first.
+/// The demand in each second of the last [`SPAN`], oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Rates(VecDeque<(u64, Demand)>);
 
@@ -83,7 +86,7 @@ impl Rates {
         self.0.retain(|(second, _)| *second > oldest);
     }
 
-    /// Sum over the last `span`, in whole seconds.
+    /// Returns the total demand over the last `span`, in whole seconds.
     pub(super) fn over(&self, span: Duration, now: Timestamp) -> Demand {
         let oldest = seconds(now).saturating_sub(span.as_secs());
         let mut sum = Demand::default();
@@ -94,14 +97,16 @@ impl Rates {
     }
 }
 
-/// Demand this recent makes an agent a candidate for a trial: two calm reports.
+/// How recently an agent must have had demand to be a candidate for a trial request. This spans two
+/// steady-state reports.
 pub(super) const LATELY: Duration = Duration::from_secs(2);
 
-/// What one agent wanted of a backend in its last second with demand, and in the one before.
+/// One agent's requests for a backend in the last second that had any, and in the second before
+/// that.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Lately {
     second: u64,
-    /// Requests, and the idempotent ones among them.
+    /// The number of all requests and of idempotent requests in each second, newest first.
     sums: [(u64, u64); LATELY.as_secs() as usize],
 }
 
@@ -111,7 +116,8 @@ impl Lately {
             return;
         }
         if second > self.second || second + SPAN.as_secs() < self.second {
-            // In the latter case the clock has jumped back.
+            // Start a new bucket. The second condition above covers a clock that has jumped
+            // backwards.
             self.sums = match second.wrapping_sub(self.second) {
                 1 => [(0, 0), self.sums[0]],
                 _ => Default::default(),
@@ -125,13 +131,14 @@ impl Lately {
         }
     }
 
-    /// Whether it had demand within [`SPAN`], but none within [`LATELY`].
+    /// Returns whether the agent had demand within the last [`SPAN`], but none within the last
+    /// [`LATELY`].
     pub(super) fn is_quiet(&self, now: Timestamp) -> bool {
         let old = seconds(now).saturating_sub(self.second);
         self.sums[0].0 > 0 && (LATELY.as_secs()..SPAN.as_secs()).contains(&old)
     }
 
-    /// Requests over the last [`LATELY`], and the idempotent ones among them.
+    /// Returns the number of all requests and of idempotent requests over the last [`LATELY`].
     pub(super) fn sum(&self, now: Timestamp) -> (u64, u64) {
         let old = seconds(now).saturating_sub(self.second);
         let recent = LATELY.as_secs().saturating_sub(old) as usize;

@@ -1,8 +1,8 @@
-//! Demand and outcomes of each service, from this replica's agents.
+//! Tracks the demand and request outcomes of each service, as reported by this replica's agents.
 //!
-//! Plans depend on demand, so it must be smooth although agents may report only once a second.
-//! So a report's counts are spread evenly over the time it covers, and an agent's rate is
-//! measured up to its last report, not up to now.
+//! Failover plans depend on demand, so the measured rate must be smooth even though agents may
+//! report only once per second. A report's counts are therefore spread evenly over the period that
+//! it covers, and an agent's rate is measured up to its last report rather than up to the present.
 
 pub mod claims;
 mod wanting;
@@ -26,34 +26,37 @@ use crate::store::{CallerView, ServiceView};
 use claims::RecentDemand;
 use wanting::{Wanting, scaled};
 
-/// Demand is taken over this much: three calm reports, and long enough that a
-/// hundred requests a second are known to 6 %.
+/// The period over which demand is averaged. It spans three steady-state reports, and is long
+/// enough to measure 100 requests per second to within 6%.
 const DEMAND_SPAN: Duration = Duration::from_secs(3);
 
-/// Agents report once a second in calm times: what the first report covers.
+/// The interval at which agents report in steady state. An agent's first report is assumed to cover
+/// this period.
 const CALM_REPORT: Duration = Duration::from_secs(1);
 
-/// An agent that did not report for this long has no demand any more: a calm
-/// report and a half.
+/// The time without a report after which an agent is treated as having no demand: one and a half
+/// steady-state report intervals.
 pub(super) const REPORTED_WITHIN: Duration = Duration::from_millis(1500);
 
-/// Longest time that a report can cover: after a longer stall of a gateway, its clients have
+/// The longest period that a report can cover. If a gateway stalls for longer, its clients have
 /// given up.
 const COVERS_MOST: Duration = Duration::from_secs(60);
 
-/// Delayed reports arrive together: within this of the first one.
+/// How soon after the first delayed report another must arrive to be treated as part of the same
+/// delayed batch.
 const TOGETHER: Duration = Duration::from_millis(250);
 
-/// Two reports may arrive in one millisecond, but no demand is spread over none.
+/// The shortest period over which a report's demand is spread. Two reports can arrive in the same
+/// millisecond, and a period of zero would give an infinite rate.
 const LEAST_STRETCH: Duration = Duration::from_millis(10);
 
-/// What callers got is kept in slots of this many milliseconds.
+/// The width of the time slots in which request outcomes are kept, in milliseconds.
 const SLOT_MS: u64 = 100;
 
-/// What a drill's guard looks at.
+/// The period of recent outcomes that is checked to decide whether a drill must be aborted.
 const RECENT: Duration = Duration::from_secs(1);
 
-/// The figures of services.
+/// The demand and outcome statistics of all services.
 #[derive(Debug, Default)]
 pub struct Services(Mutex<Inner>);
 
@@ -61,50 +64,51 @@ pub struct Services(Mutex<Inner>);
 struct Inner {
     agents: IndexMap<AgentId, Reporting>,
     services: HashMap<ServiceName, ServiceFigures>,
-    /// When `agents` was last rid of those that are gone.
+    /// The last time that inactive agents were removed from `agents`.
     cleaned: Timestamp,
 }
 
-/// When an agent reported, about any service or none.
+/// The timing of one agent's reports, regardless of which services they mention.
 #[derive(Debug, Clone, Copy)]
 struct Reporting {
-    /// Its first report covers the time since then.
+    /// The start of the period covered by the agent's first report.
     since: Timestamp,
     last_report: Timestamp,
-    /// That one came sooner than a calm report would.
+    /// Whether the last report arrived sooner than a steady-state report would have.
     is_hot: bool,
-    /// Requests it may still claim, as of its last report.
+    /// The number of requests that the agent may still report, as of its last report.
     budget: u64,
-    /// When its first report after a gap arrived, and since when there was none: the
-    /// time that this and the reports delayed with it cover together.
+    /// The arrival time of the first report after a gap in reporting, and the start of that gap.
+    /// All reports that were delayed together are spread over this period.
     late: Option<(Timestamp, Timestamp)>,
 }
 
 #[derive(Debug, Default)]
 struct ServiceFigures {
-    /// Ordered, so that sums of rates are the same in every run.
+    /// Each agent's demand. The map is ordered so that floating-point sums of rates are the same in
+    /// every run.
     agents: IndexMap<AgentId, Wanting>,
-    /// By slot, oldest first.
+    /// Request outcomes per time slot, oldest first.
     callers: VecDeque<(u64, CallerView)>,
-    /// What they got since this replica learned of the running drill.
+    /// The ID of the running drill, and the request outcomes since this replica learned of it.
     drill: Option<(String, CallerView)>,
     lately: RecentDemand,
 }
 
-/// The problems in a report's services.
+/// The result of recording the per-service part of a report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Taken {
-    /// Services that no agent of this replica wanted before.
+    /// Services that had no demand from this replica's agents before this report.
     pub woken: Vec<ServiceName>,
-    /// Names that are no services of ours.
+    /// Reported service names that are not in the configuration.
     pub unknown: Noted,
-    /// Figures that were cut.
+    /// Reported values that were implausible and have been capped.
     pub cut: Noted,
 }
 
 impl Services {
-    /// Takes in one agent's report, received at `now`. One without services counts as no
-    /// demand.
+    /// Records one agent's report, received at `now`. A report that lists no services counts as
+    /// zero demand.
     pub fn record(
         &self,
         agent: &AgentId,
@@ -116,8 +120,9 @@ impl Services {
         self.record_within(agent, pop, report, known, |_| None, now)
     }
 
-    /// As [`record`](Self::record), where an agent's claim must not take from others:
-    /// `demand` returns a service's known demand, `None` if nothing is shed for it.
+    /// Works like [`record`](Self::record), but caps the agent's demand so that it cannot cause
+    /// other agents' requests to be shed. `demand_of` returns a service's fleet-wide demand, or
+    /// `None` if the service never sheds load.
     pub fn record_within(
         &self,
         agent: &AgentId,
@@ -155,7 +160,8 @@ impl Services {
                 taken.woken.push(woken);
             }
             let demand = match all {
-                // Cutting single reports would lose their random peaks and keep their troughs.
+                // Apply the cap to the whole measuring period. Capping each report would remove
+                // random peaks but keep the troughs, and so underestimate demand.
                 Some(all) => {
                     let since = from.min(reporting.span(now, now).0);
                     of_service.believe(agent, since, now, said, &all, &mut taken.cut)
@@ -172,9 +178,9 @@ impl Services {
         taken
     }
 
-    /// This replica's view of a service, for its register; `None` without
-    /// activity. `order` has the regions of the service as a POP prefers them,
-    /// `drill` is the one that runs.
+    /// Returns this replica's snapshot of a service, which is shared with other replicas, or `None`
+    /// if the service has no activity. `order` returns the service's regions in a POP's order of
+    /// preference, and `drill` is the ID of the running drill.
     pub fn view(
         &self,
         name: &ServiceName,
@@ -207,7 +213,8 @@ impl Services {
         })
     }
 
-    /// Requests a second that an agent is believed to want of a service, and the share of its reports that is not.
+    /// Returns an agent's accepted demand for a service in requests per second, and the fraction of
+    /// its reported demand that was discarded as implausible.
     pub(crate) fn believed(&self, name: &ServiceName, agent: &AgentId) -> (f64, f64) {
         let inner = self.lock();
         let wanting = inner.services.get(name).and_then(|s| s.agents.get(agent));
@@ -247,20 +254,22 @@ impl Reporting {
         }
     }
 
-    /// Since when the report that just arrived counted.
+    /// Returns the start of the period covered by the report that has just arrived.
     fn covered_since(&self, before: Option<Self>, covers: Duration, now: Timestamp) -> Timestamp {
         let recent = before.filter(|before| now.since(before.last_report) <= REPORTED_WITHIN);
         let late = self
             .late
             .filter(|(came, _)| now.since(*came) <= TOGETHER)
             .map(|(_, since)| since);
-        // Of an agent that is new here, or was away, at least a calm report.
+        // If the agent is new or has been silent, assume that the report covers at least one
+        // steady-state interval.
         let least = recent.map_or(now - CALM_REPORT, |before| before.last_report);
         let from = least.min(now - covers).min(now - LEAST_STRETCH);
         late.map_or(from, |late| late.min(from))
     }
 
-    /// The time over which its demand is taken, for a service whose demand is `known_until` then.
+    /// Returns the start and end of the period over which the agent's demand is averaged, for a
+    /// service whose demand is known up to `known_until`.
     fn span(&self, known_until: Timestamp, now: Timestamp) -> (Timestamp, Timestamp) {
         let known = if self.is_hot {
             known_until.min(self.last_report)
@@ -273,7 +282,8 @@ impl Reporting {
 }
 
 impl ServiceFigures {
-    /// Cuts the demand that an agent reports to what cannot take from others; see [`claims`].
+    /// Caps the demand that an agent reports, so that it cannot cause other agents' requests to be
+    /// shed. See [`claims`].
     fn believe(
         &mut self,
         agent: &AgentId,
@@ -293,7 +303,7 @@ impl ServiceFigures {
             return said;
         }
         let (rate, believed) = ((before + said.total()) / seconds, most / seconds);
-        cut.note(|| format!("wants {rate:.0} requests a second: {believed:.0} are believed"));
+        cut.note(|| format!("the reported demand of {rate:.0} requests/s was capped at {believed:.0}"));
         scaled(said, (most - before).max(0.0) / said.total().max(1.0))
     }
 
@@ -312,7 +322,8 @@ impl ServiceFigures {
         if let Some((_, counts)) = &mut self.drill {
             *counts += callers;
         }
-        // A regular report counts now; one that covers more time is spread over its seconds.
+        // A regular report is attributed to the present. A report that covers a longer period is
+        // spread over the seconds of that period.
         let seconds = match from.until(now) {
             covered if covered <= REPORTED_WITHIN => 1,
             covered => covered.as_secs().max(1),
@@ -386,21 +397,22 @@ impl ServiceFigures {
     }
 }
 
-/// The time that a report covers. Agents of older versions do not report it, but their
-/// slots have ages.
+/// Returns the length of the period that a report covers. Older agents do not state it, so the age
+/// of their oldest time slot is used.
 pub(super) fn covers(report: &v1::Report) -> Duration {
     let oldest = report.backends.iter().map(oldest).max();
     let covers = Duration::from_millis(report.covers_ms.into()).min(COVERS_MOST);
     covers.max(oldest.unwrap_or_default())
 }
 
-/// Age of the oldest slot of one backend.
+/// Returns the age of the oldest time slot in one backend's report.
 pub(super) fn oldest(report: &v1::BackendReport) -> Duration {
     let ages = report.slots.iter().map(|slot| slot.age_ms);
     Duration::from_millis(ages.max().unwrap_or_default().min(AGE_LIMIT_MS).into())
 }
 
-/// Demand that can be true: whole requests, no more than the agent may claim.
+/// Validates a service's reported demand, caps it at the agent's remaining `budget`, and deducts it
+/// from that budget.
 fn demand(wire: &v1::ServiceReport, budget: &mut u64, cut: &mut Noted) -> ByPriority {
     let said = wire.demand.unwrap_or_default();
     let said = match from_by_priority("demand", &said) {
@@ -412,7 +424,7 @@ fn demand(wire: &v1::ServiceReport, budget: &mut u64, cut: &mut Noted) -> ByPrio
     };
     let (total, left) = (said.total(), *budget as f64);
     let kept = if total > left {
-        cut.note(|| format!("{}: demand {total} cut to {left}", wire.service));
+        cut.note(|| format!("{}: demand {total} was capped at {left}", wire.service));
         scaled(said, left / total)
     } else {
         said
@@ -421,7 +433,7 @@ fn demand(wire: &v1::ServiceReport, budget: &mut u64, cut: &mut Noted) -> ByPrio
     kept
 }
 
-/// What callers got, as far as it can be true.
+/// Returns a service's reported request outcomes, capped at plausible values.
 fn callers(wire: &v1::ServiceReport, cut: &mut Noted) -> CallerView {
     let said = [
         wire.succeeded,
@@ -436,7 +448,8 @@ fn callers(wire: &v1::ServiceReport, cut: &mut Noted) -> CallerView {
     if kept != said {
         cut.note(|| {
             format!(
-                "{}: succeeded, failed, refused, shed, shadowed, over quota {said:?} cut to {kept:?}",
+                "{}: the counts of succeeded, failed, rejected, shed, shadowed and over-quota \
+                 requests {said:?} were capped at {kept:?}",
                 wire.service
             )
         });
@@ -476,7 +489,7 @@ impl CallerView {
     }
 }
 
-/// Counts over some time as a rate.
+/// Sums request counts and converts them to rates per second over the period `over`.
 fn per_second<'a>(counts: impl Iterator<Item = &'a CallerView>, over: Duration) -> CallerView {
     let mut sum = CallerView::default();
     counts.for_each(|counts| sum += *counts);

@@ -1,4 +1,4 @@
-//! Limits of reports, and the figures that follow from them.
+//! Tests the limits on agents' reports and the statistics computed from them.
 
 use std::time::Duration;
 
@@ -231,7 +231,7 @@ fn demand_by_priority_is_shown_per_second_and_an_old_agents_is_normal() {
     };
     let intake = record(&figures, "old", old, NOW);
     assert_eq!(intake.cut.count, 0);
-    // At a full second the ring holds nine seconds and nothing of the tenth.
+    // On an exact second boundary, the buckets hold nine full seconds and none of the tenth.
     let directed = view(&figures, NOW).expect("activity").directed;
     assert_eq!(directed.0.map(|rate| rate * 9.0), [90.0, 0.0, 50.0, 10.0]);
 }
@@ -328,12 +328,13 @@ fn what_gateways_do_about_a_backend_by_themselves_adds_up() {
     }
     let view = view(&figures, NOW).expect("activity");
     assert_eq!((view.queued, view.open_locally), (7, 1));
-    // A second, over the last ten.
+    // The rates are in thousandths of a request per second, averaged over ten seconds.
     assert_eq!((view.retries_milli, view.client_gone_milli), (2_000, 4_000));
 }
 
 proptest::proptest! {
-    /// Windows without trouble are compacted late, and sums are kept up by each report.
+    /// Checks two optimisations against a full recomputation: lazy compaction of windows without
+    /// failures, and incremental per-POP totals.
     #[test]
     fn a_view_is_the_same_as_one_of_all_windows_summed_anew(
         steps in proptest::collection::vec((0..4_usize, 100..3000_u64, 0..2500_u32, 0..12_u32), 1..60),
@@ -343,7 +344,8 @@ proptest::proptest! {
         let mut windows: [Window; 4] = Default::default();
         let mut now = NOW;
         for (agent, pause, age, kind) in steps {
-            // Whole tenths of a second: an agent and its last slot expire together.
+            // Advance in whole tenths of a second, so that an agent and its last time slot expire
+            // together.
             now = now + Duration::from_millis(pause / 100 * 100);
             if kind == 0 {
                 figures.forget(&agents[agent]);

@@ -1,4 +1,5 @@
-//! How long one backend's requests wait: the figures of its [queue](breaker_core::queue).
+//! Collects how long requests wait for a response from one backend. These wait times are the input
+//! for estimating the backend's [queue](breaker_core::queue).
 
 use std::time::Duration;
 
@@ -10,25 +11,28 @@ use rampmeter_api::v1;
 
 use super::{AgentFigures, BackendFigures, Figures, intake::COUNT_LIMIT};
 
-/// An agent's longest wait counts for this long, and then until its next answer.
+/// The minimum time for which an agent's longest wait is remembered. After that, the agent's next
+/// response replaces it.
 const WITNESSED_FOR: Duration = Duration::from_secs(2);
 
-/// One agent's part.
+/// The wait times that one agent has reported for a backend.
 #[derive(Debug, Default)]
 pub(super) struct AgentWaits {
-    /// Ages of its requests that wait.
+    /// The ages of the agent's requests that are still waiting for a response.
     waiting: Ages,
-    /// Requests that it holds.
+    /// The number of requests queued at the agent.
     held: u32,
-    /// Its longest recent wait, and until when that counts.
+    /// The agent's longest recent wait, and the time after which a shorter wait may replace it.
     longest: (Duration, Timestamp),
-    /// Since when the requests of an older agent have been waiting without any answer.
+    /// The time since which requests have been waiting without any response. This is used only for
+    /// older agents, which do not report wait times.
     silent_since: Option<Timestamp>,
 }
 
 impl AgentWaits {
-    /// Adds a report to the backend's `sum`. Older agents do not say how long each request waited,
-    /// so theirs count with their mean, or with the time for which none was answered.
+    /// Adds a report's wait times to the backend's `sum`. Older agents do not report individual
+    /// wait times, so their requests are counted with the mean latency, or with the time since the
+    /// last response.
     pub(super) fn record(
         &mut self,
         wire: &v1::BackendReport,
@@ -79,7 +83,8 @@ impl AgentWaits {
 }
 
 impl BackendFigures {
-    /// The requests since the last call, and those that wait now.
+    /// Returns and resets the wait times collected since the last call, together with the requests
+    /// that are waiting now.
     fn take_waits(&mut self) -> Waits {
         let mut waits = std::mem::take(&mut self.waits);
         let mut longest = [None; 2];
@@ -97,7 +102,8 @@ impl BackendFigures {
 }
 
 impl Figures {
-    /// What this replica's agents have reported about a backend since the last call.
+    /// Returns and resets the wait times that this replica's agents have reported for a backend
+    /// since the last call.
     pub(crate) fn take_waits(&self, name: &BackendName) -> Waits {
         let mut backends = self.lock();
         let backend = backends.get_mut(name);
@@ -126,7 +132,7 @@ mod tests {
         assert_eq!(longest_after(2000, 0, 10), 1.0);
         assert_eq!(longest_after(4000, 0, 30), 3.0);
         assert_eq!(longest_after(7000, 30, 0), 0.0);
-        // A time without requests is no wait.
+        // A period without any requests does not count as waiting time.
         assert_eq!(longest_after(60_000, 0, 1), 0.0);
     }
 }

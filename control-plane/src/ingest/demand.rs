@@ -1,4 +1,5 @@
-//! A service's demand over all replicas, to check one agent's report against.
+//! Computes a service's fleet-wide demand and capacity, which are used to check whether one agent's
+//! reported demand is plausible.
 
 use std::cell::LazyCell;
 
@@ -10,7 +11,8 @@ use crate::{
     plane::Plane,
 };
 
-/// `None` where a region has no limit: then no demand is shed for it.
+/// Returns a service's fleet-wide demand and capacity. Returns `None` if any region has unlimited
+/// capacity, because the service then never sheds load.
 pub(super) fn known(
     plane: &Plane,
     fleet: &Fleet,
@@ -18,7 +20,8 @@ pub(super) fn known(
     now: Timestamp,
 ) -> Option<Known> {
     let service = fleet.config.services.get(name)?;
-    // Most services have no limit, so the board is read only after a limit was found.
+    // Most services have no capacity limit, so their state is looked up lazily, only once a limit
+    // has been found.
     let seen = LazyCell::new(|| plane.board.services.get(name.as_str()));
     let mut capacity = 0.0;
     for (region, backend) in &service.backends {

@@ -1,4 +1,5 @@
-//! The journal's records of one kind.
+//! Holds the journal records of one kind, and tracks which of them still have to be written to or
+//! removed from the store.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -11,27 +12,30 @@ use rampmeter_api::convert::from_timestamp;
 
 use crate::store::{JournalEntry, JournalId, JournalRequest};
 
-/// Most records of one kind that one exchange writes, and most entries that it removes.
+/// The maximum number of records of one kind that an exchange writes, and also the maximum number
+/// of obsolete entries that it removes.
 const BATCH: usize = 200;
 
-/// Most entries that the store keeps of one record: one for each replica that writes it at the same time.
+/// The maximum number of store entries kept for one record. There is one for each replica that
+/// writes the record concurrently.
 const ENTRIES_KEPT: usize = 8;
 
-/// A kind of record.
+/// A kind of record that can be stored in the journal and merged between replicas.
 pub(crate) trait Record: Message + Default + Clone + PartialEq {
-    /// Its name in the store.
+    /// The name that identifies this kind of record in the store.
     const KIND: &'static str;
-    /// Agents keep a backup of decisions. The end of one must be a record, too, or an older copy brings it back.
+    /// Whether these records are decisions, which agents keep a backup of. The end of a decision
+    /// must also be a record, or merging an older copy would reinstate the decision.
     const IS_DECISION: bool = true;
-    /// Most records that are kept: the latest by [`Self::time`].
+    /// The maximum number of records kept. The most recent by [`Self::time`] are retained.
     const MOST: usize;
-    /// How long one is kept after [`Self::time`].
+    /// How long a record is kept after its [`Self::time`].
     const KEPT_FOR: Duration;
 
-    /// Equal for all copies of one record.
+    /// Returns the key that identifies the record, which is the same for all its copies.
     fn key(&self) -> String;
 
-    /// The time that its age is counted from.
+    /// Returns the time from which the record's age is measured.
     fn time(&self) -> Timestamp;
 
     /// Merges another copy. The result must not depend on the order of copies.
@@ -43,22 +47,23 @@ pub(crate) trait Record: Message + Default + Clone + PartialEq {
     }
 }
 
-/// A message's time; 1970 if it has none.
+/// Converts a protobuf timestamp, using the Unix epoch if it is missing or invalid.
 pub(crate) fn time(wire: Option<prost_types::Timestamp>) -> Timestamp {
     wire.as_ref().and_then(from_timestamp).unwrap_or_default()
 }
 
-/// Records by their key.
+/// The journal records of one kind, indexed by key.
 #[derive(Debug, Default)]
 pub(crate) struct Table<R> {
     rows: BTreeMap<String, Row<R>>,
-    /// Keys of rows that wait to be written, oldest first.
+    /// The keys of the rows that are waiting to be written to the store, oldest first.
     unwritten: VecDeque<String>,
-    /// Keys that the last request had. They are written again unless it is confirmed.
+    /// The keys written by the last request to the store. They are written again unless the store
+    /// confirms that request.
     unconfirmed: Vec<String>,
-    /// Entries of removed or rewritten rows.
+    /// The store entries of removed or rewritten rows, which are waiting to be deleted.
     obsolete: Vec<JournalId>,
-    /// How many of those the last request had.
+    /// The number of `obsolete` entries that the last request asked the store to delete.
     removing: usize,
     changes: u64,
 }
@@ -66,7 +71,7 @@ pub(crate) struct Table<R> {
 #[derive(Debug, Default)]
 struct Row<R> {
     record: R,
-    /// The store's entries that are merged into it.
+    /// The IDs of the store entries that have been merged into this record.
     entries: Vec<JournalId>,
     is_unwritten: bool,
 }
@@ -76,44 +81,48 @@ impl<R: Record> Table<R> {
         self.rows.get(key).map(|row| &row.record)
     }
 
-    /// All records, by key.
+    /// Returns all records, sorted by key.
     pub(crate) fn all(&self) -> impl DoubleEndedIterator<Item = &R> {
         self.rows.values().map(|row| &row.record)
     }
 
-    /// Records whose keys begin with `NAME@`.
+    /// Returns the records whose keys start with `name` followed by `@`.
     pub(crate) fn of<'a>(
         &'a self,
         name: &str,
     ) -> impl DoubleEndedIterator<Item = &'a R> + use<'a, R> {
-        // `A` follows `@`.
+        // `A` is the ASCII character after `@`, so this range covers exactly the keys with the
+        // prefix.
         self.rows
             .range(format!("{name}@")..format!("{name}A"))
             .map(|(_, row)| &row.record)
     }
 
-    /// Replaces a record, for all replicas.
+    /// Inserts or replaces a record, and queues it to be written to the store for other replicas.
     pub(crate) fn put(&mut self, record: R) {
         let key = record.key();
         self.put_here(record);
         self.queue(key);
     }
 
-    /// Replaces a record, for a change that others need not know at once.
+    /// Inserts or replaces a record in memory only. Use this for changes that other replicas do not
+    /// need immediately.
     pub(crate) fn put_here(&mut self, record: R) {
         let row = self.rows.entry(record.key()).or_default();
         row.record = record;
         self.changes += 1;
     }
 
-    /// Merges a copy that did not come from the store, for all replicas.
+    /// Merges a copy of a record that did not come from the store, and queues the result to be
+    /// written if it changed.
     pub(crate) fn merge(&mut self, copy: R) {
         if let Some(merged) = self.merged(copy) {
             self.put(merged);
         }
     }
 
-    /// What merging a copy would give; `None` if it changes nothing.
+    /// Returns the result of merging `copy` with the current record, or `None` if nothing would
+    /// change.
     fn merged(&self, copy: R) -> Option<R> {
         let Some(own) = self.get(&copy.key()) else {
             return Some(copy);
@@ -139,28 +148,30 @@ impl<R: Record> Table<R> {
     }
 }
 
-/// What an exchange and a backup need of a table of any kind.
+/// The operations that journal exchanges and backups need from a table, independent of its record
+/// type.
 pub(crate) trait AnyTable {
     fn kind(&self) -> &'static str;
     fn has_decisions(&self) -> bool;
-    /// Rises when a record is added or changes.
+    /// Returns a counter that increases whenever a record is added or changed.
     fn changes(&self) -> u64;
-    /// All records, encoded.
+    /// Returns all unexpired records, encoded for a backup.
     fn save(&self, now: Timestamp) -> Vec<Vec<u8>>;
-    /// Whether such records would change anything here.
+    /// Returns whether merging the encoded `records` would change this table.
     fn lacks(&self, records: &[Vec<u8>], now: Timestamp) -> bool;
-    /// Merges them.
+    /// Merges encoded records from a backup into this table.
     fn restore(&mut self, records: &[Vec<u8>], now: Timestamp);
-    /// Adds waiting changes to a request.
+    /// Adds the pending writes and removals to a request for the store.
     fn write(&mut self, request: &mut JournalRequest);
-    /// The store has taken the last request.
+    /// Records that the store accepted the last request.
     fn confirm(&mut self);
-    /// The store has another journal, without our entries.
+    /// Queues every record to be written again, because the store has started a new journal without
+    /// this replica's entries.
     fn write_all_again(&mut self);
-    /// Merges an entry, if it is of this kind and can be read.
+    /// Merges a store entry if it belongs to this table and can be decoded.
     fn read(&mut self, id: JournalId, entry: &JournalEntry);
     fn has_changes(&self) -> bool;
-    /// Removes records that are too old, or too many.
+    /// Removes expired records, and the oldest ones if the table is over its size limit.
     fn sweep(&mut self, now: Timestamp);
 }
 
@@ -168,7 +179,7 @@ fn is_kept<R: Record>(record: &R, now: Timestamp) -> bool {
     now.since(record.time()) <= R::KEPT_FOR
 }
 
-/// Those that can be read, and are not too old.
+/// Decodes records from a backup, skipping any that are invalid or expired.
 fn decode<R: Record>(records: &[Vec<u8>], now: Timestamp) -> impl Iterator<Item = R> {
     let records = records.iter().take(R::MOST);
     let records = records.filter_map(|bytes| R::decode(&bytes[..]).ok());
@@ -250,7 +261,8 @@ impl<R: Record> AnyTable for Table<R> {
             false => row.record.merge_copy(record),
         }
         self.changes += u64::from(row.record != before);
-        // A replica that never writes this record would collect the ids of all its versions.
+        // Bound the list, or a replica that never writes this record would accumulate the IDs of
+        // all its versions.
         if row.entries.len() >= ENTRIES_KEPT {
             self.obsolete.push(row.entries.remove(0));
         }

@@ -1,4 +1,4 @@
-//! Copies of the journal, with a store between them.
+//! Tests that replicas synchronise their copies of the journal through a shared store.
 
 use std::{sync::Arc, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The released way to write metrics, as text. The control plane itself uses [`Families`].
+//! A text-based API for writing metrics, kept for compatibility with released versions. The control
+//! plane itself uses [`Families`].
 
 use std::fmt::{self, Write};
 
@@ -7,7 +8,7 @@ use program::metrics::Families;
 use super::{Counter, Metrics};
 
 impl Metrics {
-    /// Writes all counters.
+    /// Writes all of this replica's metrics to `page`.
     pub fn write(&self, page: &mut Page) {
         page.add(|all| self.add_to(all));
     }
@@ -18,39 +19,39 @@ impl Metrics {
 pub struct Page(String);
 
 impl Page {
-    /// Starts a metric.
+    /// Writes the `# HELP` and `# TYPE` lines that start a metric.
     pub fn head(&mut self, name: &str, kind: &str, help: &str) {
         self.line(format_args!("# HELP {name} {help}\n# TYPE {name} {kind}"));
     }
 
-    /// One line.
+    /// Appends one line to the page.
     pub fn line(&mut self, line: fmt::Arguments<'_>) {
         // Writing to a string cannot fail.
         let _ = writeln!(self.0, "{line}");
     }
 
-    /// A whole gauge without labels.
+    /// Writes a gauge without labels, including its help and type lines.
     pub fn gauge(&mut self, name: &str, help: &str, value: impl fmt::Display) {
         let name = format!("rampmeter_control_{name}");
         self.head(&name, "gauge", help);
         self.line(format_args!("{name} {value}"));
     }
 
-    /// A counter without labels.
+    /// Writes a counter without labels, including its help and type lines.
     pub fn counter(&mut self, name: &str, help: &str, counter: &Counter) {
         let name = format!("rampmeter_control_{name}");
         self.head(&name, "counter", help);
         self.line(format_args!("{name} {}", counter.get()));
     }
 
-    /// Adds what `add` adds to metrics of its own.
+    /// Collects metrics by calling `add`, and appends them to the page as text.
     pub(crate) fn add(&mut self, add: impl FnOnce(&mut Families)) {
         let mut all = Families::default();
         add(&mut all);
         self.0 += &all.to_string();
     }
 
-    /// The page.
+    /// Returns the finished page as text.
     pub fn finish(self) -> String {
         self.0
     }

@@ -1,4 +1,5 @@
-//! How an outage's record begins, advances and ends. Pure.
+//! The rules for opening, updating and closing an outage record. The functions do no I/O and read
+//! no clock, so they can be tested in virtual time.
 
 use std::time::Duration;
 
@@ -11,19 +12,23 @@ use rampmeter_api::{
 use super::{end, situation::Situation, start, words};
 use crate::{figures::SPAN, journal::Record};
 
-/// Trouble that returns within this time continues the last outage.
+/// If a backend fails again within this time after an outage ended, the same outage continues.
 pub(super) const CONTINUES_WITHIN: Duration = Duration::from_mins(1);
 
-/// Longest wait for the plan to bring all traffic back. A full region never gets all of it.
+/// The maximum time that an outage stays open while the failover plan moves traffic back. A region
+/// that is at capacity may never get all of it back.
 const RETURNS_WITHIN: Duration = Duration::from_mins(1);
 
-/// The first count includes this time before the start, in which the failures were that opened the breaker.
+/// The time before an outage's start that is included in its counts, to cover the failures that
+/// opened the breaker.
 const ONSET: Duration = Duration::from_secs(3);
 
-/// Rates say nothing about a longer time between two looks.
+/// The longest gap between two updates over which request counts are estimated from current rates.
+/// The rest of a longer gap is reported as not counted.
 const LONGEST_STEP: Duration = Duration::from_secs(15);
 
-/// Counts that have only grown are stored this often, in milliseconds.
+/// The interval, in milliseconds, at which a record is written to the store when only its request
+/// counts have changed.
 const STORED_EVERY_MS: u64 = 5000;
 
 impl Record for OutageRecord {
@@ -60,7 +65,8 @@ impl Record for OutageRecord {
     }
 }
 
-/// One replica's count of failed trials.
+/// Returns one replica's count of failed trial requests in the outage record, adding an entry if
+/// there is none.
 fn trials_of<'a>(outage: &'a mut OutageRecord, replica: &str) -> &'a mut u64 {
     let all = &mut outage.failed_trials;
     let found = all.binary_search_by(|trials| trials.replica.as_str().cmp(replica));
@@ -73,8 +79,9 @@ fn trials_of<'a>(outage: &'a mut OutageRecord, replica: &str) -> &'a mut u64 {
     &mut all[at].count
 }
 
-/// The records that change by one look at a backend, whose `latest` outage may have ended. `trials` failed since
-/// the last look, and were committed by this `replica`.
+/// Applies a backend's current `situation` to its `latest` outage, which may have ended, and
+/// returns the records that changed. `trials` is the number of failed trial requests that `replica`
+/// has committed since the last update.
 pub(super) fn advance(
     latest: Option<OutageRecord>,
     backend: &str,
@@ -90,7 +97,7 @@ pub(super) fn advance(
     let mut not_before = Timestamp::default();
     let mut current = None;
     if let Some(mut latest) = latest {
-        // A drill and a real outage are never one.
+        // A drill and a real outage never share a record.
         let is_other = is_trouble && latest.drill_id != drill;
         not_before = (start(&latest) + Duration::from_secs(1)).max(latest.time());
         match end(&latest) {
@@ -138,8 +145,9 @@ fn begin(
     outage
 }
 
-/// Adds the requests since the last look. A rate over the last [`SPAN`] is an exact count of that time, so counts
-/// advance by whole spans. Only the first and the last are counted before they are over.
+/// Adds the requests since the last update to the outage's counts. A rate over the last [`SPAN`]
+/// gives an exact count for that period, so the counts advance one whole span at a time. Only the
+/// first and last spans are counted before they are complete.
 fn count(outage: &mut OutageRecord, situation: &Situation, now: Timestamp) {
     let step = now.since(outage.time());
     let counted = Timestamp::from_millis(outage.counted_ms);
@@ -152,7 +160,7 @@ fn count(outage: &mut OutageRecord, situation: &Situation, now: Timestamp) {
     }
     outage.moved += situation.moved * if step > LONGEST_STEP { SPAN } else { step }.as_secs_f64();
     let seconds = match open {
-        // At first, all failures of the last span belong to it.
+        // At the start of an outage, attribute all failures of the last span to it.
         _ if counted < start(outage) => open.max(SPAN),
         _ if open >= SPAN || end(outage).is_some() => open,
         _ => Duration::ZERO,
@@ -168,7 +176,7 @@ fn count(outage: &mut OutageRecord, situation: &Situation, now: Timestamp) {
     outage.update_ms = outage.update_ms.max(now.as_millis());
 }
 
-/// Updates state and cause, and ends the outage when all is normal.
+/// Updates the outage's state and cause, and closes it once the backend is back to normal.
 fn follow(outage: &mut OutageRecord, situation: &Situation, last_look: Timestamp, now: Timestamp) {
     outage.shadow = situation.is_shadow;
     let Some(state) = situation.state else {
@@ -178,7 +186,8 @@ fn follow(outage: &mut OutageRecord, situation: &Situation, last_look: Timestamp
         outage.state = OutageState::Recovering.into();
         let waited = now.since(Timestamp::from_millis(outage.unrestricted_ms));
         if !situation.is_returning || waited >= RETURNS_WITHIN {
-            // Nobody knows when it ended between two looks that are far apart.
+            // After a long gap between updates the real end time is unknown, so place it shortly
+            // after the last update.
             let end = now.min(last_look + LONGEST_STEP).max(start(outage));
             (outage.end_ms, outage.state) = (end.as_millis(), OutageState::Ended.into());
         }
@@ -199,14 +208,15 @@ fn follow(outage: &mut OutageRecord, situation: &Situation, last_look: Timestamp
     }
 }
 
-/// A stored cause says how requests fail.
+/// Returns whether a stored outage cause is specific, rather than unknown or just "requests fail".
 fn is_named(stored: i32) -> bool {
     ![OutageCause::Unspecified, OutageCause::Failures]
         .map(i32::from)
         .contains(&stored)
 }
 
-/// Whether other replicas must get `next` now.
+/// Returns whether `next` differs enough from `before` to be shared with other replicas
+/// immediately.
 pub(super) fn is_news(before: &OutageRecord, next: &OutageRecord) -> bool {
     let notable = |o: &OutageRecord| {
         (

@@ -1,4 +1,6 @@
-//! The outage of a whole region: one record while [several of its services are down](breaker_core::region).
+//! Records the outage of a whole region. A single record covers the time during which [several of
+//! its services are down](breaker_core::region), so that operators see one incident instead of one
+//! per backend.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,10 +27,12 @@ use crate::{
     what_if::{self, prediction::in_words},
 };
 
-/// While it lasts, a record is stored this often, in milliseconds.
+/// The interval at which the record of an ongoing region outage is written to the store, in
+/// milliseconds.
 const STORED_EVERY_MS: u64 = 10_000;
 
-/// A service that has moved sheds if this share of its requests is refused.
+/// The fraction of rejected requests above which a service that has failed over is reported as
+/// shedding load.
 const SHEDS_FROM: f64 = 0.05;
 
 impl Record for RegionOutage {
@@ -46,7 +50,7 @@ impl Record for RegionOutage {
     }
 }
 
-/// Begins, advances and ends the outages of regions.
+/// Opens, updates and closes the outage records of all regions.
 pub(super) async fn observe(plane: &Plane, fleet: &Fleet) {
     if !*plane.store_up.borrow() || !plane.journal.lock().is_read {
         return;
@@ -98,7 +102,8 @@ pub(super) async fn observe(plane: &Plane, fleet: &Fleet) {
     }
 }
 
-/// Continues the `latest` outage of a region that is down, or begins one.
+/// Returns the updated outage record of a region that is down. Continues the `latest` outage if it
+/// is ongoing or ended recently, and otherwise opens a new one.
 async fn advance(
     plane: &Plane,
     fleet: &Fleet,
@@ -127,7 +132,8 @@ async fn advance(
         ended.is_none_or(|at| now.since(at) < CONTINUES_WITHIN && latest.drill == is_drill)
     });
     let mut outage = continued.unwrap_or_else(|| {
-        // A backend that has been down for long does not date it.
+        // Ignore backends that have been down for a long time when determining the start of the
+        // region's outage.
         let starts = records
             .iter()
             .map(start)
@@ -168,7 +174,8 @@ async fn advance(
     outage
 }
 
-/// What has become of the callers of a backend that is down or fails.
+/// Determines what happens to the traffic of a backend that is down or failing, such as being moved
+/// to another region or shed.
 fn fate(plane: &Plane, fleet: &Fleet, name: &BackendName, sign: Sign) -> Fate {
     let service = fleet.config.services.get_key_value(name.service());
     let planned = service.and_then(|(service, _)| {
@@ -209,7 +216,8 @@ fn count(plane: &Plane, name: &BackendName, began: Timestamp, service: &mut Affe
     }
 }
 
-/// A region's latest outage. Where two replicas have each begun the same one, the later record is removed.
+/// Returns a region's most recent outage. If two replicas each opened a record for the same outage,
+/// the later record is removed.
 pub(crate) fn latest(plane: &Plane, region: &str) -> Option<RegionOutage> {
     let outages = &mut plane.journal.lock().region_outages;
     let twins = outages
@@ -222,7 +230,7 @@ pub(crate) fn latest(plane: &Plane, region: &str) -> Option<RegionOutage> {
     outages.of(region).next_back().cloned()
 }
 
-/// One for each region that is down.
+/// Returns the ongoing outage of each region that is down.
 pub(crate) fn ongoing(plane: &Plane) -> Vec<RegionOutage> {
     let mut ongoing = Vec::from_iter(
         plane
@@ -237,7 +245,7 @@ pub(crate) fn ongoing(plane: &Plane) -> Vec<RegionOutage> {
     ongoing
 }
 
-/// The outage of its region that a backend's was part of.
+/// Returns the region outage that overlaps with a backend's outage, if there is one.
 pub(crate) fn around(plane: &Plane, record: &OutageRecord) -> Option<RegionOutage> {
     let (_, region) = record.backend.split_once('/')?;
     let overlaps = |outage: &&RegionOutage| {
@@ -252,7 +260,8 @@ pub(crate) fn around(plane: &Plane, record: &OutageRecord) -> Option<RegionOutag
         .cloned()
 }
 
-/// "us-east is down since 16:54 UTC: 31 services moved, 2 shed, 2 have nowhere to go".
+/// Summarises a region outage in one sentence that starts like "us-east is down since 16:54 UTC: "
+/// and continues with what happened to its services. Clients split the sentence at the first ": ".
 fn sentence(outage: &RegionOutage, now: Timestamp) -> String {
     let (region, began, has_ended) = (
         &outage.region,
@@ -281,27 +290,28 @@ fn sentence(outage: &RegionOutage, now: Timestamp) -> String {
             words::clock(began, now)
         ),
         (false, serving) => format!(
-            "{region} is {what} since {}: {counts}; it serves {serving} more",
+            "{region} is {what} since {}: {counts}; {serving} more still served there",
             words::clock(began, now)
         ),
     }
 }
 
-/// A fate as in metrics and tables.
+/// Returns the lower-case name of a service's outcome (`Fate`), as used in metrics and tables.
 pub(crate) fn word(fate: Fate) -> String {
     fate.as_str_name()
         .trim_start_matches("FATE_")
         .to_lowercase()
 }
 
-/// For a post-mortem.
+/// Renders a region outage as a Markdown report for a post-mortem.
 pub(crate) fn markdown(outage: &RegionOutage) -> String {
     let RegionOutage {
         region, summary, ..
     } = outage;
     let began = words::date_and_time(time(outage.start_time));
     let mut text = format!(
-        "# Outage of {region}, {began} UTC\n\n{summary}.\n\n| Service | Fate | Failed requests | Refused requests |\n|---|---|---|---|\n"
+        "# Outage of {region}, {began} UTC\n\n{summary}.\n\n| Service | Outcome | Failed \
+         requests | Rejected requests |\n|---|---|---|---|\n"
     );
     for one in &outage.services {
         let _ = writeln!(
@@ -314,6 +324,7 @@ pub(crate) fn markdown(outage: &RegionOutage) -> String {
         );
     }
     text + &format!(
-        "\nRequests count from each backend's opening. `rampctl outage SERVICE/{region}` has its timeline.\n"
+        "\nRequests are counted from the time each backend's breaker opened. Run `rampctl outage \
+         SERVICE/{region}` for a backend's timeline.\n"
     )
 }

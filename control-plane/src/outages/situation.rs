@@ -1,4 +1,4 @@
-//! How a backend is at one moment, as far as its outage cares.
+//! Captures the current state of a backend, reduced to the facts that its outage record needs.
 
 use std::time::Duration;
 
@@ -10,40 +10,45 @@ use rampmeter_api::{
 
 use crate::{board::Seen, config::Fleet, decide::probes, figures::SPAN, plane::Plane};
 
-/// After a drill, its breaker is closed within this time. What is open for longer is a real outage.
+/// The time allowed for a breaker to close after a drill ends. A breaker that stays open longer
+/// counts as a real outage.
 const AFTER_DRILL: Duration = Duration::from_secs(10);
 
-/// Refusals at a configured limit are an outage from this share of a service's requests on.
+/// The fraction of a service's requests that must be rejected at a configured limit for this to
+/// count as an outage.
 const REFUSED_AT_LIMIT: f64 = 0.1;
 
-/// One look at a backend.
+/// The state of a backend at one moment, as input for its outage record.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Situation {
-    /// `None`: its breaker admits everything.
+    /// The backend's outage state, or `None` if its breaker admits all requests.
     pub(super) state: Option<OutageState>,
-    /// When that state began.
+    /// The time at which `state` began.
     pub(super) since: Timestamp,
-    /// `Unspecified`: no request went wrong lately.
+    /// The main cause of recent failures, or `Unspecified` if no request failed recently.
     pub(super) cause: OutageCause,
     pub(super) pops: Vec<String>,
     pub(super) is_shadow: bool,
-    /// Id, actor and reason of a drill that runs there or has just ended.
+    /// The ID, actor and reason of a drill that is running on the backend or has just ended.
     pub(super) drill: Option<[String; 3]>,
-    /// Requests of its service a second, over the last [`SPAN`].
+    /// The service's failed requests per second over the last [`SPAN`]. `refused` is the
+    /// corresponding rate of rejected requests.
     pub(super) failed: f64,
     pub(super) refused: f64,
-    /// Requests a second that go to other regions.
+    /// The requests per second that are sent to other regions instead of this backend.
     pub(super) moved: f64,
-    /// The plan is bringing its traffic back.
+    /// Whether the failover plan is still moving traffic back to the backend.
     pub(super) is_returning: bool,
 }
 
-/// A cheap test: `false` means that no outage begins, unless by a drill or a configured limit.
+/// Cheaply checks whether a backend might be in an outage. If this returns `false`, only a drill or
+/// a configured limit can start one.
 pub(super) fn may_be_in_trouble(seen: &Seen) -> bool {
     !seen.breaker.is_unrestricted() || seen.figures.endpoints.iter().any(|view| view.unhealthy > 0)
 }
 
-/// Whether agents refuse many requests, and one a second at least, at a limit of the fleet file.
+/// Returns whether agents reject a significant share of the service's requests, and at least one
+/// per second, because of a limit set in the fleet file.
 pub(super) fn is_at_limit(plane: &Plane, name: &BackendName) -> bool {
     plane
         .board
@@ -61,7 +66,8 @@ pub(super) fn is_at_limit(plane: &Plane, name: &BackendName) -> bool {
 }
 
 impl Situation {
-    /// `None` before this replica has looked at the backend. One that left the fleet file is well.
+    /// Returns a backend's current state, or `None` if this replica has not evaluated it yet. A
+    /// backend that was removed from the fleet file counts as healthy.
     pub(super) fn of(
         plane: &Plane,
         fleet: &Fleet,
@@ -137,7 +143,7 @@ impl Situation {
     }
 }
 
-/// How most bad requests of the last seconds ended.
+/// Returns the most common cause of the backend's failed or slow requests in the last few seconds.
 fn cause(seen: &Seen, is_unhealthy: bool, now: Timestamp) -> OutageCause {
     let failures = seen.figures.failures();
     let lately = seen.figures.seen_since(now - SPAN).counts;
@@ -154,7 +160,8 @@ fn cause(seen: &Seen, is_unhealthy: bool, now: Timestamp) -> OutageCause {
     let most = most.max_by_key(|(count, _)| *count).map(|(_, cause)| cause);
     let breaker = &seen.breaker;
     match most {
-        // Everyday errors are not why it is throttled.
+        // If the backend is throttled for being slow, report that rather than its ordinary
+        // background errors.
         _ if breaker.is_metered_for_slowness() => OutageCause::Slow,
         None | Some(OutageCause::Abandoned) if breaker.slow && !breaker.is_steady() => {
             OutageCause::Slow

@@ -1,4 +1,4 @@
-//! Outages in virtual time.
+//! Tests the life cycle and wording of outage records, in virtual time.
 
 use breaker_core::Timestamp;
 use rampmeter_api::{
@@ -11,7 +11,7 @@ use crate::journal::{Record, Table};
 
 const EAST: &str = "pay/east";
 
-/// So many seconds after 2026-11-23 18:30:00.
+/// Returns the time `seconds` after 2026-11-23 18:30:00 UTC.
 fn at(seconds: u64) -> Timestamp {
     Timestamp::from_millis((1_795_458_600 + seconds) * 1000)
 }
@@ -25,7 +25,7 @@ fn down(cause: OutageCause, since: u64) -> Situation {
     }
 }
 
-/// One replica's records.
+/// One replica's table of outage records.
 #[derive(Default)]
 struct Watcher(Table<OutageRecord>);
 
@@ -54,7 +54,7 @@ fn eleven_minutes_later_it_has_its_start_its_cause_and_what_it_cost() {
     let mut watcher = Watcher::default();
     for second in 1..=660 {
         let situation = Situation {
-            // Twelve failures at the start are in the rate for ten seconds.
+            // Twelve failures at the start show up as 1.2 per second for ten seconds.
             failed: if second < 10 { 1.2 } else { 0.0 },
             moved: 30.0,
             ..down(
@@ -95,11 +95,11 @@ fn it_ends_when_traffic_is_back_and_continues_if_trouble_returns_at_once() {
     );
     watcher.watch(20..30, &Situation::default());
     watcher.watch(30..40, &down(OutageCause::Timeout, 30));
-    // A plan that never brings all traffic back.
+    // The failover plan never moves all traffic back.
     watcher.watch(40..300, &returning);
     watcher.watch(300..301, &down(OutageCause::Slow, 300));
-    let first = "pay/east was down for 100 s from 2026-11-23 18:30 UTC: requests time out (at first: it answers \
-                 with 5xx); no request failed";
+    let first = "pay/east was down for 100 s from 2026-11-23 18:30 UTC: requests time out (at first: the backend \
+                 returns 5xx errors); no request failed";
     let said = watcher.said(86_400);
     assert_eq!((said.len(), &*said[0]), (2, first));
 }
@@ -122,8 +122,8 @@ fn a_drill_says_so_and_a_real_outage_after_it_is_another() {
         ..down(OutageCause::Drill, 0)
     };
     watcher.watch(0..21, &drill);
-    let said = "pay/east is in a drill by ada since 18:30 UTC (20 s): game day; no request failed; `rampctl drill \
-                stop d1 --reason …` ends it";
+    let said = "pay/east is in a drill by ada since 18:30 UTC (20 s): game day; no request failed; run `rampctl drill \
+                stop d1 --reason …` to end the drill";
     assert_eq!(watcher.said(20), [said]);
     watcher.watch(21..30, &down(OutageCause::Reset, 5));
     let said = watcher.said(30);
@@ -132,7 +132,7 @@ fn a_drill_says_so_and_a_real_outage_after_it_is_another() {
         "{said:?}"
     );
     assert!(
-        said[1].starts_with("pay/east is down since 18:30 UTC (10 s): connections break"),
+        said[1].starts_with("pay/east is down since 18:30 UTC (10 s): connections are reset"),
         "{said:?}"
     );
 }
@@ -153,7 +153,7 @@ fn copies_of_two_replicas_merge_to_one_outage_with_the_trials_of_both() {
     assert_eq!(one, other);
     assert_eq!((super::failed_trials(&one), one.refused), (5, 100.0));
 
-    // A third one missed the first opening.
+    // A third replica missed the breaker's first opening.
     let mut late = Watcher::default();
     late.look(9, &down(OutageCause::Overload, 8), ("c", 0));
     late.0.put(one);
@@ -193,7 +193,7 @@ fn markdown_has_the_facts_and_keeps_a_reason_in_its_cell() {
         "# Outage of pay/east, 2026-11-23 18:30:00 UTC",
         "| First cause | connections fail |",
         r"| 18:30:01 | DRAIN_SET | a \| \<b\>\\nc |",
-        "| 18:30:02 to 18:30:03 | TRIAL_FAILED, 2 times | the last: two |",
+        "| 18:30:02 to 18:30:03 | TRIAL_FAILED, 2 times | most recent: two |",
     ] {
         assert!(text.lines().any(|found| found == line), "{line} in {text}");
     }

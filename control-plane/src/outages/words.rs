@@ -1,4 +1,7 @@
-//! An outage in one sentence, and as Markdown. Pure.
+//! Describes an outage for operators, as a single sentence or as a Markdown report.
+//!
+//! The dashboard and `rampctl top` match parts of the sentence: its start ("SERVICE/REGION is
+//! down") and the words "requests failed".
 
 use std::{fmt::Write, time::Duration};
 
@@ -12,13 +15,15 @@ use rampmeter_api::{
 use super::{end, failed_trials, start, state};
 use crate::journal::{Record, time};
 
-/// "payments/us-east is down since 18:30 UTC (11 min): …".
+/// Describes an outage in one sentence, such as "payments/us-east is down since 18:30 UTC (11 min):
+/// …".
 pub(super) fn sentence(outage: &OutageRecord, now: Timestamp) -> String {
     let verb = if end(outage).is_some() { "was" } else { "is" };
     format!("{} {verb} {}", outage.backend, summary(outage, now))
 }
 
-/// "down since 18:30 UTC (11 min): connections fail; 34 trials failed; 12 requests failed, 19,400 moved".
+/// Describes an outage without naming its backend, such as "down since 18:30 UTC (11 min):
+/// connections fail; 34 trials failed; 12 requests failed, 19,400 moved".
 pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
     let is_drill = !outage.drill_id.is_empty();
     let (began, took) = (clock(start(outage), now), lasted(outage, now));
@@ -52,34 +57,34 @@ pub(super) fn summary(outage: &OutageRecord, now: Timestamp) -> String {
         let after =
             Duration::from_millis(outage.start_ms.saturating_sub(outage.revision_ms).max(1000));
         parts.push(format!(
-            "it began {} after revision {}",
+            "the outage began {} after configuration revision {}",
             span(after),
             outage.revision
         ));
     }
     if outage.shadow {
-        parts.push("the mode is SHADOW, so the breaker only watches".to_owned());
+        parts.push("the breaker is in SHADOW mode, so it does not affect traffic".to_owned());
     }
     if is_drill && state(outage.state) == OutageState::Down {
         parts.push(format!(
-            "`rampctl drill stop {} --reason …` ends it",
+            "run `rampctl drill stop {} --reason …` to end the drill",
             outage.drill_id
         ));
     }
     format!("{when}: {}", parts.join("; "))
 }
 
-/// A cause, to follow a colon.
+/// Returns the description of an outage cause, worded to follow a colon.
 pub(crate) const fn cause(cause: OutageCause) -> &'static str {
     match cause {
         OutageCause::Connect => "connections fail",
         OutageCause::Timeout => "requests time out",
-        OutageCause::Reset => "connections break",
-        OutageCause::Http5xx => "it answers with 5xx",
-        OutageCause::Grpc => "it answers with gRPC errors",
-        OutageCause::Abandoned => "callers give up waiting",
-        OutageCause::Overload => "it answers 503 or 429",
-        OutageCause::Slow => "it is slow",
+        OutageCause::Reset => "connections are reset",
+        OutageCause::Http5xx => "the backend returns 5xx errors",
+        OutageCause::Grpc => "the backend returns gRPC errors",
+        OutageCause::Abandoned => "clients give up waiting",
+        OutageCause::Overload => "the backend returns 503 or 429",
+        OutageCause::Slow => "the backend responds slowly",
         OutageCause::HealthChecks => "every endpoint fails its health checks",
         OutageCause::Failures => "requests fail",
         OutageCause::Limit => {
@@ -99,14 +104,15 @@ fn causes(outage: &OutageRecord) -> String {
     }
 }
 
-/// "12 requests failed, 3 refused, 19,400 moved".
+/// Describes an outage's impact on requests, such as "12 requests failed, 3 rejected, 19,400
+/// moved".
 fn cost(outage: &OutageRecord) -> String {
     let mut text = match &*whole(outage.failed) {
         "0" => "no request failed".to_owned(),
         "1" => "1 request failed".to_owned(),
         failed => format!("{failed} requests failed"),
     };
-    for (count, what) in [(outage.refused, "refused"), (outage.moved, "moved")] {
+    for (count, what) in [(outage.refused, "rejected"), (outage.moved, "moved")] {
         if count > 0.5 {
             let _ = write!(text, ", {} {what}", whole(count));
         }
@@ -133,20 +139,21 @@ pub(super) fn span(span: Duration) -> String {
     }
 }
 
-/// "2026-11-23 18:30:12", in UTC.
+/// Formats a time in UTC, such as "2026-11-23 18:30:12".
 pub(super) fn date_and_time(at: Timestamp) -> String {
     let text = timestamp(at).to_string();
     text.get(..19).unwrap_or(&text).replace('T', " ")
 }
 
-/// "18:30 UTC", with the date if that is not today.
+/// Formats a time as "18:30 UTC", adding the date if it is not today.
 pub(super) fn clock(at: Timestamp, now: Timestamp) -> String {
     let (at, now) = (date_and_time(at), date_and_time(now));
     let from = if at.get(..10) == now.get(..10) { 11 } else { 0 };
     format!("{} UTC", at.get(from..16).unwrap_or(&at))
 }
 
-/// The facts and the timeline, for a post-mortem. `events` is `None` if they cannot be read now.
+/// Renders an outage's facts and timeline as a Markdown report for a post-mortem. `events` is
+/// `None` if the events could not be read from the store.
 pub(crate) fn markdown(
     outage: &OutageRecord,
     events: Option<&[v1::FoldedEvent]>,
@@ -180,7 +187,7 @@ pub(crate) fn markdown(
             whole(outage.failed),
         ),
         (
-            &format!("Refused requests of {service}"),
+            &format!("Rejected requests of {service}"),
             whole(outage.refused),
         ),
         ("Requests moved to other regions", whole(outage.moved)),
@@ -188,10 +195,11 @@ pub(crate) fn markdown(
     ] {
         let _ = writeln!(text, "| {name} | {value} |");
     }
-    text += "\nRequests are added up from rates, and can be some percent off.\n\n## Timeline\n\n";
+    text += "\nRequest counts are estimated from rates and may be off by a few percent.\n\n## \
+         Timeline\n\n";
     match events {
-        None => text + "The events cannot be read, as the store is away.\n",
-        Some([]) => text + "Its events are not kept any more.\n",
+        None => text + "The events cannot be read because the store is unreachable.\n",
+        Some([]) => text + "The events of this outage are no longer stored.\n",
         Some(events) => {
             text + "| Time (UTC) | What | Details |\n|---|---|---|\n"
                 + &events.iter().filter_map(row).collect::<String>()
@@ -219,13 +227,14 @@ fn row(folded: &v1::FoldedEvent) -> Option<String> {
     Some(match folded.count {
         1 => format!("| {first} | {what} | {details} |\n"),
         count => format!(
-            "| {first} to {} | {what}, {count} times | the last: {details} |\n",
+            "| {first} to {} | {what}, {count} times | most recent: {details} |\n",
             clock(event.event_time)
         ),
     })
 }
 
-/// Keeps an operator's words from becoming a cell's end, HTML or a link.
+/// Escapes operator-supplied text for Markdown, so that it cannot end a table cell or be rendered
+/// as HTML or a link.
 fn plain(text: &str) -> String {
     let mut escaped = String::new();
     for character in breaker_core::text::escape(text).chars() {

@@ -1,7 +1,9 @@
-//! One quota's bucket for the whole fleet, filled by its rate and emptied by what agents admit.
+//! A fleet-wide token bucket for one quota. It refills at the quota's rate and is drained by the
+//! requests that agents admit.
 //!
-//! While it is not empty, each agent may use the whole rate and burst. Once it is, the rate is split, and
-//! lowered until the excess is repaid. What overflows while it is full pays for requests that are reported late.
+//! While the bucket is not empty, each agent may use the whole rate and burst. Once it is empty,
+//! the rate is divided among the agents and reduced until the excess has been repaid. Tokens that
+//! overflow a full bucket are saved to pay for requests that are reported late.
 
 use std::time::Duration;
 
@@ -9,44 +11,49 @@ use breaker_core::Timestamp;
 
 use crate::usage::QuotaCounts;
 
-/// The bucket holds so many seconds of the rate beyond the burst, as reports bring a second's requests at once.
+/// The bucket's extra capacity beyond the burst, in seconds of the quota's rate. It is needed
+/// because a report delivers a whole second's requests at once.
 const LUMP: f64 = 1.0;
 
-/// An excess is repaid with this time constant, in seconds: about twice the time until a lease shows.
+/// The time constant, in seconds, with which requests admitted over the quota are repaid. It is
+/// about twice the time that a new lease needs to show up in reports.
 const REPAID_IN: f64 = 1.5;
 
-/// No more than so many seconds of the rate are owed.
+/// The maximum debt that a client can build up, in seconds of the quota's rate.
 const MOST_OWED: f64 = 10.0;
 
-/// So many seconds of unused rate are kept: agents drop older counts.
+/// The maximum unused rate that is saved for late reports, in seconds. Agents discard counts older
+/// than this.
 const MOST_UNUSED: f64 = breaker_core::reporting::MAX_AGE.as_secs_f64();
 
-/// The leases add up to between these multiples of the rate. Above 1, as not every lease is used up.
+/// The lower and upper bounds on the sum of all leases, as multiples of the quota's rate. The upper
+/// bound is above 1 because agents do not use every lease in full.
 const MIN_FACTOR: f64 = 0.02;
 const MAX_FACTOR: f64 = 1.05;
 
-/// Demand fades with this time constant.
+/// The time constant of the moving average of demand.
 const FADES: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Bucket {
-    /// Requests that it lacks to be full.
+    /// The number of tokens (requests) missing from a full bucket.
     spent: f64,
-    /// Requests that its unused rate lacks of [`MOST_UNUSED`]. A caller above its quota has none left.
+    /// The number of tokens missing from the reserve of unused rate, which holds up to
+    /// [`MOST_UNUSED`] seconds. A client that is over its quota has no reserve.
     lacks_unused: f64,
-    /// Requests a second.
+    /// The moving average of demand, in requests per second.
     wanted: f64,
     is_split: bool,
     at: Option<Timestamp>,
 }
 
 impl Bucket {
-    /// Seconds since the last count.
+    /// Returns the seconds since `count` was last called.
     pub(super) fn elapsed(&self, now: Timestamp) -> f64 {
         self.at.map_or(0.0, |at| now.since(at).as_secs_f64())
     }
 
-    /// Counts the fleet's requests since the last call.
+    /// Updates the bucket with the fleet's requests since the last call.
     pub(super) fn count(
         &mut self,
         counts: QuotaCounts,
@@ -71,7 +78,8 @@ impl Bucket {
         };
     }
 
-    /// Takes up to so many late requests from the rate that went unused, and returns their number.
+    /// Pays for up to `requests` late-reported requests from the reserve of unused rate, and
+    /// returns how many were covered.
     pub(super) fn take_unused(&mut self, requests: f64, quota: &fleet_config::Quota) -> f64 {
         let taken = requests
             .min(MOST_UNUSED * quota.rate - self.lacks_unused)
@@ -80,19 +88,21 @@ impl Bucket {
         taken
     }
 
-    /// The multiple of the rate to split among agents; `None`: each may use all of it.
+    /// Returns the multiple of the quota's rate to divide among agents, or `None` if each agent may
+    /// use the whole rate.
     pub(super) fn factor(&self, quota: &fleet_config::Quota) -> Option<f64> {
         let factor = 1.0 + (size(quota) - self.spent) / (quota.rate * REPAID_IN);
         self.is_split.then(|| factor.clamp(MIN_FACTOR, MAX_FACTOR))
     }
 
-    /// Nothing would be lost by forgetting it.
+    /// Returns whether the bucket is full, in which case it can be dropped without losing
+    /// information.
     pub(super) fn is_full(&self) -> bool {
         self.spent <= 0.0
     }
 }
 
-/// Requests that a full bucket holds.
+/// Returns the capacity of a quota's bucket, in requests.
 pub(super) fn size(quota: &fleet_config::Quota) -> f64 {
     f64::from(quota.burst) + LUMP * quota.rate
 }
@@ -107,7 +117,8 @@ mod tests {
         key: None,
     };
 
-    /// Requests admitted in each quarter of a second, by agents that obey three quarters later.
+    /// Returns the requests admitted in each quarter of a second, with agents that apply each lease
+    /// 0.75 s late.
     fn admitted(wanted: impl Fn(usize) -> f64) -> Vec<f64> {
         let (mut bucket, mut factors) = (Bucket::default(), vec![None; 3]);
         let quarter = |n: usize| {

@@ -1,4 +1,4 @@
-//! The agents that share quotas, as one replica knows them.
+//! Determines which agents share the quotas, from this replica's point of view.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,17 +10,17 @@ use fleet_config::Kind;
 
 use crate::{agents::Session, plane::Plane};
 
-/// The agents, as of one pass.
+/// The agents that share the quotas, as of one pass of the granting loop.
 #[derive(Default)]
 pub(super) struct Crew {
     pub(super) now: Timestamp,
-    /// Those of this replica.
+    /// The agents that this replica grants leases to.
     pub(super) own: BTreeMap<AgentId, Arc<Session>>,
-    /// Those of all replicas.
+    /// The number of agents across all replicas.
     pub(super) known: u32,
-    /// Other replicas live.
+    /// Whether any other replica is alive.
     pub(super) accompanied: bool,
-    /// This replica cannot learn what their agents use.
+    /// Whether this replica is partitioned and cannot learn what other replicas' agents use.
     pub(super) is_apart: bool,
 }
 
@@ -37,7 +37,8 @@ impl Crew {
             .may_send(now)
             .into_iter()
             .filter(|s| s.kind.can().reads_fleet_file);
-        // An agent that was lost here and came back elsewhere is granted there.
+        // Skip an agent that disconnected from this replica and reconnected to another, which now
+        // grants its leases.
         let own = own.filter(|s| !s.is_gone() || !elsewhere.contains(&s.who.agent));
         let own: BTreeMap<_, _> = own.map(|s| (s.who.agent.clone(), s)).collect();
         let others = elsewhere.iter().filter(|agent| !own.contains_key(*agent));
@@ -52,7 +53,8 @@ impl Crew {
         }
     }
 
-    /// The equal parts of a rate that this replica's agents have together.
+    /// Returns the combined share of `rate` that this replica's agents get if it is divided equally
+    /// among all agents.
     pub(super) fn equal_parts(&self, rate: f64) -> f64 {
         rate * self.own.len() as f64 / f64::from(self.known.max(1))
     }

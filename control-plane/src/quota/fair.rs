@@ -1,7 +1,9 @@
-//! Splits a quota by max-min fairness ("water-filling", Bertsekas and Gallager, Data Networks,
-//! 6.5.2). Each agent gets its demand up to an equal part, and unused parts are divided evenly
-//! among those that want more. So no demand, however large, reduces another agent below its
-//! equal part, and a busy agent gets all that others leave.
+//! Divides a quota by max-min fairness ("water-filling", Bertsekas and Gallager, Data Networks,
+//! 6.5.2).
+//!
+//! Each agent gets its demand up to an equal share, and unused shares are divided evenly among the
+//! agents that want more. No demand, however large, can therefore push another agent below its
+//! equal share, and a busy agent gets everything that the others leave unused.
 
 use breaker_core::{
     quota::{self, Claim, FLOOR},
@@ -11,16 +13,19 @@ use breaker_core::{
 use super::shown::claim;
 use crate::store::QuotaView;
 
-/// Extra share on top of the demand where the rate allows it, as requests do not arrive evenly.
+/// The fraction added to each agent's demand if the rate allows it, because requests do not arrive
+/// evenly.
 const SLACK: f64 = 0.1;
 
-/// Splits `rate` less what is `reserved` (requests a second) over claims, in their order.
-/// The parts add up to what was split, and each is above 0 if that is and it has agents.
+/// Divides `rate` minus `reserved` (both in requests per second) among the claims, and returns the
+/// shares in the same order. The shares add up to the amount divided. If that amount is positive,
+/// so is the share of every claim that has agents.
 pub(super) fn split(rate: f64, reserved: f64, claims: &[Claim]) -> Vec<f64> {
     let rest = (rate - reserved).max(0.0);
     let agents = |claim: &Claim| f64::from(claim.agents);
     let all: f64 = claims.iter().map(agents).sum::<f64>().max(1.0);
-    // The first requests of an idle agent come between two grants.
+    // Give idle agents a minimum share, because their first requests will arrive before the next
+    // grant.
     let least = FLOOR * rest / all;
     let need = |claim: &Claim| claim.wanted.max(0.0) * (1.0 + SLACK) + least * agents(claim);
     let needs: f64 = claims.iter().map(need).sum();
@@ -33,8 +38,9 @@ pub(super) fn split(rate: f64, reserved: f64, claims: &[Claim]) -> Vec<f64> {
     claims.iter().map(part).collect()
 }
 
-/// The part of a replica that claims `own`, beside `others`. While one of them is older and
-/// follows demand alone, no more than by that rule: so the parts never exceed the rate.
+/// Returns the share of `rate` for a replica with the claim `own`, given the claims of the other
+/// replicas. If any of them is an older version that divides by demand alone, the share is also
+/// capped by that older rule, so that the total never exceeds the rate.
 pub(super) fn of_replica<'a>(
     rate: f64,
     own: Claim,
@@ -90,7 +96,7 @@ mod tests {
                 wanted: 10_f64.powf(random() * 6.0 - 2.0),
             };
             let mut claims: Vec<_> = (0..8).map(claim).collect();
-            // A replica without agents wants nothing.
+            // A replica without agents has no demand.
             claims.retain(|claim| claim.agents > 0);
             if claims.is_empty() {
                 continue;

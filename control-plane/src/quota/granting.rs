@@ -1,4 +1,6 @@
-//! The loop that grants.
+//! The loop that grants quota leases. Each pass updates every quota's token bucket from the agents'
+//! reports, computes each agent's rate, and sends only the leases that changed or are about to
+//! expire.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -33,39 +35,41 @@ use crate::{
     usage::QuotaCounts,
 };
 
-/// Parts are worked out at least this often; with few leases after [`SPACING`], plus so much for each.
+/// The longest interval between two passes of the granting loop. With few leases the interval is
+/// shorter: [`SPACING`] plus `FOR_EACH_LEASE` per lease.
 pub(super) const EVERY: Duration = Duration::from_millis(500);
 const FOR_EACH_LEASE: Duration = Duration::from_micros(200);
 
-/// Most leases of one service for agents without demand. A caller above its quota would get the whole rate
-/// at each of them.
+/// The maximum number of leases per service for agents that have no demand. Without such a lease, a
+/// client that is over its quota would get the whole rate at each of those agents.
 const IDLE_LEASES: usize = 20_000;
 
-/// And at once when an agent comes or goes, but not more often than this.
+/// The shortest interval between two passes of the granting loop. A pass also runs this soon after
+/// an agent connects or disconnects.
 const SPACING: Duration = Duration::from_millis(100);
 
-/// A lease holds until its agent was silent for this long: two heartbeats. The agent may
-/// then be cut off, and still send.
+/// How long a lease stays valid after its agent was last heard from: two heartbeats. After that,
+/// the agent may be cut off from the control plane but still be sending requests.
 pub(super) const VALID: Duration = Duration::from_secs(2);
 
-/// A lease that did not change is renewed when it has no more than this left: two
-/// passes.
+/// The remaining validity at which an unchanged lease is renewed. This leaves time for two passes.
 const RENEW: Duration = Duration::from_secs(1);
 
-/// A change of a lease below this share of it can wait for its renewal.
+/// The relative change in a lease's rate below which the update waits for the next renewal.
 const CHANGED: f64 = 0.01;
 
-/// A replica takes a larger part only when it was due to it for this long: the
-/// others sync once a second, and then look within [`EVERY`].
+/// How long a replica must have been entitled to a larger share before it uses it. Other replicas
+/// need this time to reduce theirs, because they sync once per second and then run a pass within
+/// [`EVERY`].
 const SEEN_AFTER: Duration = Duration::from_millis(1_500);
 
-/// Most events about the quotas of one service within [`refusing::APART`]: a quota with
-/// keys may have thousands.
+/// The maximum number of quota events for one service within [`refusing::APART`]. Without a limit,
+/// a quota with keys could produce thousands.
 ///
 /// [`refusing::APART`]: super::refusing::APART
 const EVENTS: usize = 20;
 
-/// Grants until the process ends.
+/// Grants quota leases to this replica's agents until the process exits.
 pub async fn run(plane: Arc<Plane>) {
     let mut granting = Granting {
         plane: plane.clone(),
@@ -93,25 +97,26 @@ struct Granting {
 #[derive(Default)]
 struct ServiceGrants {
     keys: BTreeMap<u64, OfQuota>,
-    /// Times of events, oldest first.
+    /// The times of the service's recent quota events, oldest first.
     events: VecDeque<Timestamp>,
 }
 
-/// One quota between two passes.
+/// The state of one quota key that is kept between passes of the granting loop.
 #[derive(Default)]
 struct OfQuota {
-    /// This replica's parts of late, oldest first.
+    /// The shares of the rate that this replica has recently been entitled to, oldest first.
     parts: VecDeque<(Timestamp, f64)>,
     given: BTreeMap<AgentId, Given>,
     refusals: QuotaRefusals,
     bucket: Bucket,
-    /// Requests a second for silent agents, as of the last pass.
+    /// The requests per second reserved for silent agents in the last pass.
     reserved: f64,
-    /// Requests that each agent can have admitted by its leases: no report takes more from the others.
+    /// The number of requests that each agent could have admitted under its leases. Reports are
+    /// capped at this, so that an agent cannot use up the other agents' quota by over-reporting.
     credits: BTreeMap<AgentId, f64>,
 }
 
-/// A lease that is out, and to which stream it went when.
+/// A lease that has been sent to an agent, with the stream it was sent on and the time.
 #[derive(Clone, Copy)]
 struct Given {
     stream: u64,
@@ -119,10 +124,10 @@ struct Given {
     lease: Lease,
 }
 
-/// What waits to be put into slots, by agent.
+/// The leases produced by one pass that are waiting to be queued for each agent.
 type Outbox = BTreeMap<AgentId, Vec<(QuotaName, Lease)>>;
 
-/// What one pass found of one quota.
+/// The demand, granted rate and reserved rate that one pass computed for a quota key.
 #[derive(Default)]
 struct QuotaPass {
     view: QuotaView,
@@ -175,7 +180,8 @@ impl Granting {
                 session.quotas.put(leases);
             }
         }
-        // All at once, or leases would run out while a store hangs.
+        // Write the events concurrently. Otherwise a hanging store would delay this loop until
+        // leases expire.
         let append = |(service, event)| plane.append(service, vec![event]);
         join_all(news.into_iter().map(append)).await;
     }
@@ -219,7 +225,7 @@ impl Granting {
                 asked,
             };
             let elsewhere = pass.uncounted(|replica| plane.usage.is_shared_by(replica));
-            // Agents that are cut off report nothing.
+            // Agents that are cut off send no reports, so assume that they use their reserved rate.
             counted += QuotaCounts {
                 wanted: (elsewhere.wanted + of_quota.reserved) * seconds,
                 admitted: (elsewhere.admitted + of_quota.reserved) * seconds,
@@ -229,7 +235,8 @@ impl Granting {
             let found = of_quota.grant(&pass, factor, of_key, outbox);
             granted += found.granted;
             reserved += found.reserved;
-            // All replicas look, so that each knows which events there were.
+            // Every replica tracks the rejections, so that each knows which events have been
+            // written, but only the first one writes them.
             let total = sum(others.iter().map(|(_, v)| v).chain([&found.view]));
             let looked = of_quota.refusals.look(total, crew.now);
             let due = looked.filter(|_| is_first(&plane.name, others));
@@ -250,7 +257,7 @@ impl Granting {
 }
 
 impl ServiceGrants {
-    /// The requests of this replica's agents since the last pass, by key.
+    /// Returns the request counts of this replica's agents since the last pass, by quota key.
     fn count_own(
         &mut self,
         demand: &BTreeMap<u64, OfKey>,
@@ -265,7 +272,7 @@ impl ServiceGrants {
         demand.iter().map(count).collect()
     }
 
-    /// Adds the agents that need a lease though they have no demand.
+    /// Adds entries to `demand` for agents that need a lease even though they have no requests.
     fn add_idle(
         &self,
         demand: &mut BTreeMap<u64, OfKey>,
@@ -279,7 +286,8 @@ impl ServiceGrants {
                 .entry(agent.clone())
                 .or_default();
         };
-        // The lease of key 0 holds for callers without one of their own.
+        // Every agent needs the lease for key 0, which applies to clients that have no lease of
+        // their own.
         crew.own.keys().for_each(|agent| add(0, agent));
         let mut room = IDLE_LEASES / crew.own.len().max(1);
         for (key, of_quota) in &self.keys {
@@ -288,7 +296,8 @@ impl ServiceGrants {
                 room -= 1;
                 crew.own.keys().for_each(|agent| add(*key, agent));
             } else if !is_split {
-                // Their parts give way to the whole rate.
+                // The key is within its quota again, so agents that still hold a reduced lease must
+                // get the whole rate.
                 let parts = of_quota
                     .given
                     .iter()
@@ -310,14 +319,14 @@ impl ServiceGrants {
     }
 }
 
-/// One quota in one pass.
+/// The inputs for granting one quota key in one pass.
 struct Pass<'a> {
     quota: (&'a ServiceName, u64),
     rate: f64,
     crew: &'a Crew,
-    /// What other replicas claim of it.
+    /// The demand that other replicas report for this quota key.
     others: &'a [(ReplicaId, QuotaView)],
-    /// It is known what they claim.
+    /// Whether the other replicas' demand is known.
     asked: bool,
 }
 
@@ -326,8 +335,9 @@ impl Pass<'_> {
         alone(self.rate, self.crew.known)
     }
 
-    /// Requests a second at replicas whose counts do not arrive: older ones share rates only, and without the
-    /// store none shares anything. Their agents may have come here since.
+    /// Estimates the request rates at replicas whose exact counts are unavailable. Older replicas
+    /// share only rates, and no replica shares anything while the store is unreachable. In the
+    /// latter case the estimate is capped, because their agents may have moved to this replica.
     fn uncounted(&self, shares_counts: impl Fn(&ReplicaId) -> bool) -> QuotaCounts {
         let is_apart = self.crew.is_apart;
         let others = self
@@ -377,8 +387,8 @@ impl OfQuota {
         sum
     }
 
-    /// Works out the leases of this replica's agents, and leaves those that are new or must be renewed in the
-    /// outbox. For `factor` see [`Bucket::factor`].
+    /// Computes the leases of this replica's agents, and puts those that are new, changed or due
+    /// for renewal into the outbox. See [`Bucket::factor`] for the meaning of `factor`.
     fn grant(
         &mut self,
         pass: &Pass<'_>,
@@ -401,11 +411,13 @@ impl OfQuota {
                     wanted: rates.wanted,
                     unconfirmed: self.unconfirmed(session),
                 }),
-                // Its lease has run out with its silence.
+                // The agent has been silent for so long that its lease has expired, so reserve its
+                // fallback rate.
                 Some(_) | None => found.reserved += pass.alone(),
             }
         }
-        // Without demand it still needs a part, for its first requests.
+        // Claim at least one agent's share even without demand, so that the first requests can be
+        // admitted.
         let agents = found.view.agents.max(u32::from(!demand.is_empty()));
         let part = self.part(
             pass,
@@ -424,7 +436,8 @@ impl OfQuota {
         found
     }
 
-    /// The lease of an agent that was silent since it was granted, and may be cut off.
+    /// Returns the rate of an agent's lease if the agent has been silent since it was granted and
+    /// so may be cut off.
     fn unconfirmed(&self, session: &Session) -> Option<f64> {
         let given = self.given.get(&session.who.agent)?;
         let confirmed = given.stream != session.number || session.heard() > given.at;
@@ -453,8 +466,9 @@ impl OfQuota {
         waiting.push(((service.clone(), key), lease));
     }
 
-    /// This replica's part of the rate. Smaller at once, larger when it was due to
-    /// it for [`SEEN_AFTER`]; at first what its agents may send alone.
+    /// Returns this replica's share of the quota's rate. A decrease applies immediately, but an
+    /// increase applies only after [`SEEN_AFTER`]. The share starts at the sum of the agents'
+    /// fallback rates.
     fn part(&mut self, pass: &Pass<'_>, own: Claim) -> f64 {
         let now = pass.crew.now;
         let uncontested = match pass.crew.is_apart {
@@ -483,16 +497,16 @@ impl OfQuota {
     }
 }
 
-/// An agent that is not silent.
+/// An agent that has been heard from recently enough for its lease to be valid.
 struct LiveAgent<'a> {
     session: &'a Session,
     wanted: f64,
-    /// The rate of its last lease, if it sent nothing since.
+    /// The rate of the agent's last lease, if the agent has sent nothing since it was granted.
     unconfirmed: Option<f64>,
 }
 
-/// Splits fairly, but an agent silent since its last lease keeps at most that rate; the rest
-/// goes to the others.
+/// Divides `part` fairly among the agents. An agent that has been silent since its last lease gets
+/// no more than that lease's rate, and the remainder goes to the others.
 fn split_live(part: f64, reserved: f64, live: &[LiveAgent<'_>]) -> Vec<f64> {
     let claims: Vec<_> = live.iter().map(|l| Claim::of_agent(l.wanted)).collect();
     let mut parts = split(part, reserved, &claims);
@@ -512,7 +526,8 @@ fn split_live(part: f64, reserved: f64, live: &[LiveAgent<'_>]) -> Vec<f64> {
 }
 
 impl Given {
-    /// There is no need for a new one.
+    /// Returns whether the lease already sent is close enough to `next`, and valid for long enough,
+    /// that no new one is needed.
     fn will_do(&self, stream: u64, next: &Lease, now: Timestamp) -> bool {
         let close = |now: f64, next: f64| (now - next).abs() <= CHANGED * now;
         let renewed = now.until(self.lease.expires) > RENEW || self.lease.expires >= next.expires;
@@ -523,7 +538,8 @@ impl Given {
     }
 }
 
-/// Of the replicas that know of a quota the first one writes events.
+/// Returns whether this replica is first by name among those that track a quota. Only that replica
+/// writes the quota's events.
 fn is_first(me: &ReplicaId, others: &[(ReplicaId, QuotaView)]) -> bool {
     others.iter().all(|(replica, _)| me < replica)
 }

@@ -1,25 +1,28 @@
-//! Which agents' reports may be late. After a stall of an agent, its stream or this replica, the requests of
-//! seconds are reported at once, and they are no burst.
+//! Tracks which agents' reports may be late. After an agent, its stream or this replica has
+//! stalled, several seconds of requests are reported at once and must not be mistaken for a burst.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use breaker_core::{AgentId, Timestamp};
 
-/// With more time between two passes, this replica stood still: twice their longest interval.
+/// The gap between two passes of the granting loop above which this replica is considered to have
+/// stalled. It is twice the longest regular interval.
 const STOOD_STILL: Duration = super::granting::EVERY.saturating_mul(2);
 
-/// Time to report what has piled up: a calm report and a half.
+/// The time that an agent needs to report its backlog after a stall: one and a half steady-state
+/// report intervals.
 const CATCHES_UP: Duration = Duration::from_millis(1_500);
 
 #[derive(Debug, Default)]
 pub(super) struct Late {
-    /// When each was last found stalled.
+    /// The last time at which each agent was found to be stalled.
     agents: BTreeMap<AgentId, Timestamp>,
     looked: Option<Timestamp>,
 }
 
 impl Late {
-    /// Takes the agents of a pass, and whether each is silent.
+    /// Records which agents are stalled in this pass. Each item of `agents` is an agent and whether
+    /// it is silent.
     pub(super) fn look<'a>(
         &mut self,
         agents: impl Iterator<Item = (&'a AgentId, bool)>,

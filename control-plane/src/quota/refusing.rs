@@ -1,5 +1,6 @@
-//! Decides when to write events about a quota that refuses requests: at the beginning and the
-//! end, with a least distance.
+//! Decides when to write events about a quota. There is one event when the quota starts rejecting
+//! requests and one when it stops, with a minimum interval so that a flapping quota cannot flood
+//! the event log.
 
 use std::time::Duration;
 
@@ -7,48 +8,52 @@ use breaker_core::Timestamp;
 
 use crate::store::QuotaView;
 
-/// Events about one quota are at least this far apart.
+/// The minimum interval between two events about the same quota.
 pub(super) const APART: Duration = Duration::from_secs(60);
 
-/// Rates follow requests with a delay: what an event says is as they are after this time.
+/// How long to wait after rejections start before writing the event. Measured rates lag behind the
+/// requests, and the event should show the settled values.
 const SETTLED: Duration = Duration::from_secs(5);
 
-/// A quota refuses while more than this share of what is wanted is refused, and
-/// more than [`REFUSED_RATE`]: rates are averages and never quite equal.
+/// The fraction of demand that must be rejected for a quota to count as rejecting; the rate must
+/// also exceed [`REFUSED_RATE`]. The margin is needed because the measured rates are averages and
+/// never match exactly.
 const REFUSED_SHARE: f64 = 0.01;
-/// Requests a second.
+/// The rate of rejections, in requests per second, that a quota must exceed to count as rejecting.
 const REFUSED_RATE: f64 = 0.1;
 
-/// What is worth an event.
+/// A change in a quota's state that is reported as an event.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum News {
-    /// It began to refuse requests.
+    /// The quota started rejecting requests.
     Exhausted,
-    /// It ceased to.
+    /// The quota stopped rejecting requests.
     Recovered {
-        /// For how long it refused, on and off.
+        /// How long the quota was rejecting requests, including pauses.
         lasted: Duration,
-        /// How many requests.
+        /// The number of requests that the quota rejected in that time.
         refused: f64,
     },
 }
 
-/// One quota's refusals, and its last event.
+/// Tracks one quota's rejections and the time of its last event.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct QuotaRefusals {
-    /// Since when it refuses.
+    /// The time at which the quota started rejecting requests.
     since: Option<Timestamp>,
-    /// The highest rates since then, until they are reported.
+    /// The rates at the highest demand since rejections started. This is cleared once the event has
+    /// been written.
     most: Option<QuotaView>,
-    /// Requests refused since then.
+    /// The number of requests rejected since rejections started.
     refused: f64,
     last_event: Option<Timestamp>,
-    /// When it was last looked at.
+    /// The time at which `look` was last called.
     looked: Timestamp,
 }
 
 impl QuotaRefusals {
-    /// Looks at the rates; `Some` if an event is due, with the rates that it names.
+    /// Updates the state from the fleet's current rates. If an event is due, returns it together
+    /// with the rates to show in it.
     pub(super) fn look(&mut self, total: QuotaView, now: Timestamp) -> Option<(QuotaView, News)> {
         let refused = (total.wanted - total.admitted).max(0.0);
         let refusing = refused > REFUSED_RATE && refused > REFUSED_SHARE * total.wanted;
@@ -77,7 +82,8 @@ impl QuotaRefusals {
                     return None;
                 }
                 self.most = None;
-                // A burst that is over already has faded.
+                // If the burst is already over, the current rates have decayed, so report the peak
+                // instead.
                 (if refusing { total } else { most }, News::Exhausted)
             }
             None if refusing => return None,
@@ -91,7 +97,8 @@ impl QuotaRefusals {
         Some(news)
     }
 
-    /// Nothing would be lost by forgetting it.
+    /// Returns whether this state can be dropped: the quota is not rejecting requests and its last
+    /// event is old enough.
     pub(super) fn is_over(&self, now: Timestamp) -> bool {
         self.since.is_none() && self.last_event.is_none_or(|last| now.since(last) >= APART)
     }

@@ -1,5 +1,6 @@
-//! What is known of each quota over all replicas: written by the granting loop and
-//! by syncs with the store, read by both and by people.
+//! Holds the demand on each quota across all replicas. The granting loop writes this replica's part
+//! and syncs with the store write the others'. Both read the result, as do the status API and
+//! metrics.
 
 use std::{
     collections::BTreeMap,
@@ -17,15 +18,15 @@ use crate::{
     store::{QuotaView, ReplicaId},
 };
 
-/// Keys of one service that are sent to other replicas, most wanted first: each
-/// costs some ten bytes a sync.
+/// The maximum number of a service's quota keys that are shared with other replicas, busiest first.
+/// Each key adds a few tens of bytes to every sync.
 const KEYS_SENT: usize = 1_000;
 
-/// Keys that want less than this share of their rate are not sent: a replica can
-/// serve such a key alone.
+/// The fraction of the quota's rate that a key's demand must reach to be shared with other
+/// replicas. A replica can handle a quieter key on its own.
 const SENT_FROM: f64 = 0.05;
 
-/// Keys of one service shown to people, most wanted first.
+/// The maximum number of a service's quota keys that are shown to operators, busiest first.
 const KEYS_SHOWN: usize = 100;
 
 /// One replica's view of a service's quotas, by hashed key.
@@ -38,14 +39,14 @@ pub struct Quotas(Mutex<BTreeMap<ServiceName, ShownService>>);
 #[derive(Debug, Default)]
 struct ShownService {
     own: Views,
-    /// `None` until the store was asked.
+    /// The demand reported by other replicas, or `None` until it has been read from the store.
     others: Option<BTreeMap<ReplicaId, Views>>,
     granted: f64,
     reserved: f64,
 }
 
 impl Quotas {
-    /// This replica's register of a service, for the others.
+    /// Returns this replica's quota demand for a service, to be shared with other replicas.
     pub fn register(&self, service: &ServiceName, rate: f64) -> Views {
         let quotas = self.lock();
         let own = quotas.get(service).map(|q| &q.own).into_iter().flatten();
@@ -55,7 +56,7 @@ impl Quotas {
             .collect()
     }
 
-    /// Takes in the other replicas' registers.
+    /// Stores the quota demand that other replicas have reported for a service.
     pub fn learn<'a>(
         &self,
         service: &ServiceName,
@@ -65,7 +66,8 @@ impl Quotas {
         self.lock().entry(service.clone()).or_default().others = Some(others.collect());
     }
 
-    /// What the other replicas claim of each key; `None` until they were asked.
+    /// Returns the other replicas' demand for each quota key, or `None` until it has been read from
+    /// the store.
     pub(super) fn others(
         &self,
         service: &ServiceName,
@@ -81,7 +83,7 @@ impl Quotas {
         Some(keys)
     }
 
-    /// Requests a second that a service's busiest caller wants.
+    /// Returns the fleet-wide demand of a service's busiest quota key, in requests per second.
     pub(crate) fn busiest(&self, service: &ServiceName) -> Option<f64> {
         let (quotas, mut keys) = (self.lock(), BTreeMap::<u64, f64>::new());
         let ShownService { own, others, .. } = quotas.get(service)?;
@@ -96,7 +98,8 @@ impl Quotas {
         keys.into_values().reduce(f64::max)
     }
 
-    /// Shows what this replica saw and granted.
+    /// Publishes the demand that this replica measured for a service, and the rates that it granted
+    /// and reserved.
     pub(super) fn show(&self, service: &ServiceName, own: Views, granted: f64, reserved: f64) {
         let mut quotas = self.lock();
         let of_service = quotas.entry(service.clone()).or_default();
@@ -113,7 +116,7 @@ impl Quotas {
     }
 }
 
-/// As a claim on the fleet's rate.
+/// Converts a replica's demand to its claim on the quota's rate.
 pub(super) fn claim(view: &QuotaView) -> Claim {
     Claim {
         agents: view.agents,
@@ -121,7 +124,7 @@ pub(super) fn claim(view: &QuotaView) -> Claim {
     }
 }
 
-/// Adds up the views of replicas.
+/// Sums the quota demand of several replicas.
 pub(super) fn sum<'a>(views: impl Iterator<Item = &'a QuotaView>) -> QuotaView {
     views.fold(QuotaView::default(), |sum, view| QuotaView {
         wanted: sum.wanted + view.wanted,
@@ -141,7 +144,7 @@ fn most_wanted(
     views
 }
 
-/// A service's quotas over all replicas, for readers, most wanted first.
+/// Returns a service's quota usage across all replicas for the status API, busiest key first.
 pub fn status(plane: &Plane, fleet: &Fleet, service: &ServiceName) -> Vec<v1::QuotaStatus> {
     let of_service = fleet.config.services.get(service);
     let Some(throttle) = of_service.and_then(|s| s.throttle.as_ref()) else {
@@ -156,7 +159,8 @@ pub fn status(plane: &Plane, fleet: &Fleet, service: &ServiceName) -> Vec<v1::Qu
             *total = sum([&*total, view].into_iter());
         }
     }
-    // Where the quota has keys, key 0 stands for requests without one.
+    // For a quota with keys, key 0 stands for requests without a key, so show it only if it has
+    // demand.
     let shown = keys
         .into_iter()
         .filter(|(key, view)| throttle.key.is_none() || *key != 0 || view.wanted > 0.0);
@@ -172,7 +176,7 @@ pub fn status(plane: &Plane, fleet: &Fleet, service: &ServiceName) -> Vec<v1::Qu
         .collect()
 }
 
-/// A key's hash for people; empty where there is no key.
+/// Formats a quota key's hash for display. Returns an empty string for 0, which means no key.
 pub(super) fn hex(key: u64) -> String {
     match key {
         0 => String::new(),
@@ -180,24 +184,24 @@ pub(super) fn hex(key: u64) -> String {
     }
 }
 
-/// Writes this replica's figures for Prometheus.
+/// Writes this replica's quota metrics in the Prometheus text format.
 pub fn write(plane: &Plane, page: &mut Page) {
     page.add(|all| add_metrics(plane, all));
 }
 
-/// Adds this replica's figures.
+/// Adds this replica's quota metrics to `all` for export.
 pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
     let quotas = plane.quotas.lock();
     type Value = fn(&ShownService) -> f64;
     let gauges: [(&str, &str, Value); 4] = [
         (
             "wanted",
-            "Requests that this replica's agents had for a quota, per second.",
+            "Requests per second subject to a quota that this replica's agents received.",
             |q| sum(q.own.values()).wanted,
         ),
         (
             "admitted",
-            "Requests that the quota let through, per second.",
+            "Requests per second that the quota admitted at this replica's agents.",
             |q| sum(q.own.values()).admitted,
         ),
         (
@@ -207,7 +211,7 @@ pub(crate) fn add_metrics(plane: &Plane, all: &mut Families) {
         ),
         (
             "reserved",
-            "Requests per second kept back for silent agents.",
+            "Requests per second of the quota that are reserved for agents that have gone silent.",
             |q| q.reserved,
         ),
     ];

@@ -1,5 +1,5 @@
-//! Quota grants on their way to one agent: the newest of each quota and no more,
-//! however slowly the agent reads.
+//! Buffers the quota leases that are waiting to be sent to one agent. Only the newest lease for
+//! each quota is kept, so a slow agent cannot make the buffer grow.
 
 use std::{
     collections::BTreeMap,
@@ -10,22 +10,22 @@ use breaker_core::{Timestamp, ids::ServiceName};
 use rampmeter_api::{convert::duration, v1};
 use tokio::sync::Notify;
 
-/// One quota of the fleet: a service's, for one hashed key; 0 where the quota has
-/// no key.
+/// Identifies a quota by its service and the hash of its key. The hash is 0 if the quota has no
+/// key.
 pub(super) type QuotaName = (ServiceName, u64);
 
-/// One agent's part of a quota.
+/// One agent's share of a quota, valid for a limited time.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Lease {
-    /// Requests a second.
+    /// The rate that the agent may admit, in requests per second.
     pub rate: f64,
-    /// Requests a second once it has run out.
+    /// The fallback rate that the agent may admit after the lease expires, in requests per second.
     pub alone: f64,
-    /// When it runs out, by the store's clock.
+    /// The time at which the lease expires, on the store's clock.
     pub expires: Timestamp,
 }
 
-/// Where an agent's grants wait for its stream.
+/// The quota leases that are waiting to be written to one agent's stream.
 #[derive(Debug, Default)]
 pub struct Slot {
     waiting: Mutex<BTreeMap<QuotaName, Lease>>,
@@ -33,19 +33,19 @@ pub struct Slot {
 }
 
 impl Slot {
-    /// Leaves grants; each replaces an older one that still waits.
+    /// Queues leases for the agent. Each replaces any unsent lease for the same quota.
     pub fn put(&self, leases: impl IntoIterator<Item = (QuotaName, Lease)>) {
         self.lock().extend(leases);
         self.filled.notify_one();
     }
 
-    /// Waits until there is something to take. Cancel safe.
+    /// Waits until leases have been queued. This method is cancel safe.
     pub async fn filled(&self) {
         self.filled.notified().await;
     }
 
-    /// Takes what waits, as it is sent at `now`; `None` if nothing does. A grant
-    /// that ran out meanwhile goes along: it says what may be sent without one.
+    /// Removes the queued leases and returns them as a message to send at `now`, or `None` if there
+    /// are none. Expired leases are included, because they still carry the fallback rate.
     pub fn take(&self, now: Timestamp) -> Option<v1::QuotaGrant> {
         let waiting = std::mem::take(&mut *self.lock());
         let quota = |((service, key_hash), lease): (QuotaName, Lease)| v1::Quota {

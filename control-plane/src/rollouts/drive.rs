@@ -1,5 +1,8 @@
-//! Takes a rollout back, or on to its next stage. Every replica gathers and judges, and the first by name acts. Without the
-//! store each takes a file back by its own agents' reports, and none goes on.
+//! Drives a rollout: rolls it back or advances it to the next stage.
+//!
+//! Every replica collects and evaluates the agents' reports, but only the first replica by name
+//! acts. While the store is unreachable, each replica may roll back based on its own agents'
+//! reports, and none advances to the next stage.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,30 +21,32 @@ use crate::{
     plane::{Plane, pause},
 };
 
-/// Time for agents' first reports; it takes twice as long until other replicas have theirs.
+/// The time allowed for agents' first reports in a stage. Reports from other replicas' agents take
+/// twice as long to arrive.
 const REPORTED_WITHIN: Duration = Duration::from_millis(1100);
 
-/// Time for agents to find a replica that has just started.
+/// The time allowed for agents to connect to a replica that has just started.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(30);
 
-/// Time for another replica's records to arrive.
+/// The time allowed for a rollout's fleet file to arrive from another replica.
 const ARRIVES_WITHIN: Duration = Duration::from_secs(10);
 
-/// The last stage waits for requests up to so many times its length.
+/// How long the last stage waits for enough requests, as a multiple of the configured stage time.
 const MOST_STAGE_TIMES: u32 = 5;
 
 struct Driver {
     plane: Arc<Plane>,
     started: Instant,
-    /// Of the open rollout, once its file is read.
+    /// The services affected by the current rollout, or `None` until its fleet file has been read.
     scope: Option<Scope>,
-    /// Its id and stage, and since when this replica has watched that.
+    /// The ID and stage of the rollout being watched. `since` is the time at which this replica
+    /// first saw that stage.
     watched: (String, u32),
     since: Instant,
     judge: Judge,
 }
 
-/// Drives rollouts until the process ends.
+/// Advances or rolls back rollouts until the process exits.
 pub(crate) async fn run(plane: Arc<Plane>) {
     let (mut decisions, now) = (plane.journal.decisions_changed.subscribe(), Instant::now());
     let mut driver = Driver {
@@ -80,7 +85,7 @@ pub(crate) async fn run(plane: Arc<Plane>) {
     }
 }
 
-/// Those of rollouts that have ended.
+/// Removes the fleet files of finished rollouts from the journal.
 fn remove_files(plane: &Plane) {
     let mut tables = plane.journal.lock();
     let ended = tables.staged_files.all().filter(|file| {
@@ -160,19 +165,21 @@ impl Driver {
         }
     }
 
-    /// Its file is in force already, another one is, or it is lost.
+    /// Ends a rollout that cannot continue because its fleet file is already active, a different
+    /// file has been applied, or the file has been lost.
     async fn end_if_outdated(&self, rollout: v1::Rollout, live: &InForce, is_shared: bool) {
         let (plane, digest) = (&*self.plane, config::digest(&live.yaml));
         let (state, why) = match () {
             () if !is_shared => return,
-            // The replica that has put it in force says so itself, unless it has died.
+            // Give the replica that applied the file time to mark the rollout as done. This replica
+            // steps in only if that one has died.
             () if digest == rollout.digest
                 && plane.clock.now().since(live.applied) < 2 * REPORTED_WITHIN =>
             {
                 return;
             }
             () if digest == rollout.digest => {
-                (RolloutState::Done, "its file was applied".to_owned())
+                (RolloutState::Done, "its fleet file was applied".to_owned())
             }
             () if digest != rollout.base_digest && live.revision >= rollout.revision => (
                 RolloutState::Superseded,
@@ -180,7 +187,7 @@ impl Driver {
             ),
             () if self.since.elapsed() > ARRIVES_WITHIN => (
                 RolloutState::Superseded,
-                "by a restart that lost its file".to_owned(),
+                "by a restart in which its fleet file was lost".to_owned(),
             ),
             () => return,
         };
@@ -201,9 +208,9 @@ impl Driver {
             if !may_come {
                 rollout
                     .notes
-                    .push("not proven: no agent can try a file".to_owned());
-                // The next turn tries again.
-                let _ = finish(plane, rollout, "it had no stages".to_owned(), None).await;
+                    .push("not verified: no connected agent supports staged rollouts".to_owned());
+                // If this fails, the next iteration of the loop tries again.
+                let _ = finish(plane, rollout, "no stages were run".to_owned(), None).await;
             }
             return;
         }
@@ -231,13 +238,14 @@ impl Driver {
             let _ = finish(
                 plane,
                 rollout,
-                format!("{requests:.0} requests in its last stage showed no harm"),
+                format!("{requests:.0} requests in its last stage showed no regression"),
                 None,
             )
             .await;
         } else if self.since.elapsed() >= MOST_STAGE_TIMES * settings.stage_time {
             let why = format!(
-                "too little traffic to judge it, {requests:.0} of {} requests: lower rollout.min_requests, or apply it with --skip-stages",
+                "too little traffic to evaluate the change ({requests:.0} of {} required \
+                 requests): lower rollout.min_requests, or apply the file with --skip-stages",
                 settings.min_requests
             );
             set_state(plane, rollout, RolloutState::TakenBack, why, None).await;

@@ -1,4 +1,5 @@
-//! Which requests can show what a change does, and what none can.
+//! Determines which services' requests can show the effect of a rollout's change, and which parts
+//! of the change cannot be tested in stages.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -13,9 +14,10 @@ use crate::{config::in_words, plane::Plane};
 pub(super) struct Scope {
     live: Arc<Fleet>,
     next: Arc<Fleet>,
-    /// The services that stay and change, or send requests to one that changes. If there are none, all requests count.
+    /// The services that remain in the new file and either change or send requests to a service
+    /// that changes. If this is empty, all requests count as evidence.
     changed: BTreeSet<String>,
-    /// Those of them that change at every POP, and not just in a region.
+    /// The services in `changed` whose change affects every POP rather than only one region.
     everywhere: BTreeSet<String>,
 }
 
@@ -44,7 +46,8 @@ impl Scope {
         self.next.rollout.unwrap_or_default()
     }
 
-    /// Whether a service is removed on purpose, so that its callers are meant to find no route.
+    /// Returns whether the new file removes the service, in which case its requests are expected to
+    /// find no route.
     pub(super) fn is_removed(&self, service: &str) -> bool {
         !self.next.services.contains_key(service)
     }
@@ -62,7 +65,7 @@ impl Scope {
         agent
     }
 
-    /// The requests that have tried the change.
+    /// Returns the number of requests that have been served with the changed configuration.
     pub(super) fn requests(&self, evidence: &Evidence) -> f64 {
         evidence
             .sum(|name, _| self.changed.is_empty() || self.changed.contains(name))
@@ -70,7 +73,7 @@ impl Scope {
             .requests
     }
 
-    /// What the last stage has not shown.
+    /// Returns notes about the services whose change the last stage could not verify.
     pub(super) fn unproven(&self, evidence: &Evidence) -> impl Iterator<Item = String> {
         let (of, least) = (
             |name: &String| evidence.services.get(name).copied().unwrap_or_default(),
@@ -97,16 +100,17 @@ impl Scope {
         );
         let all = [
             ("too little traffic", quiet),
-            ("an outage at other agents, too", troubled),
-            ("new, so there is nothing to compare with", new),
+            ("other agents also saw an outage", troubled),
+            ("new service with no baseline to compare", new),
         ];
         all.into_iter()
             .filter(|(_, names)| !names.is_empty())
-            .map(|(why, names)| format!("not proven ({why}): {}", in_words(&names)))
+            .map(|(why, names)| format!("not verified ({why}): {}", in_words(&names)))
     }
 }
 
-/// What takes effect only when a file is in force.
+/// Returns notes about the parts of a change that are not staged and take effect only when the
+/// rollout completes.
 pub(super) fn unstaged(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String> {
     let of_fleet = |service: &Service| {
         let capacities = Vec::from_iter(
@@ -139,8 +143,10 @@ pub(super) fn unstaged(plane: &Plane, live: &Fleet, next: &Fleet) -> Vec<String>
         .filter(|(_, agent)| !takes_part(&agent.version))
         .count();
     let notes = [
-        (!names.is_empty()).then(|| format!("the control plane follows new breakers, capacities, quotas and health checks only at the end: {}", in_words(&names))),
-        (others > 0).then(|| format!("{others} older agents, layers, Envoys or HAProxys get it only at the end")),
+        (!names.is_empty()).then(|| format!("changes to breakers, capacities, quotas and health checks take effect only when the \
+             rollout completes: {}", in_words(&names))),
+        (others > 0).then(|| format!("{others} agents (older versions, tower layers, Envoys or HAProxys) get the new file \
+             only when the rollout completes")),
     ];
     notes.into_iter().flatten().collect()
 }

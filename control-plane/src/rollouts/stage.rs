@@ -1,4 +1,6 @@
-//! This replica's agents in the current stage: their parts, and their reports. Each report is whole, so none is kept elsewhere.
+//! Tracks this replica's agents in the current rollout stage: which of them run the new fleet file,
+//! which report for comparison, and what they report. Each report is complete in itself, so reports
+//! are kept only in memory.
 
 use std::{
     collections::BTreeMap,
@@ -23,18 +25,20 @@ use crate::{
     status::shorten,
 };
 
-/// About so many agents of a replica report for comparison.
+/// The approximate number of agents per replica that report on the current configuration, as a
+/// baseline for comparison.
 const COMPARED: usize = 200;
 
-/// An agent whose stream broke has this long to connect again.
+/// The time that an agent has to reconnect after its stream breaks, before it counts as having
+/// vanished.
 const RETURNS_WITHIN: Duration = Duration::from_secs(4);
 
-/// A replica's part in rollouts.
+/// One replica's in-memory state for the current rollout.
 #[derive(Debug, Default)]
 pub(crate) struct Rollouts {
-    /// Held while a rollout is changed.
+    /// The lock that must be held while changing a rollout.
     pub(crate) turn: tokio::sync::Mutex<()>,
-    /// Streams follow it.
+    /// Notifies agents' streams when the current stage changes.
     pub(crate) changed: watch::Sender<()>,
     stage: Mutex<Option<Stage>>,
 }
@@ -42,19 +46,20 @@ pub(crate) struct Rollouts {
 #[derive(Debug, Default)]
 struct Stage {
     rollout: v1::Rollout,
-    /// The hash of the file that it is a change of.
+    /// The hash of the active fleet file that the rollout is based on.
     base: u64,
     yaml: String,
-    /// By the number of their session; without that session after a goodbye.
+    /// The agents that report in this stage, keyed by session number. The session is `None` once
+    /// the agent has shut down cleanly.
     witnesses: BTreeMap<u64, (Option<Arc<Session>>, Witness)>,
     own: Evidence,
-    /// For other replicas.
+    /// This replica's encoded evidence, which is shared with other replicas.
     register: Vec<u8>,
-    /// Of all replicas, for people.
+    /// The evidence summed over all replicas, which is shown to operators.
     shown: ServiceEvidence,
 }
 
-/// Whether an agent of this version can try a file.
+/// Returns whether an agent of this version can take part in a staged rollout.
 pub(super) fn takes_part(version: &str) -> bool {
     Kind::of(version) == Kind::Gateway
         && !features::lacks(features::level_of(version), features::ROLLOUT)
@@ -75,7 +80,9 @@ impl Rollouts {
         self.lock().is_some()
     }
 
-    /// Brings agents in line with the journal. One that is done goes on until its revision has arrived here.
+    /// Updates the current stage from the rollouts in the journal, and notifies agents' streams of
+    /// any change. A completed rollout keeps its stage until the new revision has reached this
+    /// replica.
     pub(super) fn follow(&self, plane: &Plane) {
         let (mut stage, Some(live)) = (self.lock(), plane.fleet()) else {
             return;
@@ -120,7 +127,8 @@ impl Rollouts {
         }
     }
 
-    /// The message for an agent that has the file with the hash `base`, and was last `told` this; `None`: nothing is new.
+    /// Returns the stage message to send to an agent, or `None` if nothing has changed. `base` is
+    /// the hash of the agent's fleet file, and `told` is the last message sent to it.
     pub(crate) fn news(
         &self,
         plane: &Plane,
@@ -144,7 +152,8 @@ impl Rollouts {
             {
                 (part.rollout, part.stage, part.has_file) =
                     (rollout.id.clone(), rollout.stage, has_file);
-                // In a fleet of one there is nobody to protect, and nobody else to report.
+                // Do not isolate the only agent in a fleet, because there are no other agents to
+                // protect and none that could report instead.
                 part.is_isolated = has_file
                     && plane
                         .peers
@@ -167,7 +176,7 @@ impl Rollouts {
         is_new.then_some(part)
     }
 
-    /// Takes in one agent's report.
+    /// Records one agent's report for the current stage.
     pub(crate) fn record(&self, live: &InForce, session: &Session, report: &v1::StageReport) {
         let mut stage = self.lock();
         let stage = stage
@@ -182,7 +191,7 @@ impl Rollouts {
             witness.services = known.map(|of| (of.service.clone(), of.windows())).collect();
             if !report.refusal.is_empty() {
                 witness.refusal = format!(
-                    "agent {} rejects it: {}",
+                    "agent {} rejected the file: {}",
                     session.who.agent,
                     escape(&shorten(&report.refusal, LONGEST))
                 );
@@ -190,7 +199,8 @@ impl Rollouts {
         }
     }
 
-    /// An agent that leaves on purpose has not vanished.
+    /// Records that an agent shut down cleanly, so that its absence does not count against the
+    /// rollout.
     pub(crate) fn note_goodbye(&self, session: &Session) {
         if let Some((own, _)) = self
             .lock()
@@ -201,7 +211,8 @@ impl Rollouts {
         }
     }
 
-    /// Sums up what this replica's agents show.
+    /// Sums the reports of this replica's agents for the current stage, and returns the snapshot to
+    /// share with other replicas.
     pub(super) fn gather(
         &self,
         plane: &Plane,
@@ -215,7 +226,8 @@ impl Rollouts {
         let (mut connected, mut candidates) = (None, Vec::new());
         for (session, witness) in stage.witnesses.values_mut() {
             let Some(session) = session else { continue };
-            // Without the store, nobody knows who is at other replicas.
+            // An agent can be declared vanished only while the store is reachable, because it may
+            // have moved to another replica.
             witness.has_vanished = session.is_gone()
                 && now.since(session.heard()) > RETURNS_WITHIN
                 && *plane.store_up.borrow()
@@ -237,7 +249,8 @@ impl Rollouts {
         Some(register)
     }
 
-    /// That sum, encoded; empty without a rollout.
+    /// Returns the encoded snapshot from the last `gather`, or an empty vector if there is no
+    /// rollout.
     pub(crate) fn register(&self) -> Vec<u8> {
         self.lock()
             .as_ref()

@@ -1,4 +1,4 @@
-//! Rollouts for people.
+//! Describes rollouts for operators, and selects the ones that need their attention.
 
 use std::time::Duration;
 
@@ -9,13 +9,15 @@ use crate::{
     plane::Plane,
 };
 
-/// A rollout that was taken back is a problem for this long, unless its owners begin another.
+/// How long a rollout that was rolled back is listed as a problem, unless its owners start another
+/// one.
 const LATELY: Duration = Duration::from_hours(1);
 
-/// A stage ends within this time after it is due.
+/// The grace period after a stage's scheduled end. A stage that lasts longer is reported as
+/// delayed.
 const DUE_WITHIN: Duration = Duration::from_secs(3);
 
-/// How many come before all agents get its file.
+/// Returns the number of stages that run before all agents get the rollout's fleet file.
 pub(super) fn stages(rollout: &Rollout) -> u32 {
     1 + u32::from(!rollout.pop.is_empty())
 }
@@ -39,13 +41,13 @@ pub(super) fn sentence(rollout: &Rollout) -> String {
         _ => format!("in stage 2 of 2 (POP {pop})"),
     };
     let what = match rollout.state() {
-        RolloutState::Running if *stage == 0 => "chooses its first agents".to_owned(),
+        RolloutState::Running if *stage == 0 => "is choosing the agents for its first stage".to_owned(),
         RolloutState::Running => format!("is {place}"),
         RolloutState::Paused => format!("is paused {place} {reason}"),
         RolloutState::Superseded => format!("was superseded {reason}"),
         RolloutState::Aborted => format!("was aborted {place} {reason}"),
-        RolloutState::Done => format!("is in force as revision {revision}: {reason}"),
-        _ => format!("was taken back {place}: {reason}"),
+        RolloutState::Done => format!("is active as revision {revision}: {reason}"),
+        _ => format!("was rolled back {place}: {reason}"),
     };
     format!("rollout {id} {what}")
 }
@@ -61,9 +63,9 @@ pub(super) fn with_summary(plane: &Plane, mut rollout: Rollout) -> Rollout {
         && plane.clock.now().since(time(rollout.stage_start_time)) > stage_time + DUE_WITHIN
     {
         rollout.summary += if *plane.store_up.borrow() {
-            ", and has had too little traffic to go on"
+            ", and has had too little traffic to continue"
         } else {
-            ", and waits for the store"
+            ", and is waiting for the store to become available"
         };
     }
     if rollout.is_open() {
@@ -72,7 +74,7 @@ pub(super) fn with_summary(plane: &Plane, mut rollout: Rollout) -> Rollout {
     rollout
 }
 
-/// All of them, newest first.
+/// Returns all rollouts with their summaries, newest first.
 pub(crate) fn shown(plane: &Plane) -> Vec<Rollout> {
     super::all(plane, |_| true)
         .into_iter()
@@ -92,7 +94,8 @@ pub(crate) fn lately_taken_back(plane: &Plane) -> Vec<Rollout> {
     found.map(|(_, one)| one.clone()).collect()
 }
 
-/// Those that an operator should know of.
+/// Returns the rollouts that an operator should know about: those in progress and those recently
+/// rolled back.
 pub(crate) fn problems(plane: &Plane) -> Vec<Rollout> {
     super::open(plane)
         .into_iter()

@@ -1,48 +1,53 @@
-//! What ends the word of the fleet's authority: revocations, and join tokens that are used up.
+//! The stored record of credentials that are no longer valid although the fleet's CA issued them:
+//! revoked certificates and tokens, and join tokens that have been used up.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::SystemTime,
 };
 
-/// Most entries: beyond them those that expire first go.
+/// The maximum number of revocations, and of join tokens, that are kept. Beyond this, the entries
+/// that expire soonest are dropped.
 const ENTRIES: usize = 10_000;
 
-/// What replicas share of it. Merged from all of them, and nothing is forgotten before its time.
+/// The revocations and join token uses that all replicas share. Copies are merged by union, so an
+/// entry is not lost before it expires.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AccessRecord {
-    /// Rises with every change.
+    /// A counter that increases with every change to the record.
     pub revision: u64,
-    /// By subject: `agent/ID` or `token/ID`.
+    /// The revocations, keyed by subject: `agent/ID` or `token/ID`.
     pub revocations: BTreeMap<String, Revocation>,
-    /// Join tokens with a limited number of uses, by id.
+    /// The uses of each join token that has a limited number of uses, keyed by token ID.
     pub join_tokens: BTreeMap<String, JoinTokenUse>,
 }
 
-/// An end before the time.
+/// The revocation of a certificate or token before its expiry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Revocation {
-    /// What was issued until then is revoked.
+    /// The time of the revocation. Credentials issued up to this time are revoked.
     pub at: SystemTime,
-    /// By then it has expired anyway.
+    /// The time by which the revoked credentials have expired anyway, so that this entry can be
+    /// dropped.
     pub until: SystemTime,
-    /// Who revoked it.
+    /// The operator who revoked the credentials.
     pub actor: String,
-    /// Why.
+    /// The reason that the operator gave for the revocation.
     pub reason: String,
 }
 
-/// Who has used a join token.
+/// The agents that have used a join token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinTokenUse {
-    /// One that joins again counts once.
+    /// The IDs of the agents that joined with the token. An agent that joins again counts only
+    /// once.
     pub agents: BTreeSet<String>,
-    /// When it expires.
+    /// The time at which the join token expires.
     pub until: SystemTime,
 }
 
 impl AccessRecord {
-    /// Adds what another record has, and returns whether that was anything new.
+    /// Merges another record into this one, and returns whether anything was added.
     pub fn merge(&mut self, other: &Self) -> bool {
         let mut is_new = false;
         for (subject, theirs) in &other.revocations {
@@ -65,7 +70,7 @@ impl AccessRecord {
         is_new
     }
 
-    /// Removes what has expired, and bounds the rest.
+    /// Removes expired entries and enforces the limit on the number of entries.
     pub fn expire(&mut self, now: SystemTime) {
         self.revocations.retain(|_, entry| entry.until > now);
         self.join_tokens.retain(|_, entry| entry.until > now);
@@ -73,7 +78,7 @@ impl AccessRecord {
         keep_latest(&mut self.join_tokens, |entry| entry.until);
     }
 
-    /// When a subject was revoked last.
+    /// Returns the most recent revocation of a subject, if there is one.
     pub fn revoked(&self, subject: &str) -> Option<&Revocation> {
         self.revocations.get(subject)
     }

@@ -1,10 +1,9 @@
-//! Stored bytes ⇄ domain types.
+//! Converts between domain types and the bytes kept in the store.
 //!
-//! Stored bytes outlive this process and come from replicas of other versions,
-//! so decoding checks everything and never panics. Fields that a later version has added to a
-//! record itself are written back.
-//! Encoding is canonical: equal values have equal bytes, by which a repeated
-//! commit is recognised.
+//! Stored bytes outlive this process and may come from replicas of other versions, so decoding
+//! validates everything and never panics. Top-level fields that a later version has added to a
+//! record are preserved when it is written back. Encoding is canonical: equal values produce equal
+//! bytes, which is how the store recognises a repeated commit.
 
 mod access;
 mod breaker;
@@ -37,10 +36,10 @@ pub(super) use unknown::unknown_fields;
 pub(super) use usage::{decode_usage, encode_usage};
 pub(super) use view::{decode_view, encode_view};
 
-/// Why stored bytes make no sense.
+/// The reason why stored bytes could not be decoded.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub(crate) enum Unreadable {
-    #[error("not a {what}: {source}")]
+    #[error("not a valid {what}: {source}")]
     Bytes {
         what: &'static str,
         source: prost::DecodeError,
@@ -56,7 +55,8 @@ pub(crate) enum Unreadable {
 }
 
 impl Unreadable {
-    /// It is a record, with a state that only a later version knows.
+    /// Returns whether the bytes are a well-formed record with a state that only a later version
+    /// understands.
     pub(super) fn is_of_later_version(&self) -> bool {
         matches!(self, Self::Wire(_) | Self::Missing(_))
     }
@@ -80,7 +80,7 @@ fn finite(what: &'static str, value: f64) -> Decoded<f64> {
     Err(range(what, value))
 }
 
-/// Four, or none for zeros.
+/// Encodes per-priority rates as four values, or as an empty list if all are zero.
 fn by_priority(rates: &ByPriority) -> Vec<f64> {
     match *rates == ByPriority::default() {
         true => Vec::new(),
@@ -100,7 +100,8 @@ fn read_by_priority(what: &'static str, rates: &[f64]) -> Decoded<ByPriority> {
     Ok(ByPriority(four))
 }
 
-/// None for the default, which is what something without traffic has.
+/// Encodes a priority mix. The default mix, which applies when there is no traffic, is encoded as
+/// an empty list.
 fn mix(mix: &Mix) -> Vec<f64> {
     match *mix == Mix::default() {
         true => Vec::new(),
@@ -109,7 +110,7 @@ fn mix(mix: &Mix) -> Vec<f64> {
 }
 
 fn read_mix(shares: &[f64]) -> Decoded<Mix> {
-    read_by_priority("a mix's share", shares).map(Mix::of)
+    read_by_priority("a priority's share of traffic", shares).map(Mix::of)
 }
 
 fn read_order(order: &[String]) -> Decoded<RegionOrder> {
@@ -121,7 +122,7 @@ fn millis(duration: Duration) -> u64 {
     duration.as_millis() as u64
 }
 
-/// Encodes a replica's presence.
+/// Encodes a replica's presence record, which lists its agents.
 pub(super) fn encode_presence(presence: &Presence) -> Vec<u8> {
     let agent = |a: &AgentPresence| stored::AgentRecord {
         agent: a.agent.to_string(),
@@ -146,7 +147,7 @@ pub(super) fn encode_presence(presence: &Presence) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// Decodes it.
+/// Decodes a replica's presence record.
 pub(super) fn decode_presence(bytes: &[u8]) -> Decoded<Presence> {
     let agent = |a: stored::AgentRecord| -> Decoded<AgentPresence> {
         Ok(AgentPresence {
@@ -179,7 +180,7 @@ pub(super) fn decode_presence(bytes: &[u8]) -> Decoded<Presence> {
     })
 }
 
-/// Encodes the fleet file in force.
+/// Encodes the record of the active configuration.
 pub(crate) fn encode_config(config: &ConfigRecord) -> Vec<u8> {
     stored::ConfigRecord {
         revision: config.revision,
@@ -236,7 +237,7 @@ fn decode_change(change: stored::ConfigChange) -> ConfigChange {
     }
 }
 
-/// Decodes it.
+/// Decodes the record of the active configuration.
 pub(crate) fn decode_config(bytes: &[u8]) -> Decoded<ConfigRecord> {
     let config: stored::ConfigRecord = parse("configuration record", bytes)?;
     Ok(ConfigRecord {

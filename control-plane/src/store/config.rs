@@ -1,69 +1,73 @@
-//! The fleet file as the store keeps it.
+//! The types with which the store keeps the active fleet file, its change history and the candidate
+//! configuration.
 
 use std::collections::BTreeMap;
 
 use breaker_core::Timestamp;
 
-/// How a change of the fleet file ended.
+/// The result of trying to write a new configuration to the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PutConfig {
-    /// It is in force.
+    /// The new configuration was stored and is active.
     Done,
-    /// Another change was first: this is in force.
+    /// Another change was stored first. Contains the configuration that is active instead.
     Lost(Option<Box<ConfigRecord>>),
 }
 
-/// The fleet file in force.
+/// The active fleet file, with its history, as kept in the store.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ConfigRecord {
-    /// Rises with every change.
+    /// The revision number, which increases with every change.
     pub revision: u64,
-    /// The file.
+    /// The text of the fleet file.
     pub yaml: String,
-    /// When it was put in force.
+    /// The time at which this revision became active.
     pub applied: Timestamp,
-    /// Where it came from: a file's name or an operator.
+    /// The source of this revision: a file name or an operator.
     pub source: String,
-    /// Digests of this and earlier files, newest first.
+    /// The digests of this and earlier fleet files, newest first.
     pub digests: Vec<String>,
-    /// Runs beside it, and nothing acts on it.
+    /// The candidate configuration, which is evaluated alongside the active one but does not affect
+    /// traffic.
     pub candidate: Option<Candidate>,
-    /// This and earlier changes, newest first.
+    /// The history of changes up to and including this revision, newest first.
     pub changes: Vec<ConfigChange>,
-    /// Since when each backend is configured, by its name.
+    /// The time at which each backend was added to the configuration, keyed by backend name.
     pub backends_since: BTreeMap<String, Timestamp>,
 }
 
-/// One change of the fleet file, without the file.
+/// The metadata of one change to the fleet file. The file's text is not included.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ConfigChange {
-    /// The revision that it led to.
+    /// The revision that the change created.
     pub revision: u64,
-    /// When.
+    /// The time at which the change was applied.
     pub applied: Timestamp,
-    /// Digest of the file.
+    /// The digest of the new fleet file.
     pub digest: String,
-    /// Where the file came from.
+    /// The source of the new fleet file: a file name or an operator.
     pub source: String,
-    /// The operator; empty for a file on a control plane's disk.
+    /// The operator who made the change, or an empty string if the file came from a replica's disk.
     pub actor: String,
-    /// Why.
+    /// The reason that the operator gave for the change.
     pub reason: String,
-    /// Where the call came from.
+    /// The network address that the operator's request came from.
     pub address: String,
-    /// What changed, in words.
+    /// A human-readable summary of what changed.
     pub summary: String,
-    /// The replica with the file on its disk; empty for an operator's change.
+    /// The replica that read the file from its disk, or an empty string if an operator made the
+    /// change.
     pub replica: String,
 }
 
-/// A configuration that runs beside the one in force.
+/// A candidate configuration, which is evaluated alongside the active one without affecting
+/// traffic.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Candidate {
-    /// The file.
+    /// The text of the candidate fleet file.
     pub yaml: String,
-    /// When it was put beside the other.
+    /// The time at which the candidate was set.
     pub applied: Timestamp,
-    /// Where it came from.
+    /// The source of the candidate fleet file.
     pub source: String,
 }

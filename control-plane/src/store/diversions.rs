@@ -1,29 +1,32 @@
-//! What replicas tell each other of requests that their agents move or refuse apart from the plan.
+//! The counts that replicas share about diversions: requests that their agents reroute or reject on
+//! their own, outside the failover plan.
 
 use breaker_core::{BackendName, PopId};
 use rampmeter_api::v1::DiversionReason;
 
-/// Requests for a backend that one replica's agents at one POP move or refuse for one reason, over
-/// the last ten seconds.
+/// The requests for one backend that one replica's agents at one POP rerouted or rejected for one
+/// reason, averaged over the last ten seconds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DiversionView {
-    /// The backend that they were meant for.
+    /// The backend that the requests were meant for.
     pub backend: BackendName,
-    /// Why; `Unspecified` for a reason of a later version.
+    /// The reason for rerouting or rejecting the requests. Reasons added by later versions are read
+    /// as `Unspecified`.
     pub reason: DiversionReason,
     /// The agents' POP.
     pub pop: PopId,
-    /// How many agents do so.
+    /// The number of agents that reroute or reject these requests.
     pub agents: u32,
-    /// Requests a second that another region gets, in thousandths.
+    /// The rate of requests sent to another region, in thousandths of a request per second.
     pub moved_milli: u64,
-    /// Requests a second that no region gets, in thousandths.
+    /// The rate of rejected requests, in thousandths of a request per second.
     pub refused_milli: u64,
 }
 
 impl DiversionView {
-    /// Moved and refused requests together.
+    /// Returns the combined rate of rerouted and rejected requests, in thousandths of a request per
+    /// second.
     pub(crate) fn total_milli(&self) -> u64 {
         self.moved_milli.saturating_add(self.refused_milli)
     }

@@ -1,4 +1,5 @@
-//! Pages of events, and places in their list.
+//! The types for querying and paging through stored events, and the rules for how many events are
+//! retained.
 
 use std::{collections::VecDeque, fmt, time::Duration};
 
@@ -9,14 +10,15 @@ use rampmeter_api::v1;
 
 use super::{About, EVENTS_KEPT, EVENTS_PAGE};
 
-/// Which events are kept. Those of one backend push out none of another's, and half of the places
-/// are for starts of outages, so that no outage pushes out its own.
+/// The retention policy for events. Each backend has its own limit, so a noisy backend cannot push
+/// out another's events. Half of the limit is reserved for events that start an outage, so that a
+/// long outage cannot push out its own first event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EventsKept {
-    /// Events kept for each backend, each service and the fleet. Old ones are dropped in batches, so there
-    /// can be a tenth more.
+    /// The number of events kept for each backend, for each service and for the fleet. Old events
+    /// are dropped in batches, so there can be up to 10% more.
     pub each: usize,
-    /// For so long; `None`: whatever their age.
+    /// The maximum age of an event, or `None` for no age limit.
     pub span: Option<Duration>,
 }
 
@@ -30,7 +32,8 @@ impl Default for EventsKept {
 }
 
 impl EventsKept {
-    /// As `scripts/events.lua` reads it, for these new events.
+    /// Formats the retention policy as the argument that `scripts/events.lua` expects when
+    /// appending the events `new`.
     pub(super) fn in_words(self, new: &[Bytes]) -> String {
         let start = |event: &Bytes| if starts_outage(event) { '1' } else { '0' };
         let starts: String = new.iter().map(start).collect();
@@ -38,18 +41,19 @@ impl EventsKept {
         format!("{} {span} {starts}", self.each)
     }
 
-    /// The first millisecond whose events are kept.
+    /// Returns the time of the oldest events to keep, in Unix milliseconds.
     pub(super) fn oldest(self, now: Timestamp) -> u64 {
         self.span.map_or(0, |span| (now - span).as_millis())
     }
 
-    /// More than are kept of one name, with the tenth that may wait.
+    /// Returns whether `count` events for one backend or service exceed the limit by more than the
+    /// 10% allowed for batching.
     pub(super) const fn are_too_many(self, count: usize) -> bool {
         count > self.each + self.each / 10
     }
 
-    /// Drops the oldest events about this beyond those that are kept: the same as
-    /// `scripts/events.lua`. Returns how many are left.
+    /// Drops the oldest events about `about` that exceed the limit, and returns how many remain.
+    /// This must match the logic of `scripts/events.lua`.
     pub(super) fn drop_old(self, events: &mut VecDeque<KeptEvent>, about: &About) -> usize {
         let of_it = || events.iter().filter(|event| event.about == *about);
         let starts = of_it().filter(|event| event.starts_outage).count();
@@ -70,7 +74,8 @@ impl EventsKept {
     }
 }
 
-/// Whether an outage of a backend begins with this event.
+/// Returns whether an encoded event starts an outage, that is, records a breaker going from CLOSED
+/// to OPEN.
 fn starts_outage(event: &[u8]) -> bool {
     v1::Event::decode(event).is_ok_and(|event| {
         let states = (event.from_state(), event.to_state());
@@ -78,7 +83,7 @@ fn starts_outage(event: &[u8]) -> bool {
     })
 }
 
-/// An event in memory.
+/// An event held by the in-memory store.
 #[derive(Debug)]
 pub(super) struct KeptEvent {
     pub(super) at: EventCursor,
@@ -98,16 +103,18 @@ impl KeptEvent {
     }
 }
 
-/// Which events.
+/// The filter and page position for listing events.
 #[derive(Debug, Clone, Default)]
 pub struct EventQuery {
-    /// Of this backend; `None` for all, the fleet's included.
+    /// Restricts the result to this backend's events. `None` applies no such filter, so events
+    /// about the fleet are included.
     pub backend: Option<BackendName>,
-    /// Of this service as a whole, where no backend is named; `None` for all.
+    /// Restricts the result to events about this service as a whole. This is ignored if `backend`
+    /// is set.
     pub service: Option<ServiceName>,
-    /// At most this many, up to [`EVENTS_PAGE`].
+    /// The maximum number of events to return, capped at [`EVENTS_PAGE`].
     pub limit: usize,
-    /// Only those older than this: [`EventPage::next`].
+    /// Restricts the result to events older than this cursor, which comes from [`EventPage::next`].
     pub before: Option<EventCursor>,
 }
 
@@ -116,30 +123,30 @@ impl EventQuery {
         self.limit.clamp(1, EVENTS_PAGE)
     }
 
-    /// Only those about this; `None` for all.
+    /// Returns the backend or service that the query is restricted to, or `None` for all events.
     pub(super) fn about(&self) -> Option<About> {
         let service = || self.service.clone().map(About::Service);
         self.backend.clone().map(About::Backend).or_else(service)
     }
 }
 
-/// Some events, newest first.
+/// One page of events, newest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EventPage {
-    /// The events' bytes.
+    /// The encoded events.
     pub events: Vec<Bytes>,
-    /// Where older ones start; `None` at the end.
+    /// The cursor for the next page of older events, or `None` if this is the last page.
     pub next: Option<EventCursor>,
 }
 
-/// A place in the list of events, as `MILLIS-SEQUENCE-GROUP`.
+/// A position in the list of events, formatted as `MILLIS-SEQUENCE-GROUP`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EventCursor {
-    /// When it was appended.
+    /// The time at which the event was appended, in Unix milliseconds.
     pub(crate) millis: u64,
-    /// Its place within the millisecond.
+    /// The sequence number that orders events within one millisecond.
     pub(crate) sequence: u64,
-    /// Its group.
+    /// The Redis key group that holds the event. The in-memory store always uses 0.
     pub(crate) group: u16,
 }
 
@@ -149,9 +156,9 @@ impl fmt::Display for EventCursor {
     }
 }
 
-/// A page token that is none of ours.
+/// The error for a page token that cannot be parsed as an event cursor.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is not a page token of this list")]
+#[error("{0:?} is not a valid page token for this list")]
 pub struct BadCursor(String);
 
 impl std::str::FromStr for EventCursor {

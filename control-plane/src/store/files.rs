@@ -1,4 +1,5 @@
-//! The files of `--store-ca`, `--store-cert` and `--store-key`, read again when they change.
+//! Loads the TLS files given by `--store-ca`, `--store-cert` and `--store-key`, and detects changes
+//! so that certificates can be rotated without a restart.
 
 use std::{
     path::{Path, PathBuf},
@@ -9,10 +10,10 @@ use identity::expiry::{Expiry, check_replacement};
 
 use super::StoreTls;
 
-/// The files, and what is in use of them.
+/// The paths of the TLS files for the store connection, and the contents currently in use.
 pub(crate) struct StoreFiles {
     authority: Option<PathBuf>,
-    /// Our certificate and its key.
+    /// The paths of the client certificate and its private key.
     client: Option<(PathBuf, PathBuf)>,
     in_use: Mutex<StoreTls>,
 }
@@ -35,7 +36,7 @@ impl StoreFiles {
         self.in_use.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Their new content; `None`: it is in use already.
+    /// Rereads the TLS files and returns their new contents, or `None` if they have not changed.
     pub(super) fn changed(&self) -> Result<Option<StoreTls>, String> {
         let (next, in_use) = (self.read()?, self.in_use().clone());
         if next.authority == in_use.authority && next.client == in_use.client {

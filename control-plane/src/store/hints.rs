@@ -1,22 +1,23 @@
-//! Hints that something changed.
+//! Change notifications (hints) from the store. They let a replica sync immediately instead of
+//! waiting for its next poll. Hints may be lost, so they only say what to read again.
 
 use breaker_core::{BackendName, ids::ServiceName};
 use tokio::sync::broadcast;
 
 use super::About;
 
-/// A change that is worth a sync.
+/// A notification that something in the store has changed and should be read again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Hint {
-    /// This backend's record, or its events.
+    /// This backend's record or events have changed.
     Backend(BackendName),
-    /// This service's record, or its events.
+    /// This service's record or events have changed.
     Service(ServiceName),
-    /// The fleet file.
+    /// The fleet file has changed.
     Config,
-    /// The fleet's own events.
+    /// There are new events about the fleet as a whole.
     Events,
-    /// Hints were missed: look at everything.
+    /// Notifications may have been missed, so everything should be read again.
     Everything,
 }
 
@@ -30,12 +31,13 @@ impl From<About> for Hint {
     }
 }
 
-/// A subscription to hints.
+/// A subscription to the store's change notifications.
 #[derive(Debug)]
 pub struct Hints(pub(super) broadcast::Receiver<Hint>);
 
 impl Hints {
-    /// The next hint; waits for ever once the store is gone. Cancel safe.
+    /// Waits for the next notification. Never returns once the store has been dropped. This method
+    /// is cancel safe.
     pub async fn next(&mut self) -> Hint {
         match self.0.recv().await {
             Ok(hint) => hint,

@@ -1,35 +1,36 @@
-//! The store's identity: a random name of its fleet, made once, since decisions of one fleet
-//! mean nothing in another. An emptied store whose identity no replica knows takes that of the
-//! agents that reconnect.
+//! The fleet identity: a random name that is generated once and kept in the store. It prevents the
+//! decisions of one fleet from being adopted by another. If the store loses its data and no replica
+//! knows the identity, the one reported by the majority of reconnecting agents is used.
 
 use std::collections::BTreeMap;
 
 use super::ReplicaId;
 
-/// A replica's question for the identity, with its own knowledge.
+/// A replica's request for the fleet identity, including what the replica already knows about it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Identify {
-    /// The identity as this replica knows it, for a store that lost it.
+    /// The fleet identity that this replica knows, which is restored if the store has lost it.
     pub known: Option<String>,
-    /// How many agents came back to this replica, by the fleet that they name; empty
-    /// for those that name none.
+    /// The number of this replica's agents that report each fleet identity. Agents that report none
+    /// are counted under the empty string.
     pub votes: BTreeMap<String, u32>,
-    /// Agents had time to connect: decide now by the votes of all replicas. This is the identity
-    /// if most agents name none; random.
+    /// A new random identity, to be used if most agents report none. Setting this tells the store
+    /// that agents have had time to connect and that it should decide now, from the votes of all
+    /// replicas.
     pub fresh: Option<String>,
 }
 
-/// The identity of a store.
+/// The identity of the fleet that a store belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// Random; without spaces.
+    /// The fleet's random name, which contains no spaces.
     pub fleet: String,
-    /// It was made when most agents named none.
+    /// Whether the identity was newly generated because most agents reported none.
     pub made: bool,
 }
 
 impl Identify {
-    /// Without a store that keeps it.
+    /// Decides the identity from this request alone, without consulting a store.
     pub(super) fn alone(self) -> Option<Identity> {
         let known = self.known.map(|fleet| Identity { fleet, made: false });
         let decide = |fresh| elect(&self.votes, fresh);
@@ -37,11 +38,11 @@ impl Identify {
     }
 }
 
-/// The identity of a store in this process.
+/// The in-memory store's state for deciding the fleet identity.
 #[derive(Debug, Default)]
 pub(super) struct IdentityVotes {
     decided: Option<Identity>,
-    /// Votes of each replica's agents, until it is decided.
+    /// The votes of each replica's agents, collected until the identity is decided.
     votes: BTreeMap<ReplicaId, BTreeMap<String, u32>>,
 }
 
@@ -59,8 +60,9 @@ impl IdentityVotes {
     }
 }
 
-/// The fleet that most agents name. Of several the one that has a name, then the
-/// first: all replicas must elect the same.
+/// Returns the fleet identity that most agents report, or `fresh` if more agents report none. Ties
+/// go to an existing identity, then to the first in name order, so that all replicas reach the same
+/// result.
 pub(super) fn elect(votes: &BTreeMap<String, u32>, fresh: String) -> Identity {
     let named = votes.iter().filter(|(fleet, _)| !fleet.is_empty());
     let most = named.rev().max_by_key(|(_, agents)| **agents);

@@ -1,65 +1,66 @@
-//! The journal: a list of entries that every replica appends to, reads in order, and removes from. The store
-//! does not look into them.
+//! The store's side of the journal: a list of entries that every replica appends to, reads in order
+//! and removes from. The store treats the entries as opaque bytes.
 
 use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
 
-/// Most entries in one reply.
+/// The maximum number of journal entries in one reply.
 pub(super) const PAGE: usize = 500;
 
-/// Beyond so many, Redis drops the oldest. Replicas remove entries long before.
+/// The maximum number of journal entries in Redis, beyond which the oldest are dropped. This is
+/// only a safeguard, as replicas normally remove entries long before.
 pub(super) const MOST: usize = 200_000;
 
-/// An entry's place. Later entries have higher ones.
+/// The position of an entry in the journal. Later entries have higher IDs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct JournalId(pub(super) u64, pub(super) u64);
 
-/// One entry.
+/// One entry of the journal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JournalEntry {
-    /// What `body` is. Replicas ignore kinds that they do not know.
+    /// The kind of record in `body`. Replicas ignore kinds that they do not know.
     pub kind: String,
     /// An encoded record.
     pub body: Bytes,
 }
 
-/// What a replica changes, and where it reads on.
+/// A replica's changes to the journal, and the position from which it wants to continue reading.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct JournalRequest {
-    /// The journal that `remove` and `after` are about. Any other removes and adds nothing, and is read from
-    /// its start.
+    /// The name of the journal that `remove` and `after` refer to. If the store's journal has a
+    /// different name, nothing is removed or added and reading starts from the beginning.
     pub journal: String,
-    /// The name for a journal that has none yet.
+    /// The name to give the store's journal if it does not have one yet.
     pub fresh: String,
     /// Entries to remove.
     pub remove: Vec<JournalId>,
     /// Entries to append.
     pub add: Vec<JournalEntry>,
-    /// The last entry that was read.
+    /// The ID of the last entry that the replica has read.
     pub after: JournalId,
 }
 
-/// The next entries.
+/// The store's reply to a journal request, with the next unread entries.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct JournalReply {
     /// The journal's name. It changes when the store has lost any of its data.
     pub journal: String,
-    /// Oldest first, those just added included.
+    /// The entries, oldest first, including those that this request added.
     pub entries: Vec<(JournalId, JournalEntry)>,
 }
 
 impl JournalReply {
-    /// Whether more entries may follow.
+    /// Returns whether the reply is a full page, so that more entries may follow.
     pub(crate) fn is_full(&self) -> bool {
         self.entries.len() >= PAGE
     }
 }
 
-/// The journal of the store in memory: the same as `scripts/journal.lua`.
+/// The journal of the in-memory store. It must behave like `scripts/journal.lua`.
 #[derive(Debug, Default)]
 pub(super) struct MemoryJournal {
     name: Option<String>,

@@ -1,8 +1,8 @@
-//! The store of a single process: the default, and what tests share.
+//! The in-process store, which is the default and is also used by tests.
 //!
-//! It ends with its process, so a restart looks like a store that lost
-//! everything: the epoch, seeded with the time of the start, is higher than
-//! before, and what agents still hold is adopted into it.
+//! The data is lost when the process exits, so a restart looks like a store that has lost
+//! everything. The epoch is seeded with the start time and is therefore higher than before, and the
+//! decisions that agents still hold are adopted into the new epoch.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -23,7 +23,8 @@ use super::{
     journal::MemoryJournal, plausible, subject::Subject,
 };
 
-/// Events kept in memory over all backends: at a KiB each, a hundred MiB at most.
+/// The maximum number of events kept in memory across all backends. At about 1 KiB each, they take
+/// at most 100 MiB.
 const ALL_EVENTS: usize = 100_000;
 
 /// One replica's handle to a store in this process.
@@ -50,18 +51,18 @@ struct State {
     usage: BTreeMap<ReplicaId, (Timestamp, UsageRegister)>,
     config: Option<ConfigRecord>,
     access: Option<AccessRecord>,
-    /// Newest first.
+    /// Earlier revisions of the configuration, newest first.
     earlier: VecDeque<ConfigRecord>,
     identity: IdentityVotes,
     journal: MemoryJournal,
     events: VecDeque<KeptEvent>,
-    /// How many of them are about each name, or more.
+    /// An upper bound on the number of stored events for each backend, each service and the fleet.
     event_counts: BTreeMap<About, usize>,
     kept: EventsKept,
     appended: u64,
 }
 
-/// What is kept of backends, or of services.
+/// The committed records and replica snapshots (`registers`) of all backends, or of all services.
 struct Table<S: Subject> {
     records: BTreeMap<S, StoredRecord<S::Record>>,
     registers: BTreeMap<S, BTreeMap<ReplicaId, (Timestamp, S::View)>>,
@@ -69,19 +70,20 @@ struct Table<S: Subject> {
 
 struct StoredRecord<R> {
     record: R,
-    /// The replica that committed it; `None` if it was adopted.
+    /// The replica that committed the record, or `None` if it was adopted from an agent.
     by: Option<ReplicaId>,
-    /// What it was before this epoch, while nothing was decided in this epoch.
+    /// The version that the record had before the current epoch. It becomes `None` with the first
+    /// commit in this epoch.
     origin: Option<Version>,
 }
 
 impl MemoryStore {
-    /// A new, empty store.
+    /// Creates an empty store with the default event retention.
     pub fn new(replica: ReplicaId) -> Self {
         Self::keeping(EventsKept::default(), replica)
     }
 
-    /// The same, with what to keep of the events.
+    /// Creates an empty store with the given event retention.
     pub fn keeping(kept: EventsKept, replica: ReplicaId) -> Self {
         let start_unix = SystemTime::now()
             .duration_since(UNIX_EPOCH)
@@ -89,7 +91,7 @@ impl MemoryStore {
         Self::starting_at(start_unix, kept, replica)
     }
 
-    /// The same, with a clock that starts at this Unix time.
+    /// Creates an empty store whose clock starts at the given Unix time.
     pub(crate) fn starting_at(start_unix: Duration, kept: EventsKept, replica: ReplicaId) -> Self {
         let state = State {
             epoch: start_unix.as_millis().max(1) as u64,
@@ -108,7 +110,7 @@ impl MemoryStore {
         }
     }
 
-    /// Another replica's handle to the same store.
+    /// Returns a handle to the same store for another replica.
     pub fn join(&self, replica: ReplicaId) -> Self {
         Self {
             replica,
@@ -121,7 +123,8 @@ impl MemoryStore {
         Timestamp::from_millis(unix.as_millis() as u64)
     }
 
-    /// Nothing here panics half-way through a change, so poison means nothing.
+    /// Locks the state. Poisoning is ignored because no code here can panic in the middle of a
+    /// change.
     fn state(&self) -> MutexGuard<'_, State> {
         self.shared
             .state
@@ -165,7 +168,7 @@ impl MemoryStore {
     }
 }
 
-/// A subject with a table in [`State`].
+/// A kind of name (backend or service) that has its own table in [`State`].
 trait Tabled: Subject {
     fn table(state: &mut State) -> &mut Table<Self>;
 }
@@ -233,11 +236,12 @@ impl<S: Subject> Table<S> {
     }
 }
 
-/// What a sync asks of one kind: names, with the views to write.
+/// The backends or services that a sync reads, each with this replica's snapshot to write, if any.
 type SyncNames<S> = Vec<(S, Option<<S as Subject>::View>)>;
 
 impl State {
-    /// Takes over what agents hold, and asks for it.
+    /// Adopts the records that agents hold, and adds their names to `asked` so that the reply
+    /// includes them.
     fn adopt_all<S: Tabled>(
         &mut self,
         held: Vec<(S, S::Record)>,
@@ -250,8 +254,8 @@ impl State {
         held.into_iter().filter_map(adopt).collect()
     }
 
-    /// Takes over what an agent holds, if nothing newer is known. Returns a
-    /// hint if that changed anything.
+    /// Adopts a record that an agent holds, unless the store has a newer one. Returns a change
+    /// notification if the record was adopted.
     fn adopt<S: Tabled>(&mut self, name: S, mut held: S::Record) -> Option<Hint> {
         let version = S::version(&held);
         if !plausible(version) {
@@ -284,7 +288,8 @@ impl State {
         })
     }
 
-    /// Goes above versions that agents hold.
+    /// Starts a new epoch if necessary, so that all stored versions are higher than the given
+    /// versions that agents hold.
     fn outdo(&mut self, held: &[(About, Version)]) -> Option<Hint> {
         let held = held.iter().map(|(_, version)| *version);
         let ahead = held.filter(|version| plausible(*version) && version.epoch >= self.epoch);
@@ -299,7 +304,8 @@ impl State {
         self.services.start_epoch(epoch);
     }
 
-    /// Writes the views of `asked`, and reads what it names, ordered by name.
+    /// Stores the snapshots in `asked`, and returns the current state of every name in it, sorted
+    /// by name.
     fn exchange<S: Tabled>(
         &mut self,
         asked: SyncNames<S>,
@@ -373,7 +379,8 @@ impl Store for MemoryStore {
             let mut state = self.state();
             let now = self.now();
             let (mut backends, mut services) = (request.backends(), request.services);
-            // First all that is held: it may start a new epoch for everything.
+            // Adopt all records from agents before reading anything, because adopting one may start
+            // a new epoch for every record.
             let mut hints = state.adopt_all(request.held, &mut backends);
             hints.extend(state.adopt_all(request.held_services, &mut services));
             hints.extend(state.outdo(&request.outdo));

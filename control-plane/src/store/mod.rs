@@ -1,21 +1,20 @@
-//! The store that replicas of the control plane share.
+//! The store that the control plane's replicas share.
 //!
-//! Replicas have no leader and never talk to each other: each writes what it
-//! saw, reads what the others saw, and commits decisions by compare-and-set.
-//! Everything else about them follows from this seam, so it is small and has
-//! two implementations under one contract suite: `memory` (one process) and
-//! `redis` (any number of replicas). Both give the same guarantees except that
-//! memory ends with its process.
+//! Replicas have no leader and never talk to each other. Each one writes what it has observed,
+//! reads what the others have observed, and commits decisions with compare-and-set. All
+//! coordination goes through this interface, so it is kept small. Its two implementations pass the
+//! same contract tests: `memory` (one process) and `redis` (any number of replicas). They give the
+//! same guarantees, except that the in-memory data is lost when the process exits.
 //!
-//! What a caller may rely on:
-//! * a [`Store`] is one replica's handle; it remembers the records that it has
-//!   seen and commits them again when the store has lost them;
-//! * the version of a backend or a service never decreases, whatever happens to
-//!   the store;
-//! * among commits on the same version one wins, the others get its record;
-//! * every call ends within its time-out, and fails fast while the store is away;
-//! * nothing is retried inside, and what decides may be repeated: registers are
-//!   absolute, and a commit repeated after a lost answer is recognised.
+//! The calling code may rely on the following:
+//! * A [`Store`] is one replica's handle. It remembers the records that it has seen, and commits
+//!   them again if the store loses them.
+//! * The version of a backend's or service's record never decreases, whatever happens to the store.
+//! * If several commits expect the same version, one wins and the others receive its record.
+//! * Every call ends within its timeout, and fails fast while the store is unreachable.
+//! * Calls are not retried internally, but those that affect decisions are safe to repeat. Replica
+//!   snapshots contain absolute values, and a commit that is repeated after a lost response is
+//!   recognised.
 
 mod access;
 pub(crate) mod codec;
@@ -60,63 +59,66 @@ pub use self::{
     views::{CallerView, EndpointView, QuotaView, ReplicaView, ServiceView},
 };
 
-/// Registers and presence of a replica expire this long after they were written:
-/// three calm syncs.
+/// How long a replica's snapshots and presence record live after being written. This covers three
+/// steady-state syncs.
 pub const REPLICA_TTL: Duration = Duration::from_secs(3);
 
-/// No call to a near store takes longer: decisions made on its answer would be old. A far store
-/// gets four round trips.
+/// The timeout for a call to a nearby store; decisions based on a slower response would be out of
+/// date. For a distant store, the timeout is four round trips instead.
 pub const CALL_LIMIT: Duration = Duration::from_millis(300);
 
-/// How long a new epoch over lost history takes no new decisions, so that each
-/// live replica brings what it has seen first: one calm sync.
+/// How long commits are rejected after a data loss has started a new epoch. The pause, one
+/// steady-state sync, lets every live replica first restore the records that it has seen.
 pub const REPAIR_GRACE: Duration = Duration::from_secs(1);
 
-/// Highest valid version; agents' decisions above it are ignored. Epochs are the Unix
-/// milliseconds of a history's beginning, so that two histories never share one.
+/// The highest valid version; decisions from agents with a higher version are ignored. An epoch is
+/// the Unix time in milliseconds at which the store's history began, so two histories never share
+/// one.
 pub const MAX_VERSION: Version = Version {
     epoch: 1 << 48,
     revision: 1 << 40,
 };
 
-/// Events kept of each backend and service, unless [`EventsKept`] says otherwise: some dozen
-/// outages.
+/// The default number of events kept for each backend and service, enough for a few dozen outages.
+/// [`EventsKept`] can override it.
 pub const EVENTS_KEPT: usize = 500;
 
-/// Most events in one page: with evidence of a large fleet an event is some KiB.
+/// The maximum number of events in one page. In a large fleet, an event with its evidence takes
+/// several KiB.
 pub const EVENTS_PAGE: usize = 1000;
 
-/// Earlier fleet files that can be read and applied again, and how many bytes they may
-/// take together: files of usual size, and a few of the largest.
+/// The maximum number of earlier fleet files kept for viewing and reapplying, and their maximum
+/// total size in bytes. The size allows the full number of typical files, or a few of the largest.
 pub const FILES_KEPT: (usize, usize) = (32, 16 << 20);
 
-/// Hints waiting for a slow reader; more are merged into [`Hint::Everything`].
+/// The maximum number of change notifications buffered for a slow reader. On overflow, the reader
+/// gets [`Hint::Everything`] instead.
 pub const HINTS_KEPT: usize = 1024;
 
-/// An answer of the store, later.
+/// The future returned by a call to the store.
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
 
 /// One replica's handle to the shared store.
 ///
-/// Each call fails with [`StoreError::Unavailable`] while the store is away:
-/// then nothing may be decided for the fleet. After a lost answer a write may
-/// or may not have happened; the next sync shows it.
+/// Every call fails with [`StoreError::Unavailable`] while the store is unreachable, and no
+/// fleet-wide decisions may be made during that time. If a response is lost, the write may or may
+/// not have happened; the next sync shows which.
 pub trait Store: Send + Sync {
-    /// Writes this replica's registers, reads the other replicas' and the
-    /// committed records: one round trip for each group of backends and services
-    /// touched, all at once.
+    /// Writes this replica's snapshots, and reads the other replicas' snapshots and the committed
+    /// records. This takes one round trip for each affected group of backends and services, and the
+    /// round trips run concurrently.
     ///
-    /// Starts a new epoch, and commits again what this replica or its agents
-    /// know, if the store turns out to have lost or changed its history.
+    /// If the store turns out to have lost or changed its history, this starts a new epoch and
+    /// commits again what this replica or its agents know.
     fn sync(&self, request: SyncRequest) -> Answer<'_, SyncReply>;
 
-    /// Makes `next` the backend's record if its version still is `expected`
-    /// ([`BackendState::version`]), and appends `events` in the same step.
-    /// `next.breaker.version` is ignored: the store assigns the version.
+    /// Replaces a backend's record with `next` if its version is still `expected`
+    /// ([`BackendState::version`]), and atomically appends `events`. The store assigns the new
+    /// version, so `next.breaker.version` is ignored.
     ///
-    /// Fails with [`StoreError::Repairing`] for [`REPAIR_GRACE`] after history
-    /// was lost. Commit changes only: an absent record is a breaker that was
-    /// always closed, and a first commit ends the adoption of what agents hold.
+    /// Fails with [`StoreError::Repairing`] for [`REPAIR_GRACE`] after the store has lost data.
+    /// Commit only actual changes: a missing record already means that the breaker has always been
+    /// closed, and the first commit stops the store from adopting the decisions that agents hold.
     fn commit(
         &self,
         backend: BackendName,
@@ -125,7 +127,7 @@ pub trait Store: Send + Sync {
         events: Vec<Bytes>,
     ) -> Answer<'_, Commit>;
 
-    /// As [`Store::commit`], for a service's record.
+    /// Like [`Store::commit`], but for a service's record.
     fn commit_service(
         &self,
         service: ServiceName,
@@ -134,20 +136,19 @@ pub trait Store: Send + Sync {
         events: Vec<Bytes>,
     ) -> Answer<'_, CommitService>;
 
-    /// Appends events that come with no commit.
-    /// Repeated after a lost answer, they may be listed twice, under one id.
+    /// Appends events that do not accompany a commit. If the call is repeated after a lost
+    /// response, the events may be listed twice with the same ID.
     fn append(&self, about: About, events: Vec<Bytes>) -> Answer<'_, ()>;
 
-    /// Events, newest first.
+    /// Lists the events that match `query`, newest first.
     fn events(&self, query: EventQuery) -> Answer<'_, EventPage>;
 
-    /// The fleet file in force.
+    /// Returns the active configuration, or `None` if there is none yet.
     fn config(&self) -> Answer<'_, Option<ConfigRecord>>;
 
-    /// Makes `next` the fleet file in force if the revision still is `expected`
-    /// (0: none), and appends `events` of the fleet in the same step.
-    /// `next.revision` must be higher than `expected`, unless only the candidate
-    /// differs.
+    /// Makes `next` the active configuration if the stored revision is still `expected` (0 if there
+    /// is none), and atomically appends `events` about the fleet. `next.revision` must be higher
+    /// than `expected`, unless only the candidate configuration changes.
     fn put_config(
         &self,
         expected: u64,
@@ -155,105 +156,107 @@ pub trait Store: Send + Sync {
         events: Vec<Bytes>,
     ) -> Answer<'_, PutConfig>;
 
-    /// What ends the word of the fleet's authority; `None`: nothing yet. A store without a
-    /// memory for it keeps nothing.
+    /// Returns the record of revocations and join token uses, or `None` if there is none yet. The
+    /// default implementation stores nothing.
     fn access(&self) -> Answer<'_, Option<AccessRecord>> {
         Box::pin(async { Ok(None) })
     }
 
-    /// Makes `next` that record if its revision still is `expected` (0: none); `false` if
-    /// another change was first.
+    /// Replaces the record of revocations with `next` if its revision is still `expected` (0 if
+    /// there is none). Returns `false` if another change was stored first.
     fn put_access(&self, expected: u64, next: AccessRecord) -> Answer<'_, bool> {
         let _ = (expected, next);
         Box::pin(async { Ok(true) })
     }
 
-    /// An earlier fleet file, by its revision; `None` if it is not kept
-    /// ([`FILES_KEPT`]). A store without a memory for them keeps none.
+    /// Returns an earlier fleet file by revision, or `None` if it is not kept (see [`FILES_KEPT`]).
+    /// The default implementation keeps none.
     fn earlier_config(&self, revision: u64) -> Answer<'_, Option<ConfigRecord>> {
         let _ = revision;
         Box::pin(async { Ok(None) })
     }
 
-    /// Writes this replica's presence, for [`REPLICA_TTL`], and reads all live
-    /// ones, this one included, ordered by id.
+    /// Writes this replica's presence record, which expires after [`REPLICA_TTL`]. Returns the
+    /// records of all live replicas, including this one, sorted by ID.
     fn heartbeat(&self, presence: Presence) -> Answer<'_, Vec<(ReplicaId, Presence)>>;
 
-    /// Writes what this replica's agents divert, for [`REPLICA_TTL`], and reads the same of all other
-    /// replicas. A store without a memory for them has none.
+    /// Writes the counts of requests that this replica's agents reroute or reject on their own, and
+    /// returns those of all other replicas. The counts expire after [`REPLICA_TTL`]. The default
+    /// implementation shares nothing.
     fn share_diversions(&self, own: Vec<DiversionView>) -> Answer<'_, Vec<DiversionView>> {
         let _ = own;
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    /// Writes this replica's usage, for [`REPLICA_TTL`], and reads that of all other replicas in the same step.
-    /// A store without a memory for it has none.
+    /// Writes this replica's usage snapshot and atomically reads those of all other replicas.
+    /// Snapshots expire after [`REPLICA_TTL`]. The default implementation shares nothing.
     fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
         let _ = own;
         Box::pin(async { Ok(Vec::new()) })
     }
 
-    /// Removes entries from the journal, adds others, and reads on, in one step. A store without a journal
-    /// keeps nothing.
+    /// Atomically removes entries from the journal, appends new ones and reads the next unread
+    /// entries. The default implementation stores nothing.
     fn journal(&self, request: JournalRequest) -> Answer<'_, JournalReply> {
         let _ = request;
         Box::pin(async { Ok(JournalReply::default()) })
     }
 
-    /// Whether its data outlive a restart, as far as it tells.
+    /// Returns whether the store reports that its data survives a restart.
     fn is_durable(&self) -> Answer<'_, bool> {
         Box::pin(async { Ok(false) })
     }
 
-    /// The store's identity; `None` until that is decided. A store that does not keep
-    /// it goes by this replica alone.
+    /// Returns the fleet identity, or `None` if it has not been decided yet. The default
+    /// implementation decides from this replica's request alone.
     fn identify(&self, ask: Identify) -> Answer<'_, Option<Identity>> {
         Box::pin(async move { Ok(ask.alone()) })
     }
 
-    /// Changes by any replica, as they happen. Lossy: a hint means that a sync is
-    /// worthwhile, the sync has the truth.
+    /// Subscribes to notifications of changes made by any replica. Notifications may be lost and
+    /// only indicate that a sync is worthwhile; the sync returns the authoritative state.
     fn hints(&self) -> Hints;
 }
 
-/// What went wrong, by what the caller can do.
+/// An error from the store, classified by how the calling code should react.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
-    /// Down, slow or out of reach: decide nothing, try again soon.
+    /// The store is down, slow or unreachable. Make no decisions, and try again soon.
     #[error("the store is unavailable: {0}")]
     Unavailable(String),
-    /// History was lost and is being repaired: sync, then decide again.
-    #[error("the store is being repaired after losing history")]
+    /// The store has lost data that replicas are still restoring. Sync, then decide again.
+    #[error("the store lost data and is being restored")]
     Repairing,
-    /// It answers, but not as our store: a person must look.
+    /// The server responds but cannot be used as a store, for example because of wrong credentials.
+    /// An operator must intervene.
     #[error("{0}")]
     Wrong(String),
-    /// What it holds cannot be read: a person must look.
+    /// Stored data cannot be decoded. An operator must intervene.
     #[error(transparent)]
     Corrupt(#[from] Corrupt),
 }
 
-/// Stored bytes that cannot be read.
+/// The error for stored bytes that cannot be decoded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the store's {key} cannot be read: {reason}")]
 pub struct Corrupt {
-    /// Which key, and which field of it.
+    /// The key, and the field within it, that holds the unreadable data.
     pub key: String,
-    /// Why.
+    /// The reason why decoding failed.
     pub reason: String,
 }
 
-/// A replica of the control plane: unique for each start of a process.
+/// The name of a control plane replica, which is unique for each start of a process.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ReplicaId(Arc<str>);
 
 impl ReplicaId {
-    /// Names a replica.
+    /// Creates a replica ID from its name.
     pub fn new(name: &str) -> Self {
         Self(name.into())
     }
 
-    /// The name.
+    /// Returns the replica's name.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -265,35 +268,37 @@ impl fmt::Display for ReplicaId {
     }
 }
 
-/// What a replica brings to a sync, and wants from it.
+/// The data that a replica writes in a sync, and the records that it wants to read.
 #[derive(Debug, Clone, Default)]
 pub struct SyncRequest {
-    /// This replica's views, absolute. Write those with activity only: the
-    /// others age out.
+    /// This replica's snapshots of backends, with absolute values. Include only backends with
+    /// activity; the others' snapshots expire.
     pub registers: Vec<(BackendName, ReplicaView)>,
-    /// Backends to read, besides those in `registers` and `held`.
+    /// The backends to read in addition to those in `registers` and `held`.
     pub read: Vec<BackendName>,
-    /// Decisions that agents hold, from their hello, with their versions. Each
-    /// is adopted if it is newer than anything that this store's history has.
+    /// The decisions, with their versions, that agents reported when they connected. The store
+    /// adopts each one that is newer than anything in its own history.
     pub held: Vec<(BackendName, Record)>,
-    /// Services to read, with this replica's views of those with activity.
+    /// The services to read, each with this replica's snapshot if the service has activity.
     pub services: Vec<(ServiceName, Option<ServiceView>)>,
-    /// Decisions about services that agents hold, as `held`.
+    /// The decisions about services that agents reported. They are adopted in the same way as
+    /// `held`.
     pub held_services: Vec<(ServiceName, Steering)>,
-    /// Versions that agents hold and that are not to be taken over: what is here gets a
-    /// higher one, for agents that never go back in them.
+    /// Versions that agents hold but that must not be adopted. The stored records get a higher
+    /// version instead, because agents never accept a lower one.
     pub outdo: Vec<(About, Version)>,
 }
 
 impl SyncRequest {
-    /// It asks for nothing.
+    /// Returns whether the request neither reads nor writes anything.
     pub fn is_empty(&self) -> bool {
         let backends = self.registers.is_empty() && self.read.is_empty() && self.held.is_empty();
         let services = self.services.is_empty() && self.held_services.is_empty();
         backends && services && self.outdo.is_empty()
     }
 
-    /// Takes the backends to read, with this replica's views, as services are given.
+    /// Removes the backends to read from the request, and returns them paired with this replica's
+    /// snapshots, in the same form as `services`.
     fn backends(&mut self) -> Vec<(BackendName, Option<ReplicaView>)> {
         let read = self.read.drain(..).map(|name| (name, None));
         let registers = self.registers.drain(..);
@@ -302,62 +307,64 @@ impl SyncRequest {
     }
 }
 
-/// What a sync found.
+/// The result of a sync with the store.
 #[derive(Debug, Clone, Default)]
 pub struct SyncReply {
-    /// The store's clock, which never goes back.
+    /// The current time on the store's clock, which never goes backwards.
     pub now: Timestamp,
-    /// One for each backend asked for, ordered by name.
+    /// The state of each requested backend, sorted by name.
     pub backends: Vec<BackendState>,
-    /// One for each service asked for, ordered by name.
+    /// The state of each requested service, sorted by name.
     pub services: Vec<ServiceState>,
-    /// What could not be read, and was taken as absent.
+    /// The stored values that could not be decoded and were treated as missing.
     pub corrupt: Vec<Corrupt>,
 }
 
-/// What the store holds of one backend.
+/// The stored state of one backend.
 pub type BackendState = Current<BackendName, Record, ReplicaView>;
 
-/// What the store holds of one service.
+/// The stored state of one service.
 pub type ServiceState = Current<ServiceName, Steering, ServiceView>;
 
-/// What the store holds of one backend or service.
+/// The stored state of one backend or service: its committed record and the other replicas'
+/// snapshots.
 #[derive(Debug, Clone)]
 pub struct Current<N, R, V> {
-    /// The backend or service.
+    /// The name of the backend or service.
     pub name: N,
-    /// The epoch in which the next commit will be.
+    /// The epoch that the next commit will belong to.
     pub epoch: u64,
-    /// What the next commit has to expect.
+    /// The current version of the record, which the next commit must pass as `expected`.
     pub version: Option<Version>,
-    /// The committed record; `None` if there is none, or it could not be read.
+    /// The committed record, or `None` if there is none or it could not be decoded.
     pub record: Option<R>,
-    /// The live views of the *other* replicas; the caller has its own.
+    /// The unexpired snapshots of the *other* replicas. The calling replica already has its own.
     pub others: Vec<(ReplicaId, V)>,
 }
 
-/// What is committed for one backend.
+/// The committed record of one backend.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Record {
-    /// Its breaker.
+    /// The state of the backend's breaker.
     pub breaker: Breaker,
-    /// What brought the fleet's circuit where it is: an encoded event, or empty.
+    /// The encoded event for the breaker's most recent fleet-wide transition, or empty if there was
+    /// none.
     pub last_transition: Bytes,
 }
 
-/// How a commit ended.
+/// The result of a compare-and-set commit.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Commit<R = Record> {
-    /// It is the record now, in this version.
+    /// The record was stored with this version.
     Done(Version),
-    /// Another commit was first: this is the record.
+    /// Another commit was stored first. Contains the current record.
     Lost(Option<Box<R>>),
 }
 
-/// How a commit about a service ended.
+/// The result of committing a service's record.
 pub type CommitService = Commit<Steering>;
 
-/// Could it be the version of a record?
+/// Returns whether `version` is within the range that a stored record can have.
 pub(crate) fn plausible(version: Version) -> bool {
     (1..=MAX_VERSION.epoch).contains(&version.epoch)
         && (1..=MAX_VERSION.revision).contains(&version.revision)

@@ -1,38 +1,42 @@
-//! Opens the store that a URL names.
+//! Opens the in-memory or Redis store that a URL names.
 
 use std::sync::Arc;
 
 use super::{EventsKept, ReplicaId, Store, memory, redis};
 
-/// Certificates for a store that is reached over TLS, in PEM.
+/// The PEM-encoded certificates for connecting to a store over TLS.
 #[derive(Clone, Default)]
 pub struct StoreTls {
-    /// Of the authority that signed the store's certificate; `None`: the system's.
+    /// The certificate of the CA that signed the store's certificate. `None` uses the system's
+    /// trusted CAs.
     pub authority: Option<Vec<u8>>,
-    /// Ours with its key, for a store that wants one.
+    /// The client certificate and its private key, for a store that requires client authentication.
     pub client: Option<(Vec<u8>, Vec<u8>)>,
 }
 
 impl StoreTls {
-    /// Whether any is given.
+    /// Returns whether a CA certificate or a client certificate is set.
     pub fn is_given(&self) -> bool {
         self.authority.is_some() || self.client.is_some()
     }
 }
 
-/// Opens the store that `url` names, as `replica`: `memory`,
-/// `redis://[USER:PASSWORD@]HOST[:PORT][/DB]`,
-/// `redis+sentinel://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT]/MASTER[/DB]` or
-/// `redis+cluster://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT]`; over TLS with `rediss`.
+/// Opens the store at `url` on behalf of `replica`. The URL has one of these forms, with `rediss`
+/// in place of `redis` for TLS:
 ///
-/// A Redis that is out of reach is no error: the control plane starts without
-/// it, serves what it knows, and the store comes to life by itself. One that
-/// answers, but not as it must, is an error: waiting will not cure it.
+/// * `memory`
+/// * `redis://[USER:PASSWORD@]HOST[:PORT][/DB]`
+/// * `redis+sentinel://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT]/MASTER[/DB]`
+/// * `redis+cluster://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT]`
+///
+/// An unreachable Redis is not an error: the control plane starts without it, serves what it knows,
+/// and connects in the background. A server that responds but cannot be used is an error, because
+/// waiting will not fix it.
 pub async fn open(url: &str, replica: ReplicaId) -> Result<Arc<dyn Store>, OpenError> {
     open_with(url, &StoreTls::default(), replica).await
 }
 
-/// [`open`], with certificates.
+/// Like [`open`], but with TLS certificates.
 pub async fn open_with(
     url: &str,
     tls: &StoreTls,
@@ -41,7 +45,7 @@ pub async fn open_with(
     open_keeping(EventsKept::default(), url, tls, replica).await
 }
 
-/// [`open_with`], with what to keep of the events.
+/// Like [`open_with`], but with a retention policy for events.
 pub async fn open_keeping(
     kept: EventsKept,
     url: &str,
@@ -54,23 +58,23 @@ pub async fn open_keeping(
     }
 }
 
-/// Why a store cannot be used at all.
+/// The reason why a store cannot be opened.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OpenError {
-    /// The URL makes no sense.
+    /// The store's URL is invalid.
     #[error("store {url:?}: {reason}")]
     Url {
-        /// As given, without its password.
+        /// The URL as given, with its password hidden.
         url: String,
-        /// What is wrong, and what is allowed.
+        /// What is wrong with the URL, and which forms are allowed.
         reason: String,
     },
-    /// It answers, but not as a Redis we can use.
+    /// The server responds, but is not a Redis that the control plane can use.
     #[error("store {url}: {reason}")]
     Wrong {
-        /// As given, without its password.
+        /// The URL as given, with its password hidden.
         url: String,
-        /// What it answered, and what to do.
+        /// What the server responded, and how to fix the problem.
         reason: String,
     },
 }

@@ -1,54 +1,57 @@
-//! What a replica tells the others about itself and its agents.
+//! The presence record that each replica writes to the store, so that other replicas know about it
+//! and its agents.
 
 use std::time::Duration;
 
 use breaker_core::{AgentId, PopId, Timestamp};
 
-/// A replica's report about itself.
+/// A replica's description of itself and its agents.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Presence {
-    /// Version of its software.
+    /// The replica's software version.
     pub version: String,
-    /// The agents it serves.
+    /// The agents that the replica serves.
     pub agents: Vec<AgentPresence>,
-    /// The fleet file on its disk.
+    /// The status of the fleet file on the replica's disk.
     pub file: FileStanding,
-    /// Fingerprint of the authority that it signs with; empty without TLS.
+    /// The fingerprint of the CA that the replica signs certificates with, or an empty string if
+    /// TLS is off.
     pub authority: String,
 }
 
-/// How a replica's fleet file stands to the configuration in force.
+/// How the fleet file on a replica's disk relates to the active configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FileStanding {
-    /// Where it is; empty without one.
+    /// The path of the fleet file, or an empty string if the replica has none.
     pub path: String,
-    /// Why it is not what is in force; empty if it is.
+    /// The reason why the file is not the active configuration, or an empty string if it is.
     pub problem: String,
 }
 
-/// One agent, as its replica knows it.
+/// One agent, as listed in its replica's presence record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentPresence {
-    /// Its id.
+    /// The agent's ID.
     pub agent: AgentId,
-    /// Unique for each start of its process.
+    /// An ID that is unique for each start of the agent's process.
     pub instance: String,
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: PopId,
-    /// Version of its software.
+    /// The agent's software version.
     pub version: String,
-    /// Where it serves.
+    /// The address on which the agent serves requests.
     pub address: String,
-    /// Since when, by the store's clock.
+    /// The time at which the agent connected, on the store's clock.
     pub connected: Timestamp,
-    /// When its last message arrived.
+    /// The time at which the agent's last message arrived.
     pub heard: Timestamp,
-    /// Round trip to it.
+    /// The round-trip time between the replica and the agent.
     pub round_trip: Duration,
-    /// It applied all decisions.
+    /// Whether the agent has applied all current decisions.
     pub in_sync: bool,
-    /// The fleet file it runs on.
+    /// The revision of the fleet file that the agent is using.
     pub config_revision: u64,
-    /// Why it did not apply a newer one; empty if it did.
+    /// The reason why the agent did not apply a newer revision, or an empty string if there was no
+    /// error.
     pub config_error: String,
 }

@@ -1,27 +1,29 @@
-//! The store that any number of replicas share: one Redis or Valkey.
+//! The store that any number of replicas can share, backed by Redis or Valkey.
 //!
-//! Keys are in 256 groups of backends and services, and one for the fleet, by hash
-//! tag: all that a script touches is in one slot, and passed in KEYS, so that a Cluster
-//! can hold them. This file alone knows a key.
+//! Backends and services are hashed into 256 key groups, and one more group holds the fleet-wide
+//! keys. Each group has its own hash tag, and a script touches only one group's keys and receives
+//! them in `KEYS`, so the store also works on a Redis Cluster. No code outside this module knows
+//! the key names.
 //!
-//! | key | holds | lives |
+//! | key | contents | lifetime |
 //! |---|---|---|
-//! | `rm:{p017}:meta` | the group's clock and epoch | for ever |
-//! | `rm:{p017}:records` | committed records and their versions | for ever |
-//! | `rm:{p017}:registers` | replicas' views, with the time of writing | 3 s |
-//! | `rm:{p017}:events` | the group's last events, a stream | see `EventsKept` |
-//! | `rm:{p017}:counts` | how many of them are about each name | for ever |
-//! | `rm:{fleet}:config`, `…:replicas`, `…:meta`, `…:events`, `…:counts` | the fleet's | as above |
-//! | `rm:{fleet}:diversions` | what each replica's agents move or refuse by themselves | 3 s |
-//! | `rm:{fleet}:identity` | the store's identity | for ever |
-//! | `rm:{fleet}:earlier` | earlier fleet files by revision | the last ones |
-//! | `rm:{fleet}:access` | revocations and used join tokens | for ever |
-//! | `rm:{fleet}:journal` | records that replicas merge, a stream | until replicas remove them |
-//! | `rm:{fleet}:exchanges:REPLICA` | how often that replica has read the journal | 10 min |
-//! | `rm:{…}:hints:DB` | a channel for each group; channels ignore databases | |
+//! | `rm:{p017}:meta` | the group's clock and epoch | permanent |
+//! | `rm:{p017}:records` | committed records and their versions | permanent |
+//! | `rm:{p017}:registers` | replicas' snapshots, each with the time it was written | 3 s |
+//! | `rm:{p017}:events` | a stream of the group's recent events | see `EventsKept` |
+//! | `rm:{p017}:counts` | the number of events for each backend and service | permanent |
+//! | `rm:{fleet}:config`, `…:replicas`, `…:meta`, `…:events`, `…:counts` | the fleet file, the live replicas, and the fleet's own clock and events | as above |
+//! | `rm:{fleet}:diversions` | counts of requests that each replica's agents reroute or reject on their own | 3 s |
+//! | `rm:{fleet}:usage` | each replica's usage of resources that the fleet shares | 3 s |
+//! | `rm:{fleet}:identity` | the fleet identity | permanent |
+//! | `rm:{fleet}:earlier` | earlier fleet files, by revision | only the most recent are kept |
+//! | `rm:{fleet}:access` | revocations and used join tokens | permanent |
+//! | `rm:{fleet}:journal` | a stream of the records that replicas merge | until replicas remove them |
+//! | `rm:{fleet}:exchanges:REPLICA` | the number of times that replica has read the journal | 10 min |
+//! | `rm:{…}:hints:DB` | a pub/sub channel for each group, named after the database because channels are global | |
 //!
-//! The number of commands depends on backends, services and how often replicas
-//! sync: not on requests, not on agents.
+//! The number of Redis commands depends on the number of backends and services and on how often
+//! replicas sync. It does not depend on the request rate or the number of agents.
 
 mod check;
 mod connection;
@@ -63,21 +65,24 @@ use super::{
     Store, StoreError, StoreTls, SyncReply, SyncRequest, codec, subject::Subject,
 };
 
-/// Groups of backends and services: enough to spread over any Cluster, few enough to list.
+/// The number of key groups that backends and services are hashed into. This is enough to spread
+/// over any Redis Cluster, and few enough to read them all when listing events.
 const GROUPS: u16 = 256;
 
-/// The pattern of the hints' channels. An access list must allow a pattern literally,
-/// so it is the one that people write: `&rm:*`.
+/// The pattern that matches the channels for change notifications. A Redis ACL must allow a pattern
+/// literally, so this is the one that operators would write: `&rm:*`.
 const CHANNELS: &str = "rm:*";
 
-/// A group of backends and services that share a slot, or the fleet's own.
+/// A group of backends and services whose keys share a Redis Cluster hash slot, or the group for
+/// fleet-wide keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Group(u16);
 
 impl Group {
     const FLEET: Self = Self(GROUPS);
 
-    /// By FNV-1a, which is the same everywhere and for ever.
+    /// Returns the group for a name. The hash is FNV-1a, which gives the same result on every
+    /// platform and in every version.
     fn of(about: &About) -> Self {
         if *about == About::Fleet {
             return Self::FLEET;
@@ -105,25 +110,26 @@ impl fmt::Display for Group {
     }
 }
 
-/// One replica's handle to a Redis.
+/// One replica's handle to a store in Redis.
 pub struct RedisStore {
     replica: ReplicaId,
     link: Link,
     scripts: Arc<Scripts>,
     kept: EventsKept,
-    /// Ends every channel's name.
+    /// The Redis database number, which is appended to every channel name because channels are
+    /// shared between databases.
     db: i64,
     seen: Mutex<SeenRecords>,
     hints: broadcast::Sender<Hint>,
 }
 
 impl RedisStore {
-    /// Opens the Redis at `url`; see [`super::open`].
+    /// Opens the Redis store at `url`. See [`super::open`].
     pub async fn open(url: &str, replica: ReplicaId) -> Result<Arc<Self>, OpenError> {
         Self::open_with(url, &StoreTls::default(), replica).await
     }
 
-    /// The same with certificates; see [`super::open_with`].
+    /// Opens the Redis store at `url` with TLS certificates. See [`super::open_with`].
     pub async fn open_with(
         url: &str,
         tls: &StoreTls,
@@ -132,7 +138,7 @@ impl RedisStore {
         Self::open_keeping(EventsKept::default(), url, tls, replica).await
     }
 
-    /// The same, with what to keep of the events.
+    /// Opens the Redis store at `url` with TLS certificates and a retention policy for events.
     pub async fn open_keeping(
         kept: EventsKept,
         url: &str,
@@ -176,7 +182,8 @@ impl RedisStore {
         group.key(&format!("hints:{}", self.db))
     }
 
-    /// Nothing here panics half-way through a change, so poison means nothing.
+    /// Locks the records that this replica has seen. Poisoning is ignored because no code here can
+    /// panic in the middle of a change.
     fn seen(&self) -> MutexGuard<'_, SeenRecords> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -235,7 +242,8 @@ impl RedisStore {
         version: Version,
         body: Option<Vec<u8>>,
     ) -> Result<Commit<S::Record>, StoreError> {
-        // In another epoch a sync must first bring what we know to it.
+        // If the store is behind this replica or in a new epoch, a sync must first restore what
+        // this replica knows.
         let seen = self.seen().version(about);
         if seen.is_some_and(|seen| version < seen || version.epoch > seen.epoch) {
             return Err(StoreError::Repairing);
@@ -326,8 +334,8 @@ impl RedisStore {
         self.invoke(call).await
     }
 
-    /// Writes this replica's entry of one of the fleet's hashes, and reads the live ones as (replica,
-    /// bytes).
+    /// Writes this replica's entry in one of the fleet-wide hashes, and returns all unexpired
+    /// entries as (replica, bytes) pairs.
     async fn share(&self, noun: &str, own: Vec<u8>) -> Result<Vec<(Vec<u8>, Vec<u8>)>, StoreError> {
         let group = Group::FLEET;
         let mut call = self.scripts.heartbeat.key(group.key("meta"));
@@ -351,13 +359,14 @@ impl RedisStore {
     }
 }
 
-/// One replica that we cannot read, perhaps a newer one, must not hide the rest.
+/// Decodes one replica's presence record. An unreadable record, perhaps from a newer version, is
+/// logged and skipped so that it does not hide the other replicas.
 fn read_replica((name, bytes): &(Vec<u8>, Vec<u8>)) -> Option<(ReplicaId, Presence)> {
     let name = String::from_utf8_lossy(name);
     match codec::decode_presence(bytes) {
         Ok(presence) => Some((ReplicaId::new(&name), presence)),
         Err(error) => {
-            tracing::warn!(replica = %name, %error, "cannot read a replica's presence");
+            tracing::warn!(replica = %name, %error, "cannot decode a replica's presence record");
             None
         }
     }
@@ -380,9 +389,9 @@ fn unreadable(
     }
 }
 
-/// Turns what the server pushes into hints.
+/// Converts Redis pub/sub messages into change notifications (`Hint`).
 struct Hinter {
-    /// The end of our database's channel names.
+    /// The suffix that identifies the channels of this store's database.
     suffix: String,
     hints: broadcast::Sender<Hint>,
 }
@@ -478,7 +487,7 @@ impl Store for RedisStore {
             let own = codec::encode_diversions(&own);
             let live = self.share("diversions", own).await?.into_iter();
             let others = live.filter(|(name, _)| name != self.replica.as_str().as_bytes());
-            // Figures for people: those that cannot be read are left out.
+            // Skip entries that cannot be decoded. These counts are only for display.
             let views = others.filter_map(|(_, bytes)| codec::decode_diversions(&bytes).ok());
             Ok(views.flatten().collect())
         })
@@ -487,7 +496,7 @@ impl Store for RedisStore {
     fn share_usage(&self, own: UsageRegister) -> Answer<'_, Vec<(ReplicaId, UsageRegister)>> {
         Box::pin(async move {
             let live = self.share("usage", codec::encode_usage(&own)).await?;
-            // One that cannot be read counts as a replica that shares none.
+            // Treat a replica whose usage cannot be decoded as if it shared none.
             let all = live.iter().filter_map(|(name, bytes)| {
                 let name = ReplicaId::new(str::from_utf8(name).ok()?);
                 Some((name, codec::decode_usage(bytes).ok()?))

@@ -1,5 +1,6 @@
-//! What the store keeps records of. Backends and services differ in what is kept
-//! of them, and in nothing else: stores are written once, for any [`Subject`].
+//! Abstracts over the two things that the store keeps records of: backends and services. They
+//! differ only in their record and snapshot types, so each store is written once for any
+//! [`Subject`].
 
 use std::fmt;
 
@@ -14,7 +15,7 @@ use super::{
     codec::{self, Unreadable},
 };
 
-/// What a record, an event or a hint is about.
+/// The subject of a record, an event or a change notification.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum About {
     /// The fleet as a whole, which has events and no record.
@@ -26,8 +27,8 @@ pub enum About {
 }
 
 impl About {
-    /// The name; empty for the fleet. No two are the same: a backend's has a
-    /// slash, and a service's has none.
+    /// Returns the subject's name, which is empty for the fleet. Names cannot collide, because a
+    /// backend's name contains a slash and a service's does not.
     pub fn as_str(&self) -> &str {
         match self {
             Self::Fleet => "",
@@ -36,7 +37,7 @@ impl About {
         }
     }
 
-    /// From [`About::as_str`].
+    /// Parses a name produced by [`About::as_str`].
     pub fn parse(name: &str) -> Result<Self, NameError> {
         Ok(match name {
             "" => Self::Fleet,
@@ -64,20 +65,20 @@ impl From<ServiceName> for About {
     }
 }
 
-/// The name of something that has a record and views.
+/// The name of a backend or service, which has a committed record and a snapshot from each replica.
 pub(super) trait Subject: Clone + Ord + Into<About> + Send {
-    /// What is committed.
+    /// The type of the committed record.
     type Record: Clone + PartialEq + Send;
-    /// What one replica knows of it.
+    /// The type of one replica's snapshot.
     type View: Clone + Send;
 
     fn version(record: &Self::Record) -> Version;
     fn set_version(record: &mut Self::Record, version: Version);
 
-    /// Without its version.
+    /// Encodes a record without its version, which the store keeps separately.
     fn encode(record: &Self::Record) -> Vec<u8>;
     fn decode(bytes: &[u8], version: Version) -> Result<Self::Record, Unreadable>;
-    /// Fields of an encoded record that only a later version knows.
+    /// Returns the raw fields of an encoded record that only a later version understands.
     fn unknown_fields(bytes: &[u8]) -> Vec<u8>;
 
     fn encode_view(view: &Self::View) -> Vec<u8>;

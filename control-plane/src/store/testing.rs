@@ -1,4 +1,4 @@
-//! What the tests of both stores share.
+//! Test helpers shared by the in-memory store and the Redis store.
 
 pub(super) mod contract;
 mod sample;
@@ -15,12 +15,12 @@ pub(super) fn backend(name: &str) -> BackendName {
     BackendName::parse(name).expect("a backend's name")
 }
 
-/// A record that is recognised by `until`, in version (0, 0).
+/// Returns an open breaker record with version (0, 0). Tests tell records apart by `until`.
 pub(super) fn open_until(until: u64) -> Record {
     held(Version::default(), until)
 }
 
-/// The same as an agent might hold it.
+/// Returns an open breaker record with the given version, as an agent might hold it.
 pub(super) fn held(version: Version, until: u64) -> Record {
     let fleet = Circuit::Open {
         since: Timestamp::from_millis(1),
@@ -42,7 +42,7 @@ pub(super) fn held(version: Version, until: u64) -> Record {
     }
 }
 
-/// By what [`open_until`] is recognised.
+/// Returns the `until` value that identifies a record created by [`open_until`].
 pub(super) fn until(record: &Record) -> u64 {
     match &record.breaker.fleet {
         Circuit::Open { until, .. } => until.as_millis(),
@@ -50,7 +50,7 @@ pub(super) fn until(record: &Record) -> u64 {
     }
 }
 
-/// A view with so many requests.
+/// Returns a backend snapshot that contains the given number of requests.
 pub(super) fn view(requests: u64) -> ReplicaView {
     let mut total = Window::default();
     let counts = Counts {
@@ -86,7 +86,7 @@ pub(super) async fn sync(store: &dyn Store, request: SyncRequest) -> SyncReply {
     store.sync(request).await.expect("a sync")
 }
 
-/// What the store holds of one backend or service.
+/// Reads the stored state of one backend or service, panicking on errors.
 pub(super) async fn read<S: Sample>(store: &dyn Store, name: &S) -> State<S> {
     try_read(store, name).await.expect("a sync")
 }

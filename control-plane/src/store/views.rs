@@ -1,5 +1,6 @@
-//! Views that replicas share about their own agents. Absolute values, so writing one twice
-//! counts once.
+//! The snapshots (views) in which each replica shares its own agents' statistics with other
+//! replicas. They hold absolute values rather than increments, so writing a snapshot twice does not
+//! count anything twice.
 
 use std::{collections::BTreeMap, iter::Sum, time::Duration};
 
@@ -8,55 +9,62 @@ use breaker_core::{
     breaker::TrialCandidate, controller::Observations, evidence::Suspect, plan::RegionOrder,
 };
 
-/// One replica's figures for one backend. Views add up.
+/// One replica's snapshot of the statistics for one backend. Summing the snapshots of all replicas
+/// gives the fleet's statistics.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ReplicaView {
-    /// Evidence; readers set `agents_known` and `agents_reporting` themselves, over all replicas.
+    /// The request outcomes that the breaker is evaluated on. The code that reads a snapshot must
+    /// set `agents_known` and `agents_reporting` itself, counting over all replicas.
     pub fleet: FleetView,
-    /// The largest Retry-After of the backend.
+    /// The largest `Retry-After` value that an agent has recently received from the backend.
     pub max_retry_after: Option<Duration>,
-    /// Requests that wanted it, per second, in thousandths.
+    /// The rate of requests for the backend, in thousandths of a request per second.
     pub demand_milli: u64,
-    /// Of those, refused by us.
+    /// The rate of requests for the backend that agents rejected, in thousandths of a request per
+    /// second.
     pub rejected_milli: u64,
-    /// Requests in flight now.
+    /// The number of requests currently in flight to the backend.
     pub in_flight: u64,
-    /// Latencies: (bucket of `breaker_core::histogram`, count), by bucket.
+    /// The latency histogram, as pairs of a `breaker_core::histogram` bucket and a count, sorted by
+    /// bucket.
     pub latency: Vec<(u32, u32)>,
-    /// A few agents that could run a trial.
+    /// A few agents that could send a trial request.
     pub candidates: Vec<TrialCandidate>,
-    /// Demand that was sent here by the plan, requests a second over the last ten.
+    /// The demand that the failover plan directs to this backend, in requests per second over the
+    /// last ten seconds.
     pub directed: ByPriority,
-    /// Of that, completed without overload, requests a second over the last ten.
+    /// The requests per second that completed without an overload response, over the last ten
+    /// seconds.
     pub accepted: f64,
-    /// Requests refused by the throttle, the ramp or an agent's limit; the latter
-    /// are its overloads. See `breaker_core::Load`.
+    /// Requests rejected by the throttle, the ramp or an agent's own limit. Rejections by an
+    /// agent's limit are stored in the `overloads` count. See `breaker_core::Load`.
     pub metered: Window,
-    /// What probers found, by endpoint and POP.
+    /// The health check results, per endpoint and POP.
     pub endpoints: Vec<EndpointView>,
-    /// Requests that wait for a response's header.
+    /// The number of requests that are waiting for response headers.
     pub waiting: u64,
-    /// The second largest Retry-After that an agent saw.
+    /// The second largest `Retry-After` value among the agents.
     pub second_retry_after: Option<Duration>,
-    /// How long recent requests took together, in microseconds: those whose usual time is
-    /// known.
+    /// The total latency of recent requests that have a known baseline latency, in microseconds.
     pub took_us: u64,
-    /// The usual time of these requests together, in microseconds.
+    /// The total baseline latency of the requests counted in `took_us`, in microseconds.
     pub usual_us: u64,
-    /// The number of these requests.
+    /// The number of requests counted in `took_us`.
     pub timed: u64,
-    /// Requests that wait in agents' queues.
+    /// The number of requests waiting in agents' queues.
     pub queued: u64,
-    /// Retries that were sent to it a second, in thousandths.
+    /// The rate of retries sent to the backend, in thousandths of a request per second.
     pub retries_milli: u64,
-    /// Requests a second whose client left first, in thousandths.
+    /// The rate of requests whose client disconnected before the response, in thousandths of a
+    /// request per second.
     pub client_gone_milli: u64,
-    /// Agents whose own breaker refuses it.
+    /// The number of agents whose local breaker for this backend is open.
     pub open_locally: u32,
 }
 
 impl ReplicaView {
-    /// These figures as the controller takes them. `jitter` is uniform in [0, 1).
+    /// Converts these statistics to the breaker controller's input. `jitter` must be uniformly
+    /// distributed in `[0, 1)`.
     pub(crate) fn observations(&self, jitter: f64) -> Observations<'_> {
         let mut observed = Observations::new(&self.fleet, jitter);
         observed.metered = Some(&self.metered);
@@ -68,12 +76,12 @@ impl ReplicaView {
         observed
     }
 
-    /// The Retry-After to go by: see [`Observations::believed_retry_after`].
+    /// Returns the `Retry-After` value to act on. See [`Observations::believed_retry_after`].
     pub fn retry_after(&self) -> Option<Duration> {
         self.observations(0.0).believed_retry_after()
     }
 
-    /// How requests failed over the last ten seconds.
+    /// Returns the failures of the last ten seconds by cause, summed over all POPs.
     pub(crate) fn failures(&self) -> FailureCounts {
         let mut counts = FailureCounts::default();
         for pop in &self.fleet.pops {
@@ -82,7 +90,7 @@ impl ReplicaView {
         counts
     }
 
-    /// Outcomes at all POPs from `since` on.
+    /// Returns the request outcomes from `since` onwards, summed over all POPs.
     pub(crate) fn seen_since(&self, since: Timestamp) -> Seen {
         let mut all = Seen::default();
         for pop in &self.fleet.pops {
@@ -91,7 +99,8 @@ impl ReplicaView {
         all
     }
 
-    /// No agent has used it lately, wants it or checks its health, and none of its last requests was bad.
+    /// Returns whether the backend is idle: it has no recent traffic, demand or health check
+    /// results, and none of its last requests failed or was slow.
     pub fn is_idle(&self) -> bool {
         let has_trouble = || self.fleet.pops.iter().any(|pop| pop.total.has_trouble());
         self.demand_milli == 0
@@ -101,7 +110,7 @@ impl ReplicaView {
             && self.endpoints.is_empty()
     }
 
-    /// The backend's load, as the throttle uses it.
+    /// Returns the backend's load, which is the input for the throttle.
     pub fn load(&self, suspects: &[Suspect], since: Timestamp, now: Timestamp) -> Load {
         let (view, metered) = (&self.fleet, &self.metered);
         Load::of(view, metered, self.directed, suspects, since, now)
@@ -152,57 +161,61 @@ fn add_latency(sum: &mut BTreeMap<u32, u32>, sparse: Vec<(u32, u32)>) {
     }
 }
 
-/// What one replica's agents found of one endpoint at one POP.
+/// The health check results for one endpoint from one replica's agents at one POP.
 #[derive(Debug, Clone, PartialEq)]
 pub struct EndpointView {
-    /// Its address, as in the fleet file.
+    /// The endpoint's address, as written in the fleet file.
     pub endpoint: String,
-    /// The POP of the probers.
+    /// The POP of the agents that ran the health checks.
     pub pop: PopId,
-    /// Probers that find it healthy.
+    /// The number of agents that consider the endpoint healthy.
     pub healthy: u32,
-    /// Probers that do not.
+    /// The number of agents that consider the endpoint unhealthy.
     pub unhealthy: u32,
-    /// Their agents.
+    /// The agents that run the health checks.
     pub probers: Vec<AgentId>,
-    /// Why a probe failed lately; empty if none did.
+    /// The error from a recent failed health check, or an empty string if none failed.
     pub error: String,
-    /// Probes a second.
+    /// The number of health checks per second.
     pub probes: f64,
 }
 
-/// What one replica knows of one service from its own agents. Views add up.
+/// One replica's snapshot of the demand and outcomes for one service. Summing the snapshots of all
+/// replicas gives the fleet's values.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ServiceView {
-    /// Demand in requests a second, by the region order of its agents.
+    /// The demand in requests per second, grouped by the agents' order of preferred regions.
     pub origins: BTreeMap<RegionOrder, ByPriority>,
-    /// What callers got, requests a second over the last ten seconds.
+    /// The request outcomes, in requests per second over the last ten seconds.
     pub rates: CallerView,
-    /// The same over the last second, for a drill's guard.
+    /// The request outcomes over the last second, which are used to decide whether to abort a
+    /// drill.
     pub recent: CallerView,
-    /// The id of the running drill, and counts of requests since this replica learned of it.
+    /// The ID of the running drill, and the request counts since this replica learned of it.
     pub drill: Option<(String, CallerView)>,
-    /// While a drill runs: latency of its last second or two, sparse histogram.
+    /// A sparse histogram of the latency over the last one to two seconds. It is filled only while
+    /// a drill is running.
     pub latency: Vec<(u32, u32)>,
-    /// Demand on its quotas by the key's hash, 0 where the throttle has no key.
+    /// The demand on the service's quota, keyed by the hash of the quota key. The hash is 0 if the
+    /// quota has no key.
     pub quotas: BTreeMap<u64, QuotaView>,
 }
 
 impl ServiceView {
-    /// No agent wants it or checks a quota.
+    /// Returns whether the service has no demand, no quota activity and no running drill.
     pub fn is_idle(&self) -> bool {
         self.origins.is_empty() && self.quotas.is_empty() && self.drill.is_none()
     }
 
-    /// The demand of all origins.
+    /// Returns the service's total demand from all POPs.
     pub fn demand(&self) -> ByPriority {
         let rates = self.origins.values();
         rates.fold(ByPriority::default(), |sum, rate| sum + *rate)
     }
 }
 
-/// Except quotas, which are kept separately. Counts of a drill are taken from one drill only, as
-/// replicas may briefly count two.
+/// Sums everything except `quotas`, which are handled separately. Drill counts are summed for only
+/// one drill, because replicas may briefly disagree about which is running.
 impl Sum for ServiceView {
     fn sum<I: Iterator<Item = Self>>(views: I) -> Self {
         let mut sum = Self::default();
@@ -225,33 +238,34 @@ impl Sum for ServiceView {
     }
 }
 
-/// What callers of a service got: requests, or requests a second.
+/// The outcomes that a service's clients saw, either as request counts or as requests per second.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct CallerView {
-    /// Served.
+    /// Requests that were served successfully.
     pub succeeded: f64,
-    /// Failed at a backend, or on the way.
+    /// Requests that failed at a backend or on the way to it.
     pub failed: f64,
-    /// Refused by us.
+    /// Requests that agents rejected.
     pub refused: f64,
-    /// Of those, for lack of room in the plan.
+    /// The rejected requests that were shed because the failover plan had no capacity for them.
     pub shed: f64,
-    /// SHADOW: would have been refused.
+    /// Requests that would have been rejected if the service were not in SHADOW mode.
     pub shadowed: f64,
-    /// Over a quota, and so in none of the others.
+    /// Requests rejected for exceeding a quota. These are not included in any other field.
     pub over_quota: f64,
 }
 
-/// One quota as one replica's agents see it.
+/// The demand on one quota key at one replica's agents.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct QuotaView {
-    /// Requests a second.
+    /// The rate of all requests, in requests per second.
     pub wanted: f64,
-    /// Of those, let through.
+    /// The rate of requests that the quota admitted, in requests per second.
     pub admitted: f64,
-    /// Agents with demand.
+    /// The number of agents that have demand.
     pub agents: u32,
-    /// The replica shares the rate fairly; older ones follow demand alone.
+    /// Whether the replica divides the rate by max-min fairness. Older versions divide it by demand
+    /// alone.
     pub fair: bool,
 }
 
@@ -276,7 +290,8 @@ mod tests {
             ..ReplicaView::default()
         };
         assert_eq!(seen_by(vec![wants("a")]).retry_after(), long);
-        // While it is open no request is served.
+        // While the breaker is open no request is served, so only demand shows that a second agent
+        // uses the backend.
         assert_eq!(seen_by(vec![wants("a"), wants("b")]).retry_after(), None);
     }
 }

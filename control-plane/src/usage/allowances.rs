@@ -1,4 +1,6 @@
-//! Allowances on their way to one agent: the newest of each backend and service, however slowly it reads.
+//! Buffers the allowances (concurrency grants and lists of heavy clients) that are waiting to be
+//! sent to one agent. Only the newest for each backend and service is kept, so a slow agent cannot
+//! make the buffer grow.
 
 use std::sync::{
     Mutex, MutexGuard, PoisonError,
@@ -23,12 +25,13 @@ impl Outbox {
         self.filled.notify_one();
     }
 
-    /// Whether the agent was told that it gets limits.
+    /// Returns whether the agent has been notified that this replica grants concurrency limits.
     pub(super) fn grants_limits(&self) -> bool {
         self.grants_limits.load(Relaxed)
     }
 
-    /// Tells it so, with a grant if there is one.
+    /// Notifies the agent that this replica grants concurrency limits, and queues `grant` if there
+    /// is one.
     pub(super) fn put_limit(&self, grant: Option<v1::LimitGrant>) {
         let mut waiting = self.lock();
         self.grants_limits.store(true, Relaxed);
@@ -49,7 +52,7 @@ impl Outbox {
         self.filled.notify_one();
     }
 
-    /// Waits until there may be something to take. Cancel safe.
+    /// Waits until allowances may have been queued. This method is cancel safe.
     pub(crate) async fn filled(&self) {
         self.filled.notified().await;
     }

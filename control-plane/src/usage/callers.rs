@@ -1,5 +1,8 @@
-//! Finds the heavy callers of a service that sheds. Each origin has its own, as each has its own shares in
-//! the plan.
+//! Finds the heavy clients of a service that is shedding load, so that agents can shed their
+//! requests first.
+//!
+//! Clients are counted separately for each group of POPs with the same region order (`Origin`),
+//! because each group has its own shares in the failover plan.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,18 +14,21 @@ use rampmeter_api::{
 
 use super::Others;
 
-/// Counts fade with this time constant.
+/// The time constant with which request counts decay.
 const FADES: Duration = Duration::from_secs(3);
 
-/// Callers of one origin that are counted between two passes, and kept after one.
+/// The maximum number of clients counted per POP group between two passes, and the number kept
+/// after each pass.
 const COUNTED: usize = 4096;
 const KEPT: usize = 64;
 
-/// A report may count so many seconds of its agent's believed demand, and so many requests more.
+/// The cap on the requests counted from one report: this many seconds of the agent's accepted
+/// demand, plus `BELIEVED_EXTRA_REQUESTS`.
 const BELIEVED_SECONDS: f64 = 3.0;
 const BELIEVED_EXTRA_REQUESTS: f64 = 50.0;
 
-/// An agent makes up for unplanned demand if this share of its reports is not believed.
+/// The fraction of an agent's reported demand that must have been discarded as implausible before
+/// the agent is told to compensate for demand that the failover plan leaves out.
 const NOTICED: f64 = 0.02;
 
 type Origin = (ServiceName, RegionOrder);
@@ -33,15 +39,16 @@ pub(super) struct Callers(BTreeMap<Origin, OfOrigin>);
 #[derive(Debug, Default)]
 struct OfOrigin {
     own: Counts,
-    /// Those of its requests that plans leave out.
+    /// The requests in `own` that the failover plan leaves out, because they were discarded as
+    /// implausible.
     unplanned: f64,
     faded: Timestamp,
-    /// Over all replicas, as of the last pass.
+    /// The heavy clients across all replicas, as of the last pass.
     heavy: Vec<v1::Caller>,
     unplanned_share: f64,
 }
 
-/// Requests by priority, and those of callers by priority and hash.
+/// Request counts per priority, in total and for each client (keyed by priority and hash).
 #[derive(Debug, Clone, Default)]
 struct Counts {
     all: [f64; Priority::ALL.len()],
@@ -49,8 +56,9 @@ struct Counts {
 }
 
 impl Callers {
-    /// Takes in the report of an agent whose demand is `believed` requests a second, which leaves out the share
-    /// `unbelieved` of what it reports. Returns its answer.
+    /// Records an agent's report of its busiest clients, and returns the list of heavy clients to
+    /// send back. `believed` is the agent's accepted demand in requests per second, and
+    /// `unbelieved` is the fraction of its reported demand that was discarded.
     pub(super) fn record(
         &mut self,
         origin: Origin,
@@ -88,7 +96,8 @@ impl Callers {
         answer
     }
 
-    /// Forgets light callers and origins that shed no more, and returns the rest.
+    /// Drops light clients and POP groups that have stopped shedding, and returns the remaining
+    /// counts to share with other replicas.
     pub(super) fn register(&mut self, now: Timestamp) -> Vec<CallersRegister> {
         self.0.retain(|_, of_origin| {
             of_origin.fade(now);
@@ -114,7 +123,7 @@ impl Callers {
         self.0.iter().map(register).collect()
     }
 
-    /// Finds the heavy callers over all replicas.
+    /// Combines this replica's counts with those of the other replicas to find the heavy clients.
     pub(super) fn learn(&mut self, others: &Others) {
         for ((service, order), of_origin) in &mut self.0 {
             let mut counts = of_origin.own.clone();
@@ -181,7 +190,8 @@ mod tests {
 
     const NOW: Timestamp = Timestamp::from_millis(1_000_000);
 
-    /// Reports so many NORMAL requests, with this share from one caller. Returns the heavy callers' shares.
+    /// Reports `requests` NORMAL requests, of which `share` come from the client `key`. Returns the
+    /// heavy clients with their shares.
     fn report(callers: &mut Callers, requests: u32, key: u64, share: f64) -> Vec<(u64, f64)> {
         let mut caller = v1::Caller::default();
         (caller.priority, caller.key_hash, caller.share) = (2, key, share);

@@ -1,4 +1,5 @@
-//! Requests and connections that are still at drained backends. For people: no decision reads them.
+//! Counts the requests and connections that remain at drained backends, so that operators can see
+//! when a drain is complete. No decision depends on these counts.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,7 +8,7 @@ use rampmeter_api::store::DrainRegister;
 
 use super::Others;
 
-/// Agents repeat a count above 0 once a second.
+/// How long an agent's count stays valid. Agents repeat a non-zero count once per second.
 const VALID: Duration = Duration::from_millis(2500);
 
 #[derive(Debug, Default)]
@@ -25,7 +26,7 @@ impl Drains {
         agents.insert(agent.clone(), (count, now));
     }
 
-    /// Forgets old counts, and returns the sums of the others.
+    /// Drops expired counts, and returns the total for each backend to share with other replicas.
     pub(super) fn register(&mut self, now: Timestamp) -> Vec<DrainRegister> {
         self.0.retain(|_, agents| {
             agents.retain(|_, (_, at)| now.since(*at) < VALID);

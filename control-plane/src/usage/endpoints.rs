@@ -1,5 +1,5 @@
-//! How many endpoints of each backend are ready, as agents have discovered them. `capacity_rps_per_endpoint` makes a
-//! capacity of that.
+//! Tracks how many endpoints of each backend are ready, according to agents' service discovery.
+//! Multiplying the count by `capacity_rps_per_endpoint` gives the backend's capacity.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,7 +8,7 @@ use rampmeter_api::store::EndpointsRegister;
 
 use super::Others;
 
-/// Agents repeat a count every 2 s.
+/// How long an agent's count of ready endpoints stays valid. Agents repeat it every 2 s.
 const VALID: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -17,12 +17,13 @@ pub(super) struct Endpoints(BTreeMap<BackendName, Ready>);
 #[derive(Debug, Default)]
 struct Ready {
     agents: BTreeMap<AgentId, (u32, Timestamp)>,
-    /// The median over all replicas. It stays while nobody reports.
+    /// The median count across all replicas. The last value is kept while no agent reports.
     last: Option<u32>,
 }
 
 impl Endpoints {
-    /// Returns whether the count is news.
+    /// Records an agent's count of ready endpoints, and returns whether it differs from that
+    /// agent's previous count.
     pub(super) fn record(
         &mut self,
         name: BackendName,
@@ -35,7 +36,8 @@ impl Endpoints {
         before.is_none_or(|(before, _)| before != ready)
     }
 
-    /// Forgets old counts and backends that are not `wanted`, and returns the others.
+    /// Drops expired counts and backends that are not `wanted`, and returns the remaining counts to
+    /// share with other replicas.
     pub(super) fn register(
         &mut self,
         wanted: impl Fn(&BackendName) -> bool,
@@ -53,7 +55,8 @@ impl Endpoints {
         registers.collect()
     }
 
-    /// The count over all replicas; `None` if no agent has ever had one.
+    /// Returns the median number of a backend's ready endpoints across all replicas, or `None` if
+    /// no agent has ever reported one.
     pub(super) fn ready(&mut self, name: &BackendName, others: &Others) -> Option<u32> {
         let registers = others.iter().flat_map(|(_, usage)| &usage.endpoints);
         let theirs = Vec::from_iter(registers.filter(|register| register.backend == name.as_str()));
@@ -76,8 +79,8 @@ impl Ready {
     }
 }
 
-/// Of counts, each with its number of agents. Of two in the middle the higher, so that one agent of two cannot take a
-/// region out.
+/// Returns the weighted median of (count, number of agents) pairs. With two middle values the
+/// higher is used, so that one of two agents cannot take a region out of service.
 fn median(counts: impl Iterator<Item = (u32, u32)>) -> Option<u32> {
     let mut counts = Vec::from_iter(counts);
     counts.sort_unstable();

@@ -1,4 +1,6 @@
-//! The loop that exchanges usage with other replicas, and acts on the sums.
+//! The loop that exchanges usage snapshots with other replicas and acts on the totals: it grants
+//! concurrency slots, updates capacities and rolls back splits. It runs more often while there is
+//! usage that changes quickly.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -15,20 +17,22 @@ use crate::{
     splits::SplitName,
 };
 
-/// Time between two passes: with slots or requests under a quota, with anything else to share, and without.
+/// The intervals between two exchanges. `QUICK` applies while there are concurrency slots or
+/// limits, splits with traffic or requests under a quota, `BUSY` while there is anything else to
+/// share, and `IDLE` otherwise.
 pub(super) const QUICK: Duration = Duration::from_millis(100);
 
 const BUSY: Duration = Duration::from_millis(250);
 
 const IDLE: Duration = Duration::from_secs(1);
 
-/// Least time between two passes, when news calls for one.
+/// The minimum interval between two exchanges when one is requested early.
 const HURRIED: Duration = Duration::from_millis(20);
 
-/// Each agent adds this much to the quickest of them, as a pass looks at all.
+/// The time added to the `QUICK` interval for each agent, because every pass visits all agents.
 pub(super) const FOR_EACH_AGENT: Duration = Duration::from_micros(50);
 
-/// Exchanges and grants until the process ends.
+/// Exchanges usage with other replicas and updates agents' grants, until the process exits.
 pub(crate) async fn run(plane: Arc<Plane>) {
     let mut configured = Configured::default();
     loop {
@@ -54,15 +58,16 @@ pub(crate) async fn run(plane: Arc<Plane>) {
     }
 }
 
-/// What the fleet file asks for.
+/// The parts of the fleet file that the exchange loop needs, cached for each revision.
 #[derive(Default)]
 struct Configured {
     revision: u64,
-    /// Backends with a limit on requests in flight.
+    /// The backends that have a `fleet_concurrency` limit, with that limit.
     limits: Vec<(BackendName, u32)>,
     has_quotas_or_loads: bool,
     splits: Vec<SplitName>,
-    /// `capacity_rps_per_endpoint`, and the number of endpoints unless agents discover them.
+    /// For each backend that sets `capacity_rps_per_endpoint`, that value and the number of
+    /// configured endpoints. The number is `None` if agents discover the endpoints.
     per_endpoint: BTreeMap<BackendName, (f64, Option<u32>)>,
 }
 
@@ -87,7 +92,8 @@ impl Configured {
     }
 }
 
-/// Returns the time until the next one.
+/// Runs one exchange of usage with the other replicas, and returns the time to wait before the next
+/// one.
 async fn pass(plane: &Plane, configured: &Configured) -> Duration {
     let now = plane.clock.now();
     let sessions = match configured.limits.is_empty() {
@@ -152,7 +158,8 @@ async fn pass(plane: &Plane, configured: &Configured) -> Duration {
     }
 }
 
-/// Computes the capacities that follow from ready endpoints, and has their services planned anew if they changed.
+/// Recomputes each backend's capacity from its ready endpoints, and requests a new failover plan
+/// for services whose capacity changed.
 fn follow_endpoints(plane: &Plane, configured: &Configured) {
     let mut capacities = BTreeMap::new();
     for (name, (each, listed)) in &configured.per_endpoint {
@@ -171,7 +178,7 @@ fn follow_endpoints(plane: &Plane, configured: &Configured) {
     }
 }
 
-/// Rolls back the splits whose targets do clearly worse.
+/// Rolls back every split whose target performs clearly worse than the original service.
 async fn judge_splits(plane: &Plane) {
     let verdicts = {
         let state = plane.usage.lock();

@@ -1,5 +1,9 @@
-//! Runs the [law](breaker_core::backpressure) of each backend's limit on requests in flight, and grants agents their
-//! parts. Replicas add up their demand, and follow the law of the first busy one by name.
+//! The fleet's adaptive concurrency limiter. It runs the [limit
+//! algorithm](breaker_core::backpressure) for each backend and grants every agent its share of the
+//! limit.
+//!
+//! Replicas add up their demand. So that they agree on one limit, they all follow the algorithm
+//! state of the first replica by name that carries a large share of the backend's traffic.
 
 mod pool;
 
@@ -27,7 +31,8 @@ use crate::{
     store::ReplicaId,
 };
 
-/// A register counts for this long after it last changed. Its rates change with every pass of a live replica.
+/// How long another replica's snapshot is used after it last changed. A live replica's rates change
+/// on every pass, so an unchanged snapshot is stale.
 const REGISTER_COUNTS_FOR: Duration = Duration::from_millis(2500);
 
 #[derive(Debug, Default)]
@@ -36,14 +41,14 @@ pub(crate) struct Limits(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     pools: IndexMap<BackendName, Pool>,
-    /// Other replicas' registers by backend, and when each last changed.
+    /// The other replicas' snapshots for each backend, with the time at which each last changed.
     others: BTreeMap<BackendName, BTreeMap<ReplicaId, (v1::LimitRegister, Timestamp)>>,
-    /// Sessions that are yet to hear that this replica grants limits.
+    /// The agents that have not yet been notified that this replica grants concurrency limits.
     new: BTreeSet<breaker_core::AgentId>,
 }
 
 impl Limits {
-    /// Takes in one agent's report.
+    /// Records the concurrency measurements in one agent's report.
     pub(crate) fn record(
         &self,
         fleet: &Fleet,
@@ -77,12 +82,13 @@ impl Limits {
         }
     }
 
-    /// A backend's limit, while it is in force.
+    /// Returns a backend's adaptive concurrency limit, or `None` if no limit is active.
     pub(crate) fn get(&self, name: &BackendName) -> Option<Limit> {
         lock(&self.0).pools.get(name)?.limit
     }
 
-    /// The same in words, while requests reach it.
+    /// Describes a backend's concurrency limit for operators, or returns `None` if requests are not
+    /// reaching the limit.
     pub(crate) fn explain(&self, name: &BackendName) -> Option<String> {
         let state = lock(&self.0);
         let pool = state.pools.get(name)?;
@@ -94,11 +100,12 @@ impl Limits {
         let heavy = pool
             .heavy
             .as_ref()
-            .map(|(path, share)| format!("; {path} asks for {:.0} % of its time", share * 100.0));
+            .map(|(path, share)| format!("; {path} accounts for {:.0} % of the backend's time", share * 100.0));
         Some(explain::limit(&limit) + &heavy.unwrap_or_default())
     }
 
-    /// Whether agents that keep no limit use a backend, or may: older ones, Envoys, HAProxys.
+    /// Returns whether a backend is or may be used by agents that cannot enforce a concurrency
+    /// limit (older versions, Envoy and HAProxy), and so needs a throttle instead.
     pub(crate) fn needs_share(&self, name: &BackendName, now: Timestamp) -> bool {
         lock(&self.0)
             .pools
@@ -106,7 +113,8 @@ impl Limits {
             .is_none_or(|pool| pool.needs_share(now))
     }
 
-    /// What other replicas must know, and whether any limit is in force.
+    /// Returns the encoded snapshots to share with other replicas, and whether any concurrency
+    /// limit is active.
     pub(super) fn register(&self) -> (Vec<Vec<u8>>, bool) {
         let pools = &lock(&self.0).pools;
         let registers = pools.iter().filter_map(|(name, pool)| pool.register(name));
@@ -171,7 +179,8 @@ impl Limits {
                 plane.usage.hurry();
             }
         }
-        // After their first grants, so that their own limits hold until then.
+        // Notify new agents only after their first grants are queued, so that they keep their local
+        // limits until then.
         for session in std::mem::take(&mut state.new)
             .iter()
             .filter_map(|agent| plane.agents.get(agent))
@@ -181,7 +190,8 @@ impl Limits {
     }
 }
 
-/// Decides and grants until the process ends. It never waits for the store.
+/// Updates the concurrency limits and agents' grants until the process exits. This loop never waits
+/// for the store.
 pub(crate) async fn run(plane: Arc<Plane>) {
     while pause(
         &plane,

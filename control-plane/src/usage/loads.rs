@@ -1,5 +1,6 @@
-//! The load that backends report of themselves, and the limit on their rate that follows from it. The plan
-//! takes that limit as a capacity, so it moves and sheds requests, and no breaker sees it.
+//! Tracks the load that backends report about themselves, and derives a limit on their request rate
+//! from it. The failover plan treats that limit as the backend's capacity and moves or sheds the
+//! excess, so breakers are not involved.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,16 +10,16 @@ use rampmeter_api::{store::LoadRegister, v1};
 use super::Others;
 use crate::store::ReplicaId;
 
-/// An agent's figure counts for this long, or until a newer one comes.
+/// How long an agent's reported load is used, unless a newer value replaces it.
 const VALID: Duration = Duration::from_secs(2);
 
-/// Answers fade with this time constant.
+/// The time constant with which the count of responses decays.
 const FADES: Duration = Duration::from_millis(1500);
 
-/// Most answers in one report.
+/// The maximum number of responses accepted in one report.
 const MOST_ANSWERS: u64 = 1_000_000;
 
-/// A backend's load, and the requests a second that it gets at most.
+/// A backend's reported load, and the resulting limit in requests per second.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct LoadLimit {
     pub(crate) load: f64,
@@ -35,14 +36,15 @@ pub(super) struct Loads {
 #[derive(Debug)]
 struct OfBackend {
     full_at: f64,
-    /// Each agent's mean, and when it came.
+    /// The mean load that each agent last reported, and the time of that report.
     loads: BTreeMap<AgentId, (f64, Timestamp)>,
-    /// Answers, and the seconds in which they came; both fade.
+    /// Decaying sums of the number of responses and of the seconds in which they arrived. Their
+    /// ratio is the response rate.
     answers: (f64, f64),
     faded: Timestamp,
     reported: Timestamp,
     limiter: LoadLimiter,
-    /// The load over all replicas, as of the last pass.
+    /// The backend's load across all replicas, as of the last pass.
     load: f64,
 }
 
@@ -75,7 +77,7 @@ impl Loads {
         self.limits.get(name).copied()
     }
 
-    /// Forgets old figures, and returns the others.
+    /// Drops expired load values, and returns the rest to share with other replicas.
     pub(super) fn register(&mut self, now: Timestamp) -> Vec<LoadRegister> {
         self.own.retain(|_, of_backend| {
             of_backend.fade(now);
@@ -86,8 +88,9 @@ impl Loads {
         all.map(|(name, own)| own.register(name)).collect()
     }
 
-    /// Follows the load over all replicas. Each replica has a limit, and that of the first by name counts for
-    /// all, or their plans would differ. Returns the services whose limits have changed.
+    /// Updates the rate limits from the load across all replicas, and returns the services whose
+    /// limits changed. Every replica computes a limit, but all use that of the first replica by
+    /// name, so that their failover plans agree.
     pub(super) fn learn(
         &mut self,
         me: &ReplicaId,
@@ -137,7 +140,7 @@ impl OfBackend {
     }
 
     fn register(&self, name: &BackendName) -> LoadRegister {
-        // The median, so that one agent of several cannot move it.
+        // Use the median, so that a single agent among several cannot skew the load.
         let mut loads: Vec<f64> = self.loads.values().map(|(load, _)| *load).collect();
         loads.sort_by(f64::total_cmp);
         let mut register = LoadRegister::default();
@@ -160,7 +163,7 @@ impl OfBackend {
             agents += f64::from(replica.agents);
             answers += replica.answers_rps;
         }
-        // A backend that says nothing is not loaded.
+        // A backend that reports no load counts as having a load of zero.
         self.load = sum / f64::max(agents, 1.0);
         self.limiter.follow(self.load / self.full_at, answers, now);
     }

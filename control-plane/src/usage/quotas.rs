@@ -1,6 +1,7 @@
-//! Requests that were counted against quotas, on their way between replicas. Rates would do for splitting a
-//! quota, but a bucket needs each request once. So counts go in numbered batches, and a register repeats the
-//! last few for a reader that has missed one.
+//! Passes the request counts for quotas between replicas. Rates would be enough to divide a quota,
+//! but the token bucket must count every request exactly once. Counts are therefore sent in
+//! numbered batches, and each snapshot repeats the last few batches in case a reader has missed
+//! one.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,16 +14,18 @@ use rampmeter_api::store::QuotaCountsRegister;
 use super::Others;
 use crate::store::ReplicaId;
 
-/// Batches in a register.
+/// The number of recent batches repeated in each snapshot.
 const BATCHES: usize = 8;
 
-/// Keys in a batch, those nearest to their quota: 100 KiB for a register at worst.
+/// The maximum number of quota keys in a batch, which limits a snapshot to about 100 KiB. The keys
+/// closest to their quota are kept.
 const KEYS: usize = 200;
 
-/// Keys of other replicas that wait for the next grants.
+/// The maximum number of counts from other replicas that are buffered for the next pass of the
+/// granting loop.
 const WAITING: usize = 20_000;
 
-/// Requests of one quota.
+/// The number of requests received and admitted under one quota key.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct QuotaCounts {
     pub(crate) wanted: f64,
@@ -38,17 +41,18 @@ impl AddAssign for QuotaCounts {
 
 #[derive(Debug, Default)]
 pub(super) struct Quotas {
-    /// Own counts since the last batch, with their quota's rate.
+    /// This replica's counts since the last batch, each with the rate of its quota.
     unsent: BTreeMap<(ServiceName, u64), (QuotaCounts, f64)>,
     batches: VecDeque<Vec<QuotaCountsRegister>>,
     batch: u64,
-    /// The newest batch that was read of each replica.
+    /// The number of the newest batch read from each replica.
     read: BTreeMap<ReplicaId, u64>,
     of_others: BTreeMap<String, Vec<(u64, QuotaCounts)>>,
 }
 
 impl Quotas {
-    /// `own` has each key with its counts and its quota's rate.
+    /// Adds this replica's counts to the next batch, and returns the counts received from other
+    /// replicas. Each item of `own` is a quota key, its counts and the quota's rate.
     pub(super) fn exchange(
         &mut self,
         service: &ServiceName,
@@ -61,7 +65,7 @@ impl Quotas {
         self.of_others.remove(service.as_str()).unwrap_or_default()
     }
 
-    /// Closes a batch.
+    /// Completes the current batch, and returns the recent batches to share with other replicas.
     pub(super) fn register(&mut self) -> Vec<QuotaCountsRegister> {
         self.batch += 1;
         let mut unsent = Vec::from_iter(std::mem::take(&mut self.unsent));
@@ -79,12 +83,13 @@ impl Quotas {
         self.batches.iter().flatten().cloned().collect()
     }
 
-    /// The register could not be written. Read later and all at once, its counts would look like a burst.
+    /// Discards the batches after a snapshot could not be written. If other replicas read them all
+    /// at once later, the counts would look like a burst.
     pub(super) fn drop_batches(&mut self) {
         self.batches.clear();
     }
 
-    /// Takes the batches that are new.
+    /// Collects the batches from other replicas that have not been read before.
     pub(super) fn learn(&mut self, others: &Others) {
         if self.of_others.values().map(Vec::len).sum::<usize>() > WAITING {
             self.of_others.clear();

@@ -1,9 +1,11 @@
-//! Divides a backend's `limits.fleet_concurrency` into slots for replicas, and theirs into slots for agents.
+//! Enforces a backend's `limits.fleet_concurrency` by dividing it into concurrency slots, first
+//! among replicas and then among each replica's agents.
 //!
-//! A slot is granted only after its last holder has given it up: an agent by saying that it has the smaller
-//! grant and fewer requests in flight; a replica by writing a smaller claim. A replica writes its claim and
-//! reads the others' in one step, so of two that claim the same slot at least the second sees that.
-//! A replica that is apart takes its agents' equal parts instead, as they would if they were cut off.
+//! A slot is granted only after its previous holder has released it. An agent releases a slot by
+//! confirming a smaller grant and having fewer requests in flight; a replica does so by writing a
+//! smaller claim. A replica writes its claim and reads the other replicas' claims atomically, so if
+//! two claim the same slot, at least the second one notices. A partitioned replica instead takes an
+//! equal share for each of its agents, as the agents themselves would if they were cut off.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -14,17 +16,18 @@ use rampmeter_api::{store::SlotsRegister, v1};
 use super::Others;
 use crate::{agents::Session, store::ReplicaId};
 
-/// While more want slots than there are, the odd ones change hands this often.
+/// The interval at which leftover concurrency slots rotate between agents when demand exceeds the
+/// limit and the slots do not divide evenly.
 const TURN: Duration = Duration::from_millis(500);
 
-/// The inputs of one pass.
+/// The inputs for one pass of dividing concurrency slots.
 pub(super) struct Round<'a> {
     pub(super) me: &'a ReplicaId,
-    /// This replica's agents, with those that it has lost lately.
+    /// This replica's agents, including those that recently disconnected unexpectedly.
     pub(super) sessions: &'a [Arc<Session>],
-    /// Those of all replicas.
+    /// The number of agents across all replicas.
     pub(super) agents_known: u32,
-    /// This replica cannot learn what the others claim.
+    /// Whether this replica is partitioned and cannot read the other replicas' claims.
     pub(super) is_apart: bool,
     pub(super) now: Timestamp,
 }
@@ -32,27 +35,29 @@ pub(super) struct Round<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Slots(BTreeMap<BackendName, Pool>);
 
-/// One backend's slots at this replica.
+/// One backend's concurrency slots at this replica.
 #[derive(Debug, Default)]
 struct Pool {
     limit: u32,
-    /// By the number of their session.
+    /// The agents that hold slots, keyed by session number.
     holders: BTreeMap<u64, Holder>,
-    /// For agents that are cut off.
+    /// The number of slots reserved for agents that are cut off from the control plane.
     reserved: u32,
-    /// Its fair part, what it has claimed, and how much of that no other replica has claimed as well.
+    /// This replica's fair share of the slots. `claimed` is the number it has claimed, and `usable`
+    /// is the part of that claim that no other replica has also claimed.
     part: u32,
     claimed: u32,
     usable: u32,
 }
 
-/// One agent.
+/// One agent's demand for, and grant of, a backend's concurrency slots.
 #[derive(Debug, Default)]
 struct Holder {
     wanted: u32,
-    /// Slots that it may still be using.
+    /// The number of slots that the agent may still be using.
     occupied: u32,
-    /// Its last grant, and that grant's number; 0: none yet.
+    /// The number of slots in the agent's last grant. `sequence` numbers the grants and is 0 before
+    /// the first one.
     granted: u32,
     alone: u32,
     sequence: u64,
@@ -69,7 +74,8 @@ impl Round<'_> {
         all.filter(move |session| !features::lacks(level(session), "fleet_concurrency"))
     }
 
-    /// The order in which replicas or agents get the odd slots in this turn.
+    /// Returns a pseudo-random rank that decides which replicas or agents get the leftover slots.
+    /// The order changes every `TURN`.
     fn rank(&self, name: &str) -> u64 {
         let (turn, name) = (
             self.now.as_millis() / TURN.as_millis() as u64,
@@ -87,12 +93,14 @@ impl Slots {
         };
         holder.wanted = wire.wanted;
         if wire.sequence == holder.sequence {
-            // No report takes a slot that was not granted.
+            // Cap the reported value, so that an agent cannot occupy slots that it was never
+            // granted.
             holder.occupied = wire.in_flight.min(holder.occupied).max(holder.granted);
         }
     }
 
-    /// This replica's claims, beside the last known ones of the `others`.
+    /// Computes this replica's claims on concurrency slots, given the last known claims of the
+    /// `others`.
     pub(super) fn claim(
         &mut self,
         limits: &[(BackendName, u32)],
@@ -110,8 +118,9 @@ impl Slots {
         limits.iter().map(claim).collect()
     }
 
-    /// Grants within the claims. `others` were read when those were written; `None`: that failed, and
-    /// this replica keeps what it had until it is apart.
+    /// Grants slots to agents within this replica's claims. `others` holds the claims read when
+    /// this replica wrote its own. It is `None` if that failed, in which case the replica keeps its
+    /// previous slots until it counts as partitioned.
     pub(super) fn grant(&mut self, round: &Round<'_>, others: Option<&Others>) {
         for (name, pool) in &mut self.0 {
             match others {
@@ -147,7 +156,8 @@ impl Pool {
         slots::alone(self.limit, round.agents_known.max(own))
     }
 
-    /// Those of this replica's agents together: at least one slot for each, up to the limit.
+    /// Returns the total of equal shares for this replica's agents, with at least one slot each,
+    /// capped at the limit.
     fn equal_parts(&self, round: &Round<'_>) -> u32 {
         let own = sum(round.obeying().map(|_| 1));
         let parts = self.limit.saturating_mul(own) / round.agents_known.max(1);
@@ -168,7 +178,7 @@ impl Pool {
         let holder = |s: &Arc<Session>| (s.number, before.remove(&s.number).unwrap_or_default());
         self.holders = round.live().map(holder).collect();
         let (lost, alone) = (round.obeying().filter(|s| s.is_gone()), self.alone(round));
-        // They may be dead, so they do not get all.
+        // Reserve at most half of the limit for lost agents, because they may be dead.
         self.reserved = sum(lost.map(|_| alone)).min(self.limit / 2);
         let mut own = SlotsRegister::default();
         own.backend = name.to_string();
@@ -206,7 +216,8 @@ impl Pool {
         let mut holders: Vec<_> = holders.collect();
         holders.sort_by_cached_key(|(session, holder)| match is_short {
             true => round.rank(session.who.agent.as_str()),
-            // Spare slots stay where they are.
+            // Prefer agents that already hold spare slots, so that those slots do not move
+            // needlessly.
             false => u64::from(u32::MAX - holder.granted.saturating_sub(holder.wanted)),
         });
         let (sessions, wanted): (Vec<_>, Vec<_>) =

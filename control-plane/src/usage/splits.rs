@@ -1,4 +1,5 @@
-//! The outcomes of both versions of each split, over all replicas, and the verdict on them.
+//! Compares the request outcomes of each split's target with those of the original service across
+//! all replicas, and decides which splits to roll back.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +12,8 @@ use rampmeter_api::{store::SplitRegister, v1};
 use super::Others;
 use crate::{splits::SplitName, store::ReplicaId};
 
-/// The splits that run, each with the time of its last resume and what this replica's agents have seen since.
+/// The active splits, each with the time it was last resumed and the outcomes that this replica's
+/// agents have seen since then.
 #[derive(Debug, Default)]
 pub(super) struct Splits(BTreeMap<SplitName, (Timestamp, Option<Seen>)>);
 
@@ -21,18 +23,19 @@ struct Seen {
     users: UserGroups,
 }
 
-/// Outcomes over all replicas.
+/// A split's request outcomes, merged over all replicas.
 #[derive(Debug, Default)]
 struct Merged {
     all: Comparison,
-    /// Of the agent that blames the target most.
+    /// The outcomes at the agent for which the target performs worst.
     worst_agent: Comparison,
-    /// Of each replica's worst group of users.
+    /// The outcomes of each replica's worst-affected group of users, merged.
     worst_users: Comparison,
 }
 
 impl Splits {
-    /// Sets the splits that run. Evidence from before a rollback does not count after it.
+    /// Sets the active splits. If a split has been resumed, the outcomes from before its rollback
+    /// are discarded.
     pub(super) fn follow(&mut self, running: BTreeSet<(SplitName, Timestamp)>) {
         let mut before = std::mem::take(&mut self.0);
         for (name, resumed) in running {
@@ -41,7 +44,8 @@ impl Splits {
         }
     }
 
-    /// Returns whether the target has failed or been slow.
+    /// Records an agent's outcomes for a split, and returns whether any request to the target
+    /// failed or was slow.
     pub(super) fn record(
         &mut self,
         name: &SplitName,
@@ -79,7 +83,7 @@ impl Splits {
         registers.collect()
     }
 
-    /// The outcomes over all replicas.
+    /// Returns the recent outcomes of a split's service and of its target, across all replicas.
     pub(super) fn recent(
         &self,
         name: &SplitName,
@@ -89,8 +93,8 @@ impl Splits {
         self.merged(name, others, now).all.recent()
     }
 
-    /// The splits to roll back. Of the replicas that have outcomes of one, the first by name judges it, so that
-    /// there is one event.
+    /// Returns the splits that should be rolled back. Of the replicas that have outcomes for a
+    /// split, only the first by name evaluates it, so that only one event is written.
     pub(super) fn judge(
         &self,
         me: &ReplicaId,

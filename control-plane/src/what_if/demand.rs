@@ -1,4 +1,5 @@
-//! A service's demand over about ten seconds, and its peak of the last day, which the journal keeps.
+//! Tracks each service's average demand over about ten seconds, and its peak over the last day.
+//! Peaks are kept in the journal so that they survive restarts.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,19 +12,19 @@ use rampmeter_api::store::{Peak, PeakOrigin};
 
 use crate::{journal::Record, plane::Plane};
 
-/// Requests a second by origin.
+/// A service's requests per second, grouped by the POPs' order of preferred regions.
 pub(super) type Demand = BTreeMap<RegionOrder, ByPriority>;
 
-/// The weight that the mean keeps at each look.
+/// The weight that the moving average keeps for earlier samples each time a new one is added.
 const KEPT: f64 = 0.9;
 
-/// Fewer requests a second are none.
+/// The rate, in requests per second, below which demand is treated as zero.
 const NONE: f64 = 1e-4;
 
-/// A service has one peak for each stretch of so many milliseconds.
+/// The length of the periods for which a service's peak demand is recorded, in milliseconds.
 const STRETCH_MS: u64 = 3 * 3_600_000;
 
-/// A peak is stored again once it is so many times as high.
+/// The factor by which demand must exceed the stored peak for a new peak to be stored.
 const HIGHER: f64 = 1.05;
 
 pub(super) fn total(demand: &Demand) -> f64 {
@@ -61,7 +62,8 @@ impl MeanDemand {
     }
 }
 
-/// Takes in one look at a service.
+/// Adds a sample of a service's demand to its moving average, and stores a new peak if there is
+/// one.
 pub(super) fn observe(plane: &Plane, name: &ServiceName) {
     let Some(seen) = plane.board.services.get(name.as_str()) else {
         return;
@@ -76,7 +78,8 @@ pub(super) fn observe(plane: &Plane, name: &ServiceName) {
     (peak.service, peak.time_ms) = (name.to_string(), plane.clock.now().as_millis());
     for (order, sum) in &mean.sums {
         let mut origin = PeakOrigin::default();
-        // With the full weight: a first second is no peak.
+        // Divide by the full weight of the average, so that the first few samples alone cannot set
+        // a peak.
         (origin.regions, origin.demand) = (
             order.iter().map(RegionName::to_string).collect(),
             sum.0.map(|rate| rate * (1.0 - KEPT)).into(),
@@ -90,7 +93,7 @@ pub(super) fn observe(plane: &Plane, name: &ServiceName) {
     }
 }
 
-/// The highest demand of the last day; empty without any.
+/// Returns a service's highest demand in the last day, or an empty map if it had none.
 pub(super) fn peak(plane: &Plane, name: &ServiceName) -> Demand {
     let peaks = &plane.journal.lock().peaks;
     let highest = peaks
@@ -120,7 +123,8 @@ impl Record for Peak {
     const KIND: &'static str = "peak";
     const IS_DECISION: bool = false;
     const MOST: usize = 30_000;
-    /// A stretch's peak also stands for the lower ones after it.
+    /// A peak is kept for a day plus one period, because it also stands in for lower peaks later in
+    /// the same period.
     const KEPT_FOR: Duration = Duration::from_millis(24 * 3_600_000 + STRETCH_MS);
 
     fn key(&self) -> String {

@@ -1,4 +1,6 @@
-//! One service without one region, by the real planner, and the sum of many. Pure.
+//! Predicts the effect of losing one region on a service, and sums such predictions over many
+//! services. It runs the real failover planner, so that predictions match what would happen, and
+//! does no I/O.
 
 use breaker_core::{
     ByPriority, Plan, Priority, Timestamp,
@@ -6,10 +8,11 @@ use breaker_core::{
 };
 use rampmeter_api::v1::{self, Fate, Survival};
 
-/// A smaller share of the demand is a rounding error.
+/// The fraction of demand below which a difference is treated as a rounding error.
 const NOTHING: f64 = 0.005;
 
-/// Plans without `region`. `obstacle`: why its callers would not move.
+/// Predicts the effect of losing `region` by planning with and without it. `obstacle` is the
+/// reason, if any, why the service's traffic would not fail over.
 pub(super) fn predict(
     mut input: PlanInput,
     region: &str,
@@ -27,7 +30,8 @@ pub(super) fn predict(
         .origins
         .values()
         .fold(ByPriority::default(), |sum, rates| sum + *rates);
-    // Without any demand, every POP may get the next request.
+    // If there is no demand at all, consider every POP, because any of them may get the next
+    // request.
     let origins = with
         .origins
         .iter()
@@ -93,7 +97,8 @@ fn destinations(with: &Plan, without: &Plan) -> Vec<v1::Destination> {
     destinations.collect()
 }
 
-/// A learned capacity shows only what a region has served.
+/// Returns whether it is unknown if a region can handle its predicted traffic. A learned capacity
+/// only shows what the region has served so far.
 fn is_unknown(to: &v1::Destination) -> bool {
     to.capacity_per_second
         .is_none_or(|capacity| to.capacity_learned && to.requests_per_second > capacity)
@@ -115,10 +120,10 @@ fn summary(prediction: &v1::Prediction, wanted: ByPriority, unserved: ByPriority
     }));
     let lost = rate(unserved.total());
     parts.extend(match prediction.fate() {
-        Fate::Unaffected => Some("no request goes there".to_owned()),
+        Fate::Unaffected => Some("no requests go to this region".to_owned()),
         Fate::Nowhere => Some(format!("{lost}/s have nowhere to go")),
-        Fate::NeedsApproval => Some(format!("{lost}/s are refused until a plan is approved")),
-        Fate::Stays => Some(format!("{lost}/s stay there, as its mode is not ENFORCE")),
+        Fate::NeedsApproval => Some(format!("{lost}/s are rejected until a failover plan is approved")),
+        Fate::Stays => Some(format!("{lost}/s stay in this region, because the service's mode is not ENFORCE")),
         Fate::Shed => {
             let shed = Priority::ALL
                 .into_iter()
@@ -147,7 +152,8 @@ fn unserved(prediction: &v1::Prediction) -> f64 {
     })
 }
 
-/// Adds up those that had requests, and sorts the worst first.
+/// Sorts the services' predictions with the worst first, and totals those of services that have had
+/// requests.
 pub(super) fn sum_up(mut services: Vec<v1::ServiceLoss>) -> v1::PredictLossResponse {
     let badness =
         |at: &Option<v1::Prediction>| at.as_ref().map(|at| ((1e3 * unserved(at)) as u64, at.fate));
@@ -177,7 +183,7 @@ fn total<'a>(predictions: impl Iterator<Item = &'a v1::Prediction> + Clone) -> v
             Survival::Unknown,
             "unknown: no requests were seen".to_owned(),
         ),
-        Some(Fate::Unaffected) => (Survival::Yes, "yes: no request goes there".to_owned()),
+        Some(Fate::Unaffected) => (Survival::Yes, "yes: no requests go to this region".to_owned()),
         Some(Fate::Moved) => (Survival::Yes, format!("yes: {counts}")),
         Some(Fate::Unknown) => (Survival::Unknown, format!("unknown: {counts}")),
         Some(_) => (
@@ -194,14 +200,15 @@ fn total<'a>(predictions: impl Iterator<Item = &'a v1::Prediction> + Clone) -> v
     total
 }
 
-/// "31 services moved, 2 shed, 2 have nowhere to go".
+/// Summarises the outcomes of many services, such as "31 services moved, 2 shed, 2 have nowhere to
+/// go". Uses "would" unless `has_happened` is set.
 pub(crate) fn in_words(fates: impl Iterator<Item = Fate> + Clone, has_happened: bool) -> String {
     let mut parts = Vec::new();
     for (fate, would, of_one, of_many) in [
         (Fate::Moved, "would move", "moved", "moved"),
         (
             Fate::Unknown,
-            "would move into unknown capacity",
+            "would move to a region of unknown capacity",
             "moved",
             "moved",
         ),
@@ -259,7 +266,8 @@ mod tests {
         calm: true,
     };
 
-    /// 10 CRITICAL and 30 LOW requests a second prefer east.
+    /// Predicts the loss of `region` for a service with 10 CRITICAL and 30 LOW requests per second
+    /// that prefer east.
     fn lose(region: &str, west: RegionInput, obstacle: Option<Fate>) -> v1::Prediction {
         let order = ["east", "west"].map(|name| RegionName::new(name).unwrap());
         let input = PlanInput {

@@ -1,5 +1,6 @@
-//! Estimates what ENFORCE would have done for the services in SHADOW, by the hour. Every replica counts the same
-//! requests, and the journal keeps the highest count.
+//! Estimates, hour by hour, what ENFORCE mode would have done for the services in SHADOW mode.
+//! Every replica counts the same requests, so the journal merges their counts by keeping the
+//! highest.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,26 +13,28 @@ use rampmeter_api::{convert::backend::since, store::ShadowHour, v1};
 use super::{EVERY, input};
 use crate::{board::Seen, config::Fleet, figures::SPAN, journal::Record, plane::Plane};
 
-/// The longest time that a report covers.
+/// The longest period that a SHADOW report can cover.
 pub(crate) const LONGEST: Duration = Duration::from_hours(7 * 24);
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// All reports on a moment are in after this time.
+/// The delay after which all agents' reports about a given moment have arrived.
 const COMPLETE_AFTER: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Default)]
 pub(super) struct Estimator {
-    /// Up to when each backend that would be open was counted: by the last look, and by this one.
+    /// For each backend whose breaker would be open, the time up to which its requests have been
+    /// counted. `counted` is from the previous round, and `counting` is being built in this one.
     counted: BTreeMap<BackendName, Timestamp>,
     counting: BTreeMap<BackendName, Timestamp>,
-    /// This replica's own sums of the last look and of this one. Adding to the journal's would count twice.
+    /// This replica's own hourly sums: `sums` from the previous round and `summing` from this one.
+    /// Adding to the journal's merged sums instead would count requests twice.
     sums: BTreeMap<String, ShadowHour>,
     summing: BTreeMap<String, ShadowHour>,
 }
 
 impl Estimator {
-    /// Adds the requests of one service since the last look.
+    /// Adds one service's requests since the previous round to the current hour's estimate.
     pub(super) fn observe(
         &mut self,
         plane: &Plane,
@@ -64,7 +67,8 @@ impl Estimator {
             None,
             now,
         );
-        // With `capacity_rps`, the plan also sheds while all is well.
+        // With `capacity_rps` set, the failover plan can shed requests even while all regions are
+        // healthy.
         let (mut saved, mut refused, mut failed_anyway) =
             (0.0, plan.shed * EVERY.as_secs_f64(), 0.0);
         for (backend, seen) in backends
@@ -122,8 +126,9 @@ impl Estimator {
     }
 }
 
-/// A backend's requests since `from` whose callers got an error or gave up. Retries hide some of its failures, which the
-/// service's rate of `failed` requests shows.
+/// Estimates how many of a backend's requests since `from` ended with the client getting an error
+/// or giving up. Retries hide some backend failures from clients, so the count is scaled by the
+/// service's rate of `failed` requests.
 fn hurt(seen: &Seen, failed: f64, from: Timestamp, now: Timestamp) -> f64 {
     let (recent, own) = (
         seen.figures.seen_since(now - SPAN).counts,
@@ -139,7 +144,7 @@ fn hurt(seen: &Seen, failed: f64, from: Timestamp, now: Timestamp) -> f64 {
     (own.counts.failures + own.counts.overloads) as f64 * felt + given_up as f64
 }
 
-/// The estimates of the last `span`.
+/// Builds the SHADOW report from the estimates of the last `span`.
 pub(crate) fn report(plane: &Plane, fleet: &Fleet, span: Duration) -> v1::GetShadowReportResponse {
     let in_shadow = fleet
         .config
@@ -170,9 +175,10 @@ pub(crate) fn report(plane: &Plane, fleet: &Fleet, span: Duration) -> v1::GetSha
     report.services.sort_by(|a, b| b.saved.total_cmp(&a.saved));
     let total = |of: fn(&v1::ShadowEstimate) -> f64| whole(report.services.iter().map(of).sum());
     report.summary = match report.services.is_empty() {
-        true => "no service is in SHADOW".to_owned(),
+        true => "no service is in SHADOW mode".to_owned(),
         false => format!(
-            "ENFORCE would have saved {} requests, and refused {}, of which {} were served",
+            "ENFORCE would have saved {} requests and rejected {}, of which {} were in fact \
+             served successfully",
             total(|one| one.saved),
             total(|one| one.refused),
             total(|one| one.harmed)

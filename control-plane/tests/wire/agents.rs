@@ -1,4 +1,4 @@
-//! Agents' connections, and the limits of their messages.
+//! Tests agents' connections and the limits on their messages.
 
 use std::time::Duration;
 
@@ -36,7 +36,7 @@ async fn an_agent_is_welcomed_with_the_configuration_and_every_decision() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hello_that_cannot_be_is_refused_with_what_is_allowed() {
     let replica = Replica::alone(FLEET).await;
-    // The configuration is in force once an agent gets it.
+    // Wait for a first agent to get a decision, which shows that the configuration is active.
     replica
         .agent("first", "fra1")
         .await
@@ -134,7 +134,7 @@ async fn a_live_agent_keeps_its_id_and_its_own_reconnect_replaces_it() {
     let mut again = replica.agent("a", "fra1").await;
     assert!(first.go_away().await.reason.contains("newer stream"));
     again.state(EAST, BreakerState::Closed).await;
-    // It says goodbye: the id is free at once.
+    // After a clean shutdown (`Goodbye`), the agent's ID is free immediately.
     again.say(Up::Goodbye(v1::Goodbye::default())).await;
     again.end().await;
     soon("the id is free", async || {
@@ -166,7 +166,7 @@ async fn both_sides_heartbeats_are_answered_and_silence_ends_the_stream() {
         (known && agent.in_sync).then_some(())
     })
     .await;
-    // From here on it reads nothing and sends nothing.
+    // From here on, the agent neither reads nor sends anything.
     let within = 2 * test_support::SOON;
     test_support::eventually("the silent agent is gone", within, async || {
         let request = v1::GetAgentRequest { name: "a".into() };

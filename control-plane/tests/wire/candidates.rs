@@ -1,5 +1,5 @@
-//! A configuration beside the one in force: judged by the same reports, and
-//! without effect.
+//! Tests that a candidate configuration is evaluated on the same reports as the active one, but has
+//! no effect on traffic.
 
 use std::sync::Arc;
 
@@ -10,7 +10,8 @@ use tonic::{Code, Status};
 use crate::harness::soon;
 use crate::harness::{Agent, EAST, FLEET, Replica};
 
-/// One that does not trip, whatever a test's few agents see.
+/// Returns a fleet file whose breaker never opens, because it needs more requests than a test's
+/// agents report.
 fn patient() -> String {
     FLEET.replace(
         "ramp_duration: 1s}",
@@ -97,7 +98,7 @@ async fn it_lists_the_outage_in_which_it_would_have_opened() {
     };
     assert_eq!(episode.reason(), v1::TripReason::FailureRate);
     assert!(episode.close_time.is_none(), "it lasts");
-    // us-west has room without end: its capacity is not configured.
+    // Nothing would be rejected, because us-west has no configured capacity and so is unlimited.
     assert_eq!(east.would_have_rejected, 0, "{episode:?}");
     assert!(
         east.summary.starts_with("would be open since"),

@@ -1,4 +1,5 @@
-//! Ordinary clients: many calls on one connection, health watchers, old and new HTTP.
+//! Tests behaviour that ordinary clients rely on: many calls on one connection, health watchers,
+//! and both HTTP/1 and HTTP/2.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,4 @@
-//! The fleet file: applied whole, or refused whole.
+//! Tests that a fleet file is either applied completely or rejected completely.
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ async fn a_changed_file_reaches_the_agents_and_removes_what_it_drops() {
     assert_eq!(revision(&mut agent).await, 1);
     agent.state("pay/us-west", BreakerState::Closed).await;
     std::fs::write(replica.file(), without_west()).expect("a file");
-    // In either order.
+    // The new configuration and the backend's removal may arrive in either order.
     let (mut revision, mut removed) = (0, Vec::new());
     let both = agent.find(|down| {
         match down {
@@ -319,7 +319,7 @@ async fn an_old_file_at_a_start_does_not_undo_a_newer_configuration() {
     .await;
     let running = soon("a configuration", async || config(&second).await).await;
     assert_eq!((running.revision, running.yaml), (2, without_west()));
-    // A rollback by an older file is refused, and shown in events, status and metrics.
+    // The outdated file is rejected, and this is reported in events, status and metrics.
     let problem =
         "is revision 1, which was replaced since: `rampctl apply --revision 1` goes back to it";
     let event = soon("it is an event", async || {
@@ -336,7 +336,7 @@ async fn an_old_file_at_a_start_does_not_undo_a_newer_configuration() {
         (shown == 2 && page.contains("\nrampmeter_control_config_file_differs 1\n")).then_some(())
     })
     .await;
-    // A file never seen is news, and reaches both.
+    // A file that has never been applied counts as a new revision and reaches both replicas.
     let news = FLEET.replace("ramp_duration: 1s", "ramp_duration: 2s");
     std::fs::write(&file, &news).expect("a file");
     for replica in [&first, &second] {
@@ -354,7 +354,7 @@ async fn an_old_file_at_a_start_does_not_undo_a_newer_configuration() {
     assert!(events.iter().any(is_undone), "{events:?}");
 }
 
-/// `pay` and `web`, or `web` alone.
+/// Returns a fleet file with the service `web`, and also the service `pay` if `pay` is set.
 fn fleet(pay: bool, web_open: &str) -> String {
     let web = format!(
         "  web:\n    routes: [{{path_prefix: /web}}]\n    breaker: {{open_duration: {web_open}}}\n    \
@@ -407,7 +407,8 @@ async fn a_service_with_callers_goes_only_if_an_operator_confirms_or_drains_it()
     assert_eq!(refused.code(), Code::FailedPrecondition);
     assert!(refused.message().contains("--break-glass"), "{refused}");
 
-    // By file the rest applies.
+    // When the same change comes from the file on disk, the service is kept and the rest of the
+    // change is applied.
     std::fs::write(replica.file(), fleet(false, "2s")).expect("a file");
     let applied = soon("the rest applies", async || {
         config(&replica).await.filter(|c| c.revision == 2)
@@ -489,7 +490,8 @@ async fn a_file_at_the_cap_passes_through_all_parts_and_one_beyond_is_refused_by
         Down::Config(config) if config.revision == 2 => Some(config.yaml.len()),
         _ => None,
     });
-    // The agent answers heartbeats meanwhile, as a busy machine reads the file for seconds.
+    // The agent must keep responding to heartbeats, because parsing the file can take seconds on a
+    // busy machine.
     let (applied, received) = tokio::join!(operator.apply_config(apply(&large)), received);
     applied.expect("applied");
     assert_eq!(received, cap);

@@ -1,4 +1,4 @@
-//! The dashboard: its page, its feed, and the API's calls as JSON.
+//! Tests the dashboard's page, its live feed, and the JSON form of the API.
 
 use std::{
     net::SocketAddr,
@@ -26,7 +26,8 @@ use crate::{
 
 const OVERRIDE: &str = "/rampmeter.v1.OperatorService/OverrideBackend";
 
-/// A call as a script makes it. Other `headers` replace the usual ones.
+/// Makes a JSON API call as a script would. Entries in `headers` replace default headers of the
+/// same name.
 pub(crate) async fn call(
     address: SocketAddr,
     path: &str,
@@ -255,7 +256,7 @@ async fn browsers_get_the_page_with_strict_headers_and_others_the_index() {
     assert!(missing.starts_with("HTTP/1.1 404"), "{missing}");
 }
 
-/// Reads messages of an open feed.
+/// A client that reads messages from the dashboard's live feed.
 struct Feed(BufReader<TcpStream>);
 
 impl Feed {
@@ -267,7 +268,7 @@ impl Feed {
         Self(BufReader::new(stream))
     }
 
-    /// The next message that `wanted` picks.
+    /// Waits for the next message for which `wanted` returns a value.
     async fn find<T>(&mut self, wanted: impl Fn(&Value) -> Option<T>) -> T {
         let search = async {
             loop {

@@ -1,4 +1,4 @@
-//! Requests that agents move or refuse by themselves, as operators are told of them.
+//! Tests how operators are informed of requests that agents reroute or reject on their own.
 
 use rampmeter_api::{
     AgentMessage,
@@ -12,7 +12,7 @@ use crate::{
     steering::normal,
 };
 
-/// An agent that has moved 100 requests away from the east, which is slow.
+/// Connects an agent that reports having moved 100 requests away from us-east because it is slow.
 async fn moving(replica: &Replica, name: &str, pop: &str) -> impl Sized + use<> {
     let mut wire = v1::DiversionReport::default();
     (wire.backend, wire.moved) = (EAST.to_owned(), 100);

@@ -1,4 +1,4 @@
-//! Regions taken out of traffic by hand, and what is refused.
+//! Tests draining regions, and which drain requests are rejected.
 
 use rampmeter_api::v1::{self, EventKind, Mode};
 use tonic::Code;
@@ -46,7 +46,7 @@ fn force(name: &str, mode: Mode) -> v1::OverrideBackendRequest {
     }
 }
 
-/// A replica that takes orders.
+/// Starts a replica and waits until it is ready to accept drains and overrides.
 async fn settled(yaml: &str) -> Replica {
     let replica = Replica::alone(yaml).await;
     let mut agent = replica.agent("settled", "fra1").await;

@@ -1,5 +1,5 @@
-//! Rehearsed failures: refused where they make no sense, judged by what agents
-//! report, and without a trace when they are over.
+//! Tests drills (rehearsed failures): invalid ones are rejected, results come from agents' reports,
+//! and a finished drill leaves no effect behind.
 
 use std::{
     sync::Arc,
@@ -53,7 +53,7 @@ async fn stop(replica: &Replica, id: &str) -> Result<v1::Drill, Status> {
     Ok(stopped.into_inner().drill.expect("a drill"))
 }
 
-/// What callers of an agent got just now.
+/// Reports how many of the agent's recent requests succeeded and failed.
 async fn got(agent: &mut Agent, succeeded: u64, failed: u64) {
     let service = v1::ServiceReport {
         service: "pay".into(),
@@ -75,7 +75,8 @@ async fn a_drill_is_noticed_moves_traffic_passes_and_leaves_nothing_behind() {
     soon("the east has traffic", async || {
         crew.east[0].report(EAST, 100, 0).await;
         let traffic = replica.backend(EAST).await.traffic?;
-        // Over ten seconds, of at most 5,000/s: it has had it for three.
+        // The rate is a ten-second average of at most 5,000/s, so 1,500/s means at least three
+        // seconds of traffic.
         (traffic.requests_per_second > 1500.0).then_some(())
     })
     .await;

@@ -1,5 +1,5 @@
-//! Decisions held by agents of this fleet, of another one, and of a version that knows of none.
-//! And a store that answers, but takes nothing.
+//! Tests adopting decisions from agents of this fleet, of another fleet, and of an older version
+//! without fleet identities. Also tests a store that serves reads but rejects writes.
 
 use std::sync::atomic::Ordering;
 
@@ -15,7 +15,8 @@ use tokio::time::Duration;
 use crate::harness::soon;
 use crate::harness::{Agent, EAST, FLEET, Replica, Switched, hello};
 
-/// An operator's override, in a far higher epoch than any here.
+/// Returns a decision with an operator's FORCED_OPEN override in the given epoch, which tests set
+/// far above the replica's.
 fn forced_open(epoch: u64) -> v1::Decision {
     v1::Decision {
         backend: EAST.into(),
@@ -167,7 +168,7 @@ async fn an_agent_that_comes_late_and_alone_still_brings_what_it_holds() {
     assert_eq!(decision(&mut late).await.mode(), v1::Mode::ForcedOpen);
 }
 
-/// The status line of `/readyz`.
+/// Returns the status line of the response from `/readyz`.
 async fn ready(replica: &Replica) -> String {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     let mut stream = tokio::net::TcpStream::connect(replica.http)
@@ -197,7 +198,8 @@ async fn a_store_that_answers_reads_and_refuses_writes_counts_as_away() {
         (!replica.summary().await.store_available).then_some(())
     })
     .await;
-    // To check a file the one in force is read, which works.
+    // Validating a file only reads from the store, which succeeds but must not mark the store as
+    // available.
     let check = v1::ApplyConfigRequest {
         yaml: FLEET.into(),
         validate_only: true,

@@ -1,4 +1,4 @@
-//! A replica in this process, scripted agents, and patience with a deadline.
+//! The test harness: an in-process replica, scripted agents, and helpers that wait with a deadline.
 
 mod switched;
 
@@ -31,10 +31,10 @@ use tonic_types::StatusExt;
 
 pub(crate) use switched::Switched;
 
-/// Longest wait for anything that happens soon.
+/// The timeout for anything that a test expects to happen promptly.
 pub(crate) const SOON: Duration = Duration::from_secs(30);
 
-/// Two POPs, one service in two regions, short times.
+/// A fleet file with two POPs, one service in two regions, and short timeouts.
 pub(crate) const FLEET: &str = r#"
 pops:
   fra1: {region_order: [us-east, us-west]}
@@ -49,7 +49,7 @@ services:
       us-west: {endpoints: ["http://127.0.0.1:8081"]}
 "#;
 
-/// The backend that tests break.
+/// The backend that tests make fail.
 pub(crate) const EAST: &str = "pay/us-east";
 
 /// A running replica.
@@ -62,7 +62,7 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// One replica with a store of its own.
+    /// Starts a single replica with its own in-memory store.
     pub(crate) async fn alone(yaml: &str) -> Self {
         let name = ReplicaId::new("one");
         let dir = tempfile::tempdir().expect("a directory");
@@ -77,7 +77,7 @@ impl Replica {
         Self::start_with(name, store, file, Access::default()).await
     }
 
-    /// One that lets in whom `access` does.
+    /// Starts a replica that authenticates clients according to `access`.
     pub(crate) async fn start_with(
         name: &str,
         store: Arc<dyn Store>,
@@ -111,7 +111,7 @@ impl Replica {
         }
     }
 
-    /// Its fleet file.
+    /// Returns the path of the replica's fleet file.
     pub(crate) fn file(&self) -> std::path::PathBuf {
         self.dir
             .as_ref()
@@ -120,7 +120,7 @@ impl Replica {
             .join("fleet.yaml")
     }
 
-    /// Ends it gently and waits.
+    /// Shuts the replica down gracefully and waits for it to finish.
     pub(crate) async fn stop(mut self) {
         drop(self.end.take());
         let served = timeout(SOON, self.served).await.expect("it ends in time");
@@ -143,7 +143,7 @@ impl Replica {
         OperatorServiceClient::new(self.channel().await)
     }
 
-    /// The fleet in a few figures.
+    /// Returns the fleet summary from the `GetFleet` call.
     pub(crate) async fn summary(&self) -> v1::GetFleetResponse {
         let response = self.fleet().await.get_fleet(v1::GetFleetRequest {}).await;
         response.expect("an answer").into_inner()
@@ -180,7 +180,7 @@ impl Replica {
         response.expect("an answer").into_inner()
     }
 
-    /// An agent that is let in. A busy replica tells it to come back.
+    /// Connects an agent, retrying while the replica is busy and asks it to come back later.
     pub(crate) async fn agent(&self, name: &str, pop: &str) -> Agent {
         let deadline = std::time::Instant::now() + 2 * test_support::SOON;
         loop {
@@ -199,7 +199,8 @@ impl Replica {
         }
     }
 
-    /// An agent whose transport takes little that it has not read.
+    /// Connects an agent with a small HTTP/2 window, so that little unread data can be buffered for
+    /// it.
     pub(crate) async fn slow_agent(&self, name: &str, pop: &str) -> Agent {
         let endpoint = self.endpoint().initial_stream_window_size(Some(65_535));
         let channel = endpoint.connect().await.expect("it listens");
@@ -218,7 +219,7 @@ impl Replica {
         Ok(agent)
     }
 
-    /// A stream that starts with any message.
+    /// Opens an agent stream with an arbitrary first message.
     pub(crate) async fn stream(&self, first: Up) -> Result<Agent, Status> {
         stream(self.channel().await, first).await
     }
@@ -264,11 +265,13 @@ pub(crate) struct Agent {
 
 impl Agent {
     pub(crate) async fn say(&self, message: Up) {
-        // The replica may have ended the stream: the test will see.
+        // Ignore send errors. If the replica has closed the stream, the test notices on its next
+        // read.
         let _ = self.up.send(request(message)).await;
     }
 
-    /// The next message; answers heartbeats and acknowledges decisions.
+    /// Returns the next message from the replica, automatically responding to heartbeats and
+    /// acknowledging decisions.
     pub(crate) async fn next(&mut self) -> Result<Option<Down>, Status> {
         let message = self.down.message().await?.and_then(|m| m.message);
         match &message {
@@ -287,7 +290,7 @@ impl Agent {
         Ok(message)
     }
 
-    /// Waits for a message that `wanted` picks.
+    /// Waits for a message for which `wanted` returns a value.
     pub(crate) async fn find<T>(&mut self, mut wanted: impl FnMut(&Down) -> Option<T>) -> T {
         let search = async {
             loop {
@@ -304,7 +307,7 @@ impl Agent {
         timeout(SOON, search).await.expect("the message comes soon")
     }
 
-    /// Waits until this backend is in this state.
+    /// Waits for a decision that puts the named backend's breaker in `state`.
     pub(crate) async fn state(&mut self, name: &str, state: v1::BreakerState) -> v1::Decision {
         self.find(|down| {
             let Down::Decisions(decisions) = down else {
@@ -318,7 +321,7 @@ impl Agent {
         .await
     }
 
-    /// The identity of the fleet, once it was sent.
+    /// Waits until the replica has sent the fleet identity, and returns it.
     pub(crate) async fn fleet(&mut self) -> String {
         if !self.welcome.fleet.is_empty() {
             return self.welcome.fleet.clone();
@@ -347,7 +350,8 @@ impl Agent {
         .await
     }
 
-    /// Reports requests of the current slot, some of them failed.
+    /// Reports `requests` requests to a backend in the current time slot, of which `failures`
+    /// failed.
     pub(crate) async fn report(&mut self, name: &str, requests: u32, failures: u32) {
         let backend = v1::BackendReport {
             backend: name.to_owned(),
@@ -368,7 +372,7 @@ impl Agent {
         .await;
     }
 
-    /// Sends a report with the next sequence.
+    /// Sends a report with the next sequence number.
     pub(crate) async fn send(&mut self, report: v1::Report) {
         self.sequence += 1;
         let sequence = self.sequence;
@@ -376,7 +380,8 @@ impl Agent {
             .await;
     }
 
-    /// Reports demand on a service's quotas: key, wanted, admitted.
+    /// Reports demand on a service's quota. Each tuple is the key's hash, the requests received and
+    /// the requests admitted.
     pub(crate) async fn report_quota(&mut self, service: &str, quotas: &[(u64, u64, u64)]) {
         let quota = |&(key_hash, wanted, admitted): &(u64, u64, u64)| v1::QuotaReport {
             key_hash,
@@ -397,7 +402,7 @@ impl Agent {
         self.say(Up::Report(report)).await;
     }
 
-    /// Waits for a decision about a service that is as `wanted`.
+    /// Waits for a decision about the named service that satisfies `wanted`.
     pub(crate) async fn steered(
         &mut self,
         name: &str,
@@ -413,7 +418,8 @@ impl Agent {
         .await
     }
 
-    /// Callers of a service that want so much, and get it, until it is dropped.
+    /// Keeps reporting `per_second` successful requests for a service until the returned handle is
+    /// dropped.
     pub(crate) fn wants(&self, service: &str, per_second: v1::ByPriority) -> Wanting {
         const EVERY: Duration = Duration::from_millis(100);
         let up = self.up.clone();
@@ -436,7 +442,8 @@ impl Agent {
                     succeeded: of(per_second.normal) as u64,
                     ..v1::ServiceReport::default()
                 };
-                // Without a sequence, beside the agent's other reports.
+                // Leave the sequence number unset, so that these reports do not interfere with the
+                // agent's other reports.
                 let report = v1::Report {
                     services: vec![of_service],
                     ..v1::Report::default()
@@ -444,7 +451,7 @@ impl Agent {
                 if up.send(request(Up::Report(report))).await.is_err() {
                     return;
                 }
-                // The pace of the script; no outcome depends on it.
+                // This sleep only paces the reports; no test result depends on its length.
                 sleep(EVERY).await;
             }
         }))
@@ -460,7 +467,7 @@ impl Agent {
         self.say(Up::TrialResult(result)).await;
     }
 
-    /// How the stream ends.
+    /// Reads until the stream closes, and returns its error status, if any.
     pub(crate) async fn end(&mut self) -> Option<Status> {
         let search = async {
             loop {
@@ -475,7 +482,7 @@ impl Agent {
     }
 }
 
-/// Demand that lasts as long as this lives.
+/// A handle to a background task that reports demand until the handle is dropped.
 pub(crate) struct Wanting(JoinHandle<()>);
 
 impl Drop for Wanting {
@@ -484,8 +491,8 @@ impl Drop for Wanting {
     }
 }
 
-/// Waits until `check` gives something. Between two looks it pauses: a check often reports, and
-/// agents report at about this pace.
+/// Polls `check` until it returns a value. It pauses between attempts because a check often sends a
+/// report, and real agents report at about this rate.
 pub(crate) async fn soon<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
     test_support::soon(what, async || {
         let found = check().await;

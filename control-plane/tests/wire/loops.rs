@@ -1,4 +1,5 @@
-//! From failures to OPEN, through trials, to full admission.
+//! Tests a breaker's full cycle: from failures to OPEN, through trial requests, and back to full
+//! admission.
 
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use tokio::time::timeout;
 use crate::harness::soon;
 use crate::harness::{Agent, EAST, FLEET, Replica};
 
-/// Two agents in each of two POPs.
+/// Connects two agents in each of two POPs.
 async fn crew(replica: &Replica) -> Vec<Agent> {
     let mut crew = Vec::new();
     for (name, pop) in [
@@ -25,7 +26,8 @@ async fn crew(replica: &Replica) -> Vec<Agent> {
     crew
 }
 
-/// Each agent reports served requests. Waits until they count, as streams overtake each other.
+/// Makes each agent report successful requests, and waits until they are counted, because reports
+/// on different streams can arrive in any order.
 async fn serve(replica: &Replica, agents: &mut [Agent], each: u32) {
     for agent in agents.iter_mut() {
         agent.report(EAST, each, 0).await;
@@ -38,7 +40,8 @@ async fn serve(replica: &Replica, agents: &mut [Agent], each: u32) {
     .await;
 }
 
-/// Opens the breaker with three failures of each agent: too few for one POP whose reports come first.
+/// Opens the breaker with three failures from each agent. That is too few for one POP alone to open
+/// it, even if its reports arrive first.
 async fn fail(crew: &mut [Agent]) {
     for _ in 0..3 {
         for agent in crew.iter_mut() {
@@ -157,7 +160,8 @@ async fn an_agent_that_has_a_lease_and_tries_nothing_keeps_no_other_from_trying(
     assert_eq!(leases.len(), 1, "one at a time: {leases:?}");
 }
 
-/// Which agent got the next grant; all keep wanting the backend.
+/// Keeps all agents reporting demand until one is granted a trial request, and returns that agent's
+/// index and the grant.
 async fn next_grant(crew: &mut [Agent]) -> (usize, v1::TrialGrant) {
     for _ in 0..200 {
         for (index, agent) in crew.iter_mut().enumerate() {

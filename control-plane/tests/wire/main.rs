@@ -1,5 +1,5 @@
-//! A replica over real gRPC with scripted agents: what is sent in, and what
-//! comes out, for agents, operators and readers.
+//! Integration tests that run a replica over real gRPC with scripted agents, and check what agents,
+//! operators and read-only clients receive.
 
 mod agents;
 mod candidates;

@@ -1,4 +1,4 @@
-//! Overrides: actor, reason and duration.
+//! Tests operators' overrides, including their actor, reason and duration.
 
 use rampmeter_api::v1::{self, BreakerState, EventKind, Mode};
 use tonic::Code;

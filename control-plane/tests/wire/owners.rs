@@ -1,4 +1,5 @@
-//! Every call against every kind of token, and teams that apply at once.
+//! Tests every API call with every kind of token, and concurrent configuration changes by different
+//! owners.
 
 use std::{
     collections::BTreeSet,
@@ -26,7 +27,8 @@ services:
   pay: {routes: [{path_prefix: /pay, split: {pay-v2: 1%}}], backends: {east: {endpoints: ['http://a', 'http://b']}, west: {endpoints: ['http://c']}}}
   pay-v2: {backends: {west: {endpoints: ['http://d']}}}";
 
-/// The columns of [`CALLS`]. Each call is about the services of `pay`.
+/// The role and owner of the token for each column of [`CALLS`]. Every call concerns services owned
+/// by `pay`.
 const TOKENS: [(Role, &str); 7] = [
     (Role::Viewer, ""),
     (Role::Viewer, "pay"),
@@ -37,7 +39,8 @@ const TOKENS: [(Role, &str); 7] = [
     (Role::Admin, ""),
 ];
 
-/// `+`: it may. The others of these services only read, and are open to all.
+/// The gRPC services whose calls are read-only and open to every token, unless `CALLS` lists them.
+/// In `CALLS`, `+` means that the token may make the call.
 const READERS: [&str; 4] = [
     "FleetService",
     "HistoryService",
@@ -167,7 +170,7 @@ async fn every_call_is_open_to_just_these_tokens() {
             .filter(|(service, _)| READERS.contains(&service.as_str()))
             .map(|(_, name)| name + " "),
     );
-    // They take an agent's certificate or join token.
+    // These calls need an agent's certificate or a join token, so they are not tested here.
     let mut tried = BTreeSet::from(["Connect", "Join"].map(str::to_owned));
     for line in format!("+++++++ {readers}{{}}{CALLS}").lines() {
         let (head, body) = line.split_at(line.find('{').unwrap());
@@ -205,7 +208,8 @@ async fn every_call_is_open_to_just_these_tokens() {
 async fn a_limited_token_does_not_pass_for_a_full_one() {
     let site = Site::start(&["one"]).await;
     let limited = site.token((Role::Admin, "pay"));
-    // This is all that older control planes read.
+    // Older control planes parse only this token format, so they must fail to read an owner-limited
+    // token.
     assert!(
         PersonToken::unchecked(&limited).is_err()
             && PersonToken::unchecked(&limited.replacen("rmo1", PersonToken::KIND, 1)).is_err()

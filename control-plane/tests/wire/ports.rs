@@ -1,4 +1,4 @@
-//! The ports, with valid requests and with garbage.
+//! Tests the gRPC and HTTP ports with valid requests and with garbage.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -21,7 +21,7 @@ pub(crate) async fn ask(address: SocketAddr, method: &str, path: &str) -> String
     send(address, &request).await
 }
 
-/// Sends a whole request, and reads until the connection ends.
+/// Sends a raw HTTP request, and returns everything received until the connection closes.
 pub(crate) async fn send(address: SocketAddr, request: &str) -> String {
     let mut stream = TcpStream::connect(address).await.expect("it listens");
     stream.write_all(request.as_bytes()).await.expect("sent");
@@ -72,7 +72,8 @@ async fn garbage_on_the_grpc_port_is_turned_away_and_hurts_nobody() {
         let mut stream = TcpStream::connect(replica.address)
             .await
             .expect("it listens");
-        // It may be closed before all is written.
+        // Ignore write errors, because the server may close the connection before everything is
+        // written.
         let _ = stream.write_all(garbage).await;
         let _ = stream.shutdown().await;
         let mut rest = Vec::new();

@@ -1,4 +1,4 @@
-//! Health checks: their assignment to agents, and the effect of findings.
+//! Tests how health checks are assigned to agents, and what effect their results have.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use crate::harness::{Agent, EAST, FLEET, Replica};
 const ONE: &str = "http://127.0.0.1:8080";
 const TWO: &str = "http://127.0.0.1:8090";
 
-/// [`FLEET`] with health checks, and a second endpoint of [`EAST`].
+/// Returns [`FLEET`] with health checks enabled and a second endpoint for [`EAST`].
 fn checked(check: &str) -> String {
     FLEET
         .replace(
@@ -29,7 +29,7 @@ fn checked(check: &str) -> String {
         .replace(ONE, &format!("{ONE}\", \"{TWO}"))
 }
 
-/// Waits for an assignment that holds for this many targets.
+/// Waits for a health check assignment with exactly `targets` entries.
 async fn assigned(agent: &mut Agent, targets: usize) -> Vec<(String, String)> {
     let assignment = agent.find(|down| match down {
         Down::ProbeAssignment(a) if a.targets.len() == targets => Some(a.clone()),
@@ -39,7 +39,7 @@ async fn assigned(agent: &mut Agent, targets: usize) -> Vec<(String, String)> {
     targets.map(|t| (t.backend, t.endpoint)).collect()
 }
 
-/// Reports a finding about an endpoint of [`EAST`] just now.
+/// Reports a fresh health check result for an endpoint of [`EAST`].
 async fn found(agent: &mut Agent, endpoint: &str, error: &str, healthy: bool) {
     let probe = v1::ProbeReport {
         backend: EAST.to_owned(),
@@ -81,7 +81,7 @@ async fn health(agent: &mut Agent, expected: &[(&str, &[&str])]) {
 
 type Targets = BTreeSet<(String, String)>;
 
-/// Many agents that live on their own, and what each probes.
+/// A large group of agents that run in background tasks, with each agent's assigned health checks.
 struct Crowd {
     probing: Arc<Mutex<BTreeMap<String, Targets>>>,
     lives: BTreeMap<String, JoinHandle<()>>,
@@ -113,7 +113,8 @@ impl Crowd {
         crowd
     }
 
-    /// Its connection breaks, and it does not come back.
+    /// Drops an agent's connection permanently, and returns the health checks that it had been
+    /// assigned.
     async fn kill(&mut self, name: &str) -> Targets {
         let life = self.lives.remove(name).expect("it lives");
         life.abort();
@@ -126,7 +127,7 @@ impl Crowd {
         self.probing.lock().expect("no test panics with it").clone()
     }
 
-    /// By endpoint, the POP of each of its probers.
+    /// Returns, for each endpoint, the POPs of the agents that check it.
     fn probers(&self) -> BTreeMap<(String, String), Vec<String>> {
         let mut probers = BTreeMap::<_, Vec<_>>::new();
         for (agent, targets) in self.probing() {
@@ -236,7 +237,7 @@ async fn findings_of_all_pops_decide_where_an_endpoint_takes_no_requests() {
         oldest.summary,
         format!("{ONE} of {EAST} takes no requests at fra1: health checks of f1 fail: status 503")
     );
-    // A new agent gets the known findings.
+    // A newly connected agent receives the current health check results.
     let mut late = replica.agent("i2", "iad1").await;
     health(&mut late, &[]).await;
 }
@@ -279,7 +280,7 @@ async fn findings_about_endpoints_that_other_agents_probe_are_ignored() {
     assert_eq!(status[0].error, "status 500");
 }
 
-/// Opens [`EAST`] by failures, without demand afterwards.
+/// Opens the breaker of [`EAST`] by reporting failures, without reporting any demand.
 async fn open(agents: &mut [Agent]) {
     for round in 0.. {
         assert!(round < 50, "still not open");
@@ -336,7 +337,7 @@ async fn a_breaker_without_demand_is_closed_by_health_checks_and_no_sooner_than_
     let closed = timeout(Duration::from_secs(10), closed).await;
     let closed = closed.expect("closed in time");
     assert!(closed.fleet.and_then(|f| f.ramp).is_some(), "and ramps up");
-    // The third counts from two intervals after the beginning on.
+    // The third health check counts as a trial only once two intervals have passed since the start.
     assert!(
         since.elapsed() >= Duration::from_millis(500),
         "{:?}",
@@ -349,7 +350,8 @@ async fn a_breaker_without_demand_is_closed_by_health_checks_and_no_sooner_than_
     assert_eq!(stood_in.count(), 3, "{events:?}");
 }
 
-/// Two agents whose POPs find every endpoint unhealthy, and [`EAST`] HALF_OPEN.
+/// Connects two agents whose POPs find every endpoint of [`EAST`] unhealthy, and waits until its
+/// breaker is HALF_OPEN.
 async fn hopeless(replica: &Replica) -> [Agent; 2] {
     let mut agents = [
         replica.agent("f1", "fra1").await,
@@ -366,7 +368,7 @@ async fn hopeless(replica: &Replica) -> [Agent; 2] {
     agents
 }
 
-/// Both want to send requests until the one at `index` is granted a trial.
+/// Keeps both agents reporting demand until the one at `index` is granted a trial request.
 async fn granted(agents: &mut [Agent; 2], index: usize) -> v1::TrialGrant {
     let granted = async {
         loop {
@@ -399,7 +401,8 @@ async fn no_users_request_is_a_trial_while_every_endpoint_is_unhealthy() {
     let leases = explained.backend.expect("set").trial_leases;
     assert_eq!(leases, [], "there is demand, and no request is risked");
 
-    // Healthy at one POP: a request from there is none of a hopeless kind.
+    // Once an endpoint is healthy from one POP, a trial request from that POP has a chance to
+    // succeed.
     found(&mut agents[1], TWO, "", true).await;
     assert_eq!(granted(&mut agents, 1).await.backend, EAST);
 }
@@ -425,7 +428,7 @@ async fn replicas_share_probers_and_findings_and_one_writes_the_event() {
     let one = Replica::start("one", Arc::new(store), Some(&file)).await;
     let two = Replica::start("two", joined, Some(&file)).await;
     let mut agents = [one.agent("f1", "fra1").await, two.agent("f2", "fra1").await];
-    // Each learns of the other, and the three endpoints are shared between them.
+    // Once the replicas learn of each other, the three endpoints are divided between their agents.
     let mut theirs = Vec::new();
     for agent in &mut agents {
         let assignment = agent.find(|down| match down {

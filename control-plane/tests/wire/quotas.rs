@@ -1,5 +1,5 @@
-//! Parts of a fleet quota, over real streams: they add up to the rate while
-//! agents come, go, fall silent and read slowly.
+//! Tests over real streams that agents' shares of a fleet quota add up to its rate while agents
+//! join, leave, go silent and read slowly.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -18,7 +18,7 @@ use crate::harness::{Agent, FLEET, Replica};
 
 const RATE: f64 = 500.0;
 
-/// Demand of eight agents, in requests a second: one has the clients.
+/// The demand of eight agents in requests per second, with most of it at one agent.
 const SKEWED: [f64; 8] = [600.0, 200.0, 100.0, 50.0, 25.0, 15.0, 10.0, 0.0];
 
 fn fleet_file() -> String {
@@ -28,7 +28,7 @@ fn fleet_file() -> String {
     )
 }
 
-/// What an agent may send, by its last grant.
+/// The rate that an agent may admit according to its last grant.
 #[derive(Debug, Clone, Copy)]
 struct Held {
     rate: f64,
@@ -46,7 +46,7 @@ impl Held {
     }
 }
 
-/// What all agents of a test hold.
+/// The latest grant of every agent in a test.
 #[derive(Debug, Clone, Default)]
 struct Fleet(Arc<Mutex<BTreeMap<String, Held>>>);
 
@@ -67,11 +67,11 @@ impl Fleet {
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Mood {
     Talks,
-    /// Sends nothing and reads nothing; its stream stays open.
+    /// The agent neither sends nor reads, but its stream stays open.
     Silent,
 }
 
-/// An agent that keeps wanting, and sends what it may.
+/// A scripted agent that has constant demand and admits as much as its lease allows.
 struct Crew {
     name: String,
     fleet: Fleet,
@@ -98,7 +98,7 @@ impl Crew {
         }
     }
 
-    /// Its process is killed: the connection ends.
+    /// Simulates killing the agent's process, which closes its connection.
     fn kill(self) {
         self.task.abort();
         self.fleet.lock().remove(&self.name);
@@ -166,10 +166,11 @@ async fn settled(replica: &Replica, fleet: &Fleet) -> Vec<Crew> {
     for (i, wanted) in SKEWED.into_iter().enumerate() {
         crew.push(Crew::join(replica, fleet, &format!("a{i}"), wanted).await);
     }
-    // The sum also passes the rate on its way down, before the first excess is repaid.
+    // Wait until the sum is stable, because it also passes through the rate on its way down while
+    // the initial excess is repaid.
     let mut unsettled = Instant::now();
     soon("parts are fair", async || {
-        // The three that want more than their equal part share what the others leave.
+        // The three agents that want more than an equal share divide what the others leave unused.
         let first = fleet.of("a0")?.now();
         let sum_holds = (fleet.sum() - RATE).abs() < 0.08 * RATE;
         if !((115.0..150.0).contains(&first) && sum_holds) {
@@ -181,8 +182,8 @@ async fn settled(replica: &Replica, fleet: &Fleet) -> Vec<Crew> {
     crew
 }
 
-/// Watches for some time: over any `window` not more than a tenth above or below the
-/// rate, and never more than a fifth above it, also on a host that is late.
+/// Checks the sum of all leases for the time `span`. Its average over any `window` must be within
+/// 10% of the rate, and it must never exceed the rate by more than 20%, even on a slow host.
 async fn watch_sum(fleet: &Fleet, span: Duration, window: Duration) {
     let start = Instant::now();
     let mut seen = VecDeque::new();
@@ -230,9 +231,10 @@ async fn the_sum_holds_while_one_agent_is_killed_and_one_is_cut_off() {
     let fleet = Fleet::default();
     let mut crew = settled(&replica, &fleet).await;
     crew[1].mood.send_replace(Mood::Silent);
-    // The others still want more than the rate.
+    // Kill one agent. The remaining agents still want more than the rate.
     crew.remove(2).kill();
-    // Past the silence at which the cut off agent loses its stream (5 s).
+    // Watch for longer than the 5 s of silence after which the replica closes the silent agent's
+    // stream.
     watch_sum(&fleet, Duration::from_secs(8), Duration::from_secs(5)).await;
     let cut_off = fleet.of("a1").expect("it had a grant");
     assert!(cut_off.until < Instant::now(), "its lease has run out");
@@ -243,7 +245,7 @@ async fn grants_do_not_pile_up_for_an_agent_that_does_not_read() {
     let keyed = fleet_file().replace("burst: 50", "burst: 50, key: 'header:x-key'");
     let replica = Replica::alone(&keyed).await;
     let mut agent = replica.slow_agent("slow", "fra1").await;
-    // All that the transport holds on its way is filled within a second or two.
+    // Use enough keys to fill the transport's buffers within a second or two.
     let keys = |round: u64| (1..2_000).map(move |key| (key, 1 + round % 7, 1)).collect();
     let mut rounds = interval(Duration::from_millis(100));
     for round in 0..80 {
@@ -251,7 +253,8 @@ async fn grants_do_not_pile_up_for_an_agent_that_does_not_read() {
         let keys: Vec<_> = keys(round);
         agent.report_quota("pay", &keys).await;
     }
-    // A new key, to distinguish what was granted before we read again.
+    // Report a new key, whose grant marks the end of what was buffered while the agent was not
+    // reading.
     agent.report_quota("pay", &[(9_999, 5, 5)]).await;
     let mut granted = 0;
     agent

@@ -1,4 +1,4 @@
-//! Requests of readers, and the errors for invalid ones.
+//! Tests the read-only API calls, and their errors for invalid requests.
 
 use rampmeter_api::v1::{self, BreakerState, watch_backends_response::Change};
 use tokio::time::timeout;
@@ -14,7 +14,8 @@ async fn settled() -> Replica {
         .await
         .state(EAST, BreakerState::Closed)
         .await;
-    // A later decision would find agents that do not read any more.
+    // Wait for the first failover plan, so that no decision is sent later to agents that have
+    // stopped reading.
     soon("there is a plan", async || {
         replica.service("pay").await.plan
     })

@@ -1,4 +1,5 @@
-//! Several replicas on one store, a store that goes away, a store that forgot.
+//! Tests several replicas sharing a store, a store that becomes unreachable, and a store that loses
+//! its data.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -23,7 +24,7 @@ async fn pair() -> Pair {
     pair_of(FLEET).await
 }
 
-/// Two replicas on one store.
+/// Starts two replicas that share one store.
 pub(crate) async fn pair_of(yaml: &str) -> Pair {
     let store = MemoryStore::new(ReplicaId::new("one"));
     let dir = tempfile::tempdir().expect("a directory");
@@ -49,7 +50,8 @@ async fn failures_split_over_two_replicas_make_one_decision_for_all() {
     for agent in &mut agents {
         agent.state(EAST, BreakerState::Closed).await;
     }
-    // Too few for one replica or one POP, in whatever order they arrive.
+    // Report too few failures for one replica or one POP alone to open the breaker, in whatever
+    // order they arrive.
     for _ in 0..3 {
         for agent in &mut agents {
             agent.report(EAST, 1, 1).await;
@@ -140,7 +142,7 @@ async fn without_its_store_a_replica_decides_nothing_and_serves_on() {
     let mut late = replica.agent("late", "fra1").await;
     late.state(EAST, BreakerState::Closed).await;
     store.on.store(true, Ordering::SeqCst);
-    // What was seen meanwhile counts as soon as the store is back.
+    // Failures reported during the store's outage take effect as soon as the store is back.
     for agent in &mut agents {
         agent.state(EAST, BreakerState::Open).await;
     }
@@ -285,7 +287,8 @@ async fn a_history_that_is_behind_what_an_agent_holds_starts_a_new_epoch_and_say
     .await;
 }
 
-/// Redis came back from an older snapshot, in a new epoch, together with the control planes.
+/// Simulates Redis being restored from an older snapshot, in a new epoch, while the control planes
+/// also restart.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_decision_of_an_earlier_epoch_that_only_agents_hold_is_adopted() {
     let replica = Replica::alone(FLEET).await;
@@ -317,7 +320,7 @@ async fn a_new_service_in_redis_is_no_lost_history() {
     std::fs::write(&file, FLEET).expect("a file");
     let replica = Replica::start("one", store.expect("it listens"), Some(&file)).await;
     let _agent = replica.agent("f1", "fra1").await;
-    // Each group of records begins its history with its first record.
+    // Each Redis key group starts its first epoch when its first record is written.
     let new = |name: &str| {
         let route = format!("routes: [{{path_prefix: /{name}}}]");
         let backends = "backends: {us-east: {endpoints: ['http://127.0.0.1:1']}}";
@@ -390,7 +393,7 @@ async fn what_agents_hold_is_adopted_also_when_the_store_comes_back_after_them_a
         ..hello("f1", "fra1")
     };
     let mut agent = replica.try_agent(holding).await.expect("let in");
-    // Longer than a replica waits for agents before it trusts an empty store.
+    // Wait longer than a replica waits for agents before it trusts an empty store.
     soon("two seconds without a store", async || {
         (started.elapsed() > Duration::from_secs(2)).then_some(())
     })

@@ -1,4 +1,4 @@
-//! Where a service's traffic goes: worked out, sent to every agent, explained.
+//! Tests how a service's failover plan is computed, sent to every agent and explained to operators.
 
 use std::time::{Duration, Instant};
 
@@ -8,8 +8,9 @@ use tokio::time::timeout;
 use crate::harness::soon;
 use crate::harness::{Agent, EAST, Replica, Wanting};
 
-/// 4,000 requests/s prefer the east, which takes 5,200; 1,280 the west, which
-/// takes 4,000 and so has room for 1,920 more at a target of 80 %.
+/// A fleet file with capacities. In these tests, 4,000 requests/s prefer us-east (capacity 5,200)
+/// and 1,280 prefer us-west (capacity 4,000). At a target utilisation of 80%, us-west can take
+/// 1,920 more.
 pub(crate) const STEERED: &str = r#"
 pops:
   fra1: {region_order: [us-east, us-west]}
@@ -26,7 +27,8 @@ services:
       us-west: {endpoints: ["http://127.0.0.1:8081"], capacity_rps: 4000}
 "#;
 
-/// Two agents at home in the east, one in the west, and what their callers want.
+/// Two agents that prefer us-east and one that prefers us-west, with the tasks that report their
+/// demand.
 pub(crate) struct Crew {
     pub(crate) east: [Agent; 2],
     pub(crate) west: Agent,
@@ -34,12 +36,13 @@ pub(crate) struct Crew {
 }
 
 impl Crew {
-    /// Returns once there is a plan.
+    /// Connects the agents to one replica, and returns once there is a failover plan.
     pub(crate) async fn of(replica: &Replica) -> Self {
         Self::over(replica, replica).await
     }
 
-    /// Agents of two replicas.
+    /// Connects one agent to `replica` and two to `other`, and returns once there is a failover
+    /// plan.
     pub(crate) async fn over(replica: &Replica, other: &Replica) -> Self {
         let (east, west) = (
             [
@@ -66,8 +69,8 @@ impl Crew {
         }
     }
 
-    /// Every agent sees the east fail until it opens. The first plan without it,
-    /// and how long after the opening it came.
+    /// Reports failures of us-east until its breaker opens. Returns the first failover plan without
+    /// us-east, and how long after the opening it arrived.
     pub(crate) async fn break_east(&mut self) -> (v1::ServiceDecision, Duration) {
         let mut opened = None;
         let [first, second] = &mut self.east;
@@ -88,7 +91,8 @@ impl Crew {
                 decisions.services.iter().find(|d| away(d)).cloned()
             });
             if let Ok(moved) = timeout(Duration::from_millis(20), moved).await {
-                // Where another replica decided, its plan may arrive first.
+                // If another replica made the decision, its plan may arrive before the opening
+                // does.
                 let since = opened.map_or(Duration::ZERO, |opened: Instant| opened.elapsed());
                 return (moved, since);
             }
@@ -96,7 +100,8 @@ impl Crew {
         panic!("400 failures and still not open");
     }
 
-    /// As [`break_east`](Self::break_east), where no plan moves by itself.
+    /// Like [`break_east`](Self::break_east), but for tests in which traffic does not fail over
+    /// automatically.
     async fn fail_east(&mut self) {
         for _ in 0..200 {
             for agent in &mut self.east {
@@ -110,7 +115,8 @@ impl Crew {
         panic!("400 failures and still not open");
     }
 
-    /// The agent at home in the east that got the next trial, by index.
+    /// Waits until one of the us-east agents is granted a trial request, and returns its index and
+    /// the grant.
     async fn next_grant(&mut self) -> (usize, v1::TrialGrant) {
         for _ in 0..500 {
             for (at, agent) in self.east.iter_mut().enumerate() {
@@ -132,7 +138,7 @@ pub(crate) fn normal(normal: f64) -> v1::ByPriority {
     }
 }
 
-/// The shares of the origin whose first region is this one.
+/// Returns the traffic shares per region for the POPs whose preferred region is `home`.
 pub(crate) fn shares(decision: &v1::ServiceDecision, home: &str) -> Vec<f64> {
     let mut origins = decision.origins.iter();
     let origin = origins.find(|o| o.region_order[0] == home);
@@ -140,7 +146,7 @@ pub(crate) fn shares(decision: &v1::ServiceDecision, home: &str) -> Vec<f64> {
     regions.iter().map(|r| r.share).collect()
 }
 
-/// Nothing for the east any more.
+/// Returns whether the plan sends us-east none of the traffic that prefers it.
 fn away(decision: &v1::ServiceDecision) -> bool {
     shares(decision, "us-east").first() == Some(&0.0)
 }
@@ -149,7 +155,8 @@ fn version_of(wire: Option<v1::Version>) -> breaker_core::Version {
     wire.expect("set").into()
 }
 
-/// Shares follow from demand that is measured, on a machine that may be busy.
+/// Asserts that shares match within 0.1. They depend on measured demand, which varies on a busy
+/// machine.
 fn assert_near(found: &[f64], expected: &[f64]) {
     let near = |(a, b): (&f64, &f64)| (a - b).abs() < 0.1;
     assert!(
@@ -164,7 +171,7 @@ async fn a_region_that_opens_loses_its_traffic_at_once_and_no_more_moves_than_fi
     let mut crew = Crew::of(&replica).await;
     let (plan, after) = crew.break_east().await;
     assert!(after < Duration::from_millis(500), "{after:?}");
-    // 1,920 of 4,000 fit, the rest is shed.
+    // Only 1,920 of the 4,000 requests/s fit into us-west, and the rest are shed.
     assert_near(&shares(&plan, "us-east"), &[0.0, 0.48]);
     assert_near(&shares(&plan, "us-west"), &[1.0, 0.0]);
     let same = crew.west.steered("pay", away).await;
@@ -207,7 +214,7 @@ async fn traffic_comes_back_step_by_step_when_its_region_does() {
     let replica = Replica::alone(STEERED).await;
     let mut crew = Crew::of(&replica).await;
     crew.break_east().await;
-    // Trials succeed at every agent.
+    // Let the trial requests succeed, whichever agent is granted them.
     for _ in 0..3 {
         let (agent, grant) = crew.next_grant().await;
         let trial = v1::TrialOutcome::Succeeded;
@@ -362,7 +369,7 @@ async fn two_replicas_send_one_plan() {
     }
 }
 
-/// A decision that an agent holds from another replica, or from before a restart.
+/// Returns a decision that an agent might hold from another replica or from before a restart.
 fn held() -> v1::ServiceDecision {
     let order = ["us-east", "us-west"];
     let share = |(region, share): (&str, f64)| v1::RegionShare {

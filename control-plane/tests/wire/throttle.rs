@@ -1,5 +1,5 @@
-//! Overload is metered: from 503s to a share of the requests, the lowest priority
-//! shed first, and back.
+//! Tests throttling of an overloaded backend: 503 responses reduce the admitted share of requests,
+//! the lowest priority is shed first, and the throttle ends on recovery.
 
 use std::time::Duration;
 
@@ -15,21 +15,22 @@ use crate::{
     ports::get,
 };
 
-/// What each agent's callers want in one round: a fifth CRITICAL, a fifth LOW.
+/// The number of requests that each agent receives per round. A fifth are CRITICAL and a fifth are
+/// LOW.
 const WANTED: u64 = 20;
 
-/// A round lasts about as long as a hot report's interval.
+/// The length of a round, which is about the interval at which agents report during a problem.
 const ROUND: Duration = Duration::from_millis(25);
 
-/// An agent, and the share that it lets through.
+/// A scripted agent, with the share of requests that it currently admits.
 struct Gate {
     agent: Agent,
     admission: Option<f64>,
 }
 
 impl Gate {
-    /// Reads decisions for a while, then reports a round of which the backend
-    /// takes so many.
+    /// Reads decisions for one round, then reports the round's requests, of which the backend
+    /// accepts at most `takes`.
     async fn round(&mut self, takes: u64) {
         let admission = &mut self.admission;
         let reading = self.agent.find::<()>(|down| {
@@ -41,7 +42,7 @@ impl Gate {
             }
             None
         });
-        // It never ends by itself; the last share is kept.
+        // The read only ends by timing out, which leaves the last received share in `admission`.
         let _ = timeout(ROUND, reading).await;
         let passed = (WANTED as f64 * self.admission.unwrap_or(1.0)).round() as u64;
         let taken = passed.min(takes);
@@ -95,7 +96,7 @@ async fn gates(replica: &Replica) -> Vec<Gate> {
     gates
 }
 
-/// Rounds until the share of each gate is `enough`.
+/// Runs rounds until the admitted share of every agent satisfies `enough`.
 async fn until(gates: &mut [Gate], takes: u64, enough: impl Fn(Option<f64>) -> bool) {
     for _ in 0..600 {
         for gate in gates.iter_mut() {
@@ -187,7 +188,7 @@ async fn overload_that_one_agent_alone_sees_meters_nobody() {
     assert!(!kinds(&replica).await.contains(&EventKind::ThrottleSet));
 }
 
-/// Reports one request to the east that it refused.
+/// Reports one request that us-east rejected as overloaded.
 async fn refused(agent: &mut Agent) {
     let slot = v1::Slot {
         requests: 1,
@@ -208,7 +209,7 @@ async fn refused(agent: &mut Agent) {
     agent.send(report).await;
 }
 
-/// Sends a request of this agent, and waits until the control plane knows of it.
+/// Reports requests from this agent to us-east, and waits until the control plane has counted them.
 async fn uses(replica: &Replica, agent: &mut Agent) {
     agent.report(EAST, 9, 0).await;
     soon("its requests are known", async || {
@@ -218,7 +219,8 @@ async fn uses(replica: &Replica, agent: &mut Agent) {
     .await;
 }
 
-/// The backends that an agent is asked about until it got two heartbeats.
+/// Returns the backends that the agent is asked to report on immediately, collected over two
+/// heartbeats.
 async fn asked(agent: &mut Agent) -> Vec<Vec<String>> {
     let (mut asked, mut beats) = (Vec::new(), 0);
     let two_beats = agent.find(|down| {
@@ -297,7 +299,8 @@ async fn a_replica_that_forgot_takes_over_the_throttle_that_agents_hold() {
             admission: decision.throttle,
         });
     }
-    // The backend is still overloaded, so the replica lowers the share that it took over.
+    // The backend is still overloaded, so the replica lowers the admitted share that it adopted
+    // from the agents.
     let is_lowered = |share: Option<f64>| share.expect("never everything in between") < 0.3;
     until(&mut gates, 4, is_lowered).await;
 }

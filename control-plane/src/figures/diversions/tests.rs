@@ -1,4 +1,4 @@
-//! Diversions from reports to a backend's view.
+//! Tests how agents' reports of rerouted and rejected requests are aggregated for a backend.
 
 use rampmeter_api::v1::DiversionReason::{Limit, Slow, Unspecified};
 
@@ -20,7 +20,8 @@ fn report(region: &str, reason: i32, moved: u64, refused: u64) -> v1::Diversions
     report
 }
 
-/// The agent `fra1-a` is at the POP `fra1`.
+/// Records a report. The POP is the first four characters of the agent's name, so `fra1-a` is in
+/// `fra1`.
 fn record(figures: &Figures, agent: &str, report: &v1::DiversionsReport) -> Intake {
     let pop = PopId::new(&agent[..4]).expect("a valid name");
     let agent = AgentId::new(agent).expect("a valid name");
@@ -29,7 +30,8 @@ fn record(figures: &Figures, agent: &str, report: &v1::DiversionsReport) -> Inta
         .record(&agent, &pop, report, |name| *name == east(), NOW)
 }
 
-/// Reason, POP, agents, and moved and refused requests a second.
+/// Returns one row per group: the reason, the POP, the number of agents, and the rerouted and
+/// rejected requests per second.
 fn shown(figures: &Figures, now: Timestamp) -> Vec<(v1::DiversionReason, String, u32, u64, u64)> {
     let views = figures.diversions.of(&east(), now);
     let row = |v: DiversionView| {

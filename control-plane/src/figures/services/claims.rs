@@ -1,44 +1,47 @@
 //! Limits the demand that a single agent can report.
 //!
-//! A plan sheds demand that does not fit, so an agent that reports too much would cause other
-//! agents' requests to be refused. Reports cannot be verified, and a really busy agent must
-//! count, or the remaining regions would be overrun. Three values do not depend on its report:
+//! A failover plan sheds demand that does not fit, so an agent that reports too much would cause
+//! other agents' requests to be rejected. Reports cannot be verified, yet an agent that really is
+//! busy must count in full, or the remaining regions would be overloaded. The limit is therefore
+//! the largest of three values that do not depend on the agent's own report:
 //!
-//! * the room in the regions beside the others' demand: using it takes nothing from others;
-//! * the recent demand of all agents together: it may have moved to this one, and stays when
-//!   a region dies. It follows within a minute or so, so a service that really grows by one
-//!   agent alone is followed a tenth a minute;
-//! * twice the average demand of the others.
+//! * The capacity left in the regions after the other agents' demand. Using it takes nothing from
+//!   other agents.
+//! * The recent demand of all agents together, which may have moved to this agent and does not drop
+//!   when a region fails. This average follows real demand within about a minute, so demand that
+//!   really grows at a single agent is accepted at about 10% per minute.
+//! * Twice the average demand of the other agents.
 //!
-//! The largest of them is the limit. So while all regions are healthy, one report sheds
-//! nothing, and when a region fails, the busiest agent counts in full, as before.
+//! As a result, a single report cannot cause shedding while all regions are healthy, and the
+//! busiest agent still counts in full when a region fails.
 
 use std::time::Duration;
 
 use breaker_core::Timestamp;
 
-/// Time constant of recent demand.
+/// The time constant of the moving average of a service's demand.
 const LATELY: Duration = Duration::from_secs(60);
 
-/// One agent's report may raise demand to this many times the recent demand.
+/// The factor by which one agent's report may raise a service's demand above its recent average.
 const GROWS: f64 = 1.1;
 
-/// An agent may want this many times the others' average demand.
+/// The factor by which one agent's demand may exceed the average demand of the other agents.
 const BUSY: f64 = 2.0;
 
-/// A few requests vary much by chance: it may want three standard deviations more, up to so many requests.
+/// The maximum extra requests allowed for random variation. Small counts vary a lot, so an agent
+/// may exceed its limit by three standard deviations, up to this many requests.
 const BY_CHANCE: f64 = 12.0;
 
-/// What is known of a service's demand over all replicas, in requests a second.
+/// A service's demand and capacity across all replicas, in requests per second.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Known {
-    /// What the regions take now, from all agents.
+    /// The total rate that the service's regions can currently accept.
     pub fits: f64,
-    /// What is wanted now.
+    /// The current demand of all agents.
     pub wanted: f64,
-    /// What the plan in force was made for.
+    /// The demand for which the active failover plan was computed.
     pub planned: f64,
-    /// Agents that report.
+    /// The number of agents that are reporting.
     pub agents: u32,
 }
 
@@ -47,7 +50,9 @@ pub struct Known {
 pub(super) struct RecentDemand(Option<(f64, Timestamp)>);
 
 impl RecentDemand {
-    /// Follows demand. It begins with the plan, which outlives a replica.
+    /// Updates the moving average with the current demand and returns it. The average starts from
+    /// the failover plan's demand if that is higher, because the plan survives a restart of the
+    /// replica.
     pub(super) fn follow(&mut self, known: &Known, now: Timestamp) -> f64 {
         let (before, at) = self.0.unwrap_or((known.planned.max(known.wanted), now));
         let weight = 1.0 - (-now.since(at).as_secs_f64() / LATELY.as_secs_f64()).exp();
@@ -57,8 +62,8 @@ impl RecentDemand {
     }
 }
 
-/// The most demand that is accepted from an agent that wanted `own` at the last look, as part
-/// of `known.wanted`.
+/// Returns the highest demand to accept from one agent. `own` is the agent's contribution to
+/// `known.wanted` at the last evaluation, and `lately` is the service's recent average demand.
 pub(super) fn believed(known: &Known, lately: f64, own: f64) -> f64 {
     let others = (known.wanted - own).max(0.0);
     if others <= 0.0 {
@@ -69,7 +74,7 @@ pub(super) fn believed(known: &Known, lately: f64, own: f64) -> f64 {
     free.max(BUSY * average)
 }
 
-/// The most requests that are believed where so many are expected.
+/// Adds a margin for random variation to an expected number of requests.
 pub(super) fn with_chance(expected: f64) -> f64 {
     expected + (3.0 * expected.sqrt()).min(BY_CHANCE)
 }
@@ -93,7 +98,7 @@ mod tests {
 
     #[test]
     fn the_busiest_agent_counts_in_full_when_a_region_dies() {
-        // 250 of 300 requests a second are its own; half of the regions is left.
+        // One agent has 250 of the 300 requests per second, and half of the capacity is left.
         let died = Known {
             fits: 240.0,
             wanted: 300.0,
@@ -102,7 +107,7 @@ mod tests {
         let mut lately = RecentDemand::default();
         let lately = lately.follow(&died, Timestamp::default());
         assert!(believed(&died, lately, 250.0) >= 250.0);
-        // Its clients move to another agent, which had none.
+        // The busy agent's clients move to an agent that had no traffic.
         let moved = Known {
             wanted: 50.0,
             ..died
@@ -112,7 +117,7 @@ mod tests {
 
     #[test]
     fn a_rush_at_all_agents_counts_in_full() {
-        // Four agents go from 100 to 175 a second each; 480 fit.
+        // Four agents go from 100 to 175 requests per second each, and the capacity is 480.
         let rush = Known {
             wanted: 700.0,
             agents: 4,

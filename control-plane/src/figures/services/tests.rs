@@ -1,4 +1,4 @@
-//! Demand that does not jump when reports come and go.
+//! Tests that a service's measured demand stays smooth regardless of when reports arrive.
 
 use std::time::Duration;
 
@@ -41,7 +41,8 @@ fn record(services: &Services, agent: &str, wire: Vec<v1::ServiceReport>, now: T
     services.record(&agent, &pop, &report, |name| *name == pay(), now)
 }
 
-/// POP `x` prefers the west, the others the east; POP `z` has no region.
+/// Returns a POP's region order. POP `x` prefers west, POP `z` has no regions, and all others
+/// prefer east.
 fn order(pop: &PopId) -> RegionOrder {
     let names: &[&str] = match pop.as_str() {
         "x" => &["west", "east"],
@@ -68,7 +69,7 @@ fn ms(millis: u64) -> Duration {
 #[test]
 fn steady_demand_is_steady_whenever_it_is_looked_at() {
     let services = Services::default();
-    // Each a little late, as reports are.
+    // Each report arrives slightly late, as real reports do.
     for at in (0..20_000_u64).step_by(10) {
         let now = NOW + ms(at);
         if at % 1030 == 0 {
@@ -114,7 +115,7 @@ fn an_agent_that_falls_silent_or_wants_nothing_more_fades_away() {
         record(&services, "a2", vec![report(100.0, 0.0)], NOW + ms(at));
     }
     assert!((demand(&services, NOW + ms(3000)) - 200.0).abs() < 1.0);
-    // a1 is gone; a2 reports on, but without demand for the service.
+    // Agent a1 has disconnected. Agent a2 keeps reporting, but has no demand for the service.
     for at in [4000, 5000, 6000] {
         record(&services, "a2", Vec::new(), NOW + ms(at));
     }
@@ -190,7 +191,7 @@ fn what_callers_got_is_shown_for_ten_seconds_and_for_the_last() {
     assert_eq!((view.recent.succeeded, view.recent.failed), (100.0, 50.0));
 }
 
-/// What an agent counted at 100 requests a second.
+/// Builds the report of an agent that has been counting 100 requests per second for the given time.
 fn backlog(covers_ms: u32, oldest_slot_ms: u32) -> v1::Report {
     let covered = f64::from(covers_ms.max(oldest_slot_ms)) / 1000.0;
     let slot = v1::Slot {
@@ -230,7 +231,8 @@ fn near(services: &Services, expected: f64, now: Timestamp) {
 
 #[test]
 fn what_was_counted_while_the_control_plane_was_away_is_no_sudden_demand() {
-    // An agent that reports the time covered, and one of an older version.
+    // The first case states the period that it covers. The second is from an older agent, which
+    // does not.
     for first in [backlog(10_000, 0), backlog(0, 10_000)] {
         let services = Services::default();
         take(&services, &first, NOW);
@@ -281,7 +283,8 @@ fn one_agents_demand_is_accepted_as_far_as_it_takes_nothing_from_others() {
     let services = Services::default();
     let (liar, pop) = (AgentId::new("liar"), PopId::new("l"));
     let (liar, pop) = (liar.expect("a valid name"), pop.expect("a valid name"));
-    // What the planner was last shown: it looks once a second, before and after it syncs.
+    // The demand that the planner last saw. The planner reads it twice each second, before and
+    // after syncing with the store.
     let mut wanted = 0.0;
     for tenth in 0..80 {
         let now = NOW + ms(100 * tenth);
@@ -297,7 +300,7 @@ fn one_agents_demand_is_accepted_as_far_as_it_takes_nothing_from_others() {
             planned: 50.0,
             agents: 2,
         };
-        // It goes for a while, and comes back.
+        // The over-reporting agent stops for a while and then resumes.
         if (11..14).contains(&tenth) || tenth >= 34 {
             let claim = v1::Report {
                 services: vec![report(1e5, 0.0)],
@@ -310,11 +313,13 @@ fn one_agents_demand_is_accepted_as_far_as_it_takes_nothing_from_others() {
     }
 }
 
-/// The believed demand over the real one, of agents with Poisson arrivals and room for half of it.
+/// Returns the ratio of accepted to real demand, for agents with Poisson arrivals and capacity for
+/// half of the demand.
 fn believed_share(agents: u32, rate: f64) -> f64 {
     let (services, mut rng) = (Services::default(), fastrand::Rng::with_seed(31));
     let pop = PopId::new("a").unwrap();
-    // Requests that are not reported, the first one's time, and the next calm round.
+    // The state of each agent: the number of unreported requests, the time of the first of them,
+    // and the time of the next steady-state report.
     let mut states = vec![(0.0, NOW, NOW); agents as usize];
     let all = rate * f64::from(agents);
     let (mut real, mut believed, mut shown) = (0.0, 0.0, all);

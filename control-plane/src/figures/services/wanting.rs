@@ -1,4 +1,5 @@
-//! What one agent's callers want of one service, spread over the time in which they did.
+//! Tracks one agent's demand for one service. Each report's requests are spread over the period in
+//! which they arrived, which keeps the measured rate smooth.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -7,30 +8,33 @@ use indexmap::IndexMap;
 
 use super::CALM_REPORT;
 
-/// A calm report may come this much too late.
+/// The allowance for a steady-state report arriving late.
 const LATE: Duration = Duration::from_millis(100);
 
-/// Reports closer together than this are kept as one, so that an agent costs a
-/// dozen entries at any rate of reporting.
+/// Reports that arrive within this time of each other are merged, so that an agent needs about a
+/// dozen entries however often it reports.
 const STRETCH: Duration = Duration::from_millis(250);
 
-/// Weight of earlier reports in the share that was not believed.
+/// The weight given to earlier reports in the moving average of demand that was discarded as
+/// implausible.
 const KEEPS: f64 = 0.9;
 
 /// One agent's demand for one service.
 #[derive(Debug)]
 pub(super) struct Wanting {
     pub(super) pop: PopId,
-    /// Where the agent was among all that report: saves hashing its name at each look.
+    /// The agent's last known index in the map of reporting agents. Caching it avoids hashing the
+    /// agent's name on every evaluation.
     pub(super) index: usize,
-    /// Oldest first.
+    /// The periods of reported demand, oldest first.
     pub(super) stretches: VecDeque<Stretch>,
-    /// Requests a second as shown to other replicas and the planner, the last two
-    /// times.
+    /// The last two rates, in requests per second, that were published to other replicas and the
+    /// planner.
     shown: [f64; 2],
-    /// Requests that it reported lately, and those of them that were not believed.
+    /// Decaying sums of the requests that the agent reported, and of those that were discarded as
+    /// implausible.
     doubted: (f64, f64),
-    /// Its last report was a calm one.
+    /// Whether the agent's last report came at the steady-state interval rather than early.
     is_calm: bool,
 }
 
@@ -40,7 +44,7 @@ pub(super) struct Stretch {
     from: Timestamp,
     pub(super) to: Timestamp,
     demand: ByPriority,
-    /// When the first of its reports came.
+    /// The arrival time of the first report merged into this period.
     begun: Timestamp,
 }
 
@@ -56,7 +60,7 @@ impl Wanting {
         }
     }
 
-    /// The agent's entry among all that report.
+    /// Looks up the agent's entry in the map of reporting agents, trying the cached index first.
     pub(super) fn find<'a, T>(
         &self,
         agent: &AgentId,
@@ -87,7 +91,9 @@ impl Wanting {
         }
     }
 
-    /// When its latest calm report came or was due. Reports about other things say nothing of its demand since.
+    /// Returns the time up to which the agent's demand for this service is known, which is when its
+    /// latest steady-state report arrived or was due. Reports about other things say nothing about
+    /// the demand since then.
     pub(super) fn known_until(&self, now: Timestamp) -> Timestamp {
         self.stretches
             .back()
@@ -98,29 +104,30 @@ impl Wanting {
             })
     }
 
-    /// Notes how many requests a report claimed, and how many were believed.
+    /// Records how many requests a report claimed, and how many of them were accepted.
     pub(super) fn judge(&mut self, said: f64, believed: f64) {
         let (all, cut) = self.doubted;
         self.doubted = (KEEPS * all + said, KEEPS * cut + said - believed);
     }
 
-    /// The share of its recent reports that was not believed.
+    /// Returns the fraction of the agent's recently reported demand that was discarded as
+    /// implausible.
     pub(super) fn unbelieved(&self) -> f64 {
         self.doubted.1 / self.doubted.0.max(1.0)
     }
 
-    /// Notes the requests a second that are shown now.
+    /// Records the rate, in requests per second, that is being published for this agent.
     pub(super) fn show(&mut self, rate: f64) {
         self.shown = [self.shown[1], rate];
     }
 
-    /// Its part of what the planner was shown, at least: that may be the last that was
-    /// shown, or the one before.
+    /// Returns a lower bound on this agent's contribution to the demand that the planner last saw.
+    /// The planner may have seen either of the last two published rates.
     pub(super) fn shown(&self) -> f64 {
         self.shown[0].min(self.shown[1])
     }
 
-    /// Requests a second between two points in time.
+    /// Returns the agent's average requests per second between `from` and `to`.
     pub(super) fn rate(&self, from: Timestamp, to: Timestamp) -> ByPriority {
         let mut sum = ByPriority::default();
         for stretch in &self.stretches {
@@ -136,8 +143,8 @@ pub(super) fn scaled(rates: ByPriority, by: f64) -> ByPriority {
     ByPriority(rates.0.map(|rate| rate * by))
 }
 
-/// Appends, and makes room for no more: there is a ring for each agent and service, and most have
-/// one or two entries.
+/// Appends an entry, growing the buffer by only one element. There is a buffer for every agent and
+/// service, and most hold just one or two entries.
 fn push<T>(ring: &mut VecDeque<T>, second: T) {
     if ring.len() == ring.capacity() {
         ring.reserve_exact(1);

@@ -1,14 +1,15 @@
-//! Parts of replicas, while demand moves between them.
+//! Tests how a quota is divided between replicas while demand moves from one to the other.
 
 use super::*;
 
 const RATE: f64 = 500.0;
 
-/// Two replicas with four agents each.
+/// One of two simulated replicas, each of which has four agents.
 struct Replica {
     quota: OfQuota,
     wanted: f64,
-    /// Its demand as the other one knows it, and since when.
+    /// The time of this replica's last report to the other replica, and the demand that it
+    /// reported.
     reported: (Timestamp, f64),
 }
 

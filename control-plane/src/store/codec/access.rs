@@ -1,4 +1,4 @@
-//! Revocations.
+//! Encodes and decodes the stored record of revocations and join token uses.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -18,7 +18,7 @@ fn time(millis: u64) -> SystemTime {
     time.unwrap_or(UNIX_EPOCH)
 }
 
-/// Encodes them.
+/// Encodes the record of revocations and join token uses.
 pub(crate) fn encode_access(record: &AccessRecord) -> Vec<u8> {
     let revocations = record.revocations.iter();
     let revocations = revocations.map(|(subject, revocation)| stored::Revocation {
@@ -42,7 +42,7 @@ pub(crate) fn encode_access(record: &AccessRecord) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// Decodes them.
+/// Decodes the record of revocations and join token uses.
 pub(crate) fn decode_access(bytes: &[u8]) -> Decoded<AccessRecord> {
     let record: stored::AccessRecord = parse("record of revocations", bytes)?;
     let revocations = record.revocations.into_iter().map(|revocation| {

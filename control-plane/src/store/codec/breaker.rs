@@ -1,4 +1,4 @@
-//! A backend's committed record.
+//! Encodes and decodes a backend's committed record: its breaker state, override and throttle.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use rampmeter_api::store::{self as stored, circuit::State};
 use super::{Decoded, Unreadable, finite, millis, mix, parse, range, read_mix};
 use crate::store::Record;
 
-/// Encodes a record without its version.
+/// Encodes a backend's record. The version is left out because the store keeps it separately.
 pub(in crate::store) fn encode_record(record: &Record) -> Vec<u8> {
     let breaker = &record.breaker;
     let pops = breaker.pops.iter().map(|(pop, c)| stored::PopCircuit {
@@ -36,7 +36,7 @@ pub(in crate::store) fn encode_record(record: &Record) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// Decodes a record that is kept in `version`.
+/// Decodes a backend's record and gives it the `version` that the store keeps alongside it.
 pub(in crate::store) fn decode_record(bytes: &[u8], version: Version) -> Decoded<Record> {
     let record: stored::BackendRecord = parse("breaker record", bytes)?;
     let pop = |p: stored::PopCircuit| -> Decoded<_> {
@@ -171,7 +171,7 @@ fn read_throttle(throttle: stored::Throttle) -> Decoded<Throttle> {
         admission: share("a throttle's admission", throttle.admission)?,
         since: Timestamp::from_millis(throttle.since_ms),
         changed: Timestamp::from_millis(throttle.changed_ms),
-        told: share("a throttle's admission as told", throttle.told)?,
+        told: share("a throttle's last reported admission", throttle.told)?,
     })
 }
 

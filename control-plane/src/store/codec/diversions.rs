@@ -1,4 +1,5 @@
-//! One replica's diversions.
+//! Encodes and decodes one replica's counts of the requests that its agents reroute or reject
+//! outside the failover plan.
 
 use breaker_core::{BackendName, PopId};
 use prost::Message;
@@ -26,7 +27,8 @@ pub(in crate::store) fn decode_diversions(bytes: &[u8]) -> Decoded<Vec<Diversion
     let view = |one: stored::DiversionRegister| {
         Ok(DiversionView {
             backend: BackendName::parse(&one.backend)?,
-            // A later version's reason must not hide the others.
+            // Map a reason from a later version to `Unspecified`, so that the other entries can
+            // still be read.
             reason: DiversionReason::try_from(one.reason).unwrap_or_default(),
             pop: PopId::new(&one.pop)?,
             agents: one.agents,

@@ -1,4 +1,4 @@
-//! One replica's view of one service.
+//! Encodes and decodes one replica's snapshot of a service's demand and request outcomes.
 
 use breaker_core::{ByPriority, plan::RegionOrder};
 use prost::Message;
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::store::{CallerView, QuotaView, ServiceView};
 
-/// Encodes a register.
+/// Encodes a replica's snapshot of a service.
 pub(in crate::store) fn encode_service_view(view: &ServiceView) -> Vec<u8> {
     let origin = |(order, demand): (&RegionOrder, &ByPriority)| stored::OriginRegister {
         order: order.iter().map(|region| region.to_string()).collect(),
@@ -52,16 +52,16 @@ pub(in crate::store) fn encode_service_view(view: &ServiceView) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// Decodes a register.
+/// Decodes a replica's snapshot of a service.
 pub(in crate::store) fn decode_service_view(bytes: &[u8]) -> Decoded<ServiceView> {
-    let register: stored::ServiceRegister = parse("service register", bytes)?;
+    let register: stored::ServiceRegister = parse("service snapshot", bytes)?;
     let origin = |origin: &stored::OriginRegister| -> Decoded<_> {
-        let demand = read_by_priority("an origin's demand", &origin.demand_rps)?;
+        let demand = read_by_priority("a POP group's demand", &origin.demand_rps)?;
         Ok((read_order(&origin.order)?, demand))
     };
     let quota = |quota: &stored::QuotaRegister| -> Decoded<_> {
         let read = QuotaView {
-            wanted: finite("a quota's wanted rate", quota.wanted_rps)?,
+            wanted: finite("a quota's demand", quota.wanted_rps)?,
             admitted: finite("a quota's admitted rate", quota.admitted_rps)?,
             agents: quota.agents,
             fair: quota.fair,
@@ -107,7 +107,7 @@ pub(in crate::store) fn decode_service_view(bytes: &[u8]) -> Decoded<ServiceView
     })
 }
 
-/// Thousandths; 0 for what is no number.
+/// Converts a rate to thousandths. NaN becomes 0.
 fn milli(rate: f64) -> u64 {
     whole(rate * 1_000.0)
 }

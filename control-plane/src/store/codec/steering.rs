@@ -1,4 +1,4 @@
-//! A service's committed record.
+//! Encodes and decodes a service's committed record: its failover plan, region drains and drill.
 
 use breaker_core::{
     Plan, Steering, Timestamp, Version,
@@ -11,7 +11,7 @@ use rampmeter_api::{convert::steering as wire, store as stored};
 
 use super::{Decoded, finite, mix, parse, range, read_mix};
 
-/// Encodes a record without its version.
+/// Encodes a service's record. The version is left out because the store keeps it separately.
 pub(in crate::store) fn encode_steering(steering: &Steering) -> Vec<u8> {
     let drains = steering.drains.iter();
     let learned = steering.learned.iter();
@@ -34,7 +34,7 @@ pub(in crate::store) fn encode_steering(steering: &Steering) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// Decodes a record that is kept in `version`.
+/// Decodes a service's record and gives it the `version` that the store keeps alongside it.
 pub(in crate::store) fn decode_steering(bytes: &[u8], version: Version) -> Decoded<Steering> {
     let record: stored::ServiceRecord = parse("service record", bytes)?;
     let drains = record.drains.into_iter().map(read_drain);
@@ -83,7 +83,7 @@ fn read_plan(plan: stored::Plan) -> Decoded<Plan> {
     Ok(Plan {
         origins: origins.collect::<Decoded<_>>()?,
         regions: regions.collect::<Decoded<_>>()?,
-        shed: finite("a plan's shed", plan.shed_rps)?,
+        shed: finite("a failover plan's shed rate", plan.shed_rps)?,
         created: Timestamp::from_millis(plan.created_ms),
     })
 }
@@ -92,13 +92,13 @@ fn read_origin(origin: stored::OriginPlan) -> Decoded<(RegionOrder, OriginPlan)>
     let order = super::read_order(&origin.order)?;
     let shares = |what, shares: Vec<f64>| match shares.len() == order.len() {
         true => shares.into_iter().map(|s| share(what, s)).collect(),
-        false => Err(range("the number of an origin's shares", shares.len())),
+        false => Err(range("the number of a POP group's shares", shares.len())),
     };
     let to = OriginPlan {
-        demand: finite("an origin's demand", origin.demand_rps)?,
+        demand: finite("a POP group's demand", origin.demand_rps)?,
         mix: read_mix(&origin.mix)?,
-        shares: shares("an origin's share", origin.shares)?,
-        headrooms: shares("an origin's headroom", origin.headrooms)?,
+        shares: shares("a POP group's share", origin.shares)?,
+        headrooms: shares("a POP group's headroom", origin.headrooms)?,
     };
     Ok((order, to))
 }
@@ -117,7 +117,8 @@ fn read_region(figures: stored::RegionFigures) -> Decoded<(RegionName, RegionFig
     Ok((RegionName::new(&figures.region)?, read))
 }
 
-/// A sum of shares that is above 1 by rounding must not cost the whole record.
+/// Validates a share and caps it at 1. A value slightly above 1 from rounding must not make the
+/// whole record unreadable.
 fn share(what: &'static str, value: f64) -> Decoded<f64> {
     Ok(finite(what, value)?.min(1.0))
 }

@@ -23,7 +23,7 @@ fn timestamp() -> impl Strategy<Value = Timestamp> {
     any::<u64>().prop_map(Timestamp::from_millis)
 }
 
-/// Stored to the millisecond.
+/// Generates durations in whole milliseconds, which is the precision of the stored form.
 fn duration() -> impl Strategy<Value = Duration> {
     any::<u64>().prop_map(Duration::from_millis)
 }
@@ -154,7 +154,7 @@ fn endpoint() -> impl Strategy<Value = EndpointView> {
         unhealthy: found.1,
         probers,
         error,
-        // Stored in thousandths.
+        // The rate is stored in thousandths, so generate only values that survive the round trip.
         probes: found.2 as f64 / 1000.0,
     })
 }
@@ -379,7 +379,8 @@ fn config() -> impl Strategy<Value = ConfigRecord> {
     )
 }
 
-/// Field 1000 of bytes.
+/// An encoded protobuf field (number 1000, type bytes) that stands for a field added by a later
+/// version.
 const LATER: [u8; 6] = [0xC2, 0x3E, 3, 1, 2, 3];
 
 fn damaged(mut bytes: Vec<u8>, at: prop::sample::Index, with: u8) -> Vec<u8> {
@@ -440,7 +441,7 @@ proptest! {
     }
 }
 
-/// The error for a register that was damaged by `damage`.
+/// Returns the decoding error for a backend snapshot that has been modified by `damage`.
 fn complaint(damage: impl FnOnce(&mut stored::Register)) -> String {
     let mut register = stored::Register::default();
     damage(&mut register);
@@ -489,7 +490,7 @@ fn values_out_of_range_are_named() {
         "a candidate's demand is NaN, which is out of range",
         "a candidate's demand is -1, which is out of range",
         "the number of priorities is 1, which is out of range",
-        "directed demand is inf, which is out of range",
+        "the demand by priority is inf, which is out of range",
         "accepted requests is -1, which is out of range",
     ];
     assert_eq!(said, expected);

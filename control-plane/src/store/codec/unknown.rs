@@ -1,10 +1,12 @@
-//! Fields that a later version has added to a record. An older replica that changes the record
-//! writes them back; those within one of its parts are lost.
+//! Preserves protobuf fields that a later version has added to a record, so that an older replica
+//! does not erase them when it changes the record. Only top-level fields are preserved; unknown
+//! fields in nested messages are lost.
 
 use prost::Message;
 
-/// The fields of an encoded `M` that this version does not know. Known ones that are encoded are
-/// never empty, as encoding is canonical.
+/// Returns the raw bytes of the fields in an encoded `M` that this version does not know. A field
+/// is unknown if decoding it yields an empty message, because canonical encoding never writes a
+/// known field with its default value.
 pub(in crate::store) fn unknown_fields<M: Message + Default>(mut stored: &[u8]) -> Vec<u8> {
     let mut unknown = Vec::new();
     while let Some(length) = field_length(stored) {
@@ -17,7 +19,8 @@ pub(in crate::store) fn unknown_fields<M: Message + Default>(mut stored: &[u8]) 
     unknown
 }
 
-/// How many bytes the first field takes; `None`: there is no whole one.
+/// Returns the length in bytes of the first protobuf field, or `None` if there is no complete
+/// field.
 fn field_length(bytes: &[u8]) -> Option<usize> {
     let (key, at) = varint(bytes)?;
     let rest = &bytes[at..];
@@ -35,7 +38,7 @@ fn field_length(bytes: &[u8]) -> Option<usize> {
     (length <= bytes.len()).then_some(length)
 }
 
-/// A number and how many bytes it takes.
+/// Decodes a protobuf varint, returning its value and its length in bytes.
 fn varint(bytes: &[u8]) -> Option<(u64, usize)> {
     let end = bytes.iter().take(10).position(|byte| *byte < 0x80)?;
     let digits = bytes[..=end].iter().rev();
@@ -59,7 +62,7 @@ mod tests {
         };
         let known = record.encode_to_vec();
         assert!(unknown_fields::<BackendRecord>(&known).is_empty());
-        // Field 99: a string, a number, and two of fixed length.
+        // Field 99 in four wire types: a string, a varint, and both fixed-width types.
         let later = [
             &[0x9a, 0x06, 2, b'h', b'i'][..],
             &[0x98, 0x06, 0xff, 0x01],

@@ -1,4 +1,5 @@
-//! One replica's usage.
+//! Encodes and decodes one replica's snapshot of how its agents use resources that the fleet
+//! shares.
 
 use prost::Message;
 use rampmeter_api::store::UsageRegister;
@@ -19,7 +20,7 @@ pub(in crate::store) fn decode_usage(bytes: &[u8]) -> Decoded<UsageRegister> {
         callers.chain(origin.requests.iter().copied())
     });
     for figure in quotas.chain(loads).chain(callers) {
-        finite("a figure of usage", figure)?;
+        finite("a usage value", figure)?;
     }
     Ok(register)
 }

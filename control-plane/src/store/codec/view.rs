@@ -1,5 +1,6 @@
-//! One replica's view of one backend: written and read several times a second,
-//! so it is kept small (slots as differences, empty fields cost nothing).
+//! Encodes and decodes one replica's snapshot of a backend. Snapshots are written and read several
+//! times per second, so the encoding is compact: time slots are delta-encoded and empty fields take
+//! no space.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use rampmeter_api::store as stored;
 use super::{Decoded, by_priority, finite, millis, parse, range, read_by_priority};
 use crate::store::{EndpointView, ReplicaView};
 
-/// Encodes a register.
+/// Encodes a replica's snapshot of a backend.
 pub(in crate::store) fn encode_view(view: &ReplicaView) -> Vec<u8> {
     let (deltas, counts) = latency(&view.latency);
     stored::Register {
@@ -48,7 +49,7 @@ pub(in crate::store) fn encode_view(view: &ReplicaView) -> Vec<u8> {
     .encode_to_vec()
 }
 
-/// Decodes a register.
+/// Decodes a replica's snapshot of a backend.
 pub(in crate::store) fn decode_view(bytes: &[u8]) -> Decoded<ReplicaView> {
     let register: stored::Register = parse("register", bytes)?;
     let pops = register.pops.into_iter().map(read_pop);
@@ -73,7 +74,7 @@ pub(in crate::store) fn decode_view(bytes: &[u8]) -> Decoded<ReplicaView> {
             .into_iter()
             .map(read_candidate)
             .collect::<Decoded<_>>()?,
-        directed: read_by_priority("directed demand", &register.directed_rps)?,
+        directed: read_by_priority("the demand by priority", &register.directed_rps)?,
         accepted: finite("accepted requests", register.accepted_rps)?,
         metered: read_slots(&register.metered)?,
         endpoints: register
@@ -93,7 +94,7 @@ pub(in crate::store) fn decode_view(bytes: &[u8]) -> Decoded<ReplicaView> {
     })
 }
 
-/// A sparse histogram as deltas of its buckets, and counts.
+/// Encodes a sparse histogram as two lists: the differences between bucket indices, and the counts.
 pub(super) fn latency(sparse: &[(u32, u32)]) -> (Vec<u32>, Vec<u32>) {
     let mut previous = 0;
     let delta = |(bucket, count): &(u32, u32)| {
@@ -196,7 +197,7 @@ fn read_pop(pop: stored::PopRegister) -> Decoded<PopView> {
         worst: pop.worst.into_iter().map(witness).collect::<Decoded<_>>()?,
         heard: Timestamp::from_millis(heard),
         partly_heard: Timestamp::from_millis(pop.partly_heard_ms.unwrap_or(heard)),
-        // Counted over all replicas.
+        // This value is not stored. It is filled in later from the agents of all replicas.
         connected: 0,
         failures: read_failures(pop.failures),
         accused: pop
@@ -251,7 +252,8 @@ fn read_slots(slots: &[stored::Slot]) -> Decoded<Window> {
     Ok(window)
 }
 
-/// Sums over a thousand replicas' slots must not overflow.
+/// Rejects a count so large that summing it over the time slots of a thousand replicas could
+/// overflow.
 fn plausible(count: u64) -> Decoded<u64> {
     if count <= 1 << 48 {
         return Ok(count);

@@ -1,4 +1,5 @@
-//! Checks that a server is a Redis that we can use.
+//! Checks that a newly connected server is usable: a writable Redis master of a supported version.
+//! This reports a misconfiguration when connecting rather than at the first write.
 
 use std::collections::HashMap;
 
@@ -11,11 +12,13 @@ use super::{
 };
 use crate::store::StoreError;
 
-const REPLICA: &str = "it is a read-only replica; its master must be reached";
+const REPLICA: &str = "the server is a read-only replica; connect to its master instead";
 
-/// Checks the server of a new connection. One that refuses `INFO` is trusted.
+/// Checks the version, role and eviction policy of a newly connected server. A server that rejects
+/// `INFO` is assumed to be usable.
 pub(super) async fn check(connection: &mut Connection, shown: &str) -> Result<(), StoreError> {
-    // Without the right to ask for its role, a replica is known by refusing writes.
+    // The user may lack permission to query the server's role, so detect a replica by attempting a
+    // write.
     let mut write = redis::cmd("PEXPIRE");
     write.arg(Group::FLEET.key("probe")).arg(1);
     let written: RedisResult<Value> = write.query_async(connection).await;
@@ -23,7 +26,8 @@ pub(super) async fn check(connection: &mut Connection, shown: &str) -> Result<()
         return Err(StoreError::Unavailable(REPLICA.to_owned()));
     }
     if matches!(connection, Connection::Cluster(_)) {
-        // Each node answers for itself. One that hangs is no reason to refuse the others.
+        // Each cluster node responds separately. Ignore errors, because one hanging node should not
+        // prevent using the others.
         let nodes: RedisResult<HashMap<String, String>> = redis::cmd("INFO")
             .arg("memory")
             .query_async(connection)
@@ -36,11 +40,11 @@ pub(super) async fn check(connection: &mut Connection, shown: &str) -> Result<()
     match info.map_err(|error| Trouble::of(&error)) {
         Ok(info) => judge(&info, shown),
         Err(Trouble::Wrong(why)) => {
-            tracing::warn!(store = %shown, %why, "cannot look at the store's version and role");
+            tracing::warn!(store = %shown, %why, "cannot check the store's version and role");
             Ok(())
         }
         Err(Trouble::Link(why) | Trouble::Command(why)) => Err(StoreError::Unavailable(why)),
-        Err(Trouble::Late) => Err(StoreError::Unavailable("no answer in time".to_owned())),
+        Err(Trouble::Late) => Err(StoreError::Unavailable("timed out waiting for a response".to_owned())),
     }
 }
 
@@ -56,7 +60,7 @@ fn judge(info: &str, shown: &str) -> Result<(), StoreError> {
     }
     if value("cluster_enabled") == Some("1") {
         return wrong(
-            "it is a node of a Redis Cluster: write redis+cluster:// instead of redis://".into(),
+            "the server is a node of a Redis Cluster: use redis+cluster:// instead of redis://".into(),
         );
     }
     if value("role") == Some("slave") {
@@ -70,7 +74,8 @@ fn warn_of_eviction<'a>(infos: impl IntoIterator<Item = &'a str>, shown: &str) {
     let lines = infos.into_iter().flat_map(str::lines);
     let mut policies = lines.filter_map(|line| line.strip_prefix("maxmemory_policy:"));
     if let Some(policy) = policies.find(|policy| *policy != "noeviction") {
-        tracing::warn!(store = %shown, policy, "the store may evict decisions and what replicas saw; set maxmemory-policy noeviction");
+        tracing::warn!(store = %shown, policy, "the store may evict decisions and statistics when its memory is full; set \
+             maxmemory-policy noeviction");
     }
 }
 

@@ -1,4 +1,5 @@
-//! A connection to one server, or to the nodes of a Redis Cluster.
+//! Wraps a connection to a single Redis server or to a Redis Cluster, so that the rest of the store
+//! can treat both alike.
 
 use std::time::Duration;
 
@@ -14,12 +15,13 @@ use super::Group;
 #[derive(Clone)]
 pub(super) enum Connection {
     One(MultiplexedConnection),
-    /// It finds each key's node, follows slots that move, and reconnects to nodes by itself.
+    /// A cluster connection, which routes each key to its node, follows moved slots and reconnects
+    /// to nodes automatically.
     Cluster(ClusterConnection),
 }
 
 impl Connection {
-    /// Times a cheap call.
+    /// Measures the round-trip time to the server with a cheap command.
     pub(super) async fn round_trip(&mut self) -> RedisResult<Duration> {
         let start = Instant::now();
         redis::cmd("HGET")
@@ -33,7 +35,8 @@ impl Connection {
     pub(super) async fn psubscribe(&mut self, pattern: impl ToRedisArgs) -> RedisResult<()> {
         match self {
             Self::One(connection) => connection.psubscribe(pattern).await,
-            // Nodes pass messages on to each other.
+            // One subscription is enough, because cluster nodes forward pub/sub messages to each
+            // other.
             Self::Cluster(connection) => connection.psubscribe(pattern).await,
         }
     }

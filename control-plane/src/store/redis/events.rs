@@ -1,8 +1,9 @@
-//! Events of all groups, merged as they are read.
+//! Lists events from Redis by merging the event streams of all key groups.
 //!
-//! A group's events are in its own slot, where a commit can append them in the
-//! same step. Listing the fleet's therefore merges 257 streams, lazily, so that
-//! a page never pulls more than a little of each. People ask for it, not agents.
+//! Each group keeps its events in its own hash slot, so that a commit can append them atomically.
+//! Listing the whole fleet's events therefore merges 257 streams. The merge is lazy, so a page
+//! reads only a little of each stream. The cost is acceptable because only operators list events;
+//! agents never do.
 
 use std::collections::VecDeque;
 
@@ -13,29 +14,30 @@ use redis::{ErrorKind, RedisError, RedisResult, Value, from_redis_value};
 use super::{Group, RedisStore, connection::Connection, link::Link};
 use crate::store::{EventCursor, EventPage, EventQuery, StoreError};
 
-/// Events read at once from a group: at first from one of many, and at most. Each
-/// read of a group doubles it, so that a page from a single busy group takes a
-/// few round trips, and one from all groups costs some MiB at worst.
+/// The initial and maximum number of events read from a group at once when listing all groups. The
+/// number doubles with each read, so a page from one busy group takes a few round trips, and a page
+/// from all groups costs a few MiB at worst.
 const FIRST_READ: usize = 16;
 const MAX_READ: usize = 256;
 
-/// The same where one group is asked for one name, whose events may be far apart.
+/// The number of events read at once when listing one backend or service. It is high because the
+/// group's stream also contains the events of other names.
 const AT_ONCE_OF_ONE: usize = 1000;
 
-/// Groups asked at once. The server closes a connection with subscriptions, such as ours, that
-/// has tens of MiB to send.
+/// The maximum number of groups read concurrently. Redis closes a connection that has
+/// subscriptions, as this one does, if tens of MiB are waiting to be sent on it.
 const GROUPS_AT_ONCE: usize = 16;
 
 type Entry = (EventCursor, Bytes);
 
-/// The not yet read rest of one group's events, newest first.
+/// A reader over the remaining events of one group, newest first.
 struct Tail {
     group: Group,
     buffer: VecDeque<Entry>,
     at_once: usize,
-    /// Where to read on, as XREVRANGE's end.
+    /// The position at which to continue reading, as the `end` argument of `XREVRANGE`.
     end: String,
-    /// Events before this millisecond are as good as gone.
+    /// The time of the oldest events to return, in Unix milliseconds. Older events have expired.
     oldest: u64,
     exhausted: bool,
 }
@@ -92,8 +94,8 @@ impl Tail {
         let end = before.map_or_else(
             || "+".to_owned(),
             |at| {
-                // Order is by time, then group: the same instant is still to
-                // come in groups below the cursor's.
+                // Events are ordered by time and then by group, so in groups below the cursor's, an
+                // event with the same ID has not been returned yet.
                 let exclusive = if group.0 < at.group { "" } else { "(" };
                 format!("{exclusive}{}-{}", at.millis, at.sequence)
             },
@@ -112,8 +114,8 @@ impl Tail {
         self.buffer.front().map(|(cursor, _)| *cursor)
     }
 
-    /// Makes sure that the buffer has a head, unless there is none. Each read has its own time limit, as a page
-    /// takes many round trips.
+    /// Reads until the buffer holds an event or the stream is exhausted. Each read has its own
+    /// timeout, because one page can take many round trips.
     async fn fill(&mut self, link: &Link, query: &EventQuery) -> Result<(), StoreError> {
         while self.buffer.is_empty() && !self.exhausted {
             link.run(|connection| self.read(connection, query)).await?;
@@ -143,7 +145,7 @@ impl Tail {
             RedisError::from((kind, "an event's id", id.clone()))
         })?;
         self.end = format!("({id}");
-        // Entries of other programs in our stream are ignored.
+        // Ignore entries that other programs have written to the stream.
         let [_, about, _, bytes] = &fields[..] else {
             return Ok(());
         };

@@ -1,10 +1,10 @@
-//! The store's identity, decided in one step for all replicas.
+//! Decides the fleet identity in a single Redis script, so that all replicas get the same result.
 
 use super::{Group, RedisStore};
 use crate::store::{Identify, Identity, StoreError};
 
-/// Votes expire after this, if their replica ended before the decision: longer than replicas
-/// wait for agents.
+/// How long votes for the fleet identity are kept, in milliseconds, in case their replica exits
+/// before the decision. This is longer than replicas wait for agents.
 const VOTES_KEPT_MS: u64 = 10_000;
 
 impl RedisStore {

@@ -1,4 +1,4 @@
-//! The journal, as a stream.
+//! Implements the journal as a Redis stream.
 
 use super::{Group, RedisStore};
 use crate::store::{
@@ -6,11 +6,11 @@ use crate::store::{
     journal::{MOST, PAGE},
 };
 
-/// Seconds for which the count of a replica's exchanges outlives the last. One that was away for longer has the
-/// journal written again.
+/// How long Redis keeps the count of a replica's journal exchanges after the last one, in seconds.
+/// If a replica is disconnected for longer, all journal records are written again.
 const COUNT_TTL: u64 = 600;
 
-/// An entry's id, kind and body.
+/// A journal entry as Redis returns it: ID, kind and body.
 type Entry = (String, String, Vec<u8>);
 
 impl RedisStore {

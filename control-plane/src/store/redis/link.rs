@@ -1,9 +1,10 @@
-//! The connection to one Redis, rebuilt whenever it stops being useful.
+//! Maintains the connection to Redis, and rebuilds it whenever it becomes unusable.
 //!
-//! The client library's connection manager does not reconnect on `READONLY` (a demoted server)
-//! or when answers stop (a hanging server or a dropped firewall state), which is how failovers
-//! appear. So one task owns the connection. Callers use the latest one without waiting and
-//! report errors. Each rebuild resolves the name again.
+//! The client library's connection manager does not reconnect on `READONLY` (a demoted server) or
+//! when responses stop (a hanging server, or a firewall that dropped its state), yet that is how
+//! failovers appear. A dedicated task therefore owns the connection. Other tasks use the latest
+//! connection without waiting, and report errors to that task. Every reconnection resolves the host
+//! name again.
 
 use std::{
     future::Future,
@@ -37,28 +38,31 @@ use super::{
 };
 use crate::store::{OpenError, StoreError, StoreFiles, StoreTls};
 
-/// How often the files of certificates are read.
+/// The interval at which the certificate files are checked for changes.
 const FILES_EVERY: Duration = Duration::from_secs(2);
 
-/// Time-outs in a row after which the connection, not the moment, is to blame.
+/// The number of consecutive timeouts after which the connection is considered broken rather than
+/// briefly slow.
 const LATE_LIMIT: u32 = 2;
 
-/// First pause between attempts to rebuild, doubled up to the last, jittered.
+/// The initial and maximum delay between reconnection attempts. The delay doubles after each
+/// attempt and has jitter.
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
-/// After a connection that worked for this long, pauses start anew.
+/// How long a connection must have worked for the reconnection delay to be reset.
 const STABLE: Duration = Duration::from_secs(5);
 
-/// Reports of a broken connection that may wait: the first one decides.
+/// The maximum number of queued reports that the connection is broken. A few are enough, because
+/// the first one triggers the reconnection.
 const REPORTS_KEPT: usize = 8;
 
-/// The link's state, as published to callers.
+/// The state of the connection, as published to the tasks that use it.
 #[derive(Clone)]
 enum State {
-    /// Use this.
+    /// The connection is established and ready to use.
     Up(Built),
-    /// It is being rebuilt; the error to give meanwhile.
+    /// The connection is being rebuilt. Calls fail with this error in the meantime.
     Down(StoreError),
 }
 
@@ -66,27 +70,28 @@ enum State {
 struct Built {
     connection: Connection,
     generation: u64,
-    /// Time-outs in a row.
+    /// The number of consecutive timeouts on this connection.
     late: Arc<AtomicU32>,
-    /// For one call.
+    /// The timeout for one call on this connection.
     limit: Duration,
 }
 
-/// A connection was found broken.
+/// A report that the connection with this generation number is broken.
 struct Broken {
     generation: u64,
     why: String,
 }
 
-/// Events of the link, for its owner.
+/// Callbacks through which a `Link` notifies its owner of new connections and pub/sub messages.
 pub(super) trait LinkEvents: Send + Sync + 'static {
-    /// A new connection is up: anything may have happened since the last one.
+    /// Called when a new connection is established. Any number of messages may have been missed
+    /// since the previous one.
     fn connected(&self);
-    /// A message on one of our channels.
+    /// Called for each message on a subscribed channel.
     fn message(&self, channel: &[u8], payload: &[u8]);
 }
 
-/// See the module.
+/// A handle to a Redis connection that a background task rebuilds whenever it breaks.
 pub(super) struct Link {
     shown: String,
     state: watch::Receiver<State>,
@@ -101,8 +106,8 @@ impl Drop for Link {
 }
 
 impl Link {
-    /// Tries once to connect. A Redis out of reach is waited for in the
-    /// background; one that answers wrongly is an error.
+    /// Makes one attempt to connect. If Redis is unreachable, this succeeds and keeps trying in the
+    /// background. If the server responds but is unusable, this returns an error.
     pub(super) async fn open(
         target: Target,
         settings: Settings,
@@ -134,7 +139,7 @@ impl Link {
             });
         }
         if let Err(error) = &first {
-            tracing::warn!(store = %shown, %error, "starting without the store, and trying on");
+            tracing::warn!(store = %shown, %error, "cannot reach the store; starting without it and retrying in the background");
         }
         let first = first.map_err(|error| named(&shown, error));
         let (publish, state) = watch::channel(State::of(first));
@@ -147,7 +152,8 @@ impl Link {
         })
     }
 
-    /// Runs `call` on the connection, for a limited time.
+    /// Runs `call` on the current connection with a timeout. Fails immediately if there is no
+    /// connection.
     pub(super) async fn run<T, F>(
         &self,
         call: impl FnOnce(Connection) -> F,
@@ -178,7 +184,7 @@ impl Link {
             }
             Trouble::Late => {
                 let late = built.late.fetch_add(1, Relaxed) + 1;
-                let why = format!("{late} calls in a row had no answer in time");
+                let why = format!("{late} consecutive calls timed out");
                 if late >= LATE_LIMIT {
                     self.report(built, &why);
                 }
@@ -192,7 +198,7 @@ impl Link {
     fn report(&self, built: &Built, why: &str) {
         let generation = built.generation;
         let why = why.to_owned();
-        // Full: enough others have reported it.
+        // If the channel is full, the broken connection has already been reported.
         let _ = self.broken.try_send(Broken { generation, why });
     }
 }
@@ -209,12 +215,12 @@ impl State {
 struct Builder {
     target: Target,
     timeouts: Timeouts,
-    /// For the next connection.
+    /// The timeout for the next connection attempt.
     connect_within: Duration,
     files: Option<Arc<StoreFiles>>,
-    /// Why their new content is not in use, as last logged.
+    /// The last logged reason why changed certificate files could not be used.
     refused_files: Option<String>,
-    /// The master that sentinels named last.
+    /// The master's address, as last reported by the sentinels.
     at: Option<Address>,
     shown: String,
     pattern: &'static str,
@@ -225,8 +231,8 @@ struct Builder {
 }
 
 impl Builder {
-    /// Rebuilds whenever the newest connection is reported broken, or leads to a server that is
-    /// no longer the master, for ever.
+    /// Runs forever, reconnecting whenever the current connection is reported broken or its server
+    /// stops being the master.
     async fn keep_up(mut self, state: watch::Sender<State>, mut reports: mpsc::Receiver<Broken>) {
         let mut pause = FIRST_PAUSE;
         loop {
@@ -247,7 +253,7 @@ impl Builder {
                         continue;
                     }
                 };
-                tracing::warn!(store = %self.shown, %why, "lost the store, reconnecting");
+                tracing::warn!(store = %self.shown, %why, "lost the connection to the store; reconnecting");
                 let error = StoreError::Unavailable(why);
                 state.send_replace(State::Down(named(&self.shown, error)));
                 match since.elapsed() < STABLE {
@@ -262,20 +268,22 @@ impl Builder {
         }
     }
 
-    /// Never ends without sentinels.
+    /// Waits until the sentinels report a different master, and returns a description of the
+    /// change. Never returns if the store has no sentinels.
     async fn wait_until_moved(&self) -> String {
         let (Servers::Watched(sentinels), Some(at)) = (&self.target.servers, &self.at) else {
             return std::future::pending().await;
         };
         let (host, port) = sentinels.moved(at, self.connect_within).await;
-        format!("{host}:{port} is the master now")
+        format!("the master has moved to {host}:{port}")
     }
 
     async fn wait_until_files_change(&self) {
         let Some(files) = &self.files else {
             return std::future::pending().await;
         };
-        // Leaves time to ask the sentinels between two attempts.
+        // After the files were rejected, wait longer, so that there is time to query the sentinels
+        // between two attempts.
         if self.refused_files.is_some() {
             sleep(STABLE).await;
         }
@@ -285,7 +293,8 @@ impl Builder {
         }
     }
 
-    /// Connects with changed certificates. They replace those in use only if that works.
+    /// Tries to connect with the changed certificate files. The new certificates replace the
+    /// current ones only if the connection succeeds.
     async fn build_with_new_files(&mut self) -> Option<Built> {
         let files = self.files.clone()?;
         let built = match files.changed().transpose()? {
@@ -296,9 +305,9 @@ impl Builder {
             Err(why) => Err(why),
         };
         match &built {
-            Ok(_) => tracing::info!("new certificates for the store are in use"),
+            Ok(_) => tracing::info!("now using the new certificates for the store"),
             Err(why) if self.refused_files.as_ref() == Some(why) => {}
-            Err(why) => tracing::error!("the store's changed certificates are not in use: {why}"),
+            Err(why) => tracing::error!("cannot use the changed certificates for the store: {why}"),
         }
         self.refused_files = built.as_ref().err().cloned();
         built.ok()
@@ -314,7 +323,8 @@ impl Builder {
         built.map_err(|error| error.to_string())
     }
 
-    /// Tries until it is up, saying why not each time the reason changes.
+    /// Retries until a connection is established, logging the error whenever it differs from the
+    /// previous one.
     async fn rebuild(&mut self, state: &watch::Sender<State>, pause: &mut Duration) -> Built {
         let mut said = None;
         loop {
@@ -366,7 +376,8 @@ impl Builder {
         };
         greeted.await.map_err(explain)?;
         check(&mut connection, &self.shown).await?;
-        // A failure shows again at the first call.
+        // A failure to measure the round trip can be ignored, because the first real call will
+        // report it.
         let limit = self
             .timeouts
             .call(connection.round_trip().await.unwrap_or_default());
@@ -381,7 +392,8 @@ impl Builder {
         })
     }
 
-    /// Connects to the server, which sentinels name anew each time, or to a Cluster's nodes.
+    /// Connects to the server or to the nodes of a Redis Cluster. With sentinels, the master's
+    /// address is looked up on every attempt.
     async fn connect(&mut self) -> Result<Connection, StoreError> {
         let Target { info, tls, .. } = &self.target;
         let connect = self.connect_within;
@@ -411,10 +423,11 @@ impl Builder {
                     client = client.tls(TlsMode::Secure).certs(tls.clone());
                 }
                 let client = client.build().map_err(explain)?;
-                // It waits for all hosts named, and then for all nodes that they name.
+                // Allow extra time, because the client connects to all configured hosts and then to
+                // all nodes that they report.
                 let connecting = timeout(4 * connect, client.get_async_connection());
                 let connected = connecting.await.map_err(|_| {
-                    StoreError::Unavailable("its nodes do not answer in time".to_owned())
+                    StoreError::Unavailable("timed out connecting to the cluster's nodes".to_owned())
                 })?;
                 return connected.map(Connection::Cluster).map_err(explain_cluster);
             }
@@ -436,7 +449,8 @@ impl Builder {
         }
     }
 
-    /// Takes what the server pushes. Must not block: it runs in the connection.
+    /// Returns the handler for push messages from the server. The handler must not block, because
+    /// it runs on the connection's task.
     fn pushes(&self) -> impl Fn(PushInfo) -> Result<(), ()> + Send + Sync + 'static {
         let (listener, broken) = (self.listener.clone(), self.broken.clone());
         let generation = self.generation;
@@ -450,9 +464,11 @@ impl Builder {
                         listener.message(channel, payload);
                     }
                 }
-                // Subscribed again after reconnecting: messages may be missing.
+                // The cluster client has resubscribed after reconnecting, so messages may have been
+                // missed.
                 PushKind::PSubscribe if is_cluster => listener.connected(),
-                // A Cluster's connection reconnects by itself.
+                // A cluster connection reconnects automatically, so only a single-server connection
+                // needs rebuilding.
                 PushKind::Disconnection if !is_cluster => {
                     let why = "the connection was closed".to_owned();
                     let _ = broken.try_send(Broken { generation, why });
@@ -469,7 +485,7 @@ async fn wait_until_broken(generation: u64, reports: &mut mpsc::Receiver<Broken>
         match reports.recv().await {
             Some(report) if report.generation == generation => return report.why,
             Some(_) => {}
-            // Not while we hold a sender ourselves.
+            // This cannot happen, because the `Builder` itself holds a sender.
             None => std::future::pending().await,
         }
     }
@@ -479,16 +495,17 @@ fn explain(error: RedisError) -> StoreError {
     match Trouble::of(&error) {
         Trouble::Wrong(why) => StoreError::Wrong(why),
         Trouble::Link(why) | Trouble::Command(why) => StoreError::Unavailable(why),
-        Trouble::Late => StoreError::Unavailable("no answer in time".to_owned()),
+        Trouble::Late => StoreError::Unavailable("timed out waiting for a response".to_owned()),
     }
 }
 
-/// The client library wraps what a node answers to the first connection.
+/// Classifies an error from connecting to a Redis Cluster. The client library wraps the node's
+/// response, so permanent errors are recognised by their text.
 fn explain_cluster(error: RedisError) -> StoreError {
     const FINAL: [&str; 4] = ["NOAUTH", "WRONGPASS", "NOPERM", "cluster support disabled"];
     match explain(error) {
         StoreError::Unavailable(why) if FINAL.iter().any(|text| why.contains(text)) => {
-            StoreError::Wrong(format!("a node of the Cluster refuses us ({why})"))
+            StoreError::Wrong(format!("a cluster node rejected the connection ({why})"))
         }
         other => other,
     }
@@ -508,7 +525,8 @@ async fn wait(pause: &mut Duration) {
     *pause = (*pause * 2).min(MAX_PAUSE);
 }
 
-/// Between half of it and all of it, so that replicas do not return in step.
+/// Returns a random duration between half of `pause` and all of it, so that replicas do not
+/// reconnect at the same moment.
 fn jittered(pause: Duration) -> Duration {
     let random = RandomState::new().hash_one(0_u8);
     pause.mul_f64(0.5 + 0.5 * (random as f64 / u64::MAX as f64))

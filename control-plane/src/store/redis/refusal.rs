@@ -1,5 +1,5 @@
-//! Why a server closes new connections at once: it says so before it reads, and the client
-//! library only sees a broken connection.
+//! Finds out why a server closes new connections immediately. Such a server sends its error before
+//! reading any command, and the client library reports only a broken connection.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use tokio::{io::AsyncReadExt, net::TcpStream, time::timeout};
 
 use crate::store::StoreError;
 
-/// It comes with the connection.
+/// How long to wait for the server's error message, which is sent as soon as the connection opens.
 const SAID_WITHIN: Duration = Duration::from_millis(100);
 
-/// Connects once more, and returns the refusal that such a server sends by itself.
+/// Opens a plain TCP connection, and returns the error that the server sends unprompted, if any.
 pub(super) async fn find(server: &ConnectionAddr, within: Duration) -> Option<StoreError> {
     let ConnectionAddr::Tcp(host, port) = server else {
         return None;
@@ -27,8 +27,9 @@ pub(super) async fn find(server: &ConnectionAddr, within: Duration) -> Option<St
     let said = said.strip_prefix('-')?.lines().next()?;
     Some(match said.starts_with("DENIED") {
         true => StoreError::Wrong(
-            "it is in protected mode, and takes no connections from other machines: set a password \
-             there (requirepass) and give it in the URL, as redis://:PASSWORD@HOST"
+            "Redis is in protected mode and rejects connections from other machines: set a \
+             password on the server (requirepass) and give it in the URL, as \
+             redis://:PASSWORD@HOST"
                 .to_owned(),
         ),
         false => StoreError::Unavailable(said.to_owned()),

@@ -1,9 +1,10 @@
-//! The Lua scripts. EVALSHA rather than Functions: a function is state of the
-//! server that a failover or a restore can lose, a script is sent again.
+//! The Lua scripts that implement the store's atomic operations. They run with `EVALSHA` rather
+//! than as Redis Functions, because a function is server state that a failover or restore can lose,
+//! whereas a missing script is simply sent again.
 
 use redis::Script;
 
-/// All scripts, hashed once.
+/// All Lua scripts of the store, with their hashes computed once.
 #[derive(Debug)]
 pub(super) struct Scripts {
     pub(super) sync: Script,

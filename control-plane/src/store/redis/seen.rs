@@ -1,5 +1,5 @@
-//! Records and clock that this replica has read from the store, to detect a store that lost
-//! data and to restore it.
+//! Remembers the records and the clock that this replica has read from Redis, so that it can detect
+//! a loss of data and restore the records.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -9,18 +9,19 @@ use redis::ScriptInvocation;
 use super::Group;
 use crate::store::{About, REPAIR_GRACE};
 
-/// See the module. Grows with what the fleet file ever named.
+/// The newest records, epochs and time that this replica has seen in Redis. Entries are never
+/// removed, so this grows with every backend and service that the fleet file has ever named.
 #[derive(Debug, Default)]
 pub(super) struct SeenRecords {
-    /// The newest clock.
+    /// The latest time read from the store's clock.
     pub(super) clock: Timestamp,
-    /// Exchanges of the journal that the store has confirmed.
+    /// The number of this replica's journal exchanges that the store has confirmed.
     pub(super) exchanges: u64,
     epochs: BTreeMap<Group, u64>,
     records: BTreeMap<About, Arc<SeenRecord>>,
 }
 
-/// A record as it was stored. It could be read.
+/// The stored bytes and version of a record that was decoded successfully.
 #[derive(Debug)]
 pub(super) struct SeenRecord {
     pub(super) version: Version,
@@ -28,7 +29,7 @@ pub(super) struct SeenRecord {
 }
 
 impl SeenRecords {
-    /// The first arguments of every script that looks at an epoch.
+    /// Adds the leading arguments that every script that checks the epoch expects.
     pub(super) fn header(&self, group: Group, channel: String, call: &mut ScriptInvocation<'_>) {
         call.arg(self.clock.as_millis()).arg(channel);
         call.arg(REPAIR_GRACE.as_millis() as u64);
@@ -44,7 +45,7 @@ impl SeenRecords {
         *seen = epoch.max(*seen);
     }
 
-    /// Keeps a record, unless a newer one is known.
+    /// Remembers a record, unless a newer version of it is already known.
     pub(super) fn learn(&mut self, about: &About, version: Version, body: Vec<u8>) {
         self.enter(Group::of(about), version.epoch);
         if Some(version) > self.version(about) {

@@ -1,7 +1,7 @@
-//! Finds the master through Redis Sentinel, and notices when another server becomes it.
+//! Finds the master through Redis Sentinel, and detects failovers.
 //!
-//! All sentinels are asked at once and the newest configuration counts, as one that was cut off
-//! may still name the old master.
+//! All sentinels are queried concurrently and the newest configuration wins, because a partitioned
+//! sentinel may still report the old master.
 
 use std::{collections::HashMap, future::pending, time::Duration};
 
@@ -18,7 +18,8 @@ use super::{
 };
 use crate::store::StoreError;
 
-/// How often they are asked while nothing happens, as the message about a new master may be lost.
+/// The interval at which the sentinels are polled, in case the pub/sub message about a new master
+/// is lost.
 const ASK_EVERY: Duration = Duration::from_secs(3);
 
 const SWITCHED: &str = "+switch-master";
@@ -26,17 +27,18 @@ const SWITCHED: &str = "+switch-master";
 /// The sentinels that watch one master.
 #[derive(Clone)]
 pub(super) struct Sentinels {
-    /// Each with all credentials to try there, at least one.
+    /// For each sentinel, the connection settings to try: one per set of credentials, and at least
+    /// one.
     logins: Vec<Vec<ConnectionInfo>>,
     pub(super) tls: Option<TlsCertificates>,
-    /// The master's name.
+    /// The name under which the sentinels monitor the master.
     name: String,
 }
 
-/// The master, as one sentinel knows it.
+/// The master's address according to one sentinel.
 struct Named {
     address: Address,
-    /// Rises with each failover.
+    /// The sentinel's configuration epoch, which increases with each failover.
     epoch: u64,
 }
 
@@ -49,7 +51,8 @@ impl Sentinels {
         Self { logins, tls, name }
     }
 
-    /// The master's address, of the sentinels that answer `within` this time, connecting included.
+    /// Returns the master's address according to the sentinels that respond `within` the given
+    /// time, which includes connecting.
     pub(super) async fn master(&self, within: Duration) -> Result<Address, StoreError> {
         let asked = self.logins.iter().map(|logins| self.ask(logins, within));
         let mut newest: Option<Named> = None;
@@ -60,13 +63,14 @@ impl Sentinels {
                     newest = Some(named);
                 }
                 Ok(_) => {}
-                // A sentinel that knows no such master says more than one that is away.
+                // Prefer a configuration error, such as an unknown master, because it is more
+                // useful than "unreachable".
                 Err(error @ StoreError::Wrong(_)) => why = Some(error),
                 Err(error) => drop(why.get_or_insert(error)),
             }
         }
         newest.map(|named| named.address).ok_or_else(|| {
-            why.unwrap_or_else(|| StoreError::Unavailable("no sentinel is named".to_owned()))
+            why.unwrap_or_else(|| StoreError::Unavailable("no sentinel is configured".to_owned()))
         })
     }
 
@@ -83,17 +87,17 @@ impl Sentinels {
         let place = || logins[0].addr().to_string();
         match timeout(within, asked).await {
             Ok(Ok(fields)) => named(&fields).ok_or_else(|| {
-                let why = format!("sentinel {} gives no address of {:?}", place(), self.name);
+                let why = format!("sentinel {} returned no address for master {:?}", place(), self.name);
                 StoreError::Unavailable(why)
             }),
             Ok(Err(error)) if error.to_string().contains("No such master") => {
                 let name = &self.name;
-                let why = format!("sentinel {} knows no master {name:?}", place());
+                let why = format!("sentinel {} does not monitor a master named {name:?}", place());
                 Err(StoreError::Wrong(why))
             }
             Ok(Err(error)) => Err(self.explain(&place(), &error)),
             Err(_) => {
-                let why = format!("sentinel {} does not answer", place());
+                let why = format!("sentinel {} did not respond", place());
                 Err(StoreError::Unavailable(why))
             }
         }
@@ -118,22 +122,22 @@ impl Sentinels {
     fn explain(&self, place: &str, error: &RedisError) -> StoreError {
         match Trouble::of(error) {
             _ if is_refused_login(error) => StoreError::Wrong(format!(
-                "sentinel {place} refuses the login: set --store-sentinel-password, and \
-                 --store-sentinel-user if it has users"
+                "sentinel {place} rejected the login: set --store-sentinel-password, and also \
+                 --store-sentinel-user if the sentinel has ACL users"
             )),
             _ if error.code() == Some("NOPERM") => StoreError::Wrong(format!(
-                "the user of sentinel {place} may not ask for the master; on each sentinel: ACL \
-                 SETUSER … &{SWITCHED} +sentinel|master +subscribe"
+                "the user of sentinel {place} is not allowed to look up the master; on each \
+                 sentinel, run: ACL SETUSER … &{SWITCHED} +sentinel|master +subscribe"
             )),
             Trouble::Wrong(why) => StoreError::Wrong(format!("sentinel {place}: {why}")),
             Trouble::Link(why) | Trouble::Command(why) => {
                 StoreError::Unavailable(format!("sentinel {place}: {why}"))
             }
-            Trouble::Late => StoreError::Unavailable(format!("sentinel {place} does not answer")),
+            Trouble::Late => StoreError::Unavailable(format!("sentinel {place} did not respond")),
         }
     }
 
-    /// Waits until the sentinels name another master than `from`.
+    /// Waits until the sentinels report a master other than `from`, and returns its address.
     pub(super) async fn moved(&self, from: &Address, within: Duration) -> Address {
         let mut switches = None;
         loop {
@@ -157,7 +161,7 @@ impl Sentinels {
         }
     }
 
-    /// Messages about new masters, from the first sentinel that sends any.
+    /// Subscribes to failover messages at the first sentinel that accepts the subscription.
     async fn listen(&self, within: Duration) -> Option<PubSubStream> {
         for login in self.logins.iter().flatten() {
             let subscribed = async {

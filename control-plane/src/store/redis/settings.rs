@@ -1,41 +1,47 @@
-//! How to reach a Redis, beside its URL.
+//! The Redis connection settings that are not part of the URL: TLS, sentinel credentials and
+//! timeouts.
 
 use std::{sync::Arc, time::Duration};
 
 use crate::store::{CALL_LIMIT, StoreFiles, StoreTls};
 
-/// The first and the longest time for a connection: look-up, TCP, TLS and HELLO.
+/// The initial and maximum timeout for establishing a connection, which covers DNS, TCP, TLS and
+/// `HELLO`.
 const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A call may take so many round trips: a large answer needs several, and a lost packet more.
+/// The timeout for a call, as a multiple of the round-trip time. A large response needs several
+/// round trips, and a lost packet adds more.
 const ROUND_TRIPS: u32 = 4;
 
-/// The most that those may add up to, as a replica's presence expires after 3 s.
+/// The upper limit on the automatic timeout for a call. It must stay below the 3 s after which a
+/// replica's presence record expires.
 const LONGEST_CALL: Duration = Duration::from_secs(2);
 
-/// See the module.
+/// The settings for connecting to Redis that are not part of the URL.
 #[derive(Default)]
 pub(crate) struct Settings {
     pub(crate) tls: StoreTls,
-    /// Where `tls` comes from.
+    /// The files that `tls` was read from, which are watched for changes.
     pub(crate) files: Option<Arc<StoreFiles>>,
-    /// User and password of the sentinels; `None`: they have none, or the URL's.
+    /// The user and password for the sentinels. `None` means that they need no login or accept the
+    /// credentials in the URL.
     pub(crate) sentinel: Option<(Option<String>, String)>,
     pub(crate) timeouts: Timeouts,
 }
 
-/// How long a store may take. What is not set follows its distance, so that a near one that hangs
-/// is noticed soon, and a far one works.
+/// The timeouts for the store. A timeout that is not set adapts to the measured latency, so that a
+/// hanging nearby store is detected quickly and a distant store still works.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Timeouts {
-    /// To connect, and for what a sentinel is asked.
+    /// The timeout for connecting, and for queries to a sentinel.
     pub(crate) connect: Option<Duration>,
     pub(crate) call: Option<Duration>,
 }
 
 impl Timeouts {
-    /// For tests of what a store answers, not how soon: their host may be busy.
+    /// Generous timeouts for tests that check results rather than timing, because the test host may
+    /// be busy.
     #[cfg(test)]
     pub(super) const LONG: Self = Self {
         connect: Some(Duration::from_secs(10)),
@@ -46,7 +52,8 @@ impl Timeouts {
         self.connect.unwrap_or(FIRST_CONNECT_TIMEOUT)
     }
 
-    /// For the attempt after one that had `limit`, and `took` so long.
+    /// Returns the timeout for the next connection attempt, given the previous attempt's timeout
+    /// (`limit`), its duration (`took`) and whether it failed.
     pub(super) fn next_connect(self, limit: Duration, took: Duration, failed: bool) -> Duration {
         self.connect.unwrap_or(match failed {
             true if took >= limit => (2 * limit).min(MAX_CONNECT_TIMEOUT),

@@ -1,5 +1,5 @@
-//! A sync over all groups: usually one round trip, and a second one to bring
-//! back what the store has lost.
+//! Implements a sync with Redis across all key groups. A sync normally takes one round trip, plus a
+//! second one if records that the store has lost must be restored.
 
 use std::collections::BTreeMap;
 
@@ -13,15 +13,16 @@ use crate::store::{
     SyncReply, SyncRequest, plausible, subject::Subject,
 };
 
-/// What one group is asked.
+/// The part of a sync request that goes to one key group.
 #[derive(Default)]
 struct Ask {
     offers: Vec<OfferedRecord>,
-    /// What to read, with the register to write, or none.
+    /// The backends and services to read, each with the encoded snapshot to write. The bytes are
+    /// empty if there is no snapshot.
     names: BTreeMap<About, Vec<u8>>,
 }
 
-/// A record that the store may lack.
+/// A record that is offered to the store in case the store has lost it.
 struct OfferedRecord {
     about: About,
     version: Version,
@@ -30,7 +31,7 @@ struct OfferedRecord {
 
 type Asks = BTreeMap<Group, Ask>;
 
-/// One group's reply.
+/// The reply of one key group to a sync.
 struct GroupReply {
     group: Group,
     now: u64,
@@ -41,16 +42,17 @@ struct GroupReply {
 /// The reply about one backend or service.
 struct RecordReply {
     about: About,
-    /// Zero for none.
+    /// The version of the stored record, or zero if there is none.
     version: Version,
-    /// Absent if it is the one we know, or there is none.
+    /// The encoded record. This is `None` if there is no record or this replica already has this
+    /// version.
     body: Option<Vec<u8>>,
-    /// The store lacks what we know.
+    /// Whether the store has lost a record that this replica has seen, and needs it sent again.
     wanted: bool,
     registers: Vec<[Vec<u8>; 2]>,
 }
 
-/// The reply, as far as it is known.
+/// A sync reply that is being assembled from the replies of the key groups.
 #[derive(Default)]
 struct PartialReply {
     now: Timestamp,
@@ -66,14 +68,14 @@ impl RedisStore {
             ..PartialReply::default()
         };
         for (about, version) in request.outdo.iter().filter(|(_, v)| plausible(*v)) {
-            // A store that is behind what was seen starts a new epoch above it. The
-            // next one, as the revision may be higher in the same.
+            // A store that is behind what a replica has seen starts a new epoch above it. Claim the
+            // next epoch, because the agent's revision may be higher within the same one.
             self.seen().enter(Group::of(about), version.epoch + 1);
         }
         let replies = self.ask(asks(request)).await?;
         let wanted = self.take_in(replies, &mut found);
         if !wanted.is_empty() {
-            tracing::warn!(records = ?wanted, "bringing back what the store has lost");
+            tracing::warn!(records = ?wanted, "restoring records that the store has lost");
             let replies = self.ask(self.offers(wanted)).await?;
             if !self.take_in(replies, &mut found).is_empty() {
                 return Err(StoreError::Repairing);
@@ -87,7 +89,8 @@ impl RedisStore {
         })
     }
 
-    /// Asks all groups at once: one round trip.
+    /// Sends the requests to all key groups concurrently, so that they take one round trip
+    /// together.
     async fn ask(&self, asks: Asks) -> Result<Vec<GroupReply>, StoreError> {
         let calls: Vec<_> = asks
             .into_iter()
@@ -144,7 +147,8 @@ impl RedisStore {
         asks
     }
 
-    /// Returns records that the store has lost. Keeps our copy until it is written back.
+    /// Adds the groups' replies to `found`, and returns the names of records that the store has
+    /// lost. This replica keeps its copy of each until it has been written back.
     fn take_in(&self, replies: Vec<GroupReply>, found: &mut PartialReply) -> Vec<About> {
         let mut wanted = Vec::new();
         for reply in replies {
@@ -167,7 +171,7 @@ impl RedisStore {
                         let state = self.current(name.clone(), reply.epoch, record, found);
                         found.services.extend(state.map(|state| (name, state)));
                     }
-                    // It has no record, so no sync asks for it.
+                    // The fleet itself has no record, so a sync never requests it.
                     About::Fleet => {}
                 }
             }
@@ -189,7 +193,8 @@ impl RedisStore {
                 Err(reason) => {
                     let is_later = reason.is_of_later_version();
                     let reason = match is_later {
-                        true => format!("{reason}; a later version may know it, and decides alone"),
+                        true => format!("{reason}; the record may come from a later version, so decisions \
+                             about it are left to replicas of that version"),
                         false => reason.to_string(),
                     };
                     let corrupt = unreadable(Group::of(&about), "records", &about, &reason);
@@ -208,7 +213,8 @@ impl RedisStore {
             record: None,
             others: views::<S>(&about, reply.registers, &mut found.corrupt),
         };
-        // We may know better: a commit of ours may have overtaken this answer.
+        // Prefer the cached record if it is at least as new, because this replica may have
+        // committed after the reply was produced.
         let known = self.seen().known(&about).cloned();
         if let Some(known) = known
             && Some(known.version) >= current.version

@@ -26,7 +26,7 @@ async fn join(server: &RedisServer, replica: &str) -> Arc<RedisStore> {
     join_at(&server.url(), replica).await
 }
 
-/// Waits longer than the product does, as many tests share the host.
+/// Opens a store with longer timeouts than in production, because many tests share the host.
 async fn join_at(url: &str, replica: &str) -> Arc<RedisStore> {
     let settings = Settings {
         timeouts: Timeouts::LONG,

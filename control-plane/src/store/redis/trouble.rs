@@ -1,33 +1,36 @@
-//! Classifies Redis errors.
+//! Classifies Redis errors by how to react to them, and adds advice for the errors that an operator
+//! must fix.
 
 use redis::{ErrorKind, RedisError, ServerErrorKind};
 
-/// Why a server refuses writes, though it answers reads, and what a person can do.
+/// The error codes with which Redis rejects writes while still serving reads, each with advice for
+/// the operator.
 const REFUSALS: [(&str, &str); 3] = [
     (
         "OOM",
-        "its memory is full; raise maxmemory, or remove what others keep there",
+        "its memory is full; raise maxmemory, or remove data that other applications keep there",
     ),
     (
         "MISCONF",
-        "it cannot save to its disk; make room there, or set stop-writes-on-bgsave-error no",
+        "it cannot save to disk; free up disk space, or set stop-writes-on-bgsave-error no",
     ),
     (
         "NOREPLICAS",
-        "it has fewer replicas than min-replicas-to-write; start them, or lower it",
+        "it has fewer replicas than min-replicas-to-write; start more replicas, or lower that \
+         setting",
     ),
 ];
 
-/// Kinds of trouble, by what to do about it.
+/// A Redis error, classified by how to react to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Trouble {
-    /// The connection is no good any more, or leads to the wrong server.
+    /// The connection is broken or leads to the wrong server, and must be rebuilt.
     Link(String),
-    /// No answer in time: once may be chance.
+    /// The call timed out. A single timeout may be transient.
     Late,
-    /// This command failed; the link is fine.
+    /// The command failed, but the connection is still usable.
     Command(String),
-    /// Waiting will not help: a person must look.
+    /// The error is permanent, and an operator must fix it.
     Wrong(String),
 }
 
@@ -45,16 +48,18 @@ impl Trouble {
                 | ServerErrorKind::MasterDown,
             ) => Self::Link(said),
             ErrorKind::AuthenticationFailed => Self::Wrong(format!(
-                "it refuses the user or the password ({said}); check the credentials in the URL"
+                "Redis rejected the user or password ({said}); check the credentials in the URL"
             )),
             ErrorKind::RESP3NotSupported => Self::Wrong(too_old("older than 6")),
             ErrorKind::Parse => Self::Wrong(
-                "what it answers is not Redis's protocol: is something else listening there?"
+                "the response is not in the Redis protocol: is something else listening on that \
+                 port?"
                     .to_owned(),
             ),
             ErrorKind::Server(ServerErrorKind::NoPerm) => Self::Wrong(format!(
-                "its user may not do what is needed ({said}); allow keys and channels rm:* and the \
-                 commands: ACL SETUSER … ~rm:* &rm:* +@all -@dangerous +info"
+                "the Redis user lacks a required permission ({said}); allow the rm:* keys and \
+                 channels and the necessary commands: ACL SETUSER … ~rm:* &rm:* +@all \
+                 -@dangerous +info"
             )),
             _ => Self::of_code(error.code().unwrap_or_default(), said),
         }
@@ -62,40 +67,40 @@ impl Trouble {
 
     fn of_code(code: &str, said: String) -> Self {
         let contains = |part: &str| said.to_ascii_lowercase().contains(part);
-        // Redis 6.2 hides the code of what a script meets in its text.
+        // For errors inside a script, Redis 6.2 puts the error code only in the message text.
         let hidden = |refusal: &str| code == refusal || said.contains(&format!("-{refusal} "));
         if hidden("READONLY") {
             return Self::Link(said);
         }
         if let Some((_, what)) = REFUSALS.iter().find(|(refusal, _)| hidden(refusal)) {
-            return Self::Wrong(format!("it refuses writes: {what} ({said})"));
+            return Self::Wrong(format!("Redis rejects writes: {what} ({said})"));
         }
         match code {
-            _ if contains("user_script") => Self::Wrong(format!("our script failed ({said})")),
+            _ if contains("user_script") => Self::Wrong(format!("a Lua script of the control plane failed ({said})")),
             "NOAUTH" => Self::Wrong(
-                "it wants a password: give it in the URL, as redis://USER:PASSWORD@HOST".to_owned(),
+                "Redis requires a password: give it in the URL, as redis://USER:PASSWORD@HOST".to_owned(),
             ),
-            "WRONGPASS" => Self::Wrong(format!("it refuses the user or the password ({said})")),
+            "WRONGPASS" => Self::Wrong(format!("Redis rejected the user or password ({said})")),
             "WRONGTYPE" | "MOVED" | "CROSSSLOT" => Self::Wrong(said),
             _ if contains("unknown command") && contains("hello") => Self::Wrong(too_old(&said)),
             _ if contains("unknown command") => Self::Wrong(format!(
-                "it lacks a command that is needed ({said}): a managed or serverless Redis may have \
-                 turned it off; docs/operations.md lists what is needed"
+                "Redis lacks a required command ({said}): a managed or serverless Redis may have \
+                 disabled it; docs/operations.md lists the required commands"
             )),
             _ if contains("db index") || contains("switch database") || contains("select") => {
-                Self::Wrong(format!("it does not have that database ({said})"))
+                Self::Wrong(format!("Redis does not have the database named in the URL ({said})"))
             }
             _ => Self::Command(said),
         }
     }
 }
 
-/// The oldest Redis that has what the scripts and queries use.
+/// The oldest Redis version that supports everything the scripts and queries use.
 pub(super) const OLDEST: (u32, u32) = (6, 2);
 
 pub(super) fn too_old(found: &str) -> String {
     let (major, minor) = OLDEST;
-    format!("it is too old ({found}); Redis {major}.{minor} or later, or Valkey, is needed")
+    format!("the server is too old ({found}); Redis {major}.{minor} or later, or Valkey, is required")
 }
 
 #[cfg(test)]

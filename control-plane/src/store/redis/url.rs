@@ -1,4 +1,5 @@
-//! `redis://[USER:PASSWORD@]HOST[:PORT][/DB]` and its kin, and why a URL is refused.
+//! Parses store URLs such as `redis://[USER:PASSWORD@]HOST[:PORT][/DB]` and their Sentinel, Cluster
+//! and TLS variants. Errors explain what is wrong without revealing the password.
 
 use redis::{
     Client, ClientTlsConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion,
@@ -8,45 +9,48 @@ use redis::{
 use super::{Settings, sentinel::Sentinels};
 use crate::store::{OpenError, StoreTls};
 
-/// Host and port.
+/// A host name and port.
 pub(super) type Address = (String, u16);
 
-/// Where the Redis is.
+/// A parsed store URL: where Redis is and how to connect to it.
 #[derive(Clone)]
 pub(super) struct Target {
-    /// How to connect; the address is that of the first host.
+    /// The connection settings, with the address of the first host in the URL.
     pub(super) info: ConnectionInfo,
     pub(super) servers: Servers,
-    /// For `rediss://`.
+    /// The TLS certificates, if the scheme is `rediss://`.
     pub(super) tls: Option<TlsCertificates>,
-    /// The URL without its password, for people.
+    /// The URL with its password hidden, for logs and error messages.
     pub(super) shown: String,
-    /// The database.
+    /// The Redis database number.
     pub(super) db: i64,
 }
 
-/// What the URL's hosts are.
+/// The role of the hosts listed in the URL.
 #[derive(Clone)]
 pub(super) enum Servers {
-    /// The server.
+    /// The only host is the Redis server itself.
     One,
-    /// Sentinels, which name the server.
+    /// The hosts are sentinels, which report the master's address.
     Watched(Sentinels),
-    /// Nodes of a Cluster, which name the others.
+    /// The hosts are nodes of a Redis Cluster, from which the other nodes are discovered.
     Cluster(Vec<ConnectionInfo>),
 }
 
-const ALLOWED: &str = "allowed are memory, redis://[USER:PASSWORD@]HOST[:PORT][/DB], redis+sentinel://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT]/MASTER[/DB], redis+cluster://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT], and over TLS rediss://, rediss+sentinel:// and rediss+cluster://";
+const ALLOWED: &str = "the allowed forms are memory, redis://[USER:PASSWORD@]HOST[:PORT][/DB], \
+     redis+sentinel://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT]/MASTER[/DB], \
+     redis+cluster://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT], and over TLS rediss://, \
+     rediss+sentinel:// and rediss+cluster://";
 
-/// How a certificate begins.
+/// The line that starts a PEM-encoded certificate.
 const PEM: &[u8] = b"-----BEGIN CERTIFICATE-----";
 
-/// Ports of hosts without one.
+/// The default ports for Redis servers and sentinels.
 const REDIS_PORT: u16 = 6_379;
 const SENTINEL_PORT: u16 = 26_379;
 
 impl Target {
-    /// The same with other certificates.
+    /// Returns a copy of this target that uses different TLS certificates.
     pub(super) fn with_tls(&self, tls: &StoreTls) -> Self {
         let mut next = Self {
             tls: Some(certificates(tls)),
@@ -58,7 +62,7 @@ impl Target {
         next
     }
 
-    /// How to connect to the server at `address`.
+    /// Returns the connection settings for the server at the given host and port.
     pub(super) fn at(&self, (host, port): &Address) -> ConnectionInfo {
         self.info.clone().set_addr(address(
             host.clone(),
@@ -68,7 +72,7 @@ impl Target {
     }
 }
 
-/// A client of the server at `info`, over TLS if that says so.
+/// Creates a Redis client for the server in `info`, using TLS if certificates are given.
 pub(super) fn client(info: ConnectionInfo, tls: Option<&TlsCertificates>) -> RedisResult<Client> {
     match tls {
         Some(tls) => Client::build_with_tls(info, tls.clone()),
@@ -104,22 +108,22 @@ pub(super) fn parse(url: &str, settings: &Settings) -> Result<Target, OpenError>
         return Err(refuse(format!("unknown kind of store; {ALLOWED}")));
     }
     if tls.is_given() && !secure {
-        let reason = "certificates are for rediss://, and this store is not reached over TLS";
+        let reason = "certificates were given, but this URL does not use TLS: use rediss://";
         return Err(refuse(reason.to_owned()));
     }
     if sentinel.is_some() && kind != "sentinel" {
         return Err(refuse(
-            "--store-sentinel-password is for redis+sentinel://".to_owned(),
+            "--store-sentinel-password requires a redis+sentinel:// URL".to_owned(),
         ));
     }
     let after_host = url.splitn(4, '/').nth(3);
     if after_host.is_some_and(|path| path.contains('@')) {
-        let reason = format!("a / in a user's name or password is written %2F; {ALLOWED}");
+        let reason = format!("a / in the user name or password must be written as %2F; {ALLOWED}");
         return Err(refuse(reason));
     }
     let Hosts { url, hosts, master } = hosts(url, security, kind == "sentinel");
     if kind.is_empty() && hosts.len() > 1 {
-        let reason = format!("several hosts are for +sentinel and +cluster; {ALLOWED}");
+        let reason = format!("several hosts are only allowed with +sentinel or +cluster; {ALLOWED}");
         return Err(refuse(reason));
     }
     if kind == "sentinel" && master.is_empty() {
@@ -144,7 +148,7 @@ pub(super) fn parse(url: &str, settings: &Settings) -> Result<Target, OpenError>
     let info = parsed
         .into_connection_info()
         .map_err(|error| refuse(format!("{error}; {ALLOWED}")))?;
-    // Hints are pushed on the same connection, which needs RESP3.
+    // Use RESP3, because change notifications are pushed on the same connection as commands.
     let settings = info
         .redis_settings()
         .clone()
@@ -154,15 +158,15 @@ pub(super) fn parse(url: &str, settings: &Settings) -> Result<Target, OpenError>
     let info = info.set_redis_settings(settings).set_tcp_settings(tcp);
     let is_pem = |pem: &Vec<u8>| pem.windows(PEM.len()).any(|text| text == PEM);
     if tls.authority.as_ref().is_some_and(|pem| !is_pem(pem)) {
-        return Err(refuse("--store-ca has no certificate".to_owned()));
+        return Err(refuse("the --store-ca file contains no certificate".to_owned()));
     }
     let tls = secure.then(|| certificates(tls));
     if tls.is_some() {
         let checked = client(info.clone(), tls.as_ref());
-        checked.map_err(|error| refuse(format!("its certificates cannot be used: {error}")))?;
+        checked.map_err(|error| refuse(format!("the store's certificates cannot be used: {error}")))?;
     }
     if kind == "cluster" && db != 0 {
-        return Err(refuse("a Cluster has no databases but 0".to_owned()));
+        return Err(refuse("a Redis Cluster supports only database 0".to_owned()));
     }
     let default = match kind {
         "sentinel" => SENTINEL_PORT,
@@ -205,11 +209,11 @@ pub(super) fn parse(url: &str, settings: &Settings) -> Result<Target, OpenError>
     })
 }
 
-/// A URL's hosts, and what is left if it had only the first.
+/// A store URL split into its hosts and a plain Redis URL that names only the first host.
 struct Hosts {
     url: String,
     hosts: Vec<String>,
-    /// The master's name; empty without sentinels.
+    /// The name of the master that the sentinels monitor, or an empty string without sentinels.
     master: String,
 }
 
@@ -234,7 +238,7 @@ fn hosts(url: &str, security: &str, sentinel: bool) -> Hosts {
     }
 }
 
-/// An address from `HOST[:PORT]`.
+/// Parses `HOST[:PORT]` into an address, using the port `default` if none is given.
 fn host_at(host: &str, default: u16, secure: bool) -> Option<ConnectionAddr> {
     let parsed = redis::parse_redis_url(&format!("redis://{host}"))?;
     let name = parsed.host_str().filter(|name| !name.is_empty())?;
@@ -243,8 +247,9 @@ fn host_at(host: &str, default: u16, secure: bool) -> Option<ConnectionAddr> {
     Some(address(name.to_owned(), port, secure))
 }
 
-/// The credentials to try at a sentinel: its own if they are given; else none, those of the URL, and
-/// its password alone.
+/// Returns the credentials to try at a sentinel. If sentinel credentials are configured, only those
+/// are used. Otherwise the order is: no login, the URL's user and password, then the URL's password
+/// alone.
 fn logins(
     info: &ConnectionInfo,
     own: Option<&(Option<String>, String)>,
@@ -272,7 +277,8 @@ fn logins(
 }
 
 fn certificates(tls: &StoreTls) -> TlsCertificates {
-    // The client library uses the process's, which may be set already.
+    // The client library uses the process-wide crypto provider. Installing it fails harmlessly if
+    // one is already set.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let client = tls.client.clone();
     TlsCertificates {
@@ -284,7 +290,8 @@ fn certificates(tls: &StoreTls) -> TlsCertificates {
     }
 }
 
-/// Hides whatever stands before the last `@`: passwords may contain anything.
+/// Hides the credentials in a URL. Everything before the last `@` is hidden, because a password may
+/// contain any character.
 fn without_password(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let separator = if scheme.is_empty() { "" } else { "://" };
@@ -368,7 +375,7 @@ mod tests {
             "memcached://:secret@host",
         ] {
             let said = refusal(url);
-            assert!(said.contains("allowed are memory, redis://"), "{said}");
+            assert!(said.contains("allowed forms are memory, redis://"), "{said}");
             assert!(!said.contains("secret"), "{said}");
         }
     }
@@ -381,7 +388,7 @@ mod tests {
         };
         let nodes = nodes.iter().map(|node| node.addr().to_string());
         assert_eq!(nodes.collect::<Vec<_>>(), ["a:6379", "b:7001"]);
-        assert!(refusal("redis+cluster://a/3").contains("no databases but 0"));
+        assert!(refusal("redis+cluster://a/3").contains("only database 0"));
     }
 
     #[test]
@@ -389,12 +396,12 @@ mod tests {
         let pem = |text: &str| Some(text.as_bytes().to_vec());
         let key = (b"no certificate".to_vec(), b"no key".to_vec());
         for (url, authority, client, expected) in [
-            ("redis://host", pem("any"), None, "for rediss://"),
+            ("redis://host", pem("any"), None, "use rediss://"),
             (
                 "rediss://host",
                 pem("none"),
                 None,
-                "--store-ca has no certificate",
+                "--store-ca file contains no certificate",
             ),
             ("rediss://host", None, Some(key), "cannot be used"),
         ] {

@@ -1,4 +1,5 @@
-//! What every store must do. Each store runs all of it, through [`contract!`].
+//! The contract tests that every store must pass. Each implementation runs them all through
+//! [`contract!`].
 
 mod fleet;
 mod identity;
@@ -15,16 +16,17 @@ use crate::store::{
 };
 use test_support::soon;
 
-/// A store that any number of replicas can join.
+/// A store under test, which any number of replicas can join.
 pub(in crate::store) trait Place {
     async fn join(&self, replica: &str) -> Arc<dyn Store>;
 
-    /// Makes it as new, where tests take turns.
+    /// Deletes all data, for a store that is reused by consecutive tests.
     async fn empty(&self) {}
 }
 
-/// Runs the contract on a kind of place: each test on one of its own, or `in_turn`, for one that
-/// takes long to start.
+/// Generates the contract tests for one kind of store. Each test gets its own store, unless
+/// `in_turn` is given for a store that is slow to start; the tests then share one and run in
+/// sequence.
 macro_rules! contract {
     (in_turn $start:expr) => {
         $crate::store::testing::contract::contract!(whole in_turn $start);
@@ -231,7 +233,8 @@ pub(in crate::store) async fn the_clock_never_goes_back(place: &impl Place) {
             ..SyncRequest::default()
         };
         let now = sync(&**store, request).await.now;
-        // Groups' clocks meet at what one replica has seen.
+        // Key groups have separate clocks, which agree only once a replica has carried the time
+        // from one to the other.
         if n >= 2 && n % 2 == 0 {
             assert!(now >= last, "{now} after {last}");
             last = now;

@@ -1,4 +1,4 @@
-//! Backends and services, for tests of what both must do.
+//! Sample records and snapshots, so that the same tests can run on both backends and services.
 
 use std::fmt::Debug;
 
@@ -14,18 +14,18 @@ use crate::store::{
     SyncRequest, subject::Subject,
 };
 
-/// What the store holds of one.
+/// The stored state of one backend or service.
 pub(in crate::store) type State<S> = Current<S, <S as Subject>::Record, <S as Subject>::View>;
 
-/// A kind of name that the contract is run on.
+/// A kind of name (backend or service) that the contract tests run on.
 pub(in crate::store) trait Sample:
     Subject<Record: Debug + Sync, View: Debug + PartialEq> + Debug + Sync + 'static
 {
     fn called(name: &str) -> Self;
-    /// A record that is recognised by its mark.
+    /// Returns a record with the given version, which tests can identify by `mark`.
     fn held(version: Version, mark: u64) -> Self::Record;
     fn mark(record: &Self::Record) -> u64;
-    /// A view that is recognised by the number of requests.
+    /// Returns a snapshot that tests can identify by its number of requests.
     fn view(requests: u32) -> Self::View;
 
     fn request(
@@ -42,7 +42,7 @@ pub(in crate::store) trait Sample:
     ) -> Answer<'a, Commit<Self::Record>>;
 }
 
-/// A record that no store has given a version.
+/// Returns a record identified by `mark` that has no version yet.
 pub(in crate::store) fn marked<S: Sample>(mark: u64) -> S::Record {
     S::held(Version::default(), mark)
 }

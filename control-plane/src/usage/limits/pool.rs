@@ -1,4 +1,5 @@
-//! One backend's limit at this replica, and the agents that share it.
+//! Holds one backend's adaptive concurrency limit at this replica, and divides it among the agents
+//! that use the backend.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,38 +18,44 @@ use rampmeter_api::v1;
 
 use crate::{agents::Session, plane::Plane, store::ReplicaId};
 
-/// A pool that is younger goes on from its agents' own limits.
+/// How long after its creation a pool takes over the limits that connecting agents already have, so
+/// that a new replica does not have to learn the limit again.
 const YOUNG: Duration = Duration::from_secs(5);
 
-/// An agent's longest wait counts for this long, and then until its next answer.
+/// The minimum time for which an agent's longest wait is remembered. After that, the agent's next
+/// response replaces it.
 const WITNESSED_FOR: Duration = Duration::from_secs(2);
 
-/// An agent counts as a user of the backend for this long after its last report.
+/// How long after its last report an agent still counts as using the backend.
 const USES_FOR: Duration = Duration::from_secs(30);
 
-/// A grant is sent again when a figure has changed by this share.
+/// The relative change in any value of a grant that causes the grant to be sent again.
 const CHANGED: f64 = 0.05;
 
-/// Other replicas hear of a backend without a limit from so many requests in flight.
+/// The mean number of requests in flight from which a backend's demand is shared with other
+/// replicas even though it has no active limit.
 const SHARED_FROM: f64 = 1.0;
 
-/// Most characters of a path that are shown.
+/// The maximum number of characters of a request path that are shown to operators.
 const LONGEST_PATH: usize = 200;
 
 #[derive(Debug, Default)]
 pub(super) struct Pool {
     law: Law,
-    /// By the number of their session.
+    /// The agents that use the backend, keyed by session number.
     users: BTreeMap<u64, User>,
-    /// The last grant of each session, and whether that replaced the throttle.
+    /// For each session, the last grant sent, whether it replaced the throttle, and when it was
+    /// sent.
     granted: BTreeMap<u64, (Grant, bool, Timestamp)>,
     demand: Demand,
     pub(super) limit: Option<Limit>,
-    /// The path that asks for most of its time, by the last agent that had a queue.
+    /// The request path that takes the largest share of the backend's time, and that share, as
+    /// reported by the last agent that had a queue.
     pub(super) heavy: Option<(String, f32)>,
-    /// When an agent that keeps no limit last used it.
+    /// The last time that the backend was used by an agent that cannot enforce a concurrency limit.
     pub(super) unlimited_at: Option<Timestamp>,
-    /// The sum of the limits that agents came with, until the law has it.
+    /// The sum of the limits that agents had when they connected. It is kept until it has been
+    /// passed to the limit algorithm.
     restored: Option<Memory>,
     made: Timestamp,
     decided: Timestamp,
@@ -58,14 +65,16 @@ pub(super) struct Pool {
 #[derive(Debug, Default)]
 struct User {
     meter: Meter,
-    /// From its steps to this replica's. It stays, so that a request's start and end meet in one step.
+    /// The offset from the agent's time steps to this replica's. It is kept stable, so that the
+    /// start and end of a request are attributed to the same step.
     offset: u64,
     reported: Timestamp,
     is_hot: bool,
-    /// The longest wait of its latest requests that have ended, and when it reported that.
+    /// The longest wait among the agent's recently completed requests. `longest_at` is the time at
+    /// which it was reported.
     longest: Duration,
     longest_at: Timestamp,
-    /// When its oldest request in flight was sent.
+    /// The time at which the agent's oldest request in flight was sent.
     waits_since: Timestamp,
 }
 
@@ -150,7 +159,8 @@ impl Pool {
         })
     }
 
-    /// Runs the law: in every pass while there is trouble, else as often as agents report.
+    /// Runs the limit algorithm. It runs on every pass while a limit is active or agents report
+    /// problems, and otherwise at the steady-state report interval.
     pub(super) fn decide(
         &mut self,
         plane: &Plane,
@@ -195,7 +205,7 @@ impl Pool {
                 terms.lag = terms.lag.max(lag.as_secs_f64());
                 waited = waited.max((now - lag).since(user.waits_since));
             }
-            // An agent without recent requests is no witness.
+            // An agent without recent requests cannot confirm how long requests wait.
             let own = (demand.agents > CHANGED).then_some(waited);
             longest = [longest[0].max(own), longest[1].max(longest[0].min(own))];
         }
@@ -203,7 +213,8 @@ impl Pool {
         terms
     }
 
-    /// What the deciding replica has learned, unless that is this one.
+    /// Returns the limit algorithm's state at the replica that leads for this backend, or `None` if
+    /// this replica leads.
     fn leader(
         &self,
         me: &ReplicaId,
@@ -224,7 +235,8 @@ impl Pool {
         memory.map(Memory::from)
     }
 
-    /// Sends the grants that have changed. Agents without requests get one too, as together they may have most.
+    /// Sends agents their shares of the limit where these have changed. Idle agents also get a
+    /// grant, because together they may receive most of the requests.
     pub(super) fn grant(
         &mut self,
         plane: &Plane,

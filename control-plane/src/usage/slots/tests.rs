@@ -1,4 +1,5 @@
-//! Two replicas and their agents, with demand that moves and messages that are late.
+//! Tests the division of concurrency slots between two replicas and their agents, with shifting
+//! demand and delayed messages.
 
 use breaker_core::{AgentId, PopId};
 use rampmeter_api::store::UsageRegister;
@@ -18,7 +19,7 @@ struct Replica {
     name: ReplicaId,
     slots: Slots,
     agents: Vec<Agent>,
-    /// What it has written, and last read.
+    /// The snapshot that this replica last wrote. `others` holds the snapshots that it last read.
     register: UsageRegister,
     others: Vec<(ReplicaId, UsageRegister)>,
 }
@@ -51,7 +52,8 @@ fn replica(name: &str, count: usize) -> Replica {
     }
 }
 
-/// One pass of one replica. Each of its agents then reads, serves and reports, or is late.
+/// Runs one pass on a randomly chosen replica. Each of its agents then either reads its grant,
+/// serves requests and reports, or is delayed.
 fn step(
     pair: &mut [Replica; 2],
     step: u64,

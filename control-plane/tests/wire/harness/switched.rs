@@ -1,4 +1,4 @@
-//! A store that a test can switch off, in whole or in part.
+//! A store that tests can make unavailable, either completely or for some operations.
 
 use std::sync::{
     Arc,
@@ -16,11 +16,11 @@ use control_plane::store::{
 /// A store that can be switched off.
 pub(crate) struct Switched {
     pub(crate) on: AtomicBool,
-    /// Pages of events come too late.
+    /// Whether reading a page of events times out.
     pub(crate) slow_pages: AtomicBool,
-    /// While it is off, it still answers reads.
+    /// Whether reads still succeed while the store is switched off.
     pub(crate) reads: AtomicBool,
-    /// It sends no hints of changes. Set before a replica starts.
+    /// Whether change notifications are suppressed. Set this before starting a replica.
     pub(crate) silent: AtomicBool,
     inner: MemoryStore,
 }

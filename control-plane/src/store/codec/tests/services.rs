@@ -1,4 +1,4 @@
-//! A service's record and registers.
+//! Tests the encoding of a service's committed record and of replicas' snapshots of a service.
 
 use std::collections::BTreeMap;
 
@@ -94,7 +94,8 @@ fn drain() -> impl Strategy<Value = Drain> {
     )
 }
 
-/// To the nanosecond, unlike what is stored by milliseconds.
+/// Generates durations with nanosecond precision, which drill reports keep, unlike fields stored in
+/// milliseconds.
 fn time() -> impl Strategy<Value = Duration> {
     (0..1_u64 << 40).prop_map(Duration::from_nanos)
 }
@@ -184,7 +185,7 @@ fn steering() -> impl Strategy<Value = Steering> {
     })
 }
 
-/// Stored in units of `1 / per`.
+/// Generates request outcomes in multiples of `1 / per`, which is the precision of the stored form.
 fn callers(per: f64) -> impl Strategy<Value = CallerView> {
     any::<[u32; 5]>().prop_map(move |counts| {
         let [succeeded, failed, refused, shed, shadowed] = counts.map(|n| f64::from(n) / per);
@@ -270,7 +271,7 @@ proptest! {
     }
 }
 
-/// The error for a record that was damaged by `damage`.
+/// Returns the decoding error for a service record that has been modified by `damage`.
 fn complaint(damage: impl FnOnce(&mut stored::ServiceRecord)) -> String {
     let mut record = stored::ServiceRecord::default();
     damage(&mut record);
@@ -302,11 +303,11 @@ fn values_of_services_out_of_range_are_named() {
         complaint(|r| r.drill = Some(stored::Drill::default())),
     ];
     let expected = [
-        "the number of an origin's shares is 0, which is out of range",
-        "an origin's share is -0.5, which is out of range",
-        "region \"e u\" has the character ' ': allowed are letters, digits, '.', '_' and '-'",
+        "the number of a POP group's shares is 0, which is out of range",
+        "a POP group's share is -0.5, which is out of range",
+        "region \"e u\" contains the invalid character ' ': use only letters, digits, '.', '_' and '-'",
         "the number of priorities is 1, which is out of range",
-        "a mix's share is NaN, which is out of range",
+        "a priority's share of traffic is NaN, which is out of range",
         "drill.guard must be set",
     ];
     assert_eq!(said, expected);

@@ -1,5 +1,5 @@
-//! Replicas decide as fast as they can while the server loses everything again
-//! and again: no version decreases for any of them, and none has two records.
+//! Replicas commit as fast as they can while Redis repeatedly loses all its data. The test checks
+//! that no replica sees a version decrease, and that no version has two different records.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +19,7 @@ use crate::store::{
 };
 use test_support::soon;
 
-/// What all replicas have seen, by name and version.
+/// The records that any replica has seen, keyed by name and version.
 #[derive(Default)]
 struct Histories {
     meaning: Mutex<BTreeMap<(About, Version), u64>>,

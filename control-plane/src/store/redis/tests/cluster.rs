@@ -1,4 +1,4 @@
-//! A Redis Cluster: every store's contract, a slot that moves, and a failover.
+//! Runs the store contract tests against a Redis Cluster, and tests slot migration and failover.
 
 use std::sync::Arc;
 
@@ -42,7 +42,8 @@ async fn a_moved_slot_and_a_failover_lose_no_decision() {
     history::in_sync(&third).await;
     history::caught_up(&second, &third).await;
     second.kill();
-    // With one master left, the others cannot vote.
+    // Force the failover, because the one remaining master is not a majority and cannot elect a new
+    // one.
     let _: String = third.run(&["CLUSTER", "FAILOVER", "TAKEOVER"]);
     let kept = soon("the record is back", async || {
         try_read(&*store, &name).await.ok()

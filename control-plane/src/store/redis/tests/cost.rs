@@ -1,4 +1,5 @@
-//! What a sync costs Redis: by backends, not by traffic and not by agents.
+//! Tests that the Redis load of a sync depends on the number of backends, and not on traffic or the
+//! number of agents.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +13,7 @@ use crate::store::{
     testing::{Sample, backend, sync, view},
 };
 
-/// Calls of each command since the last reset.
+/// Returns how often each Redis command was called since the statistics were last reset.
 fn commands(server: &RedisServer) -> BTreeMap<String, u64> {
     let info: String = server.run(&["INFO", "commandstats"]);
     let count = |line: &str| {
@@ -123,7 +124,8 @@ fn all_keys_of_a_group_are_in_one_slot() {
 
 #[test]
 fn groups_never_change() {
-    // Replicas of all versions must agree on them.
+    // The mapping from names to key groups must not change, because replicas of all versions have
+    // to agree on it.
     assert_eq!(
         Group::of(&backend("pay/us-east").into()).key("records"),
         "rm:{p052}:records"

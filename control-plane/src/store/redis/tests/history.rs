@@ -1,4 +1,4 @@
-//! The store's history is lost or changed under us: no replica goes back.
+//! Tests that no replica goes back to an older version when Redis loses or changes its data.
 
 use breaker_core::{BackendName, Version, ids::ServiceName};
 
@@ -12,7 +12,7 @@ use crate::store::{
 };
 use test_support::soon;
 
-/// Commits, through the grace of a new epoch if need be.
+/// Commits a record, retrying until the grace period of a new epoch is over if necessary.
 pub(super) async fn commit<S: Sample>(store: &RedisStore, name: &S, mark: u64) -> Version {
     soon("a commit", async || {
         let state = try_read(store, name).await.ok()?;
@@ -49,7 +49,8 @@ async fn gets_everything_back<S: Sample>() {
 
     server.restart();
 
-    // b, which has seen less, is first to come back; then a, which knows more.
+    // Replica b, which has seen only the older record, reconnects first. Replica a, which has seen
+    // the newer one, follows.
     let older = up(&b, &pay).await;
     assert_eq!(older.record.as_ref().map(S::mark), Some(1));
     let repaired = up(&a, &pay).await;
@@ -88,7 +89,7 @@ async fn a_new_group_needs_no_grace() {
     assert!(matches!(first.await, Ok(Commit::Done(_))));
 }
 
-/// A master and its replica, in sync.
+/// Starts a Redis master and a Redis replica, and waits until they are in sync.
 pub(super) async fn pair() -> (RedisServer, RedisServer) {
     let master = RedisServer::start(&["--repl-diskless-sync-delay", "0"]);
     let replica = RedisServer::start(&[]);
@@ -106,7 +107,7 @@ pub(super) async fn in_sync(replica: &RedisServer) {
     .await;
 }
 
-/// Waits until the replica has all that was written so far.
+/// Waits until the Redis replica has received everything written to the master so far.
 pub(super) async fn caught_up(master: &RedisServer, replica: &RedisServer) {
     let offset = |server: &RedisServer, key: &str| -> u64 {
         let info: String = server.run(&["INFO", "replication"]);
@@ -133,17 +134,17 @@ async fn is_repaired_after_promotion<S: Sample>() {
     commit(&a, &name, 1).await;
     read(&*b, &name).await;
     caught_up(&old, &new).await;
-    // From here on the replica gets nothing more.
+    // Detach the Redis replica, so that it misses the next write.
     let _: String = new.run(&["REPLICAOF", "NO", "ONE"]);
     let lost = commit(&a, &name, 2).await;
 
-    // Another replica of ours, that never saw the lost write, decides on the new master.
+    // Another control plane replica, which never saw the lost write, reads from the new master.
     let c = join(&new, "c").await;
     let before = read(&*c, &name).await;
     assert_eq!(before.record.as_ref().map(S::mark), Some(1));
     assert!(before.epoch > lost.epoch, "promotion starts an epoch");
 
-    // What a saw reaches the new master when a does.
+    // Once replica a connects to the new master, it restores the record that it has seen.
     let a = follow(a, &new).await;
     let repaired = up(&a, &name).await;
     assert_eq!(repaired.record.as_ref().map(S::mark), Some(2));
@@ -151,7 +152,8 @@ async fn is_repaired_after_promotion<S: Sample>() {
     assert_eq!(read(&*c, &name).await.record, repaired.record);
 }
 
-/// The same replica, after the store's name leads elsewhere.
+/// Simulates a replica whose store address now resolves to another server, by moving its remembered
+/// records to a new handle.
 async fn follow(store: std::sync::Arc<RedisStore>, to: &RedisServer) -> std::sync::Arc<RedisStore> {
     let moved = join(to, "moved").await;
     let seen = std::mem::take(&mut *store.seen());
@@ -190,7 +192,7 @@ async fn lost_writes_are_noticed_where_info_is_forbidden() {
     let name = backend("pay/us");
     let first = commit(&store, &name, 1).await;
     commit(&store, &name, 2).await;
-    // As a failover would: the record is as it was before the last commit.
+    // Reset the record's version to before the last commit, as a failover would.
     let key = Group::of(&name.clone().into()).key("records");
     let header = format!("{} {} 0 0 a", first.epoch, first.revision);
     let _: u32 = server.run(&["HSET", &key, "v:pay/us", &header]);
@@ -222,7 +224,7 @@ async fn the_clock_goes_on_from_where_it_was_when_the_servers_goes_back() {
         ..SyncRequest::default()
     };
     let now = sync(&*store, request()).await.now;
-    // As if the server's time had gone back by an hour since.
+    // Move the stored clock an hour ahead, as if the server's time had since gone back by an hour.
     let ahead = (now.as_millis() + 3_600_000).to_string();
     let key = Group::of(&backend("pay/us").into()).key("meta");
     let _: u32 = server.run(&["HSET", &key, "clock", &ahead]);
@@ -234,7 +236,8 @@ async fn the_clock_goes_on_from_where_it_was_when_the_servers_goes_back() {
         (sync(&*store, request()).await.now > after).then_some(())
     })
     .await;
-    // Other groups follow, and so does a server that forgot.
+    // The clocks of other key groups catch up, and so does the clock of a server that has lost its
+    // data.
     let clock_of_other = || -> u64 {
         let key = Group::of(&backend("web/eu").into()).key("meta");
         server.run(&["HGET", &key, "clock"])
@@ -278,7 +281,7 @@ async fn is_named_and_hides_nothing<S: Sample>(stored: &str) {
     assert_eq!(read(&*a, &bad).await.record.as_ref().map(S::mark), Some(2));
 }
 
-/// Writes a backend's record as another version would.
+/// Writes raw bytes as a backend's record, as a control plane of another version would.
 fn write_record(server: &RedisServer, body: &[u8]) {
     let key = Group::of(&backend("pay/us").into()).key("records");
     let client = redis::Client::open(server.url()).expect("a client");
@@ -298,7 +301,7 @@ async fn fields_of_a_later_version_survive_a_commit() {
     let server = RedisServer::start(&[]);
     let name = backend("pay/us");
     commit(&*join(&server, "a").await, &name, 1).await;
-    // Field 99, a string.
+    // An unknown protobuf field: number 99, containing a string.
     let later = [0x9a, 0x06, 2, b'h', b'i'];
     write_record(&server, &[&stored_record(&server)[..], &later].concat());
 
@@ -318,7 +321,7 @@ async fn a_state_that_only_a_later_version_knows_is_left_to_that() {
     let server = RedisServer::start(&[]);
     let name = backend("pay/us");
     commit(&*join(&server, "a").await, &name, 1).await;
-    // A circuit in none of the known states.
+    // A breaker whose state is unknown to this version.
     write_record(&server, &[0x0a, 0x00]);
 
     let older = join(&server, "b").await;
@@ -330,7 +333,7 @@ async fn a_state_that_only_a_later_version_knows_is_left_to_that() {
 
     assert!(reply.backends.is_empty(), "not closed, but unknown");
     let said = reply.corrupt[0].to_string();
-    assert!(said.contains("a later version may know it"), "{said}");
+    assert!(said.contains("may come from a later version"), "{said}");
 }
 
 #[tokio::test]
@@ -379,7 +382,7 @@ async fn registers_have_a_time_to_live_and_records_have_none() {
     assert_eq!(ttl(group.key("meta")), -1);
 }
 
-/// As the first release wrote them: under `b`, and without counts.
+/// Writes events in the format of the first release, which used the field `b` and kept no counts.
 #[tokio::test]
 async fn events_of_the_first_release_stay_whatever_their_age() {
     let server = RedisServer::start(&[]);
@@ -446,7 +449,8 @@ async fn the_journal_gets_a_new_name_only_if_writes_were_lost() {
     server.restart();
     assert_eq!(name(&a, "one", "two").await, "one");
     server.restart();
-    // A new replica notices nothing, and hides nothing.
+    // A new replica cannot detect the data loss itself, but must not prevent an older replica from
+    // detecting it.
     let b = join(&server, "b").await;
     assert_eq!(name(&b, "", "two").await, "one");
     assert_eq!(name(&a, "one", "two").await, "two");

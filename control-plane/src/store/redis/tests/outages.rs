@@ -1,4 +1,4 @@
-//! The server or the way to it fails: calls end in time, and the link comes back.
+//! Tests that calls time out promptly and the connection recovers when Redis or the network fails.
 
 use std::{
     sync::{
@@ -21,7 +21,8 @@ use crate::store::{
 };
 use test_support::soon;
 
-/// [`crate::store::CALL_LIMIT`], and something for a busy machine.
+/// The time within which a call must fail: [`crate::store::CALL_LIMIT`] plus a margin for a busy
+/// machine.
 const IN_TIME: Duration = Duration::from_millis(400);
 
 async fn join(server: &RedisServer, replica: &str) -> Arc<RedisStore> {
@@ -147,9 +148,9 @@ async fn late_answers_now_and_then_do_not_cost_the_connection() {
     assert_eq!(connections(&server), before + 3, "only this test's own");
 }
 
-/// Forwards to `port`. Connections made while `stalled` are forwarded; older
-/// ones carry nothing any more, without an error, as when a firewall forgot them.
-/// Bytes take `delay` on their way.
+/// Starts a TCP proxy to `port` that delays bytes by `delay`. Once `stalled` is set, existing
+/// connections silently stop carrying data, as when a firewall drops its state, while new
+/// connections still work.
 async fn proxy(port: u16, stalled: Arc<AtomicBool>, delay: Duration) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let own = listener.local_addr().expect("its address").port();
@@ -234,7 +235,7 @@ async fn a_master_that_was_demoted_is_left() {
 
     soon("the link looks for the master", async || {
         let said = goes_down(&store).await.to_string();
-        said.contains("its master must be reached").then_some(())
+        said.contains("connect to its master instead").then_some(())
     })
     .await;
 

@@ -1,4 +1,4 @@
-//! A master that Redis Sentinel names: every store's contract, and a failover.
+//! Runs the store contract tests against a master found through Redis Sentinel, and tests failover.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::store::{
 };
 use test_support::{Sentinels, soon};
 
-/// A master and one sentinel.
+/// A Redis master with one sentinel monitoring it.
 struct Watched {
     _master: RedisServer,
     sentinels: Sentinels,
@@ -63,7 +63,7 @@ async fn an_unknown_master_is_named() {
     let url = watched.sentinels.url().replace("/main/", "/other/");
     match RedisStore::open(&url, ReplicaId::new("a")).await {
         Err(OpenError::Wrong { reason, .. }) => {
-            assert!(reason.contains("knows no master \"other\""), "{reason}");
+            assert!(reason.contains("does not monitor a master named \"other\""), "{reason}");
         }
         other => panic!("{:?}", other.err()),
     }

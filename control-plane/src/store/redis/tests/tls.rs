@@ -1,4 +1,4 @@
-//! A store over TLS that wants to see a certificate.
+//! Tests connecting over TLS to a Redis that requires a client certificate.
 
 use std::fs;
 
@@ -16,11 +16,11 @@ use test_support::soon;
 /// Certificate and key in PEM.
 type Pair = (Vec<u8>, Vec<u8>);
 
-/// An authority, and a certificate of it for 127.0.0.1.
+/// Generates a CA certificate, and a certificate for 127.0.0.1 signed by that CA.
 fn certificates() -> (Vec<u8>, Pair) {
     let mut params = CertificateParams::new([]).expect("no names");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    // OpenSSL finds authorities by name.
+    // The CA needs its own name, because OpenSSL looks up issuers by name.
     let name = &mut params.distinguished_name;
     name.push(DnType::CommonName, "authority");
     let key = KeyPair::generate().expect("a key");
@@ -68,7 +68,7 @@ async fn a_store_over_tls_is_verified_and_sees_our_certificate() {
     })
     .await;
 
-    // By the system's authorities, it is a stranger.
+    // With only the system's CAs, the server's certificate is not trusted.
     let stranger = open(StoreTls {
         authority: None,
         ..ours

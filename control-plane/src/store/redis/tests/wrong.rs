@@ -1,4 +1,5 @@
-//! A server that answers, but not as the Redis we need, is reported at once, and clearly.
+//! Tests that a server that responds but is not a usable Redis is reported immediately with a clear
+//! error.
 
 use std::{
     io::{Read, Write},
@@ -10,7 +11,8 @@ use crate::store::testing::try_read;
 use crate::store::{OpenError, ReplicaId, Store, StoreError, redis::RedisStore, testing::backend};
 use test_support::soon;
 
-/// Asks again while the server is late, on a busy host.
+/// Returns the error from opening the store at `url`. Retries while the server is slow to respond,
+/// as it can be on a busy host.
 async fn refusal(url: &str) -> String {
     let refused = soon("a refusal", || async move {
         RedisStore::open(url, ReplicaId::new("a")).await.err()
@@ -34,10 +36,10 @@ fn at(server: &RedisServer, credentials: &str) -> String {
 async fn a_missing_or_wrong_password_is_named() {
     let server = RedisServer::start(&["--requirepass", "right"]);
     let said = refusal(&at(&server, "")).await;
-    assert!(said.contains("wants a password"), "{said}");
+    assert!(said.contains("requires a password"), "{said}");
     for credentials in [":hunter2@", "nobody:hunter2@"] {
         let said = refusal(&at(&server, credentials)).await;
-        assert!(said.contains("refuses the user or the password"), "{said}");
+        assert!(said.contains("rejected the user or password"), "{said}");
     }
     let right = RedisStore::open(&at(&server, ":right@"), ReplicaId::new("a")).await;
     assert!(right.is_ok());
@@ -48,7 +50,7 @@ async fn a_database_out_of_range_is_named() {
     let server = RedisServer::start(&["--databases", "2"]);
     let url = format!("redis://127.0.0.1:{}/7", server.port());
     let said = refusal(&url).await;
-    assert!(said.contains("does not have that database"), "{said}");
+    assert!(said.contains("does not have the database"), "{said}");
 }
 
 #[tokio::test]
@@ -67,11 +69,11 @@ async fn a_user_without_the_rights_is_named() {
     ];
     let _: String = server.run(&user);
     let said = refusal(&at(&server, "cp:hunter2@")).await;
-    assert!(said.contains("may not do what is needed"), "{said}");
+    assert!(said.contains("lacks a required permission"), "{said}");
     let user = ["ACL", "SETUSER", "cp", "+@all", "resetchannels"];
     let _: String = server.run(&user);
     let said = refusal(&at(&server, "cp:hunter2@")).await;
-    assert!(said.contains("channels rm:*"), "{said}");
+    assert!(said.contains("rm:* keys and channels"), "{said}");
 }
 
 #[tokio::test]
@@ -92,10 +94,10 @@ async fn a_server_without_a_cluster_and_a_wrong_password_of_one_are_named() {
         node.port()
     ))
     .await;
-    assert!(said.contains("refuses"), "{said}");
+    assert!(said.contains("rejected"), "{said}");
 }
 
-/// A server that answers everything with `answer`.
+/// Starts a fake server that responds to every request with `answer`.
 fn impostor(answer: &'static str) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("its address").port();
@@ -114,7 +116,7 @@ fn impostor(answer: &'static str) -> String {
 async fn a_web_server_is_named() {
     let url = impostor("HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\n");
     let said = refusal(&url).await;
-    assert!(said.contains("is not Redis's protocol"), "{said}");
+    assert!(said.contains("is not in the Redis protocol"), "{said}");
 }
 
 #[tokio::test]
@@ -156,7 +158,8 @@ async fn a_password_that_is_changed_later_is_reported_until_it_is_right_again() 
     let mut hints = store.hints();
     let _: String = server.run(&["ACL", "SETUSER", "default", "resetpass", ">new"]);
     let name = backend("pay/us");
-    // Those logged in stay so; this one is cut.
+    // Existing connections stay logged in after a password change, so close the store's connection
+    // explicitly.
     let client = redis::Client::open(format!("redis://:new@127.0.0.1:{}", server.port())).unwrap();
     let mut admin = client.get_connection().unwrap();
     let mut run = |command: &[&str]| -> redis::Value {
@@ -174,7 +177,7 @@ async fn a_password_that_is_changed_later_is_reported_until_it_is_right_again() 
     })
     .await;
     assert!(
-        said.contains("wants a password") && said.contains("127.0.0.1"),
+        said.contains("requires a password") && said.contains("127.0.0.1"),
         "{said}"
     );
     run(&["ACL", "SETUSER", "default", "nopass"]);

@@ -1,4 +1,4 @@
-//! Events, the fleet file, hints.
+//! Contract tests for events, the fleet file and change notifications.
 
 use std::time::{Duration, SystemTime};
 
@@ -66,7 +66,7 @@ pub(in crate::store) async fn a_backends_events_push_out_only_its_own_and_no_sta
         let appended = store.append(About::Backend(backend(name)), events).await;
         appended.expect("an append");
     };
-    // Some share a group with the busy one.
+    // Use enough quiet backends that some share a key group with the busy one.
     for n in 0..600 {
         append(&format!("quiet/r{n}"), vec!["quiet".into()]).await;
     }
@@ -95,7 +95,7 @@ async fn list(store: &dyn Store, mut query: EventQuery, limit: usize) -> Vec<Str
     query.limit = limit;
     let mut events = Vec::new();
     loop {
-        // All groups are read for one page: on a busy host that may be late.
+        // Retry, because a page reads all key groups and may time out on a busy host.
         let page = soon("a page of events", || {
             let page = store.events(query.clone());
             async { page.await.ok() }
@@ -165,7 +165,7 @@ pub(in crate::store) async fn earlier_fleet_files_are_kept_and_the_oldest_go_fir
     assert_eq!(b.earlier_config(1).await, Ok(None), "one too many");
     assert_eq!(b.earlier_config(2).await, Ok(Some(file(2, 2))));
     assert_eq!(b.earlier_config(last).await, Ok(None), "it is in force");
-    // A candidate changes the file's record, and not its revision.
+    // Setting a candidate configuration changes the record but not its revision.
     let beside = ConfigRecord {
         candidate: Some(Candidate::default()),
         ..file(last, last as usize)
@@ -176,7 +176,7 @@ pub(in crate::store) async fn earlier_fleet_files_are_kept_and_the_oldest_go_fir
     );
     assert_eq!(b.earlier_config(last).await, Ok(None));
     assert_eq!(b.earlier_config(2).await, Ok(Some(file(2, 2))));
-    // Large ones make room sooner.
+    // Large files hit the size limit, so fewer of them are kept.
     for revision in last + 1..=last + 6 {
         let put = a.put_config(revision - 1, file(revision, bytes / 4 - 100), vec![]);
         assert_eq!(put.await, Ok(PutConfig::Done));

@@ -1,4 +1,4 @@
-//! The store's identity.
+//! Contract tests for deciding the fleet identity.
 
 use super::Place;
 use crate::store::{Identify, Identity, Store};

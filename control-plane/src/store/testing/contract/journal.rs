@@ -1,4 +1,4 @@
-//! The journal.
+//! Contract tests for the journal.
 
 use super::Place;
 use crate::store::{JournalEntry, JournalRequest, Store, journal::PAGE};

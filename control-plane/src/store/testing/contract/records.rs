@@ -1,4 +1,4 @@
-//! Records and views, of backends and of services.
+//! Contract tests for the committed records and replica snapshots of backends and services.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -186,12 +186,13 @@ pub(in crate::store) async fn views_of_a_silent_replica_age_out<S: Sample>(place
     assert!(age < Duration::from_secs(5), "kept for {age:?}");
 }
 
-/// A version of some earlier history.
+/// Returns a version from an epoch before the store's current one.
 fn old(revision: u64) -> Version {
     Version { epoch: 5, revision }
 }
 
-/// What is there after agents brought these.
+/// Syncs the given records as if agents had handed them back, and returns the resulting stored
+/// state.
 async fn brought<S: Sample>(store: &dyn Store, held: Vec<S::Record>) -> State<S> {
     let held = held.into_iter().map(|record| (S::called("us"), record));
     let request = S::request(vec![], held.collect());
