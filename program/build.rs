@@ -1,7 +1,8 @@
-//! Names the commit that the profile `dist` is built from, for `--version`.
+//! Determines the commit that `--version` shows.
 //!
-//! Any build names the one in `RAMPMETER_COMMIT`, such as that of a package without `.git`. Other
-//! builds name none: each commit would build every program anew.
+//! If `RAMPMETER_COMMIT` is set, as for a package built without `.git`, any build uses it.
+//! Otherwise only the `dist` profile uses the checked-out commit. Other builds show none, because
+//! every commit would then rebuild every program.
 
 use std::{env, path::Path, process::Command};
 
@@ -21,17 +22,19 @@ fn main() {
     println!("cargo:rustc-env=RAMPMETER_VERSION={version}");
 }
 
-/// `PROFILE` says `release` for it too, but it builds in `dist/build/program-HASH/out`.
+/// Returns whether this is a build with the `dist` profile. `PROFILE` says `release` for it too, so
+/// this checks for the output directory `dist/build/program-HASH/out`.
 fn is_dist() -> bool {
     let out = env::var_os("OUT_DIR").unwrap_or_default();
     let profile = Path::new(&out).ancestors().nth(3);
     profile.is_some_and(|folder| folder.ends_with("dist"))
 }
 
-/// The commit of this repository's checkout, and not that of one around it.
+/// Returns the checked-out commit of this repository, ignoring any enclosing repository.
 fn checked_out() -> Option<String> {
     let log = git(&["rev-parse", "--git-path", "logs/HEAD"])?;
-    // Without the file, cargo would run this each time.
+    // Watch the file only if it exists, because cargo would otherwise rerun this script on every
+    // build.
     if Path::new(&log).exists() {
         println!("cargo:rerun-if-changed={log}");
     }

@@ -1,4 +1,4 @@
-//! Conditional and range requests answered from the cache: RFC 9110 §13 and §14.
+//! Evaluates conditional and range requests against cached responses (RFC 9110 §13 and §14).
 
 use std::ops::Range;
 
@@ -6,12 +6,14 @@ use http::{HeaderMap, header};
 
 use crate::{directives::members, freshness::date};
 
-/// Whether the answer can be revalidated.
+/// Returns whether the response has an `ETag` or `Last-Modified` header, and can therefore be
+/// revalidated.
 pub fn has_validator(response: &HeaderMap) -> bool {
     response.contains_key(header::ETAG) || response.contains_key(header::LAST_MODIFIED)
 }
 
-/// Whether the client has this answer already.
+/// Returns whether the request's `If-None-Match` or `If-Modified-Since` shows that the client
+/// already has this response.
 pub fn is_known(request: &HeaderMap, response: &HeaderMap) -> bool {
     let asked = request.get_all(header::IF_NONE_MATCH);
     if asked.iter().next().is_some() {
@@ -25,12 +27,12 @@ pub fn is_known(request: &HeaderMap, response: &HeaderMap) -> bool {
     matches!((since, changed), (Some(since), Some(changed)) if changed <= since)
 }
 
-/// A tag without its `W/`, which does not matter for weak comparison.
+/// Strips the `W/` prefix from an entity tag, because weak comparison ignores it.
 fn opaque(tag: &[u8]) -> &[u8] {
     tag.strip_prefix(b"W/").unwrap_or(tag)
 }
 
-/// Replaces the client's validators by the cached answer's.
+/// Replaces the client's conditional headers with the validators of the cached response.
 pub fn ask_about(response: &HeaderMap, request: &mut HeaderMap) {
     request.remove(header::IF_NONE_MATCH);
     request.remove(header::IF_MODIFIED_SINCE);
@@ -44,27 +46,27 @@ pub fn ask_about(response: &HeaderMap, request: &mut HeaderMap) {
     }
 }
 
-/// Whether a 304 to the client's own condition confirms the cached answer: both have the same
-/// strong tag.
+/// Returns whether a 304 to the client's own conditional request also validates the cached
+/// response. It does if both have the same strong `ETag`.
 pub fn confirms(unchanged: &HeaderMap, kept: &HeaderMap) -> bool {
     let tag = unchanged.get(header::ETAG);
     let strong = tag.is_some_and(|tag| tag.as_bytes().starts_with(b"\""));
     strong && tag == kept.get(header::ETAG)
 }
 
-/// Which bytes of a kept answer a request wants.
+/// The part of a cached response that a request asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RangeWanted {
-    /// All.
+    /// The whole body.
     Whole,
-    /// These.
+    /// The given byte range of the body.
     Bytes(Range<usize>),
-    /// A range outside the answer.
+    /// A range that lies outside the body, and cannot be satisfied.
     Beyond,
 }
 
-/// Which of `length` bytes a request wants. Several ranges at once get the whole:
-/// they cost more to answer than they save (CVE-2011-3192).
+/// Returns which part of a `length`-byte body the request asks for. A request for several ranges
+/// gets the whole body, because serving them costs more than it saves (CVE-2011-3192).
 pub fn part(request: &HeaderMap, response: &HeaderMap, length: usize) -> RangeWanted {
     let mut ranges = request.get_all(header::RANGE).iter();
     let (Some(range), None) = (ranges.next(), ranges.next()) else {
@@ -85,11 +87,11 @@ fn is_the_one_it_has_parts_of(request: &HeaderMap, response: &HeaderMap) -> bool
     (strong && tag == Some(has)) || response.get(header::LAST_MODIFIED) == Some(has)
 }
 
-/// `None`: not understood.
+/// Parses a `Range` header, or returns `None` if it is not a valid single byte range.
 fn read(range: &[u8], length: usize) -> Option<RangeWanted> {
     let range = str::from_utf8(range).ok()?;
     let (first, last) = range.strip_prefix("bytes=")?.trim().split_once('-')?;
-    // A plus sign would pass for a number.
+    // Accept only digits, because `parse` would also accept a leading plus sign.
     let number = |digits: &str| {
         let digits_only = digits.bytes().all(|byte| byte.is_ascii_digit());
         digits_only.then(|| digits.parse::<usize>().unwrap_or(usize::MAX))

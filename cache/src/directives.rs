@@ -1,14 +1,14 @@
-//! Parses `Cache-Control` and similar fields.
+//! Parses `Cache-Control` and similar headers.
 //!
-//! Invalid values get their strictest meaning: an age that is not a number is zero, so the
-//! answer is stale (RFC 9111 §4.2.1). Of repeated directives, the first counts.
+//! An invalid value gets its strictest meaning: an age that is not a number counts as zero, so the
+//! response is stale (RFC 9111 §4.2.1). If a directive is repeated, the first occurrence applies.
 
 use std::time::Duration;
 
 use http::{HeaderMap, HeaderName};
 use sfv::{BareItem, Dictionary, ListEntry, Parser};
 
-/// Response directives with a value in seconds.
+/// The response directives whose value is a number of seconds.
 const AGES: [&str; 4] = [
     "max-age",
     "s-maxage",
@@ -16,46 +16,47 @@ const AGES: [&str; 4] = [
     "stale-if-error",
 ];
 
-/// Largest time in seconds; longer ones count as this (RFC 9111 §1.2.2).
+/// The largest supported time, in seconds. Longer times are capped at this value (RFC 9111 §1.2.2).
 const FOREVER: u32 = 1 << 31;
 
 /// Cache directives of a request or a response. Times are whole seconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Directives {
-    /// How long a response is fresh; how old it may be for a request.
+    /// In a response, how long it stays fresh. In a request, the maximum acceptable age of a cached
+    /// response.
     pub max_age: Option<Duration>,
-    /// How long a response is fresh in a shared cache.
+    /// How long a response stays fresh in a shared cache.
     pub s_maxage: Option<Duration>,
-    /// How long it must still be fresh for a request.
+    /// How much longer a cached response must stay fresh to satisfy the request.
     pub min_fresh: Option<Duration>,
-    /// How stale it may be for a request.
+    /// How stale a cached response may be and still satisfy the request.
     pub max_stale: Option<Duration>,
-    /// How stale it may be while someone asks for a newer one.
+    /// How long a stale response may be served while it is revalidated in the background.
     pub stale_while_revalidate: Option<Duration>,
-    /// How stale it may be when nothing newer can be had.
+    /// How long a stale response may be served when the backend cannot provide a newer one.
     pub stale_if_error: Option<Duration>,
-    /// Do not store it.
+    /// Whether the response must not be stored.
     pub no_store: bool,
-    /// Do not use it without revalidation.
+    /// Whether a cached response must be revalidated before each use.
     pub no_cache: bool,
-    /// Only for its client.
+    /// Whether the response is meant only for the client that requested it.
     pub private: bool,
-    /// For all clients.
+    /// Whether the response may be served to any client.
     pub public: bool,
-    /// Never use it stale.
+    /// Whether the response must never be served stale.
     pub must_revalidate: bool,
-    /// The same, for shared caches.
+    /// Whether shared caches must never serve the response stale.
     pub proxy_revalidate: bool,
-    /// Store it only if the status is understood.
+    /// Whether the response may be stored only by a cache that understands its status code.
     pub must_understand: bool,
-    /// Do not forward the request.
+    /// Whether the request must be served from the cache, and never forwarded.
     pub only_if_cached: bool,
-    /// Fields named by `no-cache` or `private`.
+    /// The headers listed in a `no-cache` or `private` directive, which must not be stored.
     pub unshared: Vec<HeaderName>,
 }
 
 impl Directives {
-    /// Reads all lines of a field. Never fails, whatever the bytes.
+    /// Parses all lines of a cache control header. Never fails, whatever the input.
     pub fn parse<'a>(lines: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut read = Self::default();
         for member in lines.into_iter().flat_map(members) {
@@ -64,15 +65,15 @@ impl Directives {
         read
     }
 
-    /// Parses a field; `None` if it is missing.
+    /// Parses the header `name`, or returns `None` if it is missing.
     pub fn of(headers: &HeaderMap, name: &HeaderName) -> Option<Self> {
         let values = headers.get_all(name);
         let present = values.iter().next().is_some();
         present.then(|| Self::parse(values.iter().map(|value| value.as_bytes())))
     }
 
-    /// Parses a structured dictionary (RFC 9651 §3.2); `None`: invalid. Members of a wrong type
-    /// are ignored.
+    /// Parses a structured dictionary (RFC 9651 §3.2), or returns `None` if it is invalid. Members
+    /// of the wrong type are ignored.
     pub(crate) fn of_dictionary(field: &[u8]) -> Option<Self> {
         let members: Dictionary = Parser::new(field).parse().ok()?;
         let mut read = Self::default();
@@ -146,8 +147,8 @@ impl Directives {
     }
 }
 
-/// The members of a comma-separated list, without the blanks around them and
-/// without empty ones. A comma in quotes does not separate.
+/// Splits a comma-separated list into its trimmed, non-empty members. Commas inside quotes are not
+/// separators.
 pub(crate) fn members(line: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut quoted = false;
     let mut escaped = false;
@@ -163,7 +164,8 @@ pub(crate) fn members(line: &[u8]) -> impl Iterator<Item = &[u8]> {
         .filter(|member| !member.is_empty())
 }
 
-/// The text in quotes, or all of it; escapes stay, as nothing here has any.
+/// Strips the surrounding quotes from a value, if it has any. Escapes are left in place, because no
+/// supported directive uses them.
 fn unquoted(value: &[u8]) -> &[u8] {
     let inner = value.strip_prefix(b"\"");
     inner
@@ -175,7 +177,8 @@ fn seconds(value: &[u8]) -> Duration {
     Duration::from_secs(number(unquoted(value)).unwrap_or(0).into())
 }
 
-/// A whole number of digits only; a large one counts as [`FOREVER`].
+/// Parses a non-negative integer that consists only of digits. Large values are capped at
+/// [`FOREVER`].
 pub(crate) fn number(digits: &[u8]) -> Option<u32> {
     let all = !digits.is_empty() && digits.iter().all(u8::is_ascii_digit);
     let fold = |sum: u32, digit: &u8| {
@@ -185,8 +188,8 @@ pub(crate) fn number(digits: &[u8]) -> Option<u32> {
     all.then(|| digits.iter().fold(0, fold))
 }
 
-/// Field names; `None` if there is none or one is invalid: then the directive applies to the
-/// whole answer.
+/// Parses a directive's list of header names. Returns `None` if the list is empty or has an invalid
+/// name, in which case the directive applies to the whole response.
 fn fields(value: &[u8]) -> Option<Vec<HeaderName>> {
     let names = members(unquoted(value)).map(HeaderName::from_bytes);
     let names: Vec<_> = names.collect::<Result<_, _>>().ok()?;
@@ -248,7 +251,8 @@ mod tests {
         let some = read(&["no-cache=\"a, B\"", "private=c"]);
         assert!(!some.no_cache && !some.private);
         assert_eq!(some.unshared, ["a", "b", "c"]);
-        // What cannot be read is about all of it.
+        // If the list of header names cannot be parsed, the directive applies to the whole
+        // response.
         assert!(read(&["no-cache=\"\""]).no_cache && read(&["private=\"a b\""]).private);
     }
 

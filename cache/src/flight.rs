@@ -1,8 +1,8 @@
-//! Concurrent misses of one key on one core: the first request is forwarded, the others wait
-//! for its answer for a while. Cores do not wait for each other.
+//! Coalesces concurrent cache misses for the same key on one core. The first request is forwarded,
+//! and the others wait a limited time for its response. Cores do not wait for each other.
 //!
-//! If the answer cannot be stored, all waiting requests are forwarded at once, and the key is
-//! remembered for a while, so that its requests do not queue.
+//! If the response cannot be stored, all waiting requests are forwarded immediately. The key is
+//! then remembered for a while, so that later requests for it do not wait.
 
 use std::{
     cell::RefCell,
@@ -19,39 +19,39 @@ use tokio::{
 
 use crate::key::Key;
 
-/// Longest wait for another request's answer: longer than nearly all answers take, shorter than
-/// callers wait.
+/// The maximum time to wait for another request's response. It is longer than nearly all responses
+/// take, but shorter than typical client timeouts.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long a key whose answer could not be stored is remembered.
+/// How long a key is remembered as uncacheable after its response could not be stored.
 const REMEMBER: Duration = Duration::from_secs(10);
 
-/// Slots for such keys; keys with the same slot replace each other.
+/// The size of the table of uncacheable keys. Keys that hash to the same entry replace each other.
 const PLACES: usize = 1 << 10;
 
-/// One core's concurrent misses.
+/// The cache misses that are currently being fetched on one core.
 #[derive(Debug, Default)]
 pub struct Flights {
     open: RefCell<HashMap<Key, Rc<Notify>>>,
-    /// Hashes of keys whose answers cannot be stored, with their expiry. Allocated on first
-    /// use.
+    /// The hashes of keys whose responses cannot be stored, each with its expiry time. Allocated on
+    /// first use.
     passing: RefCell<Vec<Option<(u64, Instant)>>>,
     hasher: RandomState,
 }
 
-/// The next step of a request that missed.
+/// What a request should do after a cache miss.
 #[derive(Debug)]
 pub enum Role {
-    /// Forwards it and wakes the others at the end.
+    /// Forward the request, and wake the waiting requests when it is done.
     Lead(Leading),
-    /// Waits for another request's answer.
+    /// Wait for the response to another request with the same key.
     Follow(Rc<Notify>),
-    /// Ask.
+    /// Forward the request without coalescing, because this key's responses cannot be stored.
     Alone,
 }
 
 impl Flights {
-    /// Decides what a request that misses `key` does.
+    /// Decides what a request should do after a cache miss for `key`.
     pub fn join(self: &Rc<Self>, key: &Key) -> Role {
         if self.passes(key) {
             return Role::Alone;
@@ -68,7 +68,7 @@ impl Flights {
         })
     }
 
-    /// Remembers that this key's answer could not be stored.
+    /// Remembers that this key's response could not be stored.
     pub fn pass(&self, key: &Key) {
         let hash = self.hasher.hash_one(key);
         let mut passing = self.passing.borrow_mut();
@@ -87,13 +87,13 @@ impl Flights {
     }
 }
 
-/// Waits for the first request, at most `PATIENCE`.
+/// Waits for the first request with the same key to finish, for at most `PATIENCE`.
 pub async fn follow(done: Rc<Notify>) {
-    // The caller looks into the cache next in both cases.
+    // The timeout is ignored, because the calling code checks the cache next in either case.
     let _ = timeout(PATIENCE, done.notified()).await;
 }
 
-/// The first request's mark. Dropping it wakes the others.
+/// A guard held by the request that fetches a missing key. Dropping it wakes the waiting requests.
 #[derive(Debug)]
 pub struct Leading {
     flights: Rc<Flights>,

@@ -1,4 +1,5 @@
-//! How long an answer may be used, and for which requests: RFC 9111 §4.2 and §5.2, RFC 5861.
+//! Decides how long a cached response may be used, and for which requests (RFC 9111 §4.2 and §5.2,
+//! RFC 5861).
 
 use std::time::{Duration, SystemTime};
 
@@ -9,42 +10,47 @@ use crate::{
     keeping::is_marked,
 };
 
-/// For caches like this one (RFC 9213); overrides `Cache-Control`.
+/// The header that targets CDN caches such as this one (RFC 9213). It takes precedence over
+/// `Cache-Control`.
 pub(crate) const TARGETED: HeaderName = HeaderName::from_static("cdn-cache-control");
 
-/// Heuristic freshness: a tenth of the time since the last change, as RFC 9111 §4.2.2 suggests.
+/// The divisor for heuristic freshness. A response stays fresh for a tenth of the time since its
+/// last modification, as RFC 9111 §4.2.2 suggests.
 const HEURISTIC_PART: u32 = 10;
 
-/// Longest heuristic freshness.
+/// The maximum heuristic freshness lifetime.
 const HEURISTIC_LIMIT: Duration = Duration::from_secs(24 * 3600);
 
-/// How a response may be reused.
+/// The conditions under which a cached response may be reused.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Terms {
-    /// Fresh until it is this old.
+    /// The age up to which the response is fresh.
     pub lifetime: Duration,
-    /// The response states its lifetime, or that it is public.
+    /// Whether the response states its lifetime or is marked `public`.
     pub(crate) explicit: bool,
-    /// How stale it may be when no newer answer is available; `None`: not stated.
+    /// How long the response may be served stale when no newer one is available, or `None` if it
+    /// does not say.
     pub(crate) stale_if_error: Option<Duration>,
-    /// How stale it may be while a newer one is being fetched.
+    /// How long the response may be served stale while a newer one is being fetched.
     pub(crate) stale_while_revalidate: Duration,
-    /// It must never be used stale.
+    /// Whether the response must never be served stale.
     pub(crate) revalidate: bool,
-    /// It must be revalidated before each use.
+    /// Whether the response must be revalidated before each use.
     pub(crate) validate: bool,
-    /// Marked as public, so it may be stored although its request had credentials.
+    /// Whether the response is marked as public, and may therefore be stored even if its request
+    /// had credentials.
     pub everybodys: bool,
 }
 
-/// The directives that apply here.
+/// Returns the response's cache directives, from `CDN-Cache-Control` if that is valid and otherwise
+/// from `Cache-Control`.
 pub fn directives(headers: &HeaderMap) -> Directives {
     targeted(headers)
         .or_else(|| Directives::of(headers, &header::CACHE_CONTROL))
         .unwrap_or_default()
 }
 
-/// The targeted field; `None` if it is missing or invalid (RFC 9213 §2.1).
+/// Parses `CDN-Cache-Control`, or returns `None` if it is missing or invalid (RFC 9213 §2.1).
 fn targeted(headers: &HeaderMap) -> Option<Directives> {
     let lines = headers.get_all(TARGETED).iter();
     let lines: Vec<_> = lines.map(HeaderValue::as_bytes).collect();
@@ -52,7 +58,7 @@ fn targeted(headers: &HeaderMap) -> Option<Directives> {
     (targeted != Directives::default()).then_some(targeted)
 }
 
-/// The terms of a response that came at `now`.
+/// Computes the conditions for reusing a response that arrived at `now`.
 pub(crate) fn terms(
     status: StatusCode,
     headers: &HeaderMap,
@@ -79,7 +85,7 @@ pub(crate) fn terms(
     }
 }
 
-/// Statuses that are cacheable by default (RFC 9110 §15.1), without 206.
+/// Returns whether a status is cacheable by default (RFC 9110 §15.1). 206 is excluded.
 pub(crate) fn understood_as_lasting(status: StatusCode) -> bool {
     matches!(
         status.as_u16(),
@@ -87,7 +93,8 @@ pub(crate) fn understood_as_lasting(status: StatusCode) -> bool {
     )
 }
 
-/// An invalid or repeated field means stale.
+/// Returns the freshness lifetime given by `Expires`. An invalid or repeated header means that the
+/// response is already stale.
 fn expires(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let mut values = headers.get_all(header::EXPIRES).iter();
     let first = values.next()?;
@@ -105,7 +112,7 @@ fn heuristic(headers: &HeaderMap, now: SystemTime) -> Duration {
     (unchanged.unwrap_or_default() / HEURISTIC_PART).min(HEURISTIC_LIMIT)
 }
 
-/// A date field.
+/// Parses a header that contains an HTTP date.
 pub(crate) fn date(headers: &HeaderMap, name: &HeaderName) -> Option<SystemTime> {
     date_in(headers.get(name)?.as_bytes())
 }
@@ -114,8 +121,8 @@ fn date_in(value: &[u8]) -> Option<SystemTime> {
     httpdate::parse_http_date(str::from_utf8(value).ok()?).ok()
 }
 
-/// How old a response was when it came, `delay` after it was asked for. Of several ages
-/// the first counts, and one that is no number does not (RFC 9111 §5.1).
+/// Returns the age of a response on arrival, `delay` after it was requested. If `Age` has several
+/// values, the first is used, and a non-numeric value is ignored (RFC 9111 §5.1).
 pub(crate) fn initial_age(headers: &HeaderMap, delay: Duration, now: SystemTime) -> Duration {
     let sent = date(headers, &header::DATE);
     let apparent = sent.and_then(|sent| now.duration_since(sent).ok());
@@ -126,21 +133,22 @@ pub(crate) fn initial_age(headers: &HeaderMap, delay: Duration, now: SystemTime)
     apparent.unwrap_or_default().max(stated)
 }
 
-/// How to use a cached answer.
+/// How a cached response may be used for a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Use {
-    /// Use it.
+    /// Serve the response, which is fresh.
     Fresh,
-    /// Use it, though it is stale.
+    /// Serve the response although it is stale.
     Stale,
-    /// Use it and revalidate it in the background.
+    /// Serve the stale response, and revalidate it in the background.
     StaleAndAsk,
-    /// Revalidate it first.
+    /// Revalidate the response before serving it.
     Ask,
 }
 
 impl Terms {
-    /// What to do with an answer of this `age` for a request that says `asked`.
+    /// Decides how a cached response of this `age` may be used for a request with the directives
+    /// `asked`.
     pub fn use_for(&self, asked: &Directives, age: Duration) -> Use {
         let too_old = asked.max_age.is_some_and(|most| age > most);
         if self.validate || asked.no_cache || too_old {
@@ -164,8 +172,9 @@ impl Terms {
         }
     }
 
-    /// Whether it may be used at this `age` when no newer answer is available: by its own
-    /// `stale-if-error`, else the configured one; `limit` bounds both.
+    /// Returns whether a cached response of this `age` may be served when no newer one is
+    /// available. The response's own `stale-if-error` applies if it has one, but never beyond the
+    /// configured `limit`.
     pub fn helps(&self, asked: &Directives, age: Duration, limit: Duration) -> bool {
         if self.validate || asked.no_cache || asked.no_store {
             return false;
@@ -287,12 +296,12 @@ mod tests {
             ("max-age=-1", false, 0),
             ("private", true, 0),
             ("private=\"set-cookie\", max-age=7", false, 7),
-            // No structured field, so there is no such word.
+            // These values are not valid structured fields, so the header is ignored.
             ("max-age=600, &&", true, 5),
             ("max-age =600", true, 5),
             ("max-age= 600", true, 5),
             ("Max-Age=600", true, 5),
-            // Of the wrong type, so it says nothing.
+            // These values have the wrong type or no known directive, so the header is ignored.
             ("max-age=\"600\"", true, 5),
             ("max-age", true, 5),
             ("", true, 5),

@@ -1,4 +1,5 @@
-//! Which answers are stored: RFC 9111 §3, if they [may be shared](crate::sharing).
+//! Decides which responses are stored: those that satisfy RFC 9111 §3 and
+//! [may be shared](crate::sharing) between clients.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ use crate::{
     sharing::Credentials,
 };
 
-/// Request fields that the gateway writes, except scheme and host, which are in every key.
+/// The request headers that the gateway sets, apart from those for scheme and host, which are part
+/// of every cache key.
 const OURS: [HeaderName; 6] = [
     header::FORWARDED,
     header::VIA,
@@ -25,13 +27,15 @@ const OURS: [HeaderName; 6] = [
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Purpose {
-    /// Fresh answers are served without forwarding.
+    /// Whether fresh responses are served from the cache without forwarding the request.
     pub serve_fresh: bool,
-    /// How stale an answer may be in an outage, unless it states less itself.
+    /// How long a stale response may be served during an outage, unless the response itself allows
+    /// less.
     pub stale_if_error: Duration,
 }
 
-/// Whether to store a complete answer to a GET. `age` is its age on arrival.
+/// Returns whether a complete response to a GET should be stored. `age` is the response's age on
+/// arrival.
 pub(crate) fn keeps(
     credentials: Credentials,
     purpose: Purpose,
@@ -56,19 +60,19 @@ pub(crate) fn keeps(
     whole && !every_variant && shared && is_of_use(purpose, headers, terms, age)
 }
 
-/// The backend marks the answer as public.
+/// Returns whether the backend marked the response as shareable, with `public` or `s-maxage`.
 pub fn is_marked(said: &Directives) -> bool {
     said.public || said.s_maxage.is_some()
 }
 
-/// Whether it could ever be used.
+/// Returns whether a stored copy of the response could ever be served or revalidated.
 fn is_of_use(purpose: Purpose, headers: &HeaderMap, terms: &Terms, age: Duration) -> bool {
     let validates = purpose.serve_fresh && conditional::has_validator(headers);
     let helps = terms.helps(&Directives::default(), age, purpose.stale_if_error);
     validates || helps
 }
 
-/// Statuses whose meaning for caches is known beyond those that last.
+/// Returns whether this cache understands a status that is not cacheable by default.
 fn known(status: StatusCode) -> bool {
     matches!(
         status.as_u16(),
@@ -77,8 +81,8 @@ fn known(status: StatusCode) -> bool {
     )
 }
 
-/// Whether no other request could match: `Vary: *`, an invalid name, or a field that the
-/// gateway writes, such as the client's address.
+/// Returns whether the `Vary` header keeps any other request from matching. That is the case for
+/// `*`, an invalid name, or a header that the gateway sets, such as the client's address.
 fn varies_without_end(headers: &HeaderMap) -> bool {
     let values = headers.get_all(header::VARY).iter();
     let mut names = values.flat_map(|value| members(value.as_bytes()));

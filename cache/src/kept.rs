@@ -1,4 +1,4 @@
-//! A service's cache: settings and counts.
+//! The settings and counters of one service's response cache.
 
 use std::sync::{
     Arc,
@@ -9,16 +9,17 @@ use fleet_config::Fallback;
 
 use crate::{keeping::Purpose, store::Store};
 
-/// A service's fallback in one configuration.
+/// A service's response cache (its `fallback` settings) under one version of the configuration.
 #[derive(Debug)]
 pub struct ServiceCache {
     settings: Fallback,
     pub store: Arc<Store>,
-    /// The same in every configuration that has the service.
+    /// The cache counters, which are carried over to each new configuration that contains the
+    /// service.
     pub counts: Arc<CacheCounts>,
 }
 
-/// Cache results of a service since the start. Written by all cores.
+/// A service's cache counters since the agent started. All cores write to them.
 #[derive(Debug, Default)]
 pub struct CacheCounts {
     hits: AtomicU64,
@@ -28,26 +29,26 @@ pub struct CacheCounts {
     evictions: AtomicU64,
 }
 
-/// The counters: name in metrics, and meaning.
+/// The metric name and description of each cache counter.
 pub const COUNTED: [(&str, &str); 5] = [
     (
         "hits",
-        "Requests answered with a kept answer that was fresh.",
+        "Requests served with a fresh response from the cache.",
     ),
     (
         "misses",
-        "Requests that wanted a kept answer and found none to use.",
+        "Requests that found no usable response in the cache.",
     ),
     (
         "stale",
-        "Requests answered with a kept answer that was stale.",
+        "Requests served with a stale response from the cache.",
     ),
-    ("stores", "Answers kept."),
-    ("evictions", "Answers forgotten to make room."),
+    ("stores", "Responses stored in the cache."),
+    ("evictions", "Responses evicted from the cache to free memory."),
 ];
 
 impl CacheCounts {
-    /// The counts in the order of [`COUNTED`].
+    /// Returns the counters in the order of [`COUNTED`].
     pub fn read(&self) -> [u64; 5] {
         let counts = [
             &self.hits,
@@ -81,7 +82,8 @@ impl CacheCounts {
 }
 
 impl ServiceCache {
-    /// A cache with these settings; `before` is the service's previous one.
+    /// Creates a service's cache with these settings. `before` is the service's cache under the
+    /// previous configuration, whose counters are kept.
     pub fn new(settings: Fallback, store: &Arc<Store>, before: Option<&Self>) -> Arc<Self> {
         Arc::new(Self {
             settings,
@@ -90,7 +92,7 @@ impl ServiceCache {
         })
     }
 
-    /// The settings that decide what is stored.
+    /// Returns the settings that decide which responses are stored.
     pub fn purpose(&self) -> Purpose {
         Purpose {
             serve_fresh: self.settings.serve_fresh,
@@ -98,7 +100,7 @@ impl ServiceCache {
         }
     }
 
-    /// Largest stored answer with its header, in bytes.
+    /// Returns the maximum size of a stored response, including its headers, in bytes.
     pub fn max_bytes(&self) -> u64 {
         self.settings.max_entry_bytes
     }

@@ -1,6 +1,9 @@
-//! Cache keys: the service and the whole URL with scheme and host; then the route, and the fields that `Vary` names as
-//! backends get them. A write invalidates by the first part, so for all routes. A key without host and scheme would
-//! serve one site's answers to another (CVE-2026-2836).
+//! Cache keys, which have two parts. The first is the service and the full URL, including scheme
+//! and host. The second is the route and the headers that `Vary` names, with the values that the
+//! backend receives.
+//!
+//! A write invalidates by the first part, and therefore for all routes. Scheme and host are
+//! included because a key without them would serve one site's responses to another (CVE-2026-2836).
 
 use std::{borrow::Cow, sync::Arc};
 
@@ -9,20 +12,22 @@ use http::{HeaderMap, HeaderName, Uri, header};
 
 use crate::{directives::members, sharing::is_read_as};
 
-/// Parts of the URL that a trusted proxy can state, and that backends make links of.
+/// The headers in which a trusted proxy can pass parts of the original URL. Backends build links
+/// from them, so responses always vary by them.
 const OF_THE_URL: [HeaderName; 3] = [
     HeaderName::from_static("x-forwarded-host"),
     HeaderName::from_static("x-forwarded-port"),
     HeaderName::from_static("x-forwarded-prefix"),
 ];
 
-/// The service and the URL.
+/// The first part of a cache key: the service and the URL.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Key(Arc<str>);
 
 impl Key {
-    /// `authority` is host and port as sent, in any case; another port is another key. `path`
-    /// is normalised; the query is used as sent, as only the backend knows its meaning.
+    /// Builds a key. `authority` is the host and port as sent; its case is ignored, but a different
+    /// port gives a different key. `path` must be normalised. The query is used as sent, because
+    /// only the backend knows what it means.
     pub fn new(
         service: &str,
         scheme: &str,
@@ -30,7 +35,8 @@ impl Key {
         path: &str,
         query: Option<&str>,
     ) -> Self {
-        // No part contains a space, and only the query a question mark.
+        // The key is unambiguous, because no part contains a space, and only the query can contain
+        // a question mark.
         let mark = if query.is_some() { "?" } else { "" };
         let query = query.unwrap_or_default();
         let authority = match authority.bytes().any(|b| b.is_ascii_uppercase()) {
@@ -40,34 +46,36 @@ impl Key {
         Self(format!("{service} {scheme}://{authority}{path}{mark}{query}").into())
     }
 
-    /// The key of those of its requests that have this route, and so can wait for each other's answer.
+    /// Returns this key narrowed to one route. Requests with the same narrowed key can wait for
+    /// each other's response.
     pub fn of_route(&self, route: u64) -> Self {
         Self(format!("{} {route}", self.0).into())
     }
 
-    /// Its length in bytes.
+    /// Returns the key's length in bytes.
     pub(crate) fn len(&self) -> usize {
         self.0.len()
     }
 }
 
-/// A request's URL, to resolve references in its answer.
+/// A request's URL, against which relative references in the response are resolved.
 #[derive(Debug, Clone)]
 pub struct BaseUrl {
     pub scheme: &'static str,
     pub authority: String,
-    /// Normalised.
+    /// The normalised path.
     pub path: String,
 }
 
 impl BaseUrl {
-    /// The key of this place, with a query.
+    /// Returns the cache key of this URL with the given query.
     pub fn key(&self, service: &str, query: Option<&str>) -> Key {
         Key::new(service, self.scheme, &self.authority, &self.path, query)
     }
 
-    /// The key of a `reference` (RFC 3986 §4.1) from this URL; `None` if it is invalid or names
-    /// another host, whose answers must not be invalidated.
+    /// Resolves a URI `reference` (RFC 3986 §4.1) against this URL, and returns its cache key.
+    /// Returns `None` if the reference is invalid or names another host, whose responses must not
+    /// be invalidated.
     pub fn key_of(&self, service: &str, reference: &str) -> Option<Key> {
         let reference = reference.split('#').next()?;
         let uri: Uri = match reference.bytes().next()? {
@@ -91,15 +99,15 @@ impl BaseUrl {
     }
 }
 
-/// The values of the request fields named by `Vary`: the second part of a key.
+/// The second part of a cache key: the values of the request headers that `Vary` names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Variant(Box<[Selected]>);
 
-/// A field and what it said; `None`: it was not there.
+/// A header's name and its value, which is `None` if the request lacked the header.
 type Selected = (HeaderName, Option<Box<[u8]>>);
 
 impl Variant {
-    /// Reads the fields named by a response's `Vary`; invalid names are skipped.
+    /// Captures the request headers that the response's `Vary` names. Invalid names are skipped.
     pub(crate) fn of(response: &HeaderMap, request: &HeaderMap) -> Self {
         let values = response.get_all(header::VARY).iter();
         let names = values.flat_map(|value| members(value.as_bytes()));
@@ -112,7 +120,8 @@ impl Variant {
         )
     }
 
-    /// Whether its backend may have read another field of the request in place of one of these.
+    /// Returns whether the request has another header that the backend might have mistaken for one
+    /// of this variant's headers.
     pub(crate) fn is_ambiguous(&self, request: &HeaderMap) -> bool {
         let has_alias = |(name, _): &Selected| {
             request
@@ -122,14 +131,14 @@ impl Variant {
         self.0.iter().any(has_alias)
     }
 
-    /// Whether a request matches.
+    /// Returns whether a request has the same values for all of this variant's headers.
     pub(crate) fn fits(&self, request: &HeaderMap) -> bool {
         let fits =
             |(name, value): &Selected| normalised(name, request).as_deref() == value.as_deref();
         self.0.iter().all(fits)
     }
 
-    /// Its length in bytes.
+    /// Returns the approximate memory used by the variant, in bytes.
     pub(crate) fn len(&self) -> usize {
         let field = |(name, value): &Selected| {
             64 + name.as_str().len() + value.as_ref().map_or(0, |value| value.len())
@@ -143,7 +152,7 @@ fn selected(name: HeaderName, request: &HeaderMap) -> Selected {
     (name, value.map(Vec::into_boxed_slice))
 }
 
-/// All lines of a field joined, without spaces around its members (RFC 9111 §4.1).
+/// Joins all lines of a header, and removes the spaces around its list members (RFC 9111 §4.1).
 fn normalised<'a>(name: &HeaderName, request: &'a HeaderMap) -> Option<Cow<'a, [u8]>> {
     let values = request.get_all(name);
     let mut lines = values.iter();

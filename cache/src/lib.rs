@@ -1,13 +1,13 @@
-//! Cached answers: for outages, and with `fallback.serve_fresh` also instead of forwarding.
+//! The response cache. It serves stored responses during outages and, with `fallback.serve_fresh`,
+//! also instead of forwarding requests. Services without a `fallback` do not use it.
 //!
-//! Pure functions decide what may be stored, for how long and for which clients: `sharing`, `directives`,
-//! `freshness`, `keeping`, `key`, `conditional`. `store` holds the answers of all cores within
-//! one limit; `flight` lets concurrent misses of one core wait for the first. The agent's
-//! `request/cached.rs` has the steps of a request.
-//! Services without a fallback do not run any of this.
+//! The pure functions in `sharing`, `directives`, `freshness`, `keeping`, `key` and `conditional`
+//! decide what may be stored, for how long and for which clients. `store` holds the responses of
+//! all cores within one memory limit. `flight` lets concurrent misses on one core wait for the
+//! first. The agent's `request/cached.rs` ties these together for each request.
 //!
-//! RFC 9111 (caching), RFC 5861 (stale answers), RFC 9211 (`Cache-Status`), RFC 9213
-//! (`CDN-Cache-Control`), from a shared cache's side.
+//! The cache implements RFC 9111 (caching), RFC 5861 (stale responses), RFC 9211 (`Cache-Status`)
+//! and RFC 9213 (`CDN-Cache-Control`) as a shared cache.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

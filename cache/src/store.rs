@@ -1,12 +1,12 @@
-//! The cache of all services and cores, within one memory limit.
+//! Stores the cached responses of all services and cores within one memory limit.
 //!
-//! One store for all cores, as separate ones would hold every answer several times. It has
-//! shards, each with a lock that is held for one look-up or insertion and never across an
-//! await. Only requests of services with a fallback use it.
+//! All cores share one store, because separate stores would hold every response several times. The
+//! store is sharded. Each shard's lock is held for a single lookup or insertion, and never across
+//! an await. Only requests to services with a `fallback` use the store.
 //!
-//! The limit includes answers that are being collected and those that slow clients still read.
-//! Room is made by the CLOCK algorithm: a hand goes round and evicts entries unused since its
-//! last visit.
+//! The limit includes responses that are still being received, and those that slow clients are
+//! still reading. Eviction uses the CLOCK algorithm: a "hand" cycles through the entries, and
+//! evicts those that have not been used since its last visit.
 
 use std::{
     collections::{HashMap, VecDeque, hash_map::RandomState},
@@ -25,47 +25,52 @@ use crate::{
     stored::Stored,
 };
 
-/// Number of shards: more than cores that use the store at once.
+/// The number of shards, which should exceed the number of cores that use the store at the same
+/// time.
 const SHARDS: usize = 16;
 
-/// Most variants by `Vary` for one key and route; with more, caching does not help.
+/// The maximum number of `Vary` variants stored per key and route. With more variants, caching does
+/// not help.
 const VARIANTS: usize = 8;
 
-/// Most answers for one key, of all its routes: a look-up goes through them.
+/// The maximum number of responses stored per key over all routes. The limit keeps lookups fast,
+/// because they scan linearly.
 const ANSWERS: usize = 32 * VARIANTS;
 
-/// Memory of a key besides its text.
+/// The estimated memory overhead of a key, in bytes, in addition to its text.
 const SLOT: usize = 192;
 
-/// Counters of invalidations, 64 KiB. Keys share them, so an answer may be dropped if other
-/// keys of its counter were invalidated twice while it was fetched.
+/// The number of invalidation counters, which take 64 KiB. Keys share counters, so a response may
+/// be discarded needlessly if other keys with the same counter were invalidated twice while it was
+/// being fetched.
 const GENERATIONS: usize = 1 << 13;
 
-/// Steps of the hand under one lock.
+/// The maximum number of entries that eviction examines while it holds a shard's lock.
 const STEPS: usize = 64;
 
-/// Most evictions for one allocation: enough small answers to make room for the largest, in
-/// about a millisecond.
+/// The maximum number of evictions for one allocation. It is enough small responses to free space
+/// for the largest one, and takes about a millisecond.
 const EVICTIONS: usize = 1 << 10;
 
-/// The kept answers of an agent.
+/// An agent's response cache.
 #[derive(Debug)]
 pub struct Store {
     shards: [Mutex<Shard>; SHARDS],
-    /// The lower 16 bits count; the others are the last key's upper hash bits.
+    /// The invalidation counters. The lower 16 bits of each count invalidations, and the rest hold
+    /// the upper hash bits of the last invalidated key.
     generations: Box<[AtomicU64]>,
     hasher: RandomState,
     bytes: AtomicU64,
     entries: AtomicU64,
     limit: u64,
-    /// The shard whose hand moves next.
+    /// The index of the shard in which the next eviction starts.
     next: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 pub struct Shard {
     slots: HashMap<Key, Slot>,
-    /// Each key of `slots` once, in the order of the hand.
+    /// The eviction order, which contains each key of `slots` exactly once.
     hand: VecDeque<Key>,
 }
 
@@ -76,17 +81,18 @@ struct Slot {
     _charge: Charge,
 }
 
-/// A key's counter when its request was forwarded.
+/// The value of a key's invalidation counter at the time its request was forwarded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Generation(u64);
 
 impl Generation {
-    /// After one more invalidation, of the key with this hash.
+    /// Returns the counter's value after the key with this hash has been invalidated.
     fn next(self, hash: u64) -> Self {
         Self((hash & !0xffff) | (self.0.wrapping_add(1) & 0xffff))
     }
 
-    /// Whether the key with this hash may have been invalidated until `now`.
+    /// Returns whether the key with this hash may have been invalidated between this counter value
+    /// and `now`.
     fn is_over(self, now: Self, hash: u64) -> bool {
         let only_another = now.0 & !0xffff != hash & !0xffff && now.0 & 0xffff == self.next(0).0;
         now != self && !only_another
@@ -94,7 +100,7 @@ impl Generation {
 }
 
 impl Store {
-    /// An empty store for `limit` bytes; 0 stores nothing.
+    /// Creates an empty store that holds up to `limit` bytes. With a limit of 0, nothing is stored.
     pub fn new(limit: u64) -> Arc<Self> {
         Arc::new(Self {
             shards: Default::default(),
@@ -107,27 +113,28 @@ impl Store {
         })
     }
 
-    /// Bytes in use, with headers and overhead.
+    /// Returns the number of bytes in use, including headers and overhead.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Relaxed)
     }
 
-    /// Answers kept.
+    /// Returns the number of stored responses.
     pub fn entries(&self) -> u64 {
         self.entries.load(Relaxed)
     }
 
-    /// The bound on [`bytes`](Self::bytes).
+    /// Returns the upper limit on [`bytes`](Self::bytes).
     pub fn limit(&self) -> u64 {
         self.limit
     }
 
-    /// The newest answer to a request with these fields, where there is only one route.
+    /// Returns the newest stored response that matches a request with these headers, assuming that
+    /// there is only one route.
     pub fn find(&self, key: &Key, request: &HeaderMap) -> Option<Arc<Stored>> {
         self.find_for(key, Asker::new(0, request, Credentials::None))
     }
 
-    /// The newest answer that a request may get.
+    /// Returns the newest stored response that may be served for this request.
     pub fn find_for(&self, key: &Key, asker: Asker<'_>) -> Option<Arc<Stored>> {
         let mut shard = self.shard(key);
         let slot = shard.slots.get_mut(key)?;
@@ -142,13 +149,14 @@ impl Store {
         Some(found.clone())
     }
 
-    /// Read this before forwarding a request, for [`Self::insert`].
+    /// Returns the key's invalidation counter. Read it before forwarding a request, and pass it to
+    /// [`Self::insert`].
     pub fn generation(&self, key: &Key) -> Generation {
         Generation(self.counter(self.hash(key)).load(Relaxed))
     }
 
-    /// Stores an answer, replacing the one with the same variant, unless its key was
-    /// invalidated since `asked`. Returns whether it was stored.
+    /// Stores a response, replacing any with the same variant, unless the key has been invalidated
+    /// since `asked`. Returns whether the response was stored.
     pub fn insert(self: &Arc<Self>, key: Key, answer: Arc<Stored>, asked: Generation) -> bool {
         let Some(room) = Charge::of(self, SLOT + key.len()) else {
             return false;
@@ -173,23 +181,24 @@ impl Store {
         true
     }
 
-    /// Invalidates a key, including answers that are being fetched.
+    /// Invalidates a key, including any responses for it that are still being fetched.
     pub fn invalidate(&self, key: &Key) {
         let mut shard = self.shard(key);
         let hash = self.hash(key);
         self.counter(hash)
             .update(Relaxed, Relaxed, |last| Generation(last).next(hash).0);
         if let Some(slot) = shard.slots.get_mut(key) {
-            // The slot stays, so that the hand has each key once.
+            // Keep the empty slot, so that the eviction order still contains each key exactly once.
             self.entries.fetch_sub(slot.answers.len() as u64, Relaxed);
             slot.answers.clear();
         }
     }
 
-    /// Evicts an entry; false if there is none.
+    /// Evicts one entry. Returns `false` if there is none to evict.
     fn evict(&self) -> bool {
         let first = self.next.fetch_add(1, Relaxed) as usize;
-        // Up to two rounds, as the first may only clear the marks of used entries.
+        // Go through the shards up to twice, because the first pass may only clear the entries'
+        // used flags.
         (0..2 * SHARDS).any(|step| {
             let mut shard = lock(&self.shards[(first + step) % SHARDS]);
             let Some(slot) = shard.turn() else {
@@ -207,7 +216,8 @@ impl Store {
         lock(&self.shards[self.hash(key) as usize % SHARDS])
     }
 
-    /// The lower 16 bits select shard and counter, the others identify the key.
+    /// Hashes a key. The lower 16 bits select the shard and the invalidation counter, and the rest
+    /// identify the key.
     fn hash(&self, key: &Key) -> u64 {
         self.hasher.hash_one(key)
     }
@@ -217,13 +227,14 @@ impl Store {
     }
 }
 
-/// A panic cannot leave a shard's maps inconsistent.
+/// Locks a shard, ignoring poisoning, because a panic cannot leave its maps inconsistent.
 fn lock(shard: &Mutex<Shard>) -> MutexGuard<'_, Shard> {
     shard.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Slot {
-    /// Adds an answer in place of the one with its route and variant, or else of the oldest if there are too many.
+    /// Adds a response, replacing the one with the same route and variant. If there are too many
+    /// responses, the oldest is removed.
     fn add(&mut self, answer: Arc<Stored>) {
         let (answers, head) = (&mut self.answers, &answer.head);
         answers
@@ -242,7 +253,8 @@ impl Slot {
 }
 
 impl Shard {
-    /// Moves the hand to the next unused entry and removes it; `None` if there is none.
+    /// Advances the CLOCK hand to the next entry that has not been used recently, and removes it.
+    /// Returns `None` if no such entry is found.
     fn turn(&mut self) -> Option<Slot> {
         for _ in 0..self.hand.len().min(STEPS) {
             let key = self.hand.pop_front()?;
@@ -259,7 +271,7 @@ impl Shard {
     }
 }
 
-/// A share of the store's limit, returned when dropped.
+/// A reservation of memory under the store's limit, which is released when dropped.
 #[derive(Debug)]
 pub struct Charge {
     store: Arc<Store>,
@@ -267,7 +279,7 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// Takes `bytes` of the limit; `None` if there is no room even after evictions.
+    /// Reserves `bytes` of memory. Returns `None` if they do not fit even after evictions.
     pub fn of(store: &Arc<Store>, bytes: usize) -> Option<Self> {
         let mut charge = Self {
             store: store.clone(),
@@ -276,14 +288,16 @@ impl Charge {
         charge.grow(bytes).then_some(charge)
     }
 
-    /// Takes more; false, and as before, if there is no room.
+    /// Reserves `by` more bytes. If they do not fit, returns `false` and leaves the reservation
+    /// unchanged.
     pub fn grow(&mut self, by: usize) -> bool {
         let Self { store, bytes } = self;
         let by = by as u64;
         *bytes += by;
         store.bytes.fetch_add(by, Relaxed);
         let over = || store.bytes() > store.limit;
-        // Evicted answers may still be in use and free nothing yet.
+        // Limit the number of evictions, because evicted responses that are still being read free
+        // no memory yet.
         for _ in 0..EVICTIONS {
             if !over() || !store.evict() {
                 break;
@@ -297,7 +311,7 @@ impl Charge {
         true
     }
 
-    /// Gives so many bytes back.
+    /// Releases `by` bytes of the reservation.
     pub fn shrink(&mut self, by: usize) {
         let by = (by as u64).min(self.bytes);
         self.bytes -= by;

@@ -23,7 +23,7 @@ impl Kitchen {
         Self { store, kept }
     }
 
-    /// An answer of so many bytes; `None`: there is no room for it.
+    /// Builds a response of `length` bytes, or returns `None` if it does not fit into the store.
     fn answer(&self, request: &HeaderMap, length: usize) -> Option<Arc<Stored>> {
         let mut response = HeaderMap::new();
         response.insert("vary", "a".parse().expect("a value"));
@@ -124,7 +124,7 @@ fn what_is_invalidated_is_gone_and_what_was_asked_for_before_is_not_kept() {
         assert!(!kitchen.store.insert(key(0), late, asked));
     }
     assert_eq!(kitchen.store.entries(), 0);
-    // The slot itself stays, once.
+    // Only the key's empty slot remains, and it is charged only once.
     assert!(
         kitchen.store.bytes() < 2 * SLOT as u64,
         "{}",

@@ -1,4 +1,4 @@
-//! One kept answer.
+//! The stored form of one cached response.
 
 use std::{
     sync::Arc,
@@ -20,13 +20,13 @@ use crate::{
     store::Charge,
 };
 
-/// Memory of an answer besides its text.
+/// The estimated memory overhead of a response, in bytes, in addition to its text.
 const OVERHEAD: usize = 512;
 
-/// Memory of a field besides its text.
+/// The estimated memory overhead of a header, in bytes, in addition to its text.
 const FIELD_OVERHEAD: usize = 96;
 
-/// Fields that describe the stored body. A later 304 does not change them.
+/// The headers that describe the stored body. A later 304 does not update them.
 const OF_THE_BODY: [HeaderName; 5] = [
     header::CONTENT_ENCODING,
     header::CONTENT_LENGTH,
@@ -35,7 +35,7 @@ const OF_THE_BODY: [HeaderName; 5] = [
     HeaderName::from_static("content-md5"),
 ];
 
-/// An answer without its body.
+/// A cached response without its body.
 #[derive(Debug, Clone)]
 pub struct Head {
     pub status: StatusCode,
@@ -43,7 +43,7 @@ pub struct Head {
     pub(crate) route: u64,
     pub(crate) variant: Variant,
     pub terms: Terms,
-    /// How old it was when it came.
+    /// The response's age when it arrived.
     initial_age: Duration,
     pub came: Instant,
 }
@@ -53,12 +53,12 @@ pub struct Head {
 pub struct Times {
     pub(crate) asked: Instant,
     pub came: Instant,
-    /// The same moment for comparing with dates.
+    /// The wall-clock time of arrival, for comparison with HTTP dates.
     pub(crate) date: SystemTime,
 }
 
 impl Times {
-    /// The times of a response that arrives now.
+    /// Returns the times of a response that was requested at `asked` and has just arrived.
     pub fn since(asked: Instant) -> Self {
         Self {
             asked,
@@ -69,7 +69,7 @@ impl Times {
 }
 
 impl Head {
-    /// As [`Self::for_asker`], where there is only one route.
+    /// Like [`Self::for_asker`], assuming that there is only one route.
     pub fn of(
         kept: &ServiceCache,
         request: &HeaderMap,
@@ -84,7 +84,8 @@ impl Head {
         )
     }
 
-    /// The stored form of a response to a GET, if it may be stored.
+    /// Converts a response to a GET into its stored form, or returns `None` if it must not be
+    /// stored.
     pub fn for_asker(
         kept: &ServiceCache,
         asker: Asker<'_>,
@@ -116,7 +117,7 @@ impl Head {
         })
     }
 
-    /// The bytes that it takes.
+    /// Returns the approximate memory used by the response head, in bytes.
     pub fn weight(&self) -> usize {
         let field = |(name, value): (&HeaderName, &HeaderValue)| {
             FIELD_OVERHEAD + name.as_str().len() + value.len()
@@ -124,12 +125,12 @@ impl Head {
         OVERHEAD + self.headers.iter().map(field).sum::<usize>() + self.variant.len()
     }
 
-    /// How old it is.
+    /// Returns the response's current age.
     pub fn age(&self, now: Instant) -> Duration {
         self.initial_age + now.saturating_duration_since(self.came)
     }
 
-    /// A copy renewed by a 304.
+    /// Returns a copy that is updated with the headers and freshness of a 304 response.
     pub fn renewed(&self, unchanged: &HeaderMap, times: Times) -> Self {
         let mut headers = self.headers.clone();
         let said = freshness::directives(unchanged);
@@ -157,8 +158,8 @@ impl Head {
     }
 }
 
-/// The fields to store, which no cookie is among. Their text is copied, since the original would keep the connection's
-/// whole read buffer alive.
+/// Returns the headers to store, which never include `Set-Cookie`. The values are copied, because
+/// the originals would keep the connection's whole read buffer alive.
 fn lasting(response: &HeaderMap, said: &Directives, now: SystemTime) -> HeaderMap {
     let mut headers = HeaderMap::with_capacity(response.len() + 1);
     for (name, value) in response {
@@ -176,19 +177,19 @@ fn lasting(response: &HeaderMap, said: &Directives, now: SystemTime) -> HeaderMa
     headers
 }
 
-/// A stored answer with its body.
+/// A cached response with its body.
 #[derive(Debug)]
 pub struct Stored {
     pub head: Head,
     pub body: Bytes,
-    /// Its service's cache.
+    /// The cache of the service that the response belongs to.
     pub kept: Arc<ServiceCache>,
-    /// Memory of the head; the body has its own charge.
+    /// The memory reservation for the head. The body has its own reservation.
     pub _charge: Charge,
 }
 
-/// A body with its memory charge, which is returned when the last reader is done. A slow client
-/// may hold it longer than the store.
+/// A response body with its memory reservation, which is released when the last reader is done. A
+/// slow client may hold the body after it has been evicted.
 #[derive(Debug)]
 pub struct Charged {
     pub bytes: Vec<u8>,

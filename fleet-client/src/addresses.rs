@@ -1,9 +1,9 @@
-//! A backend's addresses and which may be used now, by DNS, health checks and ejections.
-//! [`breaker_core::endpoints`] has the rules; this is their state.
+//! Tracks a backend's addresses, and which of them are usable according to DNS, health checks and
+//! ejections. The rules are in [`breaker_core::endpoints`]; this module holds their state.
 //!
-//! All cores share it, so that a dead endpoint costs a few requests once and not once for each
-//! core, and operators see one state. A request reads a few rarely written values; only errors
-//! write.
+//! All cores share this state. A dead endpoint therefore costs a few failed requests once, instead
+//! of once per core, and operators see one consistent state. Requests read a few rarely written
+//! values, and write only after an error.
 
 use std::{
     collections::BTreeSet,
@@ -33,40 +33,42 @@ use discovered::Lists;
 use ejections::Ejections;
 use newcomers::Newcomer;
 
-/// Most addresses of one name that are used.
+/// The maximum number of addresses used for one DNS name.
 const MAX_ADDRESSES: usize = 1024;
 
-/// Most addresses of a name that one connection tries.
+/// The maximum number of a DNS name's addresses that one connection attempt tries.
 const MAX_CANDIDATES: usize = 4;
 
-/// How long addresses that DNS no longer returns are remembered, unused. Some names return a
-/// changing part of their addresses.
+/// How long the state of an address is kept after DNS stops returning it. The address gets no
+/// traffic meanwhile. Some DNS names return a different subset of their addresses each time.
 pub const REMEMBERED: Duration = Duration::from_secs(300);
 
-/// Addresses of a backend's names that are remembered.
+/// The maximum number of addresses remembered per backend after DNS stops returning them.
 const MAX_ABSENT: usize = 256;
 
-/// One backend's endpoints.
+/// The endpoints of one backend, with their resolved addresses and health state.
 #[derive(Debug)]
 pub struct Addresses {
-    /// Rises with every change, so that cores notice changes by one read.
+    /// A counter that is incremented on every change, so that a core can detect changes with one
+    /// read.
     changes: AtomicU64,
     unhealthy: ArcSwap<Unhealthy>,
     /// Endpoints that an operator has taken out of traffic.
     drained: ArcSwap<BTreeSet<String>>,
     targets: ArcSwap<Vec<Arc<TargetAddress>>>,
-    /// There is no target.
+    /// Whether the backend has no endpoints.
     is_empty: AtomicBool,
-    /// What the targets are made of. Requests do not read it.
+    /// The configured and discovered endpoint lists from which `targets` is built. Requests never
+    /// take this lock.
     lists: Mutex<Lists>,
-    /// Addresses that DNS no longer returns, and since when, oldest first. Requests do not read
-    /// it.
+    /// The addresses that DNS has stopped returning, each with the time it disappeared, oldest
+    /// first. Requests never take this lock.
     absent: Mutex<Vec<(Arc<TargetAddress>, Instant)>>,
     ejection: ArcSwap<Ejection>,
-    /// Serialises ejections, so that their limit holds. Never waited for: if it is taken, the
-    /// next failure ejects.
+    /// Serialises ejections, so that the limit on ejected addresses is not exceeded. Requests use
+    /// `try_lock`: if the lock is busy, the ejection is left to the next failure.
     ejecting: Mutex<()>,
-    /// Its service has a health check.
+    /// Whether the backend's service has a health check configured.
     has_health_check: AtomicBool,
     start: Instant,
 }
@@ -76,19 +78,21 @@ pub struct Addresses {
 pub struct TargetAddress {
     /// The configured endpoint.
     pub endpoint: Endpoint,
-    /// `None`: a name that is not resolved yet.
+    /// The socket address, or `None` if the endpoint's DNS name has not been resolved yet.
     pub address: Option<SocketAddr>,
-    /// Connections of all cores.
+    /// The number of open connections to this address, over all cores.
     connections: AtomicU32,
     ejections: Ejections,
     newcomer: Newcomer,
-    /// It refused a connection since health checks last looked.
+    /// Whether a connection to this address has failed since the health checker last read this
+    /// flag.
     refused: AtomicBool,
-    /// The same, since its name was last looked up.
+    /// Whether a connection to this address has failed since its DNS name was last looked up.
     look_up: AtomicBool,
-    /// Its name does not resolve to it now, and may again.
+    /// Whether DNS has stopped returning this address. The address may reappear later.
     absent: AtomicBool,
-    /// It is one of several addresses of its name, and fails its own health checks.
+    /// Whether this address fails its own health checks. Only set when its DNS name has several
+    /// addresses.
     failing: AtomicBool,
 }
 
@@ -107,28 +111,30 @@ impl TargetAddress {
         })
     }
 
-    /// Identifies it, equally at every agent.
+    /// Returns a hash that identifies this address and is the same at every agent.
     pub fn salt(&self) -> ShedKey {
         self.address
             .map_or_else(|| ShedKey::of(self.endpoint.host.as_bytes()), key_of)
     }
 
-    /// Whether DNS no longer returns it, but may again.
+    /// Returns whether DNS has stopped returning this address, which may still reappear.
     pub fn may_return(&self) -> bool {
         self.absent.load(Relaxed)
     }
 
-    /// Whether a connection to it failed since the last call, so that its name may have moved.
+    /// Returns whether a connection to this address has failed since the last call. If so, the DNS
+    /// name may have moved and should be looked up again.
     pub fn take_look_up(&self) -> bool {
         take(&self.look_up)
     }
 
-    /// Counts one more connection of a core that has `own`, if fewer than `all` are open. A
-    /// core may exceed its `part`, as clients are not spread evenly, but leaves some for
-    /// others.
+    /// Counts a new connection to this address, or returns `None` if the limit of `all` connections
+    /// is reached. `own` is the number that the calling core already has. Clients are not spread
+    /// evenly, so a core may exceed its share (`part`), but must then leave a few connections for
+    /// other cores.
     pub fn count(self: &Arc<Self>, own: u32, part: u32, all: u32) -> Option<TargetConnection> {
         let most = match own {
-            // Every core may have at least one.
+            // Every core may open at least one connection.
             0 => u32::MAX,
             _ if own < part => all,
             _ => all - all / 64,
@@ -139,7 +145,7 @@ impl TargetAddress {
     }
 }
 
-/// One of an address's connections, for as long as it lives.
+/// A guard that counts as one open connection to an address until it is dropped.
 #[derive(Debug)]
 pub struct TargetConnection(Arc<TargetAddress>);
 
@@ -168,7 +174,7 @@ impl Default for Addresses {
 }
 
 impl Addresses {
-    /// Changes with every change of the endpoints.
+    /// Returns a counter that increases whenever the endpoints change.
     pub fn changes(&self) -> u64 {
         self.changes.load(Acquire)
     }
@@ -177,12 +183,13 @@ impl Addresses {
         self.changes.fetch_add(1, Release);
     }
 
-    /// Every address.
+    /// Returns all addresses of the backend.
     pub fn targets(&self) -> Arc<Vec<Arc<TargetAddress>>> {
         self.targets.load_full()
     }
 
-    /// The addresses of endpoints that are not drained. If a new fleet file leaves only drained ones, those.
+    /// Returns the addresses of the endpoints that are not drained. If a new fleet file leaves only
+    /// drained endpoints, returns those instead.
     pub fn undrained(&self) -> Arc<Vec<Arc<TargetAddress>>> {
         let all = self.targets();
         if self.drained.load().is_empty() {
@@ -210,7 +217,7 @@ impl Addresses {
         differs
     }
 
-    /// Endpoints that health checks found unhealthy.
+    /// Returns the endpoints that health checks found unhealthy.
     pub fn unhealthy(&self) -> Arc<Unhealthy> {
         self.unhealthy.load_full()
     }
@@ -223,7 +230,8 @@ impl Addresses {
         }
     }
 
-    /// Applies a configuration. `anew`: drops all state and connections of the endpoints.
+    /// Applies the configured endpoints and ejection settings. If `anew` is set, all existing state
+    /// and connections of the endpoints are dropped.
     pub fn configure(&self, endpoints: &[Endpoint], ejection: Ejection, anew: bool) {
         self.ejection.store(Arc::new(ejection));
         let mut lists = self.lists.lock().unwrap_or_else(PoisonError::into_inner);
@@ -231,10 +239,12 @@ impl Addresses {
         self.use_list(&lists, anew);
     }
 
-    /// Makes the targets of the list in force.
+    /// Rebuilds `targets` from the discovered endpoint list if there is one, and otherwise from the
+    /// configured list.
     fn use_list(&self, lists: &Lists, anew: bool) {
         let endpoints = lists.discovered.as_ref().unwrap_or(&lists.configured);
-        // Whoever lists them checks their health.
+        // Discovered endpoints skip the initial health check, because the discovery source checks
+        // their health.
         let is_checked = lists.discovered.is_none();
         let mut absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
         absent.retain(|(target, _)| !anew && endpoints.contains(&target.endpoint));
@@ -259,8 +269,9 @@ impl Addresses {
         self.changed();
     }
 
-    /// Sets the addresses of a name. Missing ones are no longer used; the state of those that
-    /// stay or return soon is kept. An empty answer is ignored.
+    /// Sets the addresses that an endpoint's DNS name resolved to. Addresses that are missing from
+    /// the list stop getting traffic. Addresses that remain, or reappear soon, keep their state. An
+    /// empty list is ignored.
     pub fn resolved(&self, endpoint: &Endpoint, mut addresses: Vec<SocketAddr>, now: Instant) {
         addresses.sort_unstable();
         addresses.dedup();
@@ -275,7 +286,7 @@ impl Addresses {
             return;
         }
         if found > MAX_ADDRESSES {
-            tracing::warn!(%endpoint, found, "only {MAX_ADDRESSES} addresses of a name are used");
+            tracing::warn!(%endpoint, found, "the DNS name has too many addresses; using only {MAX_ADDRESSES} of them");
         }
         let mut absent = self.absent.lock().unwrap_or_else(PoisonError::into_inner);
         absent.retain(|(_, since)| now.saturating_duration_since(*since) < REMEMBERED);
@@ -305,8 +316,8 @@ impl Addresses {
         self.changed();
     }
 
-    /// Drops the addresses of a name that no longer exists, and their connections: another workload
-    /// may get them.
+    /// Drops the addresses and connections of a DNS name that has ceased to exist, because the
+    /// addresses may be reassigned to another workload.
     pub fn forget(&self, endpoint: &Endpoint) {
         let unresolved = TargetAddress::new(endpoint.clone(), None, Newcomer::default());
         self.targets.rcu(|before| {
@@ -322,7 +333,8 @@ impl Addresses {
         self.changed();
     }
 
-    /// The addresses that a connection to `target` tries: it, then healthy ones of the same name.
+    /// Returns the addresses to try when connecting to `target`: first `target` itself, then
+    /// healthy addresses of the same DNS name.
     pub fn candidates(&self, target: &Arc<TargetAddress>) -> Vec<Arc<TargetAddress>> {
         let (targets, now) = (self.targets.load(), clock::instant());
         let sibling = |other: &&Arc<TargetAddress>| {
@@ -331,7 +343,8 @@ impl Addresses {
                 && (!other.is_failing() || target.is_failing())
         };
         let mut all: Vec<_> = targets.iter().filter(sibling).collect();
-        // From its own on, so that not all fall back to the same one.
+        // Start with the addresses that follow `target`, so that different targets fall back to
+        // different addresses.
         all.sort_by_cached_key(|other| {
             (
                 self.ejected_for(other, now),
@@ -346,14 +359,14 @@ impl Addresses {
         all.into_iter().take(MAX_CANDIDATES).cloned().collect()
     }
 
-    /// No connection to it could be made. Health checks and the look-up of its name then come
-    /// sooner.
+    /// Records that connecting to `target` failed, which brings its next health check and DNS
+    /// lookup forward.
     pub fn refused(&self, target: &TargetAddress) {
         target.refused.store(true, Relaxed);
         target.look_up.store(true, Relaxed);
     }
 
-    /// Endpoints that refused a connection since the last call.
+    /// Returns the endpoints that refused a connection since the last call.
     pub(crate) fn take_refused(&self) -> Vec<String> {
         self.those(|target| take(&target.refused))
     }
@@ -364,19 +377,21 @@ impl Addresses {
         those.map(|target| target.endpoint.to_string()).collect()
     }
 
-    /// The time that [`breaker_core::endpoints`] is told for this backend.
+    /// Converts `now` to the time since this backend was created, which is the clock that
+    /// [`breaker_core::endpoints`] uses.
     pub fn since_start(&self, now: Instant) -> Duration {
         now.saturating_duration_since(self.start)
     }
 }
 
-/// Clears a flag, and returns whether it was set. Reads first: a write would slow down other
-/// cores.
+/// Clears a flag, and returns whether it was set. The flag is read first, because an unnecessary
+/// write would slow down other cores.
 fn take(flag: &AtomicBool) -> bool {
     flag.load(Relaxed) && flag.swap(false, Relaxed)
 }
 
-/// The endpoint's addresses, in its place. Nothing, if it left the configuration.
+/// Returns `before` with the endpoint's entries replaced by `addresses`, at the same position.
+/// Changes nothing if the endpoint has been removed from the configuration.
 fn with_addresses(
     before: &[Arc<TargetAddress>],
     endpoint: &Endpoint,

@@ -1,9 +1,10 @@
-//! The outcome that a response means for its backend.
+//! Classifies a response as a success, failure or overload of its backend.
 //!
-//! Failures and overloads by status are known from the header and counted then, so that the
-//! fleet learns of them at once. Everything else is counted when the body ends, because the
-//! backend can still fail until then: a response that breaks off is a `Reset`. gRPC has its
-//! status in `grpc-status`, in the header or, mostly, in the trailers.
+//! Failures and overloads that are evident from the status are counted as soon as the response
+//! headers arrive, so that the fleet learns of them immediately. Everything else is counted when
+//! the body ends, because the backend can still fail until then: a response that is cut off counts
+//! as a `Reset`. gRPC carries its status in `grpc-status`, which is usually a trailer but can be a
+//! header.
 
 use std::time::{Duration, SystemTime};
 
@@ -13,21 +14,21 @@ use breaker_core::{
 };
 use http::{HeaderMap, StatusCode, header};
 
-/// The wait in milliseconds, as APIs of language models send it.
+/// The header in which language model APIs give the retry delay, in milliseconds.
 const RETRY_AFTER_MS: &str = "retry-after-ms";
 
-/// An outcome, and when the backend wants to be asked again.
+/// The outcome of a request, with the retry delay that the backend asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Verdict {
-    /// Its class.
+    /// The class of the outcome.
     pub class: OutcomeClass,
-    /// The backend's Retry-After or pushback.
+    /// The delay from the backend's Retry-After or gRPC pushback, if any.
     pub retry_after: Option<Duration>,
 }
 
 impl Verdict {
-    /// An outcome without a Retry-After.
+    /// Returns a verdict without a retry delay.
     pub(crate) const fn of(class: OutcomeClass) -> Self {
         Self {
             class,
@@ -35,21 +36,21 @@ impl Verdict {
         }
     }
 
-    /// A failure without an answer.
+    /// Returns the verdict for a request that failed without a response.
     pub const fn failure(kind: FailureKind) -> Self {
         Self::of(OutcomeClass::Failure(kind))
     }
 }
 
-/// Whether a content type is gRPC's; gRPC-Web has its status in the body and is
-/// plain HTTP here.
+/// Returns whether the content type is gRPC. gRPC-Web carries its status in the body, and is
+/// treated as plain HTTP.
 pub fn is_grpc(headers: &HeaderMap) -> bool {
     let value = headers.get(header::CONTENT_TYPE).map(|v| v.as_bytes());
     let rest = value.and_then(|value| value.strip_prefix(b"application/grpc"));
     rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
 }
 
-/// The verdict that a response's header allows; `None` if its body decides.
+/// Returns the verdict if the response headers determine it, or `None` if it depends on the body.
 pub fn at_header(grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<Verdict> {
     if grpc && headers.contains_key("grpc-status") {
         return Some(of_grpc(headers));
@@ -63,8 +64,8 @@ pub fn at_header(grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<
     }
 }
 
-/// The verdict when a body ended as it should. gRPC owes a status: without one,
-/// clients see `UNKNOWN`.
+/// Returns the verdict for a response whose body ended normally. A gRPC response without a status
+/// is a failure, because clients see it as `UNKNOWN`.
 pub fn at_end(grpc: bool, status: StatusCode, trailers: Option<&HeaderMap>) -> Verdict {
     match trailers {
         _ if !grpc || status != StatusCode::OK => Verdict::of(OutcomeClass::Success),
@@ -73,8 +74,8 @@ pub fn at_end(grpc: bool, status: StatusCode, trailers: Option<&HeaderMap>) -> V
     }
 }
 
-/// The verdict of a header or trailer with `grpc-status`; a status that is no
-/// number is `UNKNOWN`, as the specification has it.
+/// Returns the verdict for headers or trailers that contain `grpc-status`. A non-numeric status
+/// counts as `UNKNOWN`, as the gRPC specification requires.
 fn of_grpc(headers: &HeaderMap) -> Verdict {
     const UNKNOWN: u32 = 2;
     let status = headers.get("grpc-status").and_then(|v| v.to_str().ok());
@@ -83,13 +84,14 @@ fn of_grpc(headers: &HeaderMap) -> Verdict {
     let wait = pushback.and_then(|v| v.to_str().ok()?.parse().ok());
     Verdict {
         class: OutcomeClass::of_grpc_status(status, pushback.is_some()),
-        // Negative means "do not retry" and gives no time.
+        // A negative pushback means "do not retry", and yields no delay.
         retry_after: wait.map(|ms| Duration::from_millis(ms).min(MAX_RETRY_AFTER)),
     }
 }
 
-/// `retry-after-ms`, which is more exact, or else `Retry-After` in either of its forms; invalid values are ignored. A date is compared with
-/// the answer's own `Date` if it has one, not with this host's clock.
+/// Returns the retry delay from `retry-after-ms`, which is more precise, or else from `Retry-After`
+/// in either of its forms. Invalid values are ignored. A date is compared with the response's
+/// `Date` header if there is one, rather than with this host's clock.
 fn retry_after(headers: &HeaderMap, now: impl Fn() -> SystemTime) -> Option<Duration> {
     let millis = headers
         .get(RETRY_AFTER_MS)
@@ -112,15 +114,15 @@ fn retry_after(headers: &HeaderMap, now: impl Fn() -> SystemTime) -> Option<Dura
     Some(wait.min(MAX_RETRY_AFTER))
 }
 
-/// An overloaded backend's answer to a request that it did not process.
+/// A response in which an overloaded backend rejects a request without processing it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OverloadAnswer {
-    /// Its Retry-After, if it sent one.
+    /// The retry delay that the backend sent, if any.
     pub(crate) wait: Option<Duration>,
 }
 
-/// Whether an answer is a refusal: 429, 503 with Retry-After, or a gRPC status with a pushback.
-/// A pushback that forbids retries is final.
+/// Detects a response in which the backend rejects a request: 429, 503 with Retry-After, or a gRPC
+/// status with a pushback. A pushback that forbids retries is treated as a final response instead.
 pub fn refusal(grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<OverloadAnswer> {
     let wait = match status {
         StatusCode::OK if grpc && headers.contains_key("grpc-status") => {
@@ -140,14 +142,14 @@ pub fn refusal(grpc: bool, status: StatusCode, headers: &HeaderMap) -> Option<Ov
     Some(OverloadAnswer { wait })
 }
 
-/// Whether a refusal is about a quota, which another endpoint would apply as well: 429 or
-/// `RESOURCE_EXHAUSTED`.
+/// Returns whether a rejection is caused by a quota (429 or `RESOURCE_EXHAUSTED`), which other
+/// endpoints would enforce as well.
 pub fn is_over_quota(grpc: bool, status: StatusCode, headers: &HeaderMap) -> bool {
     let exhausted = grpc && headers.get("grpc-status").is_some_and(|code| code == "8");
     status == StatusCode::TOO_MANY_REQUESTS || exhausted
 }
 
-/// Reads a `grpc-timeout`: one to eight digits and a unit.
+/// Parses a `grpc-timeout` value, which consists of one to eight digits and a unit.
 pub fn grpc_timeout(value: &str) -> Option<Duration> {
     let (digits, unit) = value.split_at_checked(value.len().checked_sub(1)?)?;
     let good = (1..=8).contains(&digits.len()) && digits.bytes().all(|b| b.is_ascii_digit());
@@ -163,7 +165,8 @@ pub fn grpc_timeout(value: &str) -> Option<Duration> {
     })
 }
 
-/// Whether a header is an error's, which may have come without any work.
+/// Returns whether the response headers indicate an error, which the backend may have sent without
+/// doing any work.
 #[inline]
 pub fn is_error(grpc: bool, status: StatusCode, headers: &HeaderMap) -> bool {
     status.as_u16() >= 400 || (grpc && headers.get("grpc-status").is_some_and(|code| code != "0"))
@@ -264,7 +267,8 @@ mod tests {
     fn a_dated_retry_after_counts_from_the_answer_s_own_date() {
         let now = || httpdate::parse_http_date("Mon, 23 Nov 2026 10:00:00 GMT").expect("a date");
         for (sent, expected) in [
-            // Its clock is an hour ahead of ours, or one behind.
+            // The backend's clock differs from this host's by an hour, so the delay must be
+            // measured from its `Date` header.
             ("Mon, 23 Nov 2026 11:00:08 GMT", 4),
             ("Mon, 23 Nov 2026 11:00:30 GMT", 0),
             ("nonsense", 300),

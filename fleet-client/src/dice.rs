@@ -1,21 +1,22 @@
-//! Random numbers for spreading. Not for secrets. Those that shape behaviour come from the thread's
-//! generator, which a simulation seeds.
+//! Random numbers for jitter and load spreading, which must not be used for secrets. Numbers that
+//! affect behaviour come from the thread's generator, so that a simulation can seed them.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// One core's quick generator (xorshift). Atomic only because gates may be sent to their thread.
+/// A fast per-core random number generator (xorshift). It is atomic only so that a gate can be sent
+/// to its core's thread.
 #[derive(Debug)]
 pub struct Dice(AtomicU64);
 
 impl Dice {
-    /// Starts at random.
+    /// Creates a generator with a random seed.
     #[allow(clippy::new_without_default)]
     pub fn new() -> Self {
-        // It would stay at 0.
+        // The seed must not be zero, because xorshift would then return zero forever.
         Self(AtomicU64::new(fastrand::u64(..) | 1))
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub fn roll(&self) -> u64 {
         let mut x = self.0.load(Relaxed);
         x ^= x << 13;
@@ -26,19 +27,19 @@ impl Dice {
     }
 }
 
-/// 64 bits of the operating system, for names and keys that must not repeat.
+/// Returns 64 random bits from the operating system, for names and keys that must be unique.
 pub fn random() -> u64 {
-    // Each half of a UUID has constant bits, at different positions.
+    // Each half of a UUID has a few constant bits, so combine the halves to make every bit random.
     let (high, low) = uuid::Uuid::new_v4().as_u64_pair();
     high ^ low.rotate_left(32)
 }
 
-/// Uniform in [0, 1).
+/// Returns a uniformly distributed random number in `[0, 1)`.
 pub fn uniform() -> f64 {
     fastrand::f64()
 }
 
-/// 64 random bits as a number in [0, 1).
+/// Converts 64 random bits to a number in `[0, 1)`.
 pub fn unit(bits: u64) -> f64 {
     (bits >> 11) as f64 / (1u64 << 53) as f64
 }

@@ -1,4 +1,4 @@
-//! Lets a proxy keep state of its own with backends and configurations, such as TLS settings.
+//! Lets a proxy attach its own state, such as TLS settings, to backends and configurations.
 
 use std::{
     any::Any,
@@ -10,9 +10,11 @@ use arc_swap::ArcSwap;
 
 use crate::admit::{backend::SharedState, snapshot::Snapshot};
 
-/// What a proxy does with each configuration before requests see it. It may read files.
+/// Hooks through which a proxy prepares each new configuration before requests use it. The hooks
+/// may read files.
 pub trait Extension: Debug + Sync {
-    /// Configures one backend. Returns whether its connections and the state of its endpoints are void.
+    /// Configures one backend. Returns `true` if its connections and the state of its endpoints
+    /// must be discarded.
     fn configure_backend(
         &self,
         shared: &SharedState,
@@ -20,14 +22,15 @@ pub trait Extension: Debug + Sync {
         backend: &fleet_config::Backend,
     ) -> bool;
 
-    /// Fills the attachment of `next`.
+    /// Initialises the proxy's attachment on the new snapshot `next`.
     fn configure(&self, next: &Snapshot, before: Option<&Snapshot>);
 
-    /// What a configuration needs and this host lacks, in sentences.
+    /// Returns one sentence for each thing that the configuration requires but this host lacks.
     fn problems(&self, table: &Snapshot) -> Vec<String>;
 }
 
-/// A client's extension, if it has one. Its lock is held while a configuration is installed; requests never take it.
+/// Holds the proxy's extension, if there is one. The lock is held while a configuration is
+/// installed, and requests never take it.
 #[derive(Debug, Clone, Default)]
 pub struct ExtensionSlot(Arc<Mutex<Option<&'static dyn Extension>>>);
 
@@ -36,7 +39,8 @@ impl ExtensionSlot {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets it unless there is one, and applies it to the configuration in force.
+    /// Sets the extension and applies it to the active configuration. Does nothing if an extension
+    /// is already set.
     pub(crate) fn fill(&self, extension: &'static dyn Extension, table: &ArcSwap<Snapshot>) {
         let mut slot = self.lock();
         if slot.is_some() {
@@ -57,15 +61,15 @@ impl ExtensionSlot {
     }
 }
 
-/// One value of a type that only the proxy knows.
+/// A lazily initialised value whose type only the proxy knows.
 #[derive(Debug, Default)]
 pub struct Attachment(OnceLock<Box<dyn Any + Send + Sync>>);
 
 impl Attachment {
-    /// The value; `init` makes it at the first call.
+    /// Returns the value, creating it with `init` on the first call.
     ///
     /// # Panics
-    /// If it was made with another type.
+    /// Panics if the value was created with a different type.
     pub fn get_or_init<T: Any + Send + Sync>(&self, init: impl FnOnce() -> T) -> &T {
         let value = self.0.get_or_init(|| Box::new(init()));
         value.downcast_ref().expect("an attachment has one type")

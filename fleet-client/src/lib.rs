@@ -1,19 +1,19 @@
-//! What every client of the fleet does, be it `gateway-agent` or a service with `rampmeter-tower`: it
-//! admits requests, counts their outcomes, reports them, and obeys decisions. It sends no request itself.
+//! The logic that all agents share, whether they are a `gateway-agent` or a service that uses
+//! `rampmeter-tower`. It admits requests, counts their outcomes, reports them to the control plane,
+//! and applies its decisions. It never sends a request to a backend itself.
 //!
-//! Requests read an atomically swapped table and write counters of their own shard. Everything that talks
-//! to the control plane runs beside them. Most items are public only for those two crates: a service uses
-//! `rampmeter-tower`.
+//! Requests read an atomically swapped table and write per-core counters. Everything that talks to
+//! the control plane runs in a background task. Most items are public only for those two crates;
+//! applications should use `rampmeter-tower`.
 //!
-//! | module | what |
-//! |---|---|
-//! | `admit` | the gate, and what requests share with the control side |
-//! | `classify`, `load_report` | what a response says about its backend |
-//! | `addresses`, `health` | a backend's endpoints, and what health checks found |
-//! | `fleet` | decisions, reports, leases, the local breaker, the stream |
-//! | `config` | fleet files from other hosts, and the state directory |
-//! | `extension` | where a proxy keeps state of its own |
-//! | `simulation` | with that feature: a simulated network |
+//! * `admit` has the admission gate, and the state that requests share with the background task.
+//! * `classify` and `load_report` interpret what a response says about its backend.
+//! * `addresses` and `health` track a backend's endpoints and their health.
+//! * `fleet` is the background task: decisions, reports, trial leases, local breakers and the
+//!   stream to the control plane.
+//! * `config` parses received fleet files and manages the state directory.
+//! * `extension` lets a proxy attach its own state.
+//! * `simulation` replaces sockets with a simulated network, if that feature is enabled.
 
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 

@@ -1,5 +1,5 @@
-//! Reads the load that a backend reports in its responses (ORCA, `xds.data.orca.v3.OrcaLoadReport`), and
-//! removes it: clients must not see it.
+//! Reads the load that a backend reports in its responses (ORCA,
+//! `xds.data.orca.v3.OrcaLoadReport`), and removes those headers so that clients do not see them.
 
 use std::{
     collections::HashMap,
@@ -19,19 +19,21 @@ const METRICS_BIN: HeaderName = HeaderName::from_static("endpoint-load-metrics-b
 const METRICS_JSON: HeaderName = HeaderName::from_static("endpoint-load-metrics-json");
 const FORMAT: HeaderName = HeaderName::from_static("endpoint-load-metrics-format");
 
-/// Loads are added up in millionths, and cut to this.
+/// The scale of the fixed-point sum of loads, which is kept in millionths. Each load is capped at
+/// `MOST`.
 const MICRO: f64 = 1e6;
 const MOST: f64 = 1e6;
 
-/// Asks for a report: vLLM and Triton send none otherwise. Triton knows the format only in lower case.
+/// Adds the request header that asks for a load report, without which vLLM and Triton send none.
+/// Triton accepts the format name only in lower case.
 pub fn ask(request: &mut HeaderMap) {
     request.insert(FORMAT, HeaderValue::from_static("text"));
 }
 
-/// One backend's load reports since the control side last took them.
+/// The load reports from one backend since the background task last read them.
 #[derive(Debug, Default)]
 pub struct ReportedLoad {
-    /// `None`: its service has no `load_report`.
+    /// The name of the metric to read, or `None` if the service has no `load_report` setting.
     metric: ArcSwapOption<String>,
     sum_micro: AtomicU64,
     samples: AtomicU64,
@@ -43,7 +45,7 @@ impl ReportedLoad {
             .store(metric.map(|name| Arc::new(name.to_owned())));
     }
 
-    /// Takes the report out of a response's header or trailers.
+    /// Removes the load report from a response's headers or trailers, and records its value.
     pub fn read(&self, fields: &mut HeaderMap) {
         let Some(metric) = &*self.metric.load() else {
             return;
@@ -54,7 +56,8 @@ impl ReportedLoad {
             let (format, text) = format.map(|f| (f, text)).or_else(|| text.split_once(' '))?;
             let read = |metric| parse(format, text.trim(), metric);
             match read(metric) {
-                // As gRPC's own balancers do: many servers set only that.
+                // Fall back to CPU utilization, as gRPC's own load balancers do, because many
+                // servers report only that.
                 unset @ (None | Some(0.0)) if **metric == "application_utilization" => {
                     read("cpu_utilization").or(unset)
                 }
@@ -73,14 +76,14 @@ impl ReportedLoad {
         }
     }
 
-    /// The mean since the last call; `None` without a report.
+    /// Returns the mean load since the last call, or `None` if there was no report.
     pub fn take(&self) -> Option<f64> {
         let samples = self.samples.swap(0, Relaxed);
         (samples > 0).then(|| self.sum_micro.swap(0, Relaxed) as f64 / MICRO / samples as f64)
     }
 }
 
-/// The fields of the message that can be a load.
+/// The fields of `OrcaLoadReport` that can be used as a load metric.
 #[derive(Clone, PartialEq, Message)]
 struct Report {
     #[prost(double, tag = "1")]
@@ -95,7 +98,7 @@ struct Report {
     application_utilization: f64,
 }
 
-/// A metric's value in one of the three formats.
+/// Extracts a metric's value from a load report in TEXT, JSON or BIN format.
 fn parse(format: &str, text: &str, metric: &str) -> Option<f64> {
     let (field, name) = metric.split_once('.').unwrap_or((metric, ""));
     match format {
@@ -106,7 +109,7 @@ fn parse(format: &str, text: &str, metric: &str) -> Option<f64> {
         "JSON" => {
             let report: serde_json::Map<String, serde_json::Value> =
                 serde_json::from_str(text).ok()?;
-            // Protobuf's JSON may have lowerCamelCase names.
+            // Protobuf's JSON mapping may use lowerCamelCase field names.
             let is_field = |key: &str| {
                 key.replace('_', "")
                     .eq_ignore_ascii_case(&field.replace('_', ""))

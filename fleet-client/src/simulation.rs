@@ -1,4 +1,4 @@
-//! A network that the caller provides, instead of sockets.
+//! Lets a simulation replace the agent's sockets with its own network.
 
 use std::{io, rc::Rc};
 
@@ -8,27 +8,28 @@ use rampmeter_api::{AgentMessage, PlaneMessage};
 use tokio::io::DuplexStream;
 use tonic::Status;
 
-/// What one agent reaches.
+/// The simulated network and clock that one agent sees.
 pub trait Network {
     /// Connects to an endpoint, which speaks plain HTTP.
     fn connect(&self, endpoint: &Endpoint) -> LocalBoxFuture<'_, io::Result<DuplexStream>>;
 
-    /// Starts a stream to the control plane: sends `up`, and returns the answers.
+    /// Opens a stream to the control plane that sends the messages in `up`, and returns the
+    /// incoming messages.
     fn call(
         &self,
         up: BoxStream<'static, AgentMessage>,
     ) -> BoxStream<'static, Result<PlaneMessage, Status>>;
 
-    /// The time of day, in Unix milliseconds.
+    /// Returns the simulated wall-clock time, in Unix milliseconds.
     fn unix_ms(&self) -> u64;
 }
 
 tokio::task_local! {
-    /// Set for all tasks of a simulated agent.
+    /// The simulated network, which is set for all tasks of a simulated agent.
     pub static NETWORK: Rc<dyn Network>;
 }
 
-/// The network of the simulated agent whose task runs; `None` in any other agent.
+/// Returns the current task's simulated network, or `None` outside a simulation.
 pub fn network() -> Option<Rc<dyn Network>> {
     NETWORK.try_with(Rc::clone).ok()
 }

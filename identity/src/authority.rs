@@ -1,4 +1,4 @@
-//! The fleet's authority signs certificates and tokens.
+//! The fleet's certificate authority (CA), which signs certificates and tokens.
 
 use std::time::{Duration, SystemTime};
 
@@ -21,35 +21,36 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::holder::Holder;
 
-/// The name of every authority that Rampmeter makes.
+/// The common name of every CA that Rampmeter creates.
 pub(crate) const NAME: &str = "Rampmeter fleet authority";
 
 const KEYS_THAT_SIGN: &str = "it must be RSA, P-256, P-384 or Ed25519 in PKCS #8, without a password; \
     convert it with: openssl pkcs8 -topk8 -nocrypt -in ca.key";
 
-/// How long the authority's own certificate is valid.
+/// How long the CA's own certificate is valid.
 const YEARS: Duration = Duration::from_hours(10 * 365 * 24);
 
-/// Clocks of hosts may differ by this much.
+/// The tolerated difference between the clocks of two hosts.
 const SKEW: Duration = Duration::from_mins(5);
 
-/// Longest common name of a certificate (X.520).
+/// The maximum length of a certificate's common name (X.520).
 const COMMON_NAME_LIMIT: usize = 64;
 
-/// How long certificates of agents and replicas are valid. They are renewed at half of it.
+/// How long the certificates of agents and replicas are valid. They are renewed halfway through.
 const MACHINES: Duration = Duration::from_hours(7 * 24);
 
-/// From when until when a certificate is valid.
+/// The validity period of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validity {
-    /// The first moment.
+    /// The start of the validity period.
     pub from: SystemTime,
-    /// The last one.
+    /// The end of the validity period.
     pub until: SystemTime,
 }
 
 impl Validity {
-    /// A week, from a little before `now`, as clocks differ.
+    /// Returns the validity period for an agent or replica: one week, starting slightly before
+    /// `now` to allow for clock skew.
     pub fn of_machine(now: SystemTime) -> Self {
         Self {
             from: now - SKEW,
@@ -57,44 +58,45 @@ impl Validity {
         }
     }
 
-    /// The same, but not yet at `time`: what was valid until then was revoked.
+    /// Moves the start of the period to after `time`, so that a revocation at that time does not
+    /// cover the new certificate.
     #[must_use]
     pub fn after(self, time: SystemTime) -> Self {
-        // Certificates count in seconds.
+        // Add a whole second, because certificate times have a resolution of one second.
         let from = self.from.max(time + Duration::from_secs(1));
         Self { from, ..self }
     }
 }
 
-/// Why the authority does not sign.
+/// An error in loading a CA or in signing with it.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
-    /// Its files are not what they must be.
-    #[error("the authority's {what} cannot be used: {reason}")]
+    /// A certificate or key is invalid or unusable.
+    #[error("the CA's {what} cannot be used: {reason}")]
     Files {
-        /// Which.
+        /// What is unusable: `certificate` or `key`.
         what: &'static str,
-        /// Why.
+        /// Why the certificate or key is unusable.
         reason: String,
     },
-    /// A request to sign is malformed, or signed by another key.
+    /// A certificate signing request is malformed, or was signed with a different key.
     #[error("the signing request is invalid: {0}")]
     Request(String),
 }
 
-/// Asks an authority for a certificate. The key stays with who asks.
+/// A certificate signing request with its private key. The key is never sent to the CA.
 pub struct SigningRequest {
-    /// The key, in PEM.
+    /// The private key, in PEM.
     pub key: String,
-    /// The request, in PEM.
+    /// The signing request, in PEM.
     pub pem: String,
 }
 
 impl SigningRequest {
-    /// With a new key.
+    /// Creates a signing request with a newly generated key.
     ///
     /// # Errors
-    /// There is no randomness.
+    /// Fails if the system's random number generator is unavailable.
     pub fn new() -> Result<Self, AuthorityError> {
         let key = KeyPair::generate().map_err(|error| files("key", error))?;
         let request = CertificateParams::default().serialize_request(&key);
@@ -113,10 +115,10 @@ pub struct Authority {
     pem: String,
 }
 
-/// What everybody may know of it.
+/// The public key of a CA.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicAuthority {
-    /// Verifies its tokens.
+    /// The raw public key, which verifies the CA's tokens.
     key: Vec<u8>,
 }
 
@@ -154,7 +156,8 @@ impl PublicAuthority {
         })
     }
 
-    /// Identifies it: the start of a hash of its key.
+    /// Returns the fingerprint that identifies this CA: the first 16 bytes of its key's SHA-256
+    /// hash, in hex.
     pub fn fingerprint(&self) -> String {
         let hash = digest(&SHA256, &self.key);
         hash.as_ref()[..16]
@@ -163,9 +166,9 @@ impl PublicAuthority {
             .collect()
     }
 
-    /// Whether it has signed this.
+    /// Returns whether `signature` is this key's valid signature of `message`.
     pub fn has_signed(&self, message: &[u8], signature: &[u8]) -> bool {
-        // A key fits one of them at most.
+        // Trying all algorithms is safe, because a key fits at most one of them.
         let algorithms: [&'static dyn VerificationAlgorithm; 4] = [
             &ECDSA_P256_SHA256_ASN1,
             &ECDSA_P384_SHA384_ASN1,
@@ -179,10 +182,10 @@ impl PublicAuthority {
 }
 
 impl Authority {
-    /// A new authority; returns its key in PEM, too.
+    /// Creates a new CA, and returns it together with its private key in PEM.
     ///
     /// # Errors
-    /// There is no randomness.
+    /// Fails if the system's random number generator is unavailable.
     pub fn create(now: SystemTime) -> Result<(Self, String), AuthorityError> {
         let key = KeyPair::generate().map_err(|error| files("key", error))?;
         let params = of_authority(now);
@@ -193,10 +196,10 @@ impl Authority {
         Ok((Self::open(&certificate.pem(), &text)?, text))
     }
 
-    /// From its files: `certificates` has that of the key, among others.
+    /// Loads a CA from PEM text. `certificates` must include the certificate that belongs to `key`.
     ///
     /// # Errors
-    /// They cannot be read, or do not belong together.
+    /// Fails if the text cannot be parsed, or no certificate matches the key.
     pub fn open(certificates: &str, key: &str) -> Result<Self, AuthorityError> {
         let key = KeyPair::from_pem(key).map_err(|_| files("key", KEYS_THAT_SIGN))?;
         for der in CertificateDer::pem_slice_iter(certificates.as_bytes()) {
@@ -213,44 +216,44 @@ impl Authority {
         }
         Err(files(
             "key",
-            "it belongs to no certificate of an authority there",
+            "it does not match any of the CA certificates",
         ))
     }
 
-    /// Certifies another authority, for those that trust only this one. Returns PEM.
+    /// Cross-signs another CA, for peers that trust only this one. Returns the certificate in PEM.
     ///
     /// # Errors
-    /// There is no randomness.
+    /// Fails if the system's random number generator is unavailable.
     pub fn vouch_for(&self, other: &Self, now: SystemTime) -> Result<String, AuthorityError> {
         let signed = of_authority(now).signed_by(other.issuer.key(), &self.issuer);
         let signed = signed.map_err(|error| files("certificate", error))?;
         Ok(signed.pem())
     }
 
-    /// Its certificate.
+    /// Returns the CA's certificate, in PEM.
     pub fn pem(&self) -> &str {
         &self.pem
     }
 
-    /// What everybody may know of it.
+    /// Returns the CA's public key.
     pub fn public(&self) -> &PublicAuthority {
         &self.public
     }
 
-    /// Signs a message, for tokens.
+    /// Signs a message, such as the body of a token.
     ///
     /// # Errors
-    /// There is no randomness.
+    /// Fails if the system's random number generator is unavailable.
     pub fn sign(&self, message: &[u8]) -> Result<Vec<u8>, AuthorityError> {
         let signature = self.issuer.key().sign(message);
         signature.map_err(|error| files("key", error))
     }
 
-    /// Certifies that `holder` has the key of a signing request, and may be reached by `names`.
-    /// Nothing else of the request counts. Returns PEM.
+    /// Issues a certificate for `holder` and the host `names`, and returns it in PEM. Only the
+    /// public key is taken from the signing request.
     ///
     /// # Errors
-    /// The request is malformed, or a name is none.
+    /// Fails if the request is malformed or a name is invalid.
     pub fn certify(
         &self,
         request: &str,
@@ -266,7 +269,7 @@ impl Authority {
         let name: String = holder.to_string().chars().take(COMMON_NAME_LIMIT).collect();
         params.distinguished_name.push(DnType::CommonName, name);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        // Agents listen, too: at their admin port.
+        // Include server authentication, because agents also accept TLS on their admin port.
         let usages = [
             ExtendedKeyUsagePurpose::ClientAuth,
             ExtendedKeyUsagePurpose::ServerAuth,
@@ -294,7 +297,7 @@ mod tests {
         }
     }
 
-    /// A signing request that asks for more than it gets.
+    /// Builds a signing request that asks for a host name and CA rights, which must not be granted.
     fn request(key: &KeyPair) -> String {
         let mut params = CertificateParams::new(["evil.example".to_owned()]).expect("a name");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -1,4 +1,4 @@
-//! Reads a certificate: who holds it, and until when.
+//! Parses a certificate to find its holder and validity period.
 
 use std::time::{Duration, SystemTime};
 
@@ -7,50 +7,50 @@ use x509_parser::{extensions::GeneralName, prelude::*};
 
 use crate::holder::{Holder, HolderError, domain_of};
 
-/// What a certificate says.
+/// The relevant contents of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// Who holds it.
+    /// The agent, replica or person that the certificate identifies.
     pub holder: Holder,
-    /// From when on it is valid.
+    /// The start of the validity period.
     pub from: SystemTime,
-    /// Until when.
+    /// The end of the validity period.
     pub until: SystemTime,
-    /// The trust domain of its URI: one authority may serve several fleets.
+    /// The trust domain in the certificate's URI. It distinguishes fleets that share one CA.
     pub domain: String,
     /// The holder's public key.
     pub key: Vec<u8>,
 }
 
-/// Why a certificate is none of ours.
+/// Why a certificate is not a valid Rampmeter certificate.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
-    /// It cannot be read.
-    #[error("it is no certificate: {0}")]
+    /// The certificate cannot be parsed.
+    #[error("the certificate cannot be parsed: {0}")]
     Malformed(String),
-    /// It has no URI, or several.
-    #[error("it must have one URI, which says who holds it")]
+    /// The certificate has no URI among its subject alternative names, or several.
+    #[error("the certificate must have exactly one URI name, which identifies its holder")]
     Nameless,
-    /// Its URI names nobody.
+    /// The certificate's URI does not identify a valid holder.
     #[error(transparent)]
     Holder(#[from] HolderError),
 }
 
 impl Certificate {
-    /// Reads one in PEM.
+    /// Parses a certificate in PEM.
     ///
     /// # Errors
-    /// It is none, or does not say who holds it.
+    /// Fails if the input is not a certificate, or does not identify a holder.
     pub fn from_pem(pem: &[u8]) -> Result<Self, CertificateError> {
         let der = CertificateDer::from_pem_slice(pem);
         let der = der.map_err(|error| CertificateError::Malformed(error.to_string()))?;
         Self::from_der(&der)
     }
 
-    /// Reads one in DER.
+    /// Parses a certificate in DER.
     ///
     /// # Errors
-    /// It is none, or does not say who holds it.
+    /// Fails if the input is not a certificate, or does not identify a holder.
     pub fn from_der(der: &[u8]) -> Result<Self, CertificateError> {
         let parsed = X509Certificate::from_der(der);
         let (_, certificate) =
@@ -78,7 +78,7 @@ impl Certificate {
         })
     }
 
-    /// From when until when it is valid, in Unix time.
+    /// Returns the start and end of the validity period, in Unix seconds.
     pub fn unix_seconds(&self) -> [u64; 2] {
         [self.from, self.until].map(|time| {
             let since = time.duration_since(SystemTime::UNIX_EPOCH);
@@ -86,7 +86,8 @@ impl Certificate {
         })
     }
 
-    /// When to renew it: at half of its life.
+    /// Returns when the certificate should be renewed, which is halfway through its validity
+    /// period.
     pub fn renew_at(&self) -> SystemTime {
         let life = self.until.duration_since(self.from).unwrap_or_default();
         self.from + life / 2

@@ -1,5 +1,5 @@
-//! When certificates in files expire: for metrics, and so that a valid one is never replaced by one
-//! that is not.
+//! Finds out when the certificates in a file expire. This feeds metrics, and ensures that a valid
+//! certificate is never replaced with an invalid one.
 
 use std::{
     collections::BTreeSet,
@@ -11,18 +11,19 @@ use rustls::pki_types::{CertificateDer, pem::PemObject};
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// From when until when the certificates of a file are of use.
+/// The period during which the certificates in a file are valid.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Expiry {
     file: PathBuf,
-    /// In Unix time.
+    /// The start of the validity period, in Unix seconds.
     from: i64,
     until: i64,
 }
 
 impl Expiry {
-    /// Of a certificate and its chain, which ends with the first of them to expire. Expired links
-    /// beyond its issuer do not count, as some chains have one for old clients. `None`: there is none.
+    /// Returns the validity of a certificate chain, which ends when its first certificate expires,
+    /// or `None` if there is no certificate. Expired certificates beyond the direct issuer are
+    /// ignored, because some chains include one for old clients.
     pub fn of_chain(file: &Path, pem: &[u8]) -> Option<Self> {
         let mut all = Self::each(file, pem).into_iter();
         let mut own = all.next()?;
@@ -36,8 +37,8 @@ impl Expiry {
         })
     }
 
-    /// Of authorities: the valid one that lasts longest, as bundles keep retired ones. `None`: there
-    /// is none.
+    /// Returns the validity of a CA bundle, or `None` if it has no certificate. The valid CA that
+    /// expires last is used, because bundles often keep retired ones.
     pub fn of_authorities(file: &Path, pem: &[u8]) -> Option<Self> {
         let all = Self::each(file, pem).into_iter();
         all.max_by_key(|one| (one.check().is_ok(), one.until))
@@ -59,20 +60,20 @@ impl Expiry {
             .collect()
     }
 
-    /// The file.
+    /// Returns the path of the certificate file.
     pub fn file(&self) -> &Path {
         &self.file
     }
 
-    /// For how long it has been valid.
+    /// Returns the time since the validity period began.
     pub fn age(&self) -> Duration {
         Duration::from_secs((now() - self.from).try_into().unwrap_or(0))
     }
 
-    /// Checks that it is valid now.
+    /// Checks that the current time is within the validity period.
     ///
     /// # Errors
-    /// It has expired, or is not valid yet.
+    /// Fails if the certificate has expired or is not valid yet.
     pub fn check(&self) -> Result<(), String> {
         let file = self.file.display();
         match now() {
@@ -85,10 +86,10 @@ impl Expiry {
     }
 }
 
-/// Checks that the files `next` may replace those `in_use`.
+/// Checks that the certificate files `next` may replace those `in_use`.
 ///
 /// # Errors
-/// One of them is not valid now, and was before.
+/// Fails if a new file is not currently valid, unless the version in use is invalid too.
 pub fn check_replacement(in_use: &[Expiry], next: &[Expiry]) -> Result<(), String> {
     let was_invalid = |new: &Expiry| {
         in_use
@@ -100,8 +101,8 @@ pub fn check_replacement(in_use: &[Expiry], next: &[Expiry]) -> Result<(), Strin
         .try_for_each(Expiry::check)
 }
 
-/// Each file once, with the start and end of its validity in Unix time: of two versions in use, the one that
-/// expires first.
+/// Returns each file with the start and end of its validity, in Unix seconds. If two versions of a
+/// file are in use, the one that expires first is reported.
 pub fn by_file(mut files: Vec<Expiry>) -> Vec<(String, [i64; 2])> {
     files.sort_by_key(|expiry| expiry.until);
     let mut seen = BTreeSet::new();

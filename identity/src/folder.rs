@@ -1,5 +1,6 @@
-//! The folder with a program's certificate: `ca.pem`, `cert.pem` and `key.pem`; a control plane
-//! that signs has `ca.key` as well. cert-manager's names for the three work, too.
+//! The directory that holds a program's certificate files: `ca.pem`, `cert.pem` and `key.pem`. A
+//! control plane that issues certificates also has `ca.key`. The names that cert-manager uses for
+//! the first three are accepted too.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -8,21 +9,21 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The certificates of the authorities that are trusted: one or more.
+/// The name of the file with the certificates of one or more trusted CAs.
 pub const AUTHORITY: &str = "ca.pem";
-/// The authority's key.
+/// The name of the file with the CA's private key.
 pub const AUTHORITY_KEY: &str = "ca.key";
-/// By it the former authority vouches for the one that signs.
+/// The name of the file in which the previous CA cross-signs the current one.
 pub const VOUCHER: &str = "voucher.pem";
-/// The program's certificate.
+/// The name of the file with the program's own certificate.
 pub const CERTIFICATE: &str = "cert.pem";
-/// Its key.
+/// The name of the file with the program's private key.
 pub const KEY: &str = "key.pem";
 
-/// The same three as cert-manager names them.
+/// The names that cert-manager uses for the CA, certificate and key files.
 const OF_CERT_MANAGER: [&str; 3] = ["ca.crt", "tls.crt", "tls.key"];
 
-/// A file that cannot be read or written.
+/// An error in reading or writing a file, with the file's path.
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {error}", path.display())]
 pub struct FolderError {
@@ -30,15 +31,15 @@ pub struct FolderError {
     error: io::Error,
 }
 
-/// A folder with certificates.
+/// A directory that holds certificate files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Folder(PathBuf);
 
 impl Folder {
-    /// The folder at `path`, which is made where it is missing.
+    /// Opens the directory at `path`, creating it if necessary.
     ///
     /// # Errors
-    /// It cannot be made.
+    /// Fails if the directory cannot be created.
     pub fn open(path: &Path) -> Result<Self, FolderError> {
         let made = fs::create_dir_all(path);
         made.map_err(|error| FolderError {
@@ -48,17 +49,18 @@ impl Folder {
         Ok(Self(path.to_owned()))
     }
 
-    /// The folder at `path`, which may be missing.
+    /// Refers to the directory at `path` without creating it.
     pub fn at(path: &Path) -> Self {
         Self(path.to_owned())
     }
 
-    /// The names of the authorities, the certificate and its key in this folder.
+    /// Returns the names that this directory uses for the CA, certificate and key files.
     pub fn names(&self) -> [&'static str; 3] {
         let has = |name: &str| self.path(name).exists();
         let [authority, certificate, key] = OF_CERT_MANAGER;
         let is_theirs = match has(AUTHORITY) {
-            // Beside our files it may be a certificate for something else.
+            // If `ca.pem` exists, `tls.crt` may be an unrelated certificate, so use it only if it
+            // is a Rampmeter certificate.
             true => fs::read(self.path(certificate))
                 .is_ok_and(|pem| crate::Certificate::from_pem(&pem).is_ok()),
             false => OF_CERT_MANAGER.into_iter().any(has),
@@ -70,15 +72,16 @@ impl Folder {
         }
     }
 
-    /// A file's path.
+    /// Returns the path of a file in this directory.
     pub fn path(&self, name: &str) -> PathBuf {
         self.0.join(name)
     }
 
-    /// Waits until no other process has the folder, and keeps it until the result is dropped.
+    /// Waits for an exclusive lock on the directory, which is held until the returned file is
+    /// dropped.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails if the directory cannot be opened or locked.
     pub fn lock(&self) -> Result<File, FolderError> {
         let lock = File::open(&self.0).and_then(|folder| folder.lock().map(|()| folder));
         lock.map_err(|error| FolderError {
@@ -87,23 +90,23 @@ impl Folder {
         })
     }
 
-    /// A file's text; `None`: there is none.
+    /// Reads a text file, or returns `None` if it does not exist.
     ///
     /// # Errors
-    /// It is there and cannot be read.
+    /// Fails if the file exists but cannot be read as text.
     pub fn read(&self, name: &str) -> Result<Option<String>, FolderError> {
         let bytes = self.read_bytes(name)?;
         let text = bytes.map(String::from_utf8).transpose();
         text.map_err(|_| FolderError {
             path: self.path(name),
-            error: io::Error::new(io::ErrorKind::InvalidData, "it is no text"),
+            error: io::Error::new(io::ErrorKind::InvalidData, "the file is not UTF-8 text"),
         })
     }
 
-    /// A file's bytes; `None`: there is none.
+    /// Reads a file, or returns `None` if it does not exist.
     ///
     /// # Errors
-    /// It is there and cannot be read.
+    /// Fails if the file exists but cannot be read.
     pub fn read_bytes(&self, name: &str) -> Result<Option<Vec<u8>>, FolderError> {
         let path = self.path(name);
         match fs::read(&path) {
@@ -116,21 +119,21 @@ impl Folder {
     /// Removes a file.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails if the file does not exist or cannot be removed.
     pub fn remove(&self, name: &str) -> Result<(), FolderError> {
         let path = self.path(name);
         fs::remove_file(&path).map_err(|error| FolderError { path, error })
     }
 
-    /// Writes a file that only its owner can read, whole or not at all.
+    /// Atomically writes a file that only its owner can read.
     ///
     /// # Errors
-    /// The file system's.
+    /// Fails if the file cannot be written.
     pub fn write(&self, name: &str, text: impl AsRef<[u8]>) -> Result<(), FolderError> {
         let path = self.path(name);
         let new = self.path(&format!("{name}.new"));
         let write = || {
-            // One that an interrupted write has left may have other rights.
+            // Remove any file left by an interrupted write, because it may have other permissions.
             match fs::remove_file(&new) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -140,7 +143,8 @@ impl Folder {
                 .create_new(true)
                 .mode(0o600)
                 .open(&new)?;
-            // Of whoever has the folder: the program that reads it may be another user's.
+            // Give the file to the directory's owner, because the program that reads it may run as
+            // a different user.
             let owner = fs::metadata(&self.0)?;
             let _ = fchown(&file, Some(owner.uid()), Some(owner.gid()));
             file.write_all(text.as_ref())?;

@@ -1,69 +1,69 @@
-//! The name in a certificate: `spiffe://FLEET/pop/fra1/agent/edge-1`,
+//! The identity in a certificate's URI: `spiffe://FLEET/pop/fra1/agent/edge-1`,
 //! `spiffe://FLEET/control-plane/cp-a` or `spiffe://FLEET/role/operator/ana`.
 //!
-//! The host is the trust domain, which an authority of another product may choose.
+//! The URI's host is the trust domain, which an external CA may choose freely.
 
 use std::fmt;
 
 use breaker_core::{AgentId, PopId, ids::NameError};
 
-/// The host of our own URIs.
+/// The trust domain in the URIs of certificates that Rampmeter issues.
 const FLEET: &str = "rampmeter";
 
-/// Longest name of a replica or a person.
+/// The maximum length of a replica's or person's name.
 const MAX_NAME: usize = 100;
 
-/// Who holds a certificate or a token.
+/// The holder of a certificate or a token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Holder {
-    /// An agent, at the POP that its token was made for.
+    /// An agent, at the POP that its join token was created for.
     Agent {
-        /// Where it is.
+        /// The agent's POP.
         pop: PopId,
-        /// Its id.
+        /// The agent's ID.
         agent: AgentId,
     },
     /// A replica of the control plane.
     Replica(String),
     /// A person or a script.
     Person {
-        /// What it may do.
+        /// The role, which determines what the person may do.
         role: Role,
-        /// Its name, for events.
+        /// The person's name, as shown in events.
         name: String,
     },
 }
 
-/// What a person may do. Each role includes those before it.
+/// What a person may do. Each role includes the permissions of those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
-    /// Reads.
+    /// May read the fleet's state.
     Viewer,
-    /// Overrides, drains, drills and plans.
+    /// May also manage overrides, drains, drills and failover plans.
     Operator,
-    /// Configurations, joins and tokens.
+    /// May also change the configuration, and manage joins and tokens.
     Admin,
 }
 
-/// Why a URI names nobody.
+/// Why a URI does not identify a valid holder.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HolderError {
-    /// Neither an agent, a replica nor a person.
+    /// The URI does not have the form used for an agent, a replica or a person.
     #[error(
         "{0:?} names neither an agent (/pop/POP/agent/ID), a control plane \
          (/control-plane/NAME) nor a person (/role/ROLE/NAME)"
     )]
     Unknown(String),
-    /// Its POP or agent cannot be called so.
+    /// The POP or agent name in the URI is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
 }
 
 impl Role {
-    /// All, the least first.
+    /// All roles, from least to most privileged.
     pub const ALL: [Self; 3] = [Self::Viewer, Self::Operator, Self::Admin];
 
-    /// Its name.
+    /// Returns the role's name.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Viewer => "viewer",
@@ -72,13 +72,13 @@ impl Role {
         }
     }
 
-    /// From its name.
+    /// Parses a role's name.
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|role| role.as_str() == name)
     }
 }
 
-/// The trust domain of a certificate's URI.
+/// Returns the trust domain of a certificate's URI.
 pub(crate) fn domain_of(uri: &str) -> &str {
     let rest = uri.strip_prefix("spiffe://").unwrap_or_default();
     rest.split('/').next().unwrap_or_default()
@@ -91,7 +91,7 @@ impl fmt::Display for Role {
 }
 
 impl Holder {
-    /// For people: `agent edge-1 at POP fra1`.
+    /// Returns a human-readable description, such as `agent edge-1 at POP fra1`.
     pub fn in_words(&self) -> String {
         match self {
             Self::Agent { pop, agent } => format!("agent {agent} at POP {pop}"),
@@ -100,15 +100,15 @@ impl Holder {
         }
     }
 
-    /// The URI of a certificate.
+    /// Returns the URI that identifies this holder in a certificate.
     pub fn uri(&self) -> String {
         format!("spiffe://{FLEET}{self}")
     }
 
-    /// From a certificate's URI.
+    /// Parses a certificate's URI.
     ///
     /// # Errors
-    /// It names nobody.
+    /// Fails if the URI does not identify an agent, a replica or a person.
     pub fn from_uri(uri: &str) -> Result<Self, HolderError> {
         let rest = uri.strip_prefix("spiffe://");
         let path = rest.and_then(|rest| rest.find('/').map(|at| &rest[at..]));
@@ -116,7 +116,7 @@ impl Holder {
     }
 }
 
-/// As a URI's path.
+/// Formats the holder as the path of its URI.
 impl fmt::Display for Holder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

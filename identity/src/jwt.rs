@@ -1,5 +1,6 @@
-//! JSON Web Tokens of other issuers: reads their public keys, regularly and when a token has a new one, and checks
-//! tokens by them. For logins at the control plane, and for `access` at agents.
+//! Verifies JSON Web Tokens from external issuers, for logins at the control plane and for `access`
+//! rules at agents. An issuer's public keys are reloaded periodically, and whenever a token names
+//! an unknown key.
 
 mod key;
 mod signatures;
@@ -29,33 +30,35 @@ use tokio::{
 use self::key::Key;
 pub use self::key::{Expected, TokenFault};
 
-/// How often the keys are read.
+/// How often the keys are reloaded.
 const READ_EVERY: Duration = Duration::from_mins(10);
 
-/// The same after a failure, and from a file.
+/// How often the keys are reloaded after a failure, or if they come from a file.
 const RETRY_EVERY: Duration = Duration::from_secs(10);
 
-/// Least time between two reads, as anybody can show a token with an unknown key.
+/// The minimum time between two reloads. It is needed because anyone can trigger a reload by
+/// presenting a token with an unknown key.
 const PAUSE: Duration = Duration::from_secs(2);
 
-/// How long such a call waits for the keys.
+/// How long a request whose token has an unknown key waits for the keys to be reloaded.
 const WAIT: Duration = Duration::from_secs(5);
 
-/// Largest file of keys.
+/// The maximum size of a key file, in bytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Kubernetes serves its keys only as the first.
+/// The `Accept` header for fetching keys. Kubernetes serves its keys only with the first of these
+/// types.
 const ACCEPT: &str = "application/jwk-set+json, application/json";
 
-/// Where keys are read.
+/// Where an issuer's public keys are loaded from.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum KeySource {
-    /// Where this issuer says, by OpenID Connect Discovery.
+    /// An issuer's URL, from which the keys are located by OpenID Connect Discovery.
     Issuer(String),
-    /// A JWKS document.
+    /// The URL of a JWKS document.
     Url(String),
-    /// A JWKS document, or public keys in PEM.
+    /// A file that contains a JWKS document, or public keys in PEM.
     File(PathBuf),
 }
 
@@ -68,22 +71,23 @@ impl fmt::Display for KeySource {
     }
 }
 
-/// Sources that a process reads over the network at a time, however many hang. Each needs a descriptor.
+/// Limits how many key sources a process fetches at a time. Each fetch needs a file descriptor, and
+/// many sources may hang at once.
 static READS: Semaphore = Semaphore::const_new(16);
 
-/// The next [`Keys::version`].
+/// The next value for [`Keys::version`].
 static VERSIONS: AtomicU64 = AtomicU64::new(1);
 
-/// One issuer's keys.
+/// The public keys of one token issuer.
 pub struct Keys {
     source: KeySource,
-    /// Authorities that are trusted beside the system's.
+    /// A file of CA certificates to trust in addition to the system's.
     pub ca_file: Option<PathBuf>,
-    /// The bearer token that the issuer wants.
+    /// A file with the bearer token that the issuer requires for fetching its keys.
     pub token_file: Option<PathBuf>,
-    /// Advice to append to an error.
+    /// A function that returns advice to append to an error message.
     pub hint: fn(&str) -> &'static str,
-    /// Those of the last read that succeeded.
+    /// The keys from the last successful load.
     keys: ArcSwap<Vec<Key>>,
     version: AtomicU64,
     state: Mutex<State>,
@@ -93,10 +97,10 @@ pub struct Keys {
 
 #[derive(Default)]
 struct State {
-    /// Reads that have begun, and ended.
+    /// The number of loads that have started. `ended` counts those that have finished.
     begun: u64,
     ended: u64,
-    /// Why the last read failed.
+    /// Why the last load failed, if it did.
     problem: Option<String>,
 }
 
@@ -107,7 +111,8 @@ impl fmt::Debug for Keys {
 }
 
 impl Keys {
-    /// Reads a file at once; other sources need [`keep_current`](Self::keep_current).
+    /// Creates the key set for a source. A file is read immediately; other sources need
+    /// [`keep_current`](Self::keep_current).
     pub fn new(source: KeySource) -> Self {
         signatures::install();
         let keys = Self {
@@ -128,10 +133,11 @@ impl Keys {
         keys
     }
 
-    /// The claims of a token for this audience. Its times may be off by `leeway`.
+    /// Verifies a token for this issuer and audience, and returns its claims. `leeway` is the
+    /// tolerated clock skew.
     ///
     /// # Errors
-    /// It does not count.
+    /// Fails if the token is not valid.
     pub fn verify(
         &self,
         token: &str,
@@ -142,36 +148,37 @@ impl Keys {
         self.check(token, &Expected::new(issuer, audience, leeway))
     }
 
-    /// The claims of an expected token.
+    /// Verifies a token against the `expected` issuers and audiences, and returns its claims.
     ///
     /// # Errors
-    /// It does not count.
+    /// Fails if the token is not valid.
     pub fn check(&self, token: &str, expected: &Expected) -> Result<Value, TokenFault> {
         key::verify(&self.keys.load(), token, expected)
     }
 
-    /// Changes after each read of the keys, to a value that no other keys have.
+    /// Returns a version number that changes after each load, and is unique among all key sets in
+    /// the process.
     pub fn version(&self) -> u64 {
         self.version.load(Acquire)
     }
 
-    /// Whether no key is known.
+    /// Returns whether no keys have been loaded.
     pub fn is_empty(&self) -> bool {
         self.keys.load().is_empty()
     }
 
-    /// Whether the last read succeeded.
+    /// Returns whether the last load succeeded.
     pub fn are_current(&self) -> bool {
         let state = self.state();
         state.ended > 0 && state.problem.is_none()
     }
 
-    /// Why the last read failed, with its source.
+    /// Returns the error of the last load, prefixed with the source, if it failed.
     pub fn problem(&self) -> Option<String> {
         self.state().problem.clone()
     }
 
-    /// Asks for a read, and waits a while for its end.
+    /// Requests a reload of the keys, and waits a limited time for it to finish.
     pub async fn refresh(&self) {
         let begun = self.state().begun;
         self.wanted.notify_one();
@@ -184,11 +191,11 @@ impl Keys {
                 ended.await;
             }
         };
-        // The token is then judged by the keys that are known.
+        // After a timeout, the token is verified with the keys that are already loaded.
         let _ = timeout(WAIT, read).await;
     }
 
-    /// Reads for ever.
+    /// Reloads the keys periodically and on request. Never returns.
     pub async fn keep_current(&self) {
         loop {
             self.update().await;
@@ -204,7 +211,7 @@ impl Keys {
         }
     }
 
-    /// Reads once.
+    /// Loads the keys once.
     pub async fn update(&self) {
         self.state().begun += 1;
         self.finish(self.read().await);
@@ -221,7 +228,7 @@ impl Keys {
         let problem = problem.map(|why| format!("{source}: {why}{}", (self.hint)(&why)));
         match &problem {
             Some(why) if state.problem != problem => tracing::error!("{why}"),
-            None if state.problem.is_some() => tracing::info!("{source} answers again"),
+            None if state.problem.is_some() => tracing::info!("the keys from {source} can be loaded again"),
             _ => {}
         }
         state.problem = problem;
@@ -246,7 +253,7 @@ impl Keys {
         key::from_jwks(&self.json(&client, url).await?)
     }
 
-    /// The URL of an issuer's keys.
+    /// Finds the URL of an issuer's keys by OpenID Connect Discovery.
     async fn discover(&self, client: &Client, issuer: &str) -> Result<String, String> {
         let about = format!(
             "{}/.well-known/openid-configuration",
@@ -256,7 +263,7 @@ impl Keys {
         if about["issuer"] != issuer {
             return Err(format!("it calls itself {}", about["issuer"]));
         }
-        let url = about["jwks_uri"].as_str().ok_or("it names no jwks_uri")?;
+        let url = about["jwks_uri"].as_str().ok_or("the discovery document has no jwks_uri")?;
         Ok(url.to_owned())
     }
 
@@ -276,15 +283,15 @@ impl Keys {
 }
 
 fn read_file(path: &Path) -> Result<Vec<Key>, String> {
-    let unreadable = |error: std::io::Error| format!("it cannot be read: {error}");
+    let unreadable = |error: std::io::Error| format!("the file cannot be read: {error}");
     let about = std::fs::metadata(path).map_err(unreadable)?;
     if !about.is_file() || about.len() > MAX_FILE_BYTES {
-        return Err("it is not a regular file of at most 1 MiB".to_owned());
+        return Err("expected a regular file of at most 1 MiB".to_owned());
     }
     key::from_file(&std::fs::read(path).map_err(unreadable)?)
 }
 
-/// A query may have a secret.
+/// Strips the query from a URL for use in messages, because the query may contain a secret.
 fn without_query(url: &str) -> &str {
     url.split_once('?').map_or(url, |(before, _)| before)
 }

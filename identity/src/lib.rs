@@ -1,7 +1,7 @@
-//! Who agents, replicas and people are.
+//! The identities of agents, replicas and people: certificates, tokens and TLS.
 //!
-//! A fleet has one authority. Its certificates name their holder in a URI, and its signature
-//! makes tokens that any replica can check without the store.
+//! A fleet has one certificate authority (CA). Its certificates identify their holder in a URI. It
+//! also signs tokens, so any replica can verify them without the store.
 
 mod authority;
 mod certificate;

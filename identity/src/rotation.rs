@@ -1,5 +1,5 @@
-//! Replaces the authority in a control plane's folder, in three steps, so that nobody ever meets a
-//! certificate that it does not trust.
+//! Rotates the CA in a control plane's certificate directory. Rotation takes three steps (prepare,
+//! switch, finish), so that no peer ever sees a certificate that it does not trust yet.
 
 use std::time::SystemTime;
 
@@ -9,10 +9,10 @@ use crate::{
     trust::Roots,
 };
 
-/// The next authority's key, until it signs.
+/// The name of the file that holds the next CA's key until that CA starts signing.
 const NEXT_KEY: &str = "next.key";
 
-/// The next authority's certificate, until it signs.
+/// The name of the file that holds the next CA's certificate until that CA starts signing.
 const NEXT: &str = "next.pem";
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
@@ -22,17 +22,17 @@ fn read(folder: &Folder, name: &str) -> Result<String, Failed> {
     Ok(text.ok_or_else(|| format!("{} is missing", folder.path(name).display()))?)
 }
 
-/// Makes the next authority, which is trusted from now on, and does not sign yet. Goes on where it
-/// was interrupted.
+/// Creates the next CA and adds it to the trusted ones, without letting it sign yet. An interrupted
+/// call can be repeated.
 ///
 /// # Errors
-/// There is one already, or the files cannot be read or written.
+/// Fails if a next CA is already trusted, or the files cannot be read or written.
 pub fn prepare(folder: &Folder) -> Result<Roots, Failed> {
     let _lock = folder.lock()?;
     let trusted = read(folder, AUTHORITY)?;
     let next = match (folder.read(NEXT)?, folder.read(NEXT_KEY)?) {
         (Some(next), Some(_)) if trusted.contains(next.trim_end()) => {
-            return Err("the next authority is trusted already: let it sign".into());
+            return Err("the next CA is already prepared and trusted: switch to it".into());
         }
         (Some(next), Some(_)) => next,
         _ => {
@@ -47,16 +47,17 @@ pub fn prepare(folder: &Folder) -> Result<Roots, Failed> {
     Ok(Roots::from_pem(&both)?)
 }
 
-/// Lets the next authority sign. The one before it vouches for it, for those that were off.
+/// Makes the next CA the one that signs. The previous CA cross-signs it, for peers that were
+/// offline and do not trust it yet.
 ///
 /// # Errors
-/// There is none that is trusted, or the files cannot be read or written.
+/// Fails if no next CA has been prepared, or the files cannot be read or written.
 pub fn switch(folder: &Folder) -> Result<Roots, Failed> {
     let _lock = folder.lock()?;
     let (next, next_key) = (read(folder, NEXT)?, read(folder, NEXT_KEY)?);
     let (trusted, key) = (read(folder, AUTHORITY)?, read(folder, AUTHORITY_KEY)?);
     if !trusted.contains(next.trim_end()) {
-        return Err("the next authority is not trusted yet: prepare it first".into());
+        return Err("the next CA is not trusted yet: prepare it first".into());
     }
     let before = trusted.replace(next.trim_end(), "");
     let both = format!("{}\n{}", next.trim_end(), before.trim_start());
@@ -75,14 +76,14 @@ pub fn switch(folder: &Folder) -> Result<Roots, Failed> {
     Ok(Roots::from_pem(&both)?)
 }
 
-/// Trusts nobody any more but the authority that signs.
+/// Stops trusting all CAs except the one that signs.
 ///
 /// # Errors
-/// The files cannot be read or written, or a next authority waits.
+/// Fails if a next CA is prepared but does not sign yet, or the files cannot be read or written.
 pub fn finish(folder: &Folder) -> Result<Roots, Failed> {
     let _lock = folder.lock()?;
     if folder.read(NEXT)?.is_some() {
-        return Err("the next authority does not sign yet".into());
+        return Err("the next CA does not sign yet: switch to it first".into());
     }
     let signs = Authority::open(&read(folder, AUTHORITY)?, &read(folder, AUTHORITY_KEY)?)?;
     folder.write(AUTHORITY, signs.pem())?;
@@ -149,14 +150,15 @@ mod tests {
         folder.write(AUTHORITY_KEY, &key).expect("written");
         folder.write(AUTHORITY, old.pem()).expect("written");
         prepare(&folder).expect("made");
-        // As if it had ended before the last file.
+        // Simulate `prepare` being interrupted before it wrote the last file.
         folder.write(AUTHORITY, old.pem()).expect("written");
         assert!(switch(&folder).is_err(), "nobody trusts it yet");
         prepare(&folder).expect("resumed");
 
         let next = [NEXT, NEXT_KEY].map(|name| (name, read(&folder, name).expect("there")));
         let switched = switch(&folder).expect("switched");
-        // As if it had ended before the key, and before the next files were removed.
+        // Simulate `switch` being interrupted before it wrote the key, and before it removed the
+        // next CA's files.
         for signs in [key, read(&folder, AUTHORITY_KEY).expect("there")] {
             folder.write(AUTHORITY_KEY, signs).expect("written");
             let signing = Authority::open(

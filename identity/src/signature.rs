@@ -1,5 +1,5 @@
-//! A control plane's signature under what others pass on. It is made with the key of its certificate, as the
-//! authority's key may be kept elsewhere.
+//! Lets a control plane sign data that others relay. The signature uses the key of the control
+//! plane's own certificate, because the CA's key may be kept elsewhere.
 
 use std::time::SystemTime;
 
@@ -14,10 +14,11 @@ use crate::{
     authority::{PublicAuthority, files, to_pem},
 };
 
-/// Comes before the message, so that no signature of a TLS handshake passes for one of these.
+/// A prefix for each signed message, so that a signature from a TLS handshake cannot be passed off
+/// as one of these.
 const CONTEXT: &[u8] = b"rampmeter control plane\0";
 
-/// Those that [`PublicAuthority::has_signed`] checks.
+/// The signature schemes that [`PublicAuthority::has_signed`] can verify.
 const SCHEMES: [SignatureScheme; 4] = [
     SignatureScheme::ECDSA_NISTP256_SHA256,
     SignatureScheme::ECDSA_NISTP384_SHA384,
@@ -26,14 +27,15 @@ const SCHEMES: [SignatureScheme; 4] = [
 ];
 
 impl Own {
-    /// Signs a message. Returns the signature, and the certificates in PEM without anything else that their file has.
+    /// Signs a message. Returns the signature and the certificate chain in PEM, without anything
+    /// else from the certificate's file.
     ///
     /// # Errors
-    /// The key cannot sign.
+    /// Fails if the key cannot be used for signing.
     pub fn sign(&self, message: &[u8]) -> Result<(Vec<u8>, String), AuthorityError> {
         let key = any_supported_type(&self.key()?).map_err(|error| files("key", error))?;
         let signer = key.choose_scheme(&SCHEMES);
-        let signer = signer.ok_or_else(|| files("key", "its kind is not supported"))?;
+        let signer = signer.ok_or_else(|| files("key", "the key type is not supported"))?;
         let signature = signer.sign(&[CONTEXT, message].concat());
         let signature = signature.map_err(|error| files("key", error))?;
         Ok((signature, self.chain()?.iter().map(to_pem).collect()))
@@ -41,10 +43,11 @@ impl Own {
 }
 
 impl Roots {
-    /// Checks that a control plane has signed a message, with a `certificate` that is still valid.
+    /// Checks that a control plane signed a message with a `certificate` that is still valid.
     ///
     /// # Errors
-    /// The certificate does not count or is somebody else's, or the signature is wrong.
+    /// Fails if the certificate is invalid or does not belong to a control plane, or if the
+    /// signature is wrong.
     pub fn check_signature(
         &self,
         message: &[u8],
@@ -58,12 +61,12 @@ impl Roots {
             self.check(&chain, Use::Server, now)?.holder,
             Holder::Replica(_)
         ) {
-            return Err(Refusal::Other("it is no control plane's".to_owned()));
+            return Err(Refusal::Other("it does not belong to a control plane".to_owned()));
         }
         let key = PublicAuthority::from_der(&chain[0]);
         match key.is_ok_and(|key| key.has_signed(&[CONTEXT, message].concat(), signature)) {
             true => Ok(()),
-            false => Err(Refusal::Other("its key has not signed this".to_owned())),
+            false => Err(Refusal::Other("the signature was not made with its key".to_owned())),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! A connection in plain text or TLS, on one port.
+//! Accepts both plaintext and TLS connections on one port.
 
 use std::{
     io,
@@ -13,24 +13,25 @@ use tokio::{
 };
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
-/// The first byte of TLS: a handshake record (RFC 8446 §5.1).
+/// The first byte of a TLS connection, which marks a handshake record (RFC 8446 §5.1).
 pub const TLS_STARTS_WITH: u8 = 0x16;
 
 /// An accepted connection.
 #[derive(Debug)]
 pub enum Stream {
-    /// In plain text.
+    /// A plaintext connection.
     Plain(TcpStream),
-    /// Over TLS.
+    /// A TLS connection.
     Tls(Box<TlsStream<TcpStream>>),
 }
 
 impl Stream {
-    /// Waits for the first byte, which tells TLS from plain text. `acceptor` is asked for only for
-    /// TLS.
+    /// Peeks at the first byte to tell TLS from plaintext, and completes the TLS handshake if
+    /// needed. `acceptor` is called only for TLS.
     ///
     /// # Errors
-    /// The client left, or its TLS is wrong, or there is no acceptor for it.
+    /// Fails if the client disconnects, the handshake fails, or there is no acceptor for a TLS
+    /// connection.
     pub async fn accept(
         stream: TcpStream,
         acceptor: impl FnOnce() -> Option<TlsAcceptor>,
@@ -43,12 +44,12 @@ impl Stream {
             return Ok(Self::Plain(stream));
         }
         let acceptor = acceptor();
-        let acceptor = acceptor.ok_or_else(|| io::Error::other("there is no certificate here"))?;
+        let acceptor = acceptor.ok_or_else(|| io::Error::other("cannot accept TLS without a certificate"))?;
         let accepted = acceptor.accept(stream).await?;
         Ok(Self::Tls(Box::new(accepted)))
     }
 
-    /// The certificates that the client showed, unchecked.
+    /// Returns the certificates that the client presented. They have not been verified.
     pub fn client_certificates(&self) -> Option<&[CertificateDer<'static>]> {
         match self {
             Self::Plain(_) => None,
@@ -56,13 +57,13 @@ impl Stream {
         }
     }
 
-    /// Whether it is over TLS.
+    /// Returns whether the connection uses TLS.
     pub fn is_tls(&self) -> bool {
         matches!(self, Self::Tls(_))
     }
 }
 
-/// Calls the same method of whichever stream it is.
+/// Calls the same method on the plaintext or the TLS stream, whichever is in use.
 macro_rules! of_stream {
     ($stream:expr, $method:ident $(, $argument:expr)*) => {
         match &mut *$stream {

@@ -1,5 +1,5 @@
-//! Both ends of TLS between machines of a fleet. Names of hosts do not matter: the certificate's
-//! URI says whether its holder is a control plane.
+//! The client and server sides of TLS between the machines of a fleet. Host names are not checked;
+//! instead, the certificate's URI shows whether its holder is a control plane.
 
 use std::{
     io,
@@ -39,21 +39,22 @@ use crate::{
     trust::{Roots, Use},
 };
 
-/// Control planes that a client believes.
+/// Which control planes a client trusts.
 #[derive(Debug, Clone)]
 pub enum Trust {
-    /// Those with a certificate of one of these authorities.
+    /// Trust control planes whose certificate was issued by one of these CAs.
     Roots(Roots),
-    /// Those with one of the authority that has this fingerprint, as a token names it.
+    /// Trust control planes whose certificate was issued by the CA with this fingerprint, which
+    /// comes from a token.
     Pinned(String),
 }
 
 /// A certificate and its key, in PEM.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Own {
-    /// The certificate, and others that lead from it to an authority.
+    /// The certificate, followed by any intermediates that link it to a CA.
     pub certificate: String,
-    /// Its key.
+    /// The certificate's private key.
     pub key: String,
 }
 
@@ -70,10 +71,10 @@ impl Own {
     }
 }
 
-/// How a client speaks with control planes over TLS.
+/// Builds the TLS configuration for connecting to control planes.
 ///
 /// # Errors
-/// Its own certificate or key cannot be used.
+/// Fails if the client's own certificate or key is unusable.
 pub fn client(trust: Trust, own: Option<&Own>) -> Result<Arc<ClientConfig>, AuthorityError> {
     let provider = Arc::new(default_provider());
     let verifier = ControlPlanes {
@@ -96,12 +97,13 @@ pub fn client(trust: Trust, own: Option<&Own>) -> Result<Arc<ClientConfig>, Auth
     Ok(Arc::new(config))
 }
 
-/// How a control plane speaks with everybody over TLS. Clients may show a certificate: whoever
-/// accepts the connection checks it with [`Roots::check`], and can tell them what is wrong.
-/// `protocol` is `h2` or `http/1.1`.
+/// Builds a server's TLS configuration. `protocol` is `h2` or `http/1.1`.
+///
+/// Client certificates are optional, and are not verified during the handshake. The calling code
+/// must verify them with [`Roots::check`], which lets it tell the client what is wrong.
 ///
 /// # Errors
-/// Its certificate or key cannot be used.
+/// Fails if the server's certificate or key is unusable.
 pub fn server(
     roots: &Roots,
     own: &Own,
@@ -109,7 +111,7 @@ pub fn server(
 ) -> Result<Arc<ServerConfig>, AuthorityError> {
     let provider = Arc::new(default_provider());
     let mut chain = own.chain()?;
-    // Newcomers know an authority by its fingerprint only.
+    // Send the CA certificates too, because a joining client knows only the CA's fingerprint.
     chain.extend(roots.der().iter().cloned());
     let mut config = ServerConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
@@ -118,7 +120,7 @@ pub fn server(
         .with_single_cert(chain, own.key()?)
         .map_err(|error| files("certificate", error))?;
     config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
-    // A certificate is checked on each connection.
+    // Disable session resumption, so that the client's certificate is checked on every connection.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
@@ -131,7 +133,8 @@ pub struct Connection(TlsStream<TcpStream>);
 /// Connects to the host and port of `uri`, for tonic's `connect_with_connector`.
 ///
 /// # Errors
-/// There is no connection, or the server is no control plane of this fleet.
+/// Fails if the connection cannot be established, or the server is not a control plane of this
+/// fleet.
 pub async fn connect(uri: Uri, tls: Arc<ClientConfig>) -> io::Result<TokioIo<Connection>> {
     let host = network::host_of(&uri);
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
@@ -148,10 +151,10 @@ fn in_a_sentence(error: io::Error) -> io::Error {
     let cause = error.get_ref().and_then(|e| e.downcast_ref::<Error>());
     let text = match cause {
         Some(Error::General(why)) => why.clone(),
-        Some(Error::InvalidMessage(_)) => "it does not speak TLS there".to_owned(),
-        Some(Error::AlertReceived(alert)) => format!("the control plane ended TLS: {alert:?}"),
+        Some(Error::InvalidMessage(_)) => "the server does not speak TLS at this address".to_owned(),
+        Some(Error::AlertReceived(alert)) => format!("the control plane aborted the TLS handshake: {alert:?}"),
         _ if error.kind() == io::ErrorKind::UnexpectedEof => {
-            "it closed the connection during TLS: does it run with --pki?".to_owned()
+            "the server closed the connection during the TLS handshake: does it run with --pki?".to_owned()
         }
         _ => return error,
     };
@@ -186,7 +189,7 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// Believes control planes of a fleet.
+/// A certificate verifier that accepts only the control planes of one fleet.
 #[derive(Debug)]
 struct ControlPlanes {
     trust: Trust,
@@ -201,7 +204,8 @@ impl ControlPlanes {
             Trust::Pinned(fingerprint) => {
                 let found = Roots::pinned(fingerprint, chain);
                 pinned = found.map_err(|_| {
-                    format!("it is a control plane of another fleet: the token is of {fingerprint}")
+                    format!("the server is a control plane of another fleet: the token is for the CA \
+                         {fingerprint}")
                 })?;
                 &pinned
             }
@@ -211,7 +215,7 @@ impl ControlPlanes {
             checked.map_err(|why| format!("the control plane is not trusted: {why}"))?;
         match certificate.holder {
             Holder::Replica(_) => Ok(()),
-            other => Err(format!("it is no control plane, but {}", other.in_words())),
+            other => Err(format!("the server is not a control plane, but {}", other.in_words())),
         }
     }
 }
@@ -258,7 +262,8 @@ impl ServerCertVerifier for ControlPlanes {
     }
 }
 
-/// Lets anybody connect who has the key of the certificate that it shows, or shows none.
+/// A verifier that accepts any client, with or without a certificate. A client that presents one
+/// must prove that it has the key.
 #[derive(Debug)]
 struct Anybody(Arc<CryptoProvider>);
 

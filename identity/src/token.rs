@@ -1,8 +1,9 @@
-//! Tokens that the authority has signed. Any replica can check one without the store, which only
-//! knows those that were revoked or used up.
+//! Tokens signed by the fleet's CA. Any replica can verify a token without the store, which records
+//! only those that were revoked or used up.
 //!
-//! A token is `KIND.AUTHORITY.BODY.SIGNATURE`: its owner checks by the second part that it talks
-//! to the right fleet before it sends the rest.
+//! A token has the form `KIND.AUTHORITY.BODY.SIGNATURE`. The second part is the CA's fingerprint,
+//! which lets the token's owner check that it is talking to the right fleet before it sends the
+//! token.
 
 use std::{
     fmt,
@@ -18,10 +19,10 @@ use crate::{
     trust::Roots,
 };
 
-/// A token with its signature. Debugging shows what it allows only.
+/// A token with its signature. The `Debug` output shows only the claims, never the secret.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Signed<T> {
-    /// What it allows.
+    /// The token's claims.
     pub token: T,
     text: String,
 }
@@ -32,93 +33,94 @@ impl<T: fmt::Debug> fmt::Debug for Signed<T> {
     }
 }
 
-/// The secret, to be printed once.
+/// Formats the secret token text, which should be printed only once.
 impl<T> fmt::Display for Signed<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)
     }
 }
 
-/// Lets agents join at one POP.
+/// A token that lets agents join the fleet at one POP.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// Identifies it, for revocation and in events.
+    /// The token's ID, which is used for revocation and in events.
     pub id: String,
-    /// The POP that its agents get.
+    /// The POP that joining agents are assigned to.
     pub pop: PopId,
-    /// When it was made: a revocation ends those from before.
+    /// When the token was created. A revocation applies to tokens created before it.
     pub made: SystemTime,
-    /// Until when it can be used.
+    /// When the token expires.
     pub until: SystemTime,
-    /// How many agents may join with it; `None`: any number.
+    /// The number of agents that may join with the token, or `None` for no limit.
     pub uses: Option<u32>,
 }
 
-/// Says who a person or a script is.
+/// A token that identifies a person or a script.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PersonToken {
-    /// Identifies it, for revocation and in events.
+    /// The token's ID, which is used for revocation and in events.
     pub id: String,
-    /// Its name, for events.
+    /// The name of the person or script, as shown in events.
     pub name: String,
-    /// What it may do.
+    /// The role, which determines what the token's holder may do.
     pub role: Role,
-    /// When it was made: a revocation ends those from before.
+    /// When the token was created. A revocation applies to tokens created before it.
     pub made: SystemTime,
-    /// Until when it can be used.
+    /// When the token expires.
     pub until: SystemTime,
 }
 
-/// Why a token is refused.
+/// Why a token is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// It is no token, or one of the other kind.
-    #[error("it is no such token: one begins with {kind}. and is printed by {made_by}")]
+    /// The text is not a token, or is a token of a different kind.
+    #[error("not a valid token of this kind: expected one that begins with {kind}. as printed by \
+         {made_by}")]
     Malformed {
-        /// What such a token begins with.
+        /// The prefix of the expected kind of token.
         kind: &'static str,
-        /// The command that makes one.
+        /// The command that creates the expected kind of token.
         made_by: &'static str,
     },
-    /// Of another fleet.
-    #[error("the token is of another fleet: its authority is {theirs}, here it is {ours}")]
+    /// The token belongs to another fleet.
+    #[error("the token belongs to another fleet: its CA is {theirs}, but this fleet trusts {ours}")]
     Foreign {
-        /// The token's authority.
+        /// The fingerprint of the CA that the token names.
         theirs: String,
-        /// Those that are trusted.
+        /// The fingerprints of the trusted CAs.
         ours: String,
     },
-    /// Changed, or never signed.
-    #[error("the token was not signed by this fleet's authority")]
+    /// The signature is invalid, so the token was modified or never signed.
+    #[error("the token was not signed by this fleet's CA")]
     Forged,
-    /// Too late.
-    #[error("the token has expired: make a new one with {made_by}")]
+    /// The token has expired.
+    #[error("the token has expired: create a new one with {made_by}")]
     Expired {
-        /// The command that makes one.
+        /// The command that creates a new token.
         made_by: &'static str,
     },
 }
 
-/// A kind of token.
+/// The claims of one kind of token, and how they are encoded.
 pub trait Claims: Sized {
-    /// What it begins with.
+    /// The prefix that identifies this kind of token.
     const KIND: &'static str;
-    /// The command that makes one.
+    /// The command that creates this kind of token.
     const MADE_BY: &'static str;
 
-    /// Until when it can be used.
+    /// Returns when the token expires.
     fn until(&self) -> SystemTime;
 
-    /// In words, the last of which is when it ends.
+    /// Encodes the claims as space-separated words, the last of which is the expiry time.
     fn body(&self) -> String;
 
-    /// From its words.
+    /// Parses the claims from the words of a token's body.
     fn read(words: &[&str]) -> Option<Self>;
 
-    /// Signs it.
+    /// Signs the claims to produce a token.
     ///
     /// # Errors
-    /// The authority cannot sign.
+    /// Fails if the CA cannot sign.
     fn sign(self, authority: &Authority) -> Result<Signed<Self>, AuthorityError> {
         let body = BASE64.encode(self.body());
         let signature = BASE64.encode(authority.sign(signed_text(Self::KIND, &body).as_bytes())?);
@@ -129,10 +131,10 @@ pub trait Claims: Sized {
         })
     }
 
-    /// What a token says and the fingerprint of its authority, without checking either.
+    /// Returns a token's claims and the fingerprint of its CA, without verifying either.
     ///
     /// # Errors
-    /// It is no such token.
+    /// Fails if the text is not a token of this kind.
     fn unchecked(text: &str) -> Result<(Self, &str), TokenError> {
         let parts: Vec<_> = text.split('.').collect();
         let [kind, authority, body, _] = parts[..] else {
@@ -145,10 +147,11 @@ pub trait Claims: Sized {
         Ok((token.ok_or_else(malformed::<Self>)?, authority))
     }
 
-    /// Checks a token.
+    /// Verifies a token and returns its claims.
     ///
     /// # Errors
-    /// It is none, of another fleet, forged or expired.
+    /// Fails if the token is malformed, belongs to another fleet, has an invalid signature, or has
+    /// expired.
     fn check(text: &str, by: &Roots, now: SystemTime) -> Result<Self, TokenError> {
         let (token, theirs) = Self::unchecked(text)?;
         let mut authorities = by.authorities().iter();
@@ -181,7 +184,8 @@ fn malformed<T: Claims>() -> TokenError {
     }
 }
 
-/// The kind is signed, too: one token must not pass for another.
+/// Returns the text to sign. It includes the token's kind, so that one kind of token cannot be
+/// passed off as another.
 fn signed_text(kind: &str, body: &str) -> String {
     format!("{kind}.{body}")
 }
@@ -191,7 +195,8 @@ fn new_id() -> String {
     id[..12].to_owned()
 }
 
-/// In whole seconds, as it is written; rounded up, to be after a revocation just before.
+/// Returns the current time rounded up to whole seconds, the resolution of tokens. Rounding up
+/// keeps a new token from being covered by a revocation just before it.
 fn now() -> SystemTime {
     UNIX_EPOCH + Duration::from_secs(seconds(SystemTime::now()) + 1)
 }
@@ -207,7 +212,7 @@ fn time(seconds: &str) -> Option<SystemTime> {
 }
 
 impl JoinToken {
-    /// A new token.
+    /// Creates a join token with a new random ID.
     pub fn new(pop: PopId, until: SystemTime, uses: Option<u32>) -> Self {
         Self {
             id: new_id(),
@@ -252,7 +257,7 @@ impl Claims for JoinToken {
 }
 
 impl PersonToken {
-    /// A new token.
+    /// Creates a person's token with a new random ID.
     pub fn new(name: &str, role: Role, until: SystemTime) -> Self {
         Self {
             id: new_id(),
@@ -263,7 +268,7 @@ impl PersonToken {
         }
     }
 
-    /// Who has it.
+    /// Returns the person that the token identifies.
     pub fn holder(&self) -> Holder {
         Holder::Person {
             role: self.role,
@@ -299,22 +304,23 @@ impl Claims for PersonToken {
     }
 }
 
-/// A person's or a script's token whose role holds for some owners' services only. It is of a kind of its own, which
-/// older control planes refuse.
+/// A person's or script's token whose role applies only to the services of certain owners. It is a
+/// separate kind of token, so that older control planes reject it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OwnerToken {
-    /// Who has it, and the role.
+    /// The holder and role of the token.
     pub person: PersonToken,
-    /// Names without commas and spaces.
+    /// The names of the owners, which must not contain commas or spaces.
     pub owners: Vec<String>,
 }
 
 impl PersonToken {
-    /// Its secret, limited to these owners if there are any.
+    /// Signs the token and returns its secret text. If `owners` is not empty, the token is limited
+    /// to those owners.
     ///
     /// # Errors
-    /// The authority cannot sign.
+    /// Fails if the CA cannot sign.
     pub fn sign_for(
         self,
         owners: &[String],

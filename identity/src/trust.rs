@@ -1,4 +1,4 @@
-//! Checks certificates against the authorities that a fleet trusts.
+//! Verifies certificates against the CAs that a fleet trusts.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -13,60 +13,60 @@ use crate::{
     certificate::{Certificate, CertificateError},
 };
 
-/// The authorities that a fleet trusts: several while one replaces another.
+/// The CAs that a fleet trusts. There are several during a CA rotation.
 #[derive(Debug, Clone)]
 pub struct Roots {
     pem: String,
     der: Vec<CertificateDer<'static>>,
     authorities: Vec<PublicAuthority>,
-    /// The only trust domain that counts; `None`: any.
+    /// The only accepted trust domain, or `None` to accept any.
     domain: Option<String>,
 }
 
-/// What a certificate is shown for.
+/// The purpose for which a certificate is presented.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Use {
-    /// By the side that connects.
+    /// Authenticating a TLS client.
     Client,
-    /// By the side that listens.
+    /// Authenticating a TLS server.
     Server,
 }
 
-/// Why a certificate does not count.
+/// Why a certificate is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It is signed by nobody that is trusted.
-    #[error("the certificate is not signed by this fleet's authority ({trusted})")]
+    /// The certificate was not signed by a trusted CA.
+    #[error("the certificate is not signed by this fleet's CA ({trusted})")]
     Foreign {
-        /// Fingerprints of those that are.
+        /// The fingerprints of the trusted CAs.
         trusted: String,
     },
-    /// It is of another fleet with the same authority.
-    #[error("the certificate is of trust domain {theirs}, and this fleet is {ours}")]
+    /// The certificate belongs to another fleet that uses the same CA.
+    #[error("the certificate is for trust domain {theirs}, but this fleet uses {ours}")]
     OtherDomain {
-        /// The certificate's.
+        /// The certificate's trust domain.
         theirs: String,
-        /// This fleet's.
+        /// This fleet's trust domain.
         ours: String,
     },
-    /// Its time is over.
+    /// The certificate expired this long ago.
     #[error("the certificate expired {} ago", in_words(*.0))]
     Expired(Duration),
-    /// Its time has not begun.
+    /// The certificate becomes valid only after this time.
     #[error("the certificate becomes valid in {}: is a clock wrong?", in_words(*.0))]
     Early(Duration),
-    /// There is none.
-    #[error("no certificate was shown")]
+    /// No certificate was presented.
+    #[error("no certificate was presented")]
     Missing,
-    /// It does not say who holds it.
+    /// The certificate does not identify a valid holder.
     #[error(transparent)]
     Unnamed(#[from] CertificateError),
-    /// Any other reason.
-    #[error("the certificate is refused: {0}")]
+    /// The certificate is rejected for another reason, which is given.
+    #[error("the certificate was rejected: {0}")]
     Other(String),
 }
 
-/// `3 days`, `5 h`, `20 s`.
+/// Formats a duration roughly, such as `3 days`, `5 h` or `20 s`.
 fn in_words(time: Duration) -> String {
     let seconds = time.as_secs();
     match seconds / 3600 {
@@ -77,10 +77,10 @@ fn in_words(time: Duration) -> String {
 }
 
 impl Roots {
-    /// From one or more certificates in PEM.
+    /// Parses one or more CA certificates in PEM.
     ///
     /// # Errors
-    /// One cannot be read, or there is none.
+    /// Fails if a certificate cannot be parsed, or there is none.
     pub fn from_pem(pem: &str) -> Result<Self, AuthorityError> {
         let certificates = CertificateDer::pem_slice_iter(pem.as_bytes());
         let der: Result<Vec<_>, _> = certificates.collect();
@@ -89,7 +89,7 @@ impl Roots {
 
     fn new(pem: &str, der: Vec<CertificateDer<'static>>) -> Result<Self, AuthorityError> {
         if der.is_empty() {
-            return Err(files("certificate", "there is none"));
+            return Err(files("certificate", "no certificate was found"));
         }
         for certificate in &der {
             anchor_from_trusted_cert(certificate).map_err(|error| files("certificate", error))?;
@@ -103,7 +103,7 @@ impl Roots {
         })
     }
 
-    /// The same, for certificates of one trust domain: their authority may serve other fleets.
+    /// Accepts only certificates of one trust domain, because the same CA may serve other fleets.
     #[must_use]
     pub fn within(self, domain: &str) -> Self {
         Self {
@@ -112,7 +112,8 @@ impl Roots {
         }
     }
 
-    /// The one with this fingerprint among certificates that a server has shown.
+    /// Trusts only the CA with this fingerprint, taken from the certificates that a server
+    /// presented.
     pub(crate) fn pinned(
         fingerprint: &str,
         shown: &[CertificateDer<'_>],
@@ -124,35 +125,37 @@ impl Roots {
         Self::new("", shown.filter(is_it).collect())
     }
 
-    /// As they were given.
+    /// Returns the CA certificates as the original PEM text.
     pub fn pem(&self) -> &str {
         &self.pem
     }
 
-    /// The authorities, the one that signs first.
+    /// Returns the trusted CAs. The first is the one that currently signs.
     pub fn authorities(&self) -> &[PublicAuthority] {
         &self.authorities
     }
 
-    /// Whether one of them was not made by Rampmeter, so that others may issue certificates.
+    /// Returns whether any trusted CA was not created by Rampmeter, in which case others can issue
+    /// certificates.
     pub fn has_external(&self) -> bool {
         let is_ours =
             |der: &CertificateDer<'_>| der.windows(NAME.len()).any(|part| part == NAME.as_bytes());
         !self.der.iter().all(is_ours)
     }
 
-    /// Their fingerprints.
+    /// Returns the fingerprints of the trusted CAs, separated by commas.
     pub fn fingerprints(&self) -> String {
         let all = self.authorities.iter().map(PublicAuthority::fingerprint);
         all.collect::<Vec<_>>().join(", ")
     }
 
-    /// Their certificates.
+    /// Returns the CA certificates in DER.
     pub(crate) fn der(&self) -> &[CertificateDer<'static>] {
         &self.der
     }
 
-    /// Whether the first of them, which signs, has signed this certificate.
+    /// Returns whether this certificate was signed by the first CA, which is the one that currently
+    /// signs.
     pub fn first_signed(&self, certificate: &CertificateDer<'_>) -> bool {
         let first = Self {
             der: self.der[..1].to_vec(),
@@ -160,7 +163,7 @@ impl Roots {
             pem: String::new(),
             domain: None,
         };
-        // Whatever it is for, and whenever.
+        // Only the signature matters here, so accept either usage and ignore the current time.
         let Ok(read) = Certificate::from_der(certificate) else {
             return false;
         };
@@ -170,11 +173,11 @@ impl Roots {
             .any(|usage| first.verify(certificate, &[], usage, at).is_ok())
     }
 
-    /// Checks a certificate, which comes first in its chain.
+    /// Verifies the first certificate in `chain`.
     ///
     /// # Errors
-    /// It does not count now. One that has [`Refusal::Expired`] was signed by a trusted
-    /// authority all the same.
+    /// Fails if the certificate is not valid at `now`. [`Refusal::Expired`] is returned only for a
+    /// certificate that a trusted CA has signed.
     pub fn check(
         &self,
         chain: &[CertificateDer<'_>],
@@ -199,7 +202,8 @@ impl Roots {
         match self.verify(first, rest, usage, at) {
             Ok(()) => Ok(certificate),
             Err(Error::CertExpired { .. }) => {
-                // An authority's end is not this certificate's.
+                // The error may refer to an expired CA, so check that the chain was valid until
+                // this certificate's own expiry.
                 let then = UnixTime::since_unix_epoch(since_epoch(certificate.until));
                 let before = self.verify(first, rest, usage, then);
                 before.map_err(|error| self.refusal(&error))?;
@@ -221,8 +225,8 @@ impl Roots {
                 trusted: self.fingerprints(),
             },
             Error::NameConstraintViolation => Refusal::Other(
-                "a name constraint of its authority excludes it, or is about URIs, which is not \
-                 supported: use an authority without URI constraints"
+                "a name constraint of its CA excludes it, or constrains URIs, which is not \
+                 supported: use a CA without URI constraints"
                     .to_owned(),
             ),
             error => Refusal::Other(error.to_string()),

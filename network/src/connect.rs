@@ -1,4 +1,4 @@
-//! Looks up a name, and connects to the first of its addresses that answers.
+//! Resolves a host name, and connects to whichever of its addresses responds first.
 
 use std::{io, net::SocketAddr};
 
@@ -9,11 +9,11 @@ use tokio::{net::TcpStream, task::spawn_blocking};
 
 use crate::{ATTEMPT_DELAY, alternate_families, race};
 
-/// Why a name has no addresses.
+/// Why a DNS lookup returned no addresses.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LookupError {
-    /// The resolver says that there are none.
+    /// The resolver reports that the name has no addresses.
     #[error("{0}")]
     NoSuchName(io::Error),
     /// The resolver failed.
@@ -21,10 +21,10 @@ pub enum LookupError {
     Failed(io::Error),
 }
 
-/// The addresses of a host, by the system's resolver.
+/// Resolves a host with the system's resolver.
 ///
 /// # Errors
-/// There are none, or the resolver failed.
+/// Fails if the host has no addresses or the resolver fails.
 pub async fn lookup(host: &str, port: u16) -> Result<Vec<SocketAddr>, LookupError> {
     if let Ok(address) = host.parse() {
         return Ok(vec![SocketAddr::new(address, port)]);
@@ -53,15 +53,15 @@ pub async fn lookup(host: &str, port: u16) -> Result<Vec<SocketAddr>, LookupErro
 /// Connects to a host.
 ///
 /// # Errors
-/// It has no address, or all of them fail.
+/// Fails if the host has no address, or connecting to every address fails.
 pub async fn connect(host: &str, port: u16) -> io::Result<TcpStream> {
     connect_then(host, port, |stream| std::future::ready(Ok(stream))).await
 }
 
-/// As [`connect`], but an address wins only once `handshake` has succeeded there.
+/// Like [`connect`], but an address is chosen only once `handshake` has succeeded on it.
 ///
 /// # Errors
-/// It has no address, or all of them fail.
+/// Fails if the host has no address, or the connection or handshake fails on every address.
 pub async fn connect_then<T, F: Future<Output = io::Result<T>>>(
     host: &str,
     port: u16,
@@ -84,23 +84,24 @@ pub async fn connect_then<T, F: Future<Output = io::Result<T>>>(
     race(attempts, ATTEMPT_DELAY)
         .await
         .map_err(|last| match refused.get() {
-            // A refused certificate says more than another address at which nobody listens.
+            // Prefer a handshake error, such as a rejected certificate, because it is more
+            // informative than a failed connection to another address.
             Some((kind, why)) => io::Error::new(*kind, why.as_str()),
-            None => last.unwrap_or_else(|| io::Error::other("the name has no address")),
+            None => last.unwrap_or_else(|| io::Error::other("the host name has no address")),
         })
 }
 
-/// Connects in plain text, for tonic's `connect_with_connector`.
+/// Connects without TLS, for tonic's `connect_with_connector`.
 ///
 /// # Errors
-/// As [`connect`].
+/// Fails in the same cases as [`connect`].
 pub async fn connect_plain(uri: Uri) -> io::Result<TokioIo<TcpStream>> {
     connect(host_of(&uri), uri.port_u16().unwrap_or(80))
         .await
         .map(TokioIo::new)
 }
 
-/// The host of a URL; an IPv6 address without its brackets.
+/// Returns the host of a URL, without the brackets around an IPv6 address.
 pub fn host_of(uri: &Uri) -> &str {
     uri.host().unwrap_or_default().trim_matches(['[', ']'])
 }

@@ -1,4 +1,5 @@
-//! What the system's resolver does not tell: SRV records, TTLs, and the answers of servers that a host names.
+//! A DNS client for what the system's resolver does not provide: SRV records, TTLs, and queries to
+//! explicitly configured servers.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -14,32 +15,35 @@ use hickory_resolver::{
 
 use crate::LookupError;
 
-/// Targets of SRV records that are looked up at a time.
+/// The maximum number of SRV targets that are resolved concurrently.
 const AT_A_TIME: usize = 16;
 
-/// A client of DNS servers. Its futures are boxed, so that the resolver is compiled here and not in each caller.
+/// A DNS client. Its futures are boxed, so that the resolver is compiled once here instead of in
+/// each crate that uses it.
 #[derive(Debug, Clone)]
 pub struct Resolver {
     names: TokioResolver,
-    /// Over TCP only: Consul cuts answers over UDP without marking them.
+    /// The resolver settings for SRV queries. They use only TCP, because Consul truncates UDP
+    /// responses without marking them as truncated.
     records: Box<(ResolverConfig, ResolverOpts)>,
 }
 
-/// Addresses, and how long they are valid.
+/// The addresses from a DNS lookup, and how long they are valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Answer {
-    /// In no order.
+    /// The addresses, in no particular order.
     pub addresses: Vec<SocketAddr>,
-    /// The shortest TTL of their records.
+    /// The shortest TTL of the records that the addresses came from.
     pub ttl: Duration,
 }
 
 impl Resolver {
-    /// Asks these servers, or without any those of `/etc/resolv.conf`.
+    /// Creates a resolver that queries `servers` or, if that is empty, the servers in
+    /// `/etc/resolv.conf`.
     ///
     /// # Errors
-    /// That file cannot be read.
+    /// Fails if `/etc/resolv.conf` is needed and cannot be read.
     pub fn new(servers: &[SocketAddr]) -> Result<Self, String> {
         let (config, mut options) = match servers {
             [] => read_system_conf().map_err(|error| format!("/etc/resolv.conf: {error}"))?,
@@ -48,7 +52,7 @@ impl Resolver {
                 ResolverOpts::default(),
             ),
         };
-        // Callers keep answers themselves.
+        // Disable the resolver's cache, because the calling code caches results itself.
         options.cache_size = 0;
         options.negative_max_ttl = Some(Duration::ZERO);
         options.ip_strategy = LookupIpStrategy::Ipv4AndIpv6;
@@ -70,10 +74,10 @@ impl Resolver {
         })
     }
 
-    /// The addresses of a host.
+    /// Resolves a host name.
     ///
     /// # Errors
-    /// It has none, or no server answers.
+    /// Fails if the host has no addresses or no server responds.
     pub fn addresses<'a>(
         &'a self,
         host: &'a str,
@@ -88,17 +92,19 @@ impl Resolver {
         })
     }
 
-    /// The addresses of the SRV records of the lowest priority that has any; IPv4 if there is a choice. None at all:
-    /// the records say that the service is not there (RFC 2782).
+    /// Resolves a name's SRV records to addresses, using the lowest priority value that yields any.
+    /// IPv4 is preferred for targets that have both families. An empty result means that the
+    /// records declare the service unavailable (RFC 2782).
     ///
     /// # Errors
-    /// The name has no records, or a server fails.
+    /// Fails if the name has no records or a server fails.
     pub fn service<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Answer, LookupError>> {
         Box::pin(self.srv_addresses(name))
     }
 
     async fn srv_addresses(&self, name: &str) -> Result<Answer, LookupError> {
-        // A connection for each question: dnsmasq serves few at a time, each from the data that it had at their start.
+        // Use a new connection for each query, because dnsmasq serves few connections at a time,
+        // and responds on each with the data it had when the connection opened.
         let asked = build((*self.records).clone()).map_err(error)?;
         let found = asked.srv_lookup(name).await.map_err(error)?;
         drop(asked);
@@ -135,7 +141,8 @@ impl Resolver {
                     Err(why) => failures.push(why),
                 }
             }
-            // A failing server must not leave all requests to a few targets.
+            // Fail if most lookups failed, so that a failing DNS server does not concentrate all
+            // requests on a few targets.
             if (answer.addresses.is_empty() || 2 * failures.len() > group.len())
                 && let Some(why) = failures.pop()
             {
@@ -150,7 +157,7 @@ impl Resolver {
 }
 
 impl Answer {
-    /// Adds a target's addresses of one family, so that no instance counts twice.
+    /// Adds a target's addresses of only one IP family, so that no instance is counted twice.
     fn add(&mut self, target: Self) {
         let has_ipv4 = target.addresses.iter().any(SocketAddr::is_ipv4);
         let addresses = target.addresses.into_iter();

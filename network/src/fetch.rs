@@ -1,5 +1,5 @@
-//! The HTTP client for documents of other products. It obeys `HTTPS_PROXY` and `NO_PROXY`, follows
-//! redirects, and speaks plain text only on this machine.
+//! The HTTP client for fetching documents from external services. It honours `HTTPS_PROXY` and
+//! `NO_PROXY`, follows redirects, and allows plain HTTP only to this machine.
 
 use std::{error::Error, iter::successors, path::Path, sync::Arc, time::Duration};
 
@@ -12,28 +12,29 @@ use rustls::{
 
 use crate::is_loopback_host;
 
-/// How long a document may take.
+/// The timeout for fetching a document.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Its largest size.
+/// The maximum size of a document, in bytes.
 const MAX_BYTES: usize = 1 << 20;
 
-/// Most redirects on the way to it.
+/// The maximum number of redirects to follow.
 const MAX_REDIRECTS: usize = 5;
 
 /// An HTTP client.
 #[derive(Debug, Clone)]
 pub struct Client {
     remote: reqwest::Client,
-    /// For this machine, which a proxy cannot reach.
+    /// The client for URLs on this machine. It bypasses the proxy, which could not reach them.
     local: reqwest::Client,
 }
 
 impl Client {
-    /// Trusts the system's authorities and those in a PEM file. Reads both, so it blocks.
+    /// Creates a client that trusts the system's CAs and those in an optional PEM file. Blocks
+    /// while it reads them.
     ///
     /// # Errors
-    /// The file cannot be read, or has no certificate.
+    /// Fails if the file cannot be read or contains no certificate.
     pub fn new(authorities: Option<&Path>) -> Result<Self, String> {
         let mut roots = RootCertStore::from_iter(Authorities::read(None)?.0);
         if authorities.is_some() {
@@ -47,10 +48,10 @@ impl Client {
         })
     }
 
-    /// Reads a document. A redirect to another host does not get the bearer `token`.
+    /// Fetches a document. The bearer `token` is not forwarded on a redirect to another host.
     ///
     /// # Errors
-    /// There is no answer with status 200 in time, or it is too large.
+    /// Fails if no response with status 200 arrives in time, or the document is too large.
     pub async fn get(
         &self,
         url: &str,
@@ -69,31 +70,32 @@ impl Client {
         }
         let mut answer = request.send().await.map_err(causes)?;
         if answer.status() != StatusCode::OK {
-            return Err(format!("it answers {}", answer.status()));
+            return Err(format!("the server responded with {}", answer.status()));
         }
         let mut body = Vec::new();
         while let Some(chunk) = answer.chunk().await.map_err(causes)? {
             body.extend_from_slice(&chunk);
             if body.len() > MAX_BYTES {
-                return Err(format!("the answer has more than {MAX_BYTES} bytes"));
+                return Err(format!("the response is larger than {MAX_BYTES} bytes"));
             }
         }
         Ok(body)
     }
 }
 
-/// Whom a [`direct`] client trusts.
+/// The CAs that a [`direct`] client trusts.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Authorities(Vec<rustls::pki_types::TrustAnchor<'static>>);
 
 impl Authorities {
-    /// Nobody, for plain text.
+    /// No trusted CAs, for clients that use only plain HTTP.
     pub const NONE: Self = Self(Vec::new());
 
-    /// Those of a PEM file, or without one the system's. It blocks.
+    /// Reads the CAs from a PEM file, or the system's CAs if no file is given. Blocks while
+    /// reading.
     ///
     /// # Errors
-    /// The file cannot be read, or has no certificate.
+    /// Fails if the file cannot be read or contains no certificate.
     pub fn read(file: Option<&Path>) -> Result<Self, String> {
         let mut roots = RootCertStore::empty();
         let Some(path) = file else {
@@ -104,24 +106,25 @@ impl Authorities {
         let read = read.map_err(|error| format!("{} cannot be read: {error}", path.display()))?;
         roots.add_parsable_certificates(read.flatten());
         match roots.is_empty() {
-            true => Err(format!("{} has no certificate in PEM", path.display())),
+            true => Err(format!("{} has no certificate in PEM format", path.display())),
             false => Ok(Self(roots.roots)),
         }
     }
 
-    /// The TLS settings of a client that trusts them.
+    /// Returns the TLS configuration for a client that trusts these CAs.
     ///
     /// # Errors
-    /// TLS cannot be set up.
+    /// Fails if TLS cannot be set up.
     pub fn client_config(&self) -> Result<ClientConfig, String> {
         trusting(RootCertStore::from_iter(self.0.iter().cloned()))
     }
 }
 
-/// A client for servers of one's own network: it uses no proxy, follows no redirect, and has no time-out.
+/// Creates a client for servers on the internal network. It uses no proxy, follows no redirects,
+/// and has no timeout.
 ///
 /// # Errors
-/// TLS cannot be set up.
+/// Fails if TLS cannot be set up.
 pub fn direct(authorities: &Authorities) -> Result<reqwest::Client, String> {
     builder(authorities.client_config()?)
         .no_proxy()
@@ -142,20 +145,20 @@ fn builder(tls: ClientConfig) -> reqwest::ClientBuilder {
     builder.user_agent(concat!("rampmeter/", env!("CARGO_PKG_VERSION")))
 }
 
-/// Checks that a URL may be read.
+/// Checks that a URL may be fetched.
 ///
 /// # Errors
-/// It is none, or plain text to another machine.
+/// Fails if the URL is invalid, or uses plain HTTP to another machine.
 pub fn check(url: &str) -> Result<(), String> {
     parse(url).map(drop)
 }
 
 fn parse(url: &str) -> Result<Url, String> {
-    let url = Url::parse(url).map_err(|error| format!("it is no URL: {error}"))?;
+    let url = Url::parse(url).map_err(|error| format!("not a valid URL: {error}"))?;
     match url.scheme() {
         "https" => Ok(url),
         "http" if is_local(&url) => Ok(url),
-        _ => Err("allowed is https://HOST/PATH".to_owned()),
+        _ => Err("expected a URL of the form https://HOST/PATH".to_owned()),
     }
 }
 
@@ -170,7 +173,8 @@ fn redirects() -> Policy {
     })
 }
 
-/// An error with its causes, and without its URL: the library's own message is only "error sending request".
+/// Formats an error with its chain of causes but without its URL. The causes are needed because
+/// reqwest's own message is only "error sending request".
 pub fn causes(error: reqwest::Error) -> String {
     let error = error.without_url();
     let all = successors(Some(&error as &dyn Error), |error| (*error).source());

@@ -1,4 +1,5 @@
-//! How the programs reach others, and which callers are on their own machine.
+//! Networking helpers that the programs share: DNS lookups, outgoing connections, an HTTP client,
+//! and detection of clients on the same machine.
 
 mod connect;
 #[cfg(feature = "dns")]

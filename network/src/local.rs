@@ -1,10 +1,10 @@
-//! Which callers are on this machine.
+//! Detects whether a client is on this machine.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 use http::HeaderMap;
 
-/// Header fields that proxies add.
+/// The request headers that proxies add.
 const OF_PROXIES: [&str; 7] = [
     "forwarded",
     "via",
@@ -15,20 +15,21 @@ const OF_PROXIES: [&str; 7] = [
     "x-real-ip",
 ];
 
-/// Whether a caller's address is 127.0.0.1 or ::1. Other loopback addresses do not count: Istio's
-/// sidecar forwards other pods' connections from 127.0.0.6.
+/// Returns whether a client's address is 127.0.0.1 or ::1. Other loopback addresses do not count,
+/// because Istio's sidecar forwards connections from other pods from 127.0.0.6.
 pub fn is_this_machine(caller: IpAddr) -> bool {
     let caller = caller.to_canonical();
     caller == Ipv4Addr::LOCALHOST || caller == Ipv6Addr::LOCALHOST
 }
 
-/// Whether a request says that it came through a proxy. Many proxies do not say so.
+/// Returns whether a request has a header that shows it came through a proxy. Many proxies add no
+/// such header.
 pub fn is_forwarded(headers: &HeaderMap) -> bool {
     OF_PROXIES.iter().any(|name| headers.contains_key(*name))
 }
 
-/// Whether a request's only sign of a proxy is an `X-Forwarded-For` with one address of this machine. Envoy adds that to
-/// its own calls.
+/// Returns whether a request's only proxy header is an `X-Forwarded-For` with a single address of
+/// this machine. Envoy adds that header to its own calls.
 pub fn is_forwarded_for_this_machine(headers: &HeaderMap) -> bool {
     let mut signs = OF_PROXIES.iter().flat_map(|name| headers.get_all(*name));
     let only = signs
@@ -39,7 +40,8 @@ pub fn is_forwarded_for_this_machine(headers: &HeaderMap) -> bool {
         .is_some_and(is_own_address)
 }
 
-/// The route to an address of this machine starts at that address. Nothing is sent.
+/// Returns whether `address` belongs to this machine, by checking that the route to it has the same
+/// source address. No packet is sent.
 fn is_own_address(address: IpAddr) -> bool {
     let any = match address {
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),
@@ -53,7 +55,7 @@ fn is_own_address(address: IpAddr) -> bool {
     route.is_ok_and(|start| start.ip() == address)
 }
 
-/// Whether what is sent to this host of a URL stays on this machine.
+/// Returns whether a URL's host is `localhost` or a loopback address.
 pub fn is_loopback_host(host: &str) -> bool {
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
     host == "localhost" || address.is_ok_and(|address| address.is_loopback())

@@ -1,4 +1,4 @@
-//! Races connections to the addresses of a name, as in RFC 8305.
+//! Races connection attempts to the addresses of a host name, as in Happy Eyeballs (RFC 8305).
 
 use std::time::Duration;
 
@@ -8,11 +8,11 @@ use tokio::time::sleep;
 /// The head start of each attempt over the next (RFC 8305 §5).
 pub const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// Returns the first success. The next attempt starts after `delay`, or when one fails; earlier
-/// ones go on.
+/// Runs the attempts concurrently, and returns the first success. Each attempt starts `delay` after
+/// the previous one, or as soon as one fails. Earlier attempts keep running.
 ///
 /// # Errors
-/// The last failure, if all fail; `None` if there are no attempts.
+/// Returns the last error if all attempts fail, or `None` if there are no attempts.
 pub async fn race<T, E>(
     attempts: Vec<impl Future<Output = Result<T, E>>>,
     delay: Duration,
@@ -34,7 +34,7 @@ pub async fn race<T, E>(
     }
 }
 
-/// Orders addresses so that IPv4 and IPv6 take turns (RFC 8305 §4). The first stays first.
+/// Orders addresses so that IPv4 and IPv6 alternate (RFC 8305 §4). The first address stays first.
 pub fn alternate_families<T>(addresses: Vec<T>, is_ipv6: impl Fn(&T) -> bool) -> Vec<T> {
     let first = addresses.first().is_some_and(&is_ipv6);
     let (same, other): (Vec<_>, Vec<_>) = addresses
@@ -56,7 +56,8 @@ mod tests {
 
     use super::*;
 
-    /// Each attempt takes so many milliseconds, and succeeds or fails.
+    /// Races attempts given as (duration in milliseconds, whether it succeeds). Returns the result
+    /// and the elapsed milliseconds.
     async fn run(attempts: &[(u64, bool)]) -> (Result<usize, Option<usize>>, u128) {
         let start = Instant::now();
         let attempts =

@@ -1,5 +1,5 @@
-//! Sends a program's metrics to an OpenTelemetry collector, OTLP over gRPC. Names and labels are those of
-//! `/metrics`.
+//! Sends a program's metrics to an OpenTelemetry collector, using OTLP over gRPC. Names and labels
+//! are the same as in `/metrics`.
 
 pub mod messages;
 mod otlp;
@@ -25,16 +25,17 @@ use messages::{
     ResourceMetrics, Scope, ScopeMetrics,
 };
 
-/// Between two exports.
+/// The interval between two exports.
 const EVERY: Duration = Duration::from_secs(30);
 
-/// Values in one call: one or two MiB, where collectors take four.
+/// The maximum number of data points in one export call. They take one or two MiB, and collectors
+/// accept four.
 const POINTS: usize = 4000;
 
-/// Limit for one call.
+/// The timeout for one export call.
 const CALL: Duration = Duration::from_secs(10);
 
-/// Limit for the export of a program that stops.
+/// The timeout for the final export when the program stops.
 const LAST_EXPORT: Duration = Duration::from_secs(1);
 
 /// A collector's address, `http://HOST:PORT`.
@@ -56,18 +57,18 @@ impl FromStr for Collector {
     }
 }
 
-/// Who sends metrics.
+/// The identity of the program that sends metrics.
 #[derive(Debug, Clone)]
 pub struct Sender {
     /// The program's name.
     pub program: &'static str,
-    /// Its name among others of this program.
+    /// The name that distinguishes this instance from other instances of the program.
     pub instance: String,
 }
 
 impl Collector {
-    /// Sends what `read` returns every 30 s until `stop`, and then a last time. What the collector does not take
-    /// is not repeated, as the next export has newer sums.
+    /// Exports the metrics from `read` every 30 s until `stop` completes, and then one last time. A
+    /// failed export is not retried, because the next one carries newer cumulative values.
     pub async fn send_until(
         self,
         sender: Sender,
@@ -78,14 +79,15 @@ impl Collector {
             .await;
     }
 
-    /// As [`Self::send_until`], for a page in Prometheus' text format. Never ends.
+    /// Like [`Self::send_until`], but takes a page in the Prometheus text format and never returns.
     pub async fn send(self, sender: Sender, page: impl Fn() -> String) {
         let read = |times| released::metrics(&page(), times);
         self.send_every(EVERY, sender, read, std::future::pending())
             .await;
     }
 
-    /// `read` gets the times of the start and of now.
+    /// Exports metrics at the given interval until `stop` completes. `read` is passed the start
+    /// time and the current time, in Unix nanoseconds.
     async fn send_every(
         self,
         every: Duration,
@@ -112,9 +114,9 @@ impl Collector {
             match (&called, fails) {
                 (Err(status), false) => {
                     let (code, why) = (status.code(), status.message());
-                    tracing::warn!("the collector does not take metrics: {code:?}: {why}");
+                    tracing::warn!("cannot export metrics to the collector: {code:?}: {why}");
                 }
-                (Ok(()), true) => tracing::info!("the collector takes metrics again"),
+                (Ok(()), true) => tracing::info!("exporting metrics to the collector works again"),
                 _ => {}
             }
             fails = called.is_err();
@@ -122,7 +124,7 @@ impl Collector {
         let metrics = read((start, now()));
         let last = timeout(LAST_EXPORT, export(&mut client, &sender, metrics)).await;
         if !matches!(last, Ok(Ok(()))) {
-            tracing::warn!("the collector did not take the last metrics");
+            tracing::warn!("could not export the final metrics to the collector");
         }
     }
 }
@@ -134,7 +136,7 @@ async fn export(
 ) -> Result<(), Status> {
     for part in otlp::in_parts(metrics, POINTS) {
         let called = timeout(CALL, call(client, request(sender, part))).await;
-        called.map_err(|_| Status::deadline_exceeded("no answer"))??;
+        called.map_err(|_| Status::deadline_exceeded("no response"))??;
     }
     Ok(())
 }

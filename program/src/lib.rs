@@ -1,6 +1,6 @@
-//! What the programs share as processes of a host: how they read their command line and
-//! environment, how many files they may open, whether their log has colours, how systemd learns that
-//! they serve, what they use of the host, where their metrics go.
+//! Process-level code that all Rampmeter programs share: parsing the command line and environment,
+//! raising the open-file limit, log formatting, notifying systemd of readiness, process resource
+//! metrics, and exporting metrics.
 
 pub mod collector;
 pub mod log;
@@ -31,11 +31,11 @@ use clap::{
 use clap_mangen::Man;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// With the commit, where the build knew it.
+/// The version, including the commit if the build recorded one.
 const VERSION: &str = env!("RAMPMETER_VERSION");
 
-/// Reads the command line and the environment. `--version` also names the commit, and
-/// `--manual DIR` alone writes the program's manual pages, for packages.
+/// Parses the command line and the environment. `--version` also shows the commit. If the only
+/// arguments are `--manual DIR`, writes the program's man pages for packaging and exits.
 pub fn arguments(command: Command) -> ArgMatches {
     if let [_, flag, folder] = &*env::args_os().collect::<Vec<_>>()
         && flag == "--manual"
@@ -57,8 +57,8 @@ fn read(command: Command, arguments: Vec<OsString>) -> Result<ArgMatches, clap::
         }
     }
     match read {
-        // The usage below a mistake has what is given as if it were required. People did not
-        // type what comes from the environment.
+        // The usage line in an error message lists the given arguments as if they were required.
+        // Hide those from the environment, because the user did not type them.
         Err(error) if error.get(ContextKind::Usage).is_some() => {
             hide_given(command).try_get_matches_from(arguments)
         }
@@ -66,7 +66,7 @@ fn read(command: Command, arguments: Vec<OsString>) -> Result<ArgMatches, clap::
     }
 }
 
-/// Ignores environment variables whose arguments exclude one that was typed.
+/// Ignores the environment variables of arguments that conflict with one on the command line.
 fn prefer_typed(command: Command, given: &ArgMatches) -> Command {
     let is_typed =
         |arg: &&Arg| given.value_source(arg.get_id().as_str()) == Some(ValueSource::CommandLine);
@@ -91,7 +91,7 @@ fn prefer_typed(command: Command, given: &ArgMatches) -> Command {
     }
 }
 
-/// Hides arguments that an environment variable gives.
+/// Hides the arguments whose environment variable is set.
 fn hide_given(command: Command) -> Command {
     let hide = |arg: Arg| {
         let is_given = arg
@@ -116,7 +116,7 @@ fn write_manual(command: Command, folder: &Path) -> ! {
     })
 }
 
-/// One for the command, and one for each of its subcommands.
+/// Writes one man page for the command, and one for each visible subcommand.
 fn write_pages(command: &Command, folder: &Path) -> io::Result<()> {
     let source = concat!("Rampmeter ", env!("CARGO_PKG_VERSION"));
     Man::new(command.clone())
@@ -127,8 +127,9 @@ fn write_pages(command: &Command, folder: &Path) -> io::Result<()> {
     subcommands.try_for_each(|command| write_pages(command, folder))
 }
 
-/// The command line with its environment variables as people write them: `1`, `yes` and
-/// `on` set a flag, and an empty variable counts as none, as Compose and Helm leave it.
+/// Makes a command accept environment variables as people write them. `1`, `yes` and `on` set a
+/// flag, and an empty variable counts as unset, because Compose and Helm often leave variables
+/// empty.
 pub fn with_environment(command: Command) -> Command {
     let all = |command: Command| command.mut_args(read_variable);
     let subcommands = |command: Command| command.mut_subcommands(with_environment);
@@ -148,8 +149,8 @@ fn read_variable(arg: Arg) -> Arg {
     }
 }
 
-/// Raises the limit of open files as far as that needs no permission, and returns it:
-/// services start with 1024, and may have many more. `None`: there is no limit.
+/// Raises the soft limit on open files to the hard limit, and returns the new limit, or `None` if
+/// it is unlimited. Services typically start with a soft limit of 1024, but are allowed many more.
 pub fn raise_open_files() -> Option<u64> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let all = Rlimit {
@@ -162,23 +163,23 @@ pub fn raise_open_files() -> Option<u64> {
     }
 }
 
-/// Tells systemd that this program serves, if its unit waits for that with `Type=notify`.
+/// Notifies systemd that this program is ready, if its unit has `Type=notify`.
 pub fn report_ready() {
     let Some(socket) = env::var_os("NOTIFY_SOCKET") else {
         return;
     };
-    // A name that begins with @ is in the kernel's own namespace.
+    // A name that begins with @ refers to a socket in Linux's abstract namespace.
     let to = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name),
         None => SocketAddr::from_pathname(&socket),
     };
     let sent = to.and_then(|to| UnixDatagram::unbound()?.send_to_addr(b"READY=1", &to));
     if let Err(error) = sent {
-        tracing::warn!(%error, ?socket, "systemd cannot be told that this program serves");
+        tracing::warn!(%error, ?socket, "cannot notify systemd that this program is ready");
     }
 }
 
-/// Whether what is written there is for a terminal that shows colours.
+/// Returns whether the output goes to a terminal and may use colours.
 pub fn has_colours(to: &impl IsTerminal) -> bool {
     let set = |name: &str| env::var_os(name).filter(|value| !value.is_empty());
     to.is_terminal() && set("NO_COLOR").is_none() && set("TERM").is_none_or(|term| term != "dumb")
@@ -197,7 +198,7 @@ mod tests {
 
     #[test]
     fn the_usage_below_a_mistake_has_nothing_from_the_environment() {
-        // A variable that every test has.
+        // Use a variable that cargo sets for every test.
         let plane = Arg::new("plane").long("plane").env("CARGO_MANIFEST_DIR");
         let reason = Arg::new("reason").long("reason").required(true);
         let command = Command::new("ctl")
@@ -220,7 +221,7 @@ mod tests {
 
     #[test]
     fn what_is_typed_wins_over_the_environment_and_excludes_only_what_is_typed() {
-        // Variables that every test has.
+        // Use variables that cargo sets for every test.
         let pop = Arg::new("pop").long("pop").env("CARGO_MANIFEST_DIR");
         let file = Arg::new("file").long("file").env("CARGO_PKG_NAME");
         let named = Arg::new("named").conflicts_with("pop");

@@ -1,4 +1,5 @@
-//! The form of a log. Each entry is on one line, whatever text of users it has.
+//! Log formatting. Control characters are escaped, so that each entry stays on one line even if it
+//! contains text from users.
 
 use std::fmt;
 
@@ -11,12 +12,12 @@ use tracing_subscriber::{
     },
 };
 
-/// The flag `--log-format`.
+/// The `--log-format` command-line option.
 #[derive(Debug, Clone, Copy, Default, clap::Args)]
 #[group(skip)]
 #[command(about = None, long_about = None)]
 pub struct LogFormat {
-    /// How the log is written: lines for people, or one JSON object a line
+    /// Log format: human-readable text, or one JSON object per line
     #[arg(
         long,
         env = "RAMPMETER_LOG_FORMAT",
@@ -35,13 +36,13 @@ enum Format {
 }
 
 impl LogFormat {
-    /// Whether entries are JSON objects.
+    /// Returns whether log entries are written as JSON objects.
     pub fn is_json(self) -> bool {
         self.log_format == Format::Json
     }
 }
 
-/// Formats a message and its fields with unprintable characters spelled out.
+/// Formats a log message and its fields with unprintable characters escaped.
 #[derive(Debug, Default)]
 pub struct EscapedFields(DefaultFields);
 

@@ -1,5 +1,5 @@
-//! A program's metrics at one moment. They are written as Prometheus' text here, and as OTLP by the
-//! [`collector`](crate::collector).
+//! A snapshot of a program's metrics. This module renders it in the Prometheus text format, and the
+//! [`collector`](crate::collector) exports it as OTLP.
 
 use std::{
     fmt::{self, Write},
@@ -10,17 +10,17 @@ use std::{
 #[derive(Debug, Default)]
 pub struct Families(Vec<Family>);
 
-/// One metric with its samples. It may have none.
+/// One metric with its samples, of which there may be none.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Family {
-    /// Its whole name.
+    /// The metric's full name.
     pub name: String,
-    /// Its type.
+    /// The metric's type.
     pub kind: Kind,
-    /// What it means.
+    /// The metric's description.
     pub help: String,
-    /// The names of its labels.
+    /// The names of the metric's labels.
     pub labels: Vec<&'static str>,
     pub(crate) samples: Vec<(Labels, Value)>,
 }
@@ -29,16 +29,16 @@ pub struct Family {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Kind {
-    /// It only rises, from the program's start on.
+    /// A value that only increases while the program runs.
     Counter,
-    /// It rises and falls.
+    /// A value that can increase and decrease.
     Gauge,
-    /// Counts in buckets.
+    /// Observations counted in buckets.
     Histogram,
 }
 
-/// The values of a sample's labels, in the order of [`Family::labels`]. Copies share their first values, as a
-/// backend has dozens of samples.
+/// A sample's label values, in the order of [`Family::labels`]. Clones share the leading values,
+/// because one backend has dozens of samples.
 #[derive(Debug, Clone, Default)]
 pub struct Labels {
     first: Arc<[String]>,
@@ -49,16 +49,17 @@ pub struct Labels {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum Value {
-    /// Of a counter or a gauge.
+    /// The value of a counter or a gauge.
     Number(f64),
-    /// Of a histogram.
+    /// The buckets, count and sum of a histogram.
     Histogram(Box<Histogram>),
 }
 
-/// Observations in buckets.
+/// The observations of a histogram, counted in buckets.
 #[derive(Debug, Clone)]
 pub struct Histogram {
-    /// Upper bounds, rising, each with the count of observations up to it.
+    /// The buckets in ascending order, each as its upper bound and the cumulative count of
+    /// observations up to it.
     pub(crate) buckets: Vec<(f64, u64)>,
     pub(crate) count: u64,
     pub(crate) sum: f64,
@@ -80,14 +81,15 @@ impl Families {
         self.add(name.into(), Kind::Histogram, help.into())
     }
 
-    /// Adds the times of certificates in files: each file with the start and end of its validity, in Unix time.
+    /// Adds gauges for the validity of certificate files. `files` lists each file with the start
+    /// and end of its validity, in Unix seconds.
     pub fn certificate_files(&mut self, prefix: &str, files: &[(String, [i64; 2])]) {
         for (at, (word, what)) in [("issued", "became valid"), ("expires", "expires")]
             .into_iter()
             .enumerate()
         {
             let name = format!("{prefix}_certificate_file_{word}_seconds");
-            let help = format!("When the certificate in use from a file {what}, in Unix time.");
+            let help = format!("When the certificate loaded from this file {what}, in Unix seconds.");
             let times = files
                 .iter()
                 .map(|(file, times)| (Labels::of([file]), times[at]));
@@ -95,7 +97,7 @@ impl Families {
         }
     }
 
-    /// All of them.
+    /// Iterates over all metrics.
     pub fn iter(&self) -> impl Iterator<Item = &Family> {
         self.0.iter()
     }
@@ -112,17 +114,18 @@ impl Families {
 }
 
 impl Family {
-    /// Sets its only sample, which has no labels.
+    /// Sets the metric's only sample, which has no labels.
     pub fn set(&mut self, value: impl Into<Value>) {
         self.set_if_known(Some(value));
     }
 
-    /// The same, if there is a value.
+    /// Sets the metric's only sample if `value` is `Some`, and otherwise leaves the metric without
+    /// samples.
     pub fn set_if_known(&mut self, value: Option<impl Into<Value>>) {
         self.by(&[], value.map(|value| (Labels::default(), value)));
     }
 
-    /// Sets the names of its labels, and its samples.
+    /// Sets the metric's label names and samples.
     pub fn by<V: Into<Value>>(
         &mut self,
         labels: &[&'static str],
@@ -136,7 +139,7 @@ impl Family {
         self.samples = samples.collect();
     }
 
-    /// The labels of one of its samples, as (name, value).
+    /// Returns the labels of one sample as (name, value) pairs.
     pub(crate) fn pairs<'a>(
         &'a self,
         labels: &'a Labels,
@@ -172,7 +175,7 @@ impl Family {
 }
 
 impl Kind {
-    /// Prometheus' word for it.
+    /// Returns the type's name in the Prometheus text format.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Counter => "counter",
@@ -183,7 +186,7 @@ impl Kind {
 }
 
 impl Labels {
-    /// These values.
+    /// Creates labels from the given values.
     pub fn of<T: AsRef<str>, const N: usize>(values: [T; N]) -> Self {
         Self {
             first: values.map(|value| value.as_ref().to_owned()).into(),
@@ -191,7 +194,7 @@ impl Labels {
         }
     }
 
-    /// The same with one more.
+    /// Returns a copy of these labels with one more value appended.
     #[must_use]
     pub fn and(&self, word: &'static str) -> Self {
         let mut more = self.clone();
@@ -208,7 +211,8 @@ impl Labels {
 }
 
 impl Histogram {
-    /// Durations, from microseconds: upper bounds with the count up to each, the count of all, and their sum.
+    /// Creates a histogram in seconds from values in microseconds. Each bucket is an upper bound
+    /// with its cumulative count. `count` and `sum` cover all observations.
     pub fn of_micros(buckets: impl IntoIterator<Item = (u64, u64)>, count: u64, sum: u64) -> Self {
         let buckets = buckets
             .into_iter()
@@ -251,7 +255,7 @@ macro_rules! from_integers {
 
 from_integers!(u32 u64 usize i64);
 
-/// Prometheus' text format.
+/// Renders the metrics in the Prometheus text format.
 impl fmt::Display for Families {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         for family in &self.0 {

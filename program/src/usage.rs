@@ -1,4 +1,5 @@
-//! What this process uses of its host, under the names that Prometheus' own clients give it.
+//! Metrics of this process's resource usage, under the names that the Prometheus client libraries
+//! use.
 
 use std::{
     fs,
@@ -14,14 +15,15 @@ use rustix::{
 
 use crate::metrics::Families;
 
-/// [`add_metrics`] alone, in Prometheus' text format.
+/// Returns only the metrics from [`add_metrics`], in the Prometheus text format.
 pub fn metrics() -> String {
     let mut all = Families::default();
     add_metrics(&mut all);
     all.to_string()
 }
 
-/// Adds the metrics of this process. What the host does not tell has no sample.
+/// Adds the resource metrics of this process. A metric has no sample if the host does not provide
+/// its value.
 pub fn add_metrics(all: &mut Families) {
     let process = Process::read();
     let process = process.as_ref();
@@ -30,14 +32,14 @@ pub fn add_metrics(all: &mut Families) {
     let resident = process.map(|p| (p.resident_pages * page_size() as u64) as f64);
     all.counter(
         "process_cpu_seconds_total",
-        "CPU time used, by the program and by the kernel for it.",
+        "Total user and system CPU time used, in seconds.",
     )
     .set_if_known(process.map(|p| seconds(p.cpu_ticks)));
     for (name, help, value) in [
-        ("resident_memory_bytes", "Memory in use.", resident),
+        ("resident_memory_bytes", "Resident memory size in bytes.", resident),
         (
             "virtual_memory_bytes",
-            "Addresses in use, most of them without memory.",
+            "Virtual memory size in bytes. Most of it is not backed by physical memory.",
             process.map(|p| p.virtual_bytes as f64),
         ),
         (
@@ -52,7 +54,7 @@ pub fn add_metrics(all: &mut Families) {
         ),
         (
             "max_fds",
-            "File descriptors that may be open.",
+            "Maximum number of open file descriptors.",
             getrlimit(Resource::Nofile).current.map(|most| most as f64),
         ),
     ] {
@@ -61,10 +63,10 @@ pub fn add_metrics(all: &mut Families) {
     }
 }
 
-/// Fields of `/proc/self/stat`.
+/// The values read from `/proc/self/stat`.
 struct Process {
     cpu_ticks: u64,
-    /// Since the host's start.
+    /// When the process started, in clock ticks since the host booted.
     start_ticks: u64,
     virtual_bytes: u64,
     resident_pages: u64,
@@ -76,7 +78,7 @@ impl Process {
         // The second field is the program's name, which may have spaces and brackets.
         let (_, rest) = stat.rsplit_once(')')?;
         let fields: Vec<_> = rest.split_whitespace().collect();
-        // As proc_pid_stat(5) numbers them.
+        // Fields are numbered as in proc_pid_stat(5).
         let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
         Some(Self {
             cpu_ticks: field(14)? + field(15)?,
@@ -87,7 +89,7 @@ impl Process {
     }
 }
 
-/// When the host started, in Unix time.
+/// Returns when the host booted, in Unix seconds.
 fn boot_time() -> Option<u64> {
     let stat = fs::read_to_string("/proc/stat").ok()?;
     let mut lines = stat.lines();
@@ -95,23 +97,25 @@ fn boot_time() -> Option<u64> {
     seconds.trim().parse().ok()
 }
 
-/// Has an entry for each open file descriptor.
+/// The directory that has one entry for each open file descriptor.
 const DESCRIPTORS: &str = "/proc/self/fd";
 
-/// Descriptors that are counted while the caller waits: about a millisecond.
+/// The maximum number of descriptors that are counted synchronously, which takes about a
+/// millisecond.
 const COUNTED_AT_ONCE: usize = 500;
 
 fn open_files() -> Option<u64> {
     static MANY: LastCount = LastCount::new();
     match fs::metadata(DESCRIPTORS).ok()?.len() {
-        // Linux before 6.2 does not say.
+        // Before Linux 6.2, the directory's size is 0 instead of the number of descriptors.
         0 => count_open_files(COUNTED_AT_ONCE, &MANY),
         count => Some(count),
     }
 }
 
-/// Counts fewer than `at_once` now. Tens of thousands take as many microseconds and more: the
-/// caller, who may have decisions to apply, does not wait for that and gets the last count.
+/// Counts the open descriptors directly if there are fewer than `at_once`, and otherwise returns
+/// the last count from a background thread. Counting tens of thousands takes tens of milliseconds,
+/// and the calling thread may have decisions to apply.
 fn count_open_files(at_once: usize, many: &'static LastCount) -> Option<u64> {
     match list_open_files(at_once)? {
         count if count < at_once => Some(count as u64),
@@ -119,10 +123,10 @@ fn count_open_files(at_once: usize, many: &'static LastCount) -> Option<u64> {
     }
 }
 
-/// Their number, but at most `most`.
+/// Counts the open descriptors, stopping at `most`.
 fn list_open_files(most: usize) -> Option<usize> {
     let entries = fs::read_dir(DESCRIPTORS).ok()?;
-    // Reading the folder opens one more.
+    // Subtract the descriptor that is opened to read the directory.
     Some(
         entries
             .take(most.saturating_add(1))
@@ -131,7 +135,7 @@ fn list_open_files(most: usize) -> Option<usize> {
     )
 }
 
-/// The number of open descriptors as another thread counted it last.
+/// The number of open descriptors, as last counted by a background thread.
 struct LastCount(Mutex<Counting>);
 
 struct Counting {
@@ -140,7 +144,7 @@ struct Counting {
 }
 
 impl LastCount {
-    /// Between two counts.
+    /// The minimum interval between two background counts.
     const EVERY: Duration = Duration::from_secs(5);
 
     const fn new() -> Self {
@@ -154,7 +158,8 @@ impl LastCount {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// `None` until the first count has ended. Begins another one for the next caller.
+    /// Returns the last count, or `None` until the first one has finished. Starts a new count in
+    /// the background if one is due.
     fn get(&'static self) -> Option<u64> {
         let mut counting = self.lock();
         if counting.began.is_none_or(|at| at.elapsed() >= Self::EVERY) {
@@ -163,7 +168,7 @@ impl LastCount {
                 let count = list_open_files(usize::MAX);
                 self.lock().count = count.map(|count| count as u64);
             };
-            // Without a thread, the last count stays.
+            // If the thread cannot be spawned, the last count remains in use.
             let _ = thread::Builder::new()
                 .name("count-files".to_owned())
                 .spawn(count);
@@ -178,7 +183,7 @@ mod tests {
 
     use super::*;
 
-    /// Keeps one test's files out of another's count.
+    /// Serialises the tests that open files, so that they do not affect each other's counts.
     static OPENS_FILES: Mutex<()> = Mutex::new(());
 
     fn value(page: &str, name: &str) -> f64 {
@@ -219,7 +224,7 @@ mod tests {
             .collect();
         let page = metrics();
         let opened = value(&page, "process_open_fds") - value(&before, "process_open_fds");
-        // Other tests may open and close some.
+        // The range is wide because other tests may open and close files concurrently.
         assert!((30.0..70.0).contains(&opened), "{opened}");
         drop(files);
         let now = SystemTime::now().duration_since(UNIX_EPOCH);

@@ -1,4 +1,5 @@
-//! A discovered list of endpoints, which replaces the fleet file's while there is one.
+//! Applies the endpoint list found by service discovery. While such a list exists, it replaces the
+//! endpoints in the fleet file.
 
 use std::sync::{LazyLock, PoisonError, atomic::Ordering::Relaxed};
 
@@ -14,13 +15,14 @@ pub(super) struct Lists {
 }
 
 impl Addresses {
-    /// Whether discovery has found no endpoint.
+    /// Returns whether service discovery has found no endpoints.
     #[inline]
     pub fn is_empty(&self) -> bool {
         self.is_empty.load(Relaxed)
     }
 
-    /// Sets the discovered list. Endpoints that leave finish their requests. Returns whether anything changed.
+    /// Sets the discovered endpoint list, and returns whether anything changed. Requests in flight
+    /// to removed endpoints are allowed to finish.
     pub(crate) fn set_discovered(&self, list: Option<&[Endpoint]>) -> bool {
         let list = list.map(own_part);
         let mut lists = self.lists.lock().unwrap_or_else(PoisonError::into_inner);
@@ -33,7 +35,8 @@ impl Addresses {
     }
 }
 
-/// Of too many endpoints, each agent uses other ones, and keeps to them.
+/// Returns the endpoints that this agent uses. If the list is too long, each agent picks its own
+/// stable, random subset.
 fn own_part(list: &[Endpoint]) -> Vec<Endpoint> {
     static SALT: LazyLock<ShedKey> =
         LazyLock::new(|| ShedKey::of(&crate::dice::random().to_le_bytes()));

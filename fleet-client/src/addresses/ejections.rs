@@ -1,4 +1,5 @@
-//! Which addresses are ejected, and their failures in a row.
+//! Counts each address's consecutive failures, and tracks which addresses are ejected (temporarily
+//! taken out of load balancing).
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering::Relaxed},
@@ -10,31 +11,34 @@ use fleet_config::Ejection;
 
 use super::{Addresses, TargetAddress};
 
-/// [`Ejections::reason`] is a place in this.
+/// All ejection reasons. [`Ejections::reason`] is an index into this array.
 const REASONS: [EjectionReason; 3] = [
     EjectionReason::FailuresInARow,
     EjectionReason::FailsMoreOften,
     EjectionReason::RefusesMoreOften,
 ];
 
-/// One address's part. Times are milliseconds since [`Addresses::start`].
+/// The ejection state of one address. Times are milliseconds since [`Addresses::start`].
 #[derive(Debug, Default)]
 pub(super) struct Ejections {
-    /// Failures in a row.
+    /// The number of consecutive failures.
     failures: AtomicU32,
-    /// When it last failed; 0: not since its last ejection began.
+    /// The time of the last failure, or 0 if the address has not failed since its last ejection
+    /// began.
     failed_ms: AtomicU64,
-    /// See [`EjectionRecord`].
+    /// The start of the last ejection. This field and the next two store an [`EjectionRecord`].
     since_ms: AtomicU64,
     until_ms: AtomicU64,
     times: AtomicU32,
-    /// Its siblings could not replace it, and are not asked to before this time.
+    /// The time until which this address is considered indispensable, because the backend's other
+    /// addresses could not take over its traffic.
     needed_until_ms: AtomicU64,
-    /// Of the last ejection.
+    /// The reason for the last ejection, as an index into `REASONS`.
     reason: AtomicU8,
-    /// It served some requests when it was last ejected, and no health check has failed since.
+    /// Whether the address was still serving some requests when it was last ejected, and has not
+    /// failed a health check since.
     served_some: AtomicBool,
-    /// A health check ended its last ejection, and no request has succeeded since then.
+    /// Whether a passing health check ended the last ejection, and no request has succeeded since.
     vouched: AtomicBool,
 }
 
@@ -53,50 +57,53 @@ impl Ejections {
 }
 
 impl TargetAddress {
-    /// Why it was last ejected.
+    /// Returns the reason for this address's last ejection.
     pub fn ejection_reason(&self) -> EjectionReason {
         REASONS[usize::from(self.ejections.reason.load(Relaxed))]
     }
 
-    /// Its health check failed. So checks see its trouble, and one that passes may end its ejection.
+    /// Records a failed health check. The failure shows that health checks can detect this
+    /// address's fault, so a later passing check may end its ejection.
     pub fn check_failed(&self) {
         self.ejections.served_some.store(false, Relaxed);
     }
 
-    /// Its siblings could not replace it. That is assumed `until` this time since the backend's start.
+    /// Records that the backend's other addresses could not take over this address's traffic. The
+    /// mark expires at `until`, measured from the backend's start.
     pub fn set_needed(&self, until: Duration) {
         self.ejections.needed_until_ms.store(millis(until), Relaxed);
     }
 
-    /// See [`set_needed`](Self::set_needed).
+    /// Returns whether the mark set by [`set_needed`](Self::set_needed) still applies, meaning that
+    /// the other addresses cannot replace this one.
     pub fn is_needed(&self, now: Duration) -> bool {
         millis(now) < self.ejections.needed_until_ms.load(Relaxed)
     }
 
-    /// Its ejections so far.
+    /// Returns this address's ejection history.
     pub fn ejection_record(&self) -> EjectionRecord {
         self.ejections.record()
     }
 }
 
 impl Addresses {
-    /// The settings of ejections.
+    /// Returns the backend's ejection settings.
     pub fn ejection(&self) -> Ejection {
         **self.ejection.load()
     }
 
-    /// A request to it succeeded.
+    /// Records a successful request to `target`, which resets its count of consecutive failures.
     pub fn succeeded(&self, target: &TargetAddress) {
         let own = &target.ejections;
-        // Read first: a write would slow down other cores.
+        // Check before storing, because an unnecessary write would slow down other cores.
         if own.failures.load(Relaxed) > 0 || own.vouched.load(Relaxed) {
             own.failures.store(0, Relaxed);
             own.vouched.store(false, Relaxed);
         }
     }
 
-    /// A request or a connection to it failed. Returns whether it is to be ejected for its
-    /// failures in a row.
+    /// Records a failed request or connection to `target`. Returns whether the address should be
+    /// ejected for consecutive failures.
     pub fn failed(&self, target: &TargetAddress, now: Instant) -> bool {
         let (settings, now) = (self.ejection(), self.since_start(now));
         let own = &target.ejections;
@@ -116,8 +123,9 @@ impl Addresses {
                 && self.targets.load().iter().any(|t| shares_trouble(t)))
     }
 
-    /// Ejects it, if there is room. Returns for how long. `served_some`: health checks are no
-    /// news about it.
+    /// Ejects `target` if the limit on ejected addresses allows it, and returns the duration of the
+    /// ejection. `served_some` means that the address still serves some requests, so a passing
+    /// health check does not show that it has recovered.
     pub fn eject(
         &self,
         target: &TargetAddress,
@@ -148,7 +156,8 @@ impl Addresses {
         record.left(time)
     }
 
-    /// Ends an ejection that does not help, without probation. Returns whether it still lasted.
+    /// Ends an ejection that has not helped, without putting the address on probation. Returns
+    /// whether the address was still ejected.
     pub fn end_ejection(&self, target: &TargetAddress, now: Instant) -> bool {
         let lasts = self.ejected_for(target, now).is_some();
         if lasts {
@@ -158,8 +167,8 @@ impl Addresses {
         lasts
     }
 
-    /// It passed a health check, which ends its ejection, unless requests have shown that checks
-    /// say nothing about them.
+    /// Ends the ejection of an address that passed a health check, unless earlier requests have
+    /// shown that its health checks pass while requests fail.
     pub(super) fn vouch_for(&self, target: &TargetAddress, now: Instant) {
         let own = &target.ejections;
         let is_no_news = own.vouched.load(Relaxed) || own.served_some.load(Relaxed);
@@ -168,7 +177,7 @@ impl Addresses {
             own.vouched.store(true, Relaxed);
             self.take_back(target, now);
             let endpoint = &target.endpoint;
-            tracing::info!(%endpoint, "a health check passed: it is used again");
+            tracing::info!(%endpoint, "ejected endpoint passed a health check and receives traffic again");
         }
     }
 
@@ -178,7 +187,7 @@ impl Addresses {
         self.changed();
     }
 
-    /// Whether every address is ejected, or failed its last request.
+    /// Returns whether every address is either ejected or failed its last request.
     pub(crate) fn all_fail(&self, now: Instant) -> bool {
         let fails = |target: &TargetAddress| {
             target.ejections.failures.load(Relaxed) > 0 || self.ejected_for(target, now).is_some()
@@ -186,7 +195,8 @@ impl Addresses {
         self.targets.load().iter().all(|target| fails(target))
     }
 
-    /// Whether another address is healthy and not drained; `serving`: nor ejected, and did not fail its last request.
+    /// Returns whether an address other than `target` is healthy and not drained. If `serving` is
+    /// set, that address must also not be ejected, and must not have failed its last request.
     pub(crate) fn has_sibling(&self, target: &TargetAddress, serving: bool, now: Instant) -> bool {
         let unhealthy = self.unhealthy.load();
         self.undrained().iter().any(|other| {
@@ -203,12 +213,12 @@ impl Addresses {
         })
     }
 
-    /// Endpoints with an address that is ejected.
+    /// Returns the endpoints that have an ejected address.
     pub(crate) fn ejected(&self, now: Instant) -> Vec<String> {
         self.those(|target| self.ejected_for(target, now).is_some())
     }
 
-    /// The rest of its ejection, if it is ejected.
+    /// Returns the remaining ejection time of `target`, or `None` if it is not ejected.
     pub fn ejected_for(&self, target: &TargetAddress, now: Instant) -> Option<Duration> {
         target.ejections.record().left(self.since_start(now))
     }

@@ -1,4 +1,4 @@
-//! Applies health checks to single addresses.
+//! Applies health check results to individual addresses.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -8,14 +8,15 @@ use std::{
 use super::{Addresses, TargetAddress};
 
 impl TargetAddress {
-    /// Whether it is one of several addresses of its name, and fails its own health checks.
+    /// Returns whether this address fails its own health checks. Only addresses whose DNS name has
+    /// several addresses are checked individually.
     pub fn is_failing(&self) -> bool {
         self.failing.load(Relaxed)
     }
 }
 
 impl Addresses {
-    /// The addresses of an endpoint.
+    /// Returns the addresses of an endpoint.
     pub fn of(&self, endpoint: &str) -> Vec<Arc<TargetAddress>> {
         let targets = self.targets.load();
         targets
@@ -25,21 +26,22 @@ impl Addresses {
             .collect()
     }
 
-    /// A health check of an endpoint passed. That says nothing of each of several addresses.
+    /// Records a passing health check of an endpoint. The result is ignored if the endpoint has
+    /// several addresses, because it does not show that each of them is healthy.
     pub(crate) fn passed(&self, endpoint: &str, now: Instant) {
         if let [target] = &self.of(endpoint)[..] {
             self.address_passed(target, now);
         }
     }
 
-    /// A health check of an endpoint failed, at all its addresses.
+    /// Records a failed health check for every address of an endpoint.
     pub(crate) fn check_failed(&self, endpoint: &str) {
         self.of(endpoint)
             .iter()
             .for_each(|target| target.check_failed());
     }
 
-    /// A health check of one address passed.
+    /// Records a passing health check of one address.
     pub fn address_passed(&self, target: &TargetAddress, now: Instant) {
         self.admit(target, now);
         self.vouch_for(target, now);

@@ -1,5 +1,5 @@
-//! Addresses that join a backend which has others. They pass a health check first, if there is
-//! one, and then start slowly.
+//! Handles addresses that are added to a backend that already has others. A new address must first
+//! pass a health check, if one is configured, and then gets gradually more traffic (slow start).
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -11,12 +11,12 @@ use breaker_core::endpoints::cost::SLOW_START;
 use super::{Addresses, TargetAddress, take};
 use crate::clock;
 
-/// How new an address is. The default is not new.
+/// The warm-up state of a new address. The default value describes an established address.
 #[derive(Debug, Default)]
 pub(super) struct Newcomer {
-    /// It has not passed a health check yet.
+    /// Whether the address has yet to pass its first health check.
     unchecked: AtomicBool,
-    /// When its slow start ends, in milliseconds since [`Addresses::start`].
+    /// The end of the address's slow start, in milliseconds since [`Addresses::start`].
     warm_ms: AtomicU64,
 }
 
@@ -28,9 +28,9 @@ impl Newcomer {
         }
     }
 
-    /// For an address that a name resolves to, after `earlier` of the same name. The first
-    /// addresses of a name are as new as the name. Later ones start slowly; if
-    /// `is_checked`, after a health check of their own.
+    /// Returns the warm-up state for a newly resolved address, given an `earlier` entry of the same
+    /// DNS name. The first addresses of a name inherit the name's state. Later ones get a slow
+    /// start, which waits for their own health check if `is_checked` is set.
     pub(super) fn after(earlier: &TargetAddress, now: Duration, is_checked: bool) -> Self {
         match earlier.address {
             None => Self::new(
@@ -43,25 +43,26 @@ impl Newcomer {
 }
 
 impl TargetAddress {
-    /// Whether it waits for its first health check.
+    /// Returns whether this address is waiting for its first health check.
     pub fn is_unchecked(&self) -> bool {
         self.newcomer.unchecked.load(Relaxed)
     }
 
-    /// Makes it wait for a health check, as a new one does.
+    /// Makes this address wait for a passing health check, as if it were new.
     pub fn await_check(&self) {
         self.newcomer.unchecked.store(true, Relaxed);
     }
 
-    /// The rest of its slow start; zero if that is over. `now` is [`Addresses::since_start`].
+    /// Returns the remaining slow-start time, or zero if slow start is over. `now` must come from
+    /// [`Addresses::since_start`].
     pub fn slow_start_left(&self, now: Duration) -> Duration {
         Duration::from_millis(self.newcomer.warm_ms.load(Relaxed)).saturating_sub(now)
     }
 }
 
 impl Addresses {
-    /// Sets whether endpoints that are added from now on wait for a health check. Without one,
-    /// none waits any longer.
+    /// Sets whether endpoints that are added later must first pass a health check. If the service
+    /// has no health check, all waiting endpoints are admitted.
     pub(crate) fn set_health_check(&self, has_one: bool) {
         self.has_health_check.store(has_one, Relaxed);
         if !has_one {
@@ -75,13 +76,13 @@ impl Addresses {
         }
     }
 
-    /// Endpoints that wait for their first health check.
+    /// Returns the endpoints that are waiting for their first health check.
     pub(crate) fn unchecked(&self) -> Vec<String> {
         self.those(TargetAddress::is_unchecked)
     }
 
-    /// For an endpoint that a configuration or discovery adds. Without siblings from before, it must serve at
-    /// once.
+    /// Returns the warm-up state for an endpoint added by configuration or discovery. If none of
+    /// the previous endpoints remain, the new one must serve immediately.
     pub(super) fn newcomer(&self, has_siblings: bool, is_checked: bool, now: Instant) -> Newcomer {
         let unchecked = is_checked && self.has_health_check.load(Relaxed);
         match has_siblings {
@@ -97,12 +98,12 @@ impl Addresses {
             target.newcomer.warm_ms.store(warm_ms, Relaxed);
             self.changed();
             let (endpoint, address) = (&target.endpoint, target.address);
-            tracing::info!(%endpoint, ?address, "a new endpoint begins its slow start");
+            tracing::info!(%endpoint, ?address, "new endpoint begins its slow start");
         }
     }
 }
 
-/// When a slow start ends that begins now.
+/// Returns the end time, in milliseconds, of a slow start that begins at `now`.
 fn warm_ms(now: Duration) -> u64 {
     (now + SLOW_START).as_millis() as u64
 }

@@ -23,7 +23,7 @@ fn known(hosts: &[&str]) -> Addresses {
     known
 }
 
-/// With settings that a file has changed.
+/// Creates addresses whose ejection settings differ from the defaults, as if set in a fleet file.
 fn known_by_file(hosts: &[&str]) -> Addresses {
     let known = Addresses::default();
     let ejection = Ejection {
@@ -34,7 +34,8 @@ fn known_by_file(hosts: &[&str]) -> Addresses {
     known
 }
 
-/// For each address: whether it waits for a health check, and whether it starts slowly.
+/// Returns, for each address, whether it is waiting for a health check and whether it is in slow
+/// start.
 fn newness(known: &Addresses, now: Instant) -> Vec<(bool, bool)> {
     let is_starting = |t: &TargetAddress| !t.slow_start_left(known.since_start(now)).is_zero();
     let newness = |t: &Arc<TargetAddress>| (t.is_unchecked(), is_starting(t));
@@ -99,7 +100,7 @@ fn one_that_is_back_goes_again_at_its_first_failure_and_for_longer() {
     fail(&known, 0, 1, back);
     assert_eq!(ejected(&known, back + 59 * SECOND), [0]);
     assert_eq!(ejected(&known, back + 61 * SECOND), [0; 0]);
-    // One that answers is as good as any.
+    // One success ends the probation, so four more failures do not eject the address.
     known.succeeded(&known.targets()[0]);
     fail(&known, 0, 4, back + 61 * SECOND);
     assert_eq!(ejected(&known, back + 61 * SECOND), [0; 0]);
@@ -112,11 +113,11 @@ fn a_health_check_that_passes_ends_an_ejection_unless_requests_say_otherwise() {
     fail(&known, 0, 5, now);
     known.passed("http://10.0.0.1:80", now + SECOND);
     assert_eq!(ejected(&known, now + SECOND), [0; 0]);
-    // It answers checks and fails requests: out for its time.
+    // The address passes health checks but fails requests, so it stays ejected for the full time.
     fail(&known, 0, 1, now + 2 * SECOND);
     known.passed("http://10.0.0.1:80", now + 3 * SECOND);
     assert_eq!(ejected(&known, now + 3 * SECOND), [0]);
-    // One that served in between is believed again.
+    // After a successful request, a passing health check can end an ejection again.
     let later = now + 300 * SECOND;
     known.succeeded(&known.targets()[0]);
     fail(&known, 0, 5, later);
@@ -300,7 +301,7 @@ fn an_address_that_an_answer_leaves_out_is_remembered_for_minutes() {
     resolve(&[3], 4 * SECOND + REMEMBERED);
     resolve(&[1], 5 * SECOND + REMEMBERED);
     assert!(!Arc::ptr_eq(&known.targets()[0], &first));
-    // Under another configuration nothing is known of it.
+    // Reconfiguring with `anew` also discards the state of remembered addresses.
     let first = known.targets()[0].clone();
     resolve(&[2], 6 * SECOND + REMEMBERED);
     known.configure(std::slice::from_ref(&name), Ejection::default(), true);

@@ -1,6 +1,7 @@
-//! Backends to use last: they sent a Retry-After, their connections keep breaking, they are much slower
-//! than usual here, or health checks find none of their endpoints healthy. If no other region has room,
-//! they still get the request.
+//! Tracks which backends this agent should try last. A backend is avoided if it sent a Retry-After,
+//! its connections keep breaking, it is much slower than its baseline, or health checks find no
+//! healthy endpoint. An avoided backend still gets the request if no other region has spare
+//! capacity.
 
 use std::{
     sync::atomic::{
@@ -14,7 +15,8 @@ use breaker_core::{Timestamp, endpoints::resets};
 
 use crate::admit::counts::diversion::DiversionReason;
 
-/// The reasons to avoid a backend. Of several, a moved request is counted for the first.
+/// The reasons to avoid a backend. If several apply, a diverted request is counted under the first
+/// one in this list.
 pub const AVOID_REASONS: [DiversionReason; 4] = [
     DiversionReason::Unhealthy,
     DiversionReason::RetryAfter,
@@ -22,40 +24,42 @@ pub const AVOID_REASONS: [DiversionReason; 4] = [
     DiversionReason::Slow,
 ];
 
-/// Refusals in a row that count against the backend. Fewer may come from one caller's quota or
-/// one endpoint that shuts down, and must not move all other traffic.
+/// The number of consecutive rejections after which a backend is avoided. Fewer may be caused by
+/// one client's quota or by one endpoint shutting down, and must not divert all other traffic.
 const REFUSALS: u32 = 3;
 
-/// Least time between the first and the last of them. With more traffic the fleet decides
-/// sooner, and it needs to see these refusals.
+/// The minimum time between the first and the last of the consecutive rejections. At higher traffic
+/// the control plane reacts sooner, and it needs to see these rejections to do so.
 const REFUSED_FOR: Duration = Duration::from_secs(1);
 
-/// Reasons to avoid one backend. Requests rarely write them.
+/// The current reasons to avoid one backend. Requests read this state, but rarely write it.
 #[derive(Debug, Default)]
 pub struct Avoid {
-    /// End of its Retry-After, in milliseconds of the agent's clock.
+    /// When the backend's Retry-After expires, in milliseconds on the agent's clock.
     retry_after_until_ms: AtomicU64,
-    /// Until when it counts as slow, likewise.
+    /// When the backend stops being avoided for slowness, in milliseconds on the agent's clock.
     slow_until_ms: AtomicU64,
-    /// Until when its connections count as breaking, likewise.
+    /// When the backend stops being avoided for broken connections, in milliseconds on the agent's
+    /// clock.
     resets_until_ms: AtomicU64,
-    /// The latest of these, so that a request reads one deadline.
+    /// The latest of the three deadlines, so that a request needs to read only one value.
     until_ms: AtomicU64,
-    /// Refusals since it last served a request,
+    /// The number of rejections since the backend last served a request.
     refusals: AtomicU32,
-    /// and when the first of them was, in milliseconds of the agent's clock.
+    /// The time of the first of the consecutive rejections, in milliseconds on the agent's clock.
     refused_ms: AtomicU64,
-    /// Broken connections are a reason.
+    /// Whether broken connections count as a reason to avoid the backend.
     resets_count: AtomicBool,
-    /// Health checks find every endpoint unhealthy.
+    /// Whether health checks find every endpoint unhealthy.
     unhealthy: AtomicBool,
-    /// It [is loaded](breaker_core::queue::QueueMonitor::is_loaded), which matters only to callers of other regions.
+    /// Whether the backend [is loaded](breaker_core::queue::QueueMonitor::is_loaded). This affects
+    /// only requests that would fail over to it from other regions.
     is_loaded: AtomicBool,
 }
 
 impl Avoid {
-    /// Records a refusal, with its Retry-After if there was one. Returns whether the backend is
-    /// avoided for that from now on.
+    /// Records a rejection by the backend, with its Retry-After (`wait`) if it sent one. Returns
+    /// whether this rejection starts a period of avoiding the backend.
     pub fn refused(&self, now: Timestamp, wait: Option<Duration>) -> bool {
         let before = self.refusals.fetch_add(1, Relaxed);
         if before == 0 {
@@ -66,39 +70,42 @@ impl Avoid {
         wait.is_some_and(|wait| again && self.extend(&self.retry_after_until_ms, now, wait))
     }
 
-    /// It served a request.
+    /// Records that the backend served a request, which resets the count of consecutive rejections.
     pub fn served(&self) {
-        // Read first: a write would slow down other cores.
+        // Check before storing, because an unnecessary write would slow down other cores.
         if self.refusals.load(Relaxed) > 0 {
             self.refusals.store(0, Relaxed);
         }
     }
 
-    /// Avoids it for this time, as it is slow. Returns whether it was not avoided for that before.
+    /// Avoids the backend for `wait` because it is slow. Returns `true` if it was not already
+    /// avoided for slowness.
     pub fn slow(&self, now: Timestamp, wait: Duration) -> bool {
         self.extend(&self.slow_until_ms, now, wait)
     }
 
-    /// Avoids it as its connections keep breaking. Returns whether it was not avoided for that before.
+    /// Avoids the backend because its connections keep breaking. Returns `true` if it was not
+    /// already avoided for that reason.
     pub fn resets(&self, now: Timestamp) -> bool {
         self.resets_count.load(Relaxed)
             && self.extend(&self.resets_until_ms, now, resets::AVOIDED_FOR)
     }
 
-    /// Sets whether broken connections are a reason from now on.
+    /// Sets whether broken connections count as a reason to avoid the backend.
     pub(crate) fn set_resets_count(&self, count: bool) {
-        // Read first: a write would slow down other cores.
+        // Check before storing, because an unnecessary write would slow down other cores.
         if self.resets_count.load(Relaxed) != count {
             self.resets_count.store(count, Relaxed);
         }
     }
 
-    /// Its slowness is no reason any more: no other region is better, or a crowd has come.
+    /// Stops avoiding the backend for slowness. Used when no other region is better, or during a
+    /// traffic spike.
     pub(crate) fn end_slow(&self, now: Timestamp) {
         self.end(&self.slow_until_ms, now);
     }
 
-    /// It takes connections again.
+    /// Stops avoiding the backend for broken connections, because it accepts connections again.
     pub(crate) fn end_resets(&self, now: Timestamp) {
         self.end(&self.resets_until_ms, now);
     }
@@ -116,7 +123,8 @@ impl Avoid {
         }
     }
 
-    /// Makes one reason's deadline at least `wait` away. Returns whether it had passed.
+    /// Extends one reason's deadline to at least `wait` from now. Returns whether the previous
+    /// deadline had already passed.
     fn extend(&self, deadline_ms: &AtomicU64, now: Timestamp, wait: Duration) -> bool {
         let until = (now + wait).as_millis();
         let before = deadline_ms.fetch_max(until, AcqRel);
@@ -129,25 +137,26 @@ impl Avoid {
         self.unhealthy.swap(unhealthy, Relaxed) != unhealthy
     }
 
-    /// Sets whether it is loaded.
+    /// Sets whether the backend is under high load.
     pub fn set_loaded(&self, is_loaded: bool) {
-        // Read first: a write would slow down other cores.
+        // Check before storing, because an unnecessary write would slow down other cores.
         if self.is_loaded() != is_loaded {
             self.is_loaded.store(is_loaded, Relaxed);
         }
     }
 
-    /// Whether it is loaded.
+    /// Returns whether the backend is under high load.
     pub(crate) fn is_loaded(&self) -> bool {
         self.is_loaded.load(Relaxed)
     }
 
-    /// Whether to try other regions first.
+    /// Returns whether requests should try other regions before this backend.
     pub(crate) fn is_on(&self, now: Timestamp) -> bool {
         self.unhealthy.load(Relaxed) || now.as_millis() < self.until_ms.load(Relaxed)
     }
 
-    /// When a reason ends or ended; `None` for one that has no deadline.
+    /// Returns when avoidance for `reason` expires or expired, or `None` if that reason has no
+    /// deadline.
     pub fn deadline(&self, reason: DiversionReason) -> Option<Timestamp> {
         let deadline_ms = match reason {
             DiversionReason::RetryAfter => &self.retry_after_until_ms,
@@ -158,7 +167,7 @@ impl Avoid {
         Some(Timestamp::from_millis(deadline_ms.load(Relaxed)))
     }
 
-    /// Whether it is avoided for this reason.
+    /// Returns whether the backend is currently avoided for `reason`.
     pub fn holds(&self, reason: DiversionReason, now: Timestamp) -> bool {
         match reason {
             DiversionReason::Unhealthy => self.unhealthy.load(Relaxed),
@@ -166,7 +175,7 @@ impl Avoid {
         }
     }
 
-    /// All reasons for which it is avoided.
+    /// Returns all reasons for which the backend is currently avoided.
     pub fn reasons(&self, now: Timestamp) -> impl Iterator<Item = DiversionReason> {
         let reasons = AVOID_REASONS.into_iter();
         reasons.filter(move |reason| self.holds(*reason, now))

@@ -1,4 +1,5 @@
-//! One backend's state, shared by all cores.
+//! Holds the agent's state for one backend. State that all cores need is shared, and counters are
+//! kept per core (in shards) so that cores do not contend for them.
 
 use std::{
     sync::{
@@ -50,27 +51,28 @@ use crate::{
     load_report::ReportedLoad,
 };
 
-/// A backend's number. Given once for each name and never reused while the
-/// process lives, so it outlasts a swap of the configuration.
+/// A backend's numeric identifier. Each backend name gets one index, which is never reused during
+/// the life of the process, so it stays valid across configuration changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BackendIndex(pub u32);
 
-/// One backend, shared by the cores and the control side.
+/// One backend, shared by the cores that serve requests and the background task that talks to the
+/// control plane.
 #[derive(Debug)]
 pub struct Backend {
-    /// `service/region`.
+    /// The backend's name, in the form `service/region`.
     pub name: BackendName,
-    /// Its number.
+    /// The backend's numeric identifier.
     pub index: BackendIndex,
     pub shared: Arc<SharedState>,
-    /// One for each core.
+    /// The per-core state, indexed by core.
     pub shards: Box<[Arc<Shard>]>,
-    /// Set by each of its requests.
+    /// A flag that every request to this backend sets, so that the reporter can skip idle backends.
     pub(crate) mark: Mark,
 }
 
 impl Backend {
-    /// A backend that admits everything until the first decision.
+    /// Creates a backend that admits all requests until the first decision arrives.
     pub fn new(
         name: BackendName,
         index: BackendIndex,
@@ -130,23 +132,25 @@ impl Backend {
         }
     }
 
-    /// It admits requests and is not avoided here.
+    /// Returns whether the backend admits requests and is not avoided by this agent.
     pub fn serves(&self, now: Timestamp) -> bool {
         self.availability(now).can_serve()
     }
 
-    /// What this agent knows of it, drains aside: those belong to its service.
+    /// Returns the backend's availability as this agent sees it. Drains are not included, because
+    /// they are stored with the service.
     pub(crate) fn availability(&self, now: Timestamp) -> Availability {
         let admission = self.shared.stance.load().admission(now);
         Availability::admitting(admission).unhealthy(self.shared.avoid.is_on(now))
     }
 
-    /// Whether it admits trials only.
+    /// Returns whether the backend admits only trial requests.
     pub(crate) fn is_shut(&self) -> bool {
         self.shared.stance.load().is_shut()
     }
 
-    /// Takes in an answer's header. Other regions are asked first while it refuses with a Retry-After.
+    /// Inspects the headers of a response. While the backend keeps rejecting requests with a
+    /// Retry-After, other regions are tried first.
     #[inline]
     pub fn note_answer(
         &self,
@@ -159,7 +163,8 @@ impl Backend {
         match classify::refusal(grpc, status, headers) {
             Some(classify::OverloadAnswer { wait }) => {
                 if avoid.refused(now(), wait) {
-                    tracing::info!(backend = %self.name, ?wait, "it refuses: other regions are asked first");
+                    tracing::info!(backend = %self.name, ?wait, "backend is rejecting requests with Retry-After; trying other regions \
+                         first");
                 }
             }
             None if status.is_server_error() => {}
@@ -167,19 +172,20 @@ impl Backend {
         }
     }
 
-    /// This agent's part of its learned limit on requests in flight, while that is in force.
+    /// Returns this agent's share of the backend's learned concurrency limit, or `None` if no limit
+    /// is active.
     pub fn learned_limit(&self) -> Option<u32> {
         self.shared.places.limit()
     }
 
-    /// Requests in flight now.
+    /// Returns the current number of requests in flight.
     pub fn in_flight(&self) -> u32 {
         self.shared.in_flight.0.load(Relaxed)
     }
 }
 
-/// Has its own cache lines (two, as they are fetched in pairs), so that writes by one core do
-/// not slow down reads by others.
+/// Gives a value its own cache lines, so that writes by one core do not slow down other cores'
+/// reads of nearby data. Two lines are used because CPUs fetch them in pairs.
 #[derive(Debug)]
 #[repr(align(128))]
 struct Apart<T>(T);
@@ -189,54 +195,57 @@ struct Apart<T>(T);
 pub struct SharedState {
     pub name: BackendName,
     pub(crate) index: BackendIndex,
-    /// Makes its shedding independent of the plan's.
+    /// The hash salt that makes this backend's load shedding independent of the failover plan's.
     pub(crate) salt: ShedKey,
     pub stance: ArcSwap<AdmissionRule>,
     /// Reasons to use other regions first.
     pub avoid: Avoid,
-    /// Its endpoints.
+    /// The backend's endpoints and their addresses.
     pub addresses: Addresses,
-    /// The proxy's own state.
+    /// State that the proxy attaches to this backend.
     pub attachment: Attachment,
-    /// Shared by all cores, because the limit is the agent's.
+    /// The number of requests in flight. All cores share this counter, because the limit applies to
+    /// the whole agent.
     in_flight: Apart<AtomicU32>,
     pub max_concurrency: AtomicU32,
     pub(crate) slots: FleetSlots,
     pub load: ReportedLoad,
     pub departure: Departure,
-    /// Requests in flight that have switched protocols.
+    /// The number of requests in flight that have switched protocols, such as WebSockets.
     pub tunnels: AtomicU32,
-    /// Requests that found no free slot and no stalled client to evict on their core.
+    /// The number of requests that found neither a free concurrency slot nor a stalled client to
+    /// evict on their core.
     pub missed: AtomicU32,
-    /// Requests without a header, and the learned limit on them.
+    /// The number of requests awaiting response headers, and the learned concurrency limit on them.
     pub(crate) places: Arc<Places>,
-    /// Requests that wait for a slot or a place.
+    /// The requests waiting for a concurrency slot, under either a configured or a learned limit.
     pub queue: Queue,
     pub stall: Stall,
     pub round_trip: RoundTrip,
-    /// The released view of the learned limit.
+    /// A view of the learned concurrency limit, kept because it is part of the released API.
     pub failover: FailoverRoom,
-    /// Configured latency of a slow call; `u64::MAX`: `slow_factor` decides.
+    /// The configured latency above which a call is slow, in microseconds. `u64::MAX` means that
+    /// `slow_factor` applies instead.
     slow_us: AtomicU64,
-    /// A call is slow if it takes this many times its usual latency; 0: off. The bits of an
-    /// `f32`.
+    /// The multiple of the baseline latency above which a call is slow, stored as the bits of an
+    /// `f32`. Zero disables the check.
     slow_factor: AtomicU32,
-    /// Approximate time of its last answer, in milliseconds of the agent's clock.
+    /// The approximate time of the backend's last response, in milliseconds on the agent's clock.
     pub(crate) answered_ms: AtomicU64,
-    /// Some requests fail or many are slow, so each outcome is recorded with its URL and
-    /// caller. The control side resets it.
+    /// Whether some requests are failing or many are slow. While set, each outcome is recorded with
+    /// its URL and client. The background task resets the flag.
     pub(crate) failing: AtomicBool,
-    /// URLs that fail at this backend only.
+    /// The URLs that fail only at this backend, and are therefore sent to other regions first.
     pub moved: Moved,
     pub(crate) failed_endpoints: FailedEndpoints,
-    /// How often its breaker has opened here.
+    /// The number of times that the backend's breaker has opened at this agent.
     pub(crate) shuts: AtomicU32,
-    /// Wakes the reporter.
+    /// Wakes the task that sends reports to the control plane.
     pub(crate) wake: Arc<Notify>,
 }
 
 impl SharedState {
-    /// Whether another request may be in flight.
+    /// Returns whether the configured concurrency limits allow another request.
     pub fn has_room(&self) -> bool {
         self.free_slots() > 0
     }
@@ -245,26 +254,28 @@ impl SharedState {
         self.limit().saturating_sub(self.in_flight.0.load(SeqCst))
     }
 
-    /// Most requests in flight.
+    /// Returns the configured limit on requests in flight: the lower of `max_concurrency` and this
+    /// agent's share of `fleet_concurrency`.
     fn limit(&self) -> u32 {
         self.max_concurrency.load(Relaxed).min(self.slots.get())
     }
 
-    /// Sets this agent's part of the fleet's limit on requests in flight.
+    /// Sets this agent's share of the fleet-wide limit on requests in flight.
     pub(crate) fn set_slots(&self, slots: u32) {
         if self.slots.set(slots) {
             self.offer_room();
         }
     }
 
-    /// The configured latency of a slow call, and the factor used without one; 0: off.
+    /// Returns the configured slow-call latency, and the multiple of the baseline latency that
+    /// applies if none is configured. A multiple of 0 disables the check.
     pub(crate) fn slow_calls(&self) -> (Option<Duration>, f32) {
         let typed = self.slow_us.load(Relaxed);
         let typed = (typed != u64::MAX).then(|| Duration::from_micros(typed));
         (typed, f32::from_bits(self.slow_factor.load(Relaxed)))
     }
 
-    /// Applies a configuration.
+    /// Applies the service's and the backend's settings from the fleet file.
     pub(crate) fn configure(
         &self,
         service: &Service,
@@ -287,33 +298,35 @@ impl SharedState {
     }
 }
 
-/// One core's part of a backend.
+/// One core's state and counters for a backend.
 #[derive(Debug)]
 pub struct Shard {
     pub(crate) core: usize,
     pub recorder: Recorder,
-    /// Requests that were meant for it and went elsewhere or nowhere.
+    /// Counts the requests that were meant for this backend but were diverted or rejected.
     pub(crate) diversions: DiversionCounters,
     pub waits: WaitCounts,
-    /// Positions of requests without a shed key.
+    /// Generates hash positions, per priority, for requests that have no shed key.
     pub(crate) places: ByPriority,
-    /// Usual latencies. Only this core takes the lock, so it never waits; the control side
-    /// takes it once, when the backend is removed.
+    /// The baseline latencies. Only this core takes the lock, so it never blocks. The background
+    /// task takes it once, when the backend is removed.
     usuals: Mutex<Usuals>,
-    /// Outcomes by URL and caller.
+    /// Request outcomes by URL and client.
     pub(crate) notes: Notes,
     pub(crate) lately: RecentRequests,
     pub shared: Arc<SharedState>,
 }
 
 impl Shard {
-    /// A request that was admitted at this time starts to wait for a response's header.
+    /// Records that a request, admitted at the given time, has started waiting for response
+    /// headers.
     pub(crate) fn start_wait(&self, admitted: Timestamp) {
         self.recorder.count(Tally::Waits);
         self.waits.start(admitted);
     }
 
-    /// Whether such a request should try other regions first. In SHADOW only health checks are a reason.
+    /// Returns whether this request should try other regions first. In SHADOW mode, only failed
+    /// health checks count as a reason.
     pub(crate) fn is_avoided(&self, info: &RequestInfo, now: Timestamp) -> bool {
         let has_reason =
             self.shared.avoid.is_on(now) || self.shared.moved.is_on(info.kind.url, now);
@@ -322,7 +335,8 @@ impl Shard {
                 || self.shared.avoid.holds(DiversionReason::Unhealthy, now))
     }
 
-    /// Why such a request should; `None` if the reason has ended meanwhile.
+    /// Returns why this request should try other regions first, or `None` if the reason has expired
+    /// in the meantime.
     pub(crate) fn avoided_for(
         &self,
         info: &RequestInfo,
@@ -334,17 +348,18 @@ impl Shard {
         })
     }
 
-    /// How long requests of a kind usually take.
+    /// Returns the baseline latency for this kind of request.
     pub fn usual(&self, kind: &RequestClass) -> Option<Usual> {
         self.usuals.try_lock().ok()?.of(kind)
     }
 
-    /// The same by the answers so far, however few.
+    /// Returns the baseline latency for this kind of request, even if it is based on very few
+    /// responses.
     pub(crate) fn usual_so_far(&self, kind: &RequestClass) -> Option<Usual> {
         self.usuals.try_lock().ok()?.so_far(kind)
     }
 
-    /// Judges the latency of a served request, and learns from it.
+    /// Compares a served request's latency with the baseline, and updates the baseline.
     pub(crate) fn judge(
         &self,
         kind: &RequestClass,
@@ -361,8 +376,8 @@ impl Shard {
         *self.usuals.lock().unwrap_or_else(PoisonError::into_inner) = Usuals::default();
     }
 
-    /// Records an outcome with its URL and caller while some requests fail. A slow call alone
-    /// does not start this, as some are slow by chance.
+    /// Records an outcome with its URL and client, but only while some requests are failing. A slow
+    /// call alone does not start the recording, because some calls are slow by chance.
     pub(crate) fn note(&self, permit: &Permit, seen: Seen) {
         if seen.overdue == 0 {
             self.lately.add(&permit.info);
@@ -382,7 +397,8 @@ impl Shard {
         self.notes.add(&permit.info, seen);
     }
 
-    /// Takes a slot if one is free. Requests that have waited go before new ones.
+    /// Takes a concurrency slot, and returns `false` if none is free. Requests that have waited in
+    /// the queue go before new ones.
     pub(crate) fn enter(&self, waited: bool) -> bool {
         if !waited && self.shared.queue.len() > 0 {
             return false;
@@ -392,7 +408,8 @@ impl Shard {
         if !room {
             self.shared.slots.note_short();
             self.shared.in_flight.0.fetch_sub(1, SeqCst);
-            // Another core may have seen the count one too high.
+            // Another core may have seen the temporarily incremented count and missed a free slot,
+            // so wake the queue.
             self.shared.offer_room();
             self.shared.queue.note_wanted();
         }

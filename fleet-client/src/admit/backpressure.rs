@@ -1,12 +1,11 @@
-//! Requests wait at the agent, not in the backend. [`breaker_core::backpressure`] finds the limit.
+//! Limits the requests in flight to a backend, and queues the excess at the agent, where requests
+//! can still be reordered, diverted or rejected. [`breaker_core::backpressure`] computes the limit.
 //!
-//! | module | what |
-//! |---|---|
-//! | `places` | counts requests in flight against the learned limit, and times them |
-//! | `slots` | this agent's part of a configured `fleet_concurrency` |
-//! | `queue` | the requests that wait for a place or a slot |
-//! | `lines`, `weights` | their order |
-//! | `waiting` | one request's way through the queue |
+//! * `places` counts and times the requests in flight under the learned concurrency limit.
+//! * `slots` holds this agent's share of a configured `fleet_concurrency`.
+//! * `queue` holds the requests that are waiting under either limit.
+//! * `lines` and `weights` decide the order of queued requests.
+//! * `waiting` takes one request through the queue.
 
 mod lines;
 pub(crate) mod places;

@@ -1,4 +1,4 @@
-//! What each core counts for the control side.
+//! Per-core counters that requests update and the background task reads for its reports.
 
 pub mod answers;
 pub(crate) mod callers;

@@ -1,5 +1,5 @@
-//! When long connections leave a backend whose region is drained. Each has its own moment, so that clients do
-//! not all reconnect at once.
+//! Decides when long-lived connections are closed after their backend's region is drained. Each
+//! connection gets a random deadline, so that clients do not all reconnect at once.
 
 use std::{
     pin::pin,
@@ -14,10 +14,12 @@ use tokio::{
 
 use crate::{admit::backend::SharedState, dice::uniform};
 
-/// Nothing is ended in this first part of `timeouts.drain`: short streams end by themselves.
+/// The initial fraction of `timeouts.drain` during which no connection is closed, so that short
+/// streams can finish normally.
 const GRACE: f64 = 1.0 / 3.0;
 
-/// A connection looks at its backend only after this time, so that short calls share no lock.
+/// How long a connection lives before it starts watching for a drain. Short calls therefore never
+/// take the shared lock.
 const LONG: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -29,7 +31,8 @@ pub struct Departure {
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 struct State {
     drained_since: Option<Instant>,
-    /// Zero: connections stay.
+    /// The time within which connections are closed after a drain starts. Zero means that they stay
+    /// open.
     within: Duration,
 }
 
@@ -63,7 +66,8 @@ impl Departure {
     }
 }
 
-/// Waits until a connection to this backend that begins now must end.
+/// Waits until a connection to this backend, opened at the time of the call, must be closed because
+/// of a drain.
 pub async fn due(shared: Arc<SharedState>) {
     sleep(LONG).await;
     let part = GRACE + (1.0 - GRACE) * uniform();

@@ -1,9 +1,9 @@
-//! The gate that every request passes: which region takes it now, if any?
+//! The admission gate, which decides for every request which region gets it, if any.
 //!
-//! Nothing here waits or locks, and only an admitted request's permit is allocated. The answer
-//! comes from the service's [`RegionRouting`] and the backends' admission rules, which the control side
-//! computes and swaps in as a whole; requests only read them, count, and claim trial leases by
-//! compare-exchange.
+//! Nothing here waits or takes a lock, and the only allocation is the permit of an admitted
+//! request. The decision comes from the service's [`RegionRouting`] and the backends' admission
+//! rules, which the background task computes and swaps in atomically. Requests only read those,
+//! update counters, and claim trial leases by compare-exchange.
 
 mod admission;
 mod readmit;
@@ -36,19 +36,21 @@ use crate::{
     extension::{Extension, ExtensionSlot},
 };
 
-/// A call whose deadline is too short gets a trial lease only this soon before it lapses, when
-/// no other call wanted it. Its success still counts, and its deadline only returns the lease.
+/// A request whose deadline is too short for a meaningful trial may claim a trial lease only this
+/// close to the lease's expiry, when no other request has taken it. A success still counts, but a
+/// missed deadline only returns the lease.
 const LEFT_OVER: Duration = Duration::from_millis(100);
 
-/// The gate of one core. Clones are cheap and share the core's counts.
+/// One core's admission gate. Clones are cheap and share the core's counters.
 #[derive(Debug, Clone)]
 pub struct CoreGate {
     core: usize,
     table: Arc<ArcSwap<Snapshot>>,
     clock: Clock,
-    /// Unix time in hours: shed keys change places with it.
+    /// The Unix time in hours. It is mixed into the hash of shed keys, so that the same users are
+    /// not always shed first.
     hour: Arc<AtomicU64>,
-    /// Spreads Retry-After.
+    /// The random number generator that adds jitter to Retry-After.
     dice: Arc<Dice>,
     extension: ExtensionSlot,
 }
@@ -71,37 +73,38 @@ impl CoreGate {
         }
     }
 
-    /// See [`Control::extend`](crate::fleet::control::Control::extend).
+    /// Attaches a proxy's extension. See
+    /// [`Control::extend`](crate::fleet::control::Control::extend).
     pub fn extend(&self, extension: &'static dyn Extension) {
         self.extension.fill(extension, &self.table);
     }
 
-    /// The configuration in force. A request takes it once and routes by it to
-    /// its end.
+    /// Returns the active configuration. A request loads the snapshot once and uses it until it
+    /// finishes.
     pub fn snapshot(&self) -> Arc<Snapshot> {
         self.table.load_full()
     }
 
-    /// Whether this is still the configuration in force. Cheaper than [`Self::snapshot`], whose
-    /// reference count slows down other cores.
+    /// Returns whether `known` is still the active configuration. This is cheaper than
+    /// [`Self::snapshot`], whose reference counting slows down other cores.
     pub fn is_current(&self, known: &Arc<Snapshot>) -> bool {
         Arc::ptr_eq(&self.table.load(), known)
     }
 
-    /// Which core this is, from 0.
+    /// Returns this core's index, starting at 0.
     pub fn core(&self) -> usize {
         self.core
     }
 
-    /// The agent's clock.
+    /// Returns the current time on the agent's clock.
     pub fn now(&self) -> Timestamp {
         self.clock.now()
     }
 
-    /// Asks to send one request to a region of `service`.
+    /// Admits one request to a region of `service`.
     ///
     /// # Errors
-    /// When none takes it.
+    /// Fails if the request exceeds its quota or no region accepts it.
     pub fn admit(
         &self,
         service: &Service,
@@ -111,7 +114,7 @@ impl CoreGate {
         self.admit_at(service, info, clock::instant(), make_room)
     }
 
-    /// [`admit`](Self::admit), at this moment.
+    /// Like [`admit`](Self::admit), but uses `started` as the current time.
     pub fn admit_at(
         &self,
         service: &Service,
@@ -123,7 +126,8 @@ impl CoreGate {
         self.admit_paid(service, info, (started, None), make_room)
     }
 
-    /// The same once its quota is paid, for a caller whose deadline leaves so much time.
+    /// Admits a request that has already been charged to its quota. `time_left` is the time until
+    /// the client's deadline, if known.
     pub fn admit_paid(
         &self,
         service: &Service,
@@ -165,7 +169,8 @@ impl CoreGate {
         }
     }
 
-    /// Takes a request out of its service's quota, or counts its refusal.
+    /// Charges a request to its service's quota. If the quota is exhausted, counts the rejection
+    /// and returns an error.
     #[inline]
     pub fn pay_quota(
         &self,
@@ -191,11 +196,12 @@ impl CoreGate {
         self.hour.load(Relaxed)
     }
 
-    /// Uniform in [0, 1).
+    /// Returns a uniformly distributed random number in `[0, 1)`.
     pub(super) fn roll(&self) -> f64 {
         unit(self.dice.roll())
     }
 }
 
-/// Evicts a stalled client at a backend that is full; returns whether it did.
+/// A callback that tries to evict a stalled client from a backend that has no free concurrency
+/// slot, and returns whether it did.
 pub type MakeRoom<'a> = &'a dyn Fn(BackendIndex) -> bool;

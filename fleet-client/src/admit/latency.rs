@@ -1,4 +1,4 @@
-//! How long requests usually take, and which ones are late.
+//! Learns the baseline latency of requests, and detects the requests that take much longer.
 
 pub(super) mod baseline;
 pub(super) mod deadline;

@@ -1,4 +1,5 @@
-//! Trial leases: the first request that claims one gets it.
+//! Trial leases, each of which permits one trial request to a HALF_OPEN backend. The first request
+//! that claims a lease gets it.
 
 use std::{
     sync::atomic::{
@@ -13,32 +14,35 @@ use breaker_core::{OutcomeClass, Timestamp, breaker::TrialOutcome};
 /// Permission to send one trial request.
 #[derive(Debug)]
 pub struct Lease {
-    /// Its id: the fleet's, or one of the local breaker.
+    /// The lease's ID, assigned by the control plane or by the local breaker.
     pub id: String,
-    /// Until then only idempotent requests may claim it.
+    /// The time from which any request may claim the lease. Before that, only idempotent requests
+    /// may.
     pub any_from: Timestamp,
-    /// End of the time for claims, early enough to return the lease.
+    /// The deadline for claiming the lease. It is early enough that an unclaimed lease can be
+    /// returned before it expires.
     pub claim_until: Timestamp,
     state: AtomicU8,
 }
 
-/// `Lease::state`: not claimed.
+/// The value of `Lease::state` while the lease is unclaimed.
 const FREE: u8 = 0;
-/// A request is on its way with it.
+/// The value of `Lease::state` while the trial request is in flight.
 const CLAIMED: u8 = 1;
-/// Ended, one for each outcome.
+/// The final values of `Lease::state` start here, one for each outcome of the trial.
 const SUCCEEDED: u8 = 2;
 const FAILED: u8 = 3;
 const RETURNED: u8 = 4;
-/// Served, but much more slowly than usual.
+/// The value of `Lease::state` if the trial request was served, but much more slowly than the
+/// baseline.
 const SLOW: u8 = 5;
 
 impl Lease {
-    /// A lease that expires in `expires_in`, for requests that take up to `total`.
+    /// Creates a lease that expires after `expires_in`, for requests that take up to `total`.
     ///
-    /// It can be claimed only while its request is sure to end before it expires; otherwise the
-    /// next lease could be granted while this request still runs. If the service has
-    /// `idempotent` requests, only they may claim it for half of that time.
+    /// The lease can be claimed only while the request is sure to finish before the lease expires.
+    /// Otherwise the next lease could be granted while this request is still in flight. If the
+    /// service has `idempotent` requests, the first half of that time is reserved for them.
     pub fn new(
         id: String,
         now: Timestamp,
@@ -60,23 +64,23 @@ impl Lease {
         }
     }
 
-    /// No request has claimed it.
+    /// Returns whether the lease is still unclaimed.
     pub fn is_free(&self) -> bool {
         self.state.load(Acquire) == FREE
     }
 
-    /// Whether such a request may claim it now.
+    /// Returns whether a request with the given idempotency may claim the lease at `now`.
     pub(crate) fn is_for(&self, now: Timestamp, idempotent: bool) -> bool {
         let open = now < self.claim_until && (idempotent || now >= self.any_from);
         open && self.state.load(Relaxed) == FREE
     }
 
-    /// Tries to take it for one request.
+    /// Tries to claim the lease for one request, and returns whether that succeeded.
     pub(crate) fn claim(&self, now: Timestamp, idempotent: bool) -> bool {
         self.is_for(now, idempotent) && self.change(FREE, CLAIMED)
     }
 
-    /// Returns it if it was not claimed. If this fails, a request has claimed it.
+    /// Marks an unclaimed lease as returned. Returns `false` if a request has already claimed it.
     pub fn give_back(&self) -> bool {
         self.change(FREE, RETURNED)
     }
@@ -86,8 +90,8 @@ impl Lease {
         changed.is_ok()
     }
 
-    /// Its request ended; `slow`: after much longer than usual. A client that leaves after such
-    /// a wait counts as a failure.
+    /// Records the outcome of the trial request. `slow` means that it took much longer than the
+    /// baseline. If the client gave up after such a wait, the trial counts as failed.
     pub(crate) fn finish(&self, class: OutcomeClass, slow: bool) {
         let state = match class {
             OutcomeClass::Success if slow => SLOW,
@@ -99,7 +103,7 @@ impl Lease {
         self.state.store(state, Release);
     }
 
-    /// How it ended, if it has.
+    /// Returns the trial's outcome, or `None` if the trial has not finished.
     pub fn outcome(&self) -> Option<TrialOutcome> {
         match self.state.load(Acquire) {
             SUCCEEDED | SLOW => Some(TrialOutcome::Succeeded),
@@ -109,18 +113,18 @@ impl Lease {
         }
     }
 
-    /// Its request was served, but much more slowly than usual.
+    /// Returns whether the trial request was served, but much more slowly than the baseline.
     pub fn was_slow(&self) -> bool {
         self.state.load(Acquire) == SLOW
     }
 
-    /// A request is on its way with it.
+    /// Returns whether a trial request is in flight under this lease.
     pub fn is_claimed(&self) -> bool {
         self.state.load(Acquire) == CLAIMED
     }
 }
 
-/// Compares identity: two leases never share an id.
+/// Leases are compared by ID, which is unique.
 impl PartialEq for Lease {
     fn eq(&self, other: &Self) -> bool {
         self.id == other.id

@@ -1,5 +1,6 @@
-//! What requests and the control side share, without a lock: the admission rule and
-//! the routing that are read, the leases that are claimed, the counts that are written.
+//! Admission control, and the state that requests share with the background task that talks to the
+//! control plane. Requests read admission rules and routing, claim trial leases and update
+//! counters, all without taking a lock.
 
 pub mod avoid;
 pub mod backend;

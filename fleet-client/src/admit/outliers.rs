@@ -1,4 +1,5 @@
-//! URLs, callers and endpoints that fail by themselves, and must not open a backend for all others.
+//! Detects failures that are confined to one URL, client or endpoint, so that they do not open the
+//! breaker for all other traffic.
 
 pub mod counts;
 pub(crate) mod endpoints;

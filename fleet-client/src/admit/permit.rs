@@ -1,4 +1,5 @@
-//! One admitted request. Its outcome is recorded exactly once.
+//! The permit that represents one admitted request, and ensures that its outcome is recorded
+//! exactly once.
 
 pub(super) mod pending_outcome;
 
@@ -34,56 +35,59 @@ pub use crate::{admit::permit::pending_outcome::PendingOutcome, clock};
 #[doc(hidden)]
 pub use self::PendingOutcome as Owed;
 
-/// One admitted request. It is in flight until it is finished. Dropping it means that its
-/// client left.
+/// The permit of one admitted request, which counts as in flight until the permit is finished.
+/// Dropping an unfinished permit records that the client disconnected.
 ///
-/// Boxed, as a request's future moves it several times.
+/// The contents are boxed, because a request's future moves the permit several times.
 #[derive(Debug)]
-#[must_use = "a permit dropped at once says that the client went away"]
+#[must_use = "dropping a permit immediately records that the client disconnected"]
 pub struct Permit(pub(crate) Box<Admitted>);
 
 /// The contents of a [`Permit`].
 #[derive(Debug)]
 pub struct Admitted {
-    /// It waits for a response's header.
+    /// Whether the request is waiting for response headers.
     pub(crate) waits: bool,
-    /// Since when it has a place under the learned limit.
+    /// When the request took its slot under the learned concurrency limit, or `None` once the slot
+    /// is released.
     pub(crate) place: cell::Cell<Option<Timestamp>>,
-    /// How long it waited in the queue.
+    /// How long the request waited in the queue.
     pub(crate) queued: Duration,
     pub shard: Arc<Shard>,
-    /// The service's counts, of what callers see.
+    /// The service's counters, which record the outcome that the client sees.
     pub(crate) served: Arc<ServiceShard>,
     pub(crate) started: Instant,
-    /// The same on the agent's clock.
+    /// The time of admission (`started`) on the agent's clock.
     pub admitted: Timestamp,
-    /// Time until the response's header came.
+    /// The time until the response headers arrived.
     pub(crate) latency: Option<Duration>,
-    /// The part of it that making a connection took, which says nothing about the backend's speed.
+    /// The part of the latency that was spent connecting, which says nothing about the backend's
+    /// speed.
     pub connecting: Duration,
-    /// A header came, and no time-out or error instead.
+    /// Whether response headers arrived, as opposed to a timeout or an error.
     pub(crate) has_header: bool,
-    /// How long it waited for that.
+    /// Whether the wait for response headers has been short, long or overdue.
     pub(crate) waited: cell::Cell<Waited>,
-    /// Its latency is not known, as the agent itself was suspended meanwhile.
+    /// Whether the latency is unknown because the agent's process was suspended during the request.
     pub(crate) untimed: bool,
-    /// A drill's delay.
+    /// The delay that a drill injected.
     pub(crate) delay: Duration,
     pub(crate) trial: Option<Arc<Lease>>,
     pub(crate) version: Version,
-    /// `SharedState::shuts` when it was admitted.
+    /// The number of times that the breaker had opened (`SharedState::shuts`) when the request was
+    /// admitted.
     pub(crate) shuts: u32,
-    /// What a drill does to it.
+    /// The fault that a drill injects into this request, if any.
     pub(crate) fault: Option<Fault>,
-    /// It was meant for another backend.
+    /// The backend that the request was diverted from, if any, and the reason.
     pub moved_from: Option<MovedFrom>,
     pub(crate) failed_at: FailedAt,
     pub(crate) finished: bool,
-    /// Another attempt may follow, so its failure may never reach its caller.
+    /// Whether a retry may follow, in which case the client may never see this attempt's failure.
     pub(crate) tentative: bool,
-    /// Its outcome was counted for the backend.
+    /// Whether the outcome has been counted for the backend.
     pub(crate) counted: bool,
-    /// Its request's priority, keys and kind.
+    /// The request's priority, keys and kind.
     pub(crate) info: RequestInfo,
 }
 
@@ -102,29 +106,29 @@ impl DerefMut for Permit {
 }
 
 impl Permit {
-    /// The backend that it was admitted to.
+    /// Returns the backend that the request was admitted to.
     pub fn backend(&self) -> BackendIndex {
         self.shard.shared.index
     }
 
-    /// The decision it was admitted under.
+    /// Returns the version of the decision under which the request was admitted.
     pub fn version(&self) -> Version {
         self.version
     }
 
-    /// Whether it is a trial of a HALF_OPEN backend.
+    /// Returns whether this is a trial request to a HALF_OPEN backend.
     pub fn is_trial(&self) -> bool {
         self.trial.is_some()
     }
 
-    /// The drill's effect on it.
+    /// Returns the fault that a drill injects into this request, if any.
     pub fn fault(&self) -> Option<Fault> {
         self.fault
     }
 
-    /// The response's header arrived after this wait for the backend, which is the latency: the
-    /// client's own speed says nothing about the backend. Without this call, the latency is the
-    /// whole time until the end.
+    /// Records that the response headers arrived after the agent had waited `latency` for the
+    /// backend. Time spent waiting for the client is excluded, because it says nothing about the
+    /// backend. Without this call, the request's whole duration is used as its latency.
     pub fn answered(&mut self, latency: Duration) {
         self.leave_place(|| latency + self.delay, Ending::Served);
         self.waited_for(latency);
@@ -132,19 +136,20 @@ impl Permit {
         self.shard.answered(self.admitted + latency);
     }
 
-    /// Ends the backend's stall with the header that arrived `now`.
+    /// Records that response headers arrived at `now`, which shows that the backend is not stalled.
     pub fn end_stall(&self, now: Instant) {
         let at = self.admitted + now.saturating_duration_since(self.started);
         self.shard.shared.stall.served(at);
     }
 
-    /// How long the gateway waited for the backend, with or without an answer.
+    /// Records how long the gateway waited for the backend, whether or not a response arrived.
     pub fn waited_for(&mut self, latency: Duration) {
         self.end_wait();
         self.latency = Some(latency + self.delay);
     }
 
-    /// It waits again after a failed attempt; its age counts from its admission.
+    /// Resumes waiting for the backend after a failed attempt. The request's age is still measured
+    /// from its admission.
     pub(super) fn resume_wait(&mut self) {
         if !std::mem::replace(&mut self.waits, true) {
             self.shard.start_wait(self.admitted);
@@ -162,17 +167,18 @@ impl Permit {
         }
     }
 
-    /// The agent itself was suspended meanwhile, so the latency is not known.
+    /// Marks the latency as unknown, because the agent's process was suspended during the request.
     pub fn untimed(&mut self) {
         self.untimed = true;
     }
 
-    /// A drill delayed it, as the backend would have.
+    /// Records a delay injected by a drill, which counts as part of the backend's latency.
     pub fn delayed(&mut self, by: Duration) {
         self.delay = by;
     }
 
-    /// Records the outcome. `retry_after` is what the backend asked for.
+    /// Records the request's outcome. `retry_after` is the Retry-After that the backend sent, if
+    /// any.
     pub fn finish(mut self, class: OutcomeClass, retry_after: Option<Duration>) {
         if let Some(wanted) = retry_after {
             self.shard.recorder.retry_after(wanted);
@@ -180,8 +186,8 @@ impl Permit {
         self.record(class);
     }
 
-    /// The backend switched protocols, which is a success. The request keeps its slot until the
-    /// tunnel ends.
+    /// Records that the backend switched protocols, which counts as a success. The request keeps
+    /// its concurrency slot until the tunnel closes.
     pub fn switched(mut self) -> Stay {
         self.finished = true;
         self.end_wait();
@@ -190,27 +196,27 @@ impl Permit {
         Stay(self.shard.clone())
     }
 
-    /// It could not be sent for a reason on this host. Counts as a refusal, not as the
-    /// backend's failure.
+    /// Ends a request that could not be sent because of a problem on this host. It counts as a
+    /// rejection by the agent, not as a failure of the backend.
     pub fn withdraw(self, reason: RefusalReason) {
         self.counts().count(Tally::Refused);
         self.shard.count_refused(reason);
         self.end(Tally::of_refusal(reason));
     }
 
-    /// Its client is stalled, and its slot is needed.
+    /// Ends a request whose client has stalled, because its concurrency slot is needed.
     pub fn evict(self) {
         self.end(Tally::Evicted);
     }
 
-    /// The backend's answer cannot be passed on. Its client gets an error that does not count
-    /// against the backend.
+    /// Ends a request whose response cannot be forwarded. The client gets an error, which does not
+    /// count against the backend.
     pub fn unfit_answer(self) {
         self.counts().count(Tally::Failed);
         self.end(Tally::Unfit);
     }
 
-    /// Ends it without an outcome: nothing is said about the backend.
+    /// Ends the request without recording a success or failure for the backend.
     fn end(mut self, tally: Tally) {
         self.finished = true;
         self.end_wait();
@@ -226,8 +232,8 @@ impl Permit {
         &self.served.counts
     }
 
-    /// Whether the breaker opened since it was admitted. Such a request may time out after the
-    /// backend has recovered and must not open it again.
+    /// Returns whether the breaker has opened since the request was admitted. Such a request may
+    /// time out after the backend has recovered, and must not open the breaker again.
     pub(crate) fn is_straggler(&self) -> bool {
         self.trial.is_none() && self.shuts != self.shard.shared.shuts.load(Relaxed)
     }
@@ -287,10 +293,10 @@ impl Permit {
         }
     }
 
-    /// Counts how long it waited until it was served, failed or was given up.
+    /// Records how long the request waited until it was served, failed or was given up.
     fn count_wait(&self, class: OutcomeClass) {
         if matches!(class, OutcomeClass::Failure(_) | OutcomeClass::Overload) {
-            // With all its attempts, as a trial would.
+            // Measure the time over all attempts, as for a trial request.
             self.shard.waits.failed(clock::elapsed(self.started));
         }
         let waited = || self.latency.unwrap_or_else(|| clock::elapsed(self.started));
@@ -302,7 +308,8 @@ impl Permit {
             OutcomeClass::ClientGone => {
                 self.shard.waits.left(self.queued + waited());
             }
-            // The caller of a request that goes on elsewhere still waits.
+            // A timed-out attempt that may be retried does not count as given up, because its
+            // client is still waiting.
             OutcomeClass::Failure(FailureKind::Timeout) if !has_header && !self.tentative => {
                 self.shard.waits.left(waited());
             }
@@ -310,7 +317,7 @@ impl Permit {
         }
     }
 
-    /// Counts an outcome of the backend. Returns whether it was slow.
+    /// Counts an outcome for the backend, and returns whether the call was slow.
     fn count(&self, class: OutcomeClass) -> bool {
         let recorder = &self.shard.recorder;
         let overdue = self.waited.get() == Waited::TooLong;
@@ -344,15 +351,15 @@ impl Permit {
         slow
     }
 
-    /// Counts its latency. Returns whether it was slow. Usual latencies are learned from served
-    /// requests.
+    /// Records the request's latency, and returns whether the call was slow. Only served requests
+    /// update the baseline latency.
     fn time(&self, served: bool) -> bool {
         let latency = self.latency.unwrap_or_else(|| clock::elapsed(self.started));
         let at = self.admitted + latency;
         let latency = latency.saturating_sub(self.connecting);
         self.shard.recorder.latency(latency);
         let (typed, factor) = self.shard.shared.slow_calls();
-        // Latencies during a drill are not learned.
+        // Requests affected by a drill must not change the baseline.
         let learned = match served && self.fault.is_none() {
             true => {
                 let judged = self.shard.judge(&self.info.kind, latency, at);
@@ -374,7 +381,7 @@ impl Permit {
     }
 }
 
-/// The slot of a tunnel, kept after the outcome was counted.
+/// Holds a tunnel's concurrency slot after the request's outcome has been counted.
 #[derive(Debug)]
 pub struct Stay(Arc<Shard>);
 

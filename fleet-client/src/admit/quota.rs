@@ -1,14 +1,16 @@
-//! This agent's part of a service's fleet quota: one bucket for all callers, or one for each.
+//! Enforces this agent's share of a service's fleet-wide quota, with one bucket for all clients or
+//! one per client.
 //!
-//! The control plane grants this agent a rate and renews the grant in time: the whole rate while a caller
-//! is within its quota, else a part. An agent that is cut off falls back to a rate that all agents can use
-//! at once: from a part as soon as that runs out, and from the whole rate later, as a stall of either end
-//! says nothing against a caller.
+//! The control plane grants the agent a rate and renews the grant before it expires. The agent gets
+//! the whole rate while a client is within its quota, and a share of it otherwise. An agent that
+//! loses the control plane falls back to a rate that all agents can safely use at once. It does so
+//! as soon as a partial grant expires. A grant of the whole rate gets a grace period, because a
+//! stalled agent or control plane is no reason to limit a client.
 //!
-//! A bucket is a GCRA (ITU-T I.371): one number, the time at which it would be full again. With a part of
-//! the rate it holds that part of the burst. The crate `governor` has the same algorithm but
-//! one rate for all keys, fixed when it is built (its issues 193 and 273), and no bound on the
-//! number of keys.
+//! A bucket uses the GCRA (ITU-T I.371), which stores one number: the time at which the bucket
+//! would be full again. A bucket with a share of the rate has the same share of the burst. The
+//! `governor` crate implements the same algorithm, but has one fixed rate for all keys (its issues
+//! 193 and 273) and no limit on the number of keys.
 
 use std::{
     collections::{HashMap, hash_map::Entry},
@@ -24,36 +26,39 @@ use rampmeter_api::v1;
 
 use crate::dice::uniform;
 
-/// Callers with a bucket of their own, per service: about 1 MiB. The others
-/// share one.
+/// The maximum number of clients per service that get their own bucket, which takes about 1 MiB.
+/// Further clients share one bucket.
 pub const MAX_KEYS: usize = 10_000;
 
-/// Callers that a report names, those that wanted most.
+/// The maximum number of clients in one report. Those with the highest demand are included.
 pub const MAX_REPORTED: usize = 256;
 
-/// A caller without requests for this long, and with a full bucket, is removed.
+/// How long a client's bucket must be full and unused before it is removed.
 const IDLE: Duration = Duration::from_secs(60);
 
-/// Parts of the table of callers, each with its own lock, which is held for some tens of
-/// nanoseconds.
+/// The number of shards in the table of client buckets. Each shard has its own lock, which is held
+/// for some tens of nanoseconds.
 const SHARDS: usize = 16;
 
-/// Key of the common bucket; no caller has it.
+/// The key of the shared bucket, which no client uses for a bucket of its own.
 const COMMON: u64 = 0;
 
 /// Retry-After when the quota is zero.
 const NEVER: Duration = Duration::from_secs(60);
 
-/// How long a granted part of the rate stays as it is, at most.
+/// The longest time for which a granted share of the rate stays unchanged.
 const PART_LASTS: Duration = Duration::from_secs(2);
 
-/// How long the whole rate outlasts its grant: time to give up a silent stream, and to reach another replica.
+/// How long a grant of the whole rate stays usable after it expires. This leaves time to abandon a
+/// silent stream and connect to another replica.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// Requests that a part of the rate holds beyond its part of the burst, as few requests arrive unevenly.
+/// The extra burst, in requests, of a bucket that has only a share of the rate. It is needed
+/// because low traffic arrives unevenly.
 const SPARE: f64 = 2.0;
 
-/// A caller is busy from this share of the burst in one report, and from so many requests.
+/// A client counts as busy only if it uses at least this share of the burst, and at least
+/// `BUSY_REQUESTS` requests, between two reports.
 const BUSY_SHARE: f64 = 0.05;
 const BUSY_REQUESTS: f64 = 2.0;
 
@@ -64,32 +69,34 @@ type Nanos = u64;
 #[derive(Debug)]
 pub struct Quota {
     settings: fleet_config::Quota,
-    /// A caller has taken more than this agent's equal part of a second since the last report.
+    /// Whether, since the last report, a client has used more than this agent's equal share of one
+    /// second of the quota.
     is_busy: AtomicBool,
-    /// The bucket of all callers; where each has its own, of those without.
+    /// The bucket shared by all clients or, with per-client quotas, by the clients that have no
+    /// bucket of their own.
     common: Bucket,
     shards: Box<[Mutex<HashMap<u64, Bucket>>]>,
-    /// Rate without a grant, in requests a second: the control plane's last value, at first the
-    /// configured one.
+    /// The fallback rate that applies without a grant, in requests/s. It starts as the configured
+    /// rate, and is then set by the control plane.
     alone: Number,
 }
 
-/// One bucket.
+/// A rate-limiting bucket for one client, or for all clients together.
 #[derive(Debug, Default)]
 struct Bucket {
-    /// Time at which it would be full again.
+    /// The time at which the bucket would be full again.
     full_at: AtomicU64,
-    /// The rate that `full_at` is for; 0: none yet.
+    /// The rate from which `full_at` was computed, or 0 if the bucket has not been used yet.
     fills_at: Number,
-    /// Its granted rate in requests a second, and the end of the grant.
+    /// The rate granted to this bucket, in requests/s. The grant expires at `lent_until`.
     lent: Number,
     lent_until: AtomicU64,
-    /// Requests wanted and admitted since the last report.
+    /// The number of requests since the last report, including rejected ones.
     wanted: AtomicU64,
     admitted: AtomicU64,
 }
 
-/// A number that one side writes and the other reads.
+/// An atomic `f64`, shared between requests and the background task.
 #[derive(Debug, Default)]
 struct Number(AtomicU64);
 
@@ -107,33 +114,35 @@ impl Number {
     }
 }
 
-/// A grant by the control plane.
+/// A rate that the control plane has granted to this agent.
 #[derive(Debug, Clone, Copy)]
 pub struct Grant {
-    /// The caller's reported hash; 0: all callers.
+    /// The hash of the client's quota key, as reported by the agent, or 0 if the grant applies to
+    /// all clients.
     pub key_hash: u64,
-    /// Requests a second.
+    /// The granted rate, in requests/s.
     pub rate: f64,
-    /// End of the grant.
+    /// When the grant expires.
     pub until: Nanos,
-    /// Requests a second after that.
+    /// The fallback rate after the grant expires, in requests/s.
     pub alone: f64,
 }
 
-/// A quota for people.
+/// The current state of a quota, for display to operators.
 #[derive(Debug, Clone, Copy)]
 pub struct Standing {
-    /// Requests a second that this agent lets through now; where callers have
-    /// buckets, those of callers without.
+    /// The rate that this agent currently admits, in requests/s. With per-client quotas, this is
+    /// the rate of the shared bucket.
     pub rate: f64,
-    /// The rate is granted, not the fallback.
+    /// Whether the rate comes from a grant, rather than being the fallback rate.
     pub lent: bool,
-    /// Callers with a bucket.
+    /// The number of clients that have their own bucket.
     pub keys: usize,
 }
 
 impl Quota {
-    /// A quota as configured; `before` is the same service's until now.
+    /// Creates a quota from its settings. `before` is the service's quota under the previous
+    /// configuration, if any.
     pub(crate) fn new(settings: &fleet_config::Quota, before: Option<&Self>) -> Self {
         let share = before.map_or(1.0, |before| before.alone.get() / before.settings.rate);
         Self {
@@ -145,12 +154,13 @@ impl Quota {
         }
     }
 
-    /// The configured settings.
+    /// Returns the configured settings.
     pub fn settings(&self) -> &fleet_config::Quota {
         &self.settings
     }
 
-    /// Takes one request from a caller's bucket, or returns how long to wait.
+    /// Charges one request to a client's bucket. If the bucket is empty, returns how long the
+    /// client should wait.
     pub(crate) fn take(&self, caller: Option<ShedKey>, now: Nanos) -> Result<(), Duration> {
         match &self.settings.key {
             None => self.take_from(&self.common, now),
@@ -175,7 +185,8 @@ impl Quota {
         bucket.wanted.fetch_add(1, Relaxed);
         let (rate, alone) = (self.granted(bucket, now), self.alone.get());
         let taken = bucket.take(rate.unwrap_or(alone), &self.settings, now);
-        // A small part grows with its caller's next requests.
+        // Cap the suggested wait, because a small granted share grows as the client sends more
+        // requests.
         let one_request = Duration::from_nanos(nanos(self.settings.rate.recip()));
         let longest = rate.map_or(NEVER, |_| PART_LASTS).max(one_request);
         taken.map_err(|wait| wait.min(longest))?;
@@ -189,14 +200,14 @@ impl Quota {
         Ok(())
     }
 
-    /// The rate by the bucket's own grant, or by that for all callers.
+    /// Returns the rate from the bucket's own grant, or else from the grant for all clients.
     fn granted(&self, bucket: &Bucket, now: Nanos) -> Option<f64> {
         let at = |time| bucket.rate(time).or(self.common.rate(time));
         let lately = || at(now.saturating_sub(GRACE.as_nanos() as Nanos));
         at(now).or_else(|| lately().filter(|rate| *rate >= self.settings.rate))
     }
 
-    /// Whether the control plane should soon hear of its requests.
+    /// Returns whether this quota's usage should be reported to the control plane soon.
     pub(crate) fn is_busy(&self) -> bool {
         self.is_busy.load(Relaxed)
     }
@@ -212,7 +223,8 @@ impl Quota {
             COMMON => self.common.lend(grant),
             key => {
                 let mut shard = self.shard(key);
-                // A caller above its quota may come here next.
+                // Create a bucket in advance for a client that is over its quota, because its next
+                // request may arrive at this agent.
                 if grant.rate < self.settings.rate && shard.len() < MAX_KEYS / SHARDS {
                     shard.entry(key).or_default();
                 }
@@ -223,7 +235,8 @@ impl Quota {
         }
     }
 
-    /// Demand and admitted requests since the last call, for the callers with the most demand.
+    /// Takes the number of attempted and admitted requests since the last call, for the clients
+    /// with the highest demand.
     pub(crate) fn report(&self) -> Vec<v1::QuotaReport> {
         self.is_busy.store(false, Relaxed);
         let mut reports = Vec::new();
@@ -241,7 +254,7 @@ impl Quota {
         reports
     }
 
-    /// Removes idle callers.
+    /// Removes the buckets of idle clients.
     pub(crate) fn tidy(&self, now: Nanos) {
         let idle = nanos(IDLE.as_secs_f64());
         for shard in &self.shards {
@@ -251,7 +264,7 @@ impl Quota {
         }
     }
 
-    /// The current state, for operators.
+    /// Returns the quota's current state, for display to operators.
     pub fn standing(&self, now: Nanos) -> Standing {
         let lent = self.granted(&self.common, now);
         Standing {
@@ -272,8 +285,9 @@ impl Bucket {
         self.lent_until.store(grant.until, Relaxed);
     }
 
-    /// Changes its rate, and keeps the requests that it holds. A part of the whole rate keeps that part of
-    /// them, rounded at random: with many agents, each part is less than one request.
+    /// Changes the bucket's rate while keeping its remaining tokens. When the rate drops from the
+    /// whole quota to a share, only that share of the tokens is kept. The result is rounded
+    /// randomly, because with many agents each share is less than one token.
     fn change_rate(&self, rate: f64, quota: &fleet_config::Quota, now: Nanos) {
         let before = f64::from_bits(self.fills_at.0.swap(rate.to_bits(), Relaxed));
         let before = if before > 0.0 { before } else { quota.rate };
@@ -286,7 +300,8 @@ impl Bucket {
         self.full_at.store(now + nanos(lacks / rate), Relaxed);
     }
 
-    /// Takes one request at `rate` a second.
+    /// Takes one token from a bucket that refills at `rate` requests/s. If there is none, returns
+    /// how long to wait.
     fn take(&self, rate: f64, quota: &fleet_config::Quota, now: Nanos) -> Result<(), Duration> {
         if rate <= 0.0 {
             return Err(NEVER);
@@ -317,18 +332,18 @@ impl Bucket {
     }
 }
 
-/// Requests that a full bucket holds at this rate.
+/// Returns the capacity, in requests, of a bucket with the given rate.
 fn size(rate: f64, quota: &fleet_config::Quota) -> f64 {
     let burst = f64::from(quota.burst);
     burst.min(burst * rate / quota.rate + SPARE)
 }
 
-/// A panic while it was held cannot have broken a table of atomic numbers.
+/// Locks a shard, ignoring poisoning, because a panic cannot leave a table of atomics inconsistent.
 fn lock<T>(shard: &Mutex<T>) -> MutexGuard<'_, T> {
     shard.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Nanoseconds, limited to some years, so that sums do not overflow.
+/// Converts seconds to nanoseconds, capped at a few years so that sums cannot overflow.
 fn nanos(seconds: f64) -> u64 {
     (seconds * 1e9).min(1e17) as u64
 }
@@ -351,7 +366,7 @@ mod tests {
         Some(ShedKey::of(&n.to_le_bytes()))
     }
 
-    /// How many of `per_second` requests a second pass in a while.
+    /// Sends `per_second` requests/s for `seconds`, and returns how many the quota admits.
     fn passed(quota: &Quota, from: Nanos, seconds: u64, per_second: u64) -> usize {
         let times = (0..seconds * per_second).map(|n| from + n * SECOND / per_second);
         times.filter(|now| quota.take(None, *now).is_ok()).count()

@@ -1,4 +1,4 @@
-//! A request's priority, shed key, quota key and kind.
+//! Derives the inputs of admission from a request: its priority, shed key, quota key and kind.
 
 use breaker_core::{Priority, shed::ShedKey};
 use fleet_config::{PriorityRule, Quota, RequestKey, model::Service};
@@ -6,26 +6,27 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 
 use crate::admit::{latency::request_class::RequestClass, service::RequestInfo};
 
-/// A route's way to rank its requests.
+/// The rules by which one route finds a request's priority, shed key and quota key.
 #[derive(Debug)]
 pub struct Ranking {
     route: Option<Priority>,
     header: Option<HeaderName>,
     default: Priority,
     shed_key: Option<HeaderName>,
-    /// The field that identifies callers with separate quotas.
+    /// The header that identifies the client for per-client quotas.
     caller: Option<HeaderName>,
-    /// Or their address does.
+    /// Whether per-client quotas identify clients by their IP address.
     by_address: bool,
 }
 
 impl Ranking {
-    /// For a route with this priority of its own.
+    /// Creates the ranking for a route of `service`. `route` is the route's own priority, if it
+    /// sets one.
     pub fn of(route: Option<Priority>, service: &Service) -> Self {
         Self::by(route, &service.priority, service.quota.as_ref())
     }
 
-    /// The same for a service's released view.
+    /// Like `of`, but takes the service in the form used by the released configuration API.
     pub fn new(route: Option<Priority>, service: &fleet_config::Service) -> Self {
         Self::by(route, &service.priority, service.throttle.as_ref())
     }
@@ -42,7 +43,8 @@ impl Ranking {
         }
     }
 
-    /// The inputs of admission. `address` is the client's, hashed.
+    /// Returns the admission inputs for a request. `address` returns the hash of the client's
+    /// address.
     #[inline]
     pub fn info(
         &self,
@@ -74,8 +76,8 @@ impl Ranking {
         }
     }
 
-    /// The request's priority. Its header can lower the route's priority but not raise it, as
-    /// any client can write it.
+    /// Returns the request's priority. The priority header can lower the route's priority but not
+    /// raise it, because any client can set the header.
     fn priority(&self, headers: &HeaderMap) -> Priority {
         let named = self.header.as_ref().and_then(|name| headers.get(name));
         let named = named.map(|value| word(value).unwrap_or(self.default));
@@ -87,19 +89,19 @@ impl Ranking {
     }
 }
 
-/// The hash of a field's value; `None` for a request without one.
+/// Returns the hash of a header's value, or `None` if the request lacks that header.
 pub fn hashed(name: Option<&HeaderName>, headers: &HeaderMap) -> Option<ShedKey> {
     let value = headers.get(name?)?;
     Some(ShedKey::of(value.as_bytes()))
 }
 
-/// The field that a key is in.
+/// Returns the name of the header that carries a request key.
 fn key_field(key: &RequestKey) -> Option<HeaderName> {
     let RequestKey::Header(name) = key;
     field(name)
 }
 
-/// Names are valid since the configuration was read.
+/// Parses a header name. Names from the configuration were validated when it was loaded.
 pub fn field(name: &str) -> Option<HeaderName> {
     HeaderName::from_bytes(name.as_bytes()).ok()
 }

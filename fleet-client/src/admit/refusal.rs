@@ -1,4 +1,4 @@
-//! Refusals and their reasons.
+//! The types that describe why a request was not admitted.
 
 use std::time::Duration;
 
@@ -8,52 +8,57 @@ use breaker_core::{
     ids::{BackendName, ServiceName},
 };
 
-/// A request that a backend's gate refuses.
+/// The details of a request that the agent did not admit to a backend.
 #[derive(Debug, Clone)]
 pub struct Refusal {
-    /// Why.
+    /// The reason for the rejection.
     pub reason: RefusalReason,
-    /// When to come back, jittered, at least 1 s.
+    /// How long the client should wait before retrying. The value includes jitter and is at least 1
+    /// s.
     pub retry_after: Duration,
-    /// The decision behind it; zero if it is ours alone.
+    /// The version of the decision that caused the rejection, or zero if the agent decided on its
+    /// own.
     pub version: Version,
-    /// Which backend refuses.
+    /// The backend that the request was not admitted to.
     pub backend: BackendName,
 }
 
-/// A request for which no region has room by the plan.
+/// The details of a request that was shed because the failover plan has no region with spare
+/// capacity.
 #[derive(Debug, Clone)]
 pub struct Shed {
-    /// When to come back, jittered, at least 1 s.
+    /// How long the client should wait before retrying. The value includes jitter and is at least 1
+    /// s.
     pub retry_after: Duration,
-    /// The plan's version.
+    /// The version of the failover plan.
     pub version: Version,
-    /// The plan's service.
+    /// The service that the request was meant for.
     pub service: ServiceName,
 }
 
-/// A request over the quota of its caller or service.
+/// The details of a request that exceeded its client's or its service's quota.
 #[derive(Debug, Clone)]
 pub struct OverQuota {
-    /// When to come back, jittered, at least 1 s.
+    /// How long the client should wait before retrying. The value includes jitter and is at least 1
+    /// s.
     pub retry_after: Duration,
-    /// The fleet's whole quota, requests a second.
+    /// The fleet-wide quota, in requests/s.
     pub rate: f64,
-    /// The quota's service.
+    /// The service whose quota was exceeded.
     pub service: ServiceName,
 }
 
-/// A request that no region takes.
+/// The reason why a request was not admitted to any region.
 #[derive(Debug, Clone)]
 pub enum Denied {
-    /// Over the quota.
+    /// The request exceeded its quota.
     OverQuota(OverQuota),
-    /// The region that it should go to refuses it, and no other has room.
+    /// The request was not admitted to its intended region, and no other region has spare capacity.
     Refused(Refusal),
-    /// The same, but it may wait in the queue.
+    /// No region can take the request at the moment, but it may wait in the queue.
     Full(Refusal),
-    /// The plan has no region for it.
+    /// The failover plan has no region for the request.
     Shed(Shed),
-    /// The service is in none of the regions that this POP knows.
+    /// The service does not run in any region that this POP uses.
     NoRegion,
 }

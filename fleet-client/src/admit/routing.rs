@@ -1,5 +1,6 @@
-//! How a service's requests are routed among its regions: computed when a plan arrives or
-//! becomes stale, and swapped as a whole.
+//! Describes how a service's requests are routed among its regions. The routing is computed when a
+//! failover plan arrives or becomes stale, and is swapped in atomically, so that requests only have
+//! to read it.
 
 pub use breaker_core::plan::strategy::Strategy;
 use breaker_core::{
@@ -11,52 +12,54 @@ use breaker_core::{
 use crate::admit::backend::{Backend, BackendIndex};
 use std::sync::Arc;
 
-/// The routing of one service. Swapped as a whole when something changes.
+/// How one service's requests are routed among its regions. The whole value is replaced when an
+/// input changes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RegionRouting {
-    /// The choice of regions for requests.
+    /// The strategy for choosing a request's region.
     pub course: Strategy,
-    /// The decision behind it; zero if there is none.
+    /// The version of the decision that this routing is based on, or zero if there is none.
     pub version: Version,
-    /// The demand's mix of priorities: of agents with this order of regions if they have a
-    /// plan, else of all.
+    /// The share of each priority in the demand. It covers the agents with the same region order if
+    /// they have a failover plan, and all agents otherwise.
     pub mix: Mix,
-    /// The drill that runs here.
+    /// The drill that is running at this agent, if any.
     pub drill: Option<Injection>,
 }
 
-/// A drill's effect on this agent.
+/// The fault that a drill makes this agent inject.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Injection {
-    /// The drill's.
+    /// The drill's ID.
     pub id: String,
-    /// The backend whose requests it affects.
+    /// The backend whose requests the drill affects.
     pub backend: BackendIndex,
-    /// The fault of affected requests.
+    /// The fault to inject into affected requests.
     pub fault: Fault,
     /// The share of affected requests, 0 to 1.
     pub share: f64,
-    /// When it ends by itself.
+    /// When the drill expires.
     pub until: Timestamp,
 }
 
-/// Inputs of a routing.
+/// The inputs from which a service's routing is computed.
 #[derive(Debug)]
 pub struct Directions<'a> {
-    /// The service's decision; `None` if none ever came.
+    /// The control plane's failover plan, drains and drill for the service, or `None` if none were
+    /// ever received.
     pub steering: Option<&'a Steering>,
-    /// It is recent enough to apply.
+    /// Whether `steering` is recent enough to apply.
     pub fresh: bool,
     /// This agent's POP.
     pub pop: &'a PopId,
-    /// The service's backends in this POP's order.
+    /// The service's backends, in this POP's order of preference.
     pub regions: &'a [Arc<Backend>],
-    /// Now.
+    /// The current time.
     pub now: Timestamp,
 }
 
 impl RegionRouting {
-    /// The routing without a decision: this many regions in order.
+    /// Returns the routing used without a decision, which tries all `regions` in order.
     pub fn in_order(regions: usize) -> Self {
         Self {
             course: Strategy::InOrder((0..regions).collect()),
@@ -66,7 +69,7 @@ impl RegionRouting {
         }
     }
 
-    /// Chooses the routing for these inputs.
+    /// Computes the routing from the given inputs.
     pub fn of(directions: &Directions<'_>) -> Self {
         let Some(steering) = directions.steering else {
             return Self::in_order(directions.regions.len());
@@ -90,7 +93,7 @@ impl RegionRouting {
         }
     }
 
-    /// Whether it may send requests to the region at this place.
+    /// Returns whether this routing can send requests to the region at index `at`.
     pub(crate) fn uses(&self, at: usize) -> bool {
         match &self.course {
             Strategy::InOrder(order) => order.contains(&at),
@@ -101,7 +104,8 @@ impl RegionRouting {
         }
     }
 
-    /// The origin's plan, and whether it is fresh.
+    /// Returns the failover plan for this POP's region order, if there is one, and whether it is up
+    /// to date.
     pub fn plan(&self) -> Option<(&Bands, bool)> {
         match &self.course {
             Strategy::InOrder(_) => None,

@@ -1,5 +1,5 @@
-//! An agent's rule for requests to one backend, computed in advance: the limits that
-//! [`breaker_core::admission`] finds, with the trial leases that requests may claim.
+//! The precomputed rule by which an agent admits requests to one backend. It combines the limits
+//! from [`breaker_core::admission`] with the trial leases that requests may claim.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,80 +12,85 @@ use rampmeter_api::convert::decision::Decision;
 
 use crate::admit::{lease::Lease, refusal::RefusalReason};
 
-/// The rule for requests to one backend. Swapped as a whole when something changes.
+/// The admission rule for one backend. The whole value is replaced when an input changes.
 #[derive(Debug, Clone, PartialEq)]
 pub struct AdmissionRule {
-    /// The rule for requests.
+    /// Which requests are admitted.
     pub rule: Rule,
-    /// The decision behind it.
+    /// The version of the decision that this rule is based on.
     pub version: Version,
-    /// The demand's mix of priorities: where a share cuts.
+    /// The share of each priority in the demand, which determines the priorities that are shed when
+    /// only some requests are admitted.
     pub mix: Mix,
-    /// SHADOW: requests that the rule refuses are counted and pass.
+    /// Whether SHADOW mode is on, in which requests that the rule would reject are counted but
+    /// still forwarded.
     pub shadow: bool,
 }
 
-/// A rule for requests.
+/// Which requests are admitted to a backend.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Rule {
-    /// Let them pass.
+    /// Admit all requests.
     Pass,
-    /// Let the smallest of these shares pass.
+    /// Admit a share of the requests. The smallest of the given shares applies.
     Share(Shares),
     /// Admit only requests that claim a trial lease.
     Refuse {
-        /// Why.
+        /// The reason given for rejecting all other requests.
         reason: RefusalReason,
-        /// When the next trial may run, about.
+        /// The approximate time at which the next trial request may be sent.
         until: Timestamp,
-        /// Length of the ramp that follows.
+        /// The duration of the traffic ramp that follows a successful trial.
         ramp: Duration,
-        /// Trials to be claimed.
+        /// The trial leases that requests may claim.
         leases: Vec<Arc<Lease>>,
     },
 }
 
-/// The answer for one request.
+/// How the admission rule treats a request at a given moment.
 #[derive(Debug)]
 pub(crate) enum Answer<'a> {
     Pass,
-    /// Admit within this share, else refuse for this reason.
+    /// Admit the request if it falls within this share, and otherwise reject it with this reason.
     Share(f64, RefusalReason),
-    /// Admit with one of these leases, else refuse for this reason.
+    /// Admit the request if it can claim one of these trial leases, and otherwise reject it with
+    /// this reason.
     Trial(&'a [Arc<Lease>], RefusalReason),
     Refuse(RefusalReason),
 }
 
-/// Inputs of an [`AdmissionRule`].
+/// The inputs from which an [`AdmissionRule`] is computed.
 #[derive(Debug)]
 pub struct Inputs<'a> {
-    /// The fleet's decision; `None` if none ever came.
+    /// The control plane's decision for the backend, or `None` if none was ever received.
     pub decision: Option<&'a Decision>,
-    /// It is recent enough to apply.
+    /// Whether `decision` is recent enough to apply.
     pub fresh: bool,
     /// This agent's POP.
     pub pop: &'a PopId,
-    /// The backend's policy.
+    /// The backend's breaker policy.
     pub policy: &'a BreakerPolicy,
-    /// This agent's own breaker.
+    /// The state of this agent's local breaker.
     pub local: &'a Circuit,
-    /// Leases of the fleet.
+    /// The trial leases granted by the control plane.
     pub leases: &'a [Arc<Lease>],
-    /// The lease of the local breaker.
+    /// The trial lease granted by the local breaker, if any.
     pub local_lease: Option<&'a Arc<Lease>>,
-    /// The mix of this agent's own requests, used until the fleet's is known.
+    /// The share of each priority in this agent's own requests. It is used until the fleet-wide mix
+    /// is known.
     pub mix: Mix,
-    /// Now.
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// The fleet's decision for this POP: the stricter of the fleet's and the POP's circuit.
+/// Returns the circuit that applies to this POP, which is the stricter of the fleet's and the
+/// POP's.
 pub fn ruling<'a>(decision: &'a Decision, pop: &PopId, now: Timestamp) -> &'a Circuit {
     decision.for_pop(pop).circuit(now)
 }
 
 impl AdmissionRule {
-    /// Everything passes.
+    /// Returns a rule that admits all requests.
     pub fn pass() -> Self {
         Self {
             rule: Rule::Pass,
@@ -95,8 +100,8 @@ impl AdmissionRule {
         }
     }
 
-    /// The strictest of all inputs. An override applies until it expires, also while the
-    /// control plane is away, since an operator set it deliberately.
+    /// Builds the rule from the strictest of all inputs. An override applies until it expires, even
+    /// while the control plane is unreachable, because an operator set it deliberately.
     pub fn of(inputs: &Inputs<'_>) -> Self {
         let decision = inputs.decision;
         let configured = inputs.policy.mode;
@@ -119,7 +124,7 @@ impl AdmissionRule {
             mix: match decision.map(|decision| decision.mix) {
                 Some(mix) if mix != Mix::default() => mix,
                 _ if matches!(rule, Rule::Share(_)) => inputs.mix,
-                // Without a share, the mix is not used.
+                // The priority mix matters only when a share of the requests is admitted.
                 _ => Mix::default(),
             },
             rule,
@@ -127,7 +132,8 @@ impl AdmissionRule {
         }
     }
 
-    /// The same with a throttle of at most this `share`, of a demand with this `mix`.
+    /// Returns this rule with its throttle capped at `share`, for a demand with the priority mix
+    /// `mix`.
     pub(crate) fn throttled(mut self, share: f64, mix: Mix) -> Self {
         let shares = match self.rule {
             Rule::Pass => Shares::default(),
@@ -140,12 +146,13 @@ impl AdmissionRule {
         self
     }
 
-    /// Whether it admits trials only.
+    /// Returns whether the rule admits only trial requests.
     pub fn is_shut(&self) -> bool {
         matches!(self.rule, Rule::Refuse { .. }) && !self.shadow
     }
 
-    /// `planned`: a plan that is fresh sends the request here.
+    /// Evaluates the rule for one request. `planned` means that an up-to-date failover plan sends
+    /// the request to this backend.
     pub(crate) fn answer(&self, now: Timestamp, planned: bool) -> Answer<'_> {
         match &self.rule {
             Rule::Pass => Answer::Pass,
@@ -158,7 +165,8 @@ impl AdmissionRule {
         }
     }
 
-    /// The same while a learned limit stands for the throttle.
+    /// Evaluates the rule without its throttle. Used while a learned concurrency limit replaces the
+    /// throttle.
     pub(crate) fn answer_without_throttle(&self, now: Timestamp, planned: bool) -> Answer<'_> {
         let Rule::Share(shares) = &self.rule else {
             return self.answer(now, planned);
@@ -172,7 +180,7 @@ impl AdmissionRule {
             .map_or(Answer::Pass, |(share, reason)| Answer::Share(share, reason))
     }
 
-    /// Share of requests that pass at `now`, 0 to 1.
+    /// Returns the share of requests admitted at `now`, from 0 to 1.
     pub(crate) fn share(&self, now: Timestamp, planned: bool) -> f64 {
         match self.answer(now, planned) {
             _ if self.shadow => 1.0,
@@ -182,12 +190,13 @@ impl AdmissionRule {
         }
     }
 
-    /// Share of requests that pass at `now` without a plan, 0 to 1.
+    /// Returns the share of requests admitted at `now` when no failover plan applies, from 0 to 1.
     pub fn admission(&self, now: Timestamp) -> f64 {
         self.share(now, false)
     }
 
-    /// The throttle, if it cuts: the fleet's, or without a control plane the agent's own.
+    /// Returns the share that the throttle admits, if one is active. The throttle comes from the
+    /// control plane or, without one, from the agent itself.
     pub fn throttle(&self) -> Option<f64> {
         match &self.rule {
             Rule::Share(shares) => shares.throttle,
@@ -195,7 +204,8 @@ impl AdmissionRule {
         }
     }
 
-    /// The state in effect for this agent's requests. `local` is its own breaker's.
+    /// Returns the breaker state that applies to this agent's requests. `local` is the state of the
+    /// agent's local breaker.
     pub fn state(&self, local: StateName) -> StateName {
         match &self.rule {
             Rule::Pass | Rule::Share(_) => StateName::Closed,
@@ -212,7 +222,8 @@ impl AdmissionRule {
         }
     }
 
-    /// The fleet or the POP decided it, not the local breaker.
+    /// Returns whether the rule comes from the fleet's or the POP's breaker, rather than from the
+    /// local breaker.
     pub fn by_fleet(&self) -> bool {
         match &self.rule {
             Rule::Pass => true,
@@ -221,8 +232,8 @@ impl AdmissionRule {
         }
     }
 
-    /// Time until the next trial and this client's place in the ramp behind
-    /// it. `dice` is uniform in [0, 1).
+    /// Returns the Retry-After for a rejected request: the time until the next trial, plus a random
+    /// point in the ramp that follows. `dice` is uniformly distributed in `[0, 1)`.
     pub(crate) fn retry_after(&self, reason: RefusalReason, now: Timestamp, dice: f64) -> Duration {
         match (&self.rule, reason) {
             (_, RefusalReason::Limit) | (Rule::Pass, _) => retry_after::soon(dice),
@@ -235,7 +246,7 @@ impl AdmissionRule {
 }
 
 impl Inputs<'_> {
-    /// The unclaimed leases of the breaker that refuses for `reason`.
+    /// Returns the unclaimed trial leases of the breaker that rejects requests with `reason`.
     fn free_leases(&self, reason: RefusalReason) -> Vec<Arc<Lease>> {
         let leases = match (reason, self.local, self.local_lease) {
             (RefusalReason::Open | RefusalReason::HalfOpen, ..) => self.leases,

@@ -1,5 +1,5 @@
-//! One service, shared by all cores: its regions, how requests are routed among them, and its
-//! counts.
+//! Holds the state of one service that all cores share: its backends, how requests are routed among
+//! them, and its counters.
 
 use std::{
     collections::BTreeMap,
@@ -30,28 +30,31 @@ use crate::admit::{
     shed_order::{ByPriority, Places},
 };
 
-/// One service in one configuration.
+/// The state of one service under one version of the configuration.
 #[derive(Debug)]
 pub struct Service {
-    /// Its name.
+    /// The service's name.
     pub name: ServiceName,
-    /// Its backends in the order this agent's POP prefers them.
+    /// The service's backends, in the order that this agent's POP prefers them.
     pub regions: Box<[Arc<Backend>]>,
     pub way: ArcSwap<RegionRouting>,
-    /// Makes the plan's shedding independent of the backends' throttles.
+    /// The hash salt that makes the failover plan's load shedding independent of the backends'
+    /// throttles.
     pub(crate) salt: ShedKey,
-    /// Its quota; kept while its settings stay the same.
+    /// The service's quota. Its state survives configuration changes that leave the quota settings
+    /// the same.
     pub quota: Option<Arc<Quota>>,
-    /// Its cache; `None`: it has none.
+    /// The service's response cache, if it has one.
     #[cfg(feature = "cache")]
     pub kept: Option<Arc<ServiceCache>>,
-    /// One for each core; the same in every configuration that has the service.
+    /// The per-core counters. They are carried over to each new configuration that contains the
+    /// service.
     pub(crate) shards: Arc<[Arc<ServiceShard>]>,
 }
 
 impl Service {
-    /// A service whose regions are tried in order until there is a plan. `before` is its state
-    /// in the last configuration.
+    /// Creates a service whose regions are tried in order until a failover plan arrives. `before`
+    /// is the service's state under the previous configuration.
     pub(crate) fn new(
         name: ServiceName,
         regions: Box<[Arc<Backend>]>,
@@ -67,7 +70,8 @@ impl Service {
         for region in &regions {
             region.shared.queue.set_regions(&regions);
         }
-        // The control side looks at a service with its backends.
+        // Share the first backend's activity flag, because the background task processes a service
+        // together with its backends.
         let mark = regions.first().map(|backend| backend.mark.clone());
         let mark = mark.unwrap_or_default();
         let shard = |_| Arc::new(ServiceShard::marking(mark.clone()));
@@ -84,7 +88,7 @@ impl Service {
         }
     }
 
-    /// The same with a cache.
+    /// Adds a response cache to the service, if `fallback` configures one.
     #[cfg(feature = "cache")]
     pub(crate) fn keeping(
         mut self,
@@ -97,12 +101,12 @@ impl Service {
         self
     }
 
-    /// Its backend of this name.
+    /// Returns the service's backend with the given name.
     pub fn region(&self, name: &BackendName) -> Option<&Arc<Backend>> {
         self.regions.iter().find(|backend| backend.name == *name)
     }
 
-    /// Counts since the start.
+    /// Returns the service's counters since the agent started, summed over all cores.
     pub fn counters(&self) -> Counters {
         let mut sum = Counters::default();
         for shard in &*self.shards {
@@ -111,13 +115,14 @@ impl Service {
         sum
     }
 
-    /// An agent answered one of its requests on this core with an error of its own.
+    /// Counts an error response that the agent itself generated for one of this service's requests.
     pub fn count_error(&self, core: usize, reason: &'static str, detail: &'static str) {
         let errors = self.shards[core].errors.get_or_init(Box::default);
         errors.add(reason, detail);
     }
 
-    /// How many requests were answered so since the start, by reason and detail.
+    /// Returns the number of error responses that the agent has generated for this service, by
+    /// reason and detail.
     pub fn errors(&self) -> BTreeMap<What, u64> {
         let mut sum = BTreeMap::new();
         let shards = self.shards.iter().filter_map(|shard| shard.errors.get());
@@ -128,16 +133,16 @@ impl Service {
     }
 }
 
-/// One core's part of a service.
+/// One core's counters and state for a service.
 #[derive(Debug, Default)]
 pub(crate) struct ServiceShard {
     pub(crate) counts: Counts,
-    /// Positions of requests without a shed key.
+    /// Generates hash positions, per priority, for requests that have no shed key.
     pub(crate) places: ByPriority,
     pub(crate) callers: Callers,
-    /// Which requests a drill takes.
+    /// Selects the requests that a drill affects.
     pub(crate) drilled: Places,
-    /// Created with the first error.
+    /// The counts of error responses that the agent generated. Allocated on the first error.
     errors: OnceLock<Box<Errors>>,
 }
 
@@ -150,19 +155,20 @@ impl ServiceShard {
     }
 }
 
-/// A request as admission sees it.
+/// The properties of a request that admission depends on.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct RequestInfo {
-    /// How important it is.
+    /// The request's priority.
     pub priority: Priority,
-    /// Its shed key: requests with the same key are admitted together.
+    /// The request's shed key. Requests with the same key are admitted or shed together.
     pub key: Option<ShedKey>,
-    /// Its quota's key, where each caller has a quota.
+    /// The request's quota key, if the service has per-client quotas.
     pub caller: Option<ShedKey>,
-    /// It may be a trial without harm.
+    /// Whether the request is idempotent, and therefore safe to use as a trial request.
     pub idempotent: bool,
-    /// Its kind, for learned latencies.
+    /// The kind of request, which selects its baseline latency.
     pub kind: RequestClass,
-    /// The caller, hashed: its quota's key, else its shed key, else its address.
+    /// The hash that identifies the client: its quota key if there is one, else its shed key, else
+    /// its address.
     pub client: u64,
 }

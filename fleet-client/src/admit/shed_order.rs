@@ -1,4 +1,6 @@
-//! Positions for requests without a shed key.
+//! Generates positions in the shedding order for requests that have no shed key. A low-discrepancy
+//! sequence is used instead of random numbers, so that the admitted share is accurate even over few
+//! requests.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -10,14 +12,14 @@ use crate::dice::unit;
 /// of any other number (Knuth, TAOCP 3, 6.4, theorem S).
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// A sequence of positions in [0, 1). Of any n in a row, n · a are below a, with an error of
-/// two or three. Written by one core.
+/// An evenly spread sequence of positions in `[0, 1)`. Of any `n` consecutive positions, `n * a`
+/// are below `a`, give or take two or three. Only one core advances the sequence.
 #[derive(Debug)]
 pub struct Places(AtomicU64);
 
 impl Default for Places {
-    /// Cores and agents start at different positions, so that many agents with one request each
-    /// admit their share together.
+    /// Starts at a random position, so that many agents with one request each still admit the right
+    /// share overall.
     fn default() -> Self {
         Self(AtomicU64::new(fastrand::u64(..)))
     }
@@ -31,7 +33,8 @@ impl Places {
     }
 }
 
-/// One sequence for each priority, so that each is spread evenly.
+/// One position sequence per priority, so that the positions within each priority are spread
+/// evenly.
 #[derive(Debug, Default)]
 pub(crate) struct ByPriority([Places; 4]);
 

@@ -1,5 +1,6 @@
-//! The configuration in force with its backends, swapped as a whole. A backend that stays in
-//! the configuration keeps its counts, number and admission rule.
+//! The active configuration together with its backends' state. A snapshot is replaced atomically,
+//! so each request sees one consistent configuration. A backend that stays in the configuration
+//! keeps its counters, index and admission rule.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -22,35 +23,37 @@ use crate::{
     extension::{Attachment, Extension},
 };
 
-/// One configuration, ready for requests.
+/// One version of the configuration, with all the state needed to serve requests.
 #[derive(Debug)]
 pub struct Snapshot {
-    /// Its revision; 0 when it came from a file of this host.
+    /// The configuration's revision, or 0 if it was loaded from a local file.
     pub revision: u64,
     fleet: Arc<Fleet>,
-    /// What callers get. During a stage they are those of the file in force.
+    /// The per-route counters of responses to clients. During a rollout stage they still follow the
+    /// routes of the active file, not those of the staged one.
     pub(crate) answers: Arc<Answers>,
-    /// The released view of the fleet file; `None` until there is one.
+    /// The fleet file in the form used by the released API, or `None` if no file has been loaded
+    /// yet.
     pub config: Option<Arc<FleetConfig>>,
     /// The settings that `config` has no field for.
     pub options: FleetOptions,
-    /// The proxy's own state.
+    /// State that the proxy attaches to this configuration.
     pub attachment: Attachment,
     pub splits: SplitStates,
     /// Each service, with its backends in the order this agent's POP prefers them.
     pub services: HashMap<ServiceName, Arc<Service>>,
-    /// Answers kept by all services; the same in every snapshot.
+    /// The response cache, which all services and all snapshots share.
     #[cfg(feature = "cache")]
     pub cache: Arc<Store>,
-    /// Every backend ever configured, by number: a request that was routed by
-    /// the snapshot before this one still finds its backend.
+    /// Every backend that was ever configured, by index. Removed backends are kept so that a
+    /// request routed by an earlier snapshot can still find its backend.
     backends: Vec<Arc<Backend>>,
-    /// Which of them had requests lately.
+    /// The set of backends that have had requests recently.
     pub(crate) dirty_set: DirtySet,
 }
 
 impl Snapshot {
-    /// No configuration, and the default size of the cache.
+    /// Creates a snapshot with no configuration and a cache of the default size.
     pub fn empty() -> Self {
         Self {
             #[cfg(feature = "cache")]
@@ -68,7 +71,7 @@ impl Snapshot {
         }
     }
 
-    /// No configuration, and a cache of this size.
+    /// Creates a snapshot with no configuration and a cache of the given size.
     #[cfg(feature = "cache")]
     pub fn with_cache(bytes: fleet_config::CacheBytes) -> Self {
         Self {
@@ -77,7 +80,7 @@ impl Snapshot {
         }
     }
 
-    /// The next snapshot. Backends that `self` has are kept.
+    /// Builds the snapshot for a new configuration. Existing backends keep their state.
     pub fn next(
         &self,
         revision: u64,
@@ -90,22 +93,24 @@ impl Snapshot {
             .with_options(FleetOptions::default())
     }
 
-    /// The fleet file that requests follow.
+    /// Returns the fleet file by which requests are routed.
     pub fn fleet(&self) -> &Fleet {
         &self.fleet
     }
 
-    /// Where answers are counted.
+    /// Returns the per-route response counters.
     pub fn answers(&self) -> &Arc<Answers> {
         &self.answers
     }
 
-    /// Whether its file is that of a rollout, and not the one in force.
+    /// Returns whether this snapshot uses a rollout's staged file, rather than the fleet's active
+    /// one.
     pub fn is_staged(&self) -> bool {
         self.config.is_some() && !Arc::ptr_eq(&self.fleet, &self.answers.fleet)
     }
 
-    /// The same, with a proxy's settings of backends.
+    /// Builds the snapshot for a new configuration, and lets the proxy's `extension` configure each
+    /// backend.
     pub(crate) fn next_with(
         &self,
         extension: Option<&dyn Extension>,
@@ -157,7 +162,7 @@ impl Snapshot {
         }
     }
 
-    /// The same with the options of its file.
+    /// Applies the options from the snapshot's fleet file.
     pub fn with_options(self, options: FleetOptions) -> Self {
         let fleet = self
             .config
@@ -175,7 +180,8 @@ impl Snapshot {
             let tuning = of_service.tuning;
             let found = self.config.as_ref().and_then(|c| c.backend(&backend.name));
             backend.shared.queue.set_options(of_service);
-            // An owner who sets a target prefers a quick refusal.
+            // Do not wait out stalls for a service with a latency target, because its owner prefers
+            // a quick rejection.
             let holding = found.filter(|_| tuning.latency_target.is_none());
             let longest = holding.map(|(service, _)| service.timeouts.total);
             backend.shared.stall.configure(longest.unwrap_or_default());
@@ -203,17 +209,17 @@ impl Snapshot {
         }
     }
 
-    /// The backend of a number that some snapshot gave out.
+    /// Returns the backend with an index assigned by this or an earlier snapshot.
     pub fn backend(&self, index: BackendIndex) -> &Arc<Backend> {
         &self.backends[index.0 as usize]
     }
 
-    /// How many backends were ever configured.
+    /// Returns the number of backends that were ever configured.
     pub(crate) fn numbers(&self) -> usize {
         self.backends.len()
     }
 
-    /// Every backend of the configuration in force.
+    /// Returns the backends in this snapshot's configuration.
     pub fn backends(&self) -> impl Iterator<Item = &Arc<Backend>> {
         let known = |b: &&Arc<Backend>| {
             let config = self.config.as_ref();

@@ -1,12 +1,13 @@
-//! Sources of configurations, and parsing those from other hosts.
+//! Parses fleet files received from other hosts, and records where the active configuration came
+//! from.
 
 use fleet_config::{FleetFile, features};
 
-/// Longest error text of a refused configuration, as it is logged, shown and sent to the
-/// control plane.
+/// The maximum length, in bytes, of a rejected configuration's error text, which is logged,
+/// displayed and sent to the control plane.
 pub const MAX_ERROR_BYTES: usize = 4096;
 
-/// A refused configuration's errors, cut to [`MAX_ERROR_BYTES`] if need be.
+/// Truncates a rejected configuration's error text to [`MAX_ERROR_BYTES`].
 pub fn cut(mut errors: String) -> String {
     let left = errors.len().saturating_sub(MAX_ERROR_BYTES);
     if left > 0 {
@@ -16,21 +17,21 @@ pub fn cut(mut errors: String) -> String {
     errors
 }
 
-/// Origin of the configuration in force.
+/// Where the active configuration came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConfigSource {
-    /// There is none yet.
+    /// No configuration has been loaded yet.
     None,
-    /// The control plane.
+    /// The configuration was received from the control plane.
     ControlPlane,
-    /// The state directory, from an earlier run.
+    /// The configuration was restored from the state directory at startup.
     Disk,
-    /// The file given with `--config`.
+    /// The configuration was read from the file given with `--config`.
     File,
 }
 
 impl ConfigSource {
-    /// The origin in words.
+    /// Returns the name of the source.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::None => "none",
@@ -41,7 +42,7 @@ impl ConfigSource {
     }
 }
 
-/// A parsed fleet file from another host.
+/// A fleet file received from another host, with the result of parsing it.
 #[derive(Debug)]
 pub struct FleetText {
     pub(crate) revision: u64,
@@ -50,14 +51,14 @@ pub struct FleetText {
 }
 
 impl FleetText {
-    /// Parses it; unknown keys are only logged, as a newer control plane may have accepted
-    /// them. Slow for a large fleet.
+    /// Parses a fleet file. Unknown keys are only logged, because a newer control plane may have
+    /// accepted them. Parsing is slow for a large fleet.
     pub fn read(revision: u64, yaml: String) -> Self {
         let reduced = features::file_for(features::LEVEL, &yaml);
         if reduced.is_some() {
             tracing::error!(
                 revision,
-                "a service requires a newer agent, and answers 503 here"
+                "a service requires a newer agent; this agent responds to its requests with 503"
             );
         }
         let parsed = FleetFile::parse_lenient(

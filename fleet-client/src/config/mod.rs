@@ -1,4 +1,5 @@
-//! Fleet files from other hosts, and what a client keeps on disk to start without the control plane.
+//! Parses fleet files received from other hosts, and saves state to disk so that an agent can start
+//! without the control plane.
 
 pub mod configuration;
 pub mod persist;

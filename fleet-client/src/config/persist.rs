@@ -19,23 +19,25 @@ use crate::{
     },
 };
 
-/// The file with the last good configuration.
+/// The name of the file that holds the last good configuration.
 pub const CONFIG: &str = "config";
 
-/// The file with the last decisions.
+/// The name of the file that holds the latest decisions.
 pub const DECISIONS: &str = "decisions";
 
-/// The file with the fleet's rollbacks of splits, once there was one. It is written with the decisions.
+/// The name of the file that lists the fleet's rolled-back traffic splits. It exists only after a
+/// first rollback, and is written together with the decisions.
 pub const ROLLBACKS: &str = "rollbacks";
 
-/// The file with the control planes' backup. It is written with the decisions, if it has changed.
+/// The name of the file that holds the control plane's backup. If the backup has changed, it is
+/// written together with the decisions.
 const BACKUP: &str = "backup";
 
-/// Least time between writes. A ramp changes often, and a decision that is a second old will do
-/// after a restart.
+/// The minimum interval between writes. Decisions change often during a ramp, and one that is a
+/// second old is good enough after a restart.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// Loads what an earlier run has written.
+/// Loads the state that the agent saved before it was restarted.
 pub fn restore(control: &mut Control, dir: &StateDir) {
     let now = control.clock.now();
     if let Some(saved) = dir.load::<v1::Decisions>(DECISIONS) {
@@ -50,13 +52,13 @@ pub fn restore(control: &mut Control, dir: &StateDir) {
     if let Some(Saved { message, .. }) = dir.load::<v1::Config>(CONFIG) {
         let text = FleetText::read(message.revision, message.yaml);
         if let Err(error) = control.install_text(ConfigSource::Disk, text, now) {
-            tracing::warn!("the configuration of the last run is of no use: {error}");
+            tracing::warn!("cannot use the configuration saved in the state directory: {error}");
         }
     }
 }
 
-/// Writes changes until stopped, and then once more. Retries failed writes, as the disk may be
-/// full for a while.
+/// Periodically writes changed state to disk until stopped, and then one last time. Failed writes
+/// are retried, because the disk may be full only temporarily.
 pub async fn keep(control: Shared, dir: StateDir, mut stop: watch::Receiver<bool>) {
     let mut tick = interval(EVERY);
     let mut complained = false;
@@ -79,13 +81,13 @@ pub async fn keep(control: Shared, dir: StateDir, mut stop: watch::Receiver<bool
             None if all == Unsaved::default() => {}
             None if complained => {
                 complained = false;
-                tracing::info!("the state directory can be written again");
+                tracing::info!("the state directory is writable again");
             }
             Some(error) if !complained => {
                 complained = true;
                 tracing::warn!(
-                    "the state directory cannot be written: {error}; this agent serves on, and \
-                     tries again every {} s",
+                    "cannot write to the state directory: {error}; the agent keeps serving and \
+                     retries every {} s",
                     EVERY.as_secs()
                 );
             }
@@ -97,7 +99,7 @@ pub async fn keep(control: Shared, dir: StateDir, mut stop: watch::Receiver<bool
     }
 }
 
-/// Changes to be written.
+/// The changed state that has to be written to disk.
 #[derive(Debug, Default)]
 struct Changed {
     name: Option<AgentId>,
@@ -113,7 +115,8 @@ fn take(control: &mut Control) -> Changed {
     let mut unsaved = std::mem::take(&mut control.unsaved);
     let backup = &mut control.backup;
     let backup = std::mem::take(&mut backup.is_unsaved).then(|| backup.whole.encode_to_vec());
-    // They name its fleet.
+    // Save the decisions along with a backup, because their file records which fleet the backup
+    // belongs to.
     unsaved.decisions |= backup.is_some();
     let config = control.yaml.as_ref().filter(|_| unsaved.config).cloned();
     let config = config.map(|(revision, yaml)| v1::Config {
@@ -134,8 +137,8 @@ fn take(control: &mut Control) -> Changed {
     }
 }
 
-/// Encodes them one by one, as thousands take many times their bytes when they are not encoded.
-/// Messages in a row read as one with all their entries.
+/// Encodes the decisions one at a time, because thousands of unencoded messages would take many
+/// times more memory. Concatenated protobuf messages decode as one message with all their entries.
 fn encode_decisions(control: &Control) -> Vec<u8> {
     let now = control.clock.now();
     let backends = control.decisions.wire(now).map(|decision| v1::Decisions {
@@ -163,8 +166,8 @@ impl Changed {
         }
     }
 
-    /// Writes each file, and returns those that failed with the error. One failure does not
-    /// stop the others, which may be smaller.
+    /// Writes each changed file, and returns which ones failed together with the first error. The
+    /// remaining files are still written after a failure, because they may be small enough to fit.
     fn write(&self, dir: &StateDir) -> (Unsaved, Option<io::Error>) {
         let name = self.name.as_ref().map(|name| dir.keep_name(name));
         let config = self.config.as_ref().map(|config| dir.save(CONFIG, config));

@@ -1,8 +1,9 @@
-//! The state directory: the agent's name, last good configuration and last decisions, so that
-//! it can start while the control plane is away.
+//! The state directory, which stores the agent's name, last good configuration and latest
+//! decisions, so that the agent can start while the control plane is unreachable.
 //!
-//! Files are replaced as a whole (written beside, synced, renamed) and have a length and
-//! checksum. A damaged file is ignored with a warning, as an agent must start without it.
+//! Files are replaced atomically (written to a temporary file, synced and renamed), and carry a
+//! length and a checksum. A damaged file is ignored with a warning, because it must not keep the
+//! agent from starting.
 
 use std::{
     fs::{self, File},
@@ -15,36 +16,37 @@ use prost::Message;
 
 use crate::clock::unix_ms;
 
-/// First word of every file, with the format's version.
+/// The first word of every state file, which includes the format version.
 const MAGIC: &str = "rampmeter-agent-1";
 
-/// The file with the agent's name.
+/// The name of the file that holds the agent's name.
 const NAME: &str = "agent-id";
 
-/// Largest file that is read back: a fleet file and some.
+/// The size of the largest state file that is loaded, in bytes. It allows for a fleet file plus
+/// some overhead.
 const MAX_BYTES: u64 = 64 << 20;
 
-/// A directory of this agent's own.
+/// The directory in which one agent saves its state.
 #[derive(Debug, Clone)]
 pub struct StateDir {
     path: PathBuf,
 }
 
-/// A message from the disk.
+/// A message loaded from the state directory.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Saved<M> {
-    /// When it was written, in Unix milliseconds.
+    /// When the message was written, in Unix milliseconds.
     pub unix_ms: u64,
-    /// The message.
+    /// The decoded message.
     pub message: M,
 }
 
 impl StateDir {
-    /// Opens the directory, and creates it if it is missing. A full or read-only disk is no
-    /// error: existing files can be read, and writes are retried.
+    /// Opens the directory, creating it if necessary. A full or read-only disk is not an error,
+    /// because existing files can still be read and writes are retried.
     ///
     /// # Errors
-    /// When it cannot be created or is not writable for any other reason.
+    /// Fails if the directory cannot be created or written for any other reason.
     pub fn open(path: &Path) -> io::Result<Self> {
         if let Err(error) = probe(path) {
             if !is_the_disk(&error) {
@@ -52,7 +54,8 @@ impl StateDir {
             }
             tracing::warn!(
                 path = %path.display(),
-                "the state directory cannot be written: {error}; this agent starts with what is there"
+                "cannot write to the state directory: {error}; starting with the files that it \
+                 already contains"
             );
         }
         Ok(Self {
@@ -60,10 +63,10 @@ impl StateDir {
         })
     }
 
-    /// The agent's name from an earlier run, else `fresh`, which is kept.
+    /// Returns the agent's saved name. If there is none, saves and returns `fresh`.
     ///
     /// # Errors
-    /// When it cannot be kept.
+    /// Fails if the name cannot be saved.
     pub fn agent_id(&self, fresh: AgentId) -> io::Result<AgentId> {
         if let Some(kept) = self.kept_name() {
             return Ok(kept);
@@ -72,35 +75,35 @@ impl StateDir {
         Ok(fresh)
     }
 
-    /// The agent's name from an earlier run.
+    /// Returns the agent's saved name, if there is one.
     pub fn kept_name(&self) -> Option<AgentId> {
         let path = self.path.join(NAME);
         match fs::read_to_string(&path).map(|text| AgentId::new(text.trim())) {
             Ok(Ok(id)) => return Some(id),
-            Ok(Err(error)) => tracing::warn!(path = %path.display(), "ignored: {error}"),
+            Ok(Err(error)) => tracing::warn!(path = %path.display(), "ignoring the saved agent name, which is invalid: {error}"),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => tracing::warn!(path = %path.display(), "ignored: {error}"),
+            Err(error) => tracing::warn!(path = %path.display(), "ignoring the saved agent name, which cannot be read: {error}"),
         }
         None
     }
 
-    /// Keeps the agent's name.
+    /// Saves the agent's name.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if the file cannot be written.
     pub fn keep_name(&self, name: &AgentId) -> io::Result<()> {
         self.replace(NAME, format!("{name}\n").as_bytes())
     }
 
-    /// Keeps a message.
+    /// Saves a message in the file `name`.
     ///
     /// # Errors
-    /// When it cannot be written; the one before it is still there.
+    /// Fails if the file cannot be written. The previous version then remains.
     pub fn save(&self, name: &str, message: &impl Message) -> io::Result<()> {
         self.save_encoded(name, &message.encode_to_vec())
     }
 
-    /// As [`save`](Self::save).
+    /// Like [`save`](Self::save), for a message that is already encoded.
     pub(crate) fn save_encoded(&self, name: &str, body: &[u8]) -> io::Result<()> {
         let head = format!(
             "{MAGIC} {} {} {:016x}\n",
@@ -111,12 +114,13 @@ impl StateDir {
         self.replace(name, &[head.as_bytes(), body].concat())
     }
 
-    /// The message kept last; `None`, with a warning, if it is damaged.
+    /// Loads the message saved in the file `name`. Returns `None` if the file is missing, or with a
+    /// warning if it is damaged.
     pub fn load<M: Message + Default>(&self, name: &str) -> Option<Saved<M>> {
         let path = self.path.join(name);
         let bytes = match fs::metadata(&path).map(|file| file.len()) {
             Ok(length) if length > MAX_BYTES => {
-                tracing::warn!(path = %path.display(), length, "too large to be ours: ignored");
+                tracing::warn!(path = %path.display(), length, "ignoring a state file that is too large to be valid");
                 return None;
             }
             Ok(_) => fs::read(&path),
@@ -125,13 +129,14 @@ impl StateDir {
         match bytes {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             Err(error) => {
-                tracing::warn!(path = %path.display(), "cannot be read: {error}");
+                tracing::warn!(path = %path.display(), "cannot read a state file: {error}");
                 None
             }
             Ok(bytes) => {
                 let saved = decode(&bytes);
                 if saved.is_none() {
-                    tracing::warn!(path = %path.display(), "damaged, or of another version: ignored");
+                    tracing::warn!(path = %path.display(), "ignoring a state file that is damaged or has an unsupported format \
+                         version");
                 }
                 saved
             }
@@ -139,12 +144,12 @@ impl StateDir {
     }
 
     fn replace(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        // The directory may be missing, if the disk was full at the start.
+        // The directory may be missing if the disk was full when the agent started.
         fs::create_dir_all(&self.path)?;
         let beside = self.path.join(format!("{name}.new"));
         let written = write_whole(&beside, bytes);
         if written.is_err() {
-            // An incomplete file would take up space.
+            // Remove the incomplete file, so that it does not take up space.
             let _ = fs::remove_file(&beside);
         }
         written?;
@@ -159,7 +164,7 @@ fn write_whole(path: &Path, bytes: &[u8]) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Creates the directory if need be, and a file in it.
+/// Checks that the directory is writable by creating it, if necessary, and a temporary file in it.
 fn probe(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)?;
     let probe = path.join(".probe");
@@ -167,10 +172,11 @@ fn probe(path: &Path) -> io::Result<()> {
     fs::remove_file(&probe)
 }
 
-/// Whether the disk is full, read-only or broken, as opposed to a wrong path.
+/// Returns whether an error means that the disk is full, read-only or broken, rather than that the
+/// path is wrong.
 fn is_the_disk(error: &io::Error) -> bool {
     use io::ErrorKind::{QuotaExceeded, ReadOnlyFilesystem, StorageFull};
-    /// The disk cannot be read or written (`errno.h`); it has no kind.
+    /// The errno of an I/O error, which has no `ErrorKind` of its own.
     const EIO: i32 = 5;
     let full = matches!(
         error.kind(),
@@ -193,7 +199,8 @@ fn decode<M: Message + Default>(bytes: &[u8]) -> Option<Saved<M>> {
     Some(Saved { unix_ms, message })
 }
 
-/// FNV-1a, 64 bits: detects bad disks and incomplete files, not tampering.
+/// Computes a 64-bit FNV-1a checksum, which detects disk corruption and incomplete files, but not
+/// tampering.
 fn checksum(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
@@ -240,7 +247,7 @@ mod tests {
         for at in 0..whole.len() {
             fs::write(&path, &whole[..at]).expect("written");
             assert_eq!(dir.load::<v1::Config>("config"), None, "cut at {at}");
-            // The time of writing may be anything.
+            // The timestamp is not covered by the checksum, so a change there may go unnoticed.
             let is_time = (MAGIC.len() + 1..MAGIC.len() + 14).contains(&at);
             let mut changed = whole.clone();
             changed[at] ^= 1;

@@ -1,5 +1,5 @@
-//! The fleet's decisions held by this agent. Their version never falls, whatever arrives late,
-//! twice or from a replica with an older state.
+//! Stores the decisions that this agent has received from the control plane. A decision's version
+//! never decreases, even if messages arrive late, twice, or from a replica with older state.
 
 use std::{borrow::Borrow, collections::BTreeMap, time::Duration};
 
@@ -14,22 +14,22 @@ use rampmeter_api::{
     v1,
 };
 
-/// A decision and its age.
+/// A stored decision, with the times at which it was applied and last confirmed.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Held<D> {
-    /// On this agent's clock.
+    /// The decision, with its times converted to this agent's clock.
     pub decision: D,
-    /// When the control plane last confirmed it, on this agent's clock.
+    /// When the control plane last confirmed the decision, on this agent's clock.
     pub heard: Timestamp,
     /// Unix time at which this version was applied, in milliseconds.
     pub applied_unix_ms: u64,
-    /// The current stream has sent it.
+    /// Whether the decision was received on the current stream to the control plane.
     confirmed: bool,
 }
 
-/// Decisions with a version.
+/// A decision that has a version.
 pub trait Versioned {
-    /// Its version.
+    /// Returns the decision's version.
     fn version(&self) -> Version;
 }
 
@@ -45,7 +45,7 @@ impl Versioned for Steering {
     }
 }
 
-/// The newest decision about each backend, or service.
+/// The latest decision for each backend, or for each service.
 #[derive(Debug)]
 pub struct Decisions<N, D> {
     held: BTreeMap<N, Box<Held<D>>>,
@@ -62,21 +62,21 @@ impl<N, D> Default for Decisions<N, D> {
 /// The result of offering a decision.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Offer {
-    /// It was newer and replaced the held one.
+    /// The offered decision was newer, and replaced the stored one.
     Applied,
-    /// It was the held one, whose times were refreshed.
+    /// The offered decision had the same version as the stored one, whose times were refreshed.
     Confirmed,
-    /// It was older and was dropped.
+    /// The offered decision was older than the stored one, and was dropped.
     Older,
 }
 
 impl<N: Ord + Borrow<str>, D: Versioned> Decisions<N, D> {
-    /// Stores a decision from the control plane, unless a newer one is held.
+    /// Stores a decision from the control plane, unless a newer one is already stored.
     pub fn offer(&mut self, name: N, decision: D, now: Timestamp, unix_ms: u64) -> Offer {
         self.take(name, decision, now, unix_ms, true)
     }
 
-    /// Stores a decision from the disk, last confirmed at `confirmed_at`.
+    /// Stores a decision loaded from disk, which was last confirmed at `confirmed_at`.
     pub fn restore(&mut self, name: N, decision: D, confirmed_at: Timestamp, unix_ms: u64) {
         self.take(name, decision, confirmed_at, unix_ms, false);
     }
@@ -117,47 +117,49 @@ impl<N: Ord + Borrow<str>, D: Versioned> Decisions<N, D> {
             .for_each(|held| held.confirmed = false);
     }
 
-    /// Refreshes the decisions that the current stream has sent.
+    /// Marks the decisions received on the current stream as confirmed at `now`.
     pub fn heard(&mut self, now: Timestamp) {
         let confirmed = self.held.values_mut().filter(|held| held.confirmed);
         confirmed.for_each(|held| held.heard = now);
     }
 
-    /// It no longer exists.
+    /// Removes the decision for a backend or service that has been deleted.
     pub fn remove(&mut self, name: &str) {
         self.held.remove(name);
     }
 
-    /// Forgets the others.
+    /// Removes the decisions for whose names `keep` returns `false`.
     pub fn retain(&mut self, keep: impl Fn(&N) -> bool) {
         self.held.retain(|name, _| keep(name));
     }
 
-    /// Removes decisions that the current stream has not sent. Returns how many.
+    /// Removes the decisions that were not received on the current stream, and returns their
+    /// number.
     pub fn keep_confirmed(&mut self) -> usize {
         let before = self.held.len();
         self.held.retain(|_, held| held.confirmed);
         before - self.held.len()
     }
 
-    /// Whether none is held.
+    /// Returns whether no decisions are stored.
     pub fn is_empty(&self) -> bool {
         self.held.is_empty()
     }
 
-    /// The held decision of this name.
+    /// Returns the stored decision for the given name.
     pub fn get(&self, name: &str) -> Option<&Held<D>> {
         self.held.get(name).map(Box::as_ref)
     }
 }
 
 impl Decisions<BackendName, Decision> {
-    /// All decisions with their age at `now`, for Hello and the disk.
+    /// Returns all decisions in wire form, with their ages at `now`, for the `Hello` message and
+    /// the state directory.
     pub fn to_wire(&self, now: Timestamp) -> Vec<v1::Decision> {
         self.wire(now).collect()
     }
 
-    /// The same one by one.
+    /// Iterates over all decisions in wire form, with their ages at `now`.
     pub(crate) fn wire(&self, now: Timestamp) -> impl Iterator<Item = v1::Decision> {
         let held = self.held.values();
         held.map(move |held| to_wire(&held.decision, now))
@@ -165,12 +167,13 @@ impl Decisions<BackendName, Decision> {
 }
 
 impl Decisions<ServiceName, Steering> {
-    /// All decisions with their age at `now`, for Hello and the disk.
+    /// Returns all decisions in wire form, with their ages at `now`, for the `Hello` message and
+    /// the state directory.
     pub fn to_wire(&self, now: Timestamp) -> Vec<v1::ServiceDecision> {
         self.wire(now).collect()
     }
 
-    /// The same one by one.
+    /// Iterates over all decisions in wire form, with their ages at `now`.
     pub(crate) fn wire(&self, now: Timestamp) -> impl Iterator<Item = v1::ServiceDecision> {
         let held = self.held.iter();
         held.map(move |(name, held)| steering::service_decision(name, &held.decision, now))
@@ -178,7 +181,7 @@ impl Decisions<ServiceName, Steering> {
 }
 
 impl<D> Held<D> {
-    /// Confirmed within `valid_for`.
+    /// Returns whether the control plane has confirmed the decision within the last `valid_for`.
     pub fn is_fresh(&self, now: Timestamp, valid_for: Duration) -> bool {
         now.since(self.heard) < valid_for
     }

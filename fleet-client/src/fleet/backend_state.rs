@@ -1,5 +1,5 @@
-//! One backend on the control side: its counts, local breaker, leases and unreported counts,
-//! and the resulting admission rule.
+//! The background task's state for one backend: its counters, local breaker, trial leases and
+//! unreported counts. The backend's admission rule is computed from this state.
 
 mod counts;
 mod leases;
@@ -33,77 +33,81 @@ use crate::{
     },
 };
 
-/// Inputs of a refresh.
+/// The inputs for recomputing a backend's admission rule.
 #[derive(Debug)]
 pub struct Context<'a> {
-    /// This agent.
+    /// This agent's name and POP.
     pub identity: &'a Identity,
-    /// The fleet's decision.
+    /// The control plane's decision for the backend, if any.
     pub held: Option<&'a Held<Decision>>,
-    /// Age at which a decision is stale.
+    /// The age at which an unconfirmed decision becomes stale.
     pub valid_for: Duration,
-    /// No other region of the service takes requests.
+    /// Whether no other region of the service can take this backend's requests.
     pub alone: bool,
-    /// Now.
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// A change of the effective state.
+/// A change of the breaker state that applies at this agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Change {
     /// Time of the change, in Unix milliseconds.
     pub unix_ms: u64,
-    /// Before.
+    /// The state before the change.
     pub from: StateName,
-    /// After.
+    /// The state after the change.
     pub to: StateName,
-    /// The fleet or POP decided, not the local breaker.
+    /// Whether the change came from the fleet's or the POP's breaker, rather than from the local
+    /// breaker.
     pub by_fleet: bool,
 }
 
-/// One backend of the configuration in force.
+/// The background task's state for one backend of the active configuration.
 #[derive(Debug)]
 pub struct BackendState {
-    /// The part of the backend that requests share.
+    /// The part of the backend's state that is shared with requests.
     pub backend: Arc<Backend>,
-    /// This agent's own breaker.
+    /// This agent's local breaker for the backend.
     pub local: Local,
-    /// Counts not yet reported.
+    /// The counts that have not been reported yet.
     pub pending: Pending,
-    /// Outcomes by URL and caller.
+    /// The outcomes of failing URLs, clients and endpoints.
     pub blame: Blame,
     notes: Vec<Note>,
-    /// Leases of the fleet.
+    /// The trial leases granted by the control plane.
     pub leases: Vec<Arc<Lease>>,
-    /// The effective state.
+    /// The breaker state that currently applies to this agent's requests.
     pub state: StateName,
-    /// Its latest changes, oldest first.
+    /// The most recent state changes, oldest first.
     pub changes: VecDeque<Change>,
-    /// Of its service, as configured now.
+    /// The tuning settings of the backend's service.
     pub(crate) tuning: Tuning,
     pub(super) limit: Option<Box<LocalLimit>>,
     pub(super) limit_settings: limit::Settings,
-    /// Longest time a request takes.
+    /// The service's total timeout, which is the longest that a request can take.
     total: Duration,
     read: Reading,
     queue: Option<Box<LocalQueue>>,
-    /// The backend's own, as long as evidence counts.
+    /// The latest Retry-After that the backend sent. It is kept for the length of the breaker's
+    /// evidence window.
     retry_after: Duration,
     retry_after_at: Timestamp,
     idempotent_at: Option<Timestamp>,
-    /// Recent demand by priority, decaying.
+    /// The recent demand per priority, as exponentially decaying counts.
     wanted: ByPriority,
     wanted_at: Timestamp,
-    /// The local breaker has taken over a stale decision.
+    /// Whether the local breaker has taken over from a stale decision of the control plane.
     taken_over: bool,
-    /// An override is in force, which ends by itself.
+    /// Whether an override is active. Overrides expire without a message, so the backend must be
+    /// rechecked regularly.
     overridden: bool,
-    /// It is avoided for slowness, which other regions may end.
+    /// Whether the backend is avoided because it is slow. Changes in other regions can end that, so
+    /// the backend must be rechecked regularly.
     is_avoided: bool,
 }
 
 impl BackendState {
-    /// A backend that was just configured.
+    /// Creates the state for a newly configured backend.
     pub fn new(backend: Arc<Backend>, service: &Service, now: Timestamp) -> Self {
         Self {
             local: Local::new(&service.breaker, now),
@@ -131,7 +135,7 @@ impl BackendState {
         }
     }
 
-    /// The configuration changed.
+    /// Applies the service's breaker policy and timeout from a new configuration.
     pub fn set_policy(&mut self, service: &Service) {
         self.total = service.timeouts.total;
         if *self.local.configured != service.breaker {
@@ -139,14 +143,15 @@ impl BackendState {
         }
     }
 
-    /// Its endpoints were replaced.
+    /// Discards the evidence against the backend, because its endpoints have been replaced.
     pub(super) fn forget_evidence(&mut self, now: Timestamp) {
         self.local.reset(now);
         self.backend.shared.avoid.end_slow(now);
         self.backend.shared.avoid.end_resets(now);
     }
 
-    /// It left the configuration; its last requests pass.
+    /// Releases the state of a backend that was removed from the configuration. Requests that are
+    /// still routed to it are admitted.
     pub fn retire(&mut self) {
         self.give_back(|_| true);
         self.backend
@@ -160,12 +165,12 @@ impl BackendState {
         }
     }
 
-    /// Counts since the start.
+    /// Returns the backend's counters since the agent started.
     pub fn counters(&self) -> Counters {
         self.read.get()
     }
 
-    /// Its queue, by this agent's requests.
+    /// Returns the state of the backend's queue, as estimated from this agent's requests.
     pub(super) fn queue(&self) -> QueueState {
         self.queue
             .as_ref()
@@ -180,22 +185,22 @@ impl BackendState {
         }
     }
 
-    /// When a request last wanted it.
+    /// Returns when a request was last meant for this backend, or `None` if there has been none.
     pub(super) fn last_wanted(&self) -> Option<Timestamp> {
         self.queue.as_ref().map(|_| self.wanted_at)
     }
 
-    /// Whether other regions are, or should be, asked first because it is slow.
+    /// Returns whether the backend is, or should be, avoided because it is slow.
     pub(super) fn is_slow(&self, now: Timestamp) -> bool {
         self.backend.shared.avoid.holds(DiversionReason::Slow, now) || self.local.is_slow(now)
     }
 
-    /// The admission rule in force.
+    /// Returns the active admission rule.
     pub fn stance(&self) -> Arc<AdmissionRule> {
         self.backend.shared.stance.load_full()
     }
 
-    /// Whether nothing changes without requests or decisions.
+    /// Returns whether the backend's state stays the same until a request or a decision arrives.
     pub fn is_quiet(&self) -> bool {
         let passes = self.backend.shared.stance.load().rule == Rule::Pass;
         passes
@@ -206,7 +211,8 @@ impl BackendState {
             && self.local.is_quiet()
     }
 
-    /// Whether it needs a look at each turn, also without requests.
+    /// Returns whether the background task must evaluate the backend on every tick, even without
+    /// new requests.
     pub fn is_awake(&self, now: Timestamp) -> bool {
         let failing = self.backend.shared.failing.load(Relaxed);
         let is_limited = self
@@ -216,7 +222,7 @@ impl BackendState {
         failing || is_limited || !self.is_quiet() || self.pending.is_awake(now)
     }
 
-    /// The limit in force on requests in flight.
+    /// Returns this agent's configured limit on requests in flight.
     pub fn max_concurrency(&self) -> u32 {
         self.backend.shared.max_concurrency.load(Relaxed)
     }

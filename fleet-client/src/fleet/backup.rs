@@ -1,18 +1,20 @@
-//! The control planes' backup of what was decided. The agent does not read it: it keeps it, and hands it back to a
-//! control plane that asks. So new kinds of records need no new agent.
+//! Stores the control plane's backup of its decisions. The agent never interprets the backup, and
+//! only returns it to a control plane that requests it. New kinds of records therefore need no
+//! agent upgrade.
 
 use rampmeter_api::v1;
 
-/// The last one that came.
+/// The most recent backup received from the control plane.
 #[derive(Debug, Default)]
 pub(crate) struct HeldBackup {
-    /// Empty if none has.
+    /// The complete backup, which is empty if none has been received.
     pub(crate) whole: v1::Backup,
     pub(crate) is_unsaved: bool,
 }
 
 impl HeldBackup {
-    /// Replaces it. Parts that have not changed come without their records.
+    /// Replaces the stored backup. Unchanged parts arrive without their records, which are taken
+    /// from the previous backup.
     pub(super) fn replace(&mut self, mut next: v1::Backup) {
         for part in next.parts.iter_mut().filter(|part| part.records.is_empty()) {
             let mut held = self.whole.parts.iter_mut();
@@ -23,7 +25,8 @@ impl HeldBackup {
         (self.whole, self.is_unsaved) = (next, true);
     }
 
-    /// What a hello says of it.
+    /// Returns the summary of the backup that goes into the `Hello` message, which is only its
+    /// digest.
     pub(super) fn for_hello(&self) -> v1::Backup {
         let mut backup = v1::Backup::default();
         backup.digest.clone_from(&self.whole.digest);

@@ -1,6 +1,6 @@
-//! The control side of an agent: it turns decisions, local breakers and counts into admission rules and
-//! reports. Requests never take its lock. All of it is synchronous and called by `drive.rs` and
-//! `stream.rs`.
+//! The state of the agent's background task, which turns decisions, local breakers and counters
+//! into admission rules and reports. Requests never take its lock. All code here is synchronous,
+//! and is called from `drive.rs` and `stream.rs`.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -43,59 +43,65 @@ use crate::{
     health::findings::Findings,
 };
 
-/// Decisions unconfirmed for this long are stale, unless Welcome sets another time.
+/// How long a decision stays valid without confirmation, unless the `Welcome` message sets another
+/// time.
 pub const VALID_FOR: Duration = Duration::from_secs(30);
 
-/// Turns in a second: each looks at a part of the backends without requests, so that what time
-/// alone changes is seen.
+/// The number of background ticks per second. Each tick checks a fraction of the idle backends, so
+/// that changes caused only by time passing are noticed.
 const TURNS: usize = 50;
 
-/// Most of them that one turn looks at.
+/// The maximum number of idle backends that one tick checks.
 const PATROLLED: usize = 40;
 
-/// After a longer gap between two turns, the agent or its machine was suspended, and requests have
-/// piled up.
+/// A gap between two background ticks that is longer than this means that the agent or its machine
+/// was suspended, and that requests have piled up.
 const STOOD_STILL: Duration = Duration::from_millis(500);
 
-/// Most trial results kept until there is a stream. A backend has a lease or two at a time, so
-/// older ones have expired.
+/// The maximum number of trial results buffered while there is no stream. A backend has only one or
+/// two leases at a time, so older results have expired.
 const MAX_RESULTS: usize = 256;
 
-/// The control side of one agent.
+/// The state of one agent's background task, which exchanges decisions and reports with the control
+/// plane.
 #[derive(Debug)]
 pub struct Control {
-    /// This agent.
+    /// This agent's name and POP.
     pub identity: Identity,
-    /// What it is.
+    /// The kind of agent, such as a gateway or a tower layer.
     pub kind: Kind,
     /// The agent's clock.
     pub clock: Clock,
     pub table: Arc<ArcSwap<Snapshot>>,
     pub(crate) wake: Arc<Notify>,
     pub cores: usize,
-    /// Unix time in hours, for requests.
+    /// The Unix time in hours, which requests use to hash shed keys.
     hour: Arc<AtomicU64>,
     pub decisions: Decisions<BackendName, Decision>,
-    /// Boxed, as a map's nodes are half empty.
+    /// The state of each backend. Values are boxed, because a `BTreeMap`'s nodes are often half
+    /// empty.
     pub backends: BTreeMap<BackendName, Box<BackendState>>,
     pub steerings: Decisions<ServiceName, Steering>,
     pub services: BTreeMap<ServiceName, Box<ServiceState>>,
     pub valid_for: Duration,
-    /// Services whose callers a decision has refused since the control plane fell silent.
+    /// The services whose requests have been rejected by a decision since the control plane stopped
+    /// responding.
     pub(super) refusing: BTreeSet<ServiceName>,
-    /// When a decision last refused callers.
+    /// When a decision last caused requests to be rejected.
     pub(super) refused_at: Option<Timestamp>,
-    /// Until then, decisions from before the store's absence are not confirmed.
+    /// After the control plane's store recovers, heartbeats do not confirm existing decisions until
+    /// this time, because those may be outdated.
     pub(super) unconfirmed_until: Timestamp,
-    /// A heartbeat has had no answer.
+    /// Whether the control plane has failed to respond to a heartbeat.
     pub(super) is_unanswered: bool,
-    /// Name of the decisions' fleet; empty until a control plane sends it.
+    /// The identity of the fleet that the stored decisions belong to. It is empty until a control
+    /// plane sends it.
     pub(crate) fleet: String,
     pub(crate) link: Option<Link>,
     pub status: LinkStatus,
     pub probing: Findings,
     pub(super) extension: ExtensionSlot,
-    /// The proxy's own state.
+    /// State that the proxy attaches to the background task.
     pub attachment: Attachment,
     pub(super) usage: Usage,
     pub(super) endpoint_drains: EndpointDrains,
@@ -103,43 +109,43 @@ pub struct Control {
     pub(super) stage: Stage,
     pub(super) traffic: Traffic,
     pub(crate) backup: HeldBackup,
-    /// Of the backends whose endpoints this agent discovers.
+    /// The service discovery state of each backend whose endpoints this agent discovers.
     pub discovery: BTreeMap<BackendName, Discovery>,
     pace: Pace,
-    /// Backends, and services, to look at in each turn: with requests, failures, a decision that
-    /// time changes, or something to report.
+    /// The backends to evaluate on every tick: those with requests, failures, a time-dependent
+    /// decision or something to report. `awake_services` is the same for services.
     awake: BTreeSet<BackendName>,
     awake_services: BTreeSet<ServiceName>,
-    /// Number of the next backend to look at without a reason.
+    /// The index of the next backend in the round-robin check of idle backends.
     patrol: usize,
-    /// The last turn.
+    /// The time of the last background tick.
     last_turn: Timestamp,
-    /// End and start of the last suspension.
+    /// The end and start times of the last suspension of the agent's process.
     stood_still: Option<(Timestamp, Timestamp)>,
     results: VecDeque<v1::TrialResult>,
     pub source: ConfigSource,
     pub(crate) yaml: Option<(u64, String)>,
-    /// Why the newest configuration was refused.
+    /// Why the latest configuration was rejected, if it was.
     pub config_error: Option<String>,
-    /// Why the newest host file, or a certificate, was refused.
+    /// Why the latest host file or certificate was rejected, if it was.
     pub host_error: Option<String>,
-    /// State files that must be written again.
+    /// The state files that need to be written.
     pub unsaved: Unsaved,
 }
 
-/// State files that must be written again.
+/// Flags for the state files that need to be written.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Unsaved {
-    /// The configuration.
+    /// Whether the configuration needs to be saved.
     pub config: bool,
-    /// Decisions.
+    /// Whether the decisions need to be saved.
     pub decisions: bool,
-    /// The agent's generated name.
+    /// Whether the agent's generated name needs to be saved.
     pub name: bool,
 }
 
 impl Unsaved {
-    /// Marks failed writes to be repeated.
+    /// Marks the files in `failed` as unsaved again, so that writing them is retried.
     pub fn keep(&mut self, failed: Self) {
         self.config |= failed.config;
         self.decisions |= failed.decisions;
@@ -148,7 +154,7 @@ impl Unsaved {
 }
 
 impl Control {
-    /// Without configuration and decisions.
+    /// Creates the state of an agent that has no configuration and no decisions yet.
     pub fn new(identity: Identity, cores: usize) -> Self {
         let clock = Clock::new();
         Self {
@@ -196,18 +202,19 @@ impl Control {
         }
     }
 
-    /// Sets the size of the cache, before any configuration is installed.
+    /// Sets the size of the response cache. Must be called before any configuration is installed.
     #[cfg(feature = "cache")]
     pub fn keep_answers(&self, within: fleet_config::CacheBytes) {
         self.table.store(Arc::new(Snapshot::with_cache(within)));
     }
 
-    /// Lets a proxy see the configuration in force, and each later one before requests do. Only the first call counts.
+    /// Registers a proxy's extension, which is applied to the active configuration and to each
+    /// later one before requests use it. Later calls have no effect.
     pub fn extend(&self, extension: &'static dyn Extension) {
         self.extension.fill(extension, &self.table);
     }
 
-    /// One gate for each core.
+    /// Creates one admission gate for each core.
     pub fn gates(&self) -> Vec<CoreGate> {
         let gate = |core| {
             let hour = self.hour.clone();
@@ -222,25 +229,25 @@ impl Control {
         (0..self.cores).map(gate).collect()
     }
 
-    /// The kept answers of all services.
+    /// Returns the response cache that all services share.
     #[cfg(feature = "cache")]
     pub fn store(&self) -> Arc<response_cache::store::Store> {
         self.table.load().cache.clone()
     }
 
-    /// A configuration is in force.
+    /// Returns whether a configuration is active.
     pub fn is_ready(&self) -> bool {
         self.source != ConfigSource::None
     }
 
-    /// Revision of the configuration in force; 0 for none or a local file's.
+    /// Returns the revision of the active configuration, or 0 if there is none or it came from a
+    /// local file.
     pub fn config_revision(&self) -> u64 {
         self.table.load().revision
     }
 
-    // Decisions.
-
-    /// A stream is up: Welcome came.
+    /// Handles the `Welcome` message, which means that the stream to the control plane is
+    /// established.
     pub fn welcome(&mut self, welcome: &v1::Welcome, link: Link, connected: Connected) {
         let at_most = Duration::from_secs(3600);
         let valid_for = duration_up_to("valid_for", welcome.valid_for.as_ref(), at_most);
@@ -262,7 +269,7 @@ impl Control {
         self.connect_probes(true, self.clock.now());
     }
 
-    /// The stream is down, or could not be made.
+    /// Records that the stream to the control plane has closed or could not be established.
     pub fn disconnected(&mut self, why: Option<String>) {
         self.link = None;
         self.enter_stage(v1::Stage::default(), None, self.clock.now());
@@ -272,7 +279,7 @@ impl Control {
         self.connect_probes(false, self.clock.now());
     }
 
-    /// The control plane asks for a report on these backends now.
+    /// Handles the control plane's request for an immediate report on the given backends.
     pub fn report_now(&mut self, ask: &v1::ReportNow, now: Timestamp) {
         for name in &ask.backends {
             if let Some(backend_state) = self.backends.get_mut(name.as_str()) {
@@ -284,10 +291,8 @@ impl Control {
         self.flush(now);
     }
 
-    // Time.
-
-    /// One turn: reads the counts, steps local breakers, computes stances and sends due
-    /// reports.
+    /// Runs one background tick: collects the counters, advances local breakers, recomputes
+    /// admission rules and sends the reports that are due.
     pub fn turn(&mut self, now: Timestamp) {
         self.hour.store(unix_hour(), Relaxed);
         let last_turn = std::mem::replace(&mut self.last_turn, now);
@@ -327,7 +332,8 @@ impl Control {
         self.watch_traffic(now);
     }
 
-    /// Adds backends with requests since the last turn, and some others.
+    /// Schedules for this tick the backends that have had requests since the last one, plus a few
+    /// idle ones.
     fn wake_up(&mut self) {
         let table = self.table.load();
         let all = table.numbers();
@@ -402,7 +408,7 @@ impl Control {
         outcome: TrialOutcome,
         slow: bool,
     ) {
-        tracing::debug!(backend, lease_id, ?outcome, slow, "trial ended");
+        tracing::debug!(backend, lease_id, ?outcome, slow, "trial request finished");
         if self.results.len() == MAX_RESULTS {
             self.results.pop_front();
         }
@@ -436,14 +442,16 @@ impl Control {
             || awake_services().any(|service_state| service_state.is_urgent());
         let urgent = urgent && self.pace.allow(now);
         let hot = link.hot;
-        // Calm ones report together, in one message.
+        // Backends and services in steady state report together, so that one message covers them
+        // all.
         let calm = match link.calm_round.due_at() <= now {
             true => Duration::ZERO,
             false => Duration::MAX,
         };
         let calm_of = |backend_state: &BackendState| {
             let service = services.get(backend_state.backend.name.service());
-            // A region that takes another one's callers may be full any moment.
+            // Report more often during a failover, because a region that takes over another's
+            // traffic may fill up at any moment.
             let fails_over = |service_state: &ServiceState| {
                 let mut regions = service_state.service.regions.iter();
                 regions.any(|region| region.shared.stance.load().is_shut())
@@ -481,14 +489,14 @@ impl Control {
         }
     }
 
-    /// Whether a report was sent within this time.
+    /// Returns whether a report was sent within the last `span`.
     pub(crate) fn reported_within(&self, span: Duration, now: Timestamp) -> bool {
         let link = self.link.as_ref();
         link.is_some_and(|link| now.since(link.told) < span)
     }
 }
 
-/// Unix time in whole hours.
+/// Returns the Unix time in whole hours.
 fn unix_hour() -> u64 {
     unix_ms() / 3_600_000
 }

@@ -1,7 +1,8 @@
-//! The agent's certificate towards control planes: got with a join token, and renewed by itself.
+//! Manages the certificate with which the agent authenticates to the control plane. The agent
+//! obtains it with a join token, and renews it automatically.
 //!
-//! `cert.pem` has the certificate and its key in one file, so that a crash cannot part them. A
-//! team with an authority of its own may keep the key in `key.pem`, and renews both itself.
+//! `cert.pem` holds both the certificate and its key, so that a crash cannot leave them mismatched.
+//! A team that runs its own CA may keep the key in `key.pem`, and must renew both itself.
 
 mod admin;
 mod files;
@@ -45,42 +46,43 @@ use crate::{
     },
 };
 
-/// The file about the last join: the token's id, the POP and a control plane.
+/// The name of the file that records the last join: the token's ID, the POP and a control plane's
+/// address.
 const JOINED: &str = "joined-with";
 
-/// A file that is written to see whether the folder can be.
+/// The name of a temporary file that is written to check that the directory is writable.
 const PROBE: &str = "probe";
 
-/// How often a connected agent looks whether its certificate is due.
+/// How often a connected agent checks whether its certificate needs renewal.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 
-/// Agents that renew because the authority has changed do so over this span.
+/// The time over which agents spread their renewals after the CA has changed.
 const SPREAD: Duration = Duration::from_secs(10);
 
-/// How long it waits after an attempt that failed.
+/// How long to wait before retrying a failed certificate renewal.
 const AFTER_FAILURE: Duration = Duration::from_mins(10);
 
-/// What an agent shows to control planes, and what it believes of them.
+/// The agent's certificate, and the CAs that it trusts to identify control planes.
 pub struct Credentials {
     folder: Folder,
-    /// With its text.
+    /// The join token, both parsed and as its original text.
     token: Option<(JoinToken, String)>,
-    /// The token was refused, and there is a certificate without it.
+    /// Whether the join token was rejected, and the agent uses its existing certificate instead.
     refused: AtomicBool,
     pub admin: AdminGuard,
     in_use: Mutex<InUse>,
-    /// Other authorities are trusted now.
+    /// Notified when the set of trusted CAs changes.
     trusts_others: Notify,
 }
 
-/// The secrets stay out.
+/// Prints only the directory, to keep secrets out of logs.
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Credentials").field(&self.folder).finish()
     }
 }
 
-/// The last join.
+/// The record of the agent's last successful join.
 struct Joined {
     token: String,
     pop: String,
@@ -88,7 +90,7 @@ struct Joined {
 }
 
 impl Joined {
-    /// `None`: this agent never joined.
+    /// Reads the record of the last join, or returns `None` if this agent has never joined.
     fn read(folder: &Folder) -> Option<Self> {
         let text = folder.read(JOINED).ok()??;
         let mut words = text.split_whitespace().map(str::to_owned);
@@ -101,11 +103,12 @@ impl Joined {
 }
 
 impl Credentials {
-    /// Those in a folder, or to be got with a token. An agent that has joined before starts in any
-    /// case, as it has requests to serve.
+    /// Opens the credentials in `dir`, or prepares to obtain them with a join token. An agent that
+    /// has joined before starts even if its credentials are unusable, because it has requests to
+    /// serve.
     ///
     /// # Errors
-    /// It never joined, and has neither a certificate nor a token.
+    /// Fails if the agent has never joined, and has neither a certificate nor a valid token.
     pub fn open(dir: &Path, token: Option<&str>, guards_admin: bool) -> Result<Self, String> {
         let read = token.map(JoinToken::unchecked).transpose();
         let credentials = Self {
@@ -123,24 +126,24 @@ impl Credentials {
             (Ok(Some(_)), _) | (Ok(None), Ok(_)) => return Ok(credentials),
             (Err(why), _) => format!("--join: {why}"),
             (Ok(None), Err(why)) => format!(
-                "{why}; make a token with rampctl join create, and start with --join \
-                 TOKEN@HOST:PORT"
+                "{why}; create a join token with rampctl join create, and start the agent with \
+                 --join TOKEN@HOST:PORT"
             ),
         };
         if Joined::read(&credentials.folder).is_none() {
             return Err(problem);
         }
-        tracing::error!("{problem}; starting all the same, with what this agent has");
+        tracing::error!("{problem}; starting anyway, because this agent has joined before");
         Ok(credentials)
     }
 
-    /// A control plane where an agent with this folder has joined: `HOST:PORT`.
+    /// Returns the `HOST:PORT` of the control plane at which the agent that uses `dir` last joined.
     pub fn last_host(dir: &Path) -> Option<String> {
         let folder = dir.is_dir().then(|| Folder::open(dir).ok())??;
         Joined::read(&folder).map(|joined| joined.host)
     }
 
-    /// The POP that the token or the certificate is for.
+    /// Returns the POP that the join token or the certificate was issued for.
     pub fn pop(&self) -> Option<PopId> {
         let of_token = self.token.as_ref().map(|(token, _)| token.pop.clone());
         let of_certificate = || match self.files().ok()?.certificate.holder {
@@ -151,7 +154,7 @@ impl Credentials {
         of_token.or_else(of_certificate).or_else(of_join)
     }
 
-    /// The name that the certificate is for.
+    /// Returns the agent name that the certificate was issued for.
     pub fn agent(&self) -> Option<AgentId> {
         match self.files().ok()?.certificate.holder {
             Holder::Agent { agent, .. } => Some(agent),
@@ -165,31 +168,33 @@ impl Credentials {
             .lock()
             .unwrap_or_else(std::sync::PoisonError::into_inner);
         let read = Files::read(&self.folder);
-        // What a control plane has issued counts, also if it begins in a moment.
+        // A certificate issued by the control plane is always used, even if its validity starts
+        // slightly in the future.
         match self.token.is_some() || Joined::read(&self.folder).is_some() {
             true => read,
             false => in_use.replace(read),
         }
     }
 
-    /// Of the files in use.
+    /// Returns the expiry times of the certificates in use.
     pub fn expiries(&self) -> Vec<Expiry> {
         self.files().map(|files| files.expiries).unwrap_or_default()
     }
 
-    /// The agent's own certificate.
+    /// Returns the agent's own certificate.
     pub fn certificate(&self) -> Option<Certificate> {
         self.files().ok().map(|files| files.certificate)
     }
 
-    /// Accepts TLS at the admin port, once there is a certificate.
+    /// Returns a TLS acceptor for the admin port, or `None` if the agent has no certificate yet.
     pub fn acceptor(&self) -> Option<TlsAcceptor> {
         let files = self.files().ok()?;
         let config = identity::server(&files.roots, &files.own, "http/1.1").ok()?;
         Some(TlsAcceptor::from(config))
     }
 
-    /// Connects as `who`. Joins or renews first where that is due.
+    /// Connects to a control plane as `who`, first joining the fleet or renewing the certificate if
+    /// necessary.
     pub(crate) async fn connect(&self, to: &Endpoint, who: &Identity) -> Result<Channel, End> {
         let files = match self.new_token() {
             Some((token, text)) => match self.join(to, who, token, text).await {
@@ -210,15 +215,15 @@ impl Credentials {
             }
             Err(end) if files.certificate.until <= now => Err(end),
             Err(end) => {
-                tracing::debug!(?end, "the certificate was not renewed, and is still valid");
+                tracing::debug!(?end, "could not renew the certificate, but it is still valid");
                 Ok(channel)
             }
             Ok(_) => Ok(channel),
         }
     }
 
-    /// A token that was not used yet: it counts more than the files, which may be of another
-    /// fleet, or revoked.
+    /// Returns the join token if it has not been used yet. A new token takes precedence over the
+    /// certificate on disk, which may be revoked or belong to another fleet.
     fn new_token(&self) -> Option<&(JoinToken, String)> {
         let token = self
             .token
@@ -229,7 +234,8 @@ impl Credentials {
         (!has_joined).then_some(token)
     }
 
-    /// The files instead of a token that did not help, if they are this agent's.
+    /// Falls back to the certificate on disk after the join token was rejected, provided that the
+    /// certificate belongs to this agent.
     fn without(&self, token: &JoinToken, end: End, who: &Identity) -> Result<Files, End> {
         let End::Refused(why) = &end else {
             return Err(end);
@@ -241,13 +247,14 @@ impl Credentials {
         let Some(files) = files else {
             return Err(end);
         };
-        // An agent of this name may be about to go.
+        // On a name conflict, try the token again later, because the other agent with this name may
+        // be shutting down.
         if why.code() != Code::AlreadyExists {
             self.refused.store(true, Relaxed);
             let (token, why) = (&token.id, why.message());
             tracing::warn!(
                 token,
-                "--join: {why}; going on with the certificate from before"
+                "--join: {why}; continuing with the existing certificate"
             );
         }
         Ok(files)
@@ -280,11 +287,13 @@ impl Credentials {
         let refused =
             |why: &dyn fmt::Display| End::Refused(Status::unauthenticated(why.to_string()));
         let (_, authority) = JoinToken::unchecked(text).map_err(|why| refused(&why))?;
-        // A certificate that cannot be kept would be asked for again and again.
+        // Check first that the directory is writable. Otherwise the agent would keep requesting
+        // certificates that it cannot save.
         let probe = self.folder.write(PROBE, "");
         let probe = probe.and_then(|()| self.folder.remove(PROBE));
         probe.map_err(|why| refused(&why))?;
-        // The secret goes to nobody but this authority's control planes.
+        // Pin the CA named in the token, so that the secret is sent only to that CA's control
+        // planes.
         let channel = open(to, Trust::Pinned(authority.to_owned()), None).await?;
         let request = SigningRequest::new().map_err(|why| refused(&why))?;
         let join = v1::JoinRequest {
@@ -334,9 +343,9 @@ impl Credentials {
         self.files().map_err(End::Lost)
     }
 
-    /// Trusts these authorities from now on, as the control plane says.
+    /// Replaces the trusted CAs with those that the control plane has sent.
     pub(crate) fn trust(&self, authorities: &str) {
-        // Who never joined has an authority of its own, and keeps the file itself.
+        // An agent that never joined uses an external CA, whose operator maintains the CA file.
         if Joined::read(&self.folder).is_none() {
             return;
         }
@@ -349,28 +358,29 @@ impl Credentials {
                 let trusted = roots.fingerprints();
                 match self.folder.write(AUTHORITY, authorities) {
                     Ok(()) => {
-                        tracing::info!(trusted, "the fleet's authorities have changed");
+                        tracing::info!(trusted, "the fleet's CA certificates have changed");
                         self.trusts_others.notify_one();
                     }
-                    Err(error) => tracing::warn!(%error, "cannot keep the fleet's authorities"),
+                    Err(error) => tracing::warn!(%error, "cannot save the fleet's CA certificates"),
                 }
             }
-            Err(error) => tracing::warn!(%error, "the control plane named no authorities"),
+            Err(error) => tracing::warn!(%error, "the control plane sent no valid CA certificates"),
         }
     }
 
-    /// Renews the certificate over a connection, each time it is due.
+    /// Renews the certificate over `channel` whenever renewal is due.
     pub(crate) async fn keep_valid(&self, channel: Channel) -> std::convert::Infallible {
         let _connected = self.admin.ask_over(channel.clone());
         while Joined::read(&self.folder).is_none() {
-            // Another authority renews it. Reading the files logs a bad renewal.
+            // An external CA renews this certificate. Reread the files regularly, so that a bad
+            // renewal is logged.
             sleep(LOOK_EVERY).await;
             drop(self.files());
         }
         loop {
             tokio::select! {
                 () = sleep(LOOK_EVERY.mul_f64(0.5 + uniform())) => {}
-                // All agents learn it at once.
+                // All agents learn of a CA change at the same time, so spread their renewals out.
                 () = self.trusts_others.notified() => sleep(SPREAD.mul_f64(uniform())).await,
             }
             if !self
@@ -391,7 +401,7 @@ impl Credentials {
 }
 
 fn late(_: tokio::time::error::Elapsed) -> End {
-    End::Lost(format!("no answer within {PATIENCE:?}"))
+    End::Lost(format!("no response within {PATIENCE:?}"))
 }
 
 async fn open(to: &Endpoint, trust: Trust, own: Option<&Own>) -> Result<Channel, End> {

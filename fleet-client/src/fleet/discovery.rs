@@ -1,10 +1,11 @@
-//! Decides which list of endpoints each discovered backend uses. The agent runs the sources.
+//! Decides which endpoint list a backend with service discovery uses. The discovery sources
+//! themselves run in the gateway agent.
 //!
-//! | the source | requests go to |
-//! |---|---|
-//! | has a list, also an empty one | that list |
-//! | has none yet, or does not know the name | the fleet file's `endpoints` |
-//! | does not answer, or forbids us | its last list; after 5 min, or when all of that fail, the fleet file's |
+//! * If the source returns a list, even an empty one, that list is used.
+//! * If the source has no list yet, or does not know the name, the fleet file's `endpoints` are
+//!   used.
+//! * If the source is unreachable or denies access, its last list is used. After 5 minutes, or once
+//!   all of those endpoints fail, the fleet file's endpoints are used instead.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -14,25 +15,26 @@ use rampmeter_api::v1;
 
 use crate::{clock, fleet::control::Control};
 
-/// A list is used for so long after its source has stopped answering.
+/// How long a discovered endpoint list stays in use after its source has become unreachable.
 const STALE_FOR: Duration = Duration::from_mins(5);
 
-/// Interval of reports of a count that has not changed.
+/// How often an unchanged endpoint count is reported to the control plane.
 const REPORT_EVERY: Duration = Duration::from_secs(2);
 
-/// What a source has found out.
+/// The result of querying a service discovery source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Finding {
-    /// The endpoints to send requests to, sorted; there may be none.
+    /// The sorted list of endpoints to send requests to, which may be empty.
     Listed(Vec<Endpoint>),
-    /// It answers, and has no list that can be used; with the reason.
+    /// The source responded, but has no usable list. Contains the reason.
     Unusable(String),
-    /// It does not answer or forbids us, which says nothing about the endpoints; with the reason.
+    /// The source is unreachable or denies access, which says nothing about the endpoints. Contains
+    /// the reason.
     Unreachable(String),
 }
 
 impl Finding {
-    /// A list of these addresses.
+    /// Builds a sorted endpoint list from socket addresses.
     pub fn of(scheme: Scheme, addresses: impl IntoIterator<Item = SocketAddr>) -> Self {
         let endpoints = addresses.into_iter().map(|address| Endpoint {
             scheme,
@@ -46,23 +48,23 @@ impl Finding {
     }
 }
 
-/// What is known of one backend's source.
+/// The service discovery state of one backend.
 #[derive(Debug)]
 pub struct Discovery {
-    /// In words.
+    /// A human-readable description of the discovery source.
     pub source: String,
-    /// `None`: the fleet file's endpoints are used.
+    /// The discovered endpoints, or `None` if the fleet file's endpoints are used.
     pub list: Option<Vec<Endpoint>>,
-    /// Why there is no fresh list.
+    /// Why there is no up-to-date endpoint list, if there is none.
     pub problem: Option<String>,
-    /// Since when the source has not answered.
+    /// When the source became unreachable, if it is.
     pub stale_since: Option<Timestamp>,
-    /// The count that was last reported, and when.
+    /// The endpoint count that was last reported, and the time of that report.
     reported: Option<(usize, Timestamp)>,
 }
 
 impl Discovery {
-    /// Of a source that has not answered yet.
+    /// Creates the state for a source that has not responded yet.
     pub fn new(source: String) -> Self {
         Self {
             source,
@@ -83,7 +85,8 @@ impl Discovery {
         };
     }
 
-    /// Drops a stale list that is too old, or whose endpoints all fail. Returns whether it did.
+    /// Drops a stale list if it is too old or all its endpoints fail. Returns whether the list was
+    /// dropped.
     fn expire(&mut self, all_fail: impl FnOnce() -> bool, now: Timestamp) -> bool {
         let Some(since) = self.stale_since else {
             return false;
@@ -93,10 +96,10 @@ impl Discovery {
             .is_some()
     }
 
-    /// The problem in a sentence.
+    /// Describes the current discovery problem in a sentence, if there is one.
     pub(crate) fn sentence(&self, backend: &BackendName) -> Option<String> {
         let used = if self.list.is_some() {
-            "its last list"
+            "the last discovered endpoints"
         } else {
             "the fleet file's endpoints"
         };
@@ -109,7 +112,7 @@ impl Discovery {
 }
 
 impl Control {
-    /// Begins or ends the discovery of a backend.
+    /// Starts service discovery for a backend, or stops it if `discovery` is `None`.
     pub fn set_discovery(&mut self, name: &BackendName, discovery: Option<Discovery>) {
         match discovery {
             Some(discovery) => self.discovery.insert(name.clone(), discovery),
@@ -127,7 +130,7 @@ impl Control {
         match discovery.sentence(name) {
             after if after == before => {}
             Some(problem) => tracing::warn!("{problem}"),
-            None => tracing::info!("{name} has a fresh list again; {}", discovery.source),
+            None => tracing::info!("service discovery for {name} works again; {}", discovery.source),
         }
         self.apply_list(name);
     }
@@ -147,7 +150,7 @@ impl Control {
         expired.iter().for_each(|name| self.apply_list(name));
     }
 
-    /// Tells a backend which list to use.
+    /// Applies the current discovered list, or its absence, to the backend's addresses.
     pub(super) fn apply_list(&mut self, name: &BackendName) {
         let list = self
             .discovery
@@ -158,12 +161,13 @@ impl Control {
             .get(name)
             .map(|state| &state.backend.shared.addresses);
         if addresses.is_some_and(|addresses| addresses.set_discovered(list)) {
-            tracing::info!(backend = %name, discovered = list.map(<[_]>::len), "its endpoints have changed");
+            tracing::info!(backend = %name, discovered = list.map(<[_]>::len), "the backend's endpoints have changed");
             self.apply_health(name);
         }
     }
 
-    /// The counts that are due, of backends whose capacity follows them.
+    /// Returns the endpoint counts that are due to be reported, for backends whose capacity is
+    /// configured per endpoint.
     pub(super) fn endpoint_reports(&mut self, now: Timestamp) -> Vec<v1::EndpointsReport> {
         let table = self.table.load();
         let due = self.discovery.iter_mut().filter_map(|(name, discovery)| {
@@ -188,7 +192,7 @@ impl Control {
         due.collect()
     }
 
-    /// What the fleet file needs and this agent lacks.
+    /// Returns descriptions of everything that the fleet file requires but this agent lacks.
     pub fn problems(&self) -> Vec<String> {
         let lists = self
             .discovery

@@ -1,4 +1,5 @@
-//! Diversions that the control plane has not heard of. They travel in a message of their own.
+//! Collects the counts of diverted requests that have not been reported to the control plane yet.
+//! They are sent in a separate message.
 
 use std::collections::BTreeMap;
 
@@ -14,11 +15,12 @@ use crate::{
     fleet::{control::Control, report::MAX_AGE},
 };
 
-/// Most entries in one report: 150 KiB at worst. Services without room wait for the next.
+/// The maximum number of entries in one report, which keeps it within 150 KiB. Services that do not
+/// fit wait for the next report.
 const MAX_REPORTED: usize = 1000;
 
 impl Control {
-    /// Takes the diversions of all services for a report; `None` without any.
+    /// Takes the unreported diversions of all services, or returns `None` if there are none.
     pub fn take_diversions(&mut self, now: Timestamp) -> Option<v1::DiversionsReport> {
         let mut report = v1::DiversionsReport::default();
         for service_state in self.services.values_mut() {
@@ -42,14 +44,15 @@ impl Control {
 /// One service's diversions since the last report.
 #[derive(Debug, Default)]
 pub(super) struct UnreportedDiversions {
-    /// The last readings, of backends that ever had a diversion.
+    /// The counts at the last report, for each backend that has ever had a diversion.
     read: BTreeMap<BackendIndex, DiversionCounts>,
-    /// When the service had its first request after those readings.
+    /// When the service had its first request after the last report.
     since: Option<Timestamp>,
 }
 
 impl UnreportedDiversions {
-    /// Begins now: backends keep their counts when they leave the configuration and return.
+    /// Starts from the current counts, because a backend keeps its counters when it is removed from
+    /// the configuration and added again.
     pub(super) fn new(service: &Service) -> Self {
         let backends = service.regions.iter();
         let read = backends.map(|backend| (backend.index, DiversionCounts::of(backend)));
@@ -59,13 +62,13 @@ impl UnreportedDiversions {
         }
     }
 
-    /// The service had requests.
+    /// Records that the service has had requests.
     pub(super) fn note_requests(&mut self, service: &Service, now: Timestamp) {
         self.expire(service, now);
         self.since.get_or_insert(now);
     }
 
-    /// Takes the counts for a report.
+    /// Takes the unreported diversion counts.
     fn take(&mut self, service: &Service) -> Vec<v1::DiversionReport> {
         let before = std::mem::replace(self, Self::new(service)).read;
         let mut reports = Vec::new();
@@ -87,7 +90,8 @@ impl UnreportedDiversions {
         reports
     }
 
-    /// Drops counts that have waited too long for a control plane: it would take them for recent.
+    /// Drops counts that have gone unreported for too long, because the control plane would mistake
+    /// them for recent ones.
     fn expire(&mut self, service: &Service, now: Timestamp) {
         if self.since.is_some_and(|since| now.since(since) > MAX_AGE) {
             *self = Self::new(service);

@@ -1,4 +1,5 @@
-//! Runs the control side's turns: one every slot, and at once after a failure.
+//! Runs the ticks of the agent's background task: one per time slot, and an extra one immediately
+//! after a request fails.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -13,21 +14,21 @@ use tokio::{
 
 use crate::fleet::control::Control;
 
-/// Least time between two turns, so that many failures do not cause a busy loop.
+/// The minimum time between two ticks, so that many failures do not cause a busy loop.
 const MIN_TURN: Duration = Duration::from_millis(2);
 
-/// The control side, shared by the tasks of its thread. Its lock is never held across an await
-/// and never taken by requests.
+/// A handle to the background state, shared by the tasks on its thread. The lock is never held
+/// across an await, and requests never take it.
 #[derive(Debug, Clone)]
 pub struct Shared(Arc<Mutex<Control>>);
 
 impl Shared {
-    /// Shares it.
+    /// Wraps `control` so that several tasks can share it.
     pub fn new(control: Control) -> Self {
         Self(Arc::new(Mutex::new(control)))
     }
 
-    /// Locks it, also after another task has panicked.
+    /// Locks the state, even if another task panicked while holding the lock.
     pub fn lock(&self) -> MutexGuard<'_, Control> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -38,7 +39,7 @@ pub async fn stopped(stop: &mut watch::Receiver<bool>) {
     let _ = stop.wait_for(|stop| *stop).await;
 }
 
-/// Turns until stopped.
+/// Runs background ticks until stopped.
 pub async fn run(control: Shared, mut stop: watch::Receiver<bool>) {
     let wake = control.lock().wake.clone();
     let mut tick = interval(SLOT);

@@ -1,5 +1,5 @@
-//! Endpoints that operators have taken out of traffic. Each drain ends when it expires, also without the control
-//! plane.
+//! Tracks the endpoints that operators have drained. Each drain expires on time, even while the
+//! control plane is unreachable.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use rampmeter_api::{
 
 use crate::fleet::control::Control;
 
-/// When each drain ends, by backend and endpoint.
+/// The expiry time of each drain, by backend and endpoint.
 #[derive(Debug, Default)]
 pub(super) struct EndpointDrains {
     ends: BTreeMap<BackendName, BTreeMap<String, Timestamp>>,
@@ -31,7 +31,7 @@ impl Control {
                         .or_default()
                         .insert(drain.endpoint, now + left),
                 ),
-                _ => tracing::warn!(?drain, "an endpoint's drain makes no sense"),
+                _ => tracing::warn!(?drain, "ignoring an invalid endpoint drain from the control plane"),
             }
         }
         self.apply_endpoint_drains(now);
@@ -43,7 +43,7 @@ impl Control {
         }
     }
 
-    /// Tells backends which of their endpoints are drained now.
+    /// Removes expired drains, and updates each backend's set of drained endpoints.
     pub(super) fn apply_endpoint_drains(&mut self, now: Timestamp) {
         let mut ends = std::mem::take(&mut self.endpoint_drains.ends);
         ends.retain(|backend, endpoints| {

@@ -1,4 +1,4 @@
-//! Puts a fleet file in force at this agent.
+//! Activates a fleet file at this agent.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ use crate::{
 };
 
 impl Control {
-    /// Applies a fleet file from the control plane or the disk, or keeps the current one and
-    /// records why.
+    /// Applies a fleet file from the control plane or from disk. If the file is invalid, keeps the
+    /// current one and records the error.
     pub fn install_text(
         &mut self,
         source: ConfigSource,
@@ -37,8 +37,9 @@ impl Control {
         installed
     }
 
-    /// Whether this text is the configuration in force, and if so takes over its revision. The
-    /// revision alone proves nothing, as a lost store starts again at 1.
+    /// Returns whether `config` has the same revision and text as the active configuration, and if
+    /// so records the control plane as its source. The revision alone is not enough, because
+    /// revisions restart at 1 when the store is lost.
     pub fn keeps(&mut self, config: &v1::Config) -> bool {
         let running = self.yaml.as_ref();
         let same = running
@@ -50,7 +51,7 @@ impl Control {
         same
     }
 
-    /// Puts a configuration into force, with default options.
+    /// Activates a configuration with default options.
     pub fn install(
         &mut self,
         source: ConfigSource,
@@ -61,7 +62,7 @@ impl Control {
         self.install_file(source, revision, config.into(), now)
     }
 
-    /// Puts a fleet file into force.
+    /// Activates a fleet file.
     pub fn install_file(
         &mut self,
         source: ConfigSource,
@@ -76,12 +77,12 @@ impl Control {
             revision,
             source = source.as_str(),
             backends = self.backends.len(),
-            "configuration in force"
+            "configuration applied"
         );
         Ok(())
     }
 
-    /// Requests follow this file from now on.
+    /// Switches requests over to this fleet file.
     pub(super) fn switch_to(
         &mut self,
         file: FleetFile,
@@ -154,7 +155,8 @@ impl Control {
         self.table.store(Arc::new(next));
         self.configure_probes(now);
         self.apply_endpoint_drains(now);
-        // A backend that returns to the file may have its list of then.
+        // Reapply the discovered lists, because a backend that was removed and added again may
+        // still have its old one.
         for name in Vec::from_iter(self.backends.keys().cloned()) {
             self.apply_list(&name);
         }
@@ -173,7 +175,8 @@ impl Control {
             };
             self.services.insert(name.clone(), service_state);
         }
-        // A service that returns later with this name is a new one.
+        // Drop the decisions for removed services, because a service that is later added under the
+        // same name is a new one.
         self.steerings
             .retain(|name| next.is_staged() || next.services.contains_key(name));
     }
@@ -186,7 +189,7 @@ impl Control {
         let known: Vec<&str> = config.pops.keys().map(|pop| pop.as_str()).collect();
         let known = known.join(", ");
         Err(format!(
-            "POP {pop:?} of this agent is not in the fleet file: it has {known}"
+            "this agent's POP {pop:?} is not in the fleet file, which lists: {known}"
         ))
     }
 }

@@ -1,4 +1,5 @@
-//! A backend's learned limit at this agent: the fleet's grant, or without a control plane that of its own law.
+//! Applies a backend's learned concurrency limit at this agent. The limit is normally a share
+//! granted by the control plane. Without one, the agent runs the limit algorithm itself.
 
 use std::{collections::BTreeMap, sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -14,38 +15,41 @@ use crate::{
     clock, dice,
 };
 
-/// Most steps of a report: the newest.
+/// The maximum number of time steps in one report. The newest are kept.
 const MOST_STEPS: usize = 300;
 
-/// Reports are hot from this share of the limit on.
+/// The fraction of the concurrency limit above which the agent reports at the faster rate.
 const NEAR: f64 = 0.7;
 
-/// The fraction of a place that was not used is saved for so many seconds of a whole one.
+/// The maximum credit, in slot-seconds, that can be saved up from an unused fraction of a
+/// concurrency slot.
 const MOST_CREDIT: f64 = 0.2;
 
-/// What the limit depends on beside the backend's requests.
+/// The inputs of the learned concurrency limit, other than the backend's requests.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Settings {
-    /// The file and the mode in force let it act.
+    /// Whether the fleet file and the active breaker mode enable the limit.
     pub(super) is_on: bool,
-    /// A control plane grants limits.
+    /// Whether a control plane is granting limits to this agent.
     pub(super) obeys_fleet: bool,
-    /// This agent prefers another region.
+    /// Whether this agent prefers another region to this backend.
     pub(super) is_standby: bool,
     pub(super) latency_target: Option<Duration>,
 }
 
-/// Made with a backend's first request or grant.
+/// The state of one backend's learned concurrency limit. It is created on the backend's first
+/// request or grant.
 #[derive(Debug, Default)]
 pub(super) struct LocalLimit {
     law: Law,
     meter: Meter,
-    /// The law's limit, while it is the one in force.
+    /// The limit that the agent computed itself, while that limit is the active one.
     own: Option<Limit>,
     granted: Option<Grant>,
     granted_replaces_throttle: bool,
     is_in_force: bool,
-    /// Seconds for which one place more than the whole ones may be used.
+    /// The time, in seconds, for which one extra concurrency slot may be used. This is how
+    /// fractional limits are realised.
     credit: f64,
     sampled: Timestamp,
     wanted: ByPriority,
@@ -62,14 +66,15 @@ impl LocalLimit {
         (self.granted, self.granted_replaces_throttle) = (wire.grant(), wire.replaces_throttle);
     }
 
-    /// The share of the demand that its own law serves, if that is not all.
+    /// Returns the share of the demand that is served under the agent's own limit, or `None` if all
+    /// of it is.
     pub(super) fn share(&self) -> Option<f64> {
         self.own
             .map(|limit| limit.share)
             .filter(|share| *share < 1.0)
     }
 
-    /// Whether a limit is in force, or may be needed soon.
+    /// Returns whether a concurrency limit is active or may be needed soon.
     pub(super) fn is_hot(&self) -> bool {
         let own = self.law.memory();
         let is_near =
@@ -77,7 +82,7 @@ impl LocalLimit {
         self.is_in_force || self.granted.is_some() || own.is_limiting || is_near
     }
 
-    /// Whether it has requests whose end it has not sampled yet.
+    /// Returns whether there are requests whose completion has not been sampled yet.
     pub(super) fn is_busy(&self) -> bool {
         self.unreported
             .in_flight
@@ -87,7 +92,8 @@ impl LocalLimit {
             .any(|count| *count > 0.0)
     }
 
-    /// Once in each step: samples the requests, and applies the limit. Returns whether there is news to report.
+    /// Samples the requests and applies the limit, at most once per time step. Returns whether
+    /// there is anything new to report.
     pub(super) fn follow(
         &mut self,
         backend: &Backend,
@@ -118,7 +124,8 @@ impl LocalLimit {
             .decide(&terms, seconds)
             .filter(|_| settings.is_on && !settings.obeys_fleet);
         if let (None, Some(limit)) = (&self.own, &own) {
-            tracing::info!(backend = %backend.name, why = explain::limit(limit), "this agent limits requests in flight by itself");
+            tracing::info!(backend = %backend.name, why = explain::limit(limit), "this agent is limiting concurrency on its own, without a limit from the control \
+                 plane");
         }
         self.own = own;
         let grant = granted
@@ -171,7 +178,8 @@ impl LocalLimit {
             .set_limit(grant.map(|grant| self.whole_places(&grant, shared.places.in_flight())));
     }
 
-    /// The places for the next step, so that their mean is the grant's.
+    /// Returns a whole number of concurrency slots for the next time step, such that the average
+    /// over time matches the fractional grant.
     fn whole_places(&mut self, grant: &Grant, in_flight: u32) -> u32 {
         let (whole, step) = (grant.places as u32, STEP_MS as f64 / 1e3);
         let gained = (grant.places.fract() - f64::from(in_flight > whole)) * step;
@@ -183,7 +191,8 @@ impl LocalLimit {
         }
     }
 
-    /// Forgets what is not reported, which a control plane would take for recent, and its last grant.
+    /// Resets the state for a new stream. Drops the last grant, and the unreported samples, which
+    /// the control plane would mistake for recent ones.
     pub(super) fn begin_stream(&mut self) {
         self.steps.clear();
         (
@@ -193,11 +202,11 @@ impl LocalLimit {
         ) = Default::default();
     }
 
-    /// Takes what is not reported yet.
+    /// Builds a report from the samples that have not been reported yet.
     pub(super) fn report(&mut self, backend: &Backend, is_hot: bool) -> v1::FlowReport {
         let mut report = v1::FlowReport::from(self.unreported);
         (self.unreported.wanted, self.unreported.unserved) = Default::default();
-        // The newest step may have begun during the sample.
+        // Add one, because a new time step may have begun while the sample was taken.
         (report.now, report.is_hot) = (step_of(self.sampled) + 1, is_hot);
         for (at, step) in std::mem::take(&mut self.steps) {
             let mut wire = v1::FlowStep::from(step);

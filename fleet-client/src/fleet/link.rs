@@ -1,5 +1,5 @@
-//! The queue towards the control plane: bounded, and never blocking. When it is full, unsent
-//! counts stay with their backends and age.
+//! The bounded, non-blocking queue of messages to the control plane. While the queue is full,
+//! unsent counts stay with their backends and are reported later with their age.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -23,32 +23,33 @@ use crate::{
     health::findings::Findings,
 };
 
-/// Length of the queue: several seconds of reports at the hot rate.
+/// The capacity of the queue, in messages. It holds several seconds of reports at the faster rate.
 pub const QUEUE: usize = 64;
 
-/// Report rates when Welcome names none.
+/// The report interval in steady state, unless the `Welcome` message sets another.
 pub const CALM: Duration = reporting::CALM;
-/// See [`CALM`].
+/// The shorter report interval that is used while a backend has problems. [`CALM`] applies
+/// otherwise.
 pub const HOT: Duration = reporting::HOT;
 
-/// Largest part of a report: a backend's 500 slots, 300 steps and full histogram, or a service's 256
-/// quotas.
+/// The maximum size of one entry in a report, in bytes: a backend's 500 time slots, 300 steps and
+/// full histogram, or a service's 256 quotas.
 const LARGEST_PART: usize = 48 * 1024;
 
-/// A stream that is up.
+/// The sending side of an established stream to the control plane.
 #[derive(Debug)]
 pub struct Link {
-    /// Towards the control plane.
+    /// The queue of messages to the control plane.
     up: Outbox,
     /// Sequence number of the last report.
     sequence: u64,
-    /// Calm report interval.
+    /// The report interval in steady state.
     pub calm: Duration,
-    /// Hot report interval.
+    /// The shorter report interval that is used while a backend has problems.
     pub hot: Duration,
     /// When the last report was sent.
     pub(crate) told: Timestamp,
-    /// When calm backends and services report next, all together.
+    /// The schedule on which all backends and services in steady state report together.
     pub(crate) calm_round: CalmRound,
 }
 
@@ -56,7 +57,7 @@ pub struct Link {
 #[derive(Debug)]
 enum Outbox {
     Messages(mpsc::Sender<AgentMessage>),
-    /// It takes only what the first releases sent.
+    /// A queue of `ConnectRequest`s, which carry only the fields that the first releases sent.
     Requests(mpsc::Sender<v1::ConnectRequest>),
 }
 
@@ -68,7 +69,8 @@ impl Outbox {
         }
     }
 
-    /// Returns whether there was room.
+    /// Queues a message, and returns `false` if that is not possible because the queue is full or
+    /// closed.
     fn send(&self, message: AgentMessage) -> bool {
         match self {
             Self::Messages(up) => up.try_send(message).is_ok(),
@@ -80,14 +82,14 @@ impl Outbox {
     }
 }
 
-/// A backend or service with a report due.
+/// A backend or service for which a report is due.
 #[derive(Debug)]
 pub(crate) enum Due {
     Backend(BackendName),
     Service(ServiceName),
 }
 
-/// Where reports come from.
+/// The state from which reports are built.
 #[derive(Debug)]
 pub(crate) struct Sources<'a> {
     pub(crate) backends: &'a mut BTreeMap<BackendName, Box<BackendState>>,
@@ -95,22 +97,23 @@ pub(crate) struct Sources<'a> {
     pub(super) stage: &'a Stage,
 }
 
-/// Messages that were queued.
+/// The number and size of the reports that were queued.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Sent {
-    /// Reports.
+    /// The number of reports.
     pub reports: u64,
-    /// Their size.
+    /// The total size of the reports, in bytes.
     pub bytes: u64,
 }
 
 impl Link {
-    /// A link over a queue of [`QUEUE`] messages.
+    /// Creates a link that sends through a queue of [`QUEUE`] messages.
     pub fn new(up: mpsc::Sender<v1::ConnectRequest>, calm: Duration, hot: Duration) -> Self {
         Self::over(Outbox::Requests(up), calm, hot)
     }
 
-    /// The same for messages with all their fields.
+    /// Creates a link whose queue carries full `AgentMessage`s, including the fields added after
+    /// the first releases.
     pub(super) fn of_messages(
         up: mpsc::Sender<AgentMessage>,
         calm: Duration,
@@ -130,7 +133,7 @@ impl Link {
         }
     }
 
-    /// Queues a trial's result, if there is room.
+    /// Queues a trial's result. Returns `false` if the queue is full.
     pub fn trial_result(&self, result: &v1::TrialResult) -> bool {
         self.up.send(wrap(Up::TrialResult(result.clone())))
     }
@@ -139,14 +142,14 @@ impl Link {
         self.up.has_room()
     }
 
-    /// Queues a report of usage, if there is room.
+    /// Queues a usage report, or drops it if the queue is full.
     pub(super) fn usage(&self, report: v1::UsageReport) {
         let mut message = AgentMessage::default();
         message.usage = Some(report);
         self.up.send(message);
     }
 
-    /// Reports on all of `due` in one or more messages, while there is room.
+    /// Queues reports for everything in `due`, in one or more messages, until the queue is full.
     pub(crate) fn report(
         &mut self,
         due: Vec<Due>,
@@ -179,7 +182,7 @@ impl Link {
 }
 
 impl Sources<'_> {
-    /// Adds one part to a report and returns its size.
+    /// Adds one backend's or service's entry to a report, and returns the entry's size in bytes.
     fn add(
         &mut self,
         due: &Due,
@@ -222,8 +225,8 @@ impl Sources<'_> {
 }
 
 impl Link {
-    /// Reports findings of health checks if due. Findings without room are dropped, as the next
-    /// probe follows soon.
+    /// Reports health check results if they are due. Results that do not fit into the queue are
+    /// dropped, because the next health check follows soon.
     pub(super) fn probes(
         &mut self,
         findings: &mut Findings,
@@ -253,24 +256,24 @@ pub(crate) fn wrap(message: Up) -> AgentMessage {
     v1::ConnectRequest { message }.into()
 }
 
-/// The stream's state for `/state` and metrics.
+/// The status of the stream to the control plane, as shown in `/state` and metrics.
 #[derive(Debug, Clone, Default)]
 pub struct LinkStatus {
-    /// The stream that is up.
+    /// The current stream, if the agent is connected.
     pub connected: Option<Connected>,
-    /// Why the last one ended, or could not be made.
+    /// Why the last stream closed or could not be established.
     pub last_error: Option<String>,
-    /// Streams that were welcomed since the start.
+    /// The number of streams established since the agent started.
     pub streams: u64,
-    /// The control plane cannot reach its store.
+    /// Whether the control plane cannot reach its store.
     pub store_unavailable: bool,
-    /// Reports sent since the start.
+    /// The number of reports sent since the agent started.
     pub reports: u64,
-    /// Their size in bytes.
+    /// The total size of the reports sent, in bytes.
     pub report_bytes: u64,
 }
 
-/// A stream that is up.
+/// The details of an established stream to the control plane.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Connected {
     /// The control plane's address.

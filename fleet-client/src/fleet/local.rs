@@ -1,5 +1,5 @@
-//! Drives the agent's own breaker, [`breaker_core::local`]: gives it random numbers, and shares its trial
-//! lease with the requests.
+//! Drives the agent's local breaker, [`breaker_core::local`]. That code is pure, so this module
+//! supplies its random numbers and makes its trial lease available to requests.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,21 +18,21 @@ use crate::{
     dice::{random, uniform},
 };
 
-/// The agent and its POP.
+/// An agent's name and POP.
 #[derive(Debug, Clone)]
 pub struct Identity {
-    /// This agent.
+    /// The agent's name.
     pub agent: AgentId,
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: PopId,
 }
 
 impl Identity {
-    /// With the given name, else the one of an earlier run, else a new one. Also returns whether the name is still to
-    /// be written to the state directory.
+    /// Creates an identity with the given name, or else the saved name, or else a newly generated
+    /// one. Also returns whether the name still has to be saved to the state directory.
     ///
     /// # Errors
-    /// No name can be made of the POP's.
+    /// Fails if no valid agent name can be generated from the POP's name.
     pub fn named(
         given: Option<AgentId>,
         pop: PopId,
@@ -41,7 +41,8 @@ impl Identity {
         if let Some(agent) = given {
             return Ok((Self { agent, pop }, false));
         }
-        // 63 characters at most: a POP's name may take them all.
+        // Shorten the POP's name, because it may be as long as the 63 characters allowed for the
+        // whole agent name.
         let start: String = pop.as_str().chars().take(40).collect();
         let fresh = AgentId::new(&format!("{start}-{:016x}", random()))?;
         let (agent, is_unsaved) = match dir.map(|dir| dir.agent_id(fresh.clone())) {
@@ -52,24 +53,25 @@ impl Identity {
     }
 }
 
-/// Inputs of one evaluation.
+/// The inputs of one evaluation of the local breaker.
 #[derive(Debug)]
 pub struct Moment<'a> {
-    /// The agent and its POP.
+    /// This agent's name and POP.
     pub identity: &'a Identity,
-    /// The backend's own Retry-After.
+    /// The latest Retry-After that the backend sent, if any.
     pub retry_after: Option<Duration>,
-    /// Longest time a request takes.
+    /// The service's total timeout, which is the longest that a request can take.
     pub total: Duration,
-    /// The service has idempotent requests.
+    /// Whether the service has recently had idempotent requests.
     pub idempotent: bool,
-    /// The fleet's decisions are fresh, so its throttle handles overload.
+    /// Whether the control plane's decisions are up to date, in which case its throttle handles
+    /// overload.
     pub metered: bool,
-    /// No other region of the service can serve.
+    /// Whether no other region of the service can take this backend's requests.
     pub alone: bool,
-    /// URLs and callers whose requests fail.
+    /// The URLs and clients whose requests are failing.
     pub accused: Vec<Accused>,
-    /// Now.
+    /// The current time.
     pub now: Timestamp,
 }
 
@@ -77,13 +79,13 @@ pub struct Moment<'a> {
 #[derive(Debug)]
 pub struct Local {
     breaker: LocalBreaker,
-    /// The breaker's leases, as requests claim them; the newest last.
+    /// The breaker's trial leases in the form that requests claim, with the newest last.
     leases: Vec<Arc<Lease>>,
     pub(super) configured: Arc<BreakerPolicy>,
 }
 
 impl Local {
-    /// A closed breaker without evidence.
+    /// Creates a closed breaker with no recorded outcomes.
     pub fn new(policy: &BreakerPolicy, now: Timestamp) -> Self {
         let configured = Arc::new(policy.clone());
         Self {
@@ -93,49 +95,52 @@ impl Local {
         }
     }
 
-    /// The state.
+    /// Returns the breaker's state.
     pub fn circuit(&self) -> &Circuit {
         self.breaker.circuit()
     }
 
-    /// The state's name.
+    /// Returns the name of the breaker's state.
     pub fn state(&self) -> StateName {
         self.circuit().state()
     }
 
-    /// The trial lease that it granted last.
+    /// Returns the trial lease that the breaker granted most recently.
     pub fn lease(&self) -> Option<&Arc<Lease>> {
         self.leases.last()
     }
 
-    /// Nothing is due.
+    /// Returns whether the breaker has nothing to evaluate.
     pub fn is_quiet(&self) -> bool {
         self.breaker.is_quiet()
     }
 
-    /// Applies another policy from now on.
+    /// Replaces the breaker's policy.
     pub fn set_policy(&mut self, policy: &BreakerPolicy) {
         self.configured = Arc::new(policy.clone());
         self.breaker.set_policy(self.configured.clone());
     }
 
-    /// Adds outcomes.
+    /// Records request outcomes.
     pub fn record(&mut self, now: Timestamp, seen: Seen) {
         self.breaker.record(now, seen);
     }
 
-    /// Closes it and drops its evidence, as the fleet decides.
+    /// Closes the local breaker and drops its evidence, for when the control plane's decision
+    /// applies instead.
     pub fn reset(&mut self, now: Timestamp) {
         self.breaker.reset(now);
         self.withdraw_ended_leases();
     }
 
-    /// The control plane is back: see [`LocalBreaker::rejoined`].
+    /// Notifies the breaker that the control plane is reachable again. See
+    /// [`LocalBreaker::rejoined`].
     pub fn rejoined(&mut self) {
         self.breaker.rejoined();
     }
 
-    /// See [`LocalBreaker::left_alone_by_drain`].
+    /// Notifies the breaker that a drain has left the backend without an alternative region. See
+    /// [`LocalBreaker::left_alone_by_drain`].
     pub(super) fn left_alone_by_drain(&mut self, now: Timestamp) {
         self.breaker.left_alone_by_drain(now);
         self.withdraw_ended_leases();
@@ -147,12 +152,13 @@ impl Local {
         self.withdraw_ended_leases();
     }
 
-    /// Evaluates evidence, deadlines and trials. Returns what happened.
+    /// Evaluates the recorded outcomes, deadlines and trials, and returns the resulting events.
     pub fn evaluate(&mut self, moment: &Moment<'_>) -> Vec<Happening> {
         self.evaluate_with(moment, Tuning::default(), QueueState::default())
     }
 
-    /// The same for a service whose file has this `tuning`, and a backend with this `queue`.
+    /// Like `evaluate`, but also takes the service's `tuning` and the state of the backend's
+    /// `queue` into account.
     pub(super) fn evaluate_with(
         &mut self,
         moment: &Moment<'_>,
@@ -190,12 +196,13 @@ impl Local {
         self.breaker.is_failing(now)
     }
 
-    /// Whether calls have been much slower than usual for a while.
+    /// Returns whether calls have been much slower than the baseline for a while.
     pub fn is_slow(&self, now: Timestamp) -> bool {
         self.breaker.is_slow(now)
     }
 
-    /// A trial's result, if one has ended. A lease that no request claimed in time is returned.
+    /// Returns the result of a finished trial, if there is one. A lease that no request claimed in
+    /// time is given back.
     fn ended_trial(&self, now: Timestamp) -> Option<TrialResult> {
         self.leases.iter().find_map(|lease| {
             if now >= lease.claim_until {

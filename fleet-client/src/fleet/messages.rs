@@ -1,4 +1,4 @@
-//! Applies messages of the control plane: decisions, trial leases and quota grants.
+//! Applies messages from the control plane: decisions, trial leases and quota grants.
 
 use std::time::Duration;
 
@@ -19,13 +19,13 @@ use crate::{
     fleet::{apply::Offer, control::Control},
 };
 
-/// Longest accepted lease: the longest total time-out and a second.
+/// The longest trial lease that is accepted: the maximum total timeout plus one second.
 const MAX_LEASE: Duration = Duration::from_secs(3601);
 
-/// Longest accepted quota grant.
+/// The longest quota grant that is accepted.
 const MAX_GRANT: Duration = Duration::from_secs(60);
 
-/// Time for a control plane whose store is back to replace the decisions that are outdated.
+/// The time that the control plane gets to replace outdated decisions after its store recovers.
 const DECIDES_AGAIN: Duration = Duration::from_secs(3);
 
 impl Control {
@@ -45,13 +45,15 @@ impl Control {
         match before.as_str() {
             "" => tracing::info!(
                 fleet,
-                "what this agent held names no fleet: it takes what this one decides"
+                "dropping stored decisions that do not name their fleet; using this fleet's \
+                 decisions instead"
             ),
             before => tracing::warn!(
                 fleet,
                 before,
                 dropped,
-                "this agent comes from another fleet: what it held of that one is dropped"
+                "this agent was connected to a different fleet before; dropping that fleet's \
+                 decisions"
             ),
         }
         self.refresh_all(now);
@@ -67,7 +69,7 @@ impl Control {
         for wire in &message.decisions {
             match decision::from_decision(wire, now) {
                 Err(error) => {
-                    tracing::warn!(backend = wire.backend, "a decision makes no sense: {error}");
+                    tracing::warn!(backend = wire.backend, "ignoring an invalid backend decision from the control plane: {error}");
                 }
                 Ok(decision) => {
                     let name = decision.backend.clone();
@@ -108,7 +110,7 @@ impl Control {
         for wire in services {
             match from_service_decision(wire, now) {
                 Err(error) => {
-                    tracing::warn!(service = wire.service, "a decision makes no sense: {error}");
+                    tracing::warn!(service = wire.service, "ignoring an invalid service decision from the control plane: {error}");
                 }
                 Ok((name, steering)) => {
                     let offer = self.steerings.offer(name.clone(), steering, now, unix_ms());
@@ -120,7 +122,8 @@ impl Control {
         applied
     }
 
-    /// Loads decisions of an earlier run, which may be stale by this host's clock.
+    /// Loads the decisions that were saved before a restart. Their age is computed from this host's
+    /// clock, so they may already be stale.
     pub fn restore(&mut self, saved: &Saved<v1::Decisions>, unix_ms: u64, now: Timestamp) {
         let age = Duration::from_millis(unix_ms.saturating_sub(saved.unix_ms));
         let confirmed = now - age.min(MAX_AHEAD);
@@ -135,7 +138,7 @@ impl Control {
                 Err(error) => {
                     tracing::warn!(
                         backend = wire.backend,
-                        "a saved decision makes no sense: {error}"
+                        "ignoring an invalid backend decision in the state directory: {error}"
                     );
                 }
             }
@@ -149,14 +152,15 @@ impl Control {
                 Err(error) => {
                     tracing::warn!(
                         service = wire.service,
-                        "a saved decision makes no sense: {error}"
+                        "ignoring an invalid service decision in the state directory: {error}"
                     );
                 }
             }
         }
     }
 
-    /// Refreshes decisions, unless the control plane's store is unavailable or has just returned.
+    /// Marks the current decisions as confirmed, unless the control plane's store is unavailable or
+    /// has only just recovered.
     pub fn heard(&mut self, now: Timestamp) {
         if !self.status.store_unavailable && now >= self.unconfirmed_until {
             self.decisions.heard(now);
@@ -164,7 +168,7 @@ impl Control {
         }
     }
 
-    /// Accepts a trial lease, or returns it at once if it cannot be used.
+    /// Accepts a trial lease, or gives it back immediately if it cannot be used.
     pub fn grant(&mut self, grant: &v1::TrialGrant, now: Timestamp) {
         let backend_state = self
             .backends
@@ -186,7 +190,7 @@ impl Control {
             backend = grant.backend,
             lease = grant.lease_id,
             usable,
-            "trial lease"
+            "received a trial lease"
         );
         match BackendName::parse(&grant.backend) {
             Ok(name) if usable => self.refresh(&name, now),
@@ -214,12 +218,12 @@ impl Control {
                 }),
                 // The configuration may not have arrived yet, or the service was removed.
                 (None, _) => {}
-                _ => tracing::warn!(?quota, "a quota makes no sense"),
+                _ => tracing::warn!(?quota, "ignoring an invalid quota grant from the control plane"),
             }
         }
     }
 
-    /// Applies a newer decision, which voids leases of earlier rounds.
+    /// Applies a newer decision, which invalidates the trial leases of earlier rounds.
     fn decided(&mut self, name: &BackendName, now: Timestamp) {
         let held = self.decisions.get(name.as_str()).map(|held| &held.decision);
         if let (Some(backend_state), Some(decision)) = (self.backends.get_mut(name), held) {

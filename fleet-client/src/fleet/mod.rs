@@ -1,5 +1,5 @@
-//! The control side: receives the fleet's decisions, sends reports, and runs local breakers for
-//! when the fleet cannot act.
+//! The agent's background task. It receives decisions from the control plane, sends reports, and
+//! runs local breakers for when the control plane cannot act.
 
 pub mod apply;
 pub mod backend_state;
@@ -28,13 +28,13 @@ pub mod stream;
 mod traffic;
 mod usage;
 
-/// Now [`service_state`].
+/// The released path of [`service_state`].
 #[doc(hidden)]
 pub mod steered {
     pub use super::service_state::ServiceState as Steered;
 }
 
-/// Now [`backend_state`].
+/// The released path of [`backend_state`].
 #[doc(hidden)]
 pub mod watched {
     pub use super::backend_state::{BackendState as Watched, Change, Context};

@@ -1,4 +1,5 @@
-//! A backend's queue as this agent sees it, and the waits that it has not reported yet.
+//! Estimates a backend's queue from the wait times of this agent's requests, and collects those
+//! wait times for reports.
 
 use std::time::Duration;
 
@@ -11,15 +12,15 @@ use rampmeter_api::v1;
 
 use crate::{admit::backend::Backend, fleet::report::MAX_AGE};
 
-/// Time between two samples, unless a report needs one sooner.
+/// The interval between two samples, unless a report needs one sooner.
 const SAMPLED_EVERY: Duration = Duration::from_millis(100);
 
-/// Made with a backend's first request.
+/// This agent's estimate of one backend's queue. It is created on the backend's first request.
 #[derive(Debug)]
 pub(super) struct LocalQueue {
     pub(super) monitor: QueueMonitor,
     sampled: Timestamp,
-    /// Requests that were meant for it since then.
+    /// The number of requests meant for the backend since the last sample.
     wanted: u64,
     unreported: Waits,
     reported: Timestamp,
@@ -45,7 +46,8 @@ impl LocalQueue {
         self.wanted += requests;
     }
 
-    /// Takes a sample if one is due; `waiting` requests wait for a response's header.
+    /// Takes a sample if one is due. `waiting` is the number of requests that are waiting for
+    /// response headers.
     pub(super) fn follow(&mut self, backend: &Backend, waiting: u32, now: Timestamp) {
         if now.since(self.sampled) >= SAMPLED_EVERY {
             self.sample(backend, waiting, now);
@@ -60,12 +62,14 @@ impl LocalQueue {
         for shard in &backend.shards {
             shard.waits.take(&mut waits, now);
         }
-        // It is its own only witness.
+        // The local estimate uses only this agent's data, so no other agent needs to confirm the
+        // wait times.
         waits.confirmed = Duration::MAX;
         self.monitor.observe(&waits, now);
         backend.shared.avoid.set_loaded(self.monitor.is_loaded());
         self.sampled = now;
-        // The control plane would take older waits for recent ones.
+        // Drop old unreported wait times, because the control plane would mistake them for recent
+        // ones.
         if now.since(self.reported) > MAX_AGE {
             (self.unreported, self.reported) = (Waits::default(), now);
         }
@@ -76,7 +80,7 @@ impl LocalQueue {
         self.unreported.waiting = waits.waiting;
     }
 
-    /// Takes the waits for a report.
+    /// Builds a report from the wait times that have not been reported yet.
     pub(super) fn report(
         &mut self,
         backend: &Backend,

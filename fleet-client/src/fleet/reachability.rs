@@ -1,7 +1,9 @@
-//! Checks the regions that this agent uses when its control plane falls silent or loses its store: they may have
-//! died together. An agent with few requests would otherwise learn that from a handful of callers.
+//! Checks the regions that this agent uses when the control plane stops responding or loses its
+//! store, because a region may have failed together with it. A low-traffic agent would otherwise
+//! find out only by failing several client requests.
 //!
-//! A check is a TCP connection without a request. A region that takes none is avoided while another one does.
+//! A check opens a TCP connection without sending a request. A region that accepts no connection is
+//! avoided, as long as another region accepts one.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,21 +17,25 @@ use crate::{
     fleet::{control::Control, drive::Shared},
 };
 
-/// Interval of looks at the control plane, and the least time between two losses that cause checks.
+/// How often the connection to the control plane is examined. `AGAIN_AFTER` is the minimum time
+/// between two rounds of region checks.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 const AGAIN_AFTER: Duration = Duration::from_secs(30);
 
-/// Pause between two checks of a region that takes no connection.
+/// The interval between checks of a region that accepts no connections.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// A service counts as used for this long after a request.
+/// How long after its last request a service still counts as in use.
 const USED_FOR: Duration = Duration::from_secs(300);
 
-/// Most services that are checked, those used last; and endpoints of their first region and of the others.
+/// The maximum number of services that are checked, starting with the most recently used.
+/// `ENDPOINTS` limits the endpoints tried in the preferred region, and also those tried in the
+/// other regions.
 const SERVICES: usize = 16;
 const ENDPOINTS: usize = 8;
 
-/// One service's first region, and its others.
+/// The endpoints to check for one service: those of its preferred region, and those of the other
+/// regions.
 struct Check {
     backend: Arc<Backend>,
     own: Vec<Endpoint>,
@@ -37,7 +43,7 @@ struct Check {
     within: Duration,
 }
 
-/// Runs until it is dropped.
+/// Checks the regions whenever the control plane is lost. Runs until the future is dropped.
 pub(super) async fn run(control: &Shared) -> std::convert::Infallible {
     let (mut was_guided, mut checked) = (false, None::<Instant>);
     let mut failing = Vec::new();
@@ -58,7 +64,7 @@ pub(super) async fn run(control: &Shared) -> std::convert::Infallible {
         let mut failed = join_all(failing.iter().map(|check| check.fails(control, has_failed)))
             .await
             .into_iter();
-        // Once the fleet decides again, this check was the last.
+        // Stop checking once the control plane makes decisions again.
         failing.retain(|_| failed.next() == Some(true) && !is_guided);
     }
 }
@@ -67,19 +73,20 @@ impl Check {
     async fn fails(&self, control: &Shared, has_failed: bool) -> bool {
         let avoid = &self.backend.shared.avoid;
         let own = connects(&self.own, self.within).await;
-        // If no region answers, this agent's own uplink is down.
+        // If no region is reachable, this agent's own network is down, and avoiding one region
+        // would not help.
         let other = !own && connects(&self.others, self.within).await;
         let now = control.lock().clock.now();
         if own && has_failed {
             avoid.end_resets(now);
         } else if other && avoid.resets(now) {
-            tracing::warn!(backend = %self.backend.name, "it takes no connection: other regions are asked first");
+            tracing::warn!(backend = %self.backend.name, "backend accepts no connections; trying other regions first");
         }
         !own
     }
 }
 
-/// Whether any of them takes a connection in time.
+/// Returns whether any of the endpoints accepts a connection within the given time.
 async fn connects(endpoints: &[Endpoint], within: Duration) -> bool {
     let attempts = endpoints
         .iter()
@@ -88,7 +95,7 @@ async fn connects(endpoints: &[Endpoint], within: Duration) -> bool {
 }
 
 impl Control {
-    /// Whether a control plane answers and can decide.
+    /// Returns whether a control plane is responding and able to make decisions.
     pub(super) fn is_guided(&self) -> bool {
         !self.is_silent() && !self.status.store_unavailable
     }

@@ -1,4 +1,4 @@
-//! Whether a backend's callers could be served elsewhere, as this agent sees it.
+//! Determines, from this agent's view, whether other regions could serve a backend's requests.
 
 use std::time::Duration;
 
@@ -9,19 +9,21 @@ use breaker_core::{
 
 use crate::fleet::control::Control;
 
-/// A decision that refuses callers is stale once the control plane has been silent for this time:
-/// nobody would end it.
+/// How long a decision that rejects requests stays valid once the control plane stops responding.
+/// It is short because a silent control plane cannot lift the decision.
 const REFUSED_FOR: Duration = Duration::from_secs(2);
 
-/// Seconds that a region is assumed to take until it has answered this agent: it may be on another
-/// continent.
+/// The latency, in seconds, assumed for a region that has not responded to this agent yet. The
+/// region may be on another continent.
 const UNKNOWN_LATENCY: f64 = 0.2;
 
-/// The share of the requests that must fit into other regions, rounding aside.
+/// The share of the requests that must fit into other regions. It is slightly below 1 to allow for
+/// rounding.
 const ALL_FIT: f64 = 0.99;
 
 impl Control {
-    /// Whether no other region of its service can serve, with the drains of `steering`.
+    /// Returns whether no other region of the backend's service can take its requests, taking the
+    /// drains in `steering` into account.
     pub(super) fn is_alone(
         &self,
         name: &BackendName,
@@ -66,7 +68,7 @@ impl Control {
         })
     }
 
-    /// How long requests stay in the other regions of a backend's service, at most.
+    /// Returns how long requests stay at the slowest of the service's other regions.
     pub(super) fn stay_elsewhere(&self, name: &BackendName) -> f64 {
         let table = self.table.load();
         let service = table.services.get(name.service());
@@ -78,12 +80,13 @@ impl Control {
         others.map(|other| other.queue().stay).fold(0.0, f64::max)
     }
 
-    /// Whether no control plane answers.
+    /// Returns whether the control plane is disconnected or not responding.
     pub(super) fn is_silent(&self) -> bool {
         self.link.is_none() || self.is_unanswered
     }
 
-    /// Whether the plan has room for all requests in other regions that refuse none.
+    /// Returns whether the failover plan has capacity for all of this backend's requests in other
+    /// regions that admit everything.
     pub(super) fn fits_elsewhere(&self, name: &BackendName, now: Timestamp) -> bool {
         let table = self.table.load();
         let Some(service) = table.services.get(name.service()) else {
@@ -102,7 +105,7 @@ impl Control {
         })
     }
 
-    /// The age at which decisions about a service are stale.
+    /// Returns the age at which unconfirmed decisions about a service become stale.
     pub(super) fn valid_for(&self, service: &str) -> Duration {
         match self.refusing.contains(service) {
             true => self.valid_for.min(REFUSED_FOR),
@@ -110,19 +113,20 @@ impl Control {
         }
     }
 
-    /// The control plane is not silent any more.
+    /// Records that the control plane is responding again.
     pub(super) fn answered(&mut self) {
         self.is_unanswered = false;
         self.refusing.clear();
     }
 
-    /// Whether a decision has refused callers lately.
+    /// Returns whether a decision has recently caused requests to be rejected.
     pub(super) fn is_refusing(&self, now: Timestamp) -> bool {
         self.refused_at
             .is_some_and(|at| now.since(at) < REFUSED_FOR)
     }
 
-    /// Notes a service whose callers are refused by a decision.
+    /// Records whether a decision is causing this backend's requests to be rejected, so that the
+    /// decision expires sooner if the control plane is silent.
     pub(super) fn note_refusing(&mut self, name: &BackendName, is_alone: bool, now: Timestamp) {
         let Some(held) = self.decisions.get(name.as_str()) else {
             return;

@@ -1,5 +1,6 @@
-//! What an agent reports: outcomes in 20 ms slots, and their form on the wire.
-//! [`breaker_core::reporting`] decides when. Pure: time is an argument.
+//! Collects request outcomes in 20 ms time slots, and converts them to reports for the control
+//! plane. [`breaker_core::reporting`] decides when reports are sent. The code takes the time as an
+//! argument instead of reading a clock.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -20,21 +21,23 @@ use crate::admit::{
     outliers::counts::Blame,
 };
 
-/// Older counts are dropped: the control plane's window does not reach further back.
+/// The age at which unreported counts are dropped, because the control plane's window does not
+/// reach further back.
 pub const MAX_AGE: Duration = reporting::MAX_AGE;
 
-/// Largest report, encoded (the wire's limit is 256 KiB; the rest is framing).
+/// The maximum size of an encoded report, in bytes. The protocol's limit is 256 KiB, and the
+/// remainder is left for framing.
 pub const MAX_REPORT_BYTES: usize = 255 * 1024;
 
-/// Latencies by bucket, since the start.
+/// A cumulative latency histogram, counted since the agent started.
 pub type Latencies = [u64; BUCKETS];
 
-/// Counts that are not yet reported, by slot number, oldest first.
+/// Unreported counts, keyed by time slot number, oldest first.
 #[derive(Debug, Default)]
 pub struct Slots(VecDeque<(u64, Counters)>);
 
 impl Slots {
-    /// Adds counts to the slot of `now`.
+    /// Adds counts to the time slot that contains `now`.
     pub fn add(&mut self, now: Timestamp, delta: &Counters) {
         let index = now.as_millis() / SLOT.as_millis() as u64;
         match self.0.back_mut() {
@@ -44,12 +47,12 @@ impl Slots {
         self.expire(now);
     }
 
-    /// Whether there is nothing to report.
+    /// Returns whether there is nothing to report.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Takes all slots with their age.
+    /// Takes all time slots, each with its age.
     pub fn take(&mut self, now: Timestamp) -> impl ExactSizeIterator<Item = (Duration, Counters)> {
         self.expire(now);
         let slots = std::mem::take(&mut self.0).into_iter();
@@ -67,28 +70,29 @@ impl Slots {
     }
 }
 
-/// One backend's unreported counts.
+/// One backend's unreported counts, and the schedule for reporting them.
 #[derive(Debug)]
 pub struct Pending {
     slots: Slots,
     rhythm: Rhythm,
     urgency: Urgency,
     max_retry_after: Duration,
-    /// The histogram of the last report.
+    /// The cumulative latency histogram as of the last report.
     latencies: Option<Box<Latencies>>,
     latencies_sent: Timestamp,
-    /// Refusals for `throttle` and `limit` that no report had room for.
+    /// The `throttle` and `limit` rejections that were carried over, because they exceeded the
+    /// demand in earlier reports.
     carried: [u64; 2],
 }
 
-/// Current values reported beside the counts.
+/// The current values that are reported alongside the counts.
 #[derive(Debug, Clone, Copy)]
 pub struct Gauges {
-    /// Requests in flight.
+    /// The number of requests in flight.
     pub in_flight: u32,
-    /// Of those, requests that wait for a response's header.
+    /// The number of requests in flight that are waiting for response headers.
     pub waiting: u32,
-    /// Requests that wait for a slot.
+    /// The number of requests queued for a concurrency slot.
     pub queued: u32,
     /// State of the local breaker.
     pub local_state: v1::BreakerState,
@@ -109,7 +113,7 @@ impl Default for Pending {
 }
 
 impl Pending {
-    /// Adds counts to the slot of `now`.
+    /// Adds counts to the time slot that contains `now`.
     pub fn add(&mut self, now: Timestamp, delta: &Counters, retry_after: Duration) {
         self.slots.add(now, delta);
         self.max_retry_after = self.max_retry_after.max(retry_after);
@@ -118,19 +122,19 @@ impl Pending {
         }
     }
 
-    /// Has the next regular report sent, also without counts.
+    /// Ensures that the next periodic report is sent, even if it has no counts.
     pub(super) fn note_news(&mut self, now: Timestamp) {
         if self.slots.is_empty() {
             self.slots.add(now, &Counters::default());
         }
     }
 
-    /// Whether reports are hot.
+    /// Returns whether the backend is being reported at the faster rate.
     pub fn is_hot(&self, now: Timestamp) -> bool {
         self.rhythm.is_hot(now)
     }
 
-    /// Makes reports hot, as requests wait in a queue.
+    /// Switches to the faster report rate, because requests are queueing.
     pub(super) fn heat(&mut self, now: Timestamp) {
         self.rhythm.heat(now);
     }
@@ -140,23 +144,24 @@ impl Pending {
         self.rhythm.hurry();
     }
 
-    /// Moves the next regular report a whole interval away.
+    /// Postpones the next periodic report by a full interval.
     pub fn put_off(&mut self, now: Timestamp) {
         self.rhythm.put_off(now);
     }
 
-    /// The control plane asks for reports: one within a slot, then promptly.
+    /// Handles the control plane's request for reports. The first is sent within one time slot, and
+    /// later ones follow promptly.
     pub fn asked(&mut self, now: Timestamp) {
         self.rhythm.asked(now);
     }
 
-    /// Whether an expedited report is due.
+    /// Returns whether an expedited report is due.
     pub fn is_urgent(&self) -> bool {
         self.rhythm.is_urgent()
     }
 
-    /// Whether a regular report is due. `closed`: its effective state is CLOSED with full
-    /// admission.
+    /// Returns whether a periodic report is due. `closed` means that the breaker is CLOSED and
+    /// admits all requests.
     pub fn is_due(&self, now: Timestamp, closed: bool, calm: Duration, hot: Duration) -> bool {
         match self.slots.is_empty() {
             true => self.rhythm.empty_due_at(now) == Some(now),
@@ -164,17 +169,17 @@ impl Pending {
         }
     }
 
-    /// Whether there is, or soon may be, something to report.
+    /// Returns whether there is, or soon may be, something to report.
     pub fn is_awake(&self, now: Timestamp) -> bool {
         !self.slots.is_empty() || self.rhythm.is_urgent() || self.rhythm.is_hot(now)
     }
 
-    /// Whether the next report should have a latency histogram.
+    /// Returns whether the next report should include a latency histogram.
     pub fn wants_latencies(&self, now: Timestamp, calm: Duration) -> bool {
         now.since(self.latencies_sent) >= calm
     }
 
-    /// Takes all of it as a report.
+    /// Builds a report from all unreported counts, and resets them.
     pub fn take(
         &mut self,
         backend: &str,
@@ -216,8 +221,9 @@ impl Pending {
         }
     }
 
-    /// A request that has waited is refused later than it was counted as demand, and control planes believe no more
-    /// refusals than a report's demand. So the others go with the next reports.
+    /// Caps the reported rejections at the report's demand, and carries the excess over to later
+    /// reports. A queued request is rejected some time after it was counted as demand, and the
+    /// control plane ignores rejections that exceed a report's demand.
     fn within_demand(&mut self, mut refused: v1::Rejections, demand: u64) -> v1::Rejections {
         let mut room = demand.saturating_sub(refused.ramp);
         for (count, carried) in [&mut refused.throttle, &mut refused.limit]
@@ -254,7 +260,7 @@ impl Pending {
     }
 }
 
-/// URLs and callers with unreported failures, the worst first.
+/// Takes the URLs and clients that have unreported failures, worst first.
 pub fn accused(blame: &mut Blame, now: Timestamp) -> Vec<v1::Accused> {
     let slots = |outcomes: &Window| {
         let slots = outcomes.seen();
@@ -276,7 +282,7 @@ pub fn accused(blame: &mut Blame, now: Timestamp) -> Vec<v1::Accused> {
     named.collect()
 }
 
-/// Counts in the form that the breaker uses.
+/// Converts counters to the form that the breaker uses.
 pub fn seen(counters: &Counters) -> Seen {
     Seen {
         counts: outcomes(counters),
@@ -285,7 +291,7 @@ pub fn seen(counters: &Counters) -> Seen {
     }
 }
 
-/// Outcomes of completed requests.
+/// Returns the outcome counts of completed requests.
 pub fn outcomes(counters: &Counters) -> Counts {
     Counts {
         requests: counters.completed(),
@@ -299,7 +305,7 @@ fn start(index: u64) -> Timestamp {
     Timestamp::from_millis(index * SLOT.as_millis() as u64)
 }
 
-/// A slot for the wire; `None` if it is empty.
+/// Converts one time slot's counts to the wire format, or returns `None` if the slot is empty.
 fn slot(age: Duration, seen: Seen) -> Option<v1::Slot> {
     let short = |count| u32::try_from(count).unwrap_or(u32::MAX);
     let counts = seen.counts;

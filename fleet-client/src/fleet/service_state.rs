@@ -1,4 +1,4 @@
-//! One service on the control side: its routing, and its unreported counts.
+//! The background task's state for one service: its routing and its unreported counts.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,35 +20,36 @@ use crate::{
     },
 };
 
-/// Time to serve those requests.
+/// The time that an agent is assumed to need, after its process was suspended, to serve the
+/// requests that piled up.
 const CATCHES_UP: Duration = Duration::from_secs(1);
 
-/// Interval of reports while a caller takes more than this agent's equal part of its quota.
+/// The report interval while a client uses more than this agent's equal share of its quota.
 const BUSY_QUOTA_EVERY: Duration = Duration::from_millis(200);
 
-/// One service of the configuration in force.
+/// The background task's state for one service of the active configuration.
 #[derive(Debug)]
 pub struct ServiceState {
-    /// The part of the service that requests share.
+    /// The part of the service's state that is shared with requests.
     pub service: Arc<Service>,
     slots: Slots,
     rhythm: Rhythm,
     read: Reading,
     pub(super) diversions: UnreportedDiversions,
-    /// End and start of the last suspension.
+    /// The end and start times of the last suspension of the agent's process.
     stood_still: Option<(Timestamp, Timestamp)>,
-    /// The time that the counts of the last report cover.
+    /// The time span that the last report's counts cover.
     covered: Duration,
-    /// When idle callers were last removed from its quota.
+    /// When idle clients were last removed from the service's quota.
     tidied: Timestamp,
-    /// Whether the decision was fresh when the routing was computed.
+    /// Whether the control plane's decision was up to date when the routing was computed.
     fresh: bool,
-    /// When the first of its drains and drills ends.
+    /// When the next of the service's drains or drills expires.
     until: Option<Timestamp>,
 }
 
 impl ServiceState {
-    /// A service that was just configured.
+    /// Creates the state for a newly configured service.
     pub fn new(service: Arc<Service>, now: Timestamp) -> Self {
         Self {
             slots: Slots::default(),
@@ -64,23 +65,24 @@ impl ServiceState {
         }
     }
 
-    /// The same service in a newer configuration.
+    /// Switches to the same service in a newer configuration.
     pub fn renew(&mut self, service: Arc<Service>) {
         self.diversions = UnreportedDiversions::new(&service);
         self.service = service;
     }
 
-    /// Counts since the start.
+    /// Returns the service's counters since the agent started.
     pub fn counters(&self) -> Counters {
         self.read.get()
     }
 
-    /// The routing in force.
+    /// Returns the active routing.
     pub fn way(&self) -> Arc<RegionRouting> {
         self.service.way.load_full()
     }
 
-    /// Reads new counts of all cores. `stood_still`: end and start of the agent's last suspension.
+    /// Collects the new counts from all cores. `stood_still` gives the end and start times of the
+    /// last suspension of the agent's process.
     pub fn drain(&mut self, now: Timestamp, stood_still: Option<(Timestamp, Timestamp)>) {
         self.tidy(now);
         self.stood_still = stood_still;
@@ -107,7 +109,7 @@ impl ServiceState {
         }
     }
 
-    /// Removes idle callers from the quota.
+    /// Removes idle clients from the quota.
     fn tidy(&mut self, now: Timestamp) {
         let Some(quota) = &self.service.quota else {
             return;
@@ -122,14 +124,15 @@ impl ServiceState {
         }
     }
 
-    /// Applies a grant of the fleet's quota.
+    /// Applies a quota grant from the control plane.
     pub fn lend(&self, grant: &Grant) {
         if let Some(quota) = &self.service.quota {
             quota.lend(grant);
         }
     }
 
-    /// Whether time alone has changed the effect of its decision.
+    /// Returns whether the routing must be recomputed, because the decision's freshness has changed
+    /// or a drain or drill has expired.
     pub fn is_outdated(
         &self,
         held: Option<&Held<Steering>>,
@@ -140,7 +143,7 @@ impl ServiceState {
         fresh != self.fresh || self.until.is_some_and(|until| until <= now)
     }
 
-    /// Computes the routing.
+    /// Recomputes the service's routing and publishes it to requests.
     pub fn refresh(
         &mut self,
         held: Option<&Held<Steering>>,
@@ -176,7 +179,8 @@ impl ServiceState {
     fn log(&self, before: &RegionRouting, routing: &RegionRouting) {
         let service = &self.service.name;
         if matches!(routing.course, Strategy::Stale { .. }) && before.course != routing.course {
-            tracing::warn!(%service, "the fleet's plan is stale: regions in their order, within its shares");
+            tracing::warn!(%service, "the fleet's plan is stale; trying regions in their configured order, within the \
+                 last plan's shares");
         } else if before.course != routing.course {
             tracing::debug!(%service, course = ?routing.course, "routing");
         }
@@ -191,32 +195,33 @@ impl ServiceState {
         self.until.is_some()
     }
 
-    /// Whether there is something to report.
+    /// Returns whether there is something to report.
     pub fn is_awake(&self) -> bool {
         !self.slots.is_empty() || self.rhythm.is_urgent()
     }
 
-    /// Something must be reported at once.
+    /// Returns whether a report must be sent immediately.
     pub fn is_urgent(&self) -> bool {
         self.rhythm.is_urgent()
     }
 
-    /// Whether a report is due, urgency aside.
+    /// Returns whether a periodic report is due. Urgent reports are handled separately.
     pub fn is_due(&self, now: Timestamp, calm: Duration, hot: Duration) -> bool {
         !self.slots.is_empty() && self.rhythm.is_due(now, !self.rehearses(), (calm, hot))
     }
 
-    /// Whether a drill affects its requests here. Drills need frequent reports.
+    /// Returns whether a drill affects this service's requests at this agent. Drills need frequent
+    /// reports.
     pub fn rehearses(&self) -> bool {
         self.service.way.load().drill.is_some()
     }
 
-    /// The time that the counts of the last report cover.
+    /// Returns the time span that the last report's counts cover.
     pub fn covered(&self) -> Duration {
         self.covered
     }
 
-    /// Takes the counts not yet reported.
+    /// Builds a report from the counts that have not been reported yet.
     pub fn report(&mut self, now: Timestamp) -> v1::ServiceReport {
         let mut sum = Counters::default();
         let mut oldest = Duration::ZERO;
@@ -249,7 +254,7 @@ impl ServiceState {
     }
 }
 
-/// The next time at which one of a service's drains, or its drill, ends.
+/// Returns the next time at which one of a service's drains, or its drill, expires.
 fn ends(steering: &Steering, now: Timestamp) -> Option<Timestamp> {
     let drains = steering.drains.values().map(|drain| drain.expires);
     let drills = steering.drill.iter().map(|drill| drill.ends);

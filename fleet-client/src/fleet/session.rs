@@ -1,5 +1,6 @@
-//! One stream to the control plane, from Welcome to its end: applies its messages and sends
-//! heartbeats. The control side sends reports over the same bounded queue.
+//! Runs one stream to the control plane, from the `Welcome` message until it closes. The session
+//! applies incoming messages and sends heartbeats. The background task sends its reports through
+//! the same bounded queue.
 
 use std::time::Duration;
 
@@ -28,28 +29,31 @@ use crate::{
     },
 };
 
-/// Most problems that a host's report names; `/state` has all.
+/// The maximum number of problems in a host report. `/state` lists all of them.
 const PROBLEMS_REPORTED: usize = 5;
 
-/// The longest silence that Welcome may allow: decisions are stale after half a minute.
+/// The longest silence before a heartbeat that the `Welcome` message may set. It must stay well
+/// below the 30 s after which decisions become stale.
 const HEARD_LATELY_MOST: Duration = Duration::from_secs(15);
 
-/// While a decision refuses callers, a silence is questioned so many times as soon.
+/// The factor by which heartbeats are sent sooner on a silent stream while a decision is causing
+/// requests to be rejected.
 const SOONER: u32 = 5;
 
-/// The longest time over which a control plane may spread acknowledgements.
+/// The longest delay over which a control plane may ask agents to spread their acknowledgements.
 const ACKNOWLEDGED_WITHIN: Duration = Duration::from_secs(5);
 
-/// An acknowledgement that finds the queue half full waits this long, and then names the newest.
+/// How long an acknowledgement is postponed while the outgoing queue is half full. It then covers
+/// the newest decisions.
 const ACKNOWLEDGE_AGAIN: Duration = Duration::from_millis(20);
 
-/// Time for the last messages of an agent that stops.
+/// How long a stopping agent waits for its last messages to be delivered.
 const FAREWELL: Duration = Duration::from_secs(1);
 
-/// An agent without a configuration waits so long for one, and then tries its next control plane.
+/// How long an agent without a configuration waits for one before it tries the next control plane.
 const CONFIGURED_WITHIN: Duration = Duration::from_secs(5);
 
-/// A stream that was welcomed.
+/// An established stream to the control plane.
 #[derive(Debug)]
 pub(crate) struct Session<'a> {
     control: &'a Shared,
@@ -57,25 +61,28 @@ pub(crate) struct Session<'a> {
     up: mpsc::Sender<AgentMessage>,
     diversions: mpsc::Sender<v1::DiversionsReport>,
     activity: Pulse,
-    /// Sequence number of the newest decisions applied, and when they were.
+    /// The sequence number of the newest decisions that were applied. `applied` is the time of
+    /// that.
     decisions_sequence: u64,
     applied: Instant,
-    /// See [`v1::Welcome`].
+    /// The time within which decisions must be acknowledged, as set by [`v1::Welcome`].
     acknowledge_within: Duration,
     heartbeat_after: Duration,
-    /// When decisions must be acknowledged, if some were not yet.
+    /// When to send the next acknowledgement, if any decisions are unacknowledged.
     acknowledge_at: Option<Instant>,
-    /// It was granted a quota, which lasts two seconds from its last message.
+    /// Whether the agent has received a quota grant, which stays valid for two seconds after the
+    /// agent's last message.
     has_quota: bool,
-    /// The host file's error as last reported; `None` before the first report.
+    /// The last host report that was sent, or `None` before the first one.
     host_reported: Option<v1::HostReport>,
 }
 
-/// The queue is full: the control plane does not read.
+/// An error meaning that the outgoing queue is full, because the control plane is not reading from
+/// the stream.
 struct Deaf;
 
 impl<'a> Session<'a> {
-    /// Welcome came.
+    /// Starts a session after the `Welcome` message has arrived.
     pub(crate) fn begin(
         control: &'a Shared,
         to: &'a ControlPlane,
@@ -124,7 +131,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Runs until the stream ends, or the agent stops. `has_others`: it knows more control planes.
+    /// Runs the session until the stream closes or the agent stops. `has_others` means that the
+    /// agent has other control planes to try.
     pub(crate) async fn run(
         mut self,
         mut down: Downstream,
@@ -137,7 +145,7 @@ impl<'a> Session<'a> {
         loop {
             let acknowledge_at = self.acknowledge_at;
             tokio::select! {
-                // Messages come last, so that many of them delay no heartbeat.
+                // Poll incoming messages last, so that a flood of them cannot delay heartbeats.
                 biased;
                 () = stopped(stop) => {
                     self.farewell(down).await;
@@ -145,7 +153,7 @@ impl<'a> Session<'a> {
                 }
                 _ = beat.tick() => {
                     if self.activity.unanswered >= UNANSWERED {
-                        return End::Lost(format!("{UNANSWERED} heartbeats had no answer"));
+                        return End::Lost(format!("no response to {UNANSWERED} heartbeats"));
                     }
                     if has_others && began.elapsed() >= CONFIGURED_WITHIN && self.lacks_config() {
                         return End::Lost("the control plane has no configuration".to_owned());
@@ -172,20 +180,20 @@ impl<'a> Session<'a> {
                             return end;
                         }
                     }
-                    Ok(None) => return End::Lost("the control plane ended the stream".to_owned()),
+                    Ok(None) => return End::Lost("the control plane closed the stream".to_owned()),
                     Err(status) => return ended_by(status),
                 },
             }
         }
     }
 
-    /// It has no configuration, and has refused none.
+    /// Returns whether the agent has no configuration and has not rejected one.
     fn lacks_config(&self) -> bool {
         let control = self.control.lock();
         !control.is_ready() && control.config_error.is_none()
     }
 
-    /// Whether both ends have shown lately that they live.
+    /// Returns whether both sides have sent messages recently enough that no heartbeat is needed.
     fn is_busy(&self) -> bool {
         let control = self.control.lock();
         let now = control.clock.now();
@@ -197,7 +205,8 @@ impl<'a> Session<'a> {
         self.activity.received.elapsed() < heard_within && control.reported_within(within, now)
     }
 
-    /// Reports what this agent moved or refused by itself, unless the last such report still waits.
+    /// Reports the requests that this agent diverted or rejected on its own, unless the previous
+    /// such report is still queued.
     fn report_diversions(&self) {
         let Ok(place) = self.diversions.try_reserve() else {
             return;
@@ -209,7 +218,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Names this machine, and says what is wrong on it: at first, and when that changes.
+    /// Reports this machine's host name and its problems, at the start of the stream and whenever
+    /// they change.
     fn report_host(&mut self) {
         let (mut message, mut report) = (AgentMessage::default(), v1::HostReport::default());
         report.name = rustix::system::uname()
@@ -226,7 +236,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Queues a message. A full queue holds several seconds of messages.
+    /// Queues a message. Fails if the queue is full, which means that several seconds' worth of
+    /// messages are unsent.
     fn say(&self, message: Up) -> Result<(), Deaf> {
         self.up.try_send(wrap(message)).map_err(|_| Deaf)
     }
@@ -268,7 +279,7 @@ impl<'a> Session<'a> {
         }
         // Unknown messages of a newer control plane are ignored.
         let said = match message.message? {
-            // Sent again once the control plane knows its fleet.
+            // The control plane sends `Welcome` again once it knows its fleet's identity.
             Down::Welcome(welcome) => {
                 self.to.trust(&welcome.authorities);
                 let mut control = self.control.lock();
@@ -347,14 +358,15 @@ impl<'a> Session<'a> {
         if let Err(error) = &installed {
             tracing::error!(
                 revision,
-                "configuration refused, the one before stays in force: {error}"
+                "configuration rejected; the previous one stays active: {error}"
             );
         }
         self.acknowledge()
     }
 
-    /// Parsing a large fleet file is slow, and must delay neither reports nor heartbeats. It also needs many times the
-    /// file's memory, which can be used again once the thread has ended.
+    /// Parses a fleet file on a separate thread, because a large file is slow to parse and must not
+    /// delay reports or heartbeats. Parsing also needs many times the file's size in memory, which
+    /// can be reused once the thread has exited.
     async fn read(&mut self, revision: u64, yaml: String) -> FleetText {
         let read = move || std::thread::spawn(move || FleetText::read(revision, yaml)).join();
         let mut reading = tokio::task::spawn_blocking(read);
@@ -365,11 +377,13 @@ impl<'a> Session<'a> {
                     return FleetText {
                         revision,
                         yaml: String::new(),
-                        parsed: Err("cannot be read: this agent's log says why".to_owned()),
+                        parsed: Err("the fleet file could not be parsed; see this agent's log for the \
+                             cause".to_owned()),
                     };
                 }
                 Err(_) => {
-                    // Its answer is read later, and a full queue is noticed then.
+                    // Keep sending heartbeats while parsing. Responses are read afterwards, and a
+                    // full queue is noticed then.
                     let beat = self.activity.next();
                     self.activity.unanswered = 0;
                     let _ = self.say(Up::Heartbeat(beat));
@@ -378,9 +392,11 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Names all that this agent applied, and why it refuses a configuration, if it does.
+    /// Acknowledges the decisions and configuration that this agent has applied, and includes the
+    /// error if it rejected a configuration.
     fn acknowledge(&mut self) -> Result<(), Deaf> {
-        // Hundreds of decisions may arrive before the connection gets to write.
+        // Postpone the acknowledgement if the queue is filling up, because hundreds of decisions
+        // may arrive before the connection gets a chance to write.
         if self.up.capacity() < self.up.max_capacity() / 2 {
             self.acknowledge_at = Some(Instant::now() + ACKNOWLEDGE_AGAIN);
             return Ok(());
@@ -398,7 +414,7 @@ impl<'a> Session<'a> {
         }))
     }
 
-    /// The last report, goodbye, and time for both to arrive.
+    /// Sends a last report and a `Goodbye` message, and waits briefly for them to be delivered.
     async fn farewell(self, mut down: Downstream) {
         {
             let mut control = self.control.lock();
@@ -418,25 +434,26 @@ impl<'a> Session<'a> {
 }
 
 fn deaf() -> End {
-    End::Lost("the control plane does not read".to_owned())
+    End::Lost("the control plane is not reading from the stream".to_owned())
 }
 
-/// Heartbeats of one stream.
+/// The heartbeat state of one stream.
 #[derive(Debug)]
 struct Pulse {
-    /// When anything was last received.
+    /// When the last message of any kind was received.
     received: Instant,
-    /// Heartbeats sent since.
+    /// The number of heartbeats sent since the last message was received.
     unanswered: u32,
-    /// Our nonces: from the first up to the next.
+    /// The first heartbeat nonce used on this stream. The agent's nonces are those in
+    /// `first..next`.
     first: u64,
     next: u64,
 }
 
 impl Pulse {
     fn new() -> Self {
-        // Starts at random in the lower half, so that the control plane's own nonces are
-        // unlikely to be taken for ours.
+        // Start at a random value in the lower half of the range, so that the control plane's own
+        // nonces are unlikely to be mistaken for the agent's.
         let first = random() >> 1;
         Self {
             received: Instant::now(),
@@ -453,7 +470,7 @@ impl Pulse {
         v1::Heartbeat { nonce }
     }
 
-    /// Whether it answers one of our heartbeats.
+    /// Returns whether `nonce` belongs to a heartbeat that this agent sent.
     fn is_mine(&self, nonce: u64) -> bool {
         (self.first..self.next).contains(&nonce)
     }

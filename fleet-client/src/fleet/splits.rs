@@ -1,5 +1,6 @@
-//! Splits on the control side: reports how both versions do, and obeys the fleet's rollbacks. Without a control plane
-//! the agent judges by its own requests.
+//! The background task's handling of traffic splits. It reports the outcomes of both versions, and
+//! applies the control plane's rollbacks. Without a control plane, the agent decides on rollbacks
+//! from its own requests.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -18,13 +19,14 @@ use crate::{
     fleet::control::Control,
 };
 
-/// Interval of reports while both versions do well.
+/// The report interval while neither version has failed or slow requests.
 const CALM: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub struct Splits {
     pub all: Vec<WatchedSplit>,
-    /// The fleet's rollbacks; `None` until there is one. One may come before its configuration.
+    /// The splits that the control plane has rolled back, or `None` if there has never been one. A
+    /// rollback may arrive before the configuration that defines its split.
     pub(crate) of_fleet: Option<v1::RolledBackSplits>,
 }
 
@@ -33,25 +35,26 @@ pub struct WatchedSplit {
     pub service: ServiceName,
     pub target: ServiceName,
     pub state: Arc<SplitState>,
-    /// The counts that are reported or judged, and when that was.
+    /// The counts of the route's own service that have already been reported or evaluated. The next
+    /// two fields hold the target's counts, and the time they were taken.
     taken_own: [u64; 3],
     taken_target: GroupCounts,
     taken_at: Timestamp,
-    /// Of the time without a control plane.
+    /// The statistics collected for a local rollback decision while there is no control plane.
     alone: Option<(Comparison, UserGroups)>,
-    /// Why this agent has rolled it back by itself.
+    /// Why this agent rolled the split back on its own, if it did.
     pub local_rollback: Option<String>,
 }
 
-/// Outcomes since the last report.
+/// A split's request outcomes since the last report.
 struct NewOutcomes {
-    /// Of the route's own version, and of the target.
+    /// The outcomes of the route's own service, and of the split's target.
     versions: [Outcomes; 2],
     user_groups: [Outcomes; USER_GROUPS],
 }
 
 impl Splits {
-    /// A new fleet file ends this agent's own rollbacks.
+    /// Applies a new fleet file, which clears the rollbacks that this agent decided on its own.
     pub(super) fn configure(&mut self, table: &Snapshot) {
         let all = table
             .splits
@@ -70,7 +73,8 @@ impl Splits {
         self.apply();
     }
 
-    /// Replaces the fleet's rollbacks. Returns whether they have changed.
+    /// Replaces the list of splits that the control plane has rolled back. Returns whether the list
+    /// changed.
     pub fn take_rollbacks(&mut self, list: v1::RolledBackSplits) -> bool {
         if self
             .of_fleet
@@ -100,9 +104,9 @@ impl Splits {
             let rolled_back = by_fleet || local_rollback.is_some();
             match (state.set_rolled_back(rolled_back), rolled_back) {
                 (true, true) => {
-                    tracing::warn!(%service, %target, by_fleet, why = local_rollback, "a split is rolled back");
+                    tracing::warn!(%service, %target, by_fleet, why = local_rollback, "traffic split rolled back");
                 }
-                (true, false) => tracing::info!(%service, %target, "a split is resumed"),
+                (true, false) => tracing::info!(%service, %target, "traffic split resumed"),
                 (false, _) => {}
             }
         }
@@ -110,8 +114,9 @@ impl Splits {
 }
 
 impl WatchedSplit {
-    /// The new outcomes, if they are due. Trouble of either version is due at once: were only the target's, a
-    /// trouble that both share would look like the target's own.
+    /// Takes the new outcomes if a report is due. Failed or slow requests of either version are
+    /// reported promptly. If only the target's were, a problem that affects both versions would
+    /// look like the target's fault.
     fn take(&mut self, least_interval: Duration, now: Timestamp) -> Option<NewOutcomes> {
         let (own, target) = (self.state.own_counts(), self.state.target_counts());
         if (own, target) == (self.taken_own, self.taken_target) {
@@ -139,7 +144,8 @@ impl WatchedSplit {
         Some(new).filter(|_| !self.state.is_rolled_back())
     }
 
-    /// Returns whether this agent rolls it back now.
+    /// Evaluates the split from this agent's own requests, and returns whether it is rolled back as
+    /// a result.
     fn judge_alone(&mut self, now: Timestamp) -> bool {
         let Some(new) = self.take(Duration::ZERO, now) else {
             return false;
@@ -172,7 +178,8 @@ impl WatchedSplit {
 }
 
 impl Control {
-    /// Reports the outcomes that are due, or judges them if no control plane can.
+    /// Reports the split outcomes that are due, or evaluates them locally if no control plane is
+    /// available.
     pub(super) fn watch_splits(&mut self, now: Timestamp) {
         let link = self.link.as_ref().filter(|_| self.is_guided());
         let (mut report, mut has_changed) = (v1::UsageReport::default(), false);

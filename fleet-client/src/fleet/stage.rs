@@ -1,4 +1,5 @@
-//! This agent's part in a rollout. A staged file is never saved, and ends with the stream: nobody else would take it back.
+//! Runs this agent's part in a rollout stage. A staged fleet file is never saved, and is dropped
+//! when the stream closes, because without a control plane nothing could roll it back.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -9,32 +10,35 @@ use rampmeter_api::v1;
 use super::{control::Control, traffic};
 use crate::config::configuration::cut;
 
-/// Requests of a staged file may still fail for this long after it.
+/// How long requests that were routed by a staged file may still fail after the file is withdrawn.
 const LINGERS: Duration = Duration::from_secs(3);
 
-/// Most services of one report, which must stay below 256 KiB: the busiest.
+/// The maximum number of services in one stage report, which must stay below 256 KiB. The busiest
+/// services are included.
 const MOST_SERVICES: usize = 1200;
 
 #[derive(Debug, Default)]
 pub(super) struct Stage {
-    /// Without its file.
+    /// The last `Stage` message from the control plane, with its fleet file removed.
     told: v1::Stage,
     refusal: String,
-    /// The services that a staged file affects, and until when if it has ended.
+    /// The services that the staged file affects. Once the file is withdrawn, they stay listed
+    /// until the time in `until`.
     affected: BTreeSet<ServiceName>,
     until: Option<Timestamp>,
     is_isolated: bool,
 }
 
 impl Stage {
-    /// Whether the fleet must not hear how a service's backends answer here.
+    /// Returns whether this service's backend outcomes must be left out of reports, so that the
+    /// staged file cannot affect fleet-wide decisions.
     pub(super) fn isolates(&self, service: &str) -> bool {
         self.is_isolated && self.affected.contains(service)
     }
 }
 
 impl Control {
-    /// The rollout whose file this agent serves by.
+    /// Returns the ID of the rollout whose staged file this agent is using, if any.
     pub fn rollout(&self) -> Option<&str> {
         self.table
             .load()
@@ -42,7 +46,8 @@ impl Control {
             .then_some(&self.stage.told.rollout)
     }
 
-    /// `file`: what the message had, as it was read.
+    /// Applies a `Stage` message. `file` is the result of parsing the message's fleet file, if it
+    /// had one.
     pub(super) fn enter_stage(
         &mut self,
         told: v1::Stage,
@@ -78,7 +83,7 @@ impl Control {
             .cloned()
             .collect();
         self.stage.until = None;
-        tracing::info!("this agent tries the file of a rollout");
+        tracing::info!("switching to the staged fleet file of a rollout");
         let Some(problem) = self
             .problems()
             .into_iter()
@@ -90,13 +95,13 @@ impl Control {
         Err(cut(problem))
     }
 
-    /// Returns to the file in force.
+    /// Switches from the staged fleet file back to the active one.
     fn withdraw(&mut self, now: Timestamp) {
         let table = self.table.load_full();
         if !table.is_staged() {
             return;
         }
-        // It has served by that file before.
+        // Switching cannot fail, because the agent has already used this file.
         let _ = self.switch_to(
             table.answers.fleet.clone().into(),
             table.revision,
@@ -115,7 +120,7 @@ impl Control {
         self.stage.until = Some(now + LINGERS);
         tracing::info!(
             revision = table.revision,
-            "this agent returns to the file in force"
+            "switching from the staged fleet file back to the active one"
         );
     }
 
@@ -123,7 +128,7 @@ impl Control {
         self.traffic.read(!self.stage.affected.is_empty(), now);
     }
 
-    /// Reads and reports what callers get, when that is due.
+    /// Reads and reports the outcomes that clients see, if a report is due.
     pub(super) fn watch_traffic(&mut self, now: Timestamp) {
         let has_part = !self.stage.told.rollout.is_empty();
         if now.since(self.traffic.read_at)

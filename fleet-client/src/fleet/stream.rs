@@ -1,4 +1,5 @@
-//! Connects to the control plane and reconnects. `session.rs` has the conversation.
+//! Connects to a control plane, and reconnects when the stream closes. `session.rs` handles the
+//! messages on an established stream.
 
 mod replicas;
 
@@ -37,14 +38,15 @@ use crate::{
     },
 };
 
-/// Of HTTP/2 pings.
+/// The interval between HTTP/2 keepalive pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Interval of log lines while there is no control plane.
+/// The interval between log messages while no control plane is reachable.
 const LOG_EVERY: Duration = Duration::from_mins(1);
 
-/// Largest message from the control plane: the largest fleet file, and some.
+/// The maximum size of a message from the control plane, in bytes: the largest fleet file plus some
+/// overhead.
 const MAX_MESSAGE_BYTES: usize = fleet_config::MAX_FILE_BYTES + (4 << 20);
 
 /// A control plane's address.
@@ -52,26 +54,26 @@ const MAX_MESSAGE_BYTES: usize = fleet_config::MAX_FILE_BYTES + (4 << 20);
 pub struct ControlPlane {
     address: String,
     endpoint: Endpoint,
-    /// For `https://`.
+    /// The credentials to use if the address is an `https://` URL.
     credentials: Option<Arc<Credentials>>,
 }
 
 impl ControlPlane {
-    /// Parses a URL, `http://HOST:PORT` or `https://HOST:PORT`. The latter needs
+    /// Parses a URL of the form `http://HOST:PORT` or `https://HOST:PORT`. The latter also needs
     /// [`Self::with_credentials`].
     ///
-    /// # Errors In a sentence that names what is allowed.
+    /// # Errors
+    /// Fails if the URL has any other form, with a message that describes the allowed ones.
     pub fn new(url: &str) -> Result<Self, String> {
-        let allowed = "allowed is http://HOST:PORT or https://HOST:PORT, for example \
-                       http://127.0.0.1:7700";
+        let allowed = "expected http://HOST:PORT or https://HOST:PORT, for example http://127.0.0.1:7700";
         let uri: http::Uri = url
             .parse()
-            .map_err(|error| format!("{url:?} is no URL ({error}): {allowed}"))?;
+            .map_err(|error| format!("{url:?} is not a valid URL ({error}): {allowed}"))?;
         let plain = matches!(uri.path(), "" | "/") && uri.query().is_none();
         let has_scheme = matches!(uri.scheme_str(), Some("http" | "https"));
         let complete = has_scheme && uri.port().is_some();
         if !(plain && complete) {
-            return Err(format!("{url:?} cannot be a control plane: {allowed}"));
+            return Err(format!("{url:?} is not a valid control plane address: {allowed}"));
         }
         let endpoint = Endpoint::from(uri)
             .connect_timeout(PATIENCE)
@@ -85,17 +87,18 @@ impl ControlPlane {
         })
     }
 
-    /// Its URL.
+    /// Returns the control plane's URL.
     pub(crate) fn address(&self) -> &str {
         &self.address
     }
 
-    /// Whether it is reached over TLS.
+    /// Returns whether the connection uses TLS.
     pub fn is_tls(&self) -> bool {
         self.endpoint.uri().scheme_str() == Some("https")
     }
 
-    /// The same, with a certificate to show there.
+    /// Sets the credentials to present to this control plane. They are ignored unless the
+    /// connection uses TLS.
     #[must_use]
     pub fn with_credentials(self, credentials: Arc<Credentials>) -> Self {
         Self {
@@ -104,12 +107,12 @@ impl ControlPlane {
         }
     }
 
-    /// The certificate to show there.
+    /// Returns the credentials to present to this control plane.
     pub fn credentials(&self) -> Option<&Arc<Credentials>> {
         self.credentials.as_ref()
     }
 
-    /// Trusts the authorities that it names.
+    /// Trusts the CA certificates that this control plane has sent.
     pub(crate) fn trust(&self, authorities: &str) {
         if let Some(credentials) = &self.credentials {
             credentials.trust(authorities);
@@ -130,10 +133,10 @@ impl ControlPlane {
         }
         if self.is_tls() {
             return Err(End::Lost(
-                "https:// needs a certificate: see --join".to_owned(),
+                "an https:// control plane requires an agent certificate; get one with --join".to_owned(),
             ));
         }
-        // The endpoint's own time-out begins when its name is resolved.
+        // Add an outer timeout, because the endpoint's own timeout does not cover DNS resolution.
         let connected = timeout(
             PATIENCE,
             self.endpoint
@@ -185,42 +188,46 @@ impl Connection {
     }
 }
 
-/// Why a stream ended.
+/// Why a stream to the control plane closed.
 #[derive(Debug)]
 pub(crate) enum End {
-    /// It could not be made, or broke.
+    /// The stream could not be established, or it broke.
     Lost(String),
-    /// The control plane said no.
+    /// The control plane rejected the agent.
     Refused(Status),
-    /// It asked to reconnect after this time.
+    /// The control plane asked the agent to reconnect after this delay.
     GoAway(Duration),
-    /// It has no store, and the control plane at this place of the list has one.
+    /// The control plane has lost its store, and the one at this index in the address list still
+    /// has it.
     Move(usize),
-    /// This agent belongs at the control plane at this place of the list.
+    /// To spread agents evenly, this agent should move to the control plane at this index in the
+    /// address list.
     Spread(usize),
-    /// We stop.
+    /// The agent is shutting down.
     Stopped,
 }
 
-/// Keeps a stream to one of several control planes.
+/// Maintains a stream to one of several control planes, and reconnects when it closes.
 #[derive(Debug)]
 pub struct Dialer {
     control: Shared,
     addresses: Vec<ControlPlane>,
-    /// Unique for this start of the process.
+    /// A random ID that distinguishes this process from earlier and later ones of the same agent.
     instance: String,
-    /// The agent's address, for operators.
+    /// The agent's own address, which is shown to operators.
     address: SocketAddr,
-    /// Attempts since the last Welcome.
+    /// The number of failed connection attempts since the last `Welcome` message.
     attempts: u32,
-    /// It has compared all control planes since it last lost one.
+    /// Whether the agent has compared the response times of all control planes since it last lost a
+    /// connection.
     is_settled: bool,
-    /// Time of the last Welcome, or of the start, and of the last log line about it.
+    /// Since when the agent has had no control plane, and when that was last logged.
     alone: (Instant, Option<Instant>),
 }
 
 impl Dialer {
-    /// Connects to the first of `addresses` that answers; `address` is the agent's own.
+    /// Creates a dialer that connects to the first of `addresses` that responds. `address` is the
+    /// agent's own address.
     pub fn new(control: Shared, addresses: Vec<ControlPlane>, address: SocketAddr) -> Self {
         Self {
             control,
@@ -233,7 +240,7 @@ impl Dialer {
         }
     }
 
-    /// Runs until stopped.
+    /// Keeps the agent connected to a control plane until stopped.
     pub async fn run(self, stop: watch::Receiver<bool>) {
         let control = self.control.clone();
         tokio::select! {
@@ -267,7 +274,7 @@ impl Dialer {
         }
     }
 
-    /// One stream, from connecting to its end.
+    /// Connects to a control plane and runs the stream until it closes.
     async fn call(
         &mut self,
         (to, place): (&ControlPlane, usize),
@@ -301,7 +308,7 @@ impl Dialer {
         }
     }
 
-    /// Connects, says hello and waits for Welcome.
+    /// Connects, sends `Hello` and waits for `Welcome`.
     async fn open(
         &self,
         to: &ControlPlane,
@@ -312,7 +319,7 @@ impl Dialer {
         let connection = to.connect(&who).await?;
         let mut hello = wrap(Up::Hello(self.hello()));
         hello.backup = Some(self.control.lock().backup.for_hello().into());
-        // The queue is new, so there is room.
+        // Sending cannot fail, because the queue is still empty.
         let _ = up.try_send(hello);
         let answered = timeout(PATIENCE, async {
             let mut down = connection.call(messages).await?;
@@ -320,14 +327,14 @@ impl Dialer {
             Ok::<_, Status>((down, first))
         });
         match answered.await {
-            Err(_) => Err(End::Lost(format!("no answer within {PATIENCE:?}"))),
+            Err(_) => Err(End::Lost(format!("no response within {PATIENCE:?}"))),
             Ok(Err(status)) => Err(ended_by(status)),
             Ok(Ok((down, Some(first)))) => match first.message {
                 Some(Down::Welcome(welcome)) => Ok((down, welcome, connection)),
                 Some(Down::GoAway(go)) => Err(go_away(&go)),
-                _ => Err(End::Lost("the first message was no Welcome".to_owned())),
+                _ => Err(End::Lost("the control plane's first message was not Welcome".to_owned())),
             },
-            Ok(Ok((_, None))) => Err(End::Lost("the stream ended before Welcome".to_owned())),
+            Ok(Ok((_, None))) => Err(End::Lost("the stream closed before the control plane sent Welcome".to_owned())),
         }
     }
 
@@ -353,7 +360,7 @@ impl Dialer {
         }
     }
 
-    /// Wait before the next attempt.
+    /// Returns how long to wait before the next connection attempt.
     fn wait(&mut self, end: &End) -> Duration {
         match end {
             End::Stopped | End::Move(_) | End::Spread(_) => Duration::ZERO,
@@ -376,14 +383,14 @@ impl Dialer {
             End::Refused(status) if status.code() == Code::AlreadyExists => tracing::error!(
                 address,
                 again_in,
-                "another agent of this name is connected, or was seconds ago; if this goes on, \
-                 give one of them another --id ({})",
+                "another agent of this name is connected, or was a few seconds ago; if this \
+                 persists, give one of them a different --id ({})",
                 status.message()
             ),
             End::Refused(status) => tracing::error!(
                 address,
                 again_in,
-                "the control plane refuses this agent: {}",
+                "the control plane rejected this agent: {}",
                 status.message()
             ),
             End::Lost(why) => {
@@ -396,12 +403,12 @@ impl Dialer {
                 }
             }
             End::GoAway(_) => {
-                tracing::info!(address, again_in, "asked to come back later or elsewhere");
+                tracing::info!(address, again_in, "the control plane asked this agent to reconnect later or to another replica");
             }
-            End::Move(_) => tracing::warn!(address, "it has no store: moving to one that has"),
+            End::Move(_) => tracing::warn!(address, "this replica cannot reach its store; moving to one that can"),
             End::Spread(_) => tracing::info!(
                 address,
-                "moving to another replica, so that agents spread over the nearest ones"
+                "moving to another replica, to spread agents evenly over the nearest replicas"
             ),
             End::Stopped => {}
         }
@@ -413,12 +420,12 @@ pub(crate) fn go_away(go: &v1::GoAway) -> End {
     End::GoAway(wait.unwrap_or_default())
 }
 
-/// What a status at the end of a stream means for the next attempt.
+/// Converts the gRPC status that closed a stream into a reason that determines when to reconnect.
 pub(crate) fn ended_by(status: Status) -> End {
     let asked = status.get_details_retry_info();
     match status.code() {
         code if rampmeter_api::convert::is_refusal(code) => End::Refused(status),
-        // Overloaded: it names a time.
+        // The control plane is overloaded, and has said when to retry.
         _ if asked.is_some() => {
             End::GoAway(asked.and_then(|info| info.retry_delay).unwrap_or(SLOWLY))
         }
@@ -426,18 +433,19 @@ pub(crate) fn ended_by(status: Status) -> End {
     }
 }
 
-/// Formats the end for `/state`.
+/// Describes why a stream closed, for `/state`.
 fn describe(end: &End) -> Option<String> {
     match end {
         End::Lost(why) => Some(why.clone()),
-        End::Refused(status) => Some(format!("refused: {}", status.message())),
-        End::GoAway(_) => Some("asked to come back later or elsewhere".to_owned()),
-        End::Move(_) => Some("the control plane had no store".to_owned()),
+        End::Refused(status) => Some(format!("rejected: {}", status.message())),
+        End::GoAway(_) => Some("the control plane asked this agent to reconnect later or to another replica".to_owned()),
+        End::Move(_) => Some("the control plane could not reach its store".to_owned()),
         End::Spread(_) | End::Stopped => None,
     }
 }
 
-/// Adds the causes, since tonic's own message is only "transport error". Some repeat theirs.
+/// Formats an error with its chain of causes, because tonic's own message is only "transport
+/// error". A cause is skipped if the text already ends with it.
 pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -1,4 +1,5 @@
-//! Reads what callers get: by service for rollouts, and by route for the checks of `rampctl apply`.
+//! Collects the outcomes that clients see: per service for rollouts, and per route for the checks
+//! that `rampctl apply` makes.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -12,13 +13,14 @@ use rampmeter_api::v1;
 
 use crate::admit::counts::answers::Answers;
 
-/// Counts are read this often in calm times, and in a small fleet reported.
+/// How often the counters are read in steady state. In a small fleet, they are also reported at
+/// this interval.
 pub(super) const EVERY: Duration = Duration::from_secs(2);
 
-/// In the largest fleet they are reported this often.
+/// The longest report interval, which applies in very large fleets.
 const SELDOM: Duration = Duration::from_secs(60);
 
-/// Most routes of one report, which must stay below 256 KiB.
+/// The maximum number of routes in one report, which must stay below 256 KiB.
 const MOST_ROUTES: usize = 250;
 
 #[derive(Debug, Default)]
@@ -28,13 +30,13 @@ pub(super) struct Traffic {
     routes: Vec<(u64, ServiceName)>,
     pub(super) meters: BTreeMap<ServiceName, Box<Meter>>,
     pub(super) read_at: Timestamp,
-    /// By the number of the route.
+    /// The totals as of the last report, by route index.
     reported: BTreeMap<Option<usize>, Box<Totals>>,
     reported_at: Timestamp,
 }
 
 impl Traffic {
-    /// Goes on with the counts of a new file.
+    /// Switches to the counters of a new fleet file.
     pub(super) fn configure(&mut self, answers: &Arc<Answers>, now: Timestamp) {
         if Arc::ptr_eq(answers, &self.answers) {
             return;
@@ -68,7 +70,9 @@ impl Traffic {
         self.read_at = now;
     }
 
-    /// The routes with new requests, if that is due. `hot` grows with the fleet. Routes without room wait for the next report.
+    /// Builds a report of the routes that have had new requests, if one is due. The interval scales
+    /// with `hot`, which grows with the size of the fleet. Routes that do not fit wait for the next
+    /// report.
     pub(super) fn report(&mut self, hot: Duration, now: Timestamp) -> Option<v1::TrafficReport> {
         let covers = now.since(self.reported_at);
         if covers

@@ -1,5 +1,7 @@
-//! Reports what this agent uses of things that the whole fleet shares, and applies its allowances: limits, slots,
-//! heavy callers, backends' own load, and what remains at drained backends.
+//! Reports this agent's usage of resources that the whole fleet shares, and applies the shares that
+//! the control plane grants. This covers learned concurrency limits, `fleet_concurrency` slots,
+//! heavy clients, the load that backends report, and the requests still in flight at drained
+//! backends.
 
 mod callers;
 mod slots;
@@ -15,27 +17,30 @@ use crate::{
     fleet::{control::Control, link::Link},
 };
 
-/// Least time between two reports of a backend's slots.
+/// The minimum interval between two reports of a backend's concurrency slots.
 const SLOTS_EVERY: Duration = Duration::from_millis(60);
 
-/// Callers and loads are reported with every so many hot reports.
+/// The interval between reports of busy clients and backend load, as a multiple of the faster
+/// report interval.
 const HOT_REPORTS: u32 = 3;
 
-/// Interval of counts at drained backends.
+/// The interval between reports of the requests still in flight at drained backends.
 const DRAINS_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct Usage {
-    /// The control plane of this stream grants learned limits.
+    /// Whether the connected control plane grants learned concurrency limits.
     pub(super) grants_limits: bool,
     limited: Vec<Limited>,
-    /// The newest grants by backend. One may come before its configuration.
+    /// The latest slot grant for each backend. A grant may arrive before the configuration that
+    /// defines its backend.
     grants: BTreeMap<String, v1::SlotGrant>,
-    /// Backends with `load_report`, and how many requests they had served at the last report.
+    /// The backends with `load_report`, each with the number of requests it had served at the last
+    /// report.
     loaded: Vec<(Arc<Backend>, u64)>,
-    /// Services with a shed key.
+    /// The services that have a shed key configured.
     keyed: Vec<Arc<Service>>,
-    /// When slots, callers and loads, and drains were last looked at.
+    /// When each kind of usage was last checked: slots, then clients and load, then drains.
     looked: [Timestamp; 3],
 }
 
@@ -44,7 +49,7 @@ pub(super) struct Usage {
 struct Limited {
     backend: Arc<Backend>,
     limit: u32,
-    /// The most slots that requests have wanted since the last look.
+    /// The peak number of concurrency slots that requests have needed since the last check.
     wanted: u32,
     reported: v1::SlotsReport,
 }
@@ -91,7 +96,8 @@ impl Usage {
 }
 
 impl Control {
-    /// Applies what the control plane allows.
+    /// Applies the slots, concurrency limits and list of heavy clients that the control plane has
+    /// sent.
     pub(super) fn allow(&mut self, allowances: v1::Allowances) {
         for grant in allowances.slots {
             self.usage.grants.insert(grant.backend.clone(), grant);
@@ -121,7 +127,7 @@ impl Control {
         }
     }
 
-    /// Sends what is due, if the stream's queue has room.
+    /// Sends the usage reports that are due, unless the outgoing queue is full.
     pub(super) fn report_usage(&mut self, now: Timestamp) {
         for Limited {
             backend, wanted, ..

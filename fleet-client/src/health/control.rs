@@ -1,4 +1,4 @@
-//! Health checks on the control side: stores findings and updates the endpoints that requests
+//! Stores health check results in the background task, and updates which endpoints requests may
 //! use.
 
 use std::collections::BTreeSet;
@@ -10,26 +10,27 @@ use super::{Unhealthy, findings::ProbeTarget};
 use crate::{clock, config::configuration::ConfigSource, fleet::control::Control};
 
 impl Control {
-    /// The configuration changed.
+    /// Updates the health checks after a configuration change.
     pub(crate) fn configure_probes(&mut self, now: Timestamp) {
         let table = self.table.load();
         if let Some(config) = &table.config {
             let by_file = self.source == ConfigSource::File;
             self.probing.configure(config.clone(), by_file, now);
         }
-        // Includes backends whose check was removed.
+        // Update all backends, including those whose health check was removed.
         let backends: Vec<_> = self.backends.keys().cloned().collect();
         backends.iter().for_each(|name| self.apply_health(name));
         self.look_for_unchecked();
     }
 
-    /// A stream is up, or ended.
+    /// Updates the health checks after the stream to the control plane was established (`up`) or
+    /// closed.
     pub(crate) fn connect_probes(&mut self, up: bool, now: Timestamp) {
         self.probing.connected(up, now);
         self.apply_all_health();
     }
 
-    /// Applies the fleet's findings.
+    /// Applies the health check results that the control plane has sent.
     pub(crate) fn take_health(&mut self, health: &[v1::BackendHealth]) {
         for health in health {
             if let Some(backend) = self.probing.take_fleet(health, &self.identity.pop) {
@@ -38,7 +39,7 @@ impl Control {
         }
     }
 
-    /// One of our own probes ended.
+    /// Records the result of a health check that this agent ran.
     pub fn probed(
         &mut self,
         target: &ProbeTarget,
@@ -57,15 +58,15 @@ impl Control {
         if self.probing.probed(target, limits, answer, now) {
             let ProbeTarget { backend, endpoint } = target;
             match why.is_empty() {
-                true => tracing::info!(%backend, endpoint, "health checks succeed again"),
-                false => tracing::warn!(%backend, endpoint, why, "health checks fail"),
+                true => tracing::info!(%backend, endpoint, "endpoint passes its health checks again"),
+                false => tracing::warn!(%backend, endpoint, why, "endpoint fails its health checks"),
             }
             self.apply_health(backend);
         }
     }
 
-    /// Updates whether this agent probes alone, and which endpoints requests found dead.
-    /// Returns endpoints to probe before their turn.
+    /// Updates whether this agent runs all health checks itself, and which endpoints requests have
+    /// found dead. Returns the endpoints to check ahead of schedule.
     pub fn look_at_probes(&mut self, now: Timestamp) -> Vec<ProbeTarget> {
         if self.probing.look(now) {
             self.apply_all_health();
@@ -90,8 +91,8 @@ impl Control {
         sooner
     }
 
-    /// Updates which new endpoints this agent probes itself. One that was found unhealthy is left
-    /// to its probers.
+    /// Updates the set of new endpoints that this agent checks itself. An endpoint that is already
+    /// known to be unhealthy is left to the agents assigned to check it.
     fn look_for_unchecked(&mut self) {
         let mut unchecked = BTreeSet::new();
         for backend in &*self.probing.checked() {
@@ -132,9 +133,9 @@ impl Control {
             || (!unhealthy.is_empty() && endpoints.all(|endpoint| unhealthy.contains(&endpoint)));
         if shared.avoid.set_unhealthy(all) {
             match all {
-                true if targets.is_empty() => tracing::warn!(%backend, "it has no ready endpoint"),
-                true => tracing::warn!(%backend, "every endpoint is unhealthy"),
-                false => tracing::info!(%backend, "an endpoint is healthy again"),
+                true if targets.is_empty() => tracing::warn!(%backend, "backend has no ready endpoint"),
+                true => tracing::warn!(%backend, "every endpoint is unhealthy in this backend"),
+                false => tracing::info!(%backend, "an endpoint is healthy again in this backend"),
             }
         }
         shared.addresses.set_unhealthy(Unhealthy(unhealthy));

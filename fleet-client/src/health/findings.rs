@@ -1,5 +1,5 @@
-//! The endpoints that this agent probes, its findings and the fleet's. Pure: time is an
-//! argument.
+//! Tracks which endpoints this agent health-checks, its own results, and the fleet's results. The
+//! code takes the time as an argument instead of reading a clock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,33 +18,34 @@ use fleet_config::{
 use rampmeter_api::v1;
 use tokio::sync::Notify;
 
-/// After this many intervals without a control plane, the agent probes all endpoints itself.
-/// Until then the fleet's findings hold.
+/// The number of health check intervals without a control plane after which the agent checks all
+/// endpoints itself. Until then, the fleet's last results apply.
 const ALONE_AFTER: u32 = 2;
 
-/// Findings in one report: with the longest names and reasons some 150 KiB.
+/// The maximum number of health check results in one report. With the longest names and errors,
+/// they take about 150 KiB.
 const MAX_IN_REPORT: usize = 256;
 
-/// One endpoint of one backend, as the fleet file writes it.
+/// One endpoint of one backend, written as in the fleet file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ProbeTarget {
     pub backend: BackendName,
     pub endpoint: String,
 }
 
-/// How to probe a target.
+/// The settings for health-checking one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Job {
     pub endpoint: Endpoint,
     pub check: HealthCheck,
-    /// The host as in a `Host` field.
+    /// The value of the `Host` header to send.
     pub host: String,
-    /// The service speaks it.
+    /// Whether the service uses HTTP/2.
     pub http2: bool,
 }
 
 impl Job {
-    /// The job for an endpoint of this backend.
+    /// Creates the health check settings for an endpoint of the given backend.
     pub fn new(
         endpoint: &Endpoint,
         check: &HealthCheck,
@@ -64,21 +65,21 @@ impl Job {
     }
 }
 
-/// This agent's finding about one endpoint.
+/// This agent's health check result for one endpoint.
 #[derive(Debug, Clone)]
 pub struct OwnFinding {
     pub health: Health,
-    /// The last probe's error; empty if it succeeded.
+    /// The error of the last health check, or an empty string if it succeeded.
     pub error: String,
-    /// Time of the last probe.
+    /// The time of the last health check.
     pub at: Timestamp,
-    /// Probes since the last report.
+    /// The number of health checks since the last report.
     unreported: u32,
-    /// Some addresses of its name are unhealthy.
+    /// Whether some, but not all, of the endpoint's addresses are unhealthy.
     fails_in_part: bool,
 }
 
-/// Probes of one backend since the start.
+/// The number of health checks of one backend since the agent started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ProbeCounts {
@@ -86,37 +87,41 @@ pub struct ProbeCounts {
     pub failed: u64,
 }
 
-/// Everything about health checks at one agent.
+/// All health check state of one agent.
 #[derive(Debug)]
 pub struct Findings {
     config: Option<Arc<FleetConfig>>,
-    /// Its backends with a health check.
+    /// The backends that have a health check configured.
     checked: Arc<[BackendName]>,
-    /// It runs without a control plane, so no other agent probes.
+    /// Whether the agent runs from a local file without a control plane, so that no other agent
+    /// runs health checks for it.
     by_file: bool,
-    /// Since when there has been no stream; `None` while there is one.
+    /// Since when the agent has had no stream to the control plane, or `None` while it has one.
     away: Option<Timestamp>,
-    /// Services whose endpoints it probes by itself.
+    /// The services for which this agent checks all endpoints itself.
     pub alone: BTreeSet<ServiceName>,
-    /// Targets assigned by the control plane.
+    /// The endpoints that the control plane has assigned to this agent for health checks.
     assigned: BTreeSet<ProbeTarget>,
-    /// Endpoints ejected by this agent's requests. It probes them itself, also if others do.
+    /// The endpoints that were ejected because this agent's requests failed. The agent checks them
+    /// itself, even if they are assigned to other agents.
     ejected: BTreeSet<ProbeTarget>,
-    /// New endpoints that wait for their first health check. It probes them itself as well.
+    /// The new endpoints that are waiting for their first health check. The agent checks them
+    /// itself, even if they are assigned to other agents.
     unchecked: BTreeSet<ProbeTarget>,
     found: BTreeMap<ProbeTarget, OwnFinding>,
     /// Endpoints that the fleet finds unhealthy at this agent's POP.
     by_fleet: BTreeMap<BackendName, BTreeSet<String>>,
     pub counts: BTreeMap<BackendName, ProbeCounts>,
-    /// A report is due at the next turn of the control side.
+    /// Whether a report must be sent on the next background tick.
     urgent: bool,
     reported: Timestamp,
-    /// Notified when the set of targets changes.
+    /// Notified when the set of endpoints to check changes.
     pub changed: Arc<Notify>,
 }
 
 impl Findings {
-    /// Nothing configured; away since `now`.
+    /// Creates the state for an agent that has no configuration and has been disconnected since
+    /// `now`.
     pub fn new(now: Timestamp) -> Self {
         Self {
             config: None,
@@ -136,7 +141,7 @@ impl Findings {
         }
     }
 
-    /// Applies another configuration.
+    /// Applies a new configuration.
     pub fn configure(&mut self, config: Arc<FleetConfig>, by_file: bool, now: Timestamp) {
         let exists = |backend: &BackendName| config.backend(backend).is_some();
         self.by_fleet.retain(|backend, _| exists(backend));
@@ -150,11 +155,11 @@ impl Findings {
         self.changed.notify_one();
     }
 
-    /// A stream is up, or ended.
+    /// Records that the stream to the control plane was established (`up`) or closed.
     pub fn connected(&mut self, up: bool, now: Timestamp) {
         if up {
-            // Its own findings are newer than the fleet's old ones, and hold until the control
-            // plane sends new ones.
+            // The agent's own results are newer than the fleet's last ones, so use them until the
+            // control plane sends new results.
             for backend in &*self.checked() {
                 let mut unhealthy = self.unhealthy(backend);
                 let in_part = self
@@ -172,8 +177,8 @@ impl Findings {
         self.look(now);
     }
 
-    /// Updates for which services it probes alone, as intervals differ. Returns whether that
-    /// changed.
+    /// Updates the set of services whose endpoints this agent checks itself, which depends on each
+    /// service's check interval. Returns whether the set changed.
     pub fn look(&mut self, now: Timestamp) -> bool {
         let Some(config) = &self.config else {
             return false;
@@ -195,8 +200,8 @@ impl Findings {
         changed
     }
 
-    /// Applies an assignment. Known findings are reported at once, as this replica may not have
-    /// them.
+    /// Applies the control plane's assignment of endpoints to check. Existing results are reported
+    /// immediately, because this replica may not have them.
     pub fn assign(&mut self, assignment: &v1::ProbeAssignment) {
         let targets = assignment.targets.iter().filter_map(|target| {
             let backend = BackendName::parse(&target.backend).ok()?;
@@ -208,7 +213,7 @@ impl Findings {
         self.changed.notify_one();
     }
 
-    /// Sets the endpoints ejected by this agent's requests.
+    /// Sets the endpoints that were ejected because this agent's requests failed.
     pub fn eject(&mut self, ejected: BTreeSet<ProbeTarget>) {
         if self.ejected != ejected {
             self.ejected = ejected;
@@ -224,18 +229,18 @@ impl Findings {
         }
     }
 
-    /// Whether the endpoint waits for its first health check.
+    /// Returns whether the endpoint is waiting for its first health check.
     pub fn is_unchecked(&self, target: &ProbeTarget) -> bool {
         self.unchecked.contains(target)
     }
 
-    /// Whether this agent is the endpoint's prober.
+    /// Returns whether this agent is responsible for health-checking the endpoint.
     pub fn is_ours(&self, target: &ProbeTarget) -> bool {
         self.alone.contains(target.backend.service()) || self.assigned.contains(target)
     }
 
-    /// Whether it probes all addresses of the endpoint: as its prober, or as others find that some
-    /// fail.
+    /// Returns whether this agent checks each address of the endpoint. It does so if it is
+    /// responsible for the endpoint, or if other agents have found some of the addresses failing.
     pub fn checks_all_addresses(&self, target: &ProbeTarget) -> bool {
         let by_fleet = self.by_fleet.get(&target.backend);
         self.is_ours(target)
@@ -243,7 +248,8 @@ impl Findings {
                 .is_some_and(|by_fleet| by_fleet.contains(&partly_unhealthy(&target.endpoint)))
     }
 
-    /// Adds to a probe that succeeded which other addresses of its endpoint fail.
+    /// Adds to a successful health check the `error` that describes which other addresses of the
+    /// endpoint are failing.
     pub fn set_failing_addresses(&mut self, target: &ProbeTarget, error: String) {
         if let Some(found) = self
             .found
@@ -256,7 +262,7 @@ impl Findings {
         }
     }
 
-    /// Applies the fleet's findings about one backend.
+    /// Applies the fleet's health check results for one backend.
     pub fn take_fleet(&mut self, health: &v1::BackendHealth, pop: &PopId) -> Option<BackendName> {
         let backend = BackendName::parse(&health.backend).ok()?;
         let here = |pops: &[String]| pops.is_empty() || pops.iter().any(|p| p == pop.as_str());
@@ -267,7 +273,8 @@ impl Findings {
         Some(backend)
     }
 
-    /// The probes to run. Findings about other endpoints are dropped.
+    /// Returns the health checks that this agent should run, and drops the results for all other
+    /// endpoints.
     pub fn jobs(&mut self) -> BTreeMap<ProbeTarget, Job> {
         let mut jobs = BTreeMap::new();
         for (name, service, backend) in self.config.iter().flat_map(|config| config.backends()) {
@@ -290,7 +297,7 @@ impl Findings {
         jobs
     }
 
-    /// A probe ended. Returns whether the endpoint's health changed.
+    /// Records the result of a health check, and returns whether the endpoint's health changed.
     pub fn probed(
         &mut self,
         target: &ProbeTarget,
@@ -325,13 +332,13 @@ impl Findings {
         changed
     }
 
-    /// Backends with a health check.
+    /// Returns the backends that have a health check configured.
     pub(crate) fn checked(&self) -> Arc<[BackendName]> {
         self.checked.clone()
     }
 
-    /// Endpoints that this agent does not use: by the fleet's findings, or by its own if it
-    /// probes alone.
+    /// Returns the backend's unhealthy endpoints, according to the fleet's results or, if the agent
+    /// runs all checks itself, its own.
     pub fn unhealthy(&self, backend: &BackendName) -> BTreeSet<String> {
         let config = self
             .config
@@ -358,13 +365,13 @@ impl Findings {
         endpoints.filter(unhealthy).collect()
     }
 
-    /// The findings by endpoint.
+    /// Returns this agent's health check result for each endpoint.
     pub fn found(&self) -> impl Iterator<Item = (&ProbeTarget, &OwnFinding)> {
         self.found.iter()
     }
 
-    /// Due reports: everything after a change of health or a new stream, else new findings once
-    /// a calm interval.
+    /// Returns the reports that are due. After a change of health or a new stream, all results are
+    /// reported. Otherwise, new results are reported once per `calm` interval.
     pub fn reports(&mut self, now: Timestamp, calm: Duration) -> Vec<v1::Report> {
         if !self.urgent && now.since(self.reported) < calm {
             return Vec::new();

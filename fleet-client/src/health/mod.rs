@@ -1,11 +1,13 @@
-//! The findings of health checks, this client's and the fleet's. Requests only read which endpoints to skip.
+//! Stores health check results, both this agent's and the fleet's. Requests only read which
+//! endpoints to skip.
 
 mod control;
 pub mod findings;
 
 use std::collections::BTreeSet;
 
-/// Unhealthy endpoints of one backend, as in the fleet file. Swapped as a whole.
+/// The unhealthy endpoints of one backend, written as in the fleet file. The whole set is replaced
+/// when it changes.
 #[derive(Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Unhealthy(pub BTreeSet<String>);

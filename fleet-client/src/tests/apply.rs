@@ -1,4 +1,4 @@
-//! Whatever comes in whatever order, an agent does not go back.
+//! Tests that an agent never goes back to an older decision, whatever order the messages arrive in.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::{
     tests::control::{closed, decision, open},
 };
 
-/// One message: which backend, which version, and whether it is OPEN.
+/// One decision message: the backend, epoch, revision, and whether the breaker is OPEN.
 type Sent = (u8, u64, u64, bool);
 
 fn wire(&(backend, epoch, revision, is_open): &Sent) -> v1::Decision {
@@ -85,6 +85,6 @@ fn what_is_held_survives_the_wire_on_another_clock() {
         (again.version, again.mode),
         (original.version, original.mode)
     );
-    // 20 s at the beginning, 15 s left, so it ends when it would have.
+    // The open period was 20 s and has 15 s left, so it still ends at the original time.
     assert_eq!(again.fleet.changes_at(), original.fleet.changes_at());
 }

@@ -1,4 +1,4 @@
-//! Tests of several parts at once.
+//! Tests that cover several modules together.
 
 mod apply;
 pub(crate) mod control;

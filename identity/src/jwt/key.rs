@@ -1,4 +1,4 @@
-//! Public keys as JWKS or PEM, and the check of a token by them.
+//! Parses public keys in JWKS or PEM format, and verifies tokens with them.
 
 use std::time::Duration;
 
@@ -11,40 +11,40 @@ use rustls::pki_types::{SubjectPublicKeyInfoDer, pem::PemObject};
 use serde_json::Value;
 use x509_parser::{prelude::FromDer, public_key::PublicKey, x509::SubjectPublicKeyInfo};
 
-/// Why a token does not count.
+/// Why a token is not valid.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum TokenFault {
-    /// No known key has its key id.
+    /// No known key has the token's key ID.
     UnknownKey,
-    /// No known key has signed it.
+    /// The token was not signed by any known key.
     WrongSignature,
-    /// Its `exp` has passed.
+    /// The token's `exp` time has passed.
     Expired,
-    /// Another `iss`.
+    /// The token's `iss` claim is not an expected issuer.
     WrongIssuer,
-    /// Another `aud`.
+    /// The token's audience is not an expected one.
     WrongAudience,
-    /// Anything else.
+    /// The token is invalid for another reason, which is given.
     Invalid(String),
 }
 
-/// The tokens that count.
+/// The requirements that a valid token must meet.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Expected {
-    /// `iss` is one of these.
+    /// The accepted values of the `iss` claim.
     pub issuers: Vec<String>,
-    /// One of these is in the claim `audience_claim`.
+    /// The accepted audiences. At least one must appear in the claim named by `audience_claim`.
     pub audiences: Vec<String>,
-    /// `None`: `aud`.
+    /// The name of the claim that holds the audience, or `None` for `aud`.
     pub audience_claim: Option<String>,
-    /// The issuer's clock may be off by so much.
+    /// The tolerated skew of the issuer's clock.
     pub leeway: Duration,
 }
 
 impl Expected {
-    /// Those of one issuer for one audience.
+    /// Creates requirements that accept one issuer and one audience.
     pub fn new(issuer: &str, audience: &str, leeway: Duration) -> Self {
         Self {
             issuers: vec![issuer.to_owned()],
@@ -66,14 +66,14 @@ impl Expected {
 
 /// One public key.
 pub(super) struct Key {
-    /// `None`: it is tried for every token.
+    /// The key ID. A key without one is tried for every token.
     id: Option<String>,
     key: DecodingKey,
 }
 
-/// The signing keys of a JWKS document. Shared secrets are left out.
+/// Returns the signing keys in a JWKS document. Symmetric keys are skipped.
 pub(super) fn from_jwks(set: &Value) -> Result<Vec<Key>, String> {
-    let keys = set["keys"].as_array().ok_or("it has no keys")?;
+    let keys = set["keys"].as_array().ok_or("the JWKS document has no keys")?;
     let public = keys.iter().filter(|key| key["kty"] != "oct");
     let keys = public.filter_map(|key| {
         let jwk = serde_json::from_value::<Jwk>(key.clone()).ok()?;
@@ -84,10 +84,10 @@ pub(super) fn from_jwks(set: &Value) -> Result<Vec<Key>, String> {
     });
     Some(Vec::from_iter(keys))
         .filter(|keys| !keys.is_empty())
-        .ok_or_else(|| "it has no public key for signatures".to_owned())
+        .ok_or_else(|| "the JWKS document has no public key for signatures".to_owned())
 }
 
-/// The keys of a file: a JWKS document, or `PUBLIC KEY` blocks of PEM.
+/// Parses a key file, which is either a JWKS document or PEM `PUBLIC KEY` blocks.
 pub(super) fn from_file(bytes: &[u8]) -> Result<Vec<Key>, String> {
     let keys = match serde_json::from_slice(bytes) {
         Ok(set) => from_jwks(&set)?,
@@ -97,7 +97,7 @@ pub(super) fn from_file(bytes: &[u8]) -> Result<Vec<Key>, String> {
         }
     };
     match keys.is_empty() {
-        true => Err("it has no public key, neither as JWKS nor in PEM".to_owned()),
+        true => Err("the file has no public key in JWKS or PEM format".to_owned()),
         false => Ok(keys),
     }
 }
@@ -114,7 +114,8 @@ fn from_der(der: &[u8]) -> Option<Key> {
     Some(Key { id: None, key })
 }
 
-/// The claims of a token that one of `keys` has signed.
+/// Verifies that one of `keys` signed the token and that it meets the `expected` requirements, and
+/// returns its claims.
 pub(super) fn verify(keys: &[Key], token: &str, expected: &Expected) -> Result<Value, TokenFault> {
     let header = decode_header(token).map_err(fault)?;
     let mut validation = Validation::new(header.alg);

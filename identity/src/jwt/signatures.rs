@@ -1,4 +1,5 @@
-//! Signatures of JSON Web Tokens, verified by ring as all others here.
+//! Verifies the signatures of JSON Web Tokens with `ring`, which this crate uses for all other
+//! signatures too.
 
 use jsonwebtoken::{
     Algorithm, DecodingKey, DecodingKeyKind,
@@ -18,9 +19,10 @@ static PROVIDER: CryptoProvider = CryptoProvider {
     key_utils: KeyUtils::new_unimplemented(),
 };
 
-/// Must come before the first token; may come again.
+/// Installs the signature verifier. Must be called before the first token is verified, and may be
+/// called repeatedly.
 pub(super) fn install() {
-    // It is there already.
+    // An error only means that the provider is already installed.
     let _ = PROVIDER.install_default();
 }
 
@@ -31,7 +33,8 @@ enum Key {
 
 struct Verifier(Algorithm, Key);
 
-/// Only for public keys: a secret that is shared proves nothing.
+/// Returns a verifier for a public key. Symmetric algorithms are rejected, because a shared secret
+/// does not prove who signed a token.
 fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerifier>, Error> {
     let rsa: Option<&'static RsaParameters> = match algorithm {
         Algorithm::RS256 => Some(&RSA_PKCS1_2048_8192_SHA256),
@@ -50,7 +53,8 @@ fn verifier(algorithm: &Algorithm, key: &DecodingKey) -> Result<Box<dyn JwtVerif
     };
     let key = match (key.kind(), rsa, other) {
         (DecodingKeyKind::RsaModulusExponent { n, e }, Some(rsa), _) => {
-            // DER, and some makers of JWKs, put a zero in front of a number whose first bit is set.
+            // Strip the leading zero that DER, and some JWK producers, add to a number whose top
+            // bit is set.
             let unsigned = |number: &[u8]| number.strip_prefix(&[0]).unwrap_or(number).to_vec();
             Key::Rsa(rsa, unsigned(n), unsigned(e))
         }

@@ -1,42 +1,42 @@
-//! OTLP's messages, as far as we fill them in, by the field numbers of opentelemetry-proto v1. The
-//! tests read them with that project's own types. Its crate would be the obvious source, but
-//! brings the OpenTelemetry SDK along.
+//! Hand-written definitions of the OTLP messages and fields that Rampmeter uses, with the field
+//! numbers of opentelemetry-proto v1. That project's crate is not used because it pulls in the
+//! OpenTelemetry SDK. The tests decode these messages with its types.
 
 use prost::{Message, Oneof};
 
-/// `opentelemetry.proto.collector.metrics.v1.MetricsService/Export`.
+/// The gRPC path of `opentelemetry.proto.collector.metrics.v1.MetricsService/Export`.
 pub(super) const EXPORT_METRICS: &str =
     "/opentelemetry.proto.collector.metrics.v1.MetricsService/Export";
 
-/// Sums since the start.
+/// The OTLP aggregation temporality for values that accumulate from the program's start.
 pub(super) const CUMULATIVE: i32 = 2;
 
-/// Who sends something.
+/// The entity that produces telemetry.
 #[derive(Clone, PartialEq, Message)]
 pub struct Resource {
-    /// What is known of it.
+    /// The attributes that describe the entity.
     #[prost(message, repeated, tag = "1")]
     pub attributes: Vec<KeyValue>,
 }
 
-/// The part of a program that made something.
+/// The instrumentation scope, which is the part of a program that produced the telemetry.
 #[derive(Clone, PartialEq, Message)]
 pub struct Scope {
-    /// Its name.
+    /// The scope's name.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// Its version.
+    /// The scope's version.
     #[prost(string, tag = "2")]
     pub version: String,
 }
 
-/// An attribute.
+/// An attribute, which is a key with a value.
 #[derive(Clone, PartialEq, Message)]
 pub struct KeyValue {
-    /// Its name.
+    /// The attribute's name.
     #[prost(string, tag = "1")]
     pub key: String,
-    /// Its value.
+    /// The attribute's value.
     #[prost(message, optional, tag = "2")]
     pub value: Option<AnyValue>,
 }
@@ -44,29 +44,29 @@ pub struct KeyValue {
 /// An attribute's value.
 #[derive(Clone, PartialEq, Message)]
 pub struct AnyValue {
-    /// One of the kinds that we send.
+    /// The value, which has one of the types that Rampmeter sends.
     #[prost(oneof = "Value", tags = "1, 3")]
     pub value: Option<Value>,
 }
 
-/// The kinds of values that we send.
+/// The types of attribute value that Rampmeter sends.
 #[derive(Clone, PartialEq, Oneof)]
 pub enum Value {
-    /// Text.
+    /// A string value.
     #[prost(string, tag = "1")]
     Text(String),
-    /// A whole number.
+    /// An integer value.
     #[prost(int64, tag = "3")]
     Number(i64),
 }
 
 impl KeyValue {
-    /// A text.
+    /// Creates an attribute with a string value.
     pub fn text(key: &str, value: impl Into<String>) -> Self {
         Self::of(key, Value::Text(value.into()))
     }
 
-    /// A whole number.
+    /// Creates an attribute with an integer value.
     pub fn number(key: &str, value: impl Into<i64>) -> Self {
         Self::of(key, Value::Number(value.into()))
     }

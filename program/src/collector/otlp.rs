@@ -1,11 +1,12 @@
-//! Metrics as OTLP's messages.
+//! Converts metrics to OTLP messages.
 
 use super::messages::{
     CUMULATIVE, Data, Gauge, Histogram, HistogramPoint, KeyValue, Metric, NumberPoint, Sum,
 };
 use crate::metrics::{Families, Family, Kind, Value};
 
-/// `times`: when the program started and when the metrics were read, in nanoseconds of Unix time.
+/// Converts all metric families to OTLP. `times` holds the program's start time and the time of
+/// reading, in Unix nanoseconds.
 pub(super) fn metrics(families: &Families, times: (u64, u64)) -> Vec<Metric> {
     families
         .iter()
@@ -28,7 +29,8 @@ fn metric(family: &Family, (start, now): (u64, u64)) -> Metric {
                 attributes,
             }),
             Value::Histogram(histogram) => {
-                // Prometheus counts what is below a bound, and OTLP what is between two.
+                // Prometheus buckets are cumulative, whereas each OTLP bucket counts only the
+                // values between two bounds.
                 let below = histogram.buckets.iter().map(|(_, below)| *below);
                 let before = [0].into_iter().chain(below.clone());
                 let between = below.chain([histogram.count]).zip(before);
@@ -67,7 +69,7 @@ fn metric(family: &Family, (start, now): (u64, u64)) -> Metric {
     }
 }
 
-/// Parts of at most `most` points.
+/// Splits metrics into batches of at most `most` data points.
 pub(super) fn in_parts(metrics: Vec<Metric>, most: usize) -> Vec<Vec<Metric>> {
     let mut parts = vec![Vec::new()];
     let mut room = most;
@@ -97,7 +99,8 @@ impl Metric {
         }
     }
 
-    /// Leaves at most so many points, and returns the metric with the others, if there are any.
+    /// Keeps the first `at` data points, and returns a metric with the remaining ones, if there are
+    /// any.
     fn split_off(&mut self, at: usize) -> Option<Self> {
         if self.points() <= at {
             return None;
@@ -124,7 +127,7 @@ impl Metric {
     }
 }
 
-/// By the ending of its name, as Prometheus wants it.
+/// Derives a metric's unit from the suffix of its name, following the Prometheus naming convention.
 pub(super) fn unit(name: &str) -> &'static str {
     let name = name.strip_suffix("_total").unwrap_or(name);
     match name.rsplit('_').next() {

@@ -1,13 +1,13 @@
-//! Reads a Prometheus page as OTLP's metrics, for the released [`Collector::send`](super::Collector::send). Our
-//! programs do not use it.
+//! Converts a page in the Prometheus text format to OTLP metrics, for the released
+//! [`Collector::send`](super::Collector::send). Rampmeter's own programs do not use it.
 
 use super::messages::{
     CUMULATIVE, Data, Gauge, Histogram, HistogramPoint, KeyValue, Metric, NumberPoint, Sum,
 };
 use super::otlp::unit;
 
-/// The metrics of a page. `times`: when the program started and when it wrote the page, in
-/// nanoseconds of Unix time.
+/// Parses the metrics on a page. `times` holds the program's start time and the time the page was
+/// written, in Unix nanoseconds.
 pub(super) fn metrics(page: &str, times: (u64, u64)) -> Vec<Metric> {
     let mut metrics: Vec<Metric> = Vec::new();
     let mut help = ("", "");
@@ -51,11 +51,11 @@ fn empty(kind: &str) -> Data {
     }
 }
 
-/// One line of a page.
+/// One sample line of a Prometheus page.
 struct Sample<'a> {
     name: &'a str,
     attributes: Vec<KeyValue>,
-    /// A bucket's upper bound.
+    /// The upper bound (`le` label), if the sample is a histogram bucket.
     below: Option<f64>,
     value: f64,
 }
@@ -110,7 +110,8 @@ impl<'a> Sample<'a> {
         }
     }
 
-    /// Prometheus counts what is below a bound, and OTLP what is between two.
+    /// Adds this sample to a histogram. Prometheus buckets are cumulative, whereas each OTLP bucket
+    /// counts only the values between two bounds.
     fn add_to_histogram(self, point: &mut HistogramPoint) {
         if self.name.ends_with("_sum") {
             point.sum = Some(self.value);
@@ -127,7 +128,7 @@ impl<'a> Sample<'a> {
     }
 }
 
-/// `a="b",c="d"` in pairs.
+/// Parses a label list such as `a="b",c="d"` into name and value pairs.
 fn labels_of(mut rest: &str) -> impl Iterator<Item = (&str, String)> {
     std::iter::from_fn(move || {
         let (label, after) = rest.trim_start_matches(',').split_once("=\"")?;

@@ -1,4 +1,4 @@
-//! A collector that speaks with OpenTelemetry's own types.
+//! Tests the export against a collector that decodes it with OpenTelemetry's own types.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ took_seconds_sum{call="commit"} 0.05
 took_seconds_count{call="commit"} 1
 "#;
 
-/// The same as [`PAGE`].
+/// Returns the same metrics as [`PAGE`], as metric families.
 fn families() -> Families {
     let mut all = Families::default();
     let requests = [

@@ -1,5 +1,6 @@
-//! The order of waiting requests: by [line](Line), and within a line the oldest first. Where not all can be served in
-//! time the newest goes first, whose caller has most time left.
+//! Orders queued requests: first by [line](Line) (priority and weight), then oldest first. When not
+//! all requests can be served in time, the newest goes first instead, because its client has the
+//! most time left.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +16,7 @@ use tokio::sync::Notify;
 
 use super::weights::{Line, Weights};
 
-/// A line, and a number that rises with each arrival.
+/// The sort key of a queued request: its sub-queue (`Line`) and its arrival sequence number.
 pub(super) type Key = (Line, u64);
 
 /// One waiting request.
@@ -24,27 +25,29 @@ pub(super) struct Entry {
     pub(super) key: Key,
     pub(super) arrived: Timestamp,
     pub(super) bytes: usize,
-    /// Uniform in [0, 1).
+    /// A random number in `[0, 1)` that decides which requests are served when not all can be.
     pub(super) luck: f64,
-    /// Its luck is that of its shed key, and the same at every agent.
+    /// Whether `luck` is derived from the request's shed key, and is therefore the same at every
+    /// agent.
     pub(super) has_shed_key: bool,
     pub(super) wake: Notify,
-    /// It has lost its place in the queue.
+    /// Whether the request has been removed from the queue and must be rejected.
     pub(super) is_refused: AtomicBool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Lines {
     asleep: BTreeMap<Key, Arc<Entry>>,
-    /// Those of them with a shed key, by line, luck and number.
+    /// The sleeping requests that have a shed key, ordered by line, `luck` and arrival number.
     by_luck: BTreeSet<(Line, u64, u64)>,
-    /// All requests, also those that were woken and have not run yet.
+    /// The number of queued requests per priority, including those that were woken but have not run
+    /// yet.
     pub(super) counts: [u32; Priority::ALL.len()],
     pub(super) bytes: usize,
     pub(super) arrivals: u64,
     pub(super) weights: Weights,
     pub(super) grant: Option<Grant>,
-    /// Callers have given up lately.
+    /// Whether clients have recently given up waiting.
     pub(super) callers_leave: bool,
 }
 
@@ -87,7 +90,8 @@ impl Lines {
         Some(entry)
     }
 
-    /// Whether all requests of a line are served if they wait.
+    /// Returns whether the backend has enough capacity to eventually serve every request in this
+    /// sub-queue.
     fn fits(&self, line: Line) -> bool {
         self.grant.is_none_or(|grant| {
             self.weights
@@ -95,14 +99,18 @@ impl Lines {
         })
     }
 
-    /// Whether a request may be sent by an agent with less than one place.
+    /// Returns whether this request is among the fraction that an agent may forward when its share
+    /// of the concurrency limit is less than one request.
     pub(super) fn is_drawn(&self, entry: &Entry) -> bool {
         self.grant
             .is_some_and(|grant| entry.luck < grant.chance[entry.key.0.priority as usize])
     }
 
-    /// The share of the places that the next request must leave free. The places beyond a backend's workers are a
-    /// moment's work in quick requests, and seconds of it in long ones. None is kept for a lower priority.
+    /// Returns the fraction of the concurrency slots that the next request must leave free.
+    ///
+    /// The slots beyond a backend's worker count add little delay when filled with quick requests,
+    /// but seconds of delay when filled with long ones. So long requests leave a reserve, unless
+    /// only requests of a lower priority would use it.
     pub(super) fn reserve(&self) -> f64 {
         let mut firsts = Priority::ALL
             .iter()
@@ -112,7 +120,8 @@ impl Lines {
             .map_or(0.0, |grant| grant.reserve)
     }
 
-    /// Wakes the next request; with `by_lot`, of those that are drawn. Returns whether there was one.
+    /// Wakes the next queued request, and returns whether there was one. With `by_lot`, only
+    /// requests selected by `is_drawn` are considered.
     pub(super) fn wake_next(&mut self, by_lot: bool) -> bool {
         let next = self.next(by_lot).and_then(|key| self.take(key));
         next.inspect(|entry| entry.wake.notify_one()).is_some()
@@ -124,7 +133,7 @@ impl Lines {
         let (&newest, entry) = self.asleep.range(oldest..=(line, u64::MAX)).rfind(may_go)?;
         match self.fits(line) {
             true if !self.callers_leave => Some(oldest),
-            // A user is served everywhere or nowhere.
+            // Choose by shed key, so that all agents serve the same users.
             false if entry.has_shed_key => self
                 .by_luck
                 .range((line, 0, 0)..)
@@ -134,7 +143,8 @@ impl Lines {
         }
     }
 
-    /// Refuses the request that would be served last, if a new one of this line would go before it.
+    /// Rejects the request that would be served last, provided that a new request in sub-queue
+    /// `new` would go before it. Returns whether a request was rejected.
     pub(super) fn displace(&mut self, new: Line) -> bool {
         let Some((&newest @ (line, _), _)) = self.asleep.last_key_value() else {
             return false;
@@ -151,7 +161,8 @@ impl Lines {
         last.map(|key| self.refuse(key)).is_some()
     }
 
-    /// Refuses the requests that have waited for `longest` in a line that does not fit.
+    /// Rejects the requests that have waited at least `longest` in a sub-queue that cannot be
+    /// served in full.
     pub(super) fn refuse_excess(&mut self, longest: Duration, now: Timestamp) {
         let is_excess =
             |entry: &&Arc<Entry>| now.since(entry.arrived) >= longest && !self.fits(entry.key.0);
@@ -179,7 +190,7 @@ mod tests {
     use super::*;
     use crate::admit::{latency::request_class::RequestClass, service::RequestInfo};
 
-    /// In a lasting overload that serves CRITICAL, HIGH and half of NORMAL.
+    /// Returns a queue in a sustained overload that serves CRITICAL, HIGH and half of NORMAL.
     fn overloaded() -> Lines {
         let mut grant = Grant::default();
         (grant.served, grant.reserve) = ([1.0, 1.0, 0.5, 0.0], 0.5);

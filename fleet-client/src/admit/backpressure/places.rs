@@ -1,5 +1,8 @@
-//! A request has a place at its backend until the answer's header. Each core counts its own, without a lock, and only a
-//! limit in force adds them up. Cores that race for the last place may all get it.
+//! Counts and times the requests in flight under a backend's learned concurrency limit.
+//!
+//! A request occupies a concurrency slot (a "place") until its response headers arrive. Each core
+//! counts its own requests without a lock, and the counts are summed only while a limit is active.
+//! The limit is soft: cores that race for the last slot may all get it.
 
 use std::{
     collections::BTreeMap,
@@ -24,32 +27,38 @@ use crate::{
     clock,
 };
 
-/// Steps that a core counts in place. Half of them are for the time until the control side looks.
+/// The number of time steps in each core's ring of counters. Half of them allow for the delay until
+/// the background task reads the ring.
 const RING: u64 = 32;
 
-/// A step in one word: requests sent, requests answered, and the thousandths of their speeds.
+/// The unit of the sent-request count in a packed ring entry. From high to low bits, each `u64`
+/// holds the requests sent, the responses received, and the sum of their speeds in thousandths.
 const SENT: u64 = 1 << 48;
 const ANSWERED: u64 = 1 << 32;
 
-/// Most other endings that wait for the control side.
+/// The maximum number of request results that a core buffers in its channel for the background
+/// task.
 const MOST_ENDINGS: u32 = 1 << 16;
 
-/// Among standbys, a refused request counts as in flight for about so many milliseconds, as it fades.
+/// The decay time constant, in milliseconds, of a backend's recent rejections. When choosing among
+/// standby regions, a rejected request counts as in flight until it has decayed.
 const REFUSAL_FADES: f64 = 30_000.0;
 
-/// Fewer faded refusals count as none.
+/// The value below which the decayed count of rejections is treated as zero.
 const LEAST_REFUSALS: f64 = 0.1;
 
-/// One backend's places at this agent.
+/// This agent's concurrency slots under one backend's learned limit.
 #[derive(Debug)]
 pub(crate) struct Places {
-    /// `u32::MAX`: there is no limit.
+    /// The agent's share of the learned concurrency limit, or `u32::MAX` if there is no limit.
     limit: AtomicU32,
-    /// The decision's throttle stands for this limit.
+    /// Whether the throttle in the control plane's decision merely represents this limit, and is
+    /// therefore not applied as well.
     pub(crate) replaces_throttle: AtomicBool,
-    /// When its refusals have faded, in milliseconds of the agent's clock.
+    /// When the count of recent rejections will have decayed to zero, in milliseconds on the
+    /// agent's clock.
     refusals_end: AtomicU64,
-    /// Each is made with its first request.
+    /// The per-core counters. Each is allocated on its core's first request.
     cores: Box<[OnceLock<Box<Counts>>]>,
 }
 
@@ -57,17 +66,18 @@ pub(crate) struct Places {
 struct Counts {
     in_flight: [AtomicU32; Priority::ALL.len()],
     ring: [AtomicU64; RING as usize],
-    /// Of requests that were not answered quickly. Only the control side takes the lock.
+    /// A channel for the results of requests that did not get a quick response. Only the background
+    /// task locks the receiver.
     endings: mpsc::Sender<(Timestamp, Duration, Ending)>,
     received: Mutex<mpsc::Receiver<(Timestamp, Duration, Ending)>>,
     unread: AtomicU32,
 }
 
-/// How a request left its place.
+/// The outcome of a request at the time it released its concurrency slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Ending {
     Served,
-    /// It was served after its caller had left.
+    /// The backend served the request after the client had given up.
     Wasted,
     Unserved,
 }
@@ -90,7 +100,7 @@ impl Places {
         self.limit.store(limit.unwrap_or(u32::MAX), SeqCst);
     }
 
-    /// Requests in flight by priority.
+    /// Returns the number of requests in flight for each priority.
     pub(crate) fn by_priority(&self) -> [u32; Priority::ALL.len()] {
         let cores = || self.cores.iter().filter_map(OnceLock::get);
         std::array::from_fn(|at| cores().map(|core| core.in_flight[at].load(SeqCst)).sum())
@@ -100,14 +110,15 @@ impl Places {
         self.by_priority().iter().sum()
     }
 
-    /// The backend answered 503 or 429.
+    /// Records that the backend responded with 503 or 429.
     pub(crate) fn count_refusal(&self, now: Timestamp) {
         let left = REFUSAL_FADES * ((self.refusals(now) + 1.0) / LEAST_REFUSALS).ln();
         self.refusals_end
             .store(now.as_millis() + left as u64, Relaxed);
     }
 
-    /// Its recent refusals. Without them, a backend that refuses at once would look idle.
+    /// Returns the exponentially decayed count of recent rejections. Without this count, a backend
+    /// that rejects requests immediately would look idle.
     pub(crate) fn refusals(&self, now: Timestamp) -> f64 {
         match self
             .refusals_end
@@ -119,7 +130,8 @@ impl Places {
         }
     }
 
-    /// Free places. Under a limit of 0 the queue draws the requests that get the only one.
+    /// Returns the number of free concurrency slots. A limit of 0 still provides one slot, and the
+    /// queue randomly selects the requests that may use it.
     pub(crate) fn free(&self) -> u32 {
         self.limit().map_or(u32::MAX, |limit| {
             limit.max(1).saturating_sub(self.in_flight())
@@ -139,13 +151,14 @@ impl Places {
         })
     }
 
-    /// What became known since the last call, by step.
+    /// Takes the statistics collected since the last call, keyed by time step.
     pub(crate) fn take_steps(&self, now: Timestamp) -> BTreeMap<u64, Step> {
         let mut steps = BTreeMap::<u64, Step>::new();
         for core in self.cores.iter().filter_map(OnceLock::get) {
-            // A core's clock may be a step ahead of `now`.
+            // A core's clock may be one time step ahead of `now`.
             for at in (0..RING).filter_map(|age| (step_of(now) + 1).checked_sub(age)) {
-                // Read first: most are zero, and a write would slow down the core.
+                // Check before swapping: most entries are zero, and a write would slow down the
+                // core that owns them.
                 if core.word(at).load(Relaxed) > 0 {
                     let (word, step) =
                         (core.word(at).swap(0, Relaxed), steps.entry(at).or_default());
@@ -169,7 +182,8 @@ impl Places {
             .map(|step| step.answered + step.lost + step.ignored)
             .sum();
         if ended > 0.0 {
-            // They ended since the last call, which was a step ago.
+            // These requests finished since the last call, one time step ago, so attribute them to
+            // the middle of that interval.
             steps
                 .entry(step_of(now - Duration::from_millis(STEP_MS / 2)))
                 .or_default()
@@ -213,7 +227,8 @@ impl Shard {
         counts.word(step_of(now)).fetch_add(SENT, Relaxed);
     }
 
-    /// `is_recent`: it was sent `took` ago, as no upload came before.
+    /// Releases a request's concurrency slot and records its latency. `is_recent` means that the
+    /// request had no upload phase, so it was sent exactly `took` ago.
     pub(crate) fn leave_place(
         &self,
         priority: Priority,
@@ -228,7 +243,7 @@ impl Shard {
                 .word(step_of(sent))
                 .fetch_add(ANSWERED + (1e3 * speed(took.as_secs_f64())) as u64, Relaxed);
         } else if counts.unread.fetch_add(1, Relaxed) < MOST_ENDINGS {
-            // The receiver lives as long as the sender.
+            // Sending cannot fail, because the receiver lives as long as the sender.
             let _ = counts.endings.send((sent, took, ending));
         }
         counts.in_flight[priority as usize].fetch_sub(1, SeqCst);
@@ -236,7 +251,8 @@ impl Shard {
     }
 }
 
-/// The place of a request whose caller has left, while the backend may be working on it.
+/// The concurrency slot of a request whose client has gone. The slot stays occupied because the
+/// backend may still be working on the request.
 #[derive(Debug)]
 pub struct KeptPlace {
     shard: Arc<Shard>,
@@ -247,7 +263,7 @@ pub struct KeptPlace {
 }
 
 impl KeptPlace {
-    /// The backend has served the request.
+    /// Records that the backend served the abandoned request, and releases the slot.
     pub fn served(mut self) {
         self.ending = Ending::Wasted;
     }
@@ -265,7 +281,8 @@ impl Drop for KeptPlace {
 }
 
 impl Permit {
-    /// Its caller leaves. Takes over its place, if its backend is at its limit.
+    /// Takes over the concurrency slot of a request whose client is leaving. Returns `None` unless
+    /// the backend is at its limit.
     pub fn keep_place(&self) -> Option<KeptPlace> {
         self.shard.shared.is_at_limit().then_some(())?;
         let sent = self.place.take()?;
@@ -278,13 +295,14 @@ impl Permit {
         })
     }
 
-    /// Gives back the place of an upload or a stream, whose time is its client's and shows no queue.
+    /// Releases the concurrency slot of an upload or stream early. The duration of such a request
+    /// depends on the client, and says nothing about the backend's queue.
     pub fn give_back_place(&self) {
         self.leave_place(|| Duration::ZERO, Ending::Unserved);
     }
 
-    /// An error's header came after this time. Call it before [`answered`](Self::answered): a quick error does not show
-    /// a quick backend.
+    /// Records that an error response arrived after `latency`. Call this before
+    /// [`answered`](Self::answered), so that a quick error is not mistaken for a quick backend.
     pub fn answered_error(&self, latency: Duration) {
         self.leave_place(|| latency, Ending::Unserved);
     }

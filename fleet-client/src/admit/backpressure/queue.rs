@@ -1,5 +1,5 @@
-//! The requests that wait for one backend, on all cores. Whoever frees room wakes the next; while nobody waits, that
-//! takes no lock.
+//! The queue of requests waiting for one backend, shared by all cores. The code that frees a
+//! concurrency slot wakes the next request. While the queue is empty, freeing a slot takes no lock.
 
 use std::{
     sync::{
@@ -19,33 +19,37 @@ use fleet_config::{Limits, Service, model};
 use super::lines::Lines;
 use crate::admit::backend::{Backend, SharedState};
 
-/// A burst or a stall is waited out for this long, beyond the backend's usual latency.
+/// How long a request may wait during a burst or a backend stall, in addition to the backend's
+/// baseline latency.
 pub(super) const LONGEST_WAIT: Duration = Duration::from_secs(10);
 
-/// The wait in a lasting overload. With the time until the control side looks, it is less than a second.
+/// How long a request may wait during a sustained overload. Including the delay until the
+/// background task checks the queue, the wait stays below one second.
 const SHORT_WAIT: Duration = Duration::from_millis(850);
 
-/// The newest request goes first for this long after a caller has given up.
+/// How long the queue serves the newest request first after a client has given up.
 const NEWEST_FIRST_FOR: Duration = Duration::from_secs(10);
 
 /// The requests that wait for one backend.
 #[derive(Debug, Default)]
 pub struct Queue {
     pub(super) settings: ArcSwap<Settings>,
-    /// Made with the first that waits.
+    /// The queued requests. Allocated when the first request has to wait.
     lines: OnceLock<Box<Mutex<Lines>>>,
-    /// All of them, and those that came for want of a configured slot.
+    /// The total number of queued requests. `for_slots` counts those that wait because of a
+    /// configured concurrency limit.
     pub(super) waiting: AtomicU32,
     pub(super) for_slots: AtomicU32,
-    /// All backends of its service.
+    /// All backends of the same service, including this one.
     regions: ArcSwap<Vec<Weak<SharedState>>>,
-    /// A request has found it full, and may be waiting for another region.
+    /// Whether a request found this backend full, and may now be queued for another region.
     is_wanted: AtomicBool,
-    /// Requests that were refused or given up after a wait, since the control side last took them.
+    /// The number of requests that were rejected or abandoned after waiting, since the background
+    /// task last reset this counter.
     pub(crate) unserved: AtomicU32,
-    /// When a caller last gave up, in milliseconds of the agent's clock.
+    /// When a client last gave up waiting, in milliseconds on the agent's clock.
     left_ms: AtomicU64,
-    /// When its backend's breaker last opened, likewise.
+    /// When the backend's breaker last opened, in milliseconds on the agent's clock.
     opened_ms: AtomicU64,
 }
 
@@ -53,7 +57,8 @@ pub struct Queue {
 pub(super) struct Settings {
     pub(super) total: Duration,
     pub(super) limits: Limits,
-    /// What the file sets of them holds at the learned limit, too.
+    /// The queue size, if the fleet file sets it explicitly. Explicit queue settings also apply
+    /// under the learned concurrency limit.
     pub(super) max_queue: Option<u32>,
     pub(super) timeout: Option<Duration>,
     pub(super) latency_target: Option<Duration>,
@@ -68,7 +73,8 @@ impl Queue {
         }));
     }
 
-    /// Call it after [`configure`](Self::configure).
+    /// Applies the queue options that the fleet file sets explicitly. Must be called after
+    /// [`configure`](Self::configure).
     pub(crate) fn set_options(&self, options: &model::Service) {
         let Settings { limits, total, .. } = **self.settings.load();
         self.settings.store(Arc::new(Settings {
@@ -89,17 +95,17 @@ impl Queue {
         ));
     }
 
-    /// Whether requests may wait for a configured slot.
+    /// Returns whether requests may queue when a configured concurrency limit is reached.
     pub(crate) fn is_on(&self) -> bool {
         self.settings.load().limits.max_queue > 0
     }
 
-    /// How many wait for a configured slot.
+    /// Returns the number of requests that are queued because of a configured concurrency limit.
     pub fn len(&self) -> u32 {
         self.for_slots.load(SeqCst)
     }
 
-    /// Whether no request waits, for a slot or a place.
+    /// Returns whether no request is queued, under either a configured or a learned limit.
     pub(crate) fn is_idle(&self) -> bool {
         self.waiting.load(SeqCst) == 0
     }
@@ -112,19 +118,20 @@ impl Queue {
         }
     }
 
-    /// The path that asks for most of the backend's time, and its share.
+    /// Returns the path whose requests demand most of the backend's time, and its share of that
+    /// time.
     pub(crate) fn heavy_path(&self) -> Option<(String, f32)> {
         (!self.is_idle()).then(|| self.lock().weights.heavy_path())?
     }
 
     pub(crate) fn note_wanted(&self) {
-        // Read first: a write would slow down other cores.
+        // Check before storing, because an unnecessary write would slow down other cores.
         if !self.is_wanted.load(Relaxed) {
             self.is_wanted.store(true, Relaxed);
         }
     }
 
-    /// A caller has given up after a wait.
+    /// Records that a client gave up after waiting.
     pub(crate) fn caller_left(&self, now: Timestamp) {
         self.unserved.fetch_add(1, Relaxed);
         self.left_ms.store(now.as_millis(), Relaxed);
@@ -134,12 +141,14 @@ impl Queue {
         self.opened_ms.store(now.as_millis(), Relaxed);
     }
 
-    /// Whether requests go on waiting although the breaker is open: a stall's time-outs may have opened it.
+    /// Returns whether queued requests keep waiting although the breaker is open. They do so for a
+    /// short time, because timeouts during a brief stall may have opened the breaker.
     pub(super) fn outlasts_opening(&self, now: Timestamp) -> bool {
         now.since(Timestamp::from_millis(self.opened_ms.load(Relaxed))) < LONGEST_WAIT / 2
     }
 
-    /// Applies the agent's part of the limit.
+    /// Applies this agent's share of the learned concurrency limit, and rejects queued requests
+    /// that cannot be served.
     pub(crate) fn follow(&self, grant: Option<Grant>, now: Timestamp) {
         let mut lines = self.lock();
         let is_patient = self.settings.load().timeout.is_some();
@@ -152,7 +161,8 @@ impl Queue {
         lines.refuse_excess(SHORT_WAIT, now);
     }
 
-    /// Has all that wait for any region of the service ask again, as a rule has changed.
+    /// Wakes all requests queued for any region of the service, so that they retry admission after
+    /// a rule has changed.
     pub(crate) fn wake_all(&self) {
         self.for_busy_regions(|lines| while lines.wake_next(false) {});
     }
@@ -178,14 +188,15 @@ impl Queue {
 }
 
 impl SharedState {
-    /// Whether a new request must wait at the learned limit.
+    /// Returns whether a new request must queue because of the learned concurrency limit.
     pub(crate) fn is_at_limit(&self) -> bool {
         self.places
             .limit()
             .is_some_and(|limit| self.stall.held() > 0 || self.places.in_flight() >= limit)
     }
 
-    /// Wakes as many requests as it has room for. Without any of its own, it wakes one that waits for another region.
+    /// Wakes as many queued requests as this backend has free slots for. If its own queue is empty,
+    /// wakes one request that is queued for another region.
     #[inline]
     pub(crate) fn offer_room(&self) {
         if !self.queue.is_idle() || self.queue.is_wanted.load(Relaxed) {

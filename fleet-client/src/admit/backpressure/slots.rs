@@ -1,4 +1,4 @@
-//! This agent's part of a backend's `limits.fleet_concurrency`.
+//! Holds this agent's share of a backend's `limits.fleet_concurrency`.
 
 use std::sync::atomic::{
     AtomicBool, AtomicU32,
@@ -7,9 +7,10 @@ use std::sync::atomic::{
 
 #[derive(Debug)]
 pub(crate) struct FleetSlots {
-    /// `u32::MAX`: the fleet has no limit.
+    /// The number of concurrency slots granted to this agent, or `u32::MAX` if there is no
+    /// fleet-wide limit.
     granted: AtomicU32,
-    /// A request has found none since the last report.
+    /// Whether a request has found no free slot since the last report.
     were_short: AtomicBool,
 }
 
@@ -27,13 +28,13 @@ impl FleetSlots {
         self.granted.load(SeqCst)
     }
 
-    /// Returns whether there are more than before.
+    /// Sets the number of granted slots, and returns whether it increased.
     pub(crate) fn set(&self, slots: u32) -> bool {
         self.get() != slots && self.granted.swap(slots, SeqCst) < slots
     }
 
     pub(crate) fn note_short(&self) {
-        // Read first: a write would slow down other cores.
+        // Check before storing, because an unnecessary write would slow down other cores.
         if !self.were_short.load(Relaxed) {
             self.were_short.store(true, Relaxed);
         }

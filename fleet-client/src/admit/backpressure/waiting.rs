@@ -1,4 +1,5 @@
-//! One request's way through the queue: it waits for one region, and leaves for any that has room.
+//! Takes one request through the queue. The request queues for one region, but is sent to any
+//! region that gets spare capacity first.
 
 use std::{
     sync::{
@@ -32,13 +33,13 @@ use crate::{
     clock,
 };
 
-/// Most bytes of the requests in one queue.
+/// The maximum total size of the requests in one queue, in bytes.
 const MOST_BYTES: usize = 64 << 20;
 
-/// Of a body, about this much is read while its request waits.
+/// The approximate number of body bytes that are buffered while a request is queued.
 const BUFFERED: u64 = 64 << 10;
 
-/// A request that may wait.
+/// A request that may have to wait in a queue.
 #[derive(Debug, Clone, Copy)]
 pub struct Waiter<'a> {
     service: &'a Service,
@@ -49,7 +50,7 @@ pub struct Waiter<'a> {
 }
 
 impl<'a> Waiter<'a> {
-    /// One whose caller waits until `deadline`, if that is known.
+    /// Creates a waiter. `deadline` is when the client will give up, if that is known.
     pub fn new(service: &'a Service, info: &'a RequestInfo, deadline: Option<Instant>) -> Self {
         Self {
             service,
@@ -60,7 +61,7 @@ impl<'a> Waiter<'a> {
         }
     }
 
-    /// The same with its head, and the length of its body if that is known.
+    /// Adds the request's path and size, from its head and its body length (if known).
     #[must_use]
     pub fn with_request(self, head: &'a Parts, body: Option<u64>) -> Self {
         let fields = head
@@ -80,23 +81,28 @@ impl<'a> Waiter<'a> {
     }
 }
 
-/// A request in a queue. If it is dropped before it has ended, its caller has left.
+/// A request in a queue. Dropping this value before the wait has ended means that the client has
+/// gone.
 struct Queued<'a> {
     gate: &'a CoreGate,
     waiter: Waiter<'a>,
     backend: &'a Backend,
     entry: Arc<Entry>,
-    /// It came for want of a configured slot.
+    /// Whether the request was queued by a configured concurrency limit, rather than the learned
+    /// one.
     for_slot: bool,
     until: Instant,
     has_ended: bool,
 }
 
 impl CoreGate {
-    /// Lets a request wait after [`Denied::Full`]. At the end of a wait for a slot, a stalled client may be evicted.
+    /// Queues a request that was denied with [`Denied::Full`], and waits for a permit. If a wait
+    /// under a configured concurrency limit times out, a stalled client may be evicted to free a
+    /// slot.
     ///
     /// # Errors
-    /// The queue is full, the wait is over, or it was denied in another way.
+    /// Fails if the queue is full, the wait times out, or the request was denied for another
+    /// reason.
     pub async fn wait_in_queue(
         &self,
         waiter: Waiter<'_>,
@@ -125,7 +131,8 @@ impl CoreGate {
         }
         if let Some(backend) = service.region(&full.backend) {
             let shard = &backend.shards[self.core()];
-            // A breaker's refusal was counted when the request arrived.
+            // Rejections by a breaker are skipped here, because they were counted when the request
+            // arrived.
             if matches!(
                 full.reason,
                 RefusalReason::Throttle | RefusalReason::Limit | RefusalReason::QueueTimeout
@@ -140,8 +147,9 @@ impl CoreGate {
 }
 
 impl Admission<'_> {
-    /// The region to wait for while `shut` admits only trials: one that is at its limit, or else `shut` itself if its
-    /// stall is being waited out.
+    /// Chooses the region to queue for while the backend `shut` admits only trial requests. Prefers
+    /// a region that is at its concurrency limit. Otherwise returns `shut` itself, if requests are
+    /// still waiting there for a stall to end.
     pub(in crate::admit) fn awaited_instead(
         &self,
         shut: &Backend,
@@ -167,7 +175,8 @@ impl Admission<'_> {
 }
 
 impl<'a> Queued<'a> {
-    /// `None`: the queue is full of requests that go first.
+    /// Adds a request to the backend's queue. Returns `None` if the queue is full of requests that
+    /// take precedence.
     fn join(
         gate: &'a CoreGate,
         waiter: Waiter<'a>,
@@ -224,7 +233,8 @@ impl<'a> Queued<'a> {
         lines.add(&entry);
         let latency = Duration::from_secs_f64(lines.grant.map_or(0.0, |grant| grant.latency));
         drop(lines);
-        // The answer must fit into the time as well. Without any wait, priorities would have no effect.
+        // Leave time for the backend to respond before the deadline. Always allow a short wait,
+        // because priorities have no effect without queueing.
         let spare = |time: Duration| time.saturating_sub(latency).max(time / 10);
         let longest = match for_slot {
             true => settings.limits.queue_timeout,
@@ -261,7 +271,8 @@ impl<'a> Queued<'a> {
         }
     }
 
-    /// [`Denied::Full`]: it should wait for another region.
+    /// Waits until the request is admitted or rejected. [`Denied::Full`] means that the request
+    /// should queue for another region instead.
     async fn wait(
         &self,
         full: &Refusal,
@@ -300,7 +311,8 @@ impl<'a> Queued<'a> {
         }
     }
 
-    /// Asks its region, and then the others; `None`: it waits on.
+    /// Retries admission in the region that the request is queued for, and then in the others.
+    /// Returns `None` if the request should keep waiting.
     fn ask(&self, make_room: MakeRoom<'_>) -> Option<Result<Permit, Denied>> {
         let (
             Waiter {
@@ -344,7 +356,8 @@ impl<'a> Queued<'a> {
         }
     }
 
-    /// The less of its priority is served, the later its caller should return.
+    /// Builds the rejection for a queued request. The smaller the served share of the request's
+    /// priority, the longer the Retry-After.
     fn refusal(&self, full: &Refusal, reason: RefusalReason) -> Denied {
         let grant = self.backend.shared.queue.lock().grant;
         let refused = grant.map_or(0.0, |grant| {
@@ -378,7 +391,8 @@ impl Drop for Queued<'_> {
             }
         }
         self.gauge().fetch_sub(1, SeqCst);
-        // Room that it was woken for and has not taken goes to the next.
+        // If this request was woken for a free slot and did not take it, pass the slot to the next
+        // request.
         for region in &self.waiter.service.regions {
             region.shared.offer_room();
         }

@@ -1,28 +1,33 @@
-//! Which callers and kinds of request ask for most of a backend's time. Within a priority they wait last.
+//! Tracks which clients and kinds of request demand most of a backend's time. Within a priority,
+//! their requests are served last.
 
 use breaker_core::Priority;
 
 use crate::admit::{latency::request_class::without_identifiers, service::RequestInfo};
 
-/// Callers, and kinds, share so many counters.
+/// The number of hash buckets for clients, and also for kinds of request.
 const COUNTERS: usize = 256;
 
-/// All counts are halved after so many requests.
+/// The number of requests after which all counts are halved, so that old traffic fades out.
 const HALVED_AFTER: u32 = 128;
 
-/// Requests of nobody that are assumed beside the counted ones, so that the first few are not heavy.
+/// The number of imaginary requests added to the total, so that the first few clients do not look
+/// heavy.
 const DOUBT: f32 = 8.0;
 
-/// A caller weighs one more beyond each of these shares of the time, and a kind beyond the last.
+/// Thresholds for the share of the backend's time. A client's weight rises by one for each
+/// threshold that it exceeds. For a kind of request, only the last threshold counts.
 const HEAVY: [f32; 2] = [0.125, 0.5];
 
-/// A long request weighs so much more, which puts it behind all others.
+/// The extra weight of a long request, which is large enough to put it behind all others.
 const LONG: usize = HEAVY.len() + 2;
 
-/// A kind is long if it takes so many times the backend's base latency, and a second more.
+/// A kind of request counts as long if it takes more than this multiple of the backend's base
+/// latency, plus one second.
 const TIMES_BASE: f32 = 4.0;
 
-/// A line of the queue. Smaller ones go first.
+/// A sub-queue for requests of the same priority and weight. Lines that sort lower are served
+/// first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Line {
     pub(super) priority: Priority,
@@ -42,7 +47,8 @@ impl Line {
     }
 }
 
-/// Seconds of work that recent requests have asked for.
+/// The backend time, in seconds, that recent requests have demanded, by client, kind of request and
+/// sub-queue.
 #[derive(Debug)]
 pub(super) struct Weights {
     callers: [f32; COUNTERS],
@@ -50,7 +56,7 @@ pub(super) struct Weights {
     lines: [[f32; 2 * LONG]; Priority::ALL.len()],
     all: f32,
     requests: u32,
-    /// The last heavy kind, and its path.
+    /// The bucket and path of the kind of request that was most recently found to be heavy.
     heavy: Option<(usize, String)>,
 }
 
@@ -68,7 +74,8 @@ impl Default for Weights {
 }
 
 impl Weights {
-    /// Counts a request whose kind usually `takes` so many seconds, and returns its line.
+    /// Counts a request and returns its sub-queue. `takes` is the baseline latency of this kind of
+    /// request, in seconds.
     pub(super) fn add(
         &mut self,
         info: &RequestInfo,
@@ -116,13 +123,15 @@ impl Weights {
         }
     }
 
-    /// Whether a line and the lighter ones of its priority ask for no more than this share of the priority's time.
+    /// Returns whether `line` and the lighter sub-queues of the same priority together demand at
+    /// most `share` of that priority's time.
     pub(super) fn fits(&self, line: Line, share: f64) -> bool {
         let lines = &self.lines[line.priority as usize];
         lines[..=line.weight].iter().sum::<f32>() <= share as f32 * lines.iter().sum::<f32>()
     }
 
-    /// The path that asks for most of the time beside others, and its share.
+    /// Returns the path that demands most of the backend's time, and its share. Returns `None` if
+    /// no path dominates, or if there is only one path.
     pub(super) fn heavy_path(&self) -> Option<(String, f32)> {
         let (kind, path) = self.heavy.as_ref()?;
         let share = self.kinds[*kind] / self.all;

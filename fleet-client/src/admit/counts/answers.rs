@@ -1,4 +1,5 @@
-//! Counts what callers get, by route, and keeps a sample of their requests. Each core writes its own counts.
+//! Counts the responses that clients get, per route, and keeps a sample request for each route.
+//! Each core writes only its own counters, so no lock is needed.
 
 use std::{
     sync::{
@@ -14,15 +15,16 @@ use rampmeter_api::v1::RequestSample;
 
 use crate::clock;
 
-/// Characters of a host or a path that a sample keeps.
+/// The maximum number of characters of a host or path that a sample keeps.
 const LONGEST: usize = 200;
 
-/// The counts of one fleet file.
+/// The per-route response counters for one version of the fleet file.
 #[derive(Debug, Default)]
 pub struct Answers {
     pub(crate) fleet: Arc<Fleet>,
     cores: usize,
-    /// By core, within each route; those of no route first. Each is made with its first request.
+    /// One set of counters per route and core, ordered by route and then by core. Requests that
+    /// match no route come first. Each set is allocated on its first request.
     counts: Box<[OnceLock<Box<Counts>>]>,
 }
 
@@ -32,7 +34,7 @@ struct Counts {
     answers: [AtomicU64; 5],
     latencies: [AtomicU64; LATENCY_BUCKETS],
     has_sample: AtomicBool,
-    /// Requests never wait for it.
+    /// A sample request for this route. Requests use `try_lock`, so they never block on the mutex.
     sample: Mutex<Option<RequestSample>>,
 }
 
@@ -52,7 +54,7 @@ impl Answers {
         }
     }
 
-    /// The file whose routes these are.
+    /// Returns the fleet file whose routes are being counted.
     pub fn fleet(&self) -> &Fleet {
         &self.fleet
     }
@@ -63,7 +65,8 @@ impl Answers {
         &self.counts[first..first + self.cores]
     }
 
-    /// Counts a request for the route of this number. Now and then `describe` is asked for its host, method and path.
+    /// Counts a request for the route with the given index. When a new sample is needed, `describe`
+    /// is called to get the request's host, method and path.
     #[inline]
     pub fn begin(
         &self,
@@ -94,7 +97,8 @@ impl Answers {
         })
     }
 
-    /// `None`: it has had no request.
+    /// Returns the route's counts summed over all cores, or `None` if the route has had no
+    /// requests.
     pub(crate) fn totals(&self, route: Option<usize>) -> Option<Totals> {
         let each = self
             .of(route)
@@ -110,7 +114,7 @@ impl Answers {
         each.reduce(|sum, one| sum.with(&one, u64::wrapping_add))
     }
 
-    /// One of the first requests since the last call.
+    /// Takes the route's sample request, which is one of the first requests since the last call.
     pub(crate) fn take_sample(&self, route: Option<usize>) -> Option<RequestSample> {
         self.of(route)
             .iter()
@@ -127,7 +131,8 @@ impl Answers {
     }
 }
 
-/// A request without an answer yet. If it is dropped so, its caller has left.
+/// A counted request that has no response yet. If it is dropped without a call to `end`, the client
+/// has gone and the request counts as failed.
 #[derive(Debug)]
 pub struct Counted<'a> {
     counts: &'a Counts,
@@ -136,7 +141,7 @@ pub struct Counted<'a> {
 }
 
 impl Counted<'_> {
-    /// The answer's header is ready.
+    /// Records the request's outcome once the response headers are ready.
     #[inline]
     pub fn end(mut self, answer: Answer) {
         self.answer = answer;
@@ -161,7 +166,8 @@ fn sample_of([host, method, path]: [String; 3]) -> RequestSample {
     sample
 }
 
-/// Identifiers, tokens and addresses keep only their shape, which regular expressions look at.
+/// Masks path segments that look like identifiers, tokens or email addresses. Their shape is
+/// preserved, so that regular expressions in routes still match.
 fn masked(path: &str) -> String {
     let segments = path.split('/').map(|segment| {
         let digits = segment.bytes().filter(u8::is_ascii_digit).count();

@@ -1,4 +1,5 @@
-//! One core's busiest shed keys, counted only while their service is cut, and the fleet's heavy ones.
+//! Finds the busiest shed keys on one core, and holds the keys that are heavy across the fleet.
+//! Keys are counted only while the service is shedding load.
 
 use std::sync::{
     Arc, Mutex, PoisonError,
@@ -8,19 +9,20 @@ use std::sync::{
 use arc_swap::ArcSwapOption;
 use breaker_core::{Priority, heavy::HeavyCallers, shed::ShedKey};
 
-/// Keys that are counted at a time. A count is too low by at most the requests divided by this (Misra and
-/// Gries, 1982).
+/// The maximum number of keys counted at a time. A key's count is too low by at most the total
+/// number of requests divided by this value (Misra and Gries, 1982).
 const COUNTED: usize = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct Callers {
     is_counting: AtomicBool,
-    /// A request does not wait for it, and is not counted then.
+    /// The request counts. Requests use `try_lock`: if the lock is busy, the request goes uncounted
+    /// instead of blocking.
     counts: Mutex<CallerCounts>,
     pub(crate) heavy: ArcSwapOption<HeavyCallers>,
 }
 
-/// Requests by priority, and those of the busiest keys.
+/// Request counts per priority, and for the busiest shed keys.
 #[derive(Debug, Default)]
 pub(crate) struct CallerCounts {
     pub(crate) all: [u32; Priority::ALL.len()],
@@ -49,7 +51,7 @@ impl Callers {
             .then(|| self.heavy.load_full())?
     }
 
-    /// The counts since the last call.
+    /// Takes the counts collected since the last call.
     pub(crate) fn take(&self) -> CallerCounts {
         std::mem::take(&mut self.counts.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -1,19 +1,19 @@
-//! Which backends had requests since the control side last looked, so that it need not look at all
-//! of them: a bit for each, set by requests.
+//! Tracks which backends have had requests since the background task last checked, so that the task
+//! can skip idle ones. Each backend has one bit, which its requests set.
 
 use std::sync::{
     Arc,
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-/// Backends that share a word.
+/// The number of backends whose bits share one `u64`.
 const TOGETHER: usize = 64;
 
-/// One bit for each backend, by number.
+/// A bit set with one bit per backend, indexed by the backend's number.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct DirtySet(Vec<Arc<AtomicU64>>);
 
-/// One backend's bit.
+/// A handle to one backend's bit in the set of recently used backends.
 #[derive(Debug, Clone, Default)]
 pub struct Mark {
     word: Arc<AtomicU64>,
@@ -21,7 +21,7 @@ pub struct Mark {
 }
 
 impl DirtySet {
-    /// The bit of backend number `at`.
+    /// Returns a handle to the bit of backend number `at`, growing the set if necessary.
     pub(crate) fn mark(&mut self, at: usize) -> Mark {
         if self.0.len() <= at / TOGETHER {
             self.0.resize_with(at / TOGETHER + 1, Arc::default);
@@ -32,8 +32,8 @@ impl DirtySet {
         }
     }
 
-    /// Takes the numbers of all that are set. One that is set meanwhile may be missed until its
-    /// next request.
+    /// Clears all set bits and returns their backend numbers. A backend whose bit is set
+    /// concurrently may be missed until its next request.
     pub(crate) fn take(&self) -> impl Iterator<Item = usize> + '_ {
         let words = self.0.iter().enumerate();
         let set = words.filter(|(_, word)| word.load(Relaxed) != 0);
@@ -48,9 +48,10 @@ impl DirtySet {
 }
 
 impl Mark {
-    /// There was a request.
+    /// Marks the backend as having had a request.
     pub(crate) fn set(&self) {
-        // Mostly it is set already, and reading leaves the cache line with all cores.
+        // The bit is usually set already. Checking first avoids a write, which would invalidate the
+        // cache line on all other cores.
         if self.word.load(Relaxed) & self.bit == 0 {
             self.word.fetch_or(self.bit, Relaxed);
         }

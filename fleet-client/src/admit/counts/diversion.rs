@@ -1,6 +1,7 @@
-//! Diversions: requests that this agent moves to another region, or refuses, though the plan (or,
-//! without one, the POP's order) has a region for them. They are counted for the backend that did
-//! not get them. Other requests touch nothing in here.
+//! Counts diversions: requests that this agent sends to another region, or rejects, although the
+//! failover plan (or, without a plan, the POP's region order) assigned them a region. A diversion
+//! is counted for the backend that did not get the request. Other requests never touch these
+//! counters.
 
 use std::sync::{
     OnceLock,
@@ -17,38 +18,40 @@ use crate::admit::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DiversionReason {
-    /// The backend refuses request after request, with a Retry-After.
+    /// The backend keeps rejecting requests with a Retry-After.
     RetryAfter,
-    /// It is much slower than usual at this agent.
+    /// The backend is much slower than its baseline latency at this agent.
     Slow,
     /// Health checks find every endpoint unhealthy.
     Unhealthy,
-    /// The request's URL fails there, and others do not.
+    /// The request's URL fails at this backend, while other URLs succeed.
     FailingUrl,
     /// The local breaker is OPEN or HALF_OPEN.
     LocalOpen,
-    /// The local breaker ramps.
+    /// The local breaker has just closed and is still ramping traffic up.
     LocalRamp,
-    /// No slot, place in the queue or connection is free.
+    /// No concurrency slot, queue space or connection is available.
     Limit,
-    /// The backend refused this request, which was then retried elsewhere.
+    /// The backend rejected this request, which was then retried in another region.
     AfterRefusal,
-    /// This request failed there, and was then retried elsewhere.
+    /// The request failed at this backend, and was then retried in another region.
     AfterFailure,
-    /// A decision of the control plane that the plan does not include: the POP's breaker, the
-    /// throttle, or any other while the plan is late or waits for approval.
+    /// The control plane made a decision that the failover plan does not reflect. This can be the
+    /// POP's breaker, the throttle, or any other decision while the plan is late or awaiting
+    /// approval.
     Decision,
-    /// Connections to all of its endpoints keep breaking.
+    /// Connections to all of the backend's endpoints keep breaking.
     Resets,
-    /// It is a standby that is loaded or at its learned limit, and another has more room.
+    /// The backend is a standby that is under high load or at its learned concurrency limit, and
+    /// another region has more spare capacity.
     Loaded,
 }
 
-/// How many reasons there are.
+/// The number of diversion reasons.
 const REASONS: usize = DiversionReason::ALL.len();
 
 impl DiversionReason {
-    /// In the order of their numbers.
+    /// All reasons, in the order of their discriminants.
     pub const ALL: [Self; 12] = [
         Self::RetryAfter,
         Self::Slow,
@@ -64,7 +67,7 @@ impl DiversionReason {
         Self::Loaded,
     ];
 
-    /// The reason in `/state`, metrics and the access log.
+    /// Returns the reason's name as used in `/state`, metrics and the access log.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::RetryAfter => "retry_after",
@@ -82,7 +85,8 @@ impl DiversionReason {
         }
     }
 
-    /// The reason for a request that this backend's gate has just refused.
+    /// Returns the diversion reason for a request that this backend's admission check has just
+    /// rejected.
     pub(in crate::admit) fn of_refusal(reason: RefusalReason, shared: &SharedState) -> Self {
         match reason {
             RefusalReason::Local if shared.stance.load().is_shut() => Self::LocalOpen,
@@ -105,22 +109,22 @@ pub struct MovedFrom {
     pub reason: DiversionReason,
 }
 
-/// Diverted requests of one backend and reason.
+/// The number of diverted requests for one backend and reason.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Diverted {
-    /// Another region got them.
+    /// The number of requests that were sent to another region.
     pub moved: u64,
-    /// No region did.
+    /// The number of requests that were rejected because no other region took them.
     pub refused: u64,
 }
 
-/// A reading of one backend's diversions over all cores.
+/// A snapshot of one backend's diversion counts, summed over all cores.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiversionCounts([Diverted; REASONS]);
 
 impl DiversionCounts {
-    /// The counts since the start.
+    /// Returns the backend's diversion counts since the agent started.
     pub fn of(backend: &Backend) -> Self {
         let mut sum = Self::default();
         let cores = backend.shards.iter();
@@ -133,12 +137,12 @@ impl DiversionCounts {
         sum
     }
 
-    /// Nothing was counted.
+    /// Returns whether all counts are zero.
     pub fn is_zero(&self) -> bool {
         *self == Self::default()
     }
 
-    /// The counts since an `earlier` reading.
+    /// Returns the increase in each count since an `earlier` snapshot.
     pub(crate) fn since(mut self, earlier: &Self) -> Self {
         for (now, before) in self.0.iter_mut().zip(earlier.0) {
             now.moved = now.moved.saturating_sub(before.moved);
@@ -147,13 +151,14 @@ impl DiversionCounts {
         self
     }
 
-    /// Every reason with its counts.
+    /// Returns each diversion reason with its counts.
     pub fn by_reason(self) -> impl Iterator<Item = (DiversionReason, Diverted)> {
         DiversionReason::ALL.into_iter().zip(self.0)
     }
 }
 
-/// One core's counters for one backend. Made with the first diversion, as most backends have none.
+/// One core's diversion counters for one backend. They are allocated on the first diversion,
+/// because most backends never have one.
 #[derive(Debug, Default)]
 pub(crate) struct DiversionCounters(OnceLock<Box<[Counter; REASONS]>>);
 
@@ -170,8 +175,8 @@ impl DiversionCounters {
 }
 
 impl Shard {
-    /// Counts a request that got `permit` from another backend than this one, and notes that in
-    /// the permit.
+    /// Counts a request that was diverted from this backend to the one that issued `permit`, and
+    /// records the diversion in the permit.
     #[cold]
     pub fn count_moved(&self, reason: DiversionReason, permit: &mut Permit) {
         self.diversions.of(reason).moved.fetch_add(1, Relaxed);
@@ -179,7 +184,7 @@ impl Shard {
         permit.moved_from = Some(MovedFrom { backend, reason });
     }
 
-    /// Counts a request that this backend's gate refused and no other region took.
+    /// Counts a request that was not admitted to this backend and that no other region took.
     #[cold]
     pub(in crate::admit) fn count_refused(&self, reason: RefusalReason) {
         let reason = DiversionReason::of_refusal(reason, &self.shared);

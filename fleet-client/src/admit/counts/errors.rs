@@ -1,19 +1,20 @@
-//! Counts requests that the agent answered with an error of its own, refusals included, by
-//! reason and detail. Both are fixed texts, so their number is bounded. Each pair gets a slot
-//! with its first error; counting takes no lock.
+//! Counts the error responses that the agent generates itself, including rejections, by reason and
+//! detail. Both are static strings, so the number of pairs is bounded. Each pair claims a table
+//! entry on its first error, and counting takes no lock.
 
 use std::sync::{
     OnceLock,
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-/// More than there are pairs in the code.
+/// The size of the counter table, which must exceed the number of (reason, detail) pairs in the
+/// code.
 const PLACES: usize = 128;
 
-/// A reason, and its cause if it has several.
+/// An error's reason, and a detail that names the cause if the reason has several.
 pub type What = (&'static str, &'static str);
 
-/// Errors since the start, by reason and detail.
+/// Error counts since the agent started, by reason and detail.
 #[derive(Debug)]
 pub struct Errors(Box<[(OnceLock<What>, AtomicU64)]>);
 
@@ -34,7 +35,7 @@ impl Errors {
         }
     }
 
-    /// All counted pairs.
+    /// Returns each (reason, detail) pair that has occurred, with its count.
     pub fn read(&self) -> impl Iterator<Item = (What, u64)> {
         let places = self.0.iter();
         places.map_while(|(what, count)| Some((*what.get()?, count.load(Relaxed))))

@@ -1,6 +1,6 @@
-//! One core's counts for one backend. Only that core writes them, so the cache line stays
-//! there; the reporter reads them and takes differences. Counts only rise (and wrap), so
-//! readers need no lock.
+//! One core's request counters for one backend. Only that core writes them, so their cache lines
+//! stay on that core. The reporter reads the counters and computes differences. Counters only
+//! increase (and wrap), so readers need no lock.
 
 use std::{
     sync::{
@@ -18,105 +18,110 @@ use breaker_core::{
 
 use crate::admit::{counts::dirty_set::Mark, refusal::RefusalReason};
 
-/// Everything that is counted for a backend or, where it says so, for a service.
+/// The counters kept for each backend or, where noted, for each service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(usize)]
 pub enum Tally {
-    /// Requests for the backend, refused ones included.
+    /// Requests meant for the backend, including rejected ones.
     Demand,
-    /// Demand from idempotent requests.
+    /// Idempotent requests meant for the backend, including rejected ones.
     IdempotentDemand,
-    /// CRITICAL demand: for a backend without requests that the plan sent elsewhere, for a
-    /// service all of it.
+    /// Demand from CRITICAL requests. A backend's count excludes requests that the failover plan
+    /// sent elsewhere; a service's count includes all.
     WantedCritical,
-    /// The same, HIGH.
+    /// Demand from HIGH priority requests, counted like `WantedCritical`.
     WantedHigh,
-    /// The same, NORMAL.
+    /// Demand from NORMAL priority requests, counted like `WantedCritical`.
     WantedNormal,
-    /// The same, LOW.
+    /// Demand from LOW priority requests, counted like `WantedCritical`.
     WantedLow,
-    /// Served.
+    /// Requests that were served successfully.
     Success,
-    /// Refused by the backend.
+    /// Requests that the backend rejected as overloaded.
     Overload,
-    /// No connection.
+    /// Requests that failed because no connection could be established.
     Connect,
-    /// Timed out.
+    /// Requests that timed out.
     Timeout,
-    /// The response broke off or was malformed.
+    /// Requests whose response was cut off or malformed.
     Reset,
-    /// 5xx other than 503.
+    /// Responses with a 5xx status other than 503.
     Http5xx,
-    /// A failing gRPC status.
+    /// Responses with a gRPC status that indicates failure.
     Grpc,
-    /// The client went away first.
+    /// Requests whose client disconnected before they finished.
     ClientGone,
-    /// The client left after waiting far longer than usual for a header. Of a service: also after any wait in the queue.
+    /// Requests whose client gave up after waiting much longer than normal for response headers. A
+    /// service's count also includes clients that gave up after any wait in the queue.
     Abandoned,
-    /// Evicted: its client was stalled and its slot was needed.
+    /// Requests that were cancelled because their client had stalled and their concurrency slot was
+    /// needed.
     Evicted,
-    /// Sent before the breaker last opened: it says nothing about the backend now.
+    /// Requests sent before the breaker last opened. Their outcomes say nothing about the backend's
+    /// current health.
     Straggler,
-    /// Slow requests of any class, counted at their end.
+    /// Slow requests with any outcome, counted when they finish.
     Slow,
-    /// Slow requests counted before their end, because they were overdue.
+    /// Slow requests that were counted while still in flight, because their response was overdue.
     Overdue,
-    /// Of those, the ones that have ended.
+    /// Requests counted as `Overdue` that have since finished.
     Late,
-    /// Total latency in microseconds of served requests whose usual latency is known,
+    /// The total latency, in microseconds, of served requests whose baseline latency is known.
     TookUs,
-    /// their total usual latency,
+    /// The total baseline latency, in microseconds, of the requests counted in `TookUs`.
     UsualUs,
-    /// and their number.
+    /// The number of served requests whose baseline latency is known.
     Timed,
-    /// Requests that started to wait for a response's header,
+    /// Requests that have started waiting for response headers.
     Waits,
-    /// and ceased to.
+    /// Requests that have stopped waiting for response headers.
     Waited,
-    /// Refused by us: the fleet's or POP's breaker is open.
+    /// Requests that the agent rejected because the fleet's or the POP's breaker is open.
     RefusedOpen,
-    /// Refused by us: it is half-open.
+    /// Requests that the agent rejected because the breaker is half-open.
     RefusedHalfOpen,
-    /// Refused by us: over the ramp's admission.
+    /// Requests that the agent rejected because they exceeded the share admitted during the
+    /// recovery ramp.
     RefusedRamp,
-    /// Refused by us: the local breaker.
+    /// Requests that the agent's local breaker rejected.
     RefusedLocal,
-    /// Refused by us: too many in flight.
+    /// Requests that the agent rejected because too many were in flight.
     RefusedLimit,
-    /// Refused by us: waited too long in the queue.
+    /// Requests that the agent rejected after they waited too long in the queue.
     RefusedQueueTimeout,
-    /// Refused by us: an operator's override.
+    /// Requests that the agent rejected because of an operator's override.
     RefusedOverride,
-    /// Refused by us: over the throttle's admission.
+    /// Requests that the agent rejected because they exceeded the share admitted by the throttle.
     RefusedThrottle,
-    /// Let through, but would have been refused without SHADOW.
+    /// Requests that were forwarded in SHADOW mode, but would otherwise have been rejected.
     Shadowed,
-    /// Of a service: answered with 5xx or 429, by a backend or by us because
-    /// forwarding failed.
+    /// A service's requests that got a 5xx or 429 response, either from a backend or from the agent
+    /// because forwarding failed.
     Failed,
-    /// Of a service: refused by us, whatever the reason, quotas aside.
+    /// A service's requests that the agent rejected for any reason other than a quota.
     Refused,
-    /// Of those, because no region had room by the plan.
+    /// The subset of `Refused` requests for which the failover plan had no region with spare
+    /// capacity.
     Shed,
-    /// Of a service: failed or delayed by a drill.
+    /// A service's requests that a drill failed or delayed.
     Drilled,
-    /// Requests that failed before and were sent there again.
+    /// Retries of failed requests that were sent to this backend.
     Retry,
     /// Failed requests not retried because the retry budget was used up.
     RetryBudget,
-    /// Failed requests not retried because no gate admitted them.
+    /// Failed requests that were not retried because no backend admitted the retry.
     RetryRefused,
-    /// Of a service: refused by its quota, and not demand.
+    /// A service's requests that were rejected by its quota. They do not count as demand.
     OverQuota,
-    /// Answers that cannot be passed on: a header over the limits, or an unexpected transfer
-    /// coding.
+    /// Responses that cannot be forwarded, because their headers exceed the limits or they use an
+    /// unexpected transfer coding.
     Unfit,
 }
 
-/// Places in a [`Counters`].
+/// The number of counters in a [`Counters`].
 pub const TALLIES: usize = Tally::Unfit as usize + 1;
 
-/// Demand by priority, in the order of [`Priority::ALL`].
+/// The demand counter for each priority, in the order of [`Priority::ALL`].
 const WANTED: [Tally; 4] = [
     Tally::WantedCritical,
     Tally::WantedHigh,
@@ -124,7 +129,7 @@ const WANTED: [Tally; 4] = [
     Tally::WantedLow,
 ];
 
-/// Outcomes with their names in metrics and in `/state`.
+/// The counters of request outcomes, with their names in metrics and in `/state`.
 pub const OUTCOMES: [(&str, Tally); 12] = [
     ("success", Tally::Success),
     ("overload", Tally::Overload),
@@ -140,14 +145,14 @@ pub const OUTCOMES: [(&str, Tally); 12] = [
     ("unfit_answer", Tally::Unfit),
 ];
 
-/// Results of retries, with their names in metrics and in `/state`.
+/// The counters of retry results, with their names in metrics and in `/state`.
 pub const RETRIES: [(&str, Tally); 3] = [
     ("sent", Tally::Retry),
     ("budget_exhausted", Tally::RetryBudget),
     ("refused", Tally::RetryRefused),
 ];
 
-/// Reasons of refusals with their names.
+/// The counters of rejected requests, with the name of each rejection reason.
 pub const REFUSALS: [(&str, Tally); 8] = [
     (RefusalReason::Open.as_str(), Tally::RefusedOpen),
     (RefusalReason::HalfOpen.as_str(), Tally::RefusedHalfOpen),
@@ -173,13 +178,14 @@ pub const SERVED: [(&str, Tally); 7] = [
     ("over_quota", Tally::OverQuota),
 ];
 
-/// [`SERVED`], and the outcomes that its released length has no room for.
+/// Returns all outcomes of a service's requests: those in [`SERVED`], and newer ones that cannot be
+/// added to that array because its length is part of the released API.
 pub fn fates() -> impl Iterator<Item = (&'static str, Tally)> {
     SERVED.into_iter().chain([("abandoned", Tally::Abandoned)])
 }
 
 impl Tally {
-    /// The counter of an outcome.
+    /// Returns the counter for an outcome class.
     pub const fn of_outcome(class: OutcomeClass) -> Self {
         match class {
             OutcomeClass::Success => Self::Success,
@@ -193,7 +199,7 @@ impl Tally {
         }
     }
 
-    /// The counter of a refusal.
+    /// Returns the counter for a rejection reason.
     pub const fn of_refusal(reason: RefusalReason) -> Self {
         match reason {
             RefusalReason::Open => Self::RefusedOpen,
@@ -207,13 +213,13 @@ impl Tally {
         }
     }
 
-    /// The counter of a priority's demand.
+    /// Returns the demand counter for a priority.
     pub const fn wanted(priority: Priority) -> Self {
         WANTED[priority as usize]
     }
 }
 
-/// A reading of the counts, or the difference of two.
+/// A snapshot of all counters, or the difference between two snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Counters([u64; TALLIES]);
 
@@ -224,17 +230,18 @@ impl Default for Counters {
 }
 
 impl Counters {
-    /// One count.
+    /// Returns the value of one counter.
     pub const fn get(&self, tally: Tally) -> u64 {
         self.0[tally as usize]
     }
 
-    /// Completed requests of every class but `ClientGone`.
+    /// Returns the number of completed requests, excluding those whose client disconnected
+    /// (`ClientGone`).
     pub fn completed(&self) -> u64 {
         self.get(Tally::Success) + self.get(Tally::Overload) + self.failed()
     }
 
-    /// Requests that failed.
+    /// Returns the number of failed requests.
     pub fn failed(&self) -> u64 {
         use Tally::{Connect, Grpc, Http5xx, Reset, Timeout};
         [Connect, Timeout, Reset, Http5xx, Grpc]
@@ -243,29 +250,29 @@ impl Counters {
             .sum()
     }
 
-    /// Slow calls, those that have not ended included.
+    /// Returns the number of slow calls, including those still in flight.
     pub fn slow(&self) -> u64 {
         self.get(Tally::Slow) + self.get(Tally::Overdue)
     }
 
-    /// Demand by priority.
+    /// Returns the demand for each priority.
     pub fn wanted(&self) -> ByPriority {
         ByPriority(WANTED.map(|tally| self.get(tally) as f64))
     }
 
-    /// Nothing was counted.
+    /// Returns whether all counters are zero.
     pub fn is_zero(&self) -> bool {
         self.0.iter().all(|count| *count == 0)
     }
 
-    /// Adds another reading, place by place.
+    /// Adds each counter of another snapshot to this one.
     pub fn add(&mut self, other: &Self) {
         for (mine, theirs) in self.0.iter_mut().zip(other.0) {
             *mine = mine.wrapping_add(theirs);
         }
     }
 
-    /// Counts since an `earlier` reading.
+    /// Returns the increase in each counter since an `earlier` snapshot.
     pub fn since(&self, earlier: &Self) -> Self {
         let mut delta = *self;
         for (now, before) in delta.0.iter_mut().zip(earlier.0) {
@@ -275,8 +282,8 @@ impl Counters {
     }
 }
 
-/// The last reading of some counts. It takes no room while they are zero, as most of thousands of
-/// backends have no requests at one agent.
+/// The most recent snapshot of a set of counters. Nothing is allocated while all are zero, because
+/// a fleet can have thousands of backends and one agent uses few of them.
 #[derive(Debug, Default)]
 pub(crate) struct Reading(Option<Box<Counters>>);
 
@@ -294,10 +301,10 @@ impl Reading {
     }
 }
 
-/// One core's counts.
+/// One core's request counters.
 #[derive(Debug)]
 pub struct Counts {
-    /// Made with the first count.
+    /// The counters, allocated on first use.
     counts: OnceLock<Box<[AtomicU64; TALLIES]>>,
     mark: Mark,
 }
@@ -309,7 +316,7 @@ impl Default for Counts {
 }
 
 impl Counts {
-    /// Counts that set this mark.
+    /// Creates counters that set `mark` whenever they change.
     pub(crate) fn marking(mark: Mark) -> Self {
         Self {
             counts: OnceLock::new(),
@@ -317,7 +324,7 @@ impl Counts {
         }
     }
 
-    /// Counts one.
+    /// Increments one counter.
     pub(crate) fn count(&self, tally: Tally) {
         self.add(tally, 1);
     }
@@ -327,7 +334,7 @@ impl Counts {
         self.mark.set();
     }
 
-    /// The counts so far.
+    /// Returns a snapshot of the counters.
     pub fn read(&self) -> Counters {
         self.counts.get().map_or_else(Counters::default, |counts| {
             Counters(std::array::from_fn(|i| counts[i].load(Relaxed)))
@@ -339,19 +346,19 @@ fn zeros<const N: usize>() -> Box<[AtomicU64; N]> {
     Box::new([const { AtomicU64::new(0) }; N])
 }
 
-/// One core's counts for one backend, and its latencies.
+/// One core's request counters and latency histogram for one backend.
 #[derive(Debug)]
 pub struct Recorder {
     counts: Counts,
-    /// Made with the first request, as many backends have none.
+    /// The latency histogram. It is allocated on the first request, because many backends get none.
     latency: OnceLock<Box<[AtomicU64; histogram::BUCKETS]>>,
     latency_sum_us: AtomicU64,
-    /// The largest Retry-After seen since the reporter last asked, in ms.
+    /// The largest Retry-After seen since the reporter last read this value, in milliseconds.
     max_retry_after_ms: AtomicU32,
 }
 
 impl Recorder {
-    /// One whose requests set this mark.
+    /// Creates a recorder that sets `mark` whenever it counts a request.
     pub(crate) fn marking(mark: Mark) -> Self {
         Self {
             counts: Counts::marking(mark),
@@ -363,12 +370,12 @@ impl Recorder {
 }
 
 impl Recorder {
-    /// Counts one.
+    /// Increments one counter.
     pub fn count(&self, tally: Tally) {
         self.counts.count(tally);
     }
 
-    /// Adds the latency of a served request whose usual latency is known.
+    /// Adds a served request's latency and its baseline latency to the totals.
     pub(crate) fn took(&self, took: Duration, usual_us: u32) {
         let micros = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.counts.add(Tally::TookUs, micros);
@@ -376,7 +383,7 @@ impl Recorder {
         self.counts.count(Tally::Timed);
     }
 
-    /// Counts a completed request's latency.
+    /// Records a completed request's latency in the histogram.
     pub(crate) fn latency(&self, latency: Duration) {
         let micros = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         let latency = self.latency.get_or_init(zeros);
@@ -384,19 +391,19 @@ impl Recorder {
         self.latency_sum_us.fetch_add(micros, Relaxed);
     }
 
-    /// Remembers the backend's own Retry-After.
+    /// Records a Retry-After value that the backend sent.
     pub(crate) fn retry_after(&self, wanted: Duration) {
         let millis = u32::try_from(wanted.as_millis()).unwrap_or(u32::MAX);
         self.max_retry_after_ms.fetch_max(millis, Relaxed);
     }
 
-    /// The counts so far.
+    /// Returns a snapshot of the counters.
     pub fn read(&self) -> Counters {
         self.counts.read()
     }
 
-    /// Adds the latency histogram so far to `into`, and the sum in
-    /// microseconds to what is returned.
+    /// Adds this core's latency histogram to `into`, and returns the sum of all latencies in
+    /// microseconds.
     pub fn read_latency(&self, into: &mut [u64; histogram::BUCKETS]) -> u64 {
         let latency = self
             .latency
@@ -409,7 +416,7 @@ impl Recorder {
         self.latency_sum_us.load(Relaxed)
     }
 
-    /// The largest Retry-After since the last call.
+    /// Returns the largest Retry-After that the backend has sent since the last call.
     pub fn take_retry_after(&self) -> Duration {
         Duration::from_millis(self.max_retry_after_ms.swap(0, Relaxed).into())
     }

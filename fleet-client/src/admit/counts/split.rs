@@ -1,4 +1,6 @@
-//! One service's split to one target, shared by all cores: whether it is rolled back, and how both versions do.
+//! The state of one traffic split from a service to a target, shared by all cores. It records
+//! whether the split is rolled back, and counts the requests, failures and slow calls of both
+//! versions.
 
 use std::{
     collections::BTreeMap,
@@ -10,7 +12,7 @@ use std::{
 
 use breaker_core::{ids::ServiceName, shed::ShedKey, split::USER_GROUPS};
 
-/// By service and target.
+/// The state of each traffic split, keyed by service and target.
 pub type SplitStates = BTreeMap<(ServiceName, ServiceName), Arc<SplitState>>;
 
 #[derive(Debug, Clone, Copy)]
@@ -29,13 +31,14 @@ pub enum Count {
     Slow,
 }
 
-/// By [`Version`], then by [`Count`].
+/// A split's counters, indexed by [`Version`] and then by [`Count`].
 pub(crate) type SplitCounts = [[u64; 3]; 2];
 
-/// The target's counts by [`UserGroup`], then by [`Count`].
+/// The split target's counters, indexed by [`UserGroup`] and then by [`Count`].
 pub(crate) type GroupCounts = [[u64; 3]; USER_GROUPS + 1];
 
-/// One of the [`USER_GROUPS`], or a last one for requests of no known user.
+/// One of the [`USER_GROUPS`] that users are hashed into, or an extra group for requests without a
+/// known user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UserGroup(u32);
@@ -43,7 +46,7 @@ pub struct UserGroup(u32);
 impl UserGroup {
     const UNKNOWN: Self = Self(USER_GROUPS as u32);
 
-    /// The same at every agent.
+    /// Returns a user's group, which is the same at every agent.
     pub fn of(user: Option<ShedKey>) -> Self {
         user.map_or(Self::UNKNOWN, |user| {
             Self((user.place(ShedKey::of(b"group"), 0) * USER_GROUPS as f64) as u32)
@@ -54,12 +57,14 @@ impl UserGroup {
 #[derive(Debug)]
 pub struct SplitState {
     rolled_back: AtomicBool,
-    /// A bit for each [`UserGroup`] that has failed since the target's last good answer or its resume.
+    /// One bit for each [`UserGroup`] that has had a failure since the target last responded
+    /// successfully or the split was resumed.
     failing: AtomicU32,
     cores: Box<[OfCore]>,
 }
 
-/// Has its own cache lines, as only one core writes it.
+/// One core's counters for a split. They get their own cache lines, because only that core writes
+/// them.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct OfCore {
@@ -80,7 +85,7 @@ impl SplitState {
         self.rolled_back.load(Relaxed)
     }
 
-    /// Returns whether that is a change.
+    /// Sets whether the split is rolled back, and returns whether the value changed.
     pub(crate) fn set_rolled_back(&self, rolled_back: bool) -> bool {
         let has_changed = self.rolled_back.swap(rolled_back, Relaxed) != rolled_back;
         if has_changed {
@@ -89,17 +94,18 @@ impl SplitState {
         has_changed
     }
 
-    /// Whether the target's latest answer was a failure.
+    /// Returns whether the target's latest response was a failure.
     pub fn fails(&self) -> bool {
         self.failing.load(Relaxed) != 0
     }
 
-    /// [`answered`](Self::answered), for no known user.
+    /// Calls [`answered`](Self::answered) for a request without a known user.
     pub fn set_fails(&self, fails: bool) {
         self.answered(UserGroup::UNKNOWN, fails);
     }
 
-    /// Notes the target's latest answer. Writes only a change, as all cores read it.
+    /// Records whether the target's latest response failed. The value is written only if it
+    /// changes, because all cores read it.
     pub fn answered(&self, user: UserGroup, has_failed: bool) {
         let before = self.failing.load(Relaxed);
         let failing = if has_failed { before | 1 << user.0 } else { 0 };
@@ -108,8 +114,9 @@ impl SplitState {
         }
     }
 
-    /// The target's breaker has refused a request. It may open before the verdict is certain, and then hides further
-    /// failures: so the refusal counts as one more failure of the users whose requests failed last, if any did.
+    /// Records that the target's breaker rejected a request. The breaker may open before there is
+    /// enough evidence for a rollback, and then hides further failures. The rejection therefore
+    /// counts as another failure of a user group that failed most recently, if there is one.
     pub fn count_refusal(&self, core: usize, user: UserGroup) {
         let failing = self.failing.load(Relaxed);
         if failing != 0 {
@@ -131,7 +138,7 @@ impl SplitState {
         increment(&self.cores[core].target[user.0 as usize][count as usize]);
     }
 
-    /// Counts since the start.
+    /// Returns the split's counts since the agent started.
     pub fn counts(&self) -> SplitCounts {
         let groups = self.target_counts();
         [

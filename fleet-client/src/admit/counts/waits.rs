@@ -1,4 +1,5 @@
-//! One core's counts of how long its requests wait for a backend: see [`breaker_core::waits`].
+//! One core's histograms of how long requests wait for a backend's response. See
+//! [`breaker_core::waits`] for how they are used.
 
 use std::{
     sync::{
@@ -13,24 +14,28 @@ use breaker_core::{
     waits::{self, Ages, BUCKETS, Waits},
 };
 
-/// Waiting requests are counted by their start, in steps of so many milliseconds.
+/// The width of a time step, in milliseconds. Waiting requests are grouped by the step in which
+/// they started.
 const STEP_MS: u64 = 64;
 
-/// Steps that are told apart: 65 s, the default time-out. An older request counts as a young one.
+/// The number of time steps in the ring. They cover 65 s, the default timeout. An older request
+/// wraps around and counts as a recent one.
 const STEPS: u64 = 1024;
 
-/// Made with the first request, as many backends have none.
+/// One core's wait-time histograms for a backend. They are allocated on the first request, because
+/// many backends get none.
 #[derive(Debug, Default)]
 pub struct WaitCounts(OnceLock<Box<Counts>>);
 
 #[derive(Debug)]
 struct Counts {
-    /// By bucket, since the control side last took them.
+    /// The wait-time histogram of served requests. Like the next three histograms, it is reset when
+    /// the background task reads it.
     answered: [AtomicU32; BUCKETS],
     left: [AtomicU32; BUCKETS],
     failed: [AtomicU32; BUCKETS],
     deadlines: [AtomicU32; BUCKETS],
-    /// By the step of their start.
+    /// The number of requests still waiting, indexed by the time step in which they started.
     waiting: [AtomicU16; STEPS as usize],
 }
 
@@ -55,42 +60,45 @@ impl WaitCounts {
         self.0.get_or_init(Counts::new)
     }
 
-    /// A request that was admitted at this time starts to wait for a response's header.
+    /// Records that a request, admitted at the given time, has started waiting for response
+    /// headers.
     pub(crate) fn start(&self, admitted: Timestamp) {
         let waiting = self.counts().waiting_since(admitted.as_millis());
         waiting.fetch_add(1, Relaxed);
     }
 
-    /// It waits no longer.
+    /// Records that the request admitted at the given time has stopped waiting.
     pub(crate) fn end(&self, admitted: Timestamp) {
         let waiting = self.counts().waiting_since(admitted.as_millis());
         waiting.fetch_sub(1, Relaxed);
     }
 
-    /// A request was served after this wait.
+    /// Records the wait time of a request that was served.
     pub(crate) fn answered(&self, waited: Duration) {
         self.counts().answered[waits::bucket(waited)].fetch_add(1, Relaxed);
     }
 
-    /// A request was given up after this wait.
+    /// Records the wait time of a request that was given up.
     pub(crate) fn left(&self, waited: Duration) {
         self.counts().left[waits::bucket(waited)].fetch_add(1, Relaxed);
     }
 
-    /// A request failed or was refused after this wait.
+    /// Records the wait time of a request that failed or was rejected by the backend.
     pub(crate) fn failed(&self, waited: Duration) {
         self.counts().failed[waits::bucket(waited)].fetch_add(1, Relaxed);
     }
 
-    /// A request's caller says that it waits for this long.
+    /// Records how long a client says it is willing to wait.
     pub fn deadline(&self, left: Duration) {
         self.counts().deadlines[waits::bucket(left)].fetch_add(1, Relaxed);
     }
 
-    /// Adds the requests that ended since the last call, and the ages of up to `in_flight` others.
+    /// Adds to `into` the wait times of requests that finished since the last call, and the ages of
+    /// up to `in_flight` requests that are still waiting.
     pub(crate) fn take(&self, into: &mut Waits, now: Timestamp) {
         let Some(counts) = self.0.get() else { return };
-        // Read first: most are zero, and a write would slow down the core.
+        // Check before swapping: most buckets are zero, and a write would slow down the core that
+        // owns them.
         let take = |count: &AtomicU32| match count.load(Relaxed) {
             0 => 0,
             _ => count.swap(0, Relaxed),

@@ -1,4 +1,5 @@
-//! One request at the gate: asks a backend's rule and limits, and makes the permit or the refusal.
+//! Checks one request against a backend's admission rule and concurrency limits, and produces a
+//! permit or a rejection.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -20,38 +21,40 @@ use crate::admit::{
     shed_order::ByPriority,
 };
 
-/// One request in the gate.
+/// The context of one request's admission attempt.
 pub(in crate::admit) struct Admission<'a> {
     pub(in crate::admit) gate: &'a CoreGate,
-    /// Its service's, in order.
+    /// The service's backends, in this POP's order of preference.
     pub(in crate::admit) regions: &'a [Arc<Backend>],
     pub(in crate::admit) served: &'a Arc<ServiceShard>,
     pub(in crate::admit) routing: &'a RegionRouting,
     pub(in crate::admit) info: &'a RequestInfo,
     pub(in crate::admit) started: Instant,
     pub(in crate::admit) now: Timestamp,
-    /// It has waited in this backend's queue: it goes first there, and is not counted as demand again.
+    /// The backend in whose queue the request has waited, if any. The request goes before new ones
+    /// there, and is not counted as demand a second time.
     pub(in crate::admit) waited_for: Option<BackendIndex>,
-    /// It may be sent there although this agent has less than one place.
+    /// Whether the request may be sent to the backend it queued for, even if this agent's share of
+    /// the concurrency limit is less than one request.
     pub(in crate::admit) is_drawn: bool,
-    /// Until its caller's deadline.
+    /// The time remaining until the client's deadline, if known.
     pub(in crate::admit) time_left: Option<Duration>,
     pub(in crate::admit) make_room: MakeRoom<'a>,
 }
 
-/// A backend that refused.
+/// The details of why one backend did not admit a request.
 #[derive(Clone, Copy)]
 pub(in crate::admit) struct Refused {
     pub(in crate::admit) reason: RefusalReason,
-    /// The request's position among those refused for the same reason, [0, 1); `None`: all are
-    /// refused.
+    /// The request's position, in `[0, 1)`, among the requests rejected for the same reason. `None`
+    /// means that all requests are rejected.
     pub(in crate::admit) among: Option<f64>,
     retry_after: Duration,
     version: Version,
 }
 
 impl Admission<'_> {
-    /// Asks the regions that its service's routing has for it.
+    /// Tries the regions that the service's routing strategy selects for this request.
     pub(in crate::admit) fn route(&self, service: &Service) -> Result<Permit, Denied> {
         match &self.routing.course {
             Strategy::InOrder(order) => self.in_order(order),
@@ -60,10 +63,10 @@ impl Admission<'_> {
         }
     }
 
-    /// Admits it to a region, or counts its refusal.
+    /// Admits the request to a region, or counts its rejection for the service.
     pub(super) fn admit(&self, service: &Service) -> Result<Permit, Denied> {
         self.route(service).inspect_err(|denied| match denied {
-            // It is not refused yet.
+            // The request may still wait in the queue, so it does not count as rejected yet.
             Denied::Full(_) => {}
             Denied::Shed(_) => {
                 self.served.counts.count(Tally::Refused);
@@ -82,7 +85,8 @@ impl Admission<'_> {
         }
     }
 
-    /// Tries one backend. `planned`: a fresh plan sends the request there.
+    /// Tries to admit the request to one backend. `planned` means that an up-to-date failover plan
+    /// sends the request there.
     pub(in crate::admit) fn ask(
         &self,
         backend: &Backend,
@@ -93,8 +97,8 @@ impl Admission<'_> {
             self.count_demand(shard);
             shard.recorder.count(Tally::wanted(self.info.priority));
         }
-        // Read before the rule: if the breaker opens in between, this request counts as a
-        // straggler.
+        // Read the number of breaker openings before the rule. If the breaker opens in between,
+        // this request's outcome is then ignored as outdated.
         let shuts = shard.shared.shuts.load(Relaxed);
         let rule = shard.shared.stance.load();
         let mut asked = self.take(shard, &rule, planned);
@@ -119,7 +123,8 @@ impl Admission<'_> {
         }
     }
 
-    /// Takes a slot and, if needed, a trial lease; or returns why not.
+    /// Takes a concurrency slot and, if needed, a trial lease. On failure, returns the rejection
+    /// reason.
     pub(super) fn take(
         &self,
         shard: &Shard,
@@ -136,7 +141,8 @@ impl Admission<'_> {
                 let lease = self.claim(shard, leases, reason);
                 lease.map(Some).map_err(|reason| (reason, None))
             }
-            // It was within the share when it arrived.
+            // A queued request was already within the admitted share when it arrived, so it is not
+            // checked again.
             Answer::Share(..) if self.has_waited(shard) => self.pass(shard),
             Answer::Share(share, reason) => {
                 let rank = self.rank(shard, rule);
@@ -172,7 +178,8 @@ impl Admission<'_> {
         if shard.shared.addresses.is_empty() {
             return false;
         }
-        // With a queue, it waits first; eviction comes after that.
+        // If the backend has a queue, the request must wait there before it may evict a stalled
+        // client.
         let waited = self.has_waited(shard);
         let may_evict = || waited || !shard.shared.queue.is_on();
         shard.enter(waited)
@@ -186,7 +193,8 @@ impl Admission<'_> {
         reason: RefusalReason,
     ) -> Result<Arc<Lease>, RefusalReason> {
         let (now, idempotent) = (self.now, self.info.idempotent);
-        // No client is evicted for a request that gets no lease.
+        // Check for a usable trial lease first, so that no client is evicted for a request that
+        // cannot be sent.
         let mut free = leases.iter().filter(|lease| lease.is_for(now, idempotent));
         if !free.any(|lease| now + LEFT_OVER >= lease.claim_until || !self.is_hasty(shard)) {
             return Err(reason);
@@ -201,25 +209,28 @@ impl Admission<'_> {
         claimed.cloned().ok_or(reason)
     }
 
-    /// Whether its deadline is below the usual latency, so that it would prove nothing.
+    /// Returns whether the request's deadline is shorter than the baseline latency, which would
+    /// make it useless as a trial request.
     fn is_hasty(&self, shard: &Shard) -> bool {
         let too_short = |left| shard.is_too_short(&self.info.kind, left);
         self.time_left.and_then(too_short) == Some(true)
     }
 
-    /// Its position in the service's demand.
+    /// Returns the request's position, from 0 to 1, in the shedding order of the service's demand.
+    /// Higher positions are shed first.
     pub(in crate::admit) fn position(&self, service: &Service) -> f64 {
         let place = self.place(service.salt, &self.served.places);
         self.routing.mix.position(self.info.priority, place)
     }
 
-    /// Its position in the backend's demand.
+    /// Returns the request's position, from 0 to 1, in the shedding order of the backend's demand.
+    /// Higher positions are shed first.
     pub(in crate::admit) fn rank(&self, shard: &Shard, rule: &AdmissionRule) -> f64 {
         let place = self.place(shard.shared.salt, &shard.places);
         rule.mix.position(self.info.priority, place)
     }
 
-    /// Its place within its priority.
+    /// Returns the request's hash position, from 0 to 1, among the requests of the same priority.
     fn place(&self, salt: ShedKey, places: &ByPriority) -> f64 {
         let (priority, next) = (self.info.priority, || places.next(self.info.priority));
         let (key, hour) = (self.info.key, self.gate.hour());
@@ -279,7 +290,7 @@ impl Admission<'_> {
         }))
     }
 
-    /// What a drill does to it at this backend.
+    /// Returns the fault that a running drill injects into this request at this backend, if any.
     fn fault(&self, shard: &Shard) -> Option<Fault> {
         let drill = self.routing.drill.as_ref()?;
         let runs = drill.backend == shard.shared.index && self.now < drill.until;
@@ -290,7 +301,8 @@ impl Admission<'_> {
         hit.then_some(drill.fault)
     }
 
-    /// A backend's refusal, and whether the request may wait.
+    /// Converts a backend's rejection into `Denied::Full` if the request may queue, and otherwise
+    /// into `Denied::Refused`.
     pub(in crate::admit) fn denied(&self, backend: &Backend, refused: Refused) -> Denied {
         match refused.may_wait(backend)
             || (backend.is_shut() && self.awaited_instead(backend, refused.reason).is_some())
@@ -302,7 +314,8 @@ impl Admission<'_> {
 }
 
 impl Refused {
-    /// Whether the backend only lacks room, and has a queue for that.
+    /// Returns whether the request was rejected only by a concurrency limit for which queueing is
+    /// enabled.
     fn may_wait(&self, backend: &Backend) -> bool {
         match self.reason {
             RefusalReason::Limit => backend.shared.queue.is_on(),

@@ -1,4 +1,4 @@
-//! Retries pass the gate again.
+//! Admission checks for retries, which must pass the gate again.
 
 use breaker_core::plan::bands::Placed;
 
@@ -16,8 +16,8 @@ use crate::{
 };
 
 impl CoreGate {
-    /// Admits a retry to another region than `failed` and all of `refused`. It was counted as
-    /// demand and used its quota before.
+    /// Admits a retry to a region other than `failed` and those in `refused`. The request is not
+    /// counted in the service's demand or charged to its quota a second time.
     pub fn readmit(
         &self,
         service: &Service,
@@ -31,8 +31,9 @@ impl CoreGate {
         request.elsewhere(at, refused, service)
     }
 
-    /// Whether a failed request may be retried at the same backend. It still has its slot, and
-    /// its lease if it is a trial, but a backend that sheds load gets no retries.
+    /// Returns whether a failed request may be retried at the same backend. The request still holds
+    /// its concurrency slot, and its lease if it is a trial, but a backend that is shedding load
+    /// gets no retries.
     pub fn may_go_on(&self, service: &Service, permit: &Permit) -> bool {
         let routing = service.way.load();
         let request = self.asking(service, &routing, &permit.info, clock::instant());
@@ -46,7 +47,8 @@ impl CoreGate {
         }
     }
 
-    /// The refusal for an admitted request that still waits, if an operator has forced its backend open since.
+    /// Returns a rejection for an admitted request that is still waiting, if an operator has forced
+    /// its backend's breaker open in the meantime.
     pub fn forced_open(&self, service: &Service, permit: &Permit) -> Option<Refusal> {
         let (rule, now) = (permit.shard.shared.stance.load(), self.now());
         let Answer::Refuse(reason @ RefusalReason::Override) = rule.answer(now, false) else {
@@ -66,8 +68,8 @@ impl CoreGate {
 }
 
 impl Admission<'_> {
-    /// Another region than the failed one, with headroom by the plan and no known trouble; a busier
-    /// standby last.
+    /// Admits a retry to a region other than the failed one. The region must have headroom in the
+    /// failover plan and no known problems. Busier standbys are tried last.
     fn elsewhere(
         &self,
         failed: usize,
@@ -88,8 +90,8 @@ impl Admission<'_> {
             Strategy::Stale { bands, .. } => (bands, false),
         };
         let position = self.position(service);
-        // The plan sends nothing to the failed region, as it is open: the request was a trial, and
-        // the plan has a region for it.
+        // If the plan sends no traffic to the failed region, its breaker is open and this request
+        // was a trial. Retry it in the region that the plan assigns to it.
         let was_trial = bands.regions()[failed].share <= 0.0;
         let home = bands.place(position).map(|placed| placed.region);
         if let Some(home) = home.filter(|home| was_trial && !is_out(*home))

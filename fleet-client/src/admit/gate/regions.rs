@@ -1,4 +1,5 @@
-//! Picks the region for a request, and the alternatives if it refuses or is avoided.
+//! Picks the region for a request, and an alternative if that region rejects the request or is
+//! being avoided.
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
@@ -18,10 +19,12 @@ use crate::admit::{
 };
 
 impl Admission<'_> {
-    /// The first region that admits it; busier standbys come later, and avoided regions last. If
-    /// none does, the refusal is the first region's, to which this POP will return.
+    /// Admits the request to the first region in `order` that accepts it. Busier standbys are tried
+    /// after the others, and avoided regions last. If all reject it, the rejection of the first
+    /// region is returned, because this POP's traffic will go back to that region.
     pub(in crate::admit) fn in_order(&self, order: &[usize]) -> Result<Permit, Denied> {
-        // Two bits for each region, read once, as they may change meanwhile.
+        // Compute each region's pass (0, 1 or 2) once and pack it into two bits, because the inputs
+        // may change during the loop.
         let turns = order.iter().enumerate().fold(0_u128, |bits, (nth, at)| {
             let turn = match self.avoids(*at) {
                 true => 2,
@@ -51,8 +54,8 @@ impl Admission<'_> {
         }))
     }
 
-    /// Counts a request that got `permit` elsewhere because `from` refused it or, without
-    /// `refused`, is avoided or a busier standby.
+    /// Counts a request that was diverted from the backend `from` and got `permit` elsewhere. If
+    /// `refused` is `None`, the backend was skipped because it is avoided or is a busier standby.
     fn moved(&self, from: &Backend, refused: Option<Refused>, mut permit: Permit) -> Permit {
         let shard = &from.shards[self.gate.core()];
         let is_loaded = || self.is_loaded(from) || from.shared.is_at_limit();
@@ -66,7 +69,8 @@ impl Admission<'_> {
         permit
     }
 
-    /// Refuses a request that no region takes, and counts it unless it may still wait in the queue.
+    /// Denies a request that no region accepts, and counts the rejection unless the request may
+    /// still wait in the queue.
     fn refuse(&self, backend: &Backend, refused: Refused) -> Denied {
         let denied = self.denied(backend, refused);
         if self.waited_for.is_none() && !matches!(denied, Denied::Full(_)) {
@@ -75,13 +79,14 @@ impl Admission<'_> {
         denied
     }
 
-    /// Whether to try other regions before this one.
+    /// Returns whether other regions should be tried before the region at index `at`.
     pub(in crate::admit) fn avoids(&self, at: usize) -> bool {
         self.regions[at].shards[self.gate.core()].is_avoided(self.info, self.now)
     }
 
-    /// Whether this is a standby at its limit, or a loaded one with more places taken than another that has room.
-    /// Standbys are all regions but the first.
+    /// Returns whether the region at index `at` is a standby that should be tried later. That is
+    /// the case if it is at its concurrency limit, or if it is under high load and another standby
+    /// with spare capacity has fewer requests in flight. All regions but the first are standbys.
     pub(in crate::admit) fn is_busier(&self, at: usize) -> bool {
         let (region, mut standbys) = (&self.regions[at], self.regions.iter().skip(1));
         let taken = |of: &Backend| {
@@ -98,7 +103,8 @@ impl Admission<'_> {
         region.shared.avoid.is_loaded() || region.shared.places.refusals(self.now) > 0.0
     }
 
-    /// Another region with headroom, a busier standby last. See [`Bands::alternate`].
+    /// Picks another region with headroom, choosing a busier standby only as a last resort. See
+    /// [`Bands::alternate`].
     pub(in crate::admit) fn alternate(
         &self,
         bands: &Bands,
@@ -116,8 +122,9 @@ impl Admission<'_> {
         bands.alternate(placed, refused).or(Some(first))
     }
 
-    /// The plan's region, a preferred HALF_OPEN one with a trial lease, or another within its
-    /// headroom.
+    /// Routes a request by an up-to-date failover plan. The request becomes a trial if a more
+    /// preferred region is HALF_OPEN and has a free lease. Otherwise it goes to the planned region,
+    /// or to another one with headroom.
     pub(in crate::admit) fn planned(
         &self,
         bands: &Bands,
@@ -132,7 +139,8 @@ impl Admission<'_> {
         self.ask_placed(bands, placed, true)
     }
 
-    /// The home region, or another within the share that the last plan gave it.
+    /// Routes a request when the failover plan is stale: to the home region, or to another region
+    /// within the share that the last plan gave it.
     pub(in crate::admit) fn stale(
         &self,
         home: usize,
@@ -169,7 +177,8 @@ impl Admission<'_> {
         match other.map(|at| self.ask(&self.regions[at], planned)) {
             Some(Ok(permit)) => Ok(self.moved(backend, Some(refused), permit)),
             Some(Err(_)) => Err(self.refuse(backend, refused)),
-            // A farther region that is shut gets no other requests.
+            // Offer the request as a trial to less preferred regions, because a region that admits
+            // only trials would otherwise never see one.
             None => {
                 let trial = self.claim_trial_among(&self.regions[placed.region + 1..]);
                 let trial = trial.map(|trial| self.moved(backend, Some(refused), trial));
@@ -178,13 +187,14 @@ impl Admission<'_> {
         }
     }
 
-    /// The share of requests that the region at this index refuses now.
+    /// Returns the share of requests that the region at index `at` currently rejects.
     pub(in crate::admit) fn refused_share(&self, at: usize, planned: bool) -> f64 {
         let rule = self.regions[at].shared.stance.load();
         1.0 - rule.share(self.now, planned)
     }
 
-    /// A region that is not avoided, within the headroom that the plan gave it.
+    /// Tries to admit the request to another region that is not avoided, within the headroom that
+    /// the plan gives that region.
     fn ask_instead(&self, bands: &Bands, placed: Placed, planned: bool) -> Option<Permit> {
         let refused_by = |at: usize| match at == placed.region || self.avoids(at) {
             true => 1.0,
@@ -195,7 +205,8 @@ impl Admission<'_> {
         is_better.then(|| self.ask(&self.regions[other], planned).ok())?
     }
 
-    /// The plan sheds it: it may still be a trial somewhere.
+    /// Handles a request that the failover plan sheds. The request may still be used as a trial in
+    /// some region.
     fn shed(&self, bands: &Bands, service: &Service) -> Result<Permit, Denied> {
         let Some(home) = self.regions.first() else {
             return Err(Denied::NoRegion);
@@ -211,7 +222,7 @@ impl Admission<'_> {
         }
         let shed = bands.shed();
         match rule.answer(self.now, true) {
-            // No region admits anything, so the home region's reason is given.
+            // No region admits any requests, so report the home region's rejection reason.
             Answer::Refuse(reason) | Answer::Trial(_, reason) if shed >= 1.0 => {
                 let shard = &home.shards[self.gate.core()];
                 if self.waited_for.is_none() {
@@ -227,7 +238,7 @@ impl Admission<'_> {
         }
     }
 
-    /// Tries those of these regions that are HALF_OPEN: the request may be their trial.
+    /// Tries to send the request as a trial to one of the given regions that is HALF_OPEN.
     fn claim_trial_among(&self, regions: &[Arc<Backend>]) -> Option<Permit> {
         regions.iter().find_map(|backend| {
             let shard = &backend.shards[self.gate.core()];

@@ -1,14 +1,14 @@
-//! Learns the usual latency of each kind of request, to distinguish a slow backend from requests that
-//! are slow by nature.
+//! Learns the baseline latency of each kind of request, to distinguish a slow backend from requests
+//! that are slow by nature.
 //!
-//! Each core learns from its own requests. Latencies are counted in periods. A period with
-//! usual latencies is added to the known ones; a period with many slow calls is not, so that a
-//! backend which is slow for some minutes does not raise its own threshold. After [`FOR_GOOD`],
-//! the slower latency becomes the usual one.
+//! Each core learns from its own requests, in fixed periods. A period with normal latencies is
+//! merged into the baseline. A period with many slow calls is not, so that a backend that is slow
+//! for a few minutes does not raise its own threshold. If the slowdown lasts for [`FOR_GOOD`], the
+//! higher latency becomes the baseline.
 //!
-//! The median is the reference. Latencies that one call in twenty has anyway are never slow.
-//! For calls with widely spread latencies (long polls, cached and other answers), only
-//! latencies far beyond the longest are.
+//! Calls are compared with the median, and a latency below the 95th percentile is never slow. For
+//! calls whose latencies vary widely, such as long polls or a mix of cache hits and misses, only
+//! latencies far beyond the normal range are slow.
 
 use std::time::Duration;
 
@@ -16,80 +16,88 @@ use breaker_core::Timestamp;
 
 use crate::admit::latency::request_class::RequestClass;
 
-/// Kinds that one core keeps for one backend: up to 85 KiB, allocated as needed.
+/// The maximum number of request kinds that one core tracks per backend. They take up to 85 KiB,
+/// allocated on demand.
 const MAX_KINDS: usize = PLACES * SETS;
 
-/// Slots that a kind may be in, few so that a look-up takes nanoseconds.
+/// The number of table entries in which a given request kind can be stored. It is small so that a
+/// lookup takes only nanoseconds.
 const PLACES: usize = 4;
 const SETS: usize = 32;
 
-/// Answers needed to know a kind's usual latency.
+/// The number of responses needed before a request kind has a baseline latency.
 const KNOWN_FROM: f32 = 20.0;
 
-/// Length of a period. Short, as the start of a slow spell falls into a period that is good
-/// until then.
+/// The length of a measurement period. It is short because the beginning of a slowdown can fall
+/// into a period that still counts as normal.
 const PERIOD: Duration = Duration::from_secs(10);
 
-/// Weight of old counts after each period, which keeps about five minutes.
+/// The factor by which old counts decay after each period. This value keeps about five minutes of
+/// history.
 const FADES: f32 = 31.0 / 32.0;
 
-/// A period with a larger share of slow calls belongs to a slow spell.
+/// The share of slow calls above which a period counts as part of a slowdown.
 const SLOW_SHARE: f32 = 0.2;
 
-/// After this time, a slower latency becomes the usual one.
+/// How long a slowdown must last before the higher latency becomes the new baseline.
 const FOR_GOOD: Duration = Duration::from_secs(600);
 
-/// A kind without requests for this long may be replaced.
+/// How long a request kind must be idle before its table entry may be replaced.
 const UNUSED: Duration = Duration::from_secs(600);
 
-/// Least delay for a slow call: a busy host or a lost packet costs as much.
+/// The minimum extra latency of a slow call, in microseconds. A busy host or a lost packet can add
+/// this much.
 const LEAST_MORE_US: u32 = 20_000;
 
-/// If the 95th percentile is more than this many times the 5th, latencies depend on the request
-/// and not on the backend. Those below [`QUICK_US`] count as equal.
+/// If the 95th percentile exceeds the 5th by more than this factor, latency is assumed to depend on
+/// the request rather than on the backend. Latencies below [`QUICK_US`] count as equal.
 const FAR_APART: u32 = 40;
 const QUICK_US: u32 = 10_000;
 
-/// Factor that detects slow spells where slow calls are off.
+/// The multiple of the baseline latency that is used to detect slowdowns when slow-call detection
+/// is disabled.
 const DEFAULT_FACTOR: f32 = 3.0;
 
-/// Buckets of an octave: an error is at most 10 %.
+/// The number of histogram buckets per doubling of the latency, which keeps the error within 10 %.
 const PER_OCTAVE: u32 = 4;
-/// The first bucket is up to 256 µs.
+/// The base-2 logarithm of the first bucket's upper bound, which is 256 µs.
 const FIRST_OCTAVE: u32 = 8;
-/// The last one begins at 58 s.
+/// The number of histogram buckets. The last bucket starts at 58 s.
 const BUCKETS: usize = 73;
 
 /// A histogram of latencies.
 #[derive(Debug, Clone)]
 struct Times([f32; BUCKETS]);
 
-/// How long a kind usually takes, in microseconds.
+/// The baseline latency of one kind of request, in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usual {
     /// Average latency.
     pub(crate) mean_us: u32,
-    /// The reference for slow calls.
+    /// The reference latency that calls are compared with: the median, or the 95th percentile if
+    /// latencies vary widely.
     measure_us: u32,
     /// The 95th percentile.
     most_us: u32,
 }
 
-/// The latencies of one kind.
+/// The latency history of one kind of request.
 #[derive(Debug)]
 struct Learned {
     usual: Option<Usual>,
     known: Times,
-    /// Latencies not judged yet; during a slow spell, the whole spell.
+    /// The latencies that have not been merged into the baseline yet. During a slowdown, this
+    /// covers the whole slowdown.
     lately: Times,
-    /// Counts of this period.
+    /// The number of responses in the current period. `slow` counts the slow ones among them.
     answers: f32,
     slow: f32,
     began: Timestamp,
-    /// When the slow spell began.
+    /// When the current slowdown began, if there is one.
     slow_since: Option<Timestamp>,
     used: Timestamp,
-    /// In a folder: the kind that was slow last, if none was quick since.
+    /// For an entry that covers a folder of URLs: the URL hash of the latest call, if that call was
+    /// slow.
     slow_kind: Option<u64>,
 }
 
@@ -97,22 +105,23 @@ struct Learned {
 #[derive(Debug, Default)]
 pub(crate) struct Usuals(Vec<Option<Box<(u64, Learned)>>>);
 
-/// The verdict on one answer.
+/// The result of comparing one response's latency with the baseline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Judged {
-    /// The usual latency of such calls; `None`: not known.
+    /// The baseline latency for this kind of request, or `None` if it is not known yet.
     pub(crate) usual: Option<Usual>,
-    /// It took much longer than that.
+    /// Whether the call took much longer than the baseline.
     pub(crate) slow: bool,
 }
 
 impl Usuals {
-    /// How long this kind usually takes.
+    /// Returns the baseline latency of this kind of request.
     pub(crate) fn of(&self, kind: &RequestClass) -> Option<Usual> {
         self.find(kind)?.usual
     }
 
-    /// The same by the answers so far, however few.
+    /// Returns the baseline latency of this kind of request, even if it is based on very few
+    /// responses.
     pub(crate) fn so_far(&self, kind: &RequestClass) -> Option<Usual> {
         let learned = self.find(kind)?;
         learned.usual.or_else(|| learned.lately.usual())
@@ -124,7 +133,7 @@ impl Usuals {
         set.find(|known| known.0 == key).map(|known| &known.1)
     }
 
-    /// Judges an answer and learns from it.
+    /// Compares a response's latency with the baseline, and adds it to the history.
     pub(crate) fn answered(
         &mut self,
         kind: &RequestClass,
@@ -141,8 +150,8 @@ impl Usuals {
         {
             return judged;
         }
-        // For rare kinds the folder's latency applies. One kind alone may be slow by nature, so
-        // two must be slow.
+        // Rare URLs are compared with the baseline of their folder. One URL may be slow by nature,
+        // so two different URLs in a row must be slow.
         let folder = self.learned(kind.timed_with_neighbours(), at);
         let slow = folder.is_some_and(|folder| {
             let slow = folder.answered(took_us, at, factor).slow;
@@ -152,7 +161,8 @@ impl Usuals {
         Judged { usual: None, slow }
     }
 
-    /// A kind's latencies, or a new entry; `None`: no entry can be replaced.
+    /// Returns the latency history for a request kind, creating it if needed. Returns `None` if the
+    /// table is full and no entry can be replaced.
     fn learned(&mut self, key: u64, at: Timestamp) -> Option<&mut Learned> {
         if self.0.is_empty() {
             self.0.resize_with(MAX_KINDS, || None);
@@ -177,14 +187,15 @@ impl Usuals {
     }
 }
 
-/// The slots that may hold a kind.
+/// Returns the range of table indices in which a request kind can be stored.
 fn set(key: u64) -> std::ops::Range<usize> {
-    // The high bits are the well mixed ones.
+    // Use the high bits of the hash, which are better mixed.
     let first = (key >> 32) as usize % SETS * PLACES;
     first..first + PLACES
 }
 
-/// The least recently used entry among unlearned and unused ones.
+/// Returns the least recently used entry among those that have no baseline yet or have been idle
+/// for a long time.
 fn least_needed(set: &[Option<Box<(u64, Learned)>>], at: Timestamp) -> Option<usize> {
     let kinds = set.iter().enumerate();
     let spare = kinds.filter_map(|(place, known)| {
@@ -200,14 +211,15 @@ fn micros(time: Duration) -> u32 {
 }
 
 impl Usual {
-    /// Time that most calls get by with: the larger of median and mean, and the width of a
-    /// bucket.
+    /// Returns a time within which most calls complete: the larger of the median and the mean, plus
+    /// the width of one histogram bucket.
     pub(crate) fn needed(&self) -> Duration {
         let usual = Duration::from_micros(self.measure_us.max(self.mean_us).into());
         usual + usual / PER_OCTAVE
     }
 
-    /// Least latency of a slow call, at `factor` times the usual one.
+    /// Returns the latency, in microseconds, from which a call counts as slow, given the threshold
+    /// `factor` relative to the baseline.
     pub(crate) fn slow_from_us(&self, factor: f32) -> u32 {
         let times = (self.measure_us as f32 * factor) as u32;
         let least = self.measure_us.saturating_add(LEAST_MORE_US);
@@ -250,7 +262,8 @@ impl Learned {
         Judged { usual, slow }
     }
 
-    /// Ends a period: merges it into the usual latencies or extends a slow spell.
+    /// Ends a measurement period. A normal period is merged into the baseline; a slow one starts or
+    /// extends a slowdown.
     fn judge(&mut self, at: Timestamp) {
         let slow = self.slow > SLOW_SHARE * self.answers;
         match self.slow_since {
@@ -260,14 +273,16 @@ impl Learned {
             }
             Some(since) if slow && at.since(since) < FOR_GOOD => {}
             Some(since) if slow => {
-                // A spell weighs as much as one period, so that a recovery is soon learned.
+                // Give the whole slowdown the weight of a single period, so that the baseline
+                // adapts quickly if the backend recovers.
                 let periods = at.since(since).as_secs_f32() / PERIOD.as_secs_f32();
                 self.known = std::mem::take(&mut self.lately);
                 self.known.scale(1.0 / periods.max(1.0));
                 self.slow_since = None;
                 self.usual = self.known.usual();
             }
-            // The spell is over somewhere in this period, so nothing is learned of it.
+            // The slowdown ended partway through this period, so the period's latencies are
+            // discarded.
             Some(_) => {
                 self.slow_since = None;
                 self.lately = Times::default();
@@ -335,13 +350,13 @@ fn bucket(took_us: u32) -> usize {
     if octave < FIRST_OCTAVE {
         return 0;
     }
-    // The two bits below the highest one.
+    // The two bits below the highest set bit select the bucket within the octave.
     let part = (took_us >> (octave - 2)) & (PER_OCTAVE - 1);
     let bucket = (octave - FIRST_OCTAVE) * PER_OCTAVE + part + 1;
     (bucket as usize).min(BUCKETS - 1)
 }
 
-/// The start of a bucket, in microseconds.
+/// Returns the lower bound of a histogram bucket, in microseconds.
 fn start(bucket: usize) -> u32 {
     let Some(nth) = (bucket as u32).checked_sub(1) else {
         return 0;

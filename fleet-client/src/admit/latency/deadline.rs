@@ -1,4 +1,5 @@
-//! Whose time ran out: a caller's deadline below the usual latency says nothing about a backend.
+//! Decides whether an expired client deadline counts against the backend. A deadline that is
+//! shorter than the baseline latency says nothing about the backend's health.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -8,24 +9,27 @@ use crate::admit::{
     permit::Permit,
 };
 
-/// A request hangs once it has taken this many times its usual latency.
+/// The multiple of its baseline latency after which a request is considered to hang.
 const HANGS_AFTER: f32 = 3.0;
 
 impl Shard {
-    /// Whether such calls usually take longer than `time`; `None`: none was answered yet.
+    /// Returns whether this kind of request normally takes longer than `time`, or `None` if no such
+    /// request has had a response yet.
     pub(crate) fn is_too_short(&self, kind: &RequestClass, time: Duration) -> Option<bool> {
         Some(time < self.usual_so_far(kind)?.needed())
     }
 }
 
 impl Permit {
-    /// Whether the backend had time enough to answer; `None`: no such call was answered yet.
+    /// Returns whether `waited` was long enough for the backend to respond, or `None` if no request
+    /// of this kind has had a response yet.
     pub fn had_time(&self, waited: Duration) -> Option<bool> {
         Some(!self.shard.is_too_short(&self.info.kind, waited)?)
     }
 
-    /// Whether it counts against the backend that the caller's deadline ended this wait. Without
-    /// a usual latency it does after a long wait in which nobody else was answered either.
+    /// Returns whether a wait that was ended by the client's deadline counts against the backend.
+    /// If the baseline latency is unknown, it counts only if the wait was long and the backend
+    /// responded to no other request meanwhile.
     pub fn is_late(&self, waited: Duration) -> bool {
         self.had_time(waited).unwrap_or_else(|| {
             let answered = self.shard.shared.answered_ms.load(Relaxed);
@@ -33,7 +37,8 @@ impl Permit {
         })
     }
 
-    /// Whether it has waited far longer than usual; `None`: no such call was answered yet.
+    /// Returns whether the request has waited far longer than its baseline latency, or `None` if no
+    /// request of this kind has had a response yet.
     pub fn hangs(&self, waited: Duration) -> Option<bool> {
         let usual = self.shard.usual_so_far(&self.info.kind)?;
         Some(waited.as_micros() >= usual.slow_from_us(HANGS_AFTER).into())

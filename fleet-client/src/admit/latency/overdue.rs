@@ -1,6 +1,6 @@
-//! Counts an overdue response against its backend at once, before a time-out or the caller ends
-//! it. So a region that hangs is detected within a second or two, and callers that leave
-//! earlier than our time-outs are counted.
+//! Counts an overdue response against its backend immediately, without waiting for a timeout or for
+//! the client to give up. A hanging region is therefore detected within a second or two, even if
+//! clients give up before the agent's timeouts expire.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -11,17 +11,19 @@ use crate::{
     clock,
 };
 
-/// No response is overdue before this. Browsers and impatient callers often cancel earlier.
+/// The minimum wait before a response can count as overdue. Browsers and impatient clients often
+/// cancel requests sooner.
 pub const NOTICED: Duration = Duration::from_secs(1);
 
-/// A caller that leaves after longer was waiting for a long poll or a silent stream. Failures
-/// are found by our own time-outs by then.
+/// A client that gives up after a longer wait than this is assumed to have been on a long poll or
+/// an idle stream. By then, the agent's own timeouts have detected real failures.
 const LEAVES_BEFORE: Duration = Duration::from_secs(10);
 
-/// Precision of a backend's last answer. More frequent writes would slow down other cores.
+/// The resolution, in milliseconds, of the time of a backend's last response. More frequent writes
+/// would slow down other cores.
 pub(in crate::admit) const ANSWERED_MS: u64 = 100;
 
-/// An overdue request as the breaker counts it.
+/// The counts that one overdue request adds to the breaker's statistics.
 const OVERDUE: Seen = Seen {
     counts: Counts {
         requests: 0,
@@ -33,29 +35,29 @@ const OVERDUE: Seen = Seen {
     late: 0,
 };
 
-/// How long a request has waited for a header.
+/// A classification of how long a request has waited for response headers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Waited {
     /// The wait was short.
     #[default]
     Little,
-    /// [`NOTICED`] or more, and its usual latency is not known.
+    /// The request has waited at least [`NOTICED`], and its baseline latency is unknown.
     Long,
-    /// Counted as a slow call.
+    /// The request is overdue and has been counted as a slow call.
     TooLong,
 }
 
-/// Latency from which a call is slow.
+/// The latency threshold from which a call counts as slow.
 enum SlowFrom {
     Known(Duration),
-    /// Too few such calls were answered.
+    /// The threshold is unknown, because too few requests of this kind have had a response.
     Unknown,
     Never,
 }
 
 impl Permit {
-    /// The backend has owed a header for [`NOTICED`] or more. Returns when to call this again,
-    /// counted from the same start.
+    /// Checks whether a request that has waited `owed` (at least [`NOTICED`]) for response headers
+    /// is overdue. Returns the total wait after which to check again, if any.
     pub fn owed_for(&self, owed: Duration) -> Option<Duration> {
         if self.waited.get() == Waited::TooLong || self.is_straggler() {
             return None;
@@ -69,7 +71,7 @@ impl Permit {
         None
     }
 
-    /// Counts it as a slow call before its end.
+    /// Counts the request as a slow call while it is still in flight.
     fn count_overdue(&self) {
         self.waited.set(Waited::TooLong);
         self.shard.recorder.count(Tally::Overdue);
@@ -77,7 +79,8 @@ impl Permit {
         self.shard.shared.wake.notify_one();
     }
 
-    /// The caller leaves. Returns whether it has waited too long.
+    /// Returns whether a client that is disconnecting has waited long enough for the request to
+    /// count against the backend.
     pub(crate) fn is_abandoned(&self) -> bool {
         if self.latency.is_some() || self.is_straggler() {
             return false;
@@ -110,7 +113,7 @@ impl Shard {
         }
     }
 
-    /// The backend answered a request.
+    /// Records the time of the backend's latest response.
     pub fn answered(&self, at: Timestamp) {
         let known = &self.shared.answered_ms;
         if at.as_millis() > known.load(Relaxed) + ANSWERED_MS {

@@ -1,39 +1,42 @@
-//! Groups requests that take about as long and fail together: by method and path, identifiers
-//! left out. Only hashes are kept, without allocation.
+//! Groups requests into kinds that have similar latency and tend to fail together. A kind is
+//! defined by the method and the path, with identifiers removed. Only hashes are kept, so
+//! classifying a request does not allocate.
 
 use breaker_core::shed::ShedKey;
 
-/// Segments of a path that are used: deeper ones rarely name another endpoint.
+/// The maximum number of path segments that are hashed. Deeper segments rarely select a different
+/// API endpoint.
 const MAX_SEGMENTS: usize = 8;
 
-/// A segment with this many digits is an identifier: `v1` and `oauth2` have fewer; numbers,
-/// dates, UUIDs and hashes have more.
+/// The number of digits from which a path segment counts as an identifier. `v1` and `oauth2` have
+/// fewer; numbers, dates, UUIDs and hashes have more.
 const DIGITS_OF_IDENTIFIER: usize = 3;
 
-/// A longer segment is not shown.
+/// The maximum length of a path segment that is displayed. Longer segments are shown as `*`.
 const LONGEST_WORD: usize = 60;
 
-/// Bodies up to this size do not change the kind. Above it, each factor of four is another
-/// kind, as uploads take time in proportion to their size.
+/// The largest body size, in bytes, that does not affect a request's kind. Above it, each factor of
+/// four is a separate kind, because upload time is proportional to size.
 const SMALL_BODY: u64 = 64 * 1024;
 
-/// Odd, and its bits look random: 2^64 / the golden ratio.
+/// The hash multiplier: 2^64 divided by the golden ratio, which is odd and has well-mixed bits.
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// A kind of requests, hashed.
+/// The hashes that identify a kind of request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct RequestClass {
-    /// Method and path without identifiers: the same at every agent.
+    /// The hash of the method and the path without identifiers. It is the same at every agent.
     pub url: u64,
-    /// The same without its last segment: stands in for URLs that are rarely asked for.
+    /// The hash of the method and the path without its last segment. It is used for URLs that are
+    /// requested too rarely to have their own baseline.
     pub folder: u64,
-    /// How large its body is, in steps.
+    /// The size class of the request body.
     pub size: u8,
 }
 
 impl RequestClass {
-    /// The kind of a request by method, path without query, and size of its body; `None`: not
-    /// known yet.
+    /// Classifies a request by its method, its path (without the query) and its body size. `body`
+    /// is `None` if the size is not known yet.
     pub fn of(method: &str, path: &str, body: Option<u64>) -> Self {
         let mut url = ShedKey::of(method.as_bytes()).bits();
         let mut folder = url;
@@ -56,24 +59,24 @@ impl RequestClass {
         }
         Self {
             url,
-            // No URL of its own.
+            // Hash in an extra zero, so that a folder's hash never equals that of a real URL.
             folder: joined(folder, 0),
             size: size(body),
         }
     }
 
-    /// Key of the learned latency.
+    /// Returns the key under which this kind's baseline latency is stored.
     pub(crate) fn timed(&self) -> u64 {
         joined(self.url, u64::from(self.size))
     }
 
-    /// Key of the latency learned for the whole folder of URLs.
+    /// Returns the key under which the baseline latency of this URL's whole folder is stored.
     pub(crate) fn timed_with_neighbours(&self) -> u64 {
         joined(self.folder, u64::from(self.size))
     }
 }
 
-/// A kind's name for people, from one of its paths: `/orders/*/items`.
+/// Returns a readable name for a path's kind, with identifiers replaced, such as `/orders/*/items`.
 pub(crate) fn without_identifiers(path: &str) -> String {
     let shown = path.split('/').take(MAX_SEGMENTS + 1).map(|text| {
         let mut segment = Segment::default();
@@ -91,7 +94,7 @@ fn joined(hash: u64, next: u64) -> u64 {
     (hash.rotate_left(5) ^ next).wrapping_mul(SPREAD)
 }
 
-/// One segment of a path, read once: every request has some.
+/// Hashes and classifies one path segment in a single pass, because this runs for every request.
 #[derive(Default)]
 struct Segment {
     hash: u64,
@@ -110,7 +113,7 @@ impl Segment {
         let Self { length, digits, .. } = *self;
         match digits >= DIGITS_OF_IDENTIFIER || (digits > 0 && digits == length) {
             true => SPREAD,
-            // An empty one has a hash, too.
+            // Add one, so that an empty segment also has a non-zero hash.
             false => self.hash.wrapping_add(1),
         }
     }

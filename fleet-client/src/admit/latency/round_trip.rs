@@ -1,12 +1,14 @@
-//! The round trip to a backend, from the time that TCP handshakes take. Reports name it, so that the
-//! outcomes of near and far agents are dated by when the backend answered.
+//! Estimates the round-trip time to a backend from the duration of TCP handshakes. Reports include
+//! the estimate, so that outcomes from near and distant agents can be dated by when the backend
+//! responded.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering::Relaxed},
     time::Duration,
 };
 
-/// The last two handshakes, in milliseconds. The quicker one counts, as one may have lost a packet.
+/// The durations of the last two TCP handshakes, in milliseconds. The shorter one is used, because
+/// a handshake may have lost a packet.
 #[derive(Debug, Default)]
 pub struct RoundTrip([AtomicU32; 2]);
 
@@ -17,7 +19,7 @@ impl RoundTrip {
         self.0[1].store(before, Relaxed);
     }
 
-    /// 0: not known.
+    /// Returns the round-trip time in milliseconds, or 0 if it is unknown.
     pub(crate) fn millis(&self) -> u32 {
         let known = self.0.iter().map(|millis| millis.load(Relaxed));
         known.filter(|millis| *millis > 0).min().unwrap_or(0)

@@ -1,4 +1,5 @@
-//! When a backend last served a request, and so whether callers should wait for the next answer.
+//! Tracks when a backend last served a request, to decide whether it has only stalled and clients
+//! should wait for it.
 
 use std::{
     sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
@@ -9,29 +10,30 @@ use breaker_core::Timestamp;
 
 use crate::admit::{backend::SharedState, latency::overdue::ANSWERED_MS};
 
-/// What requests know about a backend's stall.
+/// The state that requests use to tell a briefly stalled backend from a dead one.
 #[derive(Debug, Default)]
 pub struct Stall {
-    /// Approximate time of its last answer, in milliseconds of the agent's clock. A 429 or `RESOURCE_EXHAUSTED` does not
-    /// count: a rate limiter in front of it may give that.
+    /// The approximate time of the backend's last response, in milliseconds on the agent's clock. A
+    /// 429 or `RESOURCE_EXHAUSTED` does not count, because it may come from a rate limiter in front
+    /// of the backend.
     served_ms: AtomicU64,
-    /// It counts as dead so many milliseconds after that.
+    /// The time without a response, in milliseconds, after which the backend counts as dead.
     longest_ms: AtomicU64,
     pub(in crate::admit) held: AtomicU32,
 }
 
 impl Stall {
-    /// Sets how long after its last answer a backend counts as dead.
+    /// Sets how long after its last response the backend counts as dead.
     pub(crate) fn configure(&self, longest: Duration) {
         self.longest_ms.store(longest.as_millis() as u64, Relaxed);
     }
 
-    /// Requests that wait at its learned limit now.
+    /// Returns the number of requests currently queued at the backend's learned concurrency limit.
     pub fn held(&self) -> u32 {
         self.held.load(Relaxed)
     }
 
-    /// The backend gave an answer other than 429.
+    /// Records that the backend sent a response other than 429.
     pub fn served(&self, at: Timestamp) {
         if at.as_millis() > self.served_ms.load(Relaxed) + ANSWERED_MS {
             self.served_ms.store(at.as_millis(), Relaxed);
@@ -40,7 +42,8 @@ impl Stall {
 }
 
 impl SharedState {
-    /// Whether its last answer is so recent that callers should wait for the next.
+    /// Returns whether the backend responded recently enough that clients should wait for it to
+    /// recover.
     pub fn may_recover(&self, now: Timestamp) -> bool {
         now.as_millis() < self.stall.served_ms.load(Relaxed) + self.stall.longest_ms.load(Relaxed)
     }

@@ -1,6 +1,6 @@
-//! Outcomes by URL and by caller, from the first failure of each on, so that evidence against a
-//! backend can be judged without the worst of them. Runs on the control side; pure, time is an
-//! argument.
+//! Counts outcomes per URL and per client, starting at the first failure of each, so that a
+//! backend's health can be evaluated without the worst offender. This code runs in the background
+//! task, and takes the time as an argument instead of reading a clock.
 
 use std::time::Duration;
 
@@ -8,59 +8,67 @@ use breaker_core::{AccusedKind, BreakerPolicy, Seen, Timestamp, Window};
 
 use crate::admit::outliers::{endpoints::EndpointFailures, samples::Note};
 
-/// URLs and callers that are tracked at a time. Only the worst matter.
+/// The maximum number of failing URLs, and of failing clients, that are tracked at a time. Only the
+/// worst matter.
 const MAX_ACCUSED: usize = 16;
 
-/// URLs, and callers, that a report names.
+/// The maximum number of URLs, and of clients, that one report includes.
 const MAX_REPORTED: usize = 4;
 
-/// An entry with a single failure may be replaced after this time.
+/// How long an entry with only one failure is kept before it may be replaced.
 const REPLACEABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// Least outcomes of other URLs before a URL can fail alone,
+/// The minimum number of outcomes for other URLs that is needed to conclude that only one URL is
+/// failing.
 const LEAST_OTHERS: u64 = 5;
-/// and one in this many of them may be bad.
+/// The other URLs count as healthy if at most one in this many of their requests failed or was
+/// slow.
 const WELL: u64 = 10;
 
-/// The common property of failing requests.
+/// The property by which failing requests are grouped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum By {
-    /// Their URL, without identifiers.
+    /// Group by URL, with identifiers removed.
     Url,
-    /// Their caller.
+    /// Group by client.
     Caller,
 }
 
-/// One URL, or caller, whose requests fail.
+/// The statistics of one URL or client whose requests are failing.
 #[derive(Debug, Clone)]
 pub struct Accused {
-    /// A URL or a caller.
+    /// Whether this entry tracks a URL or a client.
     pub by: By,
-    /// Its hash.
+    /// The hash of the URL or client.
     pub hash: u64,
-    /// Its outcomes since the first bad one, within the evidence window.
+    /// The outcomes of this URL or client within the evidence window, starting at its first failed
+    /// or slow request.
     pub outcomes: Window,
-    /// Its share of the backend's requests before, 0 to 1.
+    /// This URL's or client's share of the backend's requests before it started failing, from 0 to
+    /// 1.
     pub share: f64,
-    /// Requests that `share` was measured over.
+    /// The number of requests over which `share` was measured.
     pub share_of: u64,
     unreported: Window,
     failed_at: Timestamp,
-    /// Outcomes since the first bad one, or since it was last moved.
+    /// This entry's outcomes since its first failed or slow request, or since its URL was last
+    /// diverted to another region.
     own: Seen,
-    /// Those of others meanwhile, up to its last failure: later ones may be of a backend that has recovered.
+    /// The outcomes of all other URLs or clients over the same time, up to this entry's last
+    /// failure. Later ones are kept separately, because the whole backend may have recovered by
+    /// then.
     others: Seen,
     others_later: Seen,
 }
 
-/// All entries of one backend.
+/// The failing URLs, clients and endpoints of one backend.
 #[derive(Debug, Default)]
 pub struct Blame {
     accused: Vec<Accused>,
     pub(crate) endpoints: EndpointFailures,
 }
 
-/// Requests of one URL or caller, and all requests.
+/// The number of requests of one URL or client, and the total number of requests.
 pub type Part = (u64, u64);
 
 fn bad(seen: Seen) -> u64 {
@@ -69,12 +77,12 @@ fn bad(seen: Seen) -> u64 {
 }
 
 impl Blame {
-    /// All entries.
+    /// Returns all tracked URLs and clients.
     pub fn accused(&self) -> &[Accused] {
         &self.accused
     }
 
-    /// Adds outcomes recorded in the slot of `now`.
+    /// Adds request outcomes to the time slot that contains `now`.
     pub fn add(&mut self, notes: &[Note], now: Timestamp, part: impl Fn(By, u64) -> Part) {
         for note in notes {
             for (by, hash) in [(By::Url, note.url), (By::Caller, note.caller)] {
@@ -119,8 +127,8 @@ impl Blame {
         }
     }
 
-    /// Whether there is room for another entry, if need be by replacing one with a single
-    /// failure.
+    /// Returns whether another entry can be added. If the table is full, tries to evict an entry
+    /// that has only one failure.
     fn has_place(&mut self, by: By, now: Timestamp) -> bool {
         let alike = self.accused.iter().filter(|accused| accused.by == by);
         if alike.count() < MAX_ACCUSED {
@@ -144,8 +152,8 @@ impl Blame {
         }
     }
 
-    /// URLs that fail repeatedly while the backend serves all others. Each is returned once,
-    /// and again only after as many further failures.
+    /// Returns the URLs that keep failing while the backend serves all others. A URL's counts are
+    /// reset when it is returned, so it is returned again only after as many new failures.
     pub fn failing_alone(&mut self, policy: &BreakerPolicy) -> Vec<u64> {
         let urls = self.accused.iter_mut().filter(|a| a.by == By::Url);
         let alone = urls.filter(|accused| accused.fails_alone(policy));
@@ -178,7 +186,7 @@ impl Blame {
 }
 
 impl Accused {
-    /// The entry in the form that the breaker uses.
+    /// Converts this entry to the form that the breaker uses.
     pub fn evidence(&self) -> breaker_core::Accused {
         self.with(self.outcomes.clone())
     }
@@ -208,7 +216,7 @@ impl Accused {
         }
     }
 
-    /// Bad outcomes in the evidence window.
+    /// Returns the number of failed or slow requests in the evidence window.
     fn weight(&self) -> u64 {
         bad(self.outcomes.seen_since(Timestamp::default()))
     }
@@ -253,7 +261,7 @@ mod tests {
         }
     }
 
-    /// A request every 20 ms, each by another caller.
+    /// Records one request every 20 ms, each from a different client.
     fn blame(requests: u64, of: impl Fn(u64) -> (u64, Counts)) -> Blame {
         let mut blame = Blame::default();
         for nth in 0..requests {

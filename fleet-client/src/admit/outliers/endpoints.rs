@@ -1,4 +1,5 @@
-//! Failures by endpoint, so that evidence against a backend can be judged without its worst one.
+//! Counts failures per endpoint, so that a backend's health can be evaluated without its worst
+//! endpoint.
 
 use std::{
     collections::VecDeque,
@@ -10,10 +11,11 @@ use breaker_core::{Accused, Counts, FailureKind, OutcomeClass, Timestamp, Window
 
 use crate::{addresses::TargetAddress, admit::permit::Permit, clock};
 
-/// Failures between two turns of the control side that are named: more than one endpoint has in flight.
+/// The maximum number of failures whose endpoint is buffered between two runs of the background
+/// task. It exceeds the number of requests that one endpoint has in flight.
 const MAX_NAMED: usize = 16_384;
 
-/// Endpoints that are tracked at a time, those that failed last.
+/// The maximum number of endpoints tracked at a time. Those that failed most recently are kept.
 const MAX_TRACKED: usize = 4;
 
 const FAILED: Counts = Counts {
@@ -23,25 +25,27 @@ const FAILED: Counts = Counts {
     slow: 0,
 };
 
-/// Whose failure a request's is.
+/// Whether a request's failure is attributed to one endpoint or to the whole backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) enum FailedAt {
     #[default]
     Nowhere,
     Endpoint(ShedKey),
-    /// It failed at several endpoints, or at one whose siblings do not serve.
+    /// The request failed at several endpoints, or at one while no other endpoint was serving.
     Backend,
 }
 
 impl Permit {
-    /// An attempt at this endpoint has ended so. Call it before the outcome is recorded.
+    /// Records the result of an attempt at `endpoint`. Must be called before the request's outcome
+    /// is recorded.
     #[inline]
     pub fn attempted(&mut self, endpoint: &TargetAddress, class: OutcomeClass) {
         let OutcomeClass::Failure(kind) = class else {
             return;
         };
         let own = FailedAt::Endpoint(endpoint.salt());
-        // All requests in flight break at once, before any could try a sibling that was out.
+        // After a reset, any healthy endpoint counts as an alternative, even an ejected one. All
+        // requests in flight break at once, before any of them could have tried that endpoint.
         let has_sibling = || {
             self.shard.shared.addresses.has_sibling(
                 endpoint,
@@ -56,12 +60,13 @@ impl Permit {
     }
 }
 
-/// The endpoint of each failure that the control side has not read. Only requests that fail take its lock.
+/// The endpoint of each failure that the background task has not read yet. Successful requests
+/// never take this lock.
 #[derive(Debug, Default)]
 pub(crate) struct FailedEndpoints(Mutex<VecDeque<ShedKey>>);
 
 impl FailedEndpoints {
-    /// Call it before the failure is counted.
+    /// Records the endpoint of a failed request. Must be called before the failure is counted.
     pub(crate) fn add(&self, endpoint: ShedKey) {
         let mut named = self.lock();
         if named.len() < MAX_NAMED {
@@ -74,7 +79,8 @@ impl FailedEndpoints {
     }
 }
 
-/// On the control side; the endpoint that failed last is last.
+/// The background task's failure counts per endpoint, ordered so that the most recently failed
+/// endpoint is last.
 #[derive(Debug, Default)]
 pub(crate) struct EndpointFailures(Vec<Tracked>);
 
@@ -86,7 +92,8 @@ struct Tracked {
 }
 
 impl EndpointFailures {
-    /// Takes the endpoints of so many `failures`, which were counted in the slot of `now`. Later ones stay for their own slot.
+    /// Takes the endpoints of the next `failures` failures from `named`, and counts them in the
+    /// time slot of `now`. Later failures stay buffered for their own time slot.
     pub(crate) fn add(&mut self, named: &FailedEndpoints, failures: u64, now: Timestamp) {
         for key in (0..failures).map_while(|_| named.lock().pop_front()) {
             let mut tracked = match self.0.iter().position(|tracked| tracked.key == key) {

@@ -1,7 +1,10 @@
-//! One broken URL or one caller must not open a backend for all others. While a backend fails
-//! some requests, every outcome is recorded with its URL and caller for the control side
-//! ([`blame`](crate::admit::blame)); otherwise this costs a request one read. A URL that fails
-//! at this backend only is served by the next region.
+//! Records outcomes with their URL and client, so that one broken URL or client does not open the
+//! breaker for all other traffic.
+//!
+//! Recording happens only while some of a backend's requests fail; otherwise the cost is one atomic
+//! read per request. The background task evaluates the records (see
+//! [`blame`](crate::admit::blame)). A URL that fails only at this backend is sent to the next
+//! region.
 
 use std::{
     sync::{
@@ -21,27 +24,28 @@ use crate::admit::{
     service::RequestInfo,
 };
 
-/// Outcomes that a core can record between two runs of the control side, 20 ms apart: more than
-/// one core serves in that time.
+/// The maximum number of outcomes that a core buffers between two runs of the background task,
+/// which are 20 ms apart. One core cannot serve more requests in that time.
 const MAX_NOTES: usize = 2048;
 
-/// URLs of one backend that may be served elsewhere at a time. If more fail, the backend is the
-/// cause.
+/// The maximum number of a backend's URLs that are diverted to other regions at a time. If more
+/// URLs fail, the backend itself is the cause.
 const MAX_MOVED: usize = 8;
 
 /// The outcome of one request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Note {
-    /// Its URL's [`RequestClass::url`](crate::admit::latency::request_class::RequestClass::url).
+    /// The hash of the request's URL, from
+    /// [`RequestClass::url`](crate::admit::latency::request_class::RequestClass::url).
     pub url: u64,
-    /// Its caller's hash.
+    /// The hash that identifies the request's client.
     pub caller: u64,
     /// The outcome as the breaker counts it.
     pub seen: Seen,
 }
 
-/// Outcomes recorded by one core. The control side takes the lock only to swap two pointers,
-/// and the core never waits for it.
+/// The outcomes recorded by one core. The background task holds the lock only to swap two pointers,
+/// and the core uses `try_lock`, so it never blocks.
 #[derive(Debug, Default)]
 pub(crate) struct Notes(Mutex<Vec<Note>>);
 
@@ -59,7 +63,7 @@ impl Notes {
         }
     }
 
-    /// Takes all, and leaves `empty` to be filled.
+    /// Takes all recorded outcomes by swapping them with the `empty` buffer.
     pub(crate) fn swap(&self, empty: &mut Vec<Note>) {
         std::mem::swap(
             &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner),
@@ -68,15 +72,17 @@ impl Notes {
     }
 }
 
-/// Requests that a core remembers: enough to distinguish a tenth from a majority.
+/// The number of recent requests that a core remembers. It is enough to tell a tenth of the traffic
+/// from a majority.
 const LATELY: usize = 64;
 
-/// URLs and callers of one core's last requests. They give the share of the traffic of a URL or
-/// caller that begins to fail.
+/// The URLs and clients of one core's most recent requests. They are used to estimate the traffic
+/// share of a URL or client that starts failing.
 #[derive(Debug, Default)]
 pub(crate) struct RecentRequests {
-    /// Halves of the hashes of URL and caller. Made for the first request, as a fleet may have
-    /// thousands of backends that this agent never uses.
+    /// A ring whose entries pack 32 bits each of a URL hash and a client hash. It is allocated on
+    /// the first request, because a fleet may have thousands of backends that this agent never
+    /// uses.
     requests: OnceLock<Box<[AtomicU64; LATELY]>>,
     next: AtomicUsize,
 }
@@ -86,7 +92,7 @@ const fn halves(url: u64, caller: u64) -> u64 {
 }
 
 impl RecentRequests {
-    /// Only its core writes it.
+    /// Remembers a request. Only the owning core may call this.
     pub(crate) fn add(&self, info: &RequestInfo) {
         let next = self.next.load(Relaxed);
         let none = || Box::new([const { AtomicU64::new(0) }; LATELY]);
@@ -95,7 +101,8 @@ impl RecentRequests {
         self.next.store(next.wrapping_add(1), Relaxed);
     }
 
-    /// Recent requests for this URL or of this caller, and all recent requests.
+    /// Returns the number of recent requests with the given URL or client, and the total number of
+    /// recent requests.
     pub(crate) fn part(&self, by: By, hash: u64) -> Part {
         let mask = match by {
             By::Url => halves(u64::MAX, 0),
@@ -111,49 +118,52 @@ impl RecentRequests {
     }
 }
 
-/// URLs that fail at this backend alone, and are served by the next region with room.
+/// The URLs that fail only at this backend, and are therefore sent to the next region with spare
+/// capacity.
 #[derive(Debug, Default)]
 pub struct Moved {
-    /// There are some.
+    /// Whether any URL is currently diverted.
     any: AtomicBool,
-    /// Made for the first one.
+    /// The diverted URLs. The table is allocated when the first URL is added.
     urls: OnceLock<Box<[MovedUrl; MAX_MOVED]>>,
 }
 
 #[derive(Debug, Default)]
 struct MovedUrl {
-    /// 0: none.
+    /// The hash of the diverted URL, or 0 if this entry is free.
     url: AtomicU64,
-    /// When one request may try again, in milliseconds of the agent's clock.
+    /// When one request for this URL may try the backend again, in milliseconds on the agent's
+    /// clock.
     until_ms: AtomicU64,
-    /// Pause until the next one may.
+    /// The pause between two attempts to send this URL to the backend again, in milliseconds.
     pause_ms: AtomicU64,
 }
 
 impl Moved {
-    /// Whether a request for this URL should go elsewhere. After each pause one request may
-    /// try; [`Self::sent`] ends its turn.
+    /// Returns whether a request for this URL should go to another region. After each pause, one
+    /// request may try this backend; [`Self::sent`] then starts the next pause.
     pub(crate) fn is_on(&self, url: u64, now: Timestamp) -> bool {
         let moved = self.any.load(Relaxed).then(|| self.find(url)).flatten();
         moved.is_some_and(|moved| now.as_millis() < moved.until_ms.load(Acquire))
     }
 
-    /// A request for this URL is sent to this backend. If it is the one that tries, the next
-    /// pause begins.
+    /// Records that a request for this URL is being sent to this backend. If the URL is diverted
+    /// and its pause has expired, the next pause begins.
     pub(crate) fn sent(&self, url: u64, now: Timestamp) {
         let moved = self.any.load(Relaxed).then(|| self.find(url)).flatten();
         let Some(moved) = moved else { return };
         let until = moved.until_ms.load(Acquire);
         if now.as_millis() >= until {
             let next = now.as_millis() + moved.pause_ms.load(Relaxed);
-            // If this fails, another core sent one at the same moment.
+            // If the exchange fails, another core has just sent a request and started the pause.
             let _ = moved
                 .until_ms
                 .compare_exchange(until, next, AcqRel, Relaxed);
         }
     }
 
-    /// A request for this URL succeeded. Ignored if it was sent before the URL was moved.
+    /// Stops diverting a URL because a request for it succeeded. Requests that were sent before the
+    /// URL was diverted are ignored.
     pub(crate) fn served(&self, url: u64, admitted: Timestamp) {
         if let Some(moved) = self.find(url) {
             let pause = moved.pause_ms.load(Relaxed);
@@ -164,7 +174,8 @@ impl Moved {
         }
     }
 
-    /// Moves a URL, if there is room for it. Called by the control side only.
+    /// Starts diverting a URL. Returns `false` if it is already diverted or the table is full. Only
+    /// the background task calls this.
     pub fn add(&self, url: u64, now: Timestamp, pause: Duration) -> bool {
         let known = self.find(url).is_some() || url == 0;
         let urls = self.urls.get_or_init(Box::default);
@@ -180,8 +191,8 @@ impl Moved {
         true
     }
 
-    /// Removes URLs without requests for a whole pause after one could have tried. Returns how
-    /// many are left. Called by the control side only.
+    /// Removes the URLs that were due for another attempt but have had no request for a whole
+    /// pause. Returns the number of URLs that remain. Only the background task calls this.
     pub(crate) fn sweep(&self, now: Timestamp) -> usize {
         for moved in self.urls() {
             let (until, pause) = (moved.until_ms.load(Relaxed), moved.pause_ms.load(Relaxed));
@@ -196,7 +207,7 @@ impl Moved {
         left
     }
 
-    /// How many there are.
+    /// Returns the number of diverted URLs.
     pub fn count(&self) -> usize {
         let urls = self.urls().iter();
         urls.filter(|moved| moved.url.load(Relaxed) != 0).count()
@@ -252,7 +263,7 @@ mod tests {
         );
         assert!(!moved.is_on(7, at(60)));
         moved.sent(7, at(60));
-        // Sent before, answered only now.
+        // A request that was sent before the URL was diverted does not end the diversion.
         moved.served(7, at(0));
         assert!(moved.is_on(7, at(61)));
         moved.served(7, at(60));
@@ -268,7 +279,7 @@ mod tests {
             assert_eq!(moved.add(url, at(0), PAUSE), fits, "{url}");
         }
         assert!(!moved.add(1, at(0), PAUSE), "it is there");
-        // Asked about, but not sent here.
+        // Checking a URL without sending a request does not keep its entry alive.
         assert!(!moved.is_on(1, at(59)));
         assert_eq!(moved.sweep(at(59)), MAX_MOVED);
         assert_eq!(moved.sweep(at(60)), 0);

@@ -1,7 +1,7 @@
-//! Failed attempts that may be retried. Whether they count is known later.
+//! Defers counting a failed attempt until it is known whether the request will be retried.
 //!
-//! A request keeps one permit while it stays at a backend: one slot, one trial lease and one
-//! outcome, however many endpoints it tries.
+//! A request keeps one permit as long as it stays at the same backend. It has one concurrency slot,
+//! one trial lease and one outcome, however many endpoints it tries.
 
 use std::time::Duration;
 
@@ -9,32 +9,36 @@ use breaker_core::outcome::OutcomeClass;
 
 use crate::{admit::permit::Permit, clock};
 
-/// A failed attempt. When dropped, it counts as the backend's failure, as its caller saw it.
+/// A failed attempt that may be retried. If dropped, it counts as a failure of the backend that the
+/// client saw.
 #[derive(Debug)]
-#[must_use = "dropped at once, it says that the caller saw the failure"]
+#[must_use = "dropping this immediately records that the client saw the failure"]
 pub struct PendingOutcome {
     attempt: Option<(Permit, OutcomeClass)>,
-    /// It still waits for the backend: when dropped, it counts as a caller that has left.
+    /// Whether the request is still waiting for the backend. If so, dropping this value records
+    /// that the client disconnected.
     is_waiting: bool,
 }
 
 impl PendingOutcome {
-    /// The request moves to another backend: counts the failure here, and not for the service.
+    /// Counts the failure for this backend but not for the service, because the request is being
+    /// retried at another backend.
     pub fn forget(mut self) {
         if let Some((permit, class)) = self.attempt.take() {
             permit.finish(class, None);
         }
     }
 
-    /// Counts the failure now, without waiting for the next attempt, as no other endpoint of
-    /// this backend will be tried.
+    /// Counts the failure for the backend without waiting for the next attempt, because no other
+    /// endpoint of this backend will be tried.
     pub fn count_for_backend(&mut self) {
         if let Some((permit, class)) = &mut self.attempt {
             permit.count_for_backend(*class);
         }
     }
 
-    /// Sets whether the request still waits for the backend, and so is part of its queue.
+    /// Sets whether the request is still waiting for the backend, and therefore counts towards the
+    /// backend's queue.
     pub fn set_waiting(&mut self, is_waiting: bool) {
         self.is_waiting = is_waiting;
         if let Some((permit, _)) = self.attempt.as_mut().filter(|_| is_waiting) {
@@ -42,12 +46,13 @@ impl PendingOutcome {
         }
     }
 
-    /// The request's permit.
+    /// Returns the request's permit.
     pub fn permit(&self) -> Option<&Permit> {
         self.attempt.as_ref().map(|(permit, _)| permit)
     }
 
-    /// The same backend is tried again. A failure that was not counted yet is dropped.
+    /// Returns the permit for a retry at the same backend. If the failure has not been counted yet,
+    /// it is discarded.
     pub fn go_on(mut self) -> Option<Permit> {
         let (mut permit, _) = self.attempt.take()?;
         permit.tentative = false;
@@ -70,7 +75,8 @@ impl Drop for PendingOutcome {
 }
 
 impl Permit {
-    /// Keeps the outcome of an attempt that may be retried. `retry_after` is the backend's.
+    /// Ends an attempt that may be retried, and defers counting its outcome. `retry_after` is the
+    /// Retry-After that the backend sent, if any.
     pub fn finish_attempt(
         mut self,
         class: OutcomeClass,

@@ -1,4 +1,5 @@
-//! Released ways to hold a request, as views of the [one queue](crate::admit::backpressure).
+//! Keeps the released APIs for queueing requests working, as thin wrappers around the [backpressure
+//! queue](crate::admit::backpressure).
 
 use std::sync::Arc;
 
@@ -15,7 +16,8 @@ use crate::admit::{
     service::{RequestInfo, Service},
 };
 
-/// Stands for a request. The queue need not tell retries from new ones.
+/// An empty placeholder for a request's identity, kept for compatibility. The queue does not need
+/// to distinguish retries from new requests.
 #[derive(Debug, Clone, Copy)]
 pub struct Fingerprint(());
 
@@ -25,40 +27,41 @@ impl Fingerprint {
     }
 }
 
-/// A backend's learned limit at this agent.
+/// This agent's share of a backend's learned concurrency limit.
 #[derive(Debug)]
 pub struct FailoverRoom(pub(crate) Arc<Places>);
 
 impl FailoverRoom {
-    /// `None`: there is no limit.
+    /// Returns the concurrency limit, or `None` if there is no limit.
     pub fn get(&self) -> Option<u32> {
         self.0.limit()
     }
 
-    /// It holds until another is learned.
+    /// Sets the concurrency limit, which applies until a new one is learned.
     pub fn set(&self, limit: Option<u32>) {
         self.0.set_limit(limit);
     }
 
-    /// Has no effect: the queue sees callers leave.
+    /// Has no effect, because the queue itself detects when clients give up.
     pub fn set_callers_leave_soon(&self, _soon: bool) {}
 }
 
 impl crate::addresses::TargetAddress {
-    /// Has no effect: the learned limit protects the siblings of an ejected endpoint.
+    /// Has no effect, because the learned concurrency limit protects the remaining endpoints when
+    /// one is ejected.
     pub fn set_responds(&self, _responds: bool) {}
 }
 
 impl Stall {
-    /// Has no effect: the queue knows how long its requests wait.
+    /// Has no effect, because the queue itself measures how long requests wait.
     pub fn set_queued(&self, _seconds: f64) {}
 }
 
 impl CoreGate {
-    /// [`wait_in_queue`](Self::wait_in_queue) without a deadline.
+    /// Calls [`wait_in_queue`](Self::wait_in_queue) without a deadline.
     ///
     /// # Errors
-    /// As there.
+    /// Fails if the queue is full or the wait times out.
     pub async fn wait(
         &self,
         service: &Service,
@@ -74,10 +77,11 @@ impl CoreGate {
         .await
     }
 
-    /// Now [`wait_in_queue`](Self::wait_in_queue).
+    /// The released name of [`wait_in_queue`](Self::wait_in_queue).
     ///
     /// # Errors
-    /// As there.
+    /// Fails if the queue is full, the wait times out, or the request was denied for another
+    /// reason.
     pub async fn wait_for_permit(
         &self,
         (service, info, _): (&Service, &RequestInfo, Fingerprint),

@@ -17,7 +17,7 @@ fn unwritten_changes_are_written_once_there_is_room() {
     control.unsaved.name = true;
     let root = tempfile::tempdir().expect("a directory for the test");
     let dir = StateDir::open(&root.path().join("state")).expect("it is writable");
-    // As good as a full disk: nothing can be created where a folder is in the way.
+    // Simulate a full disk by putting a directory in the way of each temporary file.
     for name in [CONFIG, DECISIONS, "agent-id"] {
         std::fs::create_dir(root.path().join(format!("state/{name}.new"))).expect("created");
     }

@@ -1,4 +1,5 @@
-//! Reads what the cores have counted for a backend, and blames single URLs and callers.
+//! Collects a backend's counters from all cores, and attributes failures to individual URLs and
+//! clients.
 
 use std::{sync::atomic::Ordering::Relaxed, time::Duration};
 
@@ -14,11 +15,12 @@ use crate::{
     fleet::{queue::LocalQueue, report::seen},
 };
 
-/// Time over which this agent's own mix of priorities is measured, as for the fleet's.
+/// The time span over which this agent measures its own mix of priorities. The control plane uses
+/// the same span for the fleet.
 const MIX_LASTS: Duration = Duration::from_secs(10);
 
 impl BackendState {
-    /// Reads new counts of all cores. Returns whether there were any.
+    /// Collects the new counts from all cores, and returns whether there were any.
     pub fn drain(&mut self, now: Timestamp) -> bool {
         let news = self.count(now);
         let waiting = self.waiting();
@@ -77,8 +79,8 @@ impl BackendState {
         true
     }
 
-    /// Updates outcomes by URL and caller while requests fail. URLs that fail at this backend
-    /// only are served elsewhere.
+    /// Updates the outcomes per URL and client while requests are failing. URLs that fail only at
+    /// this backend are diverted to other regions.
     fn blame(&mut self, now: Timestamp) {
         let shared = &self.backend.shared;
         for shard in &self.backend.shards {
@@ -97,12 +99,13 @@ impl BackendState {
                 .add(url, now, self.local.configured.open_duration)
             {
                 let url = format_args!("{url:016x}");
-                tracing::info!(backend = %shared.name, %url, "one URL fails alone: another region is asked first");
+                tracing::info!(backend = %shared.name, %url, "one URL fails while others succeed; trying other regions first for that URL");
             }
         }
         if shared.moved.sweep(now) == 0 && !self.pending.is_hot(now) {
             shared.failing.store(false, Relaxed);
-            // At a quiet backend its entries are still evidence.
+            // A low-traffic backend's evidence can be older than the window, and its entries must
+            // then be kept.
             if self.local.reach(now) <= self.local.configured.window {
                 self.blame = Blame::default();
             }
@@ -120,7 +123,7 @@ impl BackendState {
         self.wanted_at = now;
     }
 
-    /// Requests that wait for a response's header.
+    /// Returns the number of requests that are waiting for response headers.
     pub(super) fn waiting(&self) -> u32 {
         let waited = self.read.get().get(Tally::Waited);
         let waits = self.read.get().get(Tally::Waits).wrapping_sub(waited);

@@ -1,4 +1,4 @@
-//! The fleet's trial leases for a backend at this agent.
+//! Manages the trial leases that the control plane grants to this agent for a backend.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,11 +8,12 @@ use rampmeter_api::convert::decision::Decision;
 use super::BackendState;
 use crate::admit::{lease::Lease, rule::ruling};
 
-/// A service has idempotent requests if one arrived within this time.
+/// How long after an idempotent request the service is assumed to have idempotent traffic.
 const IDEMPOTENT_LATELY: Duration = Duration::from_secs(2);
 
 impl BackendState {
-    /// Accepts a lease of the fleet, if the decision allows trials.
+    /// Accepts a trial lease from the control plane if the decision allows trials, and returns
+    /// whether it does.
     pub fn grant(
         &mut self,
         id: &str,
@@ -41,7 +42,7 @@ impl BackendState {
         at.is_some_and(|at| now.since(at) < IDEMPOTENT_LATELY)
     }
 
-    /// Applies a newer decision. Leases end with their round of trials.
+    /// Applies a newer decision. Unclaimed leases are returned if their round of trials has ended.
     pub fn decided(&mut self, decision: &Decision, pop: &PopId, now: Timestamp) {
         match ruling(decision, pop, now) {
             Circuit::HalfOpen { .. } => {}

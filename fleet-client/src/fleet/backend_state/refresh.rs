@@ -1,4 +1,4 @@
-//! Steps a backend's local breaker, and puts its admission rule in force.
+//! Advances a backend's local breaker, and publishes the resulting admission rule to requests.
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
@@ -21,11 +21,12 @@ use crate::{
     fleet::{apply::Held, local::Moment},
 };
 
-/// Changes of state kept for `/state`.
+/// The number of state changes that are kept for `/state`.
 const MAX_CHANGES: usize = 16;
 
 impl BackendState {
-    /// Steps the local breaker and computes the rule. Returns the fleet's leases that ended.
+    /// Advances the local breaker and recomputes the admission rule. Returns the control plane's
+    /// trial leases that have finished.
     pub fn refresh(&mut self, context: &Context<'_>) -> Vec<(Arc<Lease>, TrialOutcome)> {
         let now = context.now;
         let fresh = context
@@ -51,7 +52,8 @@ impl BackendState {
             now,
         });
         let mut rule = self.throttle(rule, context);
-        // For a true Retry-After: by default a backend that is alone has no ramp.
+        // By default, a backend with no alternative region has no ramp. Use that ramp length, so
+        // that Retry-After is accurate.
         if let Rule::Refuse {
             ramp,
             reason: RefusalReason::Local,
@@ -69,19 +71,20 @@ impl BackendState {
         ended
     }
 
-    /// The mode in force.
+    /// Returns the active breaker mode.
     pub(super) fn mode(&self, context: &Context<'_>) -> Mode {
         let configured = self.local.configured.mode;
         let mode = |held: &Held<Decision>| held.decision.mode(configured, context.now);
         context.held.map_or(configured, mode)
     }
 
-    /// Whether the mode in force lets breakers and throttles decide.
+    /// Returns whether the active mode lets breakers and throttles make decisions.
     fn decides(&self, context: &Context<'_>) -> bool {
         matches!(self.mode(context), Mode::Enforce | Mode::Shadow)
     }
 
-    /// Shows what the agent's own limit serves as a throttle.
+    /// Updates the settings of the agent's own concurrency limit, and adds the share that this
+    /// limit serves to the rule as a throttle.
     fn throttle(&mut self, rule: AdmissionRule, context: &Context<'_>) -> AdmissionRule {
         self.limit_settings.is_on =
             self.local.configured.overload_throttle && self.mode(context) == Mode::Enforce;
@@ -107,13 +110,13 @@ impl BackendState {
         }
         match ruling {
             Some(circuit) if fleet_holds && !self.taken_over => {
-                tracing::warn!(backend = %self.backend.name, "the fleet's decision is stale: the local breaker takes over");
+                tracing::warn!(backend = %self.backend.name, "the control plane's decision is stale; the local breaker takes over");
                 self.local.take_over(circuit, now);
                 self.taken_over = true;
             }
             _ if self.taken_over && !fleet_holds => {
                 self.taken_over = false;
-                // A ramp that it has begun goes on.
+                // If the local breaker has already closed, let its ramp continue.
                 if self.local.state() != StateName::Closed {
                     self.local.reset(now);
                 }
@@ -139,12 +142,15 @@ impl BackendState {
         for happening in self.local.evaluate_with(&moment, self.tuning, self.queue()) {
             self.log(&happening);
         }
-        // A metered backend is slow because of its load, which the fleet's throttle handles.
+        // A throttled backend is slow because of its load, which the fleet's throttle already
+        // handles.
         let metered = fresh && decision.is_some_and(|decision| decision.throttle.is_some());
-        // Only the fleet knows whether a surge fits into another region.
+        // Do not divert a traffic spike locally, because only the control plane knows whether
+        // another region can take it.
         let is_crowd = self.queue().answers_surge();
         let avoid = &self.backend.shared.avoid;
-        // An avoided region would get no trials.
+        // Do not avoid a region whose local breaker is not closed, because it would then get no
+        // trial requests.
         let is_shut = self.local.state() != StateName::Closed;
         if context.alone || is_crowd || is_shut {
             avoid.end_slow(now);
@@ -152,7 +158,8 @@ impl BackendState {
             && self.local.is_slow(now)
             && avoid.slow(now, self.local.configured.open_duration)
         {
-            tracing::info!(backend = %self.backend.name, "it is much slower than usual here: another region is asked first");
+            tracing::info!(backend = %self.backend.name, "backend is much slower than its baseline at this agent; trying other regions \
+                 first");
         }
     }
 
@@ -163,10 +170,10 @@ impl BackendState {
         } = happening
         {
             let why = evidence.as_ref().map(explain::evidence).unwrap_or_default();
-            tracing::info!(%backend, ?from, ?to, why, "local breaker");
+            tracing::info!(%backend, ?from, ?to, why, "local breaker changed state");
             self.pending.hurry();
         } else {
-            tracing::debug!(%backend, ?happening, "local breaker");
+            tracing::debug!(%backend, ?happening, "local breaker event");
         }
     }
 

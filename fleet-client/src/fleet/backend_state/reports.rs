@@ -1,4 +1,4 @@
-//! What this agent reports about a backend.
+//! Builds this agent's reports about a backend for the control plane.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use super::BackendState;
 use crate::fleet::report::{Gauges, Latencies, accused};
 
 impl BackendState {
-    /// Whether a report is due, urgency aside.
+    /// Returns whether a periodic report is due. Urgent reports are handled separately.
     pub fn is_due(&self, now: Timestamp, calm: Duration, hot: Duration) -> bool {
         let closed = self.stance().admission(now) >= 1.0;
         self.pending.is_due(now, closed, calm, hot)
     }
 
-    /// Takes the counts not yet reported.
+    /// Builds a report from the counts that have not been reported yet.
     pub fn report(&mut self, now: Timestamp, calm: Duration) -> v1::BackendReport {
         let latencies = self
             .pending
@@ -35,7 +35,7 @@ impl BackendState {
         }
     }
 
-    /// Takes the waits not yet reported.
+    /// Builds a report from the wait times that have not been reported yet.
     pub(in crate::fleet) fn report_waits(&mut self, now: Timestamp) -> v1::WaitsReport {
         let waiting = self.waiting();
         let queue = self.queue.as_mut();
@@ -52,7 +52,8 @@ impl BackendState {
         report
     }
 
-    /// Latencies since the start, and their sum in microseconds.
+    /// Returns the latency histogram since the agent started, and the sum of all latencies in
+    /// microseconds.
     pub fn latencies(&self) -> (Box<Latencies>, u64) {
         let mut sum = Box::new([0; BUCKETS]);
         let shards = self.backend.shards.iter();

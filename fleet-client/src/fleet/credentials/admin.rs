@@ -1,4 +1,4 @@
-//! Who may read the admin port.
+//! Decides who may read the pages of the agent's admin port.
 
 use std::{
     collections::HashMap,
@@ -16,23 +16,23 @@ use tonic::{Code, Request, transport::Channel};
 
 use super::Credentials;
 
-/// How long the control plane's answer about a token is used.
+/// How long the control plane's response about a token's revocation is cached.
 const ASK_EVERY: Duration = Duration::from_secs(10);
 
-/// How long a page waits for that answer.
+/// How long an admin request waits for the control plane to check a token.
 const ASK_WITHIN: Duration = Duration::from_secs(1);
 
-/// Most answers that are kept. Only tokens that the authority has signed get one.
+/// The maximum number of cached token checks. Only tokens signed by the CA are checked and cached.
 const MAX_ANSWERS: usize = 1000;
 
-/// What the admin port asks of callers.
+/// The access rules of the admin port.
 #[derive(Default)]
 pub struct AdminGuard {
-    /// Other machines need a token or a certificate.
+    /// Whether clients on other machines need a token or a certificate.
     requires_login: bool,
-    /// This machine does, too.
+    /// Whether all clients, including those on this machine, need TLS and a token or a certificate.
     pub requires_tls: bool,
-    /// Everybody may read the metrics.
+    /// Whether anyone may read the metrics without authentication.
     pub has_public_metrics: bool,
     revocations: Mutex<Revocations>,
 }
@@ -40,7 +40,7 @@ pub struct AdminGuard {
 #[derive(Default)]
 struct Revocations {
     control_plane: Weak<Channel>,
-    /// By a token's id: when the control plane was asked, and its last answer.
+    /// The time and result of the last revocation check, by token ID.
     answers: HashMap<String, (Instant, Result<(), String>)>,
 }
 
@@ -52,7 +52,7 @@ impl AdminGuard {
         }
     }
 
-    /// Asks about tokens over this connection, until the result is dropped.
+    /// Uses this connection for revocation checks until the returned value is dropped.
     pub(super) fn ask_over(&self, channel: Channel) -> Arc<Channel> {
         let channel = Arc::new(channel);
         self.revocations().control_plane = Arc::downgrade(&channel);
@@ -65,7 +65,8 @@ impl AdminGuard {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Without a control plane its last answer holds, as metrics matter most in an outage.
+    /// Checks with the control plane whether a token has been revoked. If the control plane is
+    /// unreachable, the last result is used, because metrics matter most during an outage.
     async fn check_revoked(&self, id: String, token: &str) -> Result<(), String> {
         let last = match self.revocations().answers.get(&id).cloned() {
             Some((at, answer)) if at.elapsed() < ASK_EVERY => return answer,
@@ -97,11 +98,11 @@ impl AdminGuard {
 }
 
 impl Credentials {
-    /// Whether a page of the admin port may be read. `tls` has the caller's certificates, if any;
-    /// `None`: plain text.
+    /// Checks whether a client may read a page of the admin port. `tls` holds the client's
+    /// certificates, if any, and is `None` for a plaintext connection.
     ///
     /// # Errors
-    /// It may not, with what would help.
+    /// Fails if access is denied, with a message that says how to get access.
     pub async fn authorise_page(
         &self,
         path: &str,
@@ -137,12 +138,12 @@ impl Credentials {
                 match checked.map_err(|why| why.to_string())?.holder {
                     Holder::Person { .. } => Ok(()),
                     own if own == files.certificate.holder => Ok(()),
-                    other => Err(format!("{} may not read this", other.in_words())),
+                    other => Err(format!("{} is not allowed to read this page", other.in_words())),
                 }
             }
             _ => {
-                let why = "a token is needed, over https://, as \"Authorization: Bearer TOKEN\": make \
-                           one with rampctl token create --role viewer";
+                let why = "a token is needed: send it over https:// as \"Authorization: Bearer \
+                     TOKEN\"; create one with rampctl token create --role viewer";
                 Err(why.to_owned())
             }
         }

@@ -1,4 +1,4 @@
-//! The files with the agent's certificate and the fleet's authorities.
+//! Reads the files that hold the agent's certificate and the fleet's CA certificates.
 
 use std::time::SystemTime;
 
@@ -8,14 +8,14 @@ use identity::{
 };
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-/// Their content.
+/// The parsed contents of the agent's certificate and CA files.
 #[derive(Clone)]
 pub(super) struct Files {
     pub(super) roots: Roots,
     pub(super) own: Own,
     pub(super) certificate: Certificate,
     pub(super) expiries: Vec<Expiry>,
-    /// It was signed by the authority that signs now.
+    /// Whether the agent's certificate was signed by the CA that currently issues certificates.
     is_current: bool,
 }
 
@@ -50,16 +50,17 @@ impl Files {
     }
 }
 
-/// The last good files of another issuer.
+/// The last valid certificate files of an agent whose certificate comes from an external CA.
 #[derive(Default)]
 pub(super) struct InUse {
     files: Option<Files>,
-    /// Why newer ones are refused, as last logged.
+    /// The last logged reason for rejecting newer files.
     refused: Option<String>,
 }
 
 impl InUse {
-    /// Takes what was read, unless that is broken or not valid now. Returns what is in use then.
+    /// Switches to the newly read files, unless they are broken or not currently valid. Returns the
+    /// files that are in use afterwards.
     pub(super) fn replace(&mut self, read: Result<Files, String>) -> Result<Files, String> {
         let Some(in_use) = &mut self.files else {
             return read.inspect(|files| self.files = Some(files.clone()));
@@ -71,7 +72,7 @@ impl InUse {
         });
         let refused = usable.map(|next| *in_use = next).err();
         if let Some(why) = refused.as_ref().filter(|_| refused != self.refused) {
-            tracing::error!("--pki: {why}; going on with what was there before");
+            tracing::error!("--pki: {why}; continuing with the previous certificate files");
         }
         self.refused = refused;
         Ok(in_use.clone())

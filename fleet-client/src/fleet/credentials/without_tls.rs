@@ -1,4 +1,4 @@
-//! Replaces `credentials.rs` without the feature `tls`.
+//! A stub that replaces `credentials.rs` when the `tls` feature is disabled.
 
 use std::{convert::Infallible, path::Path};
 
@@ -7,14 +7,14 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::fleet::{local::Identity, stream::End};
 
-/// There are none.
+/// An uninhabited type, because there can be no credentials without the `tls` feature.
 #[derive(Debug)]
 #[non_exhaustive]
 pub enum Credentials {}
 
 impl Credentials {
     /// # Errors
-    /// Always.
+    /// Always fails, because the `tls` feature is disabled.
     pub fn open(_: &Path, _: Option<&str>, _: bool) -> Result<Self, String> {
         Err("join and https:// control planes need the crate's feature `tls`".to_owned())
     }

@@ -1,4 +1,5 @@
-//! Finds a better control plane than the connected one. The stream stays until there is one.
+//! Looks for a better control plane replica than the connected one. The current stream stays open
+//! until one is found.
 
 use std::time::Duration;
 
@@ -14,23 +15,27 @@ use crate::{
     fleet::{drive::Shared, local::Identity},
 };
 
-/// The first and the longest pause between two searches for a store, each plus up to the same at random.
+/// The initial pause between searches for a replica that can reach its store. The pause doubles up
+/// to `MAX_STORE_PAUSE`, and gets up to 100 % of jitter.
 const FIRST_STORE_PAUSE: Duration = Duration::from_secs(1);
 const MAX_STORE_PAUSE: Duration = Duration::from_secs(16);
 
-/// The same for the search for the agent's own replica.
+/// The initial pause between searches for the replica that this agent should use. The pause doubles
+/// up to `MAX_SPREAD_PAUSE`, and gets up to 100 % of jitter.
 const FIRST_SPREAD_PAUSE: Duration = Duration::from_secs(30);
 const MAX_SPREAD_PAUSE: Duration = Duration::from_secs(300);
 
-/// Replicas are equally near within this factor of the nearest one's time, plus so much.
+/// Replicas count as equally near if their response time is within this factor of the fastest
+/// one's, plus `AS_NEAR_EXTRA`.
 const AS_NEAR_FACTOR: f64 = 1.5;
 const AS_NEAR_EXTRA: Duration = Duration::from_millis(20);
 
-/// It is SERVING only with a store.
+/// The gRPC service whose health check returns SERVING only while the replica can reach its store.
 const NEEDS_STORE: &str = "rampmeter.v1.OperatorService";
 
-/// Waits until the connected control plane has no store and another one has; mostly the store is away for
-/// all. Returns its place in `planes`. The connected address is asked, too: it may be a load balancer's.
+/// Waits until the connected replica has lost its store while another one can still reach it, and
+/// returns that one's index in `planes`. Usually the store is unreachable for all replicas. The
+/// connected address is checked too, because it may be a load balancer.
 pub(super) async fn with_store(control: &Shared, planes: &[ControlPlane]) -> usize {
     let lacks_store = || control.lock().status.store_unavailable;
     let mut pause = FIRST_STORE_PAUSE;
@@ -44,7 +49,8 @@ pub(super) async fn with_store(control: &Shared, planes: &[ControlPlane]) -> usi
         let who = control.lock().identity.clone();
         for (place, plane) in planes.iter().enumerate() {
             if lacks_store() && check(plane, &who).await.is_some() {
-                // A store that has just come back reaches all replicas within this time.
+                // Wait before moving, because a store that has just recovered becomes reachable for
+                // all replicas within this time.
                 sleep(FIRST_STORE_PAUSE).await;
                 if lacks_store() {
                     return place;
@@ -54,8 +60,9 @@ pub(super) async fn with_store(control: &Shared, planes: &[ControlPlane]) -> usi
     }
 }
 
-/// Waits until this agent belongs at another replica than the `connected` one, and returns its place. The
-/// search ends once all replicas have answered; `is_settled` keeps that for the next stream.
+/// Waits until this agent should move from the `connected` replica to another one, and returns that
+/// one's index. The search stops once all replicas have responded, which `is_settled` remembers for
+/// the next stream.
 pub(super) async fn own(
     control: &Shared,
     planes: &[ControlPlane],
@@ -79,8 +86,8 @@ pub(super) async fn own(
     std::future::pending().await
 }
 
-/// One of the nearest replicas, by rendezvous hashing: agents spread evenly, and a replica that comes or
-/// goes moves only its own.
+/// Picks one of the nearest replicas by rendezvous hashing. Agents spread evenly, and adding or
+/// removing a replica moves only that replica's agents.
 fn choose(agent: &str, times: &[(&str, Option<Duration>)]) -> Option<usize> {
     let nearest = times.iter().filter_map(|(_, time)| *time).min()?;
     let near = nearest.mul_f64(AS_NEAR_FACTOR) + AS_NEAR_EXTRA;
@@ -92,7 +99,8 @@ fn choose(agent: &str, times: &[(&str, Option<Duration>)]) -> Option<usize> {
     (0..times.len()).filter(is_near).max_by_key(rank)
 }
 
-/// How long a replica takes to say that it has its store; `None`: it does not say so.
+/// Returns how long a replica takes to confirm that it can reach its store, or `None` if it does
+/// not confirm that.
 async fn check(plane: &ControlPlane, who: &Identity) -> Option<Duration> {
     let mut client = HealthClient::new(plane.channel(who).await.ok()?);
     let (service, asked) = (NEEDS_STORE.to_owned(), Instant::now());

@@ -1,4 +1,4 @@
-//! Reports a service's busiest callers.
+//! Reports a service's busiest clients.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,11 @@ use rampmeter_api::v1;
 
 use crate::admit::service::Service;
 
-/// Callers that a report names, those with most requests.
+/// The maximum number of clients in one report. Those with the most requests are included.
 const CALLERS_NAMED: usize = 16;
 
-/// A service's busiest callers since the last call. They are counted while its demand is cut anywhere.
+/// Returns a report of the service's busiest clients since the last call. Clients are counted only
+/// while the service's traffic is split between regions or partly rejected.
 pub(super) fn callers(service: &Service, now: Timestamp) -> Option<v1::CallersReport> {
     let is_split = service
         .way

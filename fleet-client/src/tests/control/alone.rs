@@ -1,4 +1,4 @@
-//! Agents without a control plane: local breakers, modes, configurations.
+//! Tests local breakers, modes and configuration changes at an agent without a control plane.
 
 use super::*;
 

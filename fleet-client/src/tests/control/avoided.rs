@@ -1,4 +1,4 @@
-//! Regions that another should be asked before.
+//! Tests that avoided regions are tried only after the others.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -11,7 +11,7 @@ fn rig() -> Rig {
     rig
 }
 
-/// Health checks find every endpoint of these regions unhealthy, and of no other.
+/// Marks all endpoints of the given regions as unhealthy, and those of other regions as healthy.
 fn unhealthy(rig: &Rig, regions: &[&str]) {
     for region in ["a", "b", "c"] {
         let name = format!("pay/{region}");

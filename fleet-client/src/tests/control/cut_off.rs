@@ -1,4 +1,4 @@
-//! Without a control plane, or one without its store.
+//! Tests an agent that has lost its control plane, or whose control plane has lost its store.
 
 use super::*;
 use crate::config::state_dir::Saved;
@@ -12,7 +12,8 @@ fn a_stale_open_runs_out_as_if_it_had_been_local() {
     };
     rig.decide(open_for(secs(40)));
     rig.control.disconnected(None);
-    // Its callers have no other region, and nobody would end it.
+    // The decision goes stale quickly, because clients have no other region and no control plane
+    // can lift it.
     rig.pass(secs(1));
     assert_eq!(rig.reason(), Some(RefusalReason::Open));
     rig.pass(secs(3));
@@ -171,7 +172,8 @@ fn an_override_keeps_its_expiry_and_its_reason_over_a_restart() {
 fn decisions_of_an_earlier_run_keep_their_age() {
     for (age_ms, reason) in [
         (1_000, RefusalReason::Open),
-        // Stale, but its 20 s are over: our own trial.
+        // The decision is stale and its 20 s open period is over, so the local breaker grants a
+        // trial.
         (40_000, RefusalReason::Local),
     ] {
         let mut rig = Rig::new();

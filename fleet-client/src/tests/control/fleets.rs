@@ -1,8 +1,8 @@
-//! Which fleet an agent belongs to, and over how much time its reports count.
+//! Tests how an agent handles a change of fleet, and which time span its reports cover.
 
 use super::*;
 
-/// Connects another stream, of this fleet.
+/// Simulates a new stream to a control plane of the given fleet.
 fn enter(rig: &mut Rig, fleet: &str) {
     let now = rig.now();
     rig.control.decisions.begin_stream();
@@ -43,7 +43,7 @@ fn within_one_fleet_an_agent_never_goes_back() {
     let mut rig = Rig::connected();
     enter(&mut rig, "production");
     rig.decide_as(9, open());
-    // Another stream; and one of a control plane that names no fleet.
+    // Reconnect to the same fleet, and then to a control plane that sends no fleet name.
     for fleet in ["production", ""] {
         enter(&mut rig, fleet);
         rig.decide_as(8, closed());
@@ -51,7 +51,7 @@ fn within_one_fleet_an_agent_never_goes_back() {
     }
 }
 
-/// Over how much time the next report says that it counted.
+/// Returns the time span, in milliseconds, that the next report covers.
 fn covers(rig: &mut Rig) -> u32 {
     let reports = rig.sent().into_iter().filter_map(|up| match up {
         Up::Report(report) if !report.services.is_empty() => Some(report.covers_ms),

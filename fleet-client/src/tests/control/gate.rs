@@ -1,4 +1,4 @@
-//! The gate itself: places, counts, and which requests are refused when.
+//! Tests the admission gate: concurrency slots, counters, and which requests are rejected.
 
 use std::cell::Cell;
 
@@ -99,7 +99,7 @@ fn requests_of_a_backend_that_left_the_configuration_still_find_it() {
         .expect("routed by the snapshot before")
         .finish(FAILED, None);
     assert!(!rig.control.backends.contains_key(BACKEND));
-    // It comes back with its number.
+    // A backend that is added again keeps its index.
     let text = FleetText::read(3, fleet(""));
     let installed = rig
         .control
@@ -117,7 +117,8 @@ fn every_core_admits_its_share_of_a_ramp_from_a_phase_of_its_own() {
         rig.decide(ramping(0.5));
         admitted.push(rig.ask(true).is_ok());
     }
-    // With one phase for all, their first requests would all pass, or none.
+    // If all cores started at the same position in the sequence, their first requests would all be
+    // admitted or all be rejected.
     let passed = admitted.iter().filter(|passed| **passed).count();
     assert!((8..=56).contains(&passed), "{passed} of 64");
 }

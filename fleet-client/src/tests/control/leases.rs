@@ -1,11 +1,12 @@
-//! Trial leases: claimed once, reported once, or given back.
+//! Tests that each trial lease is either claimed and reported exactly once, or returned.
 
 use super::*;
 
 fn waiting() -> Rig {
     let mut rig = Rig::connected();
     rig.decide(half_open());
-    // Someone wants it, so that idempotent requests go first.
+    // Send an idempotent request first, so that leases are initially reserved for idempotent
+    // requests.
     assert_eq!(rig.reason(), Some(RefusalReason::HalfOpen));
     rig.pass(millis(20));
     rig.sent();

@@ -1,4 +1,4 @@
-//! The control side in virtual time.
+//! Tests the agent's background task in virtual time.
 
 mod alone;
 mod avoided;

@@ -1,4 +1,4 @@
-//! Agents obey the fleet's decisions.
+//! Tests that agents apply the control plane's decisions.
 
 use super::*;
 
@@ -9,7 +9,7 @@ fn an_open_of_the_fleet_refuses_at_once_and_says_when_to_come_back() {
     let refusal = rig.ask(true).expect_err("OPEN");
     assert_eq!(refusal.reason, RefusalReason::Open);
     assert_eq!((refusal.version.epoch, refusal.version.revision), (1, 1));
-    // 20 s until the trial, up to 10 s of ramp and 1 s of spread behind it.
+    // Retry-After is the 20 s until the trial, plus up to 10 s of ramp and 1 s of jitter.
     for _ in 0..100 {
         let wait = rig.ask(true).expect_err("OPEN").retry_after;
         assert!((secs(20)..=secs(31)).contains(&wait), "{wait:?}");
@@ -75,7 +75,7 @@ fn a_ramp_admits_its_share_of_any_second() {
         }
         rig.elapsed += millis(5);
     }
-    // It rises from 30 % to 40 % within the second.
+    // The admitted share rises from 30 % to 40 % during this second.
     assert!((67..=73).contains(&admitted), "{admitted} of 200");
     let reasons: Vec<_> = (0..10).filter_map(|_| rig.reason()).collect();
     assert!(!reasons.is_empty() && reasons.iter().all(|r| *r == RefusalReason::Ramp));

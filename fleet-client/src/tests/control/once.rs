@@ -1,4 +1,4 @@
-//! A request counts once for its backend, however many of its endpoints it meets.
+//! Tests that a request counts once for its backend, however many endpoints it tries.
 
 use super::*;
 

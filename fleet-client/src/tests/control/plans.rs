@@ -1,4 +1,4 @@
-//! Choice of regions under a plan.
+//! Tests how regions are chosen under a failover plan.
 
 use super::*;
 use crate::{admit::routing::Strategy, config::state_dir::Saved};
@@ -15,7 +15,7 @@ fn planned(parts: [(f64, f64); 3]) -> Rig {
     rig
 }
 
-/// About so many of a hundred.
+/// Asserts that each count is within 3 of the expected one.
 fn about(found: &[usize], expected: &[usize]) {
     let near = |(found, expected): (&usize, &usize)| found.abs_diff(*expected) <= 3;
     let alike = found.len() == expected.len();
@@ -35,7 +35,7 @@ fn without_a_plan_regions_are_tried_in_their_order() {
 fn regions_get_their_shares_and_what_fits_nowhere_is_shed() {
     let mut rig = planned([(0.5, 0.0), (0.2, 0.0), (0.1, 0.0)]);
     about(&rig.send(100, &RequestInfo::default()), &[50, 20, 10, 20]);
-    // LOW is not in the mix so far, so it comes last.
+    // LOW is not in the priority mix yet, so it sorts last and is shed.
     let denied = rig.info(&of_priority(Priority::Low)).expect_err("shed");
     let Denied::Shed(shed) = denied else {
         panic!("{denied:?}");
@@ -78,7 +78,7 @@ fn all_agents_give_a_user_one_answer() {
     }
     let mut admitted = 0;
     for user in 0..1000 {
-        // No time passes, as users' places change at each full hour.
+        // Do not advance the time, because users' hash positions change every hour.
         let mut answers = rigs.iter().map(|rig| {
             let permit = rig.info(&of_user(user)).ok()?;
             let backend = permit.backend();
@@ -89,8 +89,8 @@ fn all_agents_give_a_user_one_answer() {
         assert!(answers.all(|answer| answer == first), "user {user}");
         admitted += usize::from(first.is_some());
     }
-    // 30 % at a, and half of the 40 % at b: the throttle cuts b's users in two
-    // because its salt is another.
+    // Expect 30 % at a, plus half of the 40 % at b. The throttle uses a different hash salt, so it
+    // halves b's users independently of the plan.
     assert!((450..550).contains(&admitted), "{admitted} of 1000");
 }
 
@@ -209,7 +209,7 @@ fn of_a_plan_nobody_stands_by_home_comes_first_and_others_take_no_more_than_it_s
         Strategy::Stale { home: 0, .. }
     ));
     assert_eq!(rig.send(100, &RequestInfo::default()), [100, 0, 0, 0]);
-    // Its own breaker opens.
+    // Fail requests until the home region's local breaker opens.
     while rig.ask(false).is_ok_and(|permit| {
         let home = permit.backend() == BackendIndex(0);
         permit.finish(if home { FAILED } else { OutcomeClass::Success }, None);
@@ -218,7 +218,7 @@ fn of_a_plan_nobody_stands_by_home_comes_first_and_others_take_no_more_than_it_s
         rig.pass(millis(20));
     }
     about(&rig.send(100, &RequestInfo::default()), &[0, 40, 10, 50]);
-    // It comes back, and binds again.
+    // Once the control plane is back, its plan applies again.
     rig.connect();
     rig.steer(plan([(0.0, 0.0), (0.0, 0.0), (1.0, 0.0)]));
     assert_eq!(rig.send(100, &RequestInfo::default()), [0, 0, 100, 0]);
@@ -248,7 +248,7 @@ fn a_drained_region_is_left_out_until_the_drain_expires() {
     assert_eq!(rig.send(10, &RequestInfo::default()), [10, 0, 0, 0]);
 }
 
-/// Drains the second of [`two_regions`] for this long, or ends its drain.
+/// Drains the second of [`two_regions`] for the given time, or ends the drain if that is `None`.
 fn drain_west(rig: &mut Rig, lasting: Option<Duration>) {
     let drain = lasting.map(|lasting| v1::DrainOrder {
         region: "us-west".to_owned(),
@@ -262,7 +262,8 @@ fn drain_west(rig: &mut Rig, lasting: Option<Duration>) {
     });
 }
 
-/// Two regions with default settings, both closed by the fleet.
+/// Returns an agent with two regions and default settings, whose breakers the control plane has
+/// closed.
 fn east_and_west() -> Rig {
     let typed = "open_duration: 10s, ramp_duration: 10s";
     let mut rig = Rig::of(two_regions().replace(typed, ""));
@@ -271,8 +272,8 @@ fn east_and_west() -> Rig {
     rig
 }
 
-/// Sends 500 requests in 10 s, while the first region fails so many of every five. Returns how many
-/// were served.
+/// Sends 500 requests in 10 s, while the first region fails `of_five` out of every five. Returns
+/// how many were served.
 fn served_while_east_fails(rig: &mut Rig, of_five: usize) -> usize {
     let east = rig.backend_state().backend.index;
     let mut served = 0;
@@ -314,14 +315,16 @@ fn a_dead_region_opens_again_when_the_other_is_drained() {
     drain_west(&mut rig, Some(secs(600)));
     served_while_east_fails(&mut rig, 5);
     let reached = rig.count(Tally::Http5xx) - before;
-    // 16 open it, as this fleet does not decide.
+    // The local breaker opens after 16 failures, because this test's control plane makes no
+    // decision.
     assert!(reached <= 16 + 20, "{reached} requests, trials included");
     assert_ne!(rig.state(), StateName::Closed);
 }
 
 #[test]
 fn requests_leave_a_failing_region_when_the_others_drain_ends() {
-    // Three of five leave its breaker closed during the drain, five open it.
+    // During the drain, three failures in five leave the first region's breaker closed, and five in
+    // five open it.
     for (of_five, by_itself) in [(3, false), (3, true), (5, false), (5, true)] {
         let mut rig = east_and_west();
         drain_west(&mut rig, Some(secs(if by_itself { 10 } else { 600 })));
@@ -330,7 +333,8 @@ fn requests_leave_a_failing_region_when_the_others_drain_ends() {
             drain_west(&mut rig, None);
         }
         let served = served_while_east_fails(&mut rig, of_five);
-        // It was alone a moment ago, so it still gets a trial every 0.7 to 0.9 s.
+        // The failing region had no alternative until just now, so it still gets a trial every 0.7
+        // to 0.9 s.
         assert!(served >= 485, "{of_five} of five fail: {served} served");
         assert_ne!(rig.state(), StateName::Closed);
     }

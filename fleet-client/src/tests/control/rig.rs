@@ -1,5 +1,5 @@
-// Requests are admitted and finished by hand, and turns are taken when the test says so. The agent's tests
-// include this file, too.
+// A test harness in which requests are admitted and finished by hand, and background ticks run only
+// when the test says so. The gateway agent's tests include this file too.
 
 use std::{
     sync::Arc,
@@ -25,7 +25,7 @@ pub(crate) fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// One backend, with these breaker settings.
+/// Returns a fleet file with one backend and the given extra breaker settings.
 pub(crate) fn fleet(settings: &str) -> String {
     format!(
         "pops: {{fra1: {{region_order: [us-east]}}}}
@@ -50,9 +50,9 @@ pub(crate) fn identity() -> Identity {
 struct Rig {
     control: Control,
     gate: CoreGate,
-    /// Both clocks at the beginning.
+    /// The start of the test, on the agent's clock and as an `Instant`.
     start: (Timestamp, Instant),
-    /// Time since then.
+    /// The virtual time elapsed since the start of the test.
     elapsed: Duration,
     up: Option<mpsc::Receiver<v1::ConnectRequest>>,
     revision: u64,
@@ -107,14 +107,14 @@ impl Rig {
         self.start.0 + self.elapsed
     }
 
-    /// Time passes, then the control side turns.
+    /// Advances the time, and then runs one background tick.
     fn pass(&mut self, time: Duration) {
         self.elapsed += time;
         let now = self.now();
         self.control.turn(now);
     }
 
-    /// The service as configured now.
+    /// Returns the service under the active configuration.
     fn service(&self) -> Arc<Service> {
         let table = self.control.table.load();
         table.services["pay"].clone()
@@ -145,7 +145,8 @@ impl Rig {
         self.ask(true).err().map(|refusal| refusal.reason)
     }
 
-    /// So many requests that end so, each with a turn.
+    /// Sends `count` requests that end with the outcome `class`, and runs a background tick after
+    /// each.
     fn serve(&mut self, count: usize, class: OutcomeClass) {
         for _ in 0..count {
             self.ask(true).expect("admitted").finish(class, None);
@@ -165,7 +166,7 @@ impl Rig {
         self.backend_state().counters().get(tally)
     }
 
-    /// The fleet decides, in a newer version.
+    /// Applies a control plane decision with the next version.
     fn decide(&mut self, fleet: v1::Circuit) {
         self.decide_as(self.revision + 1, fleet);
     }
@@ -199,7 +200,7 @@ impl Rig {
         self.control.grant(&grant, now);
     }
 
-    /// The fleet decides about the service, in a newer version.
+    /// Applies a control plane decision about the service, with the next version.
     fn steer(&mut self, decision: v1::ServiceDecision) {
         self.revision += 1;
         let version = Some(v1::Version {
@@ -215,7 +216,7 @@ impl Rig {
         });
     }
 
-    /// The fleet decides about a region.
+    /// Applies a control plane decision about one region, with the next version.
     fn decide_for(&mut self, region: &str, decision: v1::Decision) {
         self.revision += 1;
         let version = Some(v1::Version {
@@ -232,15 +233,15 @@ impl Rig {
         });
     }
 
-    /// Counts of a region.
+    /// Returns one counter of a region's backend.
     fn count_of(&self, region: &str, tally: Tally) -> u64 {
         let name = format!("pay/{region}");
         let backend_state = &self.control.backends[name.as_str()];
         backend_state.counters().get(tally)
     }
 
-    /// Sends so many requests of this kind; how many each region took, and
-    /// behind them how many none did.
+    /// Sends `count` requests. Returns how many each region took, followed by how many were
+    /// rejected.
     fn send(&mut self, count: usize, info: &RequestInfo) -> Vec<usize> {
         let service = self.service();
         let mut taken = vec![0; service.regions.len() + 1];
@@ -260,7 +261,7 @@ impl Rig {
         taken
     }
 
-    /// Reports since the last call.
+    /// Returns the messages sent to the control plane since the last call.
     fn sent(&mut self) -> Vec<Up> {
         let up = self.up.as_mut().expect("connected");
         let mut sent = Vec::new();
@@ -270,7 +271,7 @@ impl Rig {
         sent
     }
 
-    /// Reports of services, added up.
+    /// Returns the sum of the service reports sent since the last call.
     fn served(&mut self) -> v1::ServiceReport {
         let mut sum = v1::ServiceReport::default();
         let mut demand = v1::ByPriority::default();
@@ -330,7 +331,7 @@ pub(crate) fn decision(revision: u64, fleet: v1::Circuit) -> v1::Decision {
     }
 }
 
-/// A service in three regions, with these settings more.
+/// Returns a fleet file with one service in three regions, and the given extra settings.
 fn three_regions(settings: &str) -> String {
     format!(
         "pops: {{fra1: {{region_order: [a, b, c]}}}}
@@ -348,14 +349,14 @@ services:
     )
 }
 
-/// As [`fleet`], with another region beside the first.
+/// Like [`fleet`], but with a second region.
 fn two_regions() -> String {
     let fleet = fleet("").replace("[us-east]", "[us-east, us-west]");
     let other = "backends: {us-west: {endpoints: ['http://127.0.0.1:2']}, ";
     fleet.replace("backends: {", other)
 }
 
-/// A plan for regions a, b and c: of each its share and headroom.
+/// Builds a failover plan from the share and headroom of regions a, b and c.
 fn plan(parts: [(f64, f64); 3]) -> v1::ServiceDecision {
     let order = ["a", "b", "c"].map(str::to_owned);
     let regions = order.iter().zip(parts).map(|(region, (share, headroom))| {

@@ -1,4 +1,4 @@
-//! Reports, quotas and drills of a service.
+//! Tests a service's reports, quotas and drills.
 
 use breaker_core::steering::Fault;
 
@@ -181,7 +181,7 @@ fn with_quota(throttle: &str) -> Rig {
     rig
 }
 
-/// Asks 1000 times a second; how many were within the quota.
+/// Sends 1000 requests/s for `seconds`, and returns how many were within the quota.
 fn within_quota(rig: &mut Rig, seconds: u64, info: &RequestInfo) -> usize {
     let service = rig.service();
     let mut within = 0;

@@ -2,14 +2,15 @@
 
 use super::*;
 
-/// A core's view of one backend, and dice that repeat.
+/// One core's learned latencies for one backend, with a virtual clock and a deterministic random
+/// number generator.
 struct Core {
     usuals: Usuals,
     now_us: u64,
     dice: u64,
 }
 
-/// How many calls there were, and how many of them slow.
+/// The number of calls made, and how many of them were slow.
 #[derive(Debug, Default, Clone, Copy)]
 struct Seen {
     calls: u32,
@@ -22,7 +23,7 @@ impl Seen {
     }
 }
 
-/// What is asked for next, and how long it takes in microseconds.
+/// A traffic generator that returns the next request's kind and its latency in microseconds.
 type Caller = dyn Fn(&mut Core) -> (RequestClass, u64);
 
 fn url(path: &str) -> RequestClass {
@@ -41,7 +42,7 @@ impl Core {
         }
     }
 
-    /// Uniform in (0, 1).
+    /// Returns a uniformly distributed random number in (0, 1).
     fn roll(&mut self) -> f64 {
         self.dice ^= self.dice << 13;
         self.dice ^= self.dice >> 7;
@@ -55,7 +56,8 @@ impl Core {
         self.usuals.answered(kind, took, at, 3.0)
     }
 
-    /// So many calls a second for so long, of what `of` says.
+    /// Simulates `rate` calls per second for `seconds`. The closure `of` gives each call's kind and
+    /// latency.
     fn serve(
         &mut self,
         rate: u64,
@@ -72,7 +74,7 @@ impl Core {
         seen
     }
 
-    /// The same URL, which always takes about as long.
+    /// Simulates calls to one URL whose latency is always about `took_ms`.
     fn steady(&mut self, seconds: u64, took_ms: u64) -> Seen {
         self.serve(25, seconds, |core| {
             let jitter = 0.9 + 0.2 * core.roll();
@@ -80,12 +82,13 @@ impl Core {
         })
     }
 
-    /// Times of this mean as a queue of people makes them.
+    /// Returns an exponentially distributed latency with the given mean, in microseconds.
     fn exponential(&mut self, mean_ms: f64) -> u64 {
         (-self.roll().ln() * mean_ms * MS as f64) as u64
     }
 
-    /// Times around a median as endpoints have them, now and then ten times as long.
+    /// Returns a log-normally distributed latency, as is typical of real endpoints. It is
+    /// occasionally ten times the median.
     fn lognormal(&mut self, median_ms: f64) -> u64 {
         let normal = (-2.0 * self.roll().ln()).sqrt() * (std::f64::consts::TAU * self.roll()).cos();
         (median_ms * MS as f64 * (0.8 * normal).exp()) as u64
@@ -129,7 +132,7 @@ fn that_is_so_also_if_it_only_gets_a_trial_now_and_then() {
     core.steady(100, 100);
     core.steady(2, 2000);
     let mut slow = Vec::new();
-    // Open periods double, up to five minutes.
+    // The breaker's open period doubles each time, up to five minutes.
     for pause in [30, 60, 120, 240, 300, 300, 300] {
         core.now_us += pause * SECOND;
         slow.push(core.call(&url("/pay"), 2 * SECOND).slow);
@@ -141,7 +144,7 @@ fn that_is_so_also_if_it_only_gets_a_trial_now_and_then() {
 fn urls_that_always_take_long_are_not_slow_whatever_the_mix() {
     let mut core = Core::new();
     let upload = |core: &mut Core| {
-        // 10 KB to 100 MB, at 20 MB a second.
+        // Uploads of 10 KB to 100 MB, at 20 MB/s.
         let bytes = 10_000.0 * 10_f64.powf(4.0 * core.roll());
         let took = 30 * MS + (bytes / 20.0) as u64;
         (RequestClass::of("POST", "/files", Some(bytes as u64)), took)
@@ -154,8 +157,8 @@ fn urls_that_always_take_long_are_not_slow_whatever_the_mix() {
     };
     let page = |core: &mut Core| (url("/items/123"), core.lognormal(15.0));
     let kinds: [&Caller; 5] = [&upload, &report, &poll, &stream, &page];
-    // Shares of the traffic, each for a quarter of an hour: by day, in the evening, at
-    // night, and the next day.
+    // Each traffic mix runs for 15 minutes. The mixes model daytime, evening, night and the next
+    // day.
     let mixes = [
         [0.02, 0.01, 0.05, 0.02, 0.9],
         [0.1, 0.1, 0.3, 0.1, 0.4],
@@ -187,7 +190,7 @@ fn of_urls_that_are_rarely_asked_for_the_neighbours_are_known() {
         (url(&format!("/wiki/{}", letters.collect::<String>())), took)
     };
     assert_eq!(core.serve(20, 30, |core| page(core, 20 * MS)).slow, 0);
-    // One report among them is slow by nature.
+    // One export URL in the same folder is slow by nature, and must not count as slow.
     for _ in 0..15 {
         assert!(!core.call(&url("/wiki/export"), 5 * SECOND).slow);
         core.serve(20, 1, |core| page(core, 20 * MS));
