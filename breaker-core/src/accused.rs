@@ -1,6 +1,8 @@
-//! URLs, callers and endpoints whose requests fail. Evidence must still convict without the worst of them, as it must
-//! without the worst agent: one broken URL, one caller that repeats a bad request, or one instance that dies says nothing
-//! about the backend's other traffic.
+//! Detects when a single URL, client or endpoint causes a backend's failures.
+//!
+//! A breaker opens only if the evidence is still strong enough without the worst URL, client or
+//! endpoint, just as it must be without the worst agent. One broken URL, one client that repeats a
+//! bad request, or one dead instance says nothing about the backend's other traffic.
 
 mod endpoint;
 
@@ -14,50 +16,52 @@ use crate::{
 /// The property that failing requests have in common.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AccusedKind {
-    /// The same method and path, identifiers left out.
+    /// The requests have the same method and path, ignoring identifiers in the path.
     Url,
-    /// The same caller.
+    /// The requests come from the same client.
     Caller,
 }
 
-/// One URL, or one caller, whose requests failed.
+/// A URL or client with failed requests, tracked to check whether it alone causes a backend's
+/// failures.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Accused {
-    /// Which of the two.
+    /// Whether this entry tracks a URL or a client.
     pub kind: AccusedKind,
-    /// Identifies it; the same at every agent.
+    /// The hash that identifies the URL or client. Every agent computes the same value.
     pub hash: u64,
-    /// Outcomes of its requests since the first failure.
+    /// The outcomes of this URL's or client's requests since the first failure.
     pub window: Window,
-    /// Its share of the backend's requests before that, 0 to 1.
+    /// This URL's or client's share of the backend's requests before the first failure, from 0 to
+    /// 1.
     pub share: f64,
-    /// Requests that `share` was measured over, by all agents together.
+    /// The number of requests that `share` was measured over, summed over all agents.
     pub share_of: u64,
 }
 
-/// Most URLs and callers kept for one backend, over all agents.
+/// The maximum number of failing URLs and clients tracked for one backend, across all agents.
 pub const ACCUSED_KEPT: usize = 16;
 
-/// From this share of the requests on, a URL or caller counts as the backend itself: there is
-/// too little other traffic to compare it with.
+/// The share of a backend's requests at which a failing URL or client counts as a failure of the
+/// whole backend, because too little other traffic remains for comparison.
 const NEARLY_ALL: f64 = 0.8;
 
-/// A share measured over fewer requests is ignored: an agent's first request is always 100 % of
-/// its traffic.
+/// The minimum number of requests needed to measure a URL's or client's share of the traffic.
+/// Smaller samples mislead: an agent's first request is always 100 % of its traffic.
 pub const LEAST_SHARED: u64 = 20;
 
-/// The single URL or caller that causes the failures.
+/// The single URL or client that causes a backend's failures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Blamed {
-    /// Which of the two.
+    /// Whether a URL or a client causes the failures.
     pub kind: AccusedKind,
-    /// Its requests since the first that failed.
+    /// The number of requests of this URL or client since the first one failed.
     pub requests: u64,
-    /// Of those, bad ones.
+    /// The number of `requests` that failed or were slow.
     pub bad: u64,
 }
 
-/// Adds what other agents or replicas counted.
+/// Merges the failing URLs and clients reported by other agents or replicas into `all`.
 pub fn merge(all: &mut Vec<Accused>, others: &[Accused]) {
     for other in others {
         let same = |a: &&mut Accused| (a.kind, a.hash) == (other.kind, other.hash);
@@ -76,14 +80,14 @@ pub fn merge(all: &mut Vec<Accused>, others: &[Accused]) {
 }
 
 impl Accused {
-    /// Bad outcomes of every kind.
+    /// Returns the total number of failures, overload responses and slow calls.
     fn bad(&self) -> u64 {
         let all = self.window.total_since(Timestamp::default());
         all.failures + all.overloads + all.slow
     }
 
-    /// Its share of the requests before the failures; of those since, if too few were counted
-    /// before.
+    /// Returns this URL's or client's share of the requests before the failures began. If too few
+    /// requests were counted then, returns the share after `since` instead.
     fn known_share(&self, seen: &Window, since: Timestamp) -> f64 {
         if self.share_of >= LEAST_SHARED {
             return self.share;
@@ -92,7 +96,7 @@ impl Accused {
         requests(&self.window) / requests(seen).max(1.0)
     }
 
-    /// The mean of both shares, weighted by their requests.
+    /// Sets `share` to the mean of both entries' shares, weighted by their request counts.
     fn add_share(&mut self, other: &Self) {
         let of = self.share_of.saturating_add(other.share_of);
         if of > 0 {
@@ -103,8 +107,9 @@ impl Accused {
     }
 }
 
-/// The URL or caller without which the evidence since `since` would not convict the backend.
-/// `seen` holds all of the backend's outcomes; the policy's window begins `lately`.
+/// Returns the URL or client without which the evidence after `since` would be too weak to open the
+/// breaker. `seen` holds all of the backend's outcomes, and `lately` is the start of the policy's
+/// window.
 pub(crate) fn blame(
     rule: &Rule,
     seen: &Window,
@@ -128,7 +133,7 @@ pub(crate) fn blame(
         })
     };
     let all = rule.bad_of(rule.total(seen, since));
-    // If at least half of the failures are of other URLs and callers, the backend is the cause.
+    // If other URLs and clients account for most of the failures, the backend is the cause.
     let worst = accused
         .iter()
         .filter(|one| !one.is_endpoint())

@@ -1,8 +1,9 @@
-//! What a gateway lets through to one backend: the strictest of an operator's override, the
-//! fleet's and the POP's decision, the throttle and the gateway's own breaker.
+//! Computes which requests a gateway lets through to one backend. The strictest of these applies:
+//! an operator's override, the fleet's decision, the POP's decision, the throttle, and the
+//! gateway's local breaker.
 //!
-//! Agents, the control plane's own view ([`Breaker::admission`](crate::Breaker::admission)) and
-//! the simulators all ask [`Limits::of`], so they cannot disagree about it.
+//! Agents, the control plane ([`Breaker::admission`](crate::Breaker::admission)) and the simulators
+//! all call [`Limits::of`], so they cannot disagree.
 
 mod reason;
 pub mod retry_after;
@@ -16,10 +17,11 @@ use crate::{
     time::Timestamp,
 };
 
-/// Callers are spread over this time while an override refuses them: its end is not known.
+/// The period over which `Retry-After` values are spread while an override rejects requests. A
+/// fixed value is used because the end of the override is not known.
 const OVERRIDE_WAIT: Duration = Duration::from_secs(10);
 
-/// The next trial is due any moment.
+/// A timestamp in the past, meaning that the next trial request is due at any moment.
 const AT_ONCE: Timestamp = Timestamp::from_millis(0);
 
 /// The part of the fleet's decision about a backend that concerns one POP.
@@ -33,8 +35,9 @@ pub struct PopDecision<'a> {
 }
 
 impl<'a> PopDecision<'a> {
-    /// A fresh decision. `pop` is the POP's own circuit, if it has one; `throttle` is the share
-    /// that the throttle admits; `ramp_duration` is the length of the ramp after an opening.
+    /// Creates a decision that is not stale. `pop` is the POP's own circuit, if there is one.
+    /// `throttle` is the share of requests that the throttle admits. `ramp_duration` is how long
+    /// traffic ramps up after the breaker closes.
     pub const fn new(
         fleet: &'a Circuit,
         pop: Option<&'a Circuit>,
@@ -50,14 +53,15 @@ impl<'a> PopDecision<'a> {
         }
     }
 
-    /// Says whether the control plane confirmed it lately. Of a stale decision only the ramps
-    /// apply, as they end by themselves.
+    /// Sets whether the control plane confirmed this decision recently. Only the ramps of a stale
+    /// decision still apply, because they finish by themselves.
     #[must_use]
     pub const fn with_fresh(self, fresh: bool) -> Self {
         Self { fresh, ..self }
     }
 
-    /// The circuit that binds the POP: the stricter of the fleet's and its own.
+    /// Returns the circuit that applies to the POP: the stricter of the fleet-wide circuit and the
+    /// POP's own.
     pub fn circuit(&self, now: Timestamp) -> &'a Circuit {
         let Some(own) = self.pop else {
             return self.fleet;
@@ -93,7 +97,7 @@ pub struct LocalCircuit<'a> {
 }
 
 impl<'a> LocalCircuit<'a> {
-    /// Its state, and the length of its ramp after an opening.
+    /// Creates a view of a local breaker from its state and the length of its recovery ramp.
     pub const fn new(circuit: &'a Circuit, ramp_duration: Duration) -> Self {
         Self {
             circuit,
@@ -119,23 +123,24 @@ impl<'a> LocalCircuit<'a> {
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Limits {
-    /// Set while only trials pass.
+    /// Set while the backend is blocked for everything except trial requests.
     pub shut: Option<Shut>,
-    /// The shares that pass otherwise.
+    /// The shares of requests that are admitted while the backend is not blocked.
     pub shares: Shares,
-    /// SHADOW: requests over these limits are counted and pass.
+    /// Whether the mode is SHADOW, in which requests over these limits are counted but still
+    /// forwarded.
     pub shadow: bool,
 }
 
-/// Why a backend takes only trials, and for how long.
+/// The reason why a backend accepts only trial requests, and for how long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Shut {
-    /// Who refuses.
+    /// The reason given for rejected requests.
     pub reason: RefusalReason,
-    /// When the next trial may run, about.
+    /// The approximate time at which the next trial request may be sent.
     pub until: Timestamp,
-    /// Length of the ramp that follows.
+    /// The length of the traffic ramp that follows once the breaker closes.
     pub ramp: Duration,
 }
 
@@ -148,8 +153,9 @@ impl Shut {
 }
 
 impl Limits {
-    /// The strictest of all inputs. `mode` is the one in force, an override's included.
-    /// `decision` is `None` if none ever came, `local` where there is no local breaker.
+    /// Combines all inputs into the strictest limits. `mode` is the active mode, including any
+    /// override. `decision` is `None` if the control plane never sent one, and `local` is `None` if
+    /// there is no local breaker.
     pub fn of(
         mode: Mode,
         decision: Option<PopDecision<'_>>,
@@ -175,8 +181,9 @@ impl Limits {
         }
     }
 
-    /// The share of requests that pass at `now`, if it is below 1, and the reason for refusing
-    /// the others. `planned`: a fresh plan sends the requests here.
+    /// Returns the share of requests admitted at `now` and the reason for rejecting the rest, or
+    /// `None` if all are admitted. `planned` is true if an up-to-date failover plan routes the
+    /// requests to this backend.
     pub fn binding(&self, now: Timestamp, planned: bool) -> Option<(f64, RefusalReason)> {
         match self.shut {
             _ if self.shadow => None,
@@ -185,27 +192,30 @@ impl Limits {
         }
     }
 
-    /// The share of requests that pass at `now` without a plan, 0 to 1, trials aside.
+    /// Returns the share of requests admitted at `now`, from 0 to 1, ignoring the failover plan and
+    /// trial requests.
     pub fn admission(&self, now: Timestamp) -> f64 {
         self.binding(now, false).map_or(1.0, |(share, _)| share)
     }
 }
 
-/// Admissions, each a share of the demand; the lowest applies.
+/// The ramps and the throttle that each admit only a share of a backend's demand. The lowest share
+/// applies.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Shares {
-    /// The fleet's ramp; a fresh plan includes it in its shares.
+    /// The recovery ramp of the fleet-wide breaker. An up-to-date failover plan already accounts
+    /// for this ramp.
     pub fleet: Option<Ramp>,
-    /// The POP's own ramp; plans do not include it.
+    /// The recovery ramp of the POP's own breaker. Failover plans do not account for this ramp.
     pub pop: Option<Ramp>,
-    /// The local breaker's.
+    /// The recovery ramp of the agent's local breaker.
     pub local: Option<Ramp>,
-    /// The fleet's throttle, 0 to 1.
+    /// The share of requests that the fleet's throttle admits, from 0 to 1.
     pub throttle: Option<f64>,
 }
 
 impl Shares {
-    /// The shares that are below 1 at `now`.
+    /// Collects the ramps and the throttle that admit less than all requests at `now`.
     fn of(
         decision: Option<PopDecision<'_>>,
         local: Option<LocalCircuit<'_>>,
@@ -215,7 +225,7 @@ impl Shares {
             Some(Circuit::Closed { ramp, .. }) => ramp.filter(|ramp| ramp.admission(now) < 1.0),
             Some(Circuit::Open { .. } | Circuit::HalfOpen { .. }) | None => None,
         };
-        // A stale throttle is dropped, or it would last for ever.
+        // Ignore a stale throttle, which would otherwise never end.
         let throttle = decision.filter(|d| d.fresh).and_then(|d| d.throttle);
         Self {
             fleet: ramp(decision.map(|decision| decision.fleet)),
@@ -225,8 +235,8 @@ impl Shares {
         }
     }
 
-    /// The lowest share below 1, and its reason. `planned`: a fresh plan sends the requests
-    /// here, and has applied the fleet's ramp.
+    /// Returns the lowest admitted share below 1, and the reason for it. If `planned` is true, the
+    /// fleet's ramp is skipped because the failover plan has already applied it.
     #[inline]
     pub fn smallest(&self, now: Timestamp, planned: bool) -> Option<(f64, RefusalReason)> {
         let ramp = |ramp: &Option<Ramp>, reason| ramp.map(|ramp| (ramp.admission(now), reason));
@@ -244,7 +254,7 @@ impl Shares {
         shares.min_by(|(a, _), (b, _)| a.total_cmp(b))
     }
 
-    /// Whether there is no share, so that everything passes.
+    /// Returns whether no ramp or throttle is active, so that all requests are admitted.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

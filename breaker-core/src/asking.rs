@@ -1,7 +1,9 @@
-//! When a replica asks its agents for prompt reports, and whom first.
+//! Decides when a control-plane replica asks its agents to report immediately, and which agents it
+//! asks first.
 //!
-//! Failures are reported at once and successes once a second. Where the throttle meters, a decision
-//! needs both, and waiting a second would let a dead backend get two hundred requests.
+//! Agents report failures immediately, but successes only once per second. When the overload
+//! throttle is enabled, a decision needs both, and waiting a second would let two hundred requests
+//! reach a dead backend.
 
 pub mod pace;
 
@@ -9,29 +11,33 @@ use std::{collections::BTreeMap, time::Duration};
 
 use crate::{breaker::StateName, ids::PopId, time::Timestamp};
 
-/// So many refusals within this time are worth asking other agents about.
+/// Agents are asked for immediate reports once a backend returns `REFUSALS` overload responses
+/// within `REFUSING_FOR`.
 const REFUSALS: u32 = 3;
 const REFUSING_FOR: Duration = Duration::from_millis(500);
 
-/// Agents that were asked about a backend report on it more often for longer than this, so they need
-/// not be asked again sooner.
+/// The minimum interval between report requests made for the throttle. After a request, agents
+/// report more often for longer than this, so asking sooner is unnecessary.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 
-/// But so soon where a decision waits for nothing else. Thousands of answers take nearly as long.
+/// The minimum interval between report requests when a decision is waiting only for those reports.
+/// Receiving thousands of reports takes nearly this long.
 const AGAIN_SOON: Duration = Duration::from_millis(250);
 
-/// So many agents are asked at once.
+/// The maximum number of agents that are all asked for reports in a single round.
 const ASKED_AT_ONCE: usize = 300;
 
-/// Of more, first so many of each POP, and one of so many others: a quarter shows whether a backend
-/// still serves, and thousands of answers would keep the decision waiting.
+/// In a large fleet, the first round of report requests goes to `FIRST_OF_EACH_POP` agents per POP
+/// and to one in `FIRST_ONE_IN` of the rest. A quarter of the agents is enough to show whether a
+/// backend still serves, and thousands of reports would delay the decision.
 const FIRST_OF_EACH_POP: usize = 4;
 const FIRST_ONE_IN: usize = 3;
 
-/// When the others are asked, if the backend has not opened: the throttle needs all.
+/// The delay before the remaining agents are asked for reports, if the breaker has not opened. The
+/// throttle needs reports from all agents.
 pub const OTHERS_AFTER: Duration = Duration::from_millis(150);
 
-/// A backend's latest refusals.
+/// Counts a backend's recent overload responses, such as 503 and 429.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Refusals {
     since: Timestamp,
@@ -39,7 +45,8 @@ pub struct Refusals {
 }
 
 impl Refusals {
-    /// Adds a report's overloads. Returns whether there are more than a few, which are everyday.
+    /// Adds the overload responses from one report. Returns whether there have recently been more
+    /// than the few that occur in normal operation.
     pub fn add(&mut self, overloads: u32, now: Timestamp) -> bool {
         if overloads == 0 {
             return false;
@@ -52,24 +59,26 @@ impl Refusals {
     }
 }
 
-/// Whom to ask. `Agent` is whatever the driver knows an agent by.
+/// The agents to ask for immediate reports, in up to two rounds. `Agent` is the calling code's
+/// handle for an agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Turns<Agent> {
-    /// These at once.
+    /// The agents to ask immediately.
     pub first: Vec<Agent>,
     /// Pass this to [`Asking::second_turn`] after [`OTHERS_AFTER`].
     pub second: Option<SecondTurn<Agent>>,
 }
 
-/// The agents that were not asked at once; `None`: all that use the backend by then.
+/// The agents to ask in the second round of report requests. `None` means all agents that use the
+/// backend by then.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SecondTurn<Agent>(Option<Vec<Agent>>);
 
-/// When one replica last asked about one backend.
+/// Tracks when a replica last asked its agents for reports about one backend.
 ///
-/// `users` are the replica's agents that lately used the backend, with their POPs. They are listed
-/// only if somebody may be asked, as there may be thousands.
+/// In the methods, `users` are the replica's agents that recently used the backend, with their
+/// POPs. The list is built only when a request is due, because there may be thousands of agents.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Asking {
     for_throttle: Option<Timestamp>,
@@ -77,14 +86,15 @@ pub struct Asking {
 }
 
 impl Asking {
-    /// Whether to call [`for_throttle`](Self::for_throttle) for a backend with [`Refusals`]. If so,
-    /// it counts as done.
+    /// Returns whether [`for_throttle`](Self::for_throttle) should be called for a backend with
+    /// many [`Refusals`]. If so, also records that the request was made.
     pub fn is_due_for_throttle(&mut self, now: Timestamp) -> bool {
         take_if_due(&mut self.for_throttle, AGAIN_AFTER, now)
     }
 
-    /// Asks so that the throttle knows what the backend serves. Of many agents none is asked at once:
-    /// the answers would be too early to show that it is down, and would delay those that do.
+    /// Selects the agents to ask so that the throttle can measure the backend's throughput. In a
+    /// large fleet, all agents wait for the second round: immediate reports would be too early to
+    /// show that the backend is down, and would delay the reports that do.
     pub fn for_throttle<Agent>(
         &mut self,
         users: Vec<(Agent, PopId)>,
@@ -99,7 +109,8 @@ impl Asking {
         }
     }
 
-    /// Asks because the controller [wants reports](crate::controller::Decision::wants_reports).
+    /// Selects the agents to ask when the controller [wants
+    /// reports](crate::controller::Decision::wants_reports).
     pub fn for_verdict<Agent>(
         &mut self,
         users: impl FnOnce() -> Vec<(Agent, PopId)>,
@@ -110,7 +121,8 @@ impl Asking {
         Turns { first, second }
     }
 
-    /// Whom to ask now: nobody, unless the fleet's circuit is still CLOSED.
+    /// Returns the agents to ask in the second round, or none if the fleet-wide circuit is not
+    /// CLOSED.
     pub fn second_turn<Agent>(
         &mut self,
         turn: SecondTurn<Agent>,
@@ -127,7 +139,7 @@ impl Asking {
         })
     }
 
-    /// Whether it is as good as new, and need not be kept.
+    /// Returns whether both waiting periods have passed, so that this record can be dropped.
     pub fn has_expired(&self, now: Timestamp) -> bool {
         is_due(self.for_throttle, AGAIN_AFTER, now) && is_due(self.at_all, AGAIN_SOON, now)
     }
@@ -156,7 +168,7 @@ fn take_if_due(asked: &mut Option<Timestamp>, again: Duration, now: Timestamp) -
     due
 }
 
-/// Those to ask first, and the others.
+/// Splits the agents into those asked for reports in the first round and those asked in the second.
 fn in_turns<Agent>(users: Vec<(Agent, PopId)>) -> (Vec<Agent>, Vec<Agent>) {
     let are_few = users.len() <= ASKED_AT_ONCE;
     let mut of_pop = BTreeMap::<PopId, usize>::new();
@@ -178,7 +190,7 @@ mod tests {
 
     const START: Timestamp = Timestamp::from_millis(1000);
 
-    /// Every fifth is in the second POP.
+    /// Returns `count` agents, with every fifth one in the second POP.
     fn users(count: usize) -> Vec<(usize, PopId)> {
         let pops = ["fra", "iad"].map(|name| PopId::new(name).expect("a name"));
         let user = |agent: usize| (agent, pops[usize::from(agent.is_multiple_of(5))].clone());

@@ -1,17 +1,18 @@
-//! A learned limit on a backend's requests in flight. docs/overload.md is the manual.
+//! Learns a concurrency limit for each backend. See docs/overload.md for the behaviour.
 //!
-//! | module | what |
+//! | module | purpose |
 //! |---|---|
-//! | `cohorts` | requests by when they were sent, and how long they took |
-//! | `demand` | what agents have in flight, hold and are asked for |
-//! | `usual` | a backend's figures in calm times |
-//! | `model` | estimates its workers and its latency without a queue |
-//! | `law` | finds the limit |
-//! | `overload` | tells a lasting overload from a burst |
-//! | `limit` | divides it among priorities and agents |
+//! | `cohorts` | groups requests by send time and measures their latency |
+//! | `demand` | tracks agents' request rates, requests in flight and queues |
+//! | `usual` | keeps a backend's steady-state baseline |
+//! | `model` | estimates a backend's workers and its latency without queueing |
+//! | `law` | computes the limit |
+//! | `overload` | distinguishes a sustained overload from a burst |
+//! | `limit` | divides the limit among priorities and agents |
 //!
-//! The control plane runs a [`Law`] for the fleet, and each agent one for the time without it. Times are seconds, rates
-//! are requests a second, and a request is in flight until its answer's header.
+//! The control plane runs the limit algorithm ([`Law`]) for the fleet. Each agent runs its own copy
+//! for when the control plane is unreachable. Times are in seconds, rates are in requests per
+//! second, and a request is in flight until its response headers arrive.
 
 mod cohorts;
 mod demand;
@@ -30,7 +31,7 @@ pub use self::{
     limit::{Grant, Limit},
 };
 
-/// So many requests in flight count as no queue.
+/// The number of requests in flight that is too small to count as a queue.
 const NO_QUEUE_IN_FLIGHT: f64 = 2.5;
 
 /// Moves a running mean towards `value`.

@@ -2,26 +2,28 @@
 
 use crate::{evidence::TripReason, window::Counts};
 
-/// Failure rates while healthy, as decayed counts that add up over replicas.
+/// A backend's failure rates while healthy, stored as decaying counts that can be summed across
+/// replicas.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Baseline {
-    /// Requests learned from.
+    /// The number of requests that the baseline was learned from.
     pub requests: u64,
-    /// Of those, failures.
+    /// The number of `requests` that failed.
     pub failures: u64,
-    /// Of those, overloads.
+    /// The number of `requests` that got an overload response.
     pub overloads: u64,
 }
 
-/// Requests from which on a baseline is trusted: with none of 200 failing, the
-/// true rate is below 1.5 % (the rule of three).
+/// The number of requests needed before a baseline is trusted. If none of 200 requests fails, the
+/// true rate is below 1.5 % (the statistical rule of three).
 pub const LEARNED: u64 = 200;
 
-/// Requests at which all counts are halved, so that old ones fade.
+/// The request count above which all counts are halved, so that old data fades.
 const FADING: u64 = 20_000;
 
 impl Baseline {
-    /// Adds counts from a healthy moment: circuit closed, no ramp, no evidence of failure.
+    /// Adds counts from a healthy period: the circuit was closed, no ramp was active, and there was
+    /// no evidence of failure.
     pub fn learn(&mut self, calm: Counts) {
         self.add(Self {
             requests: calm.requests,
@@ -42,7 +44,8 @@ impl Baseline {
         self.overloads = self.overloads.saturating_add(other.overloads);
     }
 
-    /// The rate that `rule` tolerates, p0.
+    /// Returns the rate of failed or slow requests that `rule` treats as normal (p0 in the
+    /// likelihood ratio).
     pub(crate) fn tolerated(self, rule: TripReason) -> f64 {
         let bad = match rule {
             TripReason::FailureRate => self.failures,
@@ -56,5 +59,5 @@ impl Baseline {
     }
 }
 
-/// Tolerated rate until a baseline is learned.
+/// The failure rate treated as normal until a baseline has been learned.
 const UNLEARNED: f64 = 0.05;

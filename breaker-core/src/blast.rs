@@ -1,6 +1,7 @@
-//! The blast-radius limit: when very many backends open within a minute, our own
-//! view is the likelier suspect. Derived from the committed breakers alone, so
-//! every replica comes to the same answer.
+//! The blast-radius limit, which caps how many breakers may open within a minute.
+//!
+//! When very many backends appear to fail at once, faulty telemetry is the more likely cause. The
+//! limit is derived only from the committed breakers, so every replica reaches the same result.
 
 use std::time::Duration;
 
@@ -9,18 +10,18 @@ use crate::{
     time::Timestamp,
 };
 
-/// At most this share of all backends opens within [`SPAN`].
+/// The maximum share of all backends whose breakers may open within [`SPAN`].
 const MAX_OPEN_SHARE: f64 = 0.5;
 
 /// The time over which trips are counted.
 const SPAN: Duration = Duration::from_mins(1);
 
-/// A backend still counts for this long after it has closed. Those that failed with it have probably recovered with it,
-/// and have yet to report that.
+/// The time for which a backend still counts as open after its breaker closes. Backends that failed
+/// at the same time have probably recovered too, but have not been reported as healthy yet.
 const AFTER_CLOSING: Duration = Duration::from_secs(2);
 
-/// Backends that may always open: half of a small fleet is hardly any, and two regions of one
-/// service do fail together.
+/// The number of breakers that may always open. Half of a small fleet would be too few, and two
+/// regions of one service do sometimes fail together.
 const ALWAYS: usize = 2;
 
 /// Whether one more backend may open for the whole fleet, given the state of all `others`.
@@ -30,14 +31,14 @@ pub fn may_open<'a>(others: impl Iterator<Item = &'a Breaker>, now: Timestamp) -
     opened < share.max(ALWAYS)
 }
 
-/// Whether the backends of other regions show that the trouble is one region's, to which the limit does not apply:
-/// faulty telemetry would open them, too.
+/// Returns whether the backends in other regions show that the fault is confined to one region. The
+/// blast-radius limit does not apply then, because faulty telemetry would open their breakers too.
 pub fn is_confined<'a>(elsewhere: impl Iterator<Item = &'a Breaker>, now: Timestamp) -> bool {
     let (all, opened) = count(elsewhere, now);
     (opened as f64) < all as f64 * MAX_OPEN_SHARE / 2.0
 }
 
-/// All of them, and those that opened lately.
+/// Returns the total number of breakers and the number that opened recently.
 fn count<'a>(breakers: impl Iterator<Item = &'a Breaker>, now: Timestamp) -> (usize, usize) {
     breakers.fold((0, 0), |(all, opened), one| {
         (
@@ -47,8 +48,9 @@ fn count<'a>(breakers: impl Iterator<Item = &'a Breaker>, now: Timestamp) -> (us
     })
 }
 
-/// Only first trips count. Opening again after a failed trial is the same outage, and a backend
-/// that is dead for long must not keep others from opening.
+/// Returns whether the circuit recently tripped for the first time. Reopening after a failed trial
+/// request belongs to the same outage, and a long-dead backend must not keep other breakers from
+/// opening.
 fn opened_lately(circuit: &Circuit, now: Timestamp) -> bool {
     let opened = match circuit {
         Circuit::Open { since, .. } => *since,

@@ -1,4 +1,4 @@
-//! The breaker of one backend: its committed state.
+//! The committed state of one backend's circuit breaker, which replicas store and send to agents.
 
 mod happening;
 
@@ -16,105 +16,109 @@ use crate::{
     time::Timestamp,
 };
 
-/// The order of decisions about one backend: epoch first.
+/// The version of a decision about one backend. Versions are ordered by epoch, then by revision.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Version {
-    /// Rises when the store's history changes.
+    /// A counter that increases when the store's history changes, for example after data loss.
     pub epoch: u64,
-    /// Rises with every committed change.
+    /// A counter that increases with every committed change.
     pub revision: u64,
 }
 
 impl Version {
-    /// Whether whoever knows this version knows the `other`, too. A store that lost its newest
-    /// decisions begins a later epoch, so versions of different epochs say nothing about that.
+    /// Returns whether this version includes everything in `other`. Returns false across epochs,
+    /// because a store that lost its newest decisions starts a later epoch.
     pub const fn includes(self, other: Self) -> bool {
         self.epoch == other.epoch && self.revision >= other.revision
     }
 }
 
-/// One backend's breaker, as committed.
+/// The committed state of one backend's circuit breaker.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Breaker {
-    /// Its place in the order of decisions.
+    /// The epoch and revision of this state.
     pub version: Version,
-    /// The decision of scope FLEET.
+    /// The circuit that applies to the whole fleet.
     pub fleet: Circuit,
-    /// Decisions of scope POP; absent means the fleet's.
+    /// The circuits that apply to single POPs. A POP without an entry follows the fleet-wide
+    /// circuit.
     pub pops: BTreeMap<PopId, Circuit>,
-    /// An operator's decision.
+    /// The operator's override, if one is set.
     pub over: Option<Override>,
-    /// Set while overload is metered.
+    /// The throttle, set while traffic to an overloaded backend is being limited.
     pub throttle: Option<Throttle>,
-    /// The demand's mix of priorities: decides which requests an admission below 1 refuses.
+    /// The demand's mix of priorities, which determines the requests to reject when only a share is
+    /// admitted.
     pub mix: Mix,
-    /// Agents whose trials failed since it last closed, latest last. Others are asked first, so
-    /// that one agent with a broken path does not keep it open for all.
+    /// The agents whose trial requests failed since the breaker last closed, oldest first. Other
+    /// agents are tried first, so that one agent's broken network path does not keep the breaker
+    /// open for everyone.
     pub failed_trials: Vec<AgentId>,
-    /// Opened or metered because of latency. A slow trial is then no success, and a backend
-    /// that refuses nothing is not taken to have room.
+    /// Whether the backend was opened or throttled because of latency. If so, a slow trial request
+    /// counts as a failure, and the absence of overload responses does not imply spare capacity.
     pub slow: bool,
 }
 
-/// One state machine.
+/// The state of one circuit, which covers either the whole fleet or one POP.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Circuit {
-    /// Requests pass, within the ramp's admission.
+    /// Requests are forwarded, limited only by the recovery ramp.
     Closed {
-        /// Since when.
+        /// The time at which the circuit closed.
         since: Timestamp,
-        /// Admission below 1, after a recovery.
+        /// The ramp that gradually restores traffic after a recovery.
         ramp: Option<Ramp>,
-        /// Trips not yet forgotten.
+        /// The number of recent consecutive trips, which lengthens the next open period.
         trips: u32,
-        /// Length of its last open period. Real traffic must succeed for as long before trips
-        /// are forgotten.
+        /// The length of the last open period. Real traffic must succeed for this long before
+        /// `trips` is reset.
         last_open: Duration,
-        /// For how long real traffic has succeeded since closing.
+        /// The time for which real traffic has succeeded since the circuit closed.
         served: Duration,
-        /// Up to when `served` was counted.
+        /// The time up to which `served` has been counted.
         served_at: Timestamp,
     },
-    /// No request passes.
+    /// No requests are forwarded.
     Open {
-        /// Since when.
+        /// The time at which the circuit opened.
         since: Timestamp,
-        /// When the first trial may run.
+        /// The earliest time at which a trial request may be sent.
         until: Timestamp,
-        /// Trips in a row, this one included.
+        /// The number of consecutive trips, including this one.
         trips: u32,
     },
-    /// Leased trials pass.
+    /// Only trial requests with a lease are forwarded.
     HalfOpen {
-        /// Since when.
+        /// The time at which the circuit became half-open.
         since: Timestamp,
-        /// Trips in a row.
+        /// The number of consecutive trips.
         trips: u32,
-        /// How long it was open before this.
+        /// The length of the preceding open period.
         last_open: Duration,
-        /// Trials that succeeded so far.
+        /// The number of trial requests that have succeeded so far.
         successes: u32,
-        /// Outstanding leases.
+        /// The outstanding permissions to send a trial request.
         leases: Vec<TrialLease>,
-        /// Agents that had a lease in this round, oldest first.
+        /// The agents that have held a trial lease since the circuit became half-open, oldest
+        /// first.
         tried: Vec<AgentId>,
     },
 }
 
-/// Admission that rises linearly: `from` at `from_at`, then by 1 / `duration` a second. Until
-/// `from_at` it stays at `from`.
+/// A linear increase of the share of admitted requests. The share stays at `from` until `from_at`,
+/// then rises at a rate that would cover 0 to 1 in `duration`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Ramp {
-    /// Admission at `from_at`, 0 to 1.
+    /// The share of requests admitted at the start of the ramp, from 0 to 1.
     pub from: f64,
-    /// When the rise starts.
+    /// The time at which the admitted share starts to rise.
     pub from_at: Timestamp,
-    /// Time from 0 to 1.
+    /// The time that the ramp would take to go from no requests to all requests.
     pub duration: Duration,
 }
 
 impl Ramp {
-    /// Admission at `now`, 0 to 1.
+    /// Returns the share of requests admitted at `now`, from 0 to 1.
     pub fn admission(&self, now: Timestamp) -> f64 {
         if self.duration.is_zero() {
             return 1.0;
@@ -123,10 +127,10 @@ impl Ramp {
         (self.from + rise).clamp(0.0, 1.0)
     }
 
-    /// When admission reaches 1.
+    /// Returns the time at which the ramp admits all requests.
     pub fn ends(&self) -> Timestamp {
         let left = (1.0 - self.from).clamp(0.0, 1.0);
-        // Rounded up: at the end, admission is 1 and not a hair below.
+        // Round up, so that the admitted share is exactly 1 at the returned time.
         self.from_at + self.duration.mul_f64(left) + Duration::from_millis(1)
     }
 }
@@ -134,44 +138,44 @@ impl Ramp {
 /// Permission for one agent to send one trial request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrialLease {
-    /// Unique.
+    /// The unique identifier of the lease.
     pub id: String,
-    /// The agent that may send it.
+    /// The agent that may send the trial request.
     pub agent: AgentId,
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: PopId,
-    /// When it is lost.
+    /// The time at which the lease expires if no result has arrived.
     pub expires: Timestamp,
 }
 
-/// An operator's decision.
+/// An operator's manual override of a breaker's mode.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Override {
-    /// Not `Enforce`.
+    /// The mode that the override sets. Never `Enforce`.
     pub mode: Mode,
-    /// The operator who set it.
+    /// The operator who set the override.
     pub actor: String,
-    /// The operator's reason.
+    /// The reason that the operator gave.
     pub reason: String,
-    /// When it was made.
+    /// The time at which the override was created.
     pub created: Timestamp,
-    /// When it ends by itself.
+    /// The time at which the override expires.
     pub expires: Timestamp,
 }
 
 /// A circuit's state without its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StateName {
-    /// Requests pass.
+    /// Requests are forwarded.
     Closed,
-    /// No request passes.
+    /// No requests are forwarded.
     Open,
-    /// Leased trials pass.
+    /// Only trial requests with a lease are forwarded.
     HalfOpen,
 }
 
 impl StateName {
-    /// As operators read and type it.
+    /// Returns the state's name as operators read and type it.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Closed => "CLOSED",
@@ -182,7 +186,7 @@ impl StateName {
 }
 
 impl Breaker {
-    /// A closed breaker that never tripped.
+    /// Creates a closed breaker that has never tripped.
     pub fn new(epoch: u64, now: Timestamp) -> Self {
         Self {
             version: Version { epoch, revision: 0 },
@@ -203,13 +207,13 @@ impl Breaker {
         }
     }
 
-    /// The mode in force: the override's, else the policy's.
+    /// Returns the active mode: the override's mode if one is set, otherwise the policy's.
     pub fn mode(&self, policy: &BreakerPolicy) -> Mode {
         self.over.as_ref().map_or(policy.mode, |over| over.mode)
     }
 
-    /// Evidence counts from this time on: outcomes from before a circuit last closed say
-    /// nothing about it now.
+    /// Returns the time from which request outcomes count as evidence. Outcomes from before a
+    /// circuit last closed say nothing about the backend's current health.
     pub fn evidence_since(&self) -> Timestamp {
         self.circuits()
             .filter_map(|(_, circuit)| match circuit {
@@ -220,8 +224,8 @@ impl Breaker {
             .unwrap_or_default()
     }
 
-    /// The state that clients meet at `pop` (`None`: where no POP has its own circuit). SHADOW
-    /// shows the state that would be in force.
+    /// Returns the breaker state that applies to clients at `pop`, or at POPs without their own
+    /// circuit if `pop` is `None`. In SHADOW mode, returns the state that would be enforced.
     pub fn state(&self, policy: &BreakerPolicy, pop: Option<&PopId>) -> StateName {
         match self.mode(policy) {
             Mode::ForcedOpen => StateName::Open,
@@ -233,8 +237,9 @@ impl Breaker {
         }
     }
 
-    /// Share of requests let through at `pop` (`None`: where no POP has its own circuit): the
-    /// lowest of the fleet's, the POP's and the throttle's. Modes may override it.
+    /// Returns the share of requests admitted at `pop`, or at POPs without their own circuit if
+    /// `pop` is `None`. This is the lowest share of the fleet's circuit, the POP's circuit and the
+    /// throttle, unless the mode overrides them.
     pub fn admission(&self, policy: &BreakerPolicy, pop: Option<&PopId>, now: Timestamp) -> f64 {
         let own = pop.and_then(|pop| self.pops.get(pop));
         let throttle = self.throttle.map(|throttle| throttle.admission);
@@ -242,7 +247,7 @@ impl Breaker {
         Limits::of(self.mode(policy), Some(decision), None, now).admission(now)
     }
 
-    /// The circuit of a scope; `None` is the fleet's.
+    /// Returns the circuit of `pop`, or the fleet-wide circuit if `pop` is `None`.
     pub fn circuit(&self, pop: Option<&PopId>) -> Option<&Circuit> {
         match pop {
             None => Some(&self.fleet),
@@ -250,7 +255,7 @@ impl Breaker {
         }
     }
 
-    /// Every circuit, the fleet's first.
+    /// Returns all circuits, starting with the fleet-wide one.
     pub fn circuits(&self) -> impl Iterator<Item = (Option<&PopId>, &Circuit)> {
         let pops = self.pops.iter().map(|(pop, circuit)| (Some(pop), circuit));
         std::iter::once((None, &self.fleet)).chain(pops)
@@ -267,7 +272,8 @@ impl Breaker {
         std::iter::once(&mut self.fleet).chain(self.pops.values_mut())
     }
 
-    /// The throttle is there because requests wait, not because the backend refuses them.
+    /// Returns whether the backend is throttled because of high latency, as opposed to overload
+    /// responses.
     pub fn is_metered_for_slowness(&self) -> bool {
         let closed = matches!(self.fleet, Circuit::Closed { .. });
         closed && self.slow && self.throttle.is_some()
@@ -293,7 +299,7 @@ impl Breaker {
 }
 
 impl Circuit {
-    /// Its state, without the data.
+    /// Returns the circuit's state without its data.
     pub const fn state(&self) -> StateName {
         match self {
             Self::Closed { .. } => StateName::Closed,
@@ -302,7 +308,7 @@ impl Circuit {
         }
     }
 
-    /// Share of requests it lets through, leased trials aside.
+    /// Returns the share of requests that the circuit admits, not counting trial requests.
     pub fn admission(&self, now: Timestamp) -> f64 {
         match self {
             Self::Closed { ramp, .. } => ramp.map_or(1.0, |ramp| ramp.admission(now)),
@@ -310,7 +316,7 @@ impl Circuit {
         }
     }
 
-    /// Trips in a row, not yet forgotten.
+    /// Returns the number of recent consecutive trips.
     pub const fn trips(&self) -> u32 {
         match self {
             Self::Closed { trips, .. }
@@ -319,7 +325,7 @@ impl Circuit {
         }
     }
 
-    /// Leases that were granted and have not ended.
+    /// Returns the outstanding trial leases.
     pub fn leases(&self) -> &[TrialLease] {
         match self {
             Self::HalfOpen { leases, .. } => leases,
@@ -327,8 +333,8 @@ impl Circuit {
         }
     }
 
-    /// When it changes next by time alone: the end of the ramp, of the open
-    /// period, or of the first lease.
+    /// Returns the circuit's next deadline: the end of the ramp, the end of the open period, or the
+    /// first lease expiry.
     pub fn changes_at(&self) -> Option<Timestamp> {
         match self {
             Self::Closed { ramp, .. } => ramp.map(|ramp| ramp.ends()),
@@ -337,8 +343,9 @@ impl Circuit {
         }
     }
 
-    /// When to try it early: it was opened for long because other regions could serve, and now
-    /// none can. Not where a limit counts several trials, which may still be out.
+    /// Returns the time of an early trial request, for a circuit that got a long open period while
+    /// other regions could serve but now has no alternative. Returns `None` if the policy limits
+    /// trials to a fixed number above one, because earlier trials may still be in flight.
     pub(crate) fn tried_at(&self, policy: &BreakerPolicy) -> Option<Timestamp> {
         match self {
             Self::Open { since, trips, .. }
@@ -351,7 +358,7 @@ impl Circuit {
         }
     }
 
-    /// When healthy time may be counted next.
+    /// Returns when the circuit's time of successful traffic (`served`) may next be updated.
     fn counts_at(&self) -> Option<Timestamp> {
         match self {
             Self::Closed {

@@ -1,54 +1,56 @@
-//! Capacity learned from the load that a backend has often served while healthy, plus a margin.
+//! Estimates a backend's capacity as the load that it has often served while healthy, plus a
+//! margin.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use crate::{histogram, time::Timestamp};
 
-/// Seconds of load needed before a capacity is known.
+/// The seconds of load measurements needed before a capacity is reported.
 const KNOWN_FROM: u64 = 60;
 
-/// A backend is taken to serve this much more than the load it has often served.
+/// A backend's capacity is assumed to be this multiple of the load that it has often served.
 const MORE: f64 = 1.3;
 
-/// The quantile of all loads that counts as often served.
+/// The quantile of the measured loads on which the capacity estimate is based.
 const OFTEN: f64 = 0.95;
 
-/// Seconds at which all counts are halved. So the last 3.5 to 7 days count, and Monday still
-/// knows last week's working days.
+/// The number of recorded seconds at which all counts are halved. The last 3.5 to 7 days therefore
+/// count, so that Monday's estimate still reflects the previous working week.
 const FADING: u64 = 7 * 24 * 3600;
 
-/// Weight, in seconds, of a capacity learned by an earlier replica: it holds through about a
-/// day of lower loads.
+/// The weight, in seconds of measurements, given to a capacity learned by an earlier replica. The
+/// inherited value survives about a day of lower loads.
 const RESUMED: u64 = 3600;
 
-/// Loads are counted in thousandths of a request a second.
+/// Loads are recorded in thousandths of a request per second.
 const MILLI: f64 = 1000.0;
 
-/// Interval between two loads that are counted.
+/// The minimum interval between two load samples.
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Loads that one backend has served, as a log-linear histogram of at most
 /// [`histogram::BUCKETS`] buckets with an error of at most 1.6 %.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LearnedCapacity {
-    /// Seconds by bucket of the load.
+    /// The number of seconds spent at each load, by histogram bucket.
     seconds: BTreeMap<usize, u64>,
-    /// All of them.
+    /// The total number of seconds in all buckets.
     total: u64,
-    /// When a load was last counted.
+    /// The time of the last load sample.
     counted: Option<Timestamp>,
 }
 
 impl LearnedCapacity {
-    /// Starts from a capacity, in requests a second, that another replica has learned.
+    /// Creates an estimate from a capacity, in requests per second, that another replica has
+    /// learned.
     pub fn resume(capacity: f64) -> Self {
         let mut learned = Self::default();
         learned.count(capacity / MORE, RESUMED);
         learned
     }
 
-    /// Counts a load in requests a second, at most once a second. To be called
-    /// only while the backend is healthy: closed, no ramp, no throttle, calm.
+    /// Records a load in requests per second, at most once per second. Call this only while the
+    /// backend is healthy: closed, without a ramp or throttle, and without signs of failure.
     pub fn observe(&mut self, served: f64, now: Timestamp) {
         if self.counted.is_some_and(|last| now.since(last) < SECOND) {
             return;
@@ -60,8 +62,8 @@ impl LearnedCapacity {
         }
     }
 
-    /// Requests a second that it can serve; `None` before a minute of data, or if it served
-    /// nothing.
+    /// Returns the estimated capacity in requests per second. Returns `None` with less than a
+    /// minute of data, or if the backend served nothing.
     pub fn capacity(&self) -> Option<f64> {
         if self.total < KNOWN_FROM {
             return None;
@@ -79,7 +81,7 @@ impl LearnedCapacity {
         }
     }
 
-    /// Rounds rare loads down to zero, which frees their buckets.
+    /// Halves all counts. Rare loads round down to zero, which frees their buckets.
     fn fade(&mut self) {
         self.seconds.values_mut().for_each(|n| *n /= 2);
         self.seconds.retain(|_, n| *n > 0);

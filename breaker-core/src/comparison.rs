@@ -1,26 +1,30 @@
-//! Whether one side's requests do clearly worse than another's, by a likelihood ratio (G-test). Splits and rollouts share it.
+//! Tests whether one group of requests fails or is slow significantly more often than another,
+//! using a likelihood ratio (G-test). Traffic splits and rollouts both use this test.
 
 use std::time::Duration;
 
-/// The logarithm of the likelihood ratio that rules out chance: one in 65 million. It is so high because the test is
-/// repeated all the time.
+/// The log-likelihood ratio at which a difference is considered significant: odds of one in 65
+/// million. The threshold is high because the test is repeated continuously.
 pub(crate) const CERTAIN: f64 = 18.0;
 
-/// What a second source must show to confirm that.
+/// The log-likelihood ratio that a second source must reach to confirm a significant difference.
 pub(crate) const CONFIRMING: f64 = CERTAIN / 3.0;
 
-/// A side is clearly worse with this many times the other's share of bad requests,
+/// A group counts as clearly worse only if its rate of failed or slow requests is at least this
+/// multiple of the other group's.
 const WORSE_BY_FACTOR: f64 = 2.0;
-/// and with this much more of its requests failed, or slow.
+/// The minimum absolute difference in failure rate (`MORE_FAILED`) or slow-request rate
+/// (`MORE_SLOW`) for a group to count as clearly worse.
 pub(crate) const MORE_FAILED: f64 = 0.02;
 pub(crate) const MORE_SLOW: f64 = 0.25;
 
-/// A request is slow after three times the usual median, and never within 100 ms.
+/// Returns the latency above which a request is slow: three times the baseline median, but at least
+/// 100 ms.
 pub(crate) fn slow_from(median: Duration) -> Duration {
     Duration::from_millis(100).max(3 * median)
 }
 
-/// Bad requests among all.
+/// The number of failed or slow requests (`bad`) out of all requests in a group.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Share {
     pub(crate) bad: f64,
@@ -36,7 +40,8 @@ impl Share {
         self.rate() >= (WORSE_BY_FACTOR * rate).max(rate + margin)
     }
 
-    /// The logarithm of how much better two rates explain both sides than one; 0 unless this side is clearly worse.
+    /// Returns the log-likelihood ratio of two separate rates against one common rate for both
+    /// groups. Returns 0 unless this group is clearly worse than `other`.
     pub(crate) fn evidence(self, other: Self, margin: f64) -> f64 {
         if other.all <= 0.0 || !self.is_clearly_above(other.rate(), margin) {
             return 0.0;
@@ -56,7 +61,7 @@ impl Share {
     }
 }
 
-/// A figure from outside that is negative or no number counts as 0.
+/// Clamps an externally reported count to a safe range. Negative and non-finite values become 0.
 pub(crate) fn sane(count: f64) -> f64 {
     if count.is_finite() {
         count.clamp(0.0, 1e12)

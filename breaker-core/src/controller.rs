@@ -1,9 +1,11 @@
-//! Decides about one backend: observations and time in; decisions, a wish for reports and the time of
-//! the next look out.
+//! Makes every automatic decision about one backend's breaker.
 //!
-//! The controller chooses the [`Input`](crate::breaker::Input)s of a [`Breaker`], and its driver
-//! commits them. Another replica may commit first, so the controller proposes one input at a time and
-//! sees the breaker again before the next:
+//! The controller takes observations and the current time. It returns decisions, whether agents
+//! should report immediately, and when the next evaluation (a `look`) is due.
+//!
+//! The controller chooses the [`Input`](crate::breaker::Input)s of a [`Breaker`], and the calling
+//! code commits them. Another replica may commit first, so the controller proposes one input at a
+//! time and reads the breaker again before proposing the next:
 //!
 //! ```text
 //! let mut look = controller.look(&observations, policy);
@@ -16,8 +18,8 @@
 //! ```
 //!
 //! The control plane, its candidate configuration, an agent's [local breaker](crate::local) and the
-//! simulators all drive it so. They differ only in what they observe: a rule whose observations are
-//! missing does nothing.
+//! simulators all use this loop. They differ only in the observations that they supply. A rule
+//! whose observations are missing does nothing.
 
 mod in_flight;
 mod look;
@@ -45,39 +47,42 @@ use crate::{
     window::Counts,
 };
 
-/// Age at which seconds are learned, so that failures not yet proven do not become normal.
+/// The age, in seconds, at which outcomes are added to the baseline. The delay keeps failures that
+/// are not yet confirmed from being learned as normal.
 const LEARN_AFTER_S: u64 = 5;
 
-/// Trial results kept while the store is away; a lost one only lets its lease run out.
+/// The maximum number of trial results buffered while the store is unreachable. A dropped result
+/// only means that its lease expires.
 const TRIALS_KEPT: usize = 64;
 
-/// What is remembered of one backend between two looks. None of it is stored: a new controller
-/// learns it again.
+/// The controller's state for one backend between evaluations. The state is not persisted, because
+/// a new controller can learn it again.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Controller {
     baseline: Baseline,
-    /// The last second that the baseline learned from.
+    /// The most recent second whose outcomes were considered for the baseline.
     learned_s: u64,
-    /// Made with the first request.
+    /// The monitor of the backend's queue, created on the first request.
     queue: Option<Box<QueueMonitor>>,
     limiter: Limiter,
     refusals: refusals::Refusals,
     in_flight: in_flight::InFlight,
-    /// When the first circuit that is not CLOSED opened.
+    /// The start of the current outage: the time at which the first circuit that is not CLOSED
+    /// opened.
     down_since: Option<Timestamp>,
     unwanted: unwanted::Unwanted,
-    /// Trials that have ended and are not committed yet.
+    /// The results of trial requests that have ended but are not committed yet.
     trials: Vec<TrialResult>,
 }
 
 impl Controller {
-    /// Failure rates of calm times, learned from [`Observations::own_view`]. The driver puts them
-    /// into its next view.
+    /// Returns the steady-state failure rates learned from [`Observations::own_view`]. The calling
+    /// code includes them in the next view that it passes in.
     pub const fn baseline(&self) -> Baseline {
         self.baseline
     }
 
-    /// The backend's queue as of the last look.
+    /// Returns the state of the backend's queue at the last evaluation.
     pub fn queue(&self) -> QueueState {
         self.queue
             .as_ref()
@@ -85,14 +90,15 @@ impl Controller {
             .unwrap_or_default()
     }
 
-    /// Keeps a trial's result for the next look. One without a lease has no effect.
+    /// Buffers a trial request's result for the next evaluation. A result without a matching lease
+    /// has no effect.
     pub fn trial_ended(&mut self, result: TrialResult) {
         if self.trials.len() < TRIALS_KEPT {
             self.trials.push(result);
         }
     }
 
-    /// Begins a look at the backend. `policy` is the one [in force](Self::policy).
+    /// Starts an evaluation of the backend. `policy` must be the [active policy](Self::policy).
     pub fn look<'a>(
         &'a mut self,
         observed: &'a Observations<'a>,
@@ -101,7 +107,7 @@ impl Controller {
         Look::new(self, observed, policy)
     }
 
-    /// Learns from one more second, if the backend is healthy.
+    /// Adds one second of outcomes to the baseline, if the backend is healthy.
     fn learn(&mut self, own: &FleetView, breaker: &Breaker, evidence: &Evidence, second: u64) {
         if !breaker.is_at_rest() || !evidence.is_clean() {
             return;
@@ -114,7 +120,8 @@ impl Controller {
         self.baseline.learn(counts);
     }
 
-    /// The second to learn from now: each one once, and after a gap only from here on.
+    /// Returns the second whose outcomes should be added to the baseline. Each second is returned
+    /// at most once, and seconds missed during a gap are skipped.
     fn second_to_learn(&mut self, now: Timestamp) -> Option<u64> {
         let second = (now.as_millis() / 1000).saturating_sub(LEARN_AFTER_S);
         let before = std::mem::replace(&mut self.learned_s, second);

@@ -1,10 +1,9 @@
-//! Which of a backend's endpoints gets a request, and which are left out for failing. An endpoint
-//! is judged against its siblings, the other endpoints of its backend. docs/endpoints.md is the
-//! manual.
+//! Load balancing and outlier detection among a backend's endpoints. Each endpoint is compared with
+//! its siblings, the other endpoints of the same backend. See docs/endpoints.md for the behaviour.
 //!
-//! A time is a [`Duration`](std::time::Duration) since an origin that the caller chooses, the
-//! same for all endpoints of a backend: requests are often less than a millisecond apart, which
-//! a [`Timestamp`](crate::Timestamp) cannot say. A `roll` is 64 random bits.
+//! Times are [`Duration`](std::time::Duration)s since a start that the calling code chooses, the
+//! same for all endpoints of a backend. Requests are often less than a millisecond apart, which a
+//! [`Timestamp`](crate::Timestamp) cannot represent. A `roll` is 64 random bits.
 
 pub mod choice;
 pub mod comparison;
@@ -17,41 +16,42 @@ use std::net::{IpAddr, SocketAddr};
 
 use crate::shed::ShedKey;
 
-/// An endpoint fails clearly more often than another if it does so this many times as often.
+/// The factor by which an endpoint's error rate must exceed another's to count as clearly worse.
 const MORE_OFTEN: f64 = 2.0;
 
-/// An endpoint is much slower than another if it takes this many times as long.
+/// The factor by which an endpoint's latency must exceed another's to count as much slower.
 const SLOWER: f64 = 3.0;
 
 /// How a request to an endpoint ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Ending {
-    /// A good answer, whose header came after this time.
+    /// A successful response, whose headers arrived after the given time.
     Served(std::time::Duration),
-    /// An error that is about the request or its caller, such as 404.
+    /// An error caused by the request or its client, such as 404.
     ClientError,
     /// No connection, a reset, a time-out, or a 5xx other than 503.
     Failed,
-    /// 503, 429, or their like in gRPC.
+    /// An overload response: 503, 429, or a gRPC equivalent.
     Refused,
-    /// Given up before the header came, mostly because the caller left.
+    /// The request was cancelled before the response headers arrived, usually because the client
+    /// disconnected.
     Abandoned,
 }
 
 impl Ending {
-    /// Whether the endpoint failed or refused.
+    /// Returns whether the endpoint failed or rejected the request.
     pub const fn is_error(self) -> bool {
         matches!(self, Self::Failed | Self::Refused)
     }
 
-    /// Whether the caller got no answer to its request.
+    /// Returns whether the request failed, was rejected or was abandoned.
     const fn is_lost(self) -> bool {
         self.is_error() || matches!(self, Self::Abandoned)
     }
 }
 
-/// Identifies an endpoint's address, equally at every agent.
+/// Returns a hash of an endpoint's address that is the same at every agent.
 pub fn key_of(address: SocketAddr) -> ShedKey {
     let mut bytes = [0; 18];
     let ip = match address.ip() {

@@ -1,5 +1,8 @@
-//! Windowed quickest detection: Page's CUSUM written as a scan over every
-//! possible onset, so that it is a pure function of the window.
+//! Scores the evidence that a backend has begun to fail.
+//!
+//! The method is Page's CUSUM change detection, written as a scan over every possible onset (start
+//! time of the fault). The score is therefore a pure function of the window of outcomes, and every
+//! replica computes the same value.
 
 mod change;
 mod late;
@@ -18,15 +21,15 @@ use crate::{
 
 use late::Late;
 
-/// Score at which evidence convicts, in nats.
+/// The log-likelihood score, in nats, at which the evidence is strong enough to open a breaker.
 pub const CONVICT_SCORE: f64 = 16.0;
 
-/// Share of the score and volume that must remain without the worst witness. To ask for all of
-/// it would cost a fleet of 4 POPs two more failed requests a decision and gain nothing, since
-/// a lone accuser is a suspect already.
+/// The share of the required score and request volume that must remain after excluding the worst
+/// agent or POP. Requiring all of it would cost a fleet of 4 POPs two more failed requests per
+/// decision for no gain, since failures seen by only one agent are excluded anyway.
 const CONFIRM_SHARE: f64 = 2.0 / 3.0;
 
-/// Score that must remain without the worst witness.
+/// The score that must remain after excluding the agent or POP with the most failures.
 pub const CONFIRM_SCORE: f64 = CONVICT_SCORE * CONFIRM_SHARE;
 
 /// Why a breaker opened.
@@ -38,90 +41,96 @@ pub enum TripReason {
     OverloadRate,
     /// The rate of slow calls reached its threshold.
     SlowCallRate,
-    /// A trial failed.
+    /// A trial request failed.
     TrialFailed,
-    /// An operator's override.
+    /// An operator forced the breaker open.
     Override,
 }
 
 impl TripReason {
-    /// The rules about rates, in the order in which they are evaluated.
+    /// The reasons that are based on a rate, in the order in which they are evaluated.
     pub const RATES: [Self; 3] = [Self::FailureRate, Self::OverloadRate, Self::SlowCallRate];
 }
 
-/// Strength of one rule's evidence in one window.
+/// The strength of the evidence that a backend is failing, according to one rule.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Score {
-    /// Log-likelihood ratio at the best onset, in nats; 0 without evidence.
+    /// The log-likelihood ratio of "failing" against "healthy" since `onset`, in nats. 0 means no
+    /// evidence.
     pub nats: f64,
-    /// The best onset.
+    /// The most likely time at which the fault began.
     pub onset: Timestamp,
-    /// Requests since then.
+    /// The number of requests since `onset`.
     pub requests: u64,
-    /// Bad ones by the rule since then.
+    /// The number of requests since `onset` that the rule counts as failed or slow.
     pub bad: u64,
-    /// Score, rate and volume all reached their thresholds.
+    /// Whether the score, the failure rate and the request volume all reached their thresholds.
     pub failing: bool,
 }
 
 impl Score {
-    /// Failing scores are stronger than others; then more nats are.
+    /// Orders scores by strength: a failing score beats one that is not failing, and otherwise the
+    /// higher value wins.
     pub fn cmp_strength(&self, other: &Self) -> Ordering {
         let failing = self.failing.cmp(&other.failing);
         failing.then(self.nats.total_cmp(&other.nats))
     }
 }
 
-/// Score from which on evidence leans towards failing: about one failure and no
-/// success since the onset.
+/// The score at which evidence starts to suggest a failing backend. This is about one failure with
+/// no success after it.
 pub const LEAN_SCORE: f64 = 3.0;
 
-/// Requests needed to convict while the throttle meters. A backend that takes every other
-/// request refuses this many in a row by chance in 0.4 % of cases.
+/// The minimum number of requests needed to open a breaker for overload while the throttle is
+/// enabled. A backend that accepts every other request rejects this many in a row in 0.4 % of
+/// cases.
 pub(crate) const METERED_VOLUME: u64 = 8;
 
-/// An agent that has not reported for this long saw no traffic: with traffic, agents report at
-/// least once a second.
+/// An agent that has not reported for this long is assumed to have had no traffic. Agents with
+/// traffic report at least once per second.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// One rule over a rate, with the weights that policy and baseline give it.
+/// A rule that opens a breaker on its failure, overload or slow-call rate, with weights derived
+/// from the policy and the baseline.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Rule {
-    /// Its name.
+    /// The rate that this rule checks.
     pub reason: TripReason,
-    /// Tolerated rate, p0.
+    /// The rate of failed or slow requests that is considered normal (p0).
     pub tolerated: f64,
-    /// Intolerable rate, p1, and the share of bad requests needed to convict.
+    /// The rate of failed or slow requests at which the breaker opens (p1).
     pub intolerable: f64,
-    /// Nats for each bad request, positive.
+    /// The positive score added for each failed or slow request, in nats.
     bad: f64,
-    /// Nats for each good one, negative.
+    /// The negative score added for each successful request, in nats.
     good: f64,
-    /// Requests needed to convict.
+    /// The minimum number of requests needed to open the breaker.
     volume: u64,
-    /// Below `intolerable` the throttle meters: a run of bad requests does not convict while
-    /// others are still served.
+    /// Whether the throttle handles rates below `intolerable`. If so, consecutive rejections do not
+    /// open the breaker while other requests are still served.
     metered: bool,
-    /// All reports up to this time are in. Where the throttle meters, a run of bad requests
-    /// that began later does not convict: failures are reported at once and successes up to a
-    /// second later.
+    /// The time up to which all agents have reported. With the throttle enabled, rejections that
+    /// began later do not open the breaker, because failures are reported immediately and successes
+    /// up to a second later.
     known: Timestamp,
-    /// The same for one of [`HEARD_SHARE`](crate::vantage::HEARD_SHARE) agents.
+    /// The time up to which at least one in [`HEARD_SHARE`](crate::vantage::HEARD_SHARE) agents has
+    /// reported.
     partly_known: Timestamp,
-    /// Everyday refusals long before the others do not count: see [`Late`]. A single POP has too few
-    /// requests to tell them from those of a backend that is nearly overloaded.
+    /// Whether isolated rejections long before the others are ignored as noise: see [`Late`]. A
+    /// single POP has too few requests to distinguish such noise from a nearly overloaded backend.
     forgives: bool,
 }
 
 impl Rule {
-    /// `None` if the policy switched the rule off, or `reason` is not one of
-    /// [`TripReason::RATES`].
+    /// Creates the rule for `reason`. Returns `None` if the policy disables the rule, or if
+    /// `reason` is not one of [`TripReason::RATES`].
     pub fn new(reason: TripReason, policy: &BreakerPolicy, baseline: Baseline) -> Option<Self> {
         let intolerable = match reason {
             TripReason::FailureRate => policy.failure_rate_threshold,
             TripReason::OverloadRate => policy.overload_rate_threshold,
             TripReason::SlowCallRate => {
-                // Slow is better than nothing, unless a file says otherwise.
+                // With no other region, a slow backend is better than none, so only a configured
+                // `slow_call_duration` opens the breaker.
                 let learned = policy.slow_call_factor > 0.0 && !policy.is_alone;
                 if policy.slow_call_duration.is_none() && !learned {
                     return None;
@@ -130,8 +139,8 @@ impl Rule {
             }
             TripReason::TrialFailed | TripReason::Override => return None,
         };
-        // A threshold of 100 % would give a success infinite weight, and one
-        // below p0 a negative weight to a failure.
+        // Clamp the rates. A threshold of 100 % would give a success infinite weight, and a
+        // threshold below the normal rate would give a failure negative weight.
         let p1 = intolerable.clamp(0.001, 0.99);
         let p0 = baseline.tolerated(reason).min(p1 / 2.0);
         let metered = reason == TripReason::OverloadRate && policy.overload_throttle;
@@ -154,8 +163,9 @@ impl Rule {
         })
     }
 
-    /// The rule for a view with all reports up to the first time, and a part of them up to the second;
-    /// agents silent for longer than [`SILENCE`] had no traffic.
+    /// Returns a copy of the rule that knows how complete the reports are: all agents have reported
+    /// up to `all`, and some up to `part`. Agents silent for longer than [`SILENCE`] are assumed to
+    /// have had no traffic.
     pub(crate) fn known_until(&self, [all, part]: [Timestamp; 2], now: Timestamp) -> Self {
         Self {
             known: all.max(now - SILENCE),
@@ -164,7 +174,7 @@ impl Rule {
         }
     }
 
-    /// The rule for the requests of a whole fleet.
+    /// Returns a copy of the rule for fleet-wide outcomes, which ignores isolated early rejections.
     pub(crate) fn forgiving(&self) -> Self {
         Self {
             forgives: true,
@@ -172,12 +182,12 @@ impl Rule {
         }
     }
 
-    /// Whether the throttle meters what this rule counts.
+    /// Returns whether the throttle handles the overload responses that this rule counts.
     pub(crate) const fn is_metered(&self) -> bool {
         self.metered
     }
 
-    /// The rules in force, in the order in which they are evaluated.
+    /// Returns the rules that the policy enables, in the order in which they are evaluated.
     pub fn all(policy: &BreakerPolicy, baseline: Baseline) -> Vec<Self> {
         TripReason::RATES
             .into_iter()
@@ -185,7 +195,8 @@ impl Rule {
             .collect()
     }
 
-    /// Bad requests by this rule, never more than requests.
+    /// Returns the number of requests that this rule counts as failed or slow, capped at the total
+    /// number of requests.
     pub fn bad_of(&self, counts: Counts) -> u64 {
         let bad = match self.reason {
             TripReason::OverloadRate => counts.failures.saturating_add(counts.overloads),
@@ -195,7 +206,8 @@ impl Rule {
         bad.min(counts.requests)
     }
 
-    /// Outcomes as this rule counts them.
+    /// Returns the outcome counts that this rule uses. The slow-call rule also counts overdue
+    /// requests.
     pub(crate) fn of(&self, seen: Seen) -> Counts {
         match self.reason {
             TripReason::SlowCallRate => seen.as_slow(),
@@ -203,12 +215,12 @@ impl Rule {
         }
     }
 
-    /// Sum over `window` since `since`, as this rule counts.
+    /// Sums the outcomes in `window` after `since`, counted as this rule counts them.
     pub(crate) fn total(&self, window: &Window, since: Timestamp) -> Counts {
         self.of(window.seen_since(since))
     }
 
-    /// The oldest slot that may have a bad outcome by this rule.
+    /// Returns the oldest time slot that may contain a request this rule counts as failed or slow.
     pub(crate) fn first_bad(&self, window: &Window) -> Option<u64> {
         window.oldest_slot(|seen| match self.reason {
             TripReason::OverloadRate => seen.counts.failures + seen.counts.overloads > 0,
@@ -217,13 +229,15 @@ impl Rule {
         })
     }
 
-    /// Log-likelihood ratio of `bad` of `requests`, in nats.
+    /// Returns the log-likelihood ratio, in nats, for `bad` failed or slow requests out of
+    /// `requests`.
     pub fn nats(&self, requests: u64, bad: u64) -> f64 {
         bad as f64 * self.bad + requests.saturating_sub(bad) as f64 * self.good
     }
 
-    /// Score from which on a POP votes failing: one failure without a success, also where an
-    /// unlearned baseline makes a failure weigh less than [`LEAN_SCORE`].
+    /// Returns the score at which a POP votes that the backend is failing. One failure without a
+    /// success is enough, even if the lack of a baseline makes a failure weigh less than
+    /// [`LEAN_SCORE`].
     pub fn lean(&self) -> f64 {
         self.bad.min(LEAN_SCORE)
     }
@@ -234,12 +248,14 @@ impl Rule {
         self.scan(window, None, since, bar)
     }
 
-    /// Scores the outcomes in `window` since `since`, without `part` of them.
+    /// Scores the outcomes in `window` after `since`, excluding those in `part`, against the lower
+    /// confirmation thresholds.
     pub fn score_without(&self, window: &Window, part: &Window, since: Timestamp) -> Score {
         self.confirm(window, Some(part), since)
     }
 
-    /// Scores a `window` that lacks the worst witnesses.
+    /// Scores a `window` from which the worst agents or POPs were already removed, against the
+    /// lower confirmation thresholds.
     pub(crate) fn confirms(&self, window: &Window, since: Timestamp) -> Score {
         self.confirm(window, None, since)
     }
@@ -249,8 +265,8 @@ impl Rule {
         self.scan(window, without, since, bar)
     }
 
-    /// The scan over every onset: sums are integers, so that equal traffic gives
-    /// equal scores whatever the order it was added in.
+    /// Tries every time slot as the start of the fault, and returns the strongest score. Sums are
+    /// integers, so that the same traffic gives the same score in whatever order it was added.
     fn scan(
         &self,
         window: &Window,
@@ -269,7 +285,7 @@ impl Rule {
         let (mut requests, mut bad) = (0_u64, 0_u64);
         let mut late = Late::new(self.forgives);
         for (index, counts) in slots.clone() {
-            // An earlier onset only adds served requests.
+            // Stop here: an earlier start of the fault would only add successful requests.
             if index < first_bad && requests >= bar.1 {
                 break;
             }
@@ -298,7 +314,8 @@ impl Rule {
         best
     }
 
-    /// The score of one onset.
+    /// Returns the score for a fault that began in time slot `index`. `bar` holds the score and
+    /// request volume needed to count as failing.
     fn since_onset(&self, index: u64, (requests, bad): (u64, u64), bar: (f64, u64)) -> Score {
         let nats = self.nats(requests, bad);
         Score {
@@ -313,7 +330,7 @@ impl Rule {
     }
 }
 
-/// Scores `window` by one rule. Zero for a rule that is switched off.
+/// Scores `window` by one rule. Returns a zero score if the policy disables the rule.
 pub fn score(
     window: &Window,
     rule: TripReason,
@@ -325,41 +342,43 @@ pub fn score(
         .unwrap_or_default()
 }
 
-/// Why a backend was, or was not, convicted.
+/// The evidence that explains why a backend is, or is not, considered to be failing.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Evidence {
     /// The rule with the strongest evidence.
     pub rule: TripReason,
-    /// Score without the worst POP; with one active POP, without its worst agent. `failing` if
-    /// it confirms.
+    /// The score without the worst POP, or without the worst agent if only one POP is active. Its
+    /// `failing` flag is set if the remaining evidence confirms the fault.
     pub score: Score,
-    /// Score over all agents, suspects included.
+    /// The score over all agents, including those whose failures nobody else confirms.
     pub overall: Score,
-    /// Tolerated rate, p0.
+    /// The rate of failed or slow requests that is considered normal (p0).
     pub tolerated: f64,
-    /// Intolerable rate, p1.
+    /// The rate of failed or slow requests at which the breaker opens (p1).
     pub intolerable: f64,
-    /// POPs with traffic in the window.
+    /// The number of POPs with traffic in the window.
     pub pops_active: u32,
-    /// POPs that vote failing.
+    /// The number of POPs that vote that the backend is failing.
     pub pops_failing: u32,
-    /// Votes needed for the fleet; 0 where an unbroken run of bad requests has convicted it.
+    /// The number of POP votes needed to open the breaker fleet-wide. 0 if consecutive failures
+    /// made a quorum unnecessary.
     pub pops_needed: u32,
-    /// Per POP, most suspicious first.
+    /// The evidence from each POP, strongest first.
     pub pops: Vec<PopEvidence>,
-    /// Lone failing agents.
+    /// The agents that see failures which no other agent confirms.
     pub suspects: Vec<Suspect>,
-    /// Share of known agents that report, 0 to 1.
+    /// The share of the known agents that are reporting, from 0 to 1.
     pub coverage: f64,
-    /// The one URL, caller or endpoint that causes the failures.
+    /// The single URL, client or endpoint that causes the failures, if there is one.
     pub blamed: Option<Blamed>,
-    /// How requests failed over the last ten seconds.
+    /// The failures of the last ten seconds, by kind.
     pub failures: FailureCounts,
 }
 
 impl Evidence {
-    /// Nats that [`Evidence::score`] needs. Less where a witness was left out, because
-    /// [`Evidence::overall`] must convict as well.
+    /// Returns the value that [`Evidence::score`] must reach, in nats. The threshold is lower if an
+    /// agent or POP was excluded, because [`Evidence::overall`] must then reach the full threshold
+    /// as well.
     pub fn score_needed(&self) -> f64 {
         match &self.pops[..] {
             [only] if only.left_out.is_none() => CONVICT_SCORE,
@@ -368,30 +387,30 @@ impl Evidence {
     }
 }
 
-/// One POP's share of the evidence.
+/// The evidence about a backend from one POP.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PopEvidence {
-    /// The POP.
+    /// The POP that reported the evidence.
     pub pop: PopId,
-    /// After leaving out its worst agent, if it is not the only one.
+    /// The POP's score without its worst agent, unless that is its only agent.
     pub score: Score,
-    /// Agents with traffic.
+    /// The number of agents in the POP that have traffic.
     pub agents: u32,
-    /// It votes that the backend fails.
+    /// Whether the POP votes that the backend is failing.
     pub votes_failing: bool,
-    /// Convicted by itself.
+    /// Whether the POP's own evidence is strong enough to open a circuit for this POP.
     pub failing: bool,
-    /// The agent that was left out.
+    /// The agent with the worst results, which was excluded from `score`.
     pub left_out: Option<AgentId>,
 }
 
 /// An agent whose evidence no other agent confirms.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Suspect {
-    /// The agent.
+    /// The agent that sees the unconfirmed failures.
     pub agent: AgentId,
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: PopId,
-    /// Its own evidence.
+    /// The score of the agent's own outcomes.
     pub score: Score,
 }

@@ -1,5 +1,5 @@
-//! Evidence in sentences for operators: lower-case fragments without a full stop, to follow a
-//! colon.
+//! Describes evidence, throttles and queues in text for operators. Each text is a lower-case
+//! fragment without a full stop, meant to follow a colon.
 
 mod happening;
 pub mod steering;
@@ -17,47 +17,51 @@ use crate::{
     shed::{Mix, Priority},
 };
 
-/// The [`evidence`] of a backend without a bad outcome.
-pub const NO_TROUBLE: &str = "no sign of trouble in the window";
+/// The text that [`evidence`] returns for a backend without failed or slow requests.
+pub const NO_TROUBLE: &str = "no sign of failure in recent requests";
 
-/// The evidence for the fleet, convicted or not.
+/// Describes the fleet-wide evidence about a backend, whether or not it is enough to open the
+/// breaker.
 pub fn evidence(evidence: &Evidence) -> String {
     let quiet = evidence.pops.iter().all(|pop| !pop.failing) && evidence.suspects.is_empty();
     let mut text = match evidence.overall.bad {
         0 if quiet => match failures(&evidence.failures) {
             none if none.is_empty() => return NO_TROUBLE.to_owned(),
-            kinds => return format!("too few failures to say anything: {kinds} in the last 10 s"),
+            kinds => return format!("too few failures to draw a conclusion: {kinds} in the last 10 s"),
         },
-        0 => "nothing stands out fleet-wide".to_owned(),
+        0 => "no sign of failure fleet-wide".to_owned(),
         _ => fleet(evidence),
     };
     if let Some(blamed) = evidence.blamed.filter(|blamed| blamed.is_endpoint()) {
         let _ = write!(
             text,
-            "; {} failed at one endpoint, so nothing is opened while its siblings serve",
+            "; {} failed at a single endpoint, so the breaker stays closed while the other \
+             endpoints serve",
             blamed.bad
         );
     } else if let Some(blamed) = &evidence.blamed {
         let cause = match blamed.kind {
-            AccusedKind::Url => "are for one URL",
-            AccusedKind::Caller => "are of one caller",
+            AccusedKind::Url => "to a single URL",
+            AccusedKind::Caller => "from a single client",
         };
         let (bad, requests) = (blamed.bad, blamed.requests);
         let _ = write!(
             text,
-            "; {bad} of {requests} {cause}, and nobody else's fail, so nothing is opened for others"
+            "; {bad} of {requests} requests {cause} failed or were slow, but other requests are \
+             not affected, so the breaker stays closed"
         );
     }
     if evidence.pops_failing < evidence.pops_needed {
         for pop in evidence.pops.iter().filter(|pop| pop.failing) {
-            let _ = write!(text, "; POP {} fails by itself: ", pop.pop);
+            let _ = write!(text, "; POP {} has enough failures on its own: ", pop.pop);
             text.push_str(&alone(evidence.rule, pop));
         }
     }
     for suspect in &evidence.suspects {
         let _ = write!(
             text,
-            "; left out as a suspect, since nobody confirms it: agent {} in POP {} ({})",
+            "; suspect agent {} in POP {} is excluded because no other agent confirms its \
+             failures ({})",
             suspect.agent,
             suspect.pop,
             seen(evidence.rule, &suspect.score),
@@ -66,54 +70,56 @@ pub fn evidence(evidence: &Evidence) -> String {
     text
 }
 
-/// A throttle's effect, and the reason for it.
+/// Describes how much traffic the throttle admits, and why.
 pub fn throttle(name: &str, admission: f64, accepted: f64, wanted: f64) -> String {
     format!(
-        "the throttle lets {:.0} % through: {name} took {} of {} requests/s",
+        "the throttle admits {:.0} % of requests: {name} accepted {} of {} requests/s",
         admission * 100.0,
         rate(accepted),
         rate(wanted),
     )
 }
 
-/// A queue in callers' terms: "requests wait 2.4 s (usually 60 ms), callers leave after 2.9 s; it
-/// serves 30 of 90 a second".
+/// Describes a backend's queue: its latency, how long clients wait before giving up, and its
+/// throughput.
 pub fn queue(queue: &QueueState) -> String {
     let mut text = waits(queue);
     let (served, wanted) = (rate(queue.served), rate(queue.wanted));
-    let _ = write!(text, "; it serves {served} of {wanted} a second");
+    let _ = write!(text, "; the backend serves {served} of {wanted} requests/s");
     if queue.held >= 1.0 {
-        let _ = write!(text, ", and agents hold {:.0} more", queue.held);
+        let _ = write!(text, ", with {:.0} more requests queued at agents", queue.held);
     }
     text
 }
 
-/// The first half of that.
+/// Describes a backend's current and baseline latency, and how long clients wait before giving up.
 pub fn waits(queue: &QueueState) -> String {
-    let mut text = format!("requests wait {}", seconds(queue.latency));
+    let mut text = format!("responses take {}", seconds(queue.latency));
     if queue.usual > 0.0 {
-        let _ = write!(text, " (usually {})", seconds(queue.usual));
+        let _ = write!(text, " (normally {})", seconds(queue.usual));
     }
     if let Some(patience) = queue.patience {
-        let _ = write!(text, ", callers leave after {}", seconds(patience));
+        let _ = write!(text, ", clients give up after {}", seconds(patience));
     }
     text
 }
 
-/// A learned limit in callers' terms: "takes 6 at once, serves 12 of 24 a second; 9 wait; LOW is refused".
+/// Describes a learned concurrency limit: its value, the throughput, the queue length and the
+/// rejected priorities.
 pub fn limit(limit: &Limit) -> String {
     let (places, demand) = (limit.memory.places, &limit.demand);
     let wanted = demand.rate();
     let (served, wanted) = (rate(demand.answered.min(wanted)), rate(wanted));
     let mut text = format!(
-        "takes {places:.0} at once, serves {served} of {wanted} a second; {:.0} wait",
+        "has a concurrency limit of {places:.0} and serves {served} of {wanted} requests/s, with \
+         {:.0} queued",
         demand.waiting
     );
     for (priority, share) in Priority::ALL.into_iter().zip(limit.refused()).rev() {
         let _ = match (share * 100.0).round() {
             0.0 => Ok(()),
-            100.0 => write!(text, "; {} is refused", priority.as_str()),
-            percent => write!(text, "; {percent} % of {} is refused", priority.as_str()),
+            100.0 => write!(text, "; rejecting all {} priority requests", priority.as_str()),
+            percent => write!(text, "; rejecting {percent} % of {} priority requests", priority.as_str()),
         };
     }
     text
@@ -126,8 +132,8 @@ fn seconds(seconds: f64) -> String {
     }
 }
 
-/// Which priorities an admission sheds: "LOW wholly, NORMAL 40 %". Empty if it admits
-/// everything or nothing.
+/// Describes how much of each priority is shed at the given admitted share. Returns an empty string
+/// if everything or nothing is admitted.
 pub fn shedding(mix: Mix, admission: f64) -> String {
     if admission <= 0.0 {
         return String::new();
@@ -138,15 +144,15 @@ pub fn shedding(mix: Mix, admission: f64) -> String {
         match share.round() {
             _ if mix.shares()[priority] <= 0.0 => None,
             0.0 => None,
-            100.0 => Some(format!("{name} wholly")),
-            share => Some(format!("{name} {share:.0} %")),
+            100.0 => Some(format!("all {name}")),
+            share => Some(format!("{share:.0} % of {name}")),
         }
     };
     let words: Vec<String> = Priority::ALL.into_iter().rev().filter_map(shed).collect();
     words.join(", ")
 }
 
-/// Requests a second, with a decimal below 10.
+/// Formats a request rate, with one decimal place if it is below 10.
 fn rate(per_second: f64) -> String {
     match per_second {
         few if few < 9.95 => format!("{few:.1}"),
@@ -154,23 +160,23 @@ fn rate(per_second: f64) -> String {
     }
 }
 
-/// "7 time-outs, 3 refused connections": how requests failed, the most frequent first.
-/// Empty if none did.
+/// Lists failures by kind, most frequent first, for example "7 failed connections, 3 gRPC errors".
+/// Returns an empty string if there are none.
 pub fn failures(counts: &FailureCounts) -> String {
     let mut kinds = [
-        (counts.timeout, "time-out", "time-outs"),
+        (counts.timeout, "timeout", "timeouts"),
         (counts.connect, "failed connection", "failed connections"),
         (counts.reset, "broken response", "broken responses"),
         (
             counts.http_5xx,
-            "answer of 500 or more",
-            "answers of 500 or more",
+            "5xx response",
+            "5xx responses",
         ),
         (counts.grpc, "gRPC error", "gRPC errors"),
         (
             counts.abandoned,
-            "caller gave up waiting",
-            "callers gave up waiting",
+            "client gave up waiting",
+            "clients gave up waiting",
         ),
     ];
     kinds.sort_by_key(|(count, ..)| std::cmp::Reverse(*count));
@@ -181,7 +187,7 @@ pub fn failures(counts: &FailureCounts) -> String {
     words.collect::<Vec<_>>().join(", ")
 }
 
-/// The kinds of recent failures in brackets: " (7 time-outs in the last 10 s)".
+/// Lists recent failures by kind in parentheses, for example " (7 timeouts in the last 10 s)".
 fn how(evidence: &Evidence) -> String {
     match failures(&evidence.failures) {
         none if none.is_empty() => none,
@@ -189,12 +195,12 @@ fn how(evidence: &Evidence) -> String {
     }
 }
 
-/// The evidence so far, and what is missing for the fleet to open the backend. The scores are in
-/// [`Evidence`].
+/// Describes the evidence so far, and what is still missing to open the breaker fleet-wide. The
+/// numeric scores are left to [`Evidence`].
 fn fleet(evidence: &Evidence) -> String {
     let Evidence { overall, score, .. } = evidence;
     let mut text = format!(
-        "{} since the onset{}",
+        "{} since the problem began{}",
         seen(evidence.rule, overall),
         how(evidence)
     );
@@ -203,34 +209,36 @@ fn fleet(evidence: &Evidence) -> String {
     if overall.failing && needed == 0 {
         return text
             + match overall.nats < CONVICT_SCORE {
-                true => "; no agent was served since, and it was down before or its region is down",
-                false => "; no agent was served since",
+                true => "; no request has succeeded since, and the backend was recently down or its \
+                     region is down",
+                false => "; no request has succeeded since",
             };
     }
-    // Else only open local breakers convict below the thresholds.
+    // Apart from consecutive failures, only open local breakers can open the fleet's breaker below
+    // the thresholds.
     if overall.failing && (is_rare || overall.nats < CONVICT_SCORE) {
         return text + "; the local breakers of all agents are open";
     } else if is_rare {
         let _ = write!(
             text,
-            "; {:.0} % would open it",
+            "; the breaker opens at {:.0} %",
             evidence.intolerable * 100.0
         );
     } else if overall.nats < CONVICT_SCORE {
-        text.push_str("; too few to be sure");
+        text.push_str("; too few requests to be sure");
     }
     if evidence.pops_active > 1 {
-        let _ = write!(text, "; {failing} of {} POPs see it", evidence.pops_active);
+        let _ = write!(text, "; {failing} of {} POPs see the problem", evidence.pops_active);
         if failing < needed {
-            let _ = write!(text, ", {needed} needed");
+            let _ = write!(text, ", but opening fleet-wide needs {needed}");
         } else if score.nats < evidence.score_needed() {
-            text.push_str(", too little of it without the worst one");
+            text.push_str(", but the evidence is too weak without the worst POP");
         }
     }
     text
 }
 
-/// The evidence for a POP; `None` is the fleet.
+/// Describes the evidence from `pop`, or from the whole fleet if `pop` is `None`.
 pub fn scope(figures: &Evidence, pop: Option<&PopId>) -> String {
     let own = figures.pops.iter().find(|own| Some(&own.pop) == pop);
     own.map_or_else(|| evidence(figures), |own| alone(figures.rule, own))
@@ -239,15 +247,15 @@ pub fn scope(figures: &Evidence, pop: Option<&PopId>) -> String {
 fn alone(rule: TripReason, pop: &PopEvidence) -> String {
     let figures = seen(rule, &pop.score);
     match &pop.left_out {
-        Some(agent) => format!("{figures} there, even without agent {agent}"),
-        None => format!("{figures} there"),
+        Some(agent) => format!("{figures} in that POP, even without agent {agent}"),
+        None => format!("{figures} in that POP"),
     }
 }
 
-/// "23 of 24 requests failed".
+/// Describes a score's counts, for example "23 of 24 requests failed".
 fn seen(rule: TripReason, score: &Score) -> String {
     let how = match rule {
-        TripReason::OverloadRate => "failed or were refused as overload",
+        TripReason::OverloadRate => "failed or were rejected as overload",
         TripReason::SlowCallRate => "were slow",
         TripReason::FailureRate | TripReason::TrialFailed | TripReason::Override => "failed",
     };

@@ -1,17 +1,17 @@
-//! Whether a region can serve, and how well a backend is: one definition for the control plane and
+//! Defines whether a region can serve and how healthy a backend is, for both the control plane and
 //! the agents.
 //!
-//! A backend is opened readily only while another region can serve. If two parts of the fleet
-//! answered that differently, one of them would refuse requests that have nowhere else to go.
+//! A breaker opens readily only while another region can serve. If two parts of the fleet disagreed
+//! about that, one of them would reject requests that have nowhere else to go.
 //!
-//! | question | answer |
+//! | question | see |
 //! |---|---|
 //! | Can a region serve? | [`Availability::of`], [`Availability::can_serve`] |
-//! | Can it take another one's callers, and has it room? | [`Standby::room`] |
-//! | How much may the plan send there? | [`Availability::for_plan`] |
-//! | Does what it serves show its capacity? | [`Availability::shows_capacity`] |
-//! | Does it need frequent looks? | [`Breaker::is_unrestricted`], [`Evidence::is_calm`] |
-//! | Are its failure rates the normal ones? | [`Breaker::is_at_rest`], [`Evidence::is_clean`] |
+//! | How much of another region's traffic can it take? | [`Standby::room`] |
+//! | How much may the failover plan send there? | [`Availability::for_plan`] |
+//! | Can its capacity be learned from its throughput? | [`Availability::shows_capacity`] |
+//! | Does it need frequent evaluation? | [`Breaker::is_unrestricted`], [`Evidence::is_calm`] |
+//! | Are its failure rates normal? | [`Breaker::is_at_rest`], [`Evidence::is_clean`] |
 
 use std::borrow::Cow;
 
@@ -24,7 +24,8 @@ use crate::{
     time::Timestamp,
 };
 
-/// Score from which on a backend is in trouble, in nats: half of what convicts.
+/// The score, in nats, at which a backend counts as showing signs of failure. This is half of the
+/// score that opens its breaker.
 pub(crate) const TROUBLE_SCORE: f64 = CONVICT_SCORE / 2.0;
 
 /// Everything that can keep one region of a service from serving.
@@ -35,12 +36,13 @@ pub struct Availability {
     unhealthy: bool,
     failing: bool,
     full: bool,
-    /// A throttle or an override is in force.
+    /// Whether a throttle or an override is active.
     managed: bool,
 }
 
 impl Availability {
-    /// A region that admits this share of requests, 0 to 1, and of which nothing else is known.
+    /// Creates the availability of a region that admits the given share of requests, from 0 to 1,
+    /// and has no other known problem.
     pub const fn admitting(admission: f64) -> Self {
         Self {
             admission,
@@ -52,8 +54,8 @@ impl Availability {
         }
     }
 
-    /// A region as callers meet it. Failures that one URL or caller causes do not count, as
-    /// everybody else is served.
+    /// Returns a region's availability as clients experience it. Failures caused by a single URL or
+    /// client are ignored, because everyone else is served.
     pub fn of(
         breaker: &Breaker,
         evidence: Option<&Evidence>,
@@ -67,9 +69,10 @@ impl Availability {
         }
     }
 
-    /// A region as the plan counts it, which differs in two ways. The throttle is left out: its
-    /// share is relative to what the backend is sent, so a plan would follow itself. And the worst
-    /// witness is left out, so that one broken path moves nobody else's traffic.
+    /// Returns a region's availability for failover planning, which differs from the clients' view
+    /// in two ways. The throttle is ignored, because its share depends on what the plan sends and
+    /// would create a feedback loop. The worst agent or POP is ignored, so that one broken network
+    /// path does not move everyone else's traffic.
     pub fn for_plan(
         breaker: &Breaker,
         evidence: Option<&Evidence>,
@@ -89,86 +92,89 @@ impl Availability {
         }
     }
 
-    /// Sets whether an operator has drained it: see [`Steering::is_drained`].
+    /// Sets whether an operator has drained the region: see [`Steering::is_drained`].
     #[must_use]
     pub const fn drained(self, drained: bool) -> Self {
         Self { drained, ..self }
     }
 
-    /// Sets whether health checks find every endpoint unhealthy, or an agent avoids it for
-    /// another reason of its own.
+    /// Sets whether health checks find every endpoint unhealthy, or an agent avoids the region for
+    /// a reason of its own.
     #[must_use]
     pub const fn unhealthy(self, unhealthy: bool) -> Self {
         Self { unhealthy, ..self }
     }
 
-    /// Sets whether an agent's own evidence shows trouble.
+    /// Sets whether an agent's own request outcomes show signs of failure.
     #[must_use]
     pub const fn failing(self, failing: bool) -> Self {
         Self { failing, ..self }
     }
 
-    /// Sets whether more callers would wait there, or fare no better than where they are: see
-    /// [`QueueState::can_replace`](crate::queue::QueueState::can_replace).
+    /// Sets whether additional requests would queue in the region, or be served no better than
+    /// where they are: see [`QueueState::can_replace`](crate::queue::QueueState::can_replace).
     #[must_use]
     pub const fn full(self, full: bool) -> Self {
         Self { full, ..self }
     }
 
-    /// The share of its capacity that may be used, 0 to 1.
+    /// Returns the share of the region's capacity that may be used, from 0 to 1.
     pub const fn admission(self) -> f64 {
         if self.drained { 0.0 } else { self.admission }
     }
 
-    /// Whether the evidence shows trouble.
+    /// Returns whether recent request outcomes show signs of failure.
     pub const fn is_failing(self) -> bool {
         self.failing
     }
 
-    /// Whether requests that go there are likely to be served.
+    /// Returns whether requests sent to the region are likely to be served.
     pub fn can_serve(self) -> bool {
         self.admission() > 0.0 && !self.unhealthy && !self.failing && !self.full
     }
 
-    /// Whether it serves all that it is sent, so that its rate says something about its capacity.
+    /// Returns whether the region serves everything it is sent, so that its capacity can be learned
+    /// from its throughput.
     pub fn shows_capacity(self) -> bool {
         self.can_serve() && self.admission >= 1.0 && !self.managed
     }
 }
 
-/// Whether a backend is alone: none of the `others`, its service's other regions, can serve.
+/// Returns whether a backend has no failover target, because none of the service's other regions
+/// (`others`) can serve.
 pub fn is_alone(others: impl IntoIterator<Item = Availability>) -> bool {
     !others.into_iter().any(Availability::can_serve)
 }
 
-/// The backend whose callers would move.
+/// The state of the backend from which traffic would fail over.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Leaving {
-    /// Its queue.
+    /// The state of the backend's queue.
     pub queue: QueueState,
-    /// Slowness is the reason.
+    /// Whether high latency is the reason for the failover.
     pub is_slow: bool,
-    /// They have moved already.
+    /// Whether the traffic has already failed over.
     pub has_moved: bool,
 }
 
-/// Another region of its service.
+/// Another region of the same service, considered as a failover target.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct Standby {
     availability: Availability,
     queue: QueueState,
-    /// It has a throttle.
+    /// Whether the region is being throttled.
     pub is_metered: bool,
-    /// Those callers may use it: their POPs list it, and no operator has yet to approve it.
+    /// Whether traffic may fail over to this region: the clients' POPs list it, and no operator
+    /// approval is pending.
     pub is_allowed: bool,
-    /// Requests a second that it may get; infinite if that is not known.
+    /// The requests per second that the region may receive, or infinity if unknown.
     pub capacity: f64,
 }
 
 impl Standby {
-    /// One that is allowed, not metered, and of unknown capacity.
+    /// Creates a failover target that is allowed, is not throttled, and has unknown capacity.
     pub const fn new(availability: Availability, queue: QueueState) -> Self {
         Self {
             availability,
@@ -179,9 +185,11 @@ impl Standby {
         }
     }
 
-    /// Requests a second that it can serve in place of `from`; 0: it cannot.
+    /// Returns the requests per second that this region can take over from `from`, or 0 if it
+    /// cannot take any.
     pub fn room(&self, from: &Leaving) -> f64 {
-        // That is a reason to return soon, but none to stay in a region that fails.
+        // More clients giving up here is a reason to fail back soon, but not a reason to stay in a
+        // failing region.
         let is_worse = from.has_moved && self.queue.loses_callers_of(&from.queue);
         let is_full =
             self.is_metered || is_worse || !self.queue.can_replace(&from.queue, from.is_slow);
@@ -193,7 +201,8 @@ impl Standby {
 }
 
 impl BreakerPolicy {
-    /// This policy, or [`alone`](Self::alone) for a backend that [`is_alone`].
+    /// Returns the active policy: [`alone`](Self::alone) if no other region can serve (see
+    /// [`is_alone`]), and this policy otherwise.
     pub fn in_force(&self, is_alone: bool) -> Cow<'_, Self> {
         match is_alone {
             true => Cow::Owned(self.alone()),
@@ -203,8 +212,8 @@ impl BreakerPolicy {
 }
 
 impl Steering {
-    /// Whether the plan in force sends callers who prefer or use one region to another. In failover mode `manual`
-    /// they may go nowhere else.
+    /// Returns whether the active plan sends traffic that prefers or uses region `from` to region
+    /// `to`. In failover mode `manual`, traffic may only move where the plan sends it.
     pub fn has_approved(&self, from: &str, to: &str) -> bool {
         self.plan
             .iter()
@@ -221,7 +230,8 @@ impl Steering {
             })
     }
 
-    /// Whether a region is drained now. A drain ends on time, also before its end is committed.
+    /// Returns whether a region is drained at `now`. A drain stops applying when it expires, even
+    /// before the expiry is committed.
     pub fn is_drained(&self, region: &str, now: Timestamp) -> bool {
         let drain = self.drains.get(region);
         drain.is_some_and(|drain| now < drain.expires)
@@ -229,41 +239,45 @@ impl Steering {
 }
 
 impl Circuit {
-    /// CLOSED, without a ramp.
+    /// Returns whether the circuit is CLOSED and not ramping up.
     pub const fn is_steady(&self) -> bool {
         matches!(self, Self::Closed { ramp: None, .. })
     }
 }
 
 impl Breaker {
-    /// Every circuit is CLOSED, without a ramp.
+    /// Returns whether every circuit is CLOSED and not ramping up.
     pub fn is_steady(&self) -> bool {
         self.circuits().all(|(_, circuit)| circuit.is_steady())
     }
 
-    /// Steady, and not metered.
+    /// Returns whether every circuit is CLOSED, with no ramp and no throttle.
     pub fn is_unrestricted(&self) -> bool {
         self.is_steady() && self.throttle.is_none()
     }
 
-    /// Unrestricted, and no POP still has a circuit from its last trip.
+    /// Returns whether the breaker restricts nothing, and no POP still has its own circuit from an
+    /// earlier trip.
     pub fn is_at_rest(&self) -> bool {
         self.is_unrestricted() && self.pops.is_empty()
     }
 }
 
 impl Evidence {
-    /// All agents together see no trouble. Everyday failures are calm.
+    /// Returns whether the outcomes of all agents together show no signs of a fault. Occasional
+    /// failures do not count.
     pub fn is_calm(&self) -> bool {
         self.overall.nats < TROUBLE_SCORE
     }
 
-    /// The same without the worst POP, or the worst agent of the only POP.
+    /// Returns whether there are no signs of a fault after excluding the worst POP, or the worst
+    /// agent if there is only one POP.
     pub fn is_calm_without_worst_witness(&self) -> bool {
         self.score.nats < TROUBLE_SCORE
     }
 
-    /// Stricter than calm: not even one recent failure points to an onset.
+    /// Returns whether not even one recent failure suggests the start of a fault. This is stricter
+    /// than `is_calm`.
     pub fn is_clean(&self) -> bool {
         self.overall.nats < LEAN_SCORE
     }

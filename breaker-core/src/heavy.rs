@@ -1,36 +1,41 @@
-//! Sheds heavy callers first.
+//! Sheds the requests of heavy clients first.
 //!
-//! [The shedding order](crate::shed) admits or refuses each caller as a whole. That misses its share by far if
-//! one caller sends much of the demand. So all other callers come first, and the requests of heavy ones follow
-//! one by one, such that a cut leaves each of them the same rate.
+//! [The shedding order](crate::shed) admits or rejects each client as a whole, which misses the
+//! target share badly if one client sends much of the demand. All other clients therefore come
+//! first. The requests of heavy clients follow individually, arranged so that shedding leaves each
+//! heavy client the same rate.
 
 use crate::shed::{Priority, ShedKey};
 
-/// A caller with this share of its priority's demand is heavy.
+/// The share of a priority's demand at which a client counts as heavy.
 const HEAVY: f64 = 0.05;
 
-/// Its count must exceed that share by so many standard deviations.
+/// The number of standard deviations by which a client's request count must exceed the `HEAVY`
+/// share, to rule out chance.
 const BY_CHANCE: f64 = 3.0;
 
-/// Whether a caller with so many of `all` recent requests is heavy.
+/// Returns whether a client that sent `requests` out of `all` recent requests counts as heavy.
 pub fn is_heavy(requests: f64, all: f64) -> bool {
     let least = HEAVY * all;
     requests >= least + BY_CHANCE * least.max(1.0).sqrt()
 }
 
-/// Upper bound of the share of the demand that a plan does not cover.
+/// The upper bound on the share of the demand that a failover plan is assumed not to account for.
 const MOST_UNPLANNED: f64 = 0.9;
 
-/// The heavy callers of one origin.
+/// The clients that send a large share of the demand, within one group of POPs with the same region
+/// order.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct HeavyCallers {
-    /// By priority: the hash of each one's key, and its share of that priority's demand.
+    /// For each priority, the hash of each heavy client's key and its share of that priority's
+    /// demand.
     callers: [Vec<(u64, f64)>; 4],
     unplanned: f64,
 }
 
 impl HeavyCallers {
-    /// Shares are cut so that those of one priority add up to 1 at most.
+    /// Creates the set from (priority, key hash, share) entries. Shares are capped so that they add
+    /// up to at most 1 per priority.
     pub fn new(callers: impl IntoIterator<Item = (Priority, u64, f64)>) -> Self {
         let mut all = Self::default();
         for (priority, hash, share) in callers {
@@ -43,7 +48,8 @@ impl HeavyCallers {
         all
     }
 
-    /// The plan leaves out this share of the demand, so its cut admits too many. Heavy callers make up for that.
+    /// Sets the share of the demand that the failover plan does not account for. The plan then
+    /// admits too many requests, and heavy clients are shed further to compensate.
     #[must_use]
     pub fn with_unplanned(self, share: f64) -> Self {
         let unplanned = if share > 0.0 {
@@ -54,8 +60,9 @@ impl HeavyCallers {
         Self { unplanned, ..self }
     }
 
-    /// A request's place within its priority, [0, 1). `usual` is its place without heavy callers; `next`
-    /// spreads the requests of a heavy one evenly over [0, 1).
+    /// Returns a request's position in the shedding order of its priority, in [0, 1). `usual` is
+    /// the position it would have without heavy clients. `next` returns values that spread a heavy
+    /// client's requests evenly over [0, 1).
     pub fn place(
         &self,
         (priority, key): (Priority, Option<ShedKey>),
@@ -83,7 +90,8 @@ impl HeavyCallers {
 mod tests {
     use super::*;
 
-    /// Of 1,000 requests of each of two heavy callers and of the light ones, those below a cut.
+    /// Returns how many of 1,000 requests are admitted at the share `cut`, for each of two heavy
+    /// clients and for the light clients.
     fn admitted(cut: f64) -> [usize; 3] {
         let keys = [b"a", b"b", b"c"].map(|name| ShedKey::of(name));
         let shares = [(keys[0].bits(), 0.6), (keys[1].bits(), 0.2)];
@@ -105,7 +113,8 @@ mod tests {
 
     #[test]
     fn a_heavy_caller_makes_up_for_demand_that_the_plan_leaves_out() {
-        // 50 fit; 100 are wanted, 70 by one caller; the plan knows of 62.5 and admits 80 %.
+        // The capacity is 50 and the demand is 100, of which one client sends 70. The plan assumes
+        // a demand of 62.5, so it admits 80 %.
         let key = ShedKey::of(b"a");
         let heavy = HeavyCallers::new([(Priority::Normal, key.bits(), 0.7)]).with_unplanned(0.375);
         let evenly = (0..70).map(|n| (f64::from(n) + 0.5) / 70.0);

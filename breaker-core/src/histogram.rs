@@ -1,14 +1,14 @@
-//! Latencies in a log-linear histogram: 32 sub-buckets per octave of
-//! microseconds, so that an error is at most 1.6 %, merged by adding counts.
+//! Bucket arithmetic for a log-linear latency histogram. Each power of two of microseconds has 32
+//! buckets, which keeps the error within 1.6 %. Histograms are merged by adding their counts.
 
-/// Sub-buckets of one octave.
+/// The number of buckets per power of two.
 const PER_OCTAVE: u64 = 32;
 
 /// Buckets needed for 1 µs to 2³⁶ µs (19 hours).
 pub const BUCKETS: usize = 32 * 32;
 
-/// Bucket of a latency in microseconds. The first two octaves of buckets are
-/// exact; what is longer than the last bucket counts in it.
+/// Returns the bucket for a latency in microseconds. The first 64 buckets are exact, and values
+/// beyond the range fall into the last bucket.
 pub const fn bucket(micros: u64) -> usize {
     if micros < PER_OCTAVE {
         return micros as usize;
@@ -35,9 +35,8 @@ pub const fn middle(bucket: usize) -> u64 {
     first + (1 << shift) / 2
 }
 
-/// Latency below which the share `q` (0 to 1) of the counts lies, in
-/// microseconds; `counts` are (bucket, count) in rising order of buckets. `None`
-/// without counts.
+/// Returns the `q` quantile (0 to 1) of the latencies in microseconds, or `None` if there are no
+/// samples. `counts` yields (bucket, count) pairs in ascending bucket order.
 pub fn quantile(counts: impl Iterator<Item = (usize, u64)> + Clone, q: f64) -> Option<u64> {
     let total: u64 = counts.clone().map(|(_, n)| n).fold(0, u64::saturating_add);
     let rank = ((total as f64 * q.clamp(0.0, 1.0)).ceil() as u64).max(1);

@@ -1,27 +1,30 @@
-//! Names. Each is 1 to 63 of `[A-Za-z0-9._-]`, so that a resource name
-//! `service/region` splits in one way and a metric label needs no escaping.
+//! Validated names for agents, POPs, services, regions and backends.
+//!
+//! A name has 1 to 63 characters from `[A-Za-z0-9._-]`, so that `service/region` splits
+//! unambiguously and metric labels need no escaping.
 
 use std::{fmt, sync::Arc};
 
-/// Why a name was refused.
+/// The reason why a name is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// Empty or too long.
+    /// The name is empty or too long.
     #[error("{what} {name:?} must have 1 to 63 characters")]
     Length {
-        /// The kind of name.
+        /// The kind of name, such as "service" or "region".
         what: &'static str,
-        /// As given, cut to 80 characters.
+        /// The invalid name, truncated to 80 characters.
         name: String,
     },
-    /// A character outside the allowed ones.
+    /// The name contains a character that is not allowed.
     #[error(
-        "{what} {name:?} has the character {found:?}: allowed are letters, digits, '.', '_' and '-'"
+        "{what} {name:?} contains the invalid character {found:?}: use only letters, digits, \
+         '.', '_' and '-'"
     )]
     Character {
-        /// The kind of name.
+        /// The kind of name, such as "service" or "region".
         what: &'static str,
-        /// As given.
+        /// The invalid name.
         name: String,
         /// The first character that is not allowed.
         found: char,
@@ -29,7 +32,7 @@ pub enum NameError {
     /// A backend's name without exactly one slash.
     #[error("backend {name:?} must be SERVICE/REGION, for example \"payments/us-east\"")]
     Shape {
-        /// As given, cut to 80 characters.
+        /// The invalid name, truncated to 80 characters.
         name: String,
     },
 }
@@ -57,7 +60,8 @@ macro_rules! name {
         pub struct $type(Arc<str>);
 
         impl PartialEq for $type {
-            /// Clones are equal without a look at the text, which is seldom in the cache.
+            /// Compares pointers first, so that clones match without reading the text, which is
+            /// rarely in the CPU cache.
             #[inline]
             fn eq(&self, other: &Self) -> bool {
                 Arc::ptr_eq(&self.0, &other.0) || self.0 == other.0
@@ -71,13 +75,13 @@ macro_rules! name {
         }
 
         impl $type {
-            /// Checks and keeps a name.
+            /// Validates `name` and stores a copy of it.
             pub fn new(name: &str) -> Result<Self, NameError> {
                 check($what, name)?;
                 Ok(Self(name.into()))
             }
 
-            /// The name.
+            /// Returns the name as a string slice.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -104,27 +108,29 @@ macro_rules! name {
 }
 
 name!(
-    /// One gateway instance.
+    /// The name of one agent (a gateway instance).
     AgentId,
     "agent"
 );
 name!(
-    /// An edge location: the unit of vantage.
+    /// The name of a POP (point of presence): an edge location whose agents vote together on a
+    /// backend's health.
     PopId,
     "POP"
 );
 name!(
-    /// A service, which clients call.
+    /// The name of a service that clients call.
     ServiceName,
     "service"
 );
 name!(
-    /// A region, in which a copy of a service runs.
+    /// The name of a region in which a copy of a service runs.
     RegionName,
     "region"
 );
 
-/// One service in one region, `payments/us-east`: the unit that has a breaker.
+/// The name of a backend: one service in one region, such as `payments/us-east`. Each backend has
+/// its own breaker.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BackendName {
     name: Arc<str>,
@@ -133,7 +139,7 @@ pub struct BackendName {
 }
 
 impl BackendName {
-    /// From its two parts.
+    /// Creates a backend name from a service and a region.
     pub fn of(service: &ServiceName, region: &RegionName) -> Self {
         Self {
             name: format!("{service}/{region}").into(),
@@ -141,7 +147,7 @@ impl BackendName {
         }
     }
 
-    /// From a resource name, `service/region`.
+    /// Parses a name of the form `service/region`.
     pub fn parse(name: &str) -> Result<Self, NameError> {
         let (service, region) = name.split_once('/').ok_or_else(|| NameError::Shape {
             name: name.chars().take(80).collect(),
@@ -154,17 +160,17 @@ impl BackendName {
         })
     }
 
-    /// The whole name.
+    /// Returns the full name, `service/region`.
     pub fn as_str(&self) -> &str {
         &self.name
     }
 
-    /// The part before the slash.
+    /// Returns the service name, which is the part before the slash.
     pub fn service(&self) -> &str {
         &self.name[..self.slash]
     }
 
-    /// The part after the slash.
+    /// Returns the region name, which is the part after the slash.
     pub fn region(&self) -> &str {
         &self.name[self.slash + 1..]
     }
@@ -182,7 +188,7 @@ impl fmt::Display for BackendName {
     }
 }
 
-/// As its text, so that a hash map finds it by a `str`.
+/// Hashes only the text, so that a hash map can be queried with a `str`.
 impl std::hash::Hash for BackendName {
     fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
         self.name.hash(state);

@@ -1,9 +1,8 @@
-//! Rampmeter's decisions, pure: state in, time in, decision out.
+//! Rampmeter's decision logic, written as pure functions of state and time.
 //!
-//! Nothing here reads a clock, draws a random number, awaits, logs or
-//! serialises. Time and randomness are arguments; the next deadline is a return
-//! value. So every rule can be tested in virtual time, and every replica that
-//! sees the same figures decides the same.
+//! Nothing here reads a clock, draws a random number, awaits, logs or serialises. Time and
+//! randomness are arguments, and the next deadline is a return value. Every rule can therefore be
+//! tested in virtual time, and replicas that see the same statistics make the same decision.
 
 #![warn(missing_docs)]
 

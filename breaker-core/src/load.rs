@@ -1,33 +1,39 @@
-//! A limit on a backend's rate, from the load that it reports of itself.
+//! Limits the request rate to a backend according to the load that the backend reports about
+//! itself.
 //!
-//! The limit is the rate that it serves, times the square root of how far it is from full. That settles at
-//! full for a utilisation, which follows the rate, and for a queue, which grows while the rate is too high.
-//! Below full the limit keeps rising, as a plan may use only a part of it: nothing is shed for good while there is room.
-//! A backend that is far from full has no limit: its load at rest says little about what it can serve.
+//! The limit is the served rate divided by the square root of the load, where a load of 1 means
+//! full. This converges on full load both for a utilisation, which follows the rate, and for a
+//! queue length, which grows while the rate is too high.
+//!
+//! Below full load the limit keeps rising, because a failover plan may use only part of it and
+//! nothing should stay shed while there is spare capacity. A lightly loaded backend has no limit,
+//! because its idle load says little about its capacity.
 
 use std::time::Duration;
 
 use crate::time::Timestamp;
 
-/// It gets a limit from this share of full.
+/// The reported load, as a share of full load, at which a backend gets a rate limit.
 const NEARLY_FULL: f64 = 0.5;
 
-/// The limit ends after this time below that share.
+/// The rate limit is removed after the load has stayed below `NEARLY_FULL` for this long.
 const ENDS_AFTER: Duration = Duration::from_secs(10);
 
-/// The limit is within these multiples of the rate that it serves.
+/// The bounds of the rate limit, as multiples of the rate that the backend currently serves.
 const MIN_FACTOR: f64 = 0.5;
 const MAX_FACTOR: f64 = 1.5;
 
-/// Below full, the limit rises by that square root in this time: longer than a report of the load takes.
+/// Below full load, the limit rises by a factor of `1 / sqrt(load)` over this time, which is longer
+/// than the delay of a load report.
 const RISES_IN: Duration = Duration::from_secs(2);
 
-/// The limit stays above this share of the highest rate served under it, and above so many requests a second:
-/// the load may have another cause than our requests.
+/// The limit never falls below `FLOOR_SHARE` of the highest rate served under it, nor below
+/// `FLOOR_RATE` requests per second, because something other than our requests may be causing the
+/// load.
 const FLOOR_SHARE: f64 = 0.1;
 const FLOOR_RATE: f64 = 1.0;
 
-/// The limit of one backend.
+/// Computes one backend's request rate limit from the load that it reports.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct LoadLimiter {
     limit: Option<f64>,
@@ -37,12 +43,13 @@ pub struct LoadLimiter {
 }
 
 impl LoadLimiter {
-    /// Requests a second; `None`: there is no limit.
+    /// Returns the limit in requests per second, or `None` if there is no limit.
     pub const fn limit(&self) -> Option<f64> {
         self.limit
     }
 
-    /// Follows a backend that serves so many requests a second at this `load`, where 1 is full.
+    /// Updates the limit for a backend that serves `served` requests per second at the reported
+    /// `load`, where 1 means full.
     pub fn follow(&mut self, load: f64, served: f64, now: Timestamp) {
         if load >= NEARLY_FULL {
             self.nearly_full_at = now;
@@ -55,7 +62,7 @@ impl LoadLimiter {
         let factor = load.recip().sqrt().clamp(MIN_FACTOR, MAX_FACTOR);
         let (mut limit, before) = (served * factor, self.limit.unwrap_or_default());
         if load < NEARLY_FULL {
-            // Less demand is no sign of less capacity.
+            // Keep the previous limit, because lower demand does not imply lower capacity.
             limit = limit.max(before);
         } else if load < 1.0 {
             let risen = before * factor.powf(step.min(RISES_IN).div_duration_f64(RISES_IN));
@@ -71,8 +78,8 @@ mod tests {
 
     const STEP: f64 = 0.25;
 
-    /// Offers a backend 200 requests a second for a minute. `backend` takes a rate, and returns what it
-    /// serves and its load. Returns the last of both.
+    /// Offers a backend 200 requests/s for a minute. `backend` maps an offered rate to the served
+    /// rate and the load. Returns the final served rate and load.
     fn settle(mut backend: impl FnMut(f64) -> (f64, f64)) -> (f64, f64) {
         let (mut limiter, mut last, mut mean) = (LoadLimiter::default(), (0.0, 0.0), 100.0);
         for step in 0..240 {

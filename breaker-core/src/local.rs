@@ -1,8 +1,10 @@
-//! An agent's own breaker: the fleet's [controller](crate::controller) with this agent's outcomes only.
-//! It acts where the fleet cannot: without a control plane, or when only this agent's path is broken.
+//! An agent's local breaker, which runs the fleet's [controller](crate::controller) on this agent's
+//! outcomes only. It acts where the fleet cannot: without a control plane, or when only this
+//! agent's network path is broken.
 //!
-//! It observes neither load nor demand, so it meters nothing and only trials close it. An agent without
-//! a control plane limits its queues by a [`Limiter`](crate::queue::Limiter) beside it.
+//! The local breaker observes neither load nor demand, so it never throttles and only trial
+//! requests close it. An agent without a control plane limits queueing separately, with a
+//! [`Limiter`](crate::queue::Limiter).
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,41 +22,44 @@ use crate::{
     window::{Seen, Window, reach},
 };
 
-/// Calls must be slow for this long before other regions are tried first. The fleet has more
-/// evidence and decides sooner.
+/// The time for which calls must be slow before an agent prefers other regions. The fleet has more
+/// evidence and normally decides sooner.
 const SLOW_FOR: Duration = Duration::from_secs(4);
 
-/// Requests that open the only region that can serve, while the fleet keeps it closed.
+/// The minimum number of requests needed to open a local breaker when no other region can serve and
+/// the control plane keeps the backend closed.
 const VOLUME_BESIDE_FLEET: u32 = 16;
 
-/// What an agent knows beside its outcomes.
+/// The context that an agent supplies to its local breaker, in addition to request outcomes.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct Situation<'a> {
-    /// The agent.
+    /// The agent that runs the local breaker.
     pub agent: &'a AgentId,
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: &'a PopId,
-    /// Makes an id that no other lease has.
+    /// A function that returns a unique ID for a new trial lease.
     pub lease_id: fn() -> String,
-    /// Uniform in [0, 1): spreads open periods.
+    /// A uniform random number in [0, 1), used to jitter the open period.
     pub jitter: f64,
     /// The backend's own Retry-After.
     pub retry_after: Option<Duration>,
-    /// The fleet's decisions are fresh, so its throttle handles overload.
+    /// Whether the control plane's decisions are up to date, so that the fleet's throttle handles
+    /// overload.
     pub metered: bool,
-    /// No other region of the service can serve: see [`is_alone`](crate::health::is_alone).
+    /// Whether no other region of the service can serve: see [`is_alone`](crate::health::is_alone).
     pub alone: bool,
-    /// URLs and callers whose requests fail.
+    /// The URLs and clients whose requests are failing.
     pub accused: &'a [Accused],
-    /// Which settings the file has.
+    /// The breaker settings that the fleet file sets explicitly.
     pub tuning: Tuning,
-    /// The backend's queue, by this agent's requests.
+    /// The state of the backend's queue, as measured from this agent's requests.
     pub queue: QueueState,
 }
 
 impl<'a> Situation<'a> {
-    /// An agent without a control plane, and with another region to go to.
+    /// Creates the context for an agent that has no control plane but can fail over to another
+    /// region.
     pub fn new(agent: &'a AgentId, pop: &'a PopId, lease_id: fn() -> String, jitter: f64) -> Self {
         Self {
             agent,
@@ -71,7 +76,8 @@ impl<'a> Situation<'a> {
     }
 }
 
-/// The agent sends its trials itself, whenever a request comes.
+/// For a local breaker, the only trial candidate is the agent itself, which uses its next request
+/// as the trial.
 impl Surroundings for Situation<'_> {
     fn trial_candidates(&self, _now: Timestamp) -> Vec<TrialCandidate> {
         vec![TrialCandidate {
@@ -94,20 +100,21 @@ pub struct LocalBreaker {
     controller: Controller,
     window: Window,
     configured: Arc<BreakerPolicy>,
-    /// The policy in force; a different one while no other region can serve.
+    /// The active policy, which differs from the configured one while no other region can serve.
     policy: Arc<BreakerPolicy>,
-    /// No other region could serve at the last evaluation.
+    /// Whether no other region could serve at the last evaluation.
     was_alone: bool,
-    /// It opened while the control plane was away, which is back and has the backend closed.
+    /// Whether this breaker opened while the control plane was unreachable, and the control plane
+    /// has since returned with the backend closed.
     outdated: bool,
-    /// When to evaluate again without traffic.
+    /// The time of the next evaluation, if no traffic arrives before then.
     wake_at: Option<Timestamp>,
-    /// Something has changed since the last evaluation.
+    /// Whether anything has changed since the last evaluation.
     dirty: bool,
 }
 
 impl LocalBreaker {
-    /// A closed breaker without evidence.
+    /// Creates a closed breaker with no recorded outcomes.
     pub fn new(policy: Arc<BreakerPolicy>, now: Timestamp) -> Self {
         Self {
             breaker: Breaker::new(0, now),
@@ -122,34 +129,35 @@ impl LocalBreaker {
         }
     }
 
-    /// The state.
+    /// Returns the state of the local breaker's circuit.
     pub const fn circuit(&self) -> &Circuit {
         &self.breaker.fleet
     }
 
-    /// The lease for the next trial. Those before it are of trials that take long.
+    /// Returns the lease for the next trial request. Any older leases belong to trials that are
+    /// still in flight.
     pub fn lease(&self) -> Option<&TrialLease> {
         self.circuit().leases().last()
     }
 
-    /// Whether a lease is still out.
+    /// Returns whether the trial lease with this ID is still outstanding.
     pub fn holds(&self, lease: &str) -> bool {
         self.circuit().leases().iter().any(|held| held.id == lease)
     }
 
-    /// Nothing is due.
+    /// Returns whether the breaker has no pending changes, deadlines or trial leases.
     pub fn is_quiet(&self) -> bool {
         !self.dirty && self.wake_at.is_none() && self.lease().is_none()
     }
 
-    /// Applies another policy from now on.
+    /// Replaces the breaker's policy.
     pub fn set_policy(&mut self, policy: Arc<BreakerPolicy>) {
         self.configured = policy.clone();
         self.policy = policy;
         self.dirty = true;
     }
 
-    /// Adds outcomes.
+    /// Records request outcomes observed at `now`.
     pub fn record(&mut self, now: Timestamp, seen: Seen) {
         if seen != Seen::default() {
             self.window.add(now, seen);
@@ -157,7 +165,8 @@ impl LocalBreaker {
         }
     }
 
-    /// Closes it and drops its evidence, as the fleet decides.
+    /// Closes the local breaker and discards its outcomes, for when the fleet's decision takes
+    /// precedence.
     pub fn reset(&mut self, now: Timestamp) {
         let untouched = self.window.is_empty() && self.breaker.version.revision == 0;
         if !untouched {
@@ -165,15 +174,16 @@ impl LocalBreaker {
         }
     }
 
-    /// The control plane is back. The cause of its absence may also have caused failures here,
-    /// so the backend is tried soon and ramped quickly.
+    /// Records that the control plane is reachable again. Whatever cut it off may also have caused
+    /// the failures seen here, so the backend is tried soon and ramped up quickly.
     pub fn rejoined(&mut self) {
         self.outdated = self.circuit().state() != StateName::Closed;
         self.dirty |= self.outdated;
     }
 
-    /// A drain has left no other region that can serve. If it refuses requests because one could, it
-    /// closes and judges anew: a backend that serves a part would fail its trials for minutes.
+    /// Handles a drain that leaves no other region able to serve. A breaker that opened while there
+    /// was an alternative closes and starts over, because a partly working backend would fail its
+    /// trial requests for minutes.
     pub fn left_alone_by_drain(&mut self, now: Timestamp) {
         if !self.was_alone && !self.circuit().is_steady() {
             self.reset(now);
@@ -198,7 +208,8 @@ impl LocalBreaker {
         self.dirty = true;
     }
 
-    /// Evaluates evidence, deadlines and the `trial` that has ended. Returns what happened.
+    /// Evaluates the recorded outcomes, any deadlines, and the result of a finished `trial`.
+    /// Returns the resulting events.
     pub fn evaluate(
         &mut self,
         situation: &Situation<'_>,
@@ -219,10 +230,10 @@ impl LocalBreaker {
         observed.retry_after = [situation.retry_after, None];
         observed.queue = Some(situation.queue);
         let judged_by = BreakerPolicy {
-            // Without the fleet there is no throttle.
+            // Only the control plane throttles, so disable the throttle while it is unreachable.
             overload_throttle: self.policy.overload_throttle && situation.metered,
-            // Learned slowness only makes other regions preferred (see `is_slow`), as the agent
-            // itself may be slow.
+            // Slowness relative to the baseline never opens a local breaker, because the agent
+            // itself may be slow. It only makes the agent prefer other regions (see `is_slow`).
             slow_call_factor: 0.0,
             min_request_volume: self.volume(situation),
             failure_rate_threshold: self.threshold(situation),
@@ -242,14 +253,15 @@ impl LocalBreaker {
         happenings
     }
 
-    /// The age of its oldest evidence.
+    /// Returns the age of the oldest outcomes that still count as evidence.
     pub fn reach(&self, now: Timestamp) -> Duration {
         reach([&self.window].into_iter(), self.policy.window, now)
     }
 
     /// Whether calls have been much slower than usual for a while.
     pub fn is_slow(&self, now: Timestamp) -> bool {
-        // An avoided region gets no requests that would age its window.
+        // Limit the evidence by time, because an avoided region gets no new requests that would
+        // displace old outcomes.
         let since = self
             .breaker
             .evidence_since()
@@ -265,7 +277,8 @@ impl LocalBreaker {
         score.is_some_and(|score| score.failing && now.since(score.onset) >= SLOW_FOR)
     }
 
-    /// Whether so many requests have failed lately that it should get no other region's callers.
+    /// Returns whether so many requests have failed recently that the backend should not receive
+    /// failover traffic.
     pub fn is_failing(&self, now: Timestamp) -> bool {
         let policy = &self.configured;
         let since = self.breaker.evidence_since().max(now - policy.window);
@@ -273,8 +286,9 @@ impl LocalBreaker {
         rule.is_some_and(|rule| rule.score(&self.window, since).nats >= TROUBLE_SCORE)
     }
 
-    /// Requests that open it. While that would refuse callers, the fleet decides first: it has more
-    /// evidence, and one of many agents has a run of failures by chance.
+    /// Returns the minimum number of requests needed to open the local breaker. The number is
+    /// higher when opening would reject clients, so that the fleet decides first: it has more
+    /// evidence, and one of many agents will see consecutive failures by chance.
     fn volume(&self, situation: &Situation<'_>) -> u32 {
         let volume = self.policy.min_request_volume;
         match situation.alone && situation.metered && !situation.tuning.fixed_volume {
@@ -283,8 +297,8 @@ impl LocalBreaker {
         }
     }
 
-    /// The share of failures that opens it. While the fleet decides about the only region that can serve,
-    /// all requests must fail, unless the file sets a share.
+    /// Returns the failure rate that opens the local breaker. If no other region can serve and the
+    /// control plane is reachable, all requests must fail, unless the fleet file sets a threshold.
     fn threshold(&self, situation: &Situation<'_>) -> f64 {
         let threshold = self.policy.failure_rate_threshold;
         let is_default = threshold > self.configured.failure_rate_threshold;
@@ -306,7 +320,7 @@ impl LocalBreaker {
         }
     }
 
-    /// The evidence as a fleet of one agent.
+    /// Presents this agent's outcomes as the view of a fleet with one agent.
     fn view(&self, situation: &Situation<'_>) -> FleetView {
         let (baseline, since) = (Baseline::default(), self.breaker.evidence_since());
         let mine = std::iter::once((situation.agent, &self.window));

@@ -1,15 +1,15 @@
-//! Outcomes of requests. Every forwarded request has exactly one class.
+//! Classifies the outcomes of requests. Every forwarded request has exactly one class.
 
-/// Class of a forwarded request's outcome. Requests that a gateway refuses have none, as they
-/// say nothing about the backend.
+/// The class of a forwarded request's outcome. Requests that a gateway rejects itself have no
+/// class, because they say nothing about the backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum OutcomeClass {
-    /// The backend answered, other than below.
+    /// The backend sent a response that is neither a failure nor an overload response.
     Success,
     /// The backend, or the path to it, failed.
     Failure(FailureKind),
-    /// The backend refused: 503, 429, gRPC `RESOURCE_EXHAUSTED`, or
-    /// `UNAVAILABLE` with pushback.
+    /// The backend rejected the request: 503, 429, gRPC `RESOURCE_EXHAUSTED`, or `UNAVAILABLE` with
+    /// pushback.
     Overload,
     /// The client disconnected first, which says nothing about the backend.
     ClientGone,
@@ -31,20 +31,21 @@ pub enum FailureKind {
     Grpc,
 }
 
-/// Failures by kind, and callers that gave up.
+/// Counts of failures by kind, and of clients that gave up waiting.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct FailureCounts {
-    /// No connection could be made.
+    /// The number of requests for which no connection could be made.
     pub connect: u64,
-    /// One of the gateway's time-outs expired.
+    /// The number of requests for which one of the gateway's timeouts expired.
     pub timeout: u64,
-    /// The connection ended, or sent invalid data, before the response was complete.
+    /// The number of requests whose connection closed, or sent invalid data, before the response
+    /// was complete.
     pub reset: u64,
-    /// A 5xx other than 503.
+    /// The number of 5xx responses other than 503.
     pub http_5xx: u64,
-    /// A failing gRPC status.
+    /// The number of responses with a gRPC status that counts as a failure.
     pub grpc: u64,
-    /// The caller disconnected after waiting far longer than usual.
+    /// The number of clients that disconnected after waiting far longer than the baseline latency.
     pub abandoned: u64,
 }
 
@@ -65,7 +66,7 @@ impl std::ops::AddAssign for FailureCounts {
 }
 
 impl OutcomeClass {
-    /// Class of an HTTP status from the backend.
+    /// Classifies an HTTP status code from the backend.
     pub const fn of_http_status(status: u16) -> Self {
         match status {
             429 | 503 => Self::Overload,
@@ -74,7 +75,8 @@ impl OutcomeClass {
         }
     }
 
-    /// Class of a `grpc-status`; `pushback`: `grpc-retry-pushback-ms` came with it.
+    /// Classifies a `grpc-status`. `pushback` is true if the response also had
+    /// `grpc-retry-pushback-ms`.
     pub const fn of_grpc_status(status: u32, pushback: bool) -> Self {
         match status {
             8 => Self::Overload,

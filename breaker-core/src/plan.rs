@@ -1,23 +1,24 @@
-//! Failover by headroom: one plan for all gateways says which region serves which share of a
-//! service's traffic, so that no surviving region is overloaded.
+//! Computes a service's failover plan. One plan for all gateways says which region serves which
+//! share of the traffic, so that no surviving region is overloaded.
 //!
-//! A waterfall: each origin's demand goes to its first region up to that region's room, the
-//! rest to the second, and so on. Origins that meet in a region share its room in proportion to
-//! their remaining demand. Demand that fits nowhere is shed, lowest priority first, also across
-//! origins: see `priorities`.
+//! An origin is a group of POPs with the same region order. Each origin's demand fills its first
+//! region up to that region's spare capacity, then the second, and so on. Origins that compete for
+//! a region share it in proportion to their remaining demand. Demand that fits nowhere is shed,
+//! lowest priority first across all origins (see `priorities`).
 //!
-//! * Traffic from other regions may fill a region to `target utilization · admission ·
-//!   capacity`; its own clients may use all of `admission · capacity`, since moving or shedding
-//!   them on a calm day would help nobody.
-//! * Traffic leaves a failing region at once. It returns gradually, a share of the demand a
-//!   second, and only into regions without signs of failure. A ramp's admission is a second
-//!   bound; the lower one applies.
-//! * A gradual return never sheds: traffic that would be shed goes wherever there is room.
-//! * A learned capacity is no limit: it shows what a region has served, not what it can serve.
-//!   Its real limit is found by sending more and metering it as soon as it refuses or slows
-//!   down.
-//! * Planned demand and its mix of priorities change only with notable moves, so that plans do
-//!   not follow noise: see `held` and `followed`.
+//! * Failover traffic may fill a region to `target utilization · admission · capacity`. The
+//!   region's normal traffic may use all of `admission · capacity`, because moving or shedding it
+//!   in steady state would help nobody.
+//! * Traffic leaves a failing region immediately. It returns gradually, by a share of the demand
+//!   per second, and only to regions without signs of failure. A recovery ramp is a second bound,
+//!   and the lower one applies.
+//! * A gradual return never causes shedding. Traffic that would be shed goes wherever there is
+//!   spare capacity.
+//! * A learned capacity is not a limit, because it shows what a region has served, not what it can
+//!   serve. The real limit is found by sending more, and throttling as soon as the region rejects
+//!   requests or slows down.
+//! * The planned demand and priority mix are updated only after significant changes, so that plans
+//!   do not follow noise (see `held` and `followed`).
 
 pub mod bands;
 mod change;
@@ -37,116 +38,123 @@ use crate::{
     time::Timestamp,
 };
 
-/// Demand counts once it exceeds the planned one by this share, by which a surviving region may
-/// thus be overfilled. Small, since random bursts come on top.
+/// The planned demand is raised once real demand exceeds it by this share. A surviving region can
+/// be overloaded by this much, so the value is small to leave a margin for random bursts.
 pub(crate) const RISE: f64 = 0.03;
 
-/// Demand counts at once when it falls below this share of the planned one. Noise of ± 10 %
-/// falls no lower than 0.9 / 1.1 of its own peak.
+/// The planned demand is lowered immediately when real demand falls below this share of it. Noise
+/// of ±10 % never falls below 0.9 / 1.1 of its own peak, so it does not trigger this.
 const FALL: f64 = 0.8;
 
-/// A smaller fall counts once the plan has been in force for this long.
+/// The age of a plan after which even a small drop in demand updates the planned demand.
 const HOLD: Duration = Duration::from_secs(60);
 
-/// Change of a priority's share of the demand that updates the mix.
+/// The change in one priority's share of the demand that updates the planned priority mix.
 const MIX_MOVES: f64 = 0.05;
 
-/// The same while requests are shed.
+/// The change in one priority's share of the demand that updates the planned priority mix while
+/// requests are being shed.
 const MIX_MOVES_SHEDDING: f64 = 0.02;
 
-/// Seconds of demand that a mix is measured over: with few requests, it moves by chance.
+/// The period over which the priority mix is measured, in seconds. This determines how much of a
+/// change could be chance at low traffic.
 const MIX_SECONDS: f64 = 10.0;
 
-/// Least time between plans that follow a ramp or a return, since each is committed and sent to
-/// every agent.
+/// The minimum time between plans during a ramp or a failback, because each plan is committed and
+/// sent to every agent.
 pub const DWELL: Duration = Duration::from_millis(200);
 
-/// Least part of an origin's demand that is worth moving back by itself.
+/// The smallest share of a POP group's demand that is worth a separate failback step.
 const LEAST_PART: f64 = 0.02;
 
-/// The regions that some agents prefer, in order. It identifies an origin.
+/// A list of regions in order of preference. POPs with the same list are planned as one group,
+/// called an origin.
 pub type RegionOrder = Vec<RegionName>;
 
 /// The distribution of a service's traffic over its regions.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
-    /// By region order.
+    /// The plan for each group of POPs, keyed by the group's order of preferred regions.
     pub origins: BTreeMap<RegionOrder, OriginPlan>,
-    /// Each region's figures, before and after.
+    /// Each region's capacity and state, and the load that the plan assigns to it.
     pub regions: BTreeMap<RegionName, RegionFigures>,
-    /// Requests a second that no region has room for.
+    /// The requests per second that are shed because no region has capacity for them.
     pub shed: f64,
-    /// When it was made.
+    /// The time at which the plan was computed.
     pub created: Timestamp,
 }
 
-/// The distribution of one origin's traffic. Lists have one entry for each region of its order.
+/// The traffic distribution for one origin (a group of POPs with the same region order). Each list
+/// has one entry per region in that order.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct OriginPlan {
-    /// Its demand in requests a second.
+    /// The demand from this group of POPs, in requests per second.
     pub demand: f64,
-    /// The demand's mix of priorities. It decides which requests a share consists of: the
-    /// nearest region gets the most important ones, and the least important are shed.
+    /// The demand's mix of priorities, which determines the requests in each share. The most
+    /// preferred region gets the most important requests, and the least important are shed.
     pub mix: Mix,
-    /// Share of its demand for each region, 0 to 1; the rest is shed.
+    /// The share of the demand sent to each region, from 0 to 1. The remainder is shed.
     pub shares: Vec<f64>,
-    /// Further share of its demand that would fit there, 0 to 1.
+    /// The additional share of the demand that each region could accept, from 0 to 1.
     pub headrooms: Vec<f64>,
 }
 
-/// One region as a plan sees it.
+/// A region's capacity, state and assigned load in a failover plan.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct RegionFigures {
-    /// Requests a second it takes; `None`: not known, and so no limit.
+    /// The region's capacity in requests per second. If unknown (`None`), the plan does not limit
+    /// the region.
     pub capacity: Option<f64>,
-    /// The capacity is from the configuration, not learned.
+    /// Whether the capacity comes from the configuration, as opposed to being learned.
     pub configured: bool,
-    /// Share of its capacity that its breaker admits, 0 to 1.
+    /// The share of the region's capacity that its breaker admits, from 0 to 1.
     pub admission: f64,
-    /// An operator drains it.
+    /// Whether an operator has drained the region.
     pub drained: bool,
-    /// Requests a second that the plan sends there.
+    /// The requests per second that the plan sends to the region.
     pub planned: f64,
 }
 
-/// The input of a plan.
+/// The inputs from which a failover plan is computed.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PlanInput {
     /// Every region of the service.
     pub regions: BTreeMap<RegionName, RegionInput>,
-    /// Demand in requests a second, by region order. Orders hold regions of the
-    /// service only.
+    /// The demand in requests per second, keyed by order of preferred regions. The orders contain
+    /// only regions of this service.
     pub origins: BTreeMap<RegionOrder, ByPriority>,
     /// Share of a region's capacity that traffic from other regions may fill, (0, 1].
     pub target_utilization: f64,
-    /// Share of an origin's demand that moves back home each second, (0, 1]; infinite: all of it at
-    /// once, as the regions that took it are full.
+    /// The share of the demand that fails back to its preferred region each second, in (0, 1].
+    /// Infinity moves all of it at once, which is used when the failover regions are full.
     pub failback_per_second: f64,
 }
 
-/// One region as it is.
+/// The current state of one region, as an input to the failover plan.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct RegionInput {
-    /// Requests a second it takes; `None`: not known.
+    /// The region's capacity in requests per second, or `None` if unknown.
     pub capacity: Option<f64>,
-    /// The capacity is from the configuration.
+    /// Whether the capacity comes from the configuration, as opposed to being learned.
     pub configured: bool,
-    /// The share that its breaker admits: 0 while OPEN or HALF_OPEN, the ramp's value after.
+    /// The share of requests that the region's breaker admits: 0 while OPEN or HALF_OPEN, and the
+    /// ramp's value after it closes.
     pub admission: f64,
-    /// An operator drains it.
+    /// Whether an operator has drained the region.
     pub drained: bool,
-    /// It shows no sign of failure (score below half of the one that convicts): traffic may
-    /// return.
+    /// Whether the region shows no signs of failure, so that traffic may return. This means a score
+    /// below half of the score that opens a breaker.
     pub calm: bool,
 }
 
-/// Smaller shares are rounding errors.
+/// Shares smaller than this are treated as rounding errors.
 const NOTHING: f64 = 1e-9;
 
-/// Computes where traffic goes. Pure; the caller commits the plan if it
-/// [differs](Plan::differs) from the one in force.
+/// Computes a failover plan. The calling code commits the result if it [differs](Plan::differs)
+/// from the active plan.
 ///
-/// An origin without demand gets its first region that admits requests, for its first request.
+/// A group of POPs without demand is assigned its first region that admits requests, so that its
+/// first request has a destination.
 pub fn plan(input: &PlanInput, previous: Option<&Plan>, now: Timestamp) -> Plan {
     let bounds = Bounds {
         held: previous,
@@ -157,8 +165,8 @@ pub fn plan(input: &PlanInput, previous: Option<&Plan>, now: Timestamp) -> Plan 
     work_out(input, bounds, now).plan
 }
 
-/// The demand to plan for: the planned one while the real one is near it. It rises at once and
-/// falls late.
+/// Returns the demand to plan for. The previous value is kept while real demand stays close to it.
+/// Increases are followed immediately, and small decreases only after a delay.
 fn held(planned: f64, demand: f64, age: Duration) -> f64 {
     let risen = demand > planned * (1.0 + RISE);
     let fallen = demand < planned * FALL;
@@ -168,7 +176,8 @@ fn held(planned: f64, demand: f64, age: Duration) -> f64 {
     }
 }
 
-/// The mix to plan for: the planned one while the real one is near it.
+/// Returns the priority mix to plan for. The previous mix is kept while the real mix stays close to
+/// it.
 pub(crate) fn followed(planned: Mix, demand: ByPriority, sheds: bool) -> Mix {
     let total = demand.total();
     if !(total > 0.0 && total.is_finite()) {
@@ -185,25 +194,25 @@ pub(crate) fn followed(planned: Mix, demand: ByPriority, sheds: bool) -> Mix {
     }
 }
 
-/// Time between plans that return traffic.
+/// Returns the interval between successive plans during a gradual failback.
 pub(crate) fn back_interval(failback_per_second: f64) -> Duration {
     let least = LEAST_PART / failback_per_second.clamp(0.001, 1.0);
     Duration::from_secs_f64(least).max(DWELL)
 }
 
-/// Share of an origin's demand that may return `age` after the plan in force was made.
+/// Returns the share of the demand that may fail back, given the `age` of the active plan.
 pub(crate) fn back_part(failback_per_second: f64, age: Duration) -> f64 {
     let age = age.min(back_interval(failback_per_second));
     failback_per_second.clamp(0.0, 1.0) * age.as_secs_f64()
 }
 
 impl Plan {
-    /// The demand it was made for, in requests a second.
+    /// Returns the total demand that the plan was computed for, in requests per second.
     pub fn demand(&self) -> f64 {
         self.origins.values().map(|origin| origin.demand).sum()
     }
 
-    /// Requests a second that `next` sends to another region than this plan, or sheds.
+    /// Returns the requests per second that `next` routes or sheds differently from this plan.
     pub(crate) fn moved(&self, next: &Self) -> f64 {
         let moved = |(order, origin): (&RegionOrder, &OriginPlan)| {
             let shares = self.origins.get(order)?.shares.iter().zip(&origin.shares);
@@ -237,19 +246,20 @@ impl Plan {
         }
     }
 
-    /// Every origin's traffic goes to its first region.
+    /// Returns whether all traffic goes to its first-choice region.
     pub fn all_home(&self) -> bool {
         self.origins.values().all(OriginPlan::home)
     }
 
-    /// It sheds a notable share of the demand.
+    /// Returns whether the plan sheds a significant share of the demand.
     pub fn sheds(&self) -> bool {
         self.shed > 0.005 * self.demand()
     }
 }
 
 impl OriginPlan {
-    /// For each `n`, the share of its demand that stays within the first `n + 1` regions.
+    /// Returns the cumulative shares: item `n` is the share of the demand served by the first
+    /// `n + 1` regions.
     fn reach(&self) -> impl Iterator<Item = f64> {
         self.shares.iter().scan(0.0, |sum, share| {
             *sum += share;
@@ -263,13 +273,14 @@ impl OriginPlan {
 }
 
 impl RegionFigures {
-    /// It takes requests at all.
+    /// Returns whether the region accepts any requests.
     pub const fn takes(&self) -> bool {
         self.admission > 0.0 && !self.drained
     }
 
-    /// Its limits in requests a second: with traffic from other regions, and in all. The second
-    /// is higher where its own clients want `home` beyond the target, up to its capacity.
+    /// Returns the region's limits in requests per second: the limit up to which it accepts
+    /// failover traffic, and the overall limit. The second is higher, up to the capacity, if the
+    /// region's normal traffic (`home`) exceeds the target utilization.
     fn limits(&self, target_utilization: f64, home: f64) -> (f64, f64) {
         match self.capacity.filter(|_| self.configured) {
             _ if !self.takes() => (0.0, 0.0),
@@ -284,7 +295,7 @@ impl RegionFigures {
 }
 
 impl RegionInput {
-    /// It takes requests at all.
+    /// Returns whether the region accepts any requests.
     pub(crate) const fn takes(&self) -> bool {
         self.admission > 0.0 && !self.drained
     }

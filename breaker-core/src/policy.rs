@@ -1,26 +1,26 @@
-//! The settings of one backend's breaker. `fleet-config` validates them; nothing checks them
-//! again.
+//! The settings of one backend's breaker. `fleet-config` validates them, and this crate does not
+//! check them again.
 
 use std::time::Duration;
 
-/// How decisions are applied.
+/// The mode that determines whether a breaker's decisions are enforced.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub enum Mode {
-    /// Decide and act.
+    /// Decisions are made and enforced.
     #[default]
     Enforce,
-    /// Decide, record and count, but let everything through.
+    /// Decisions are made, recorded and counted, but all requests are let through.
     Shadow,
-    /// An operator holds it open.
+    /// An operator has forced the breaker open.
     ForcedOpen,
-    /// An operator holds it closed.
+    /// An operator has forced the breaker closed.
     ForcedClosed,
-    /// Neither decide nor act.
+    /// The breaker makes no decisions and lets all requests through.
     Disabled,
 }
 
 impl Mode {
-    /// As operators read and type it.
+    /// Returns the mode's name as operators read and type it.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Enforce => "ENFORCE",
@@ -32,82 +32,89 @@ impl Mode {
     }
 }
 
-/// Settings of one backend's breaker. Ranges are those `fleet-config` enforces.
+/// The settings of one backend's breaker. `fleet-config` enforces the documented ranges.
 #[derive(Debug, Clone, PartialEq)]
 pub struct BreakerPolicy {
-    /// From configuration: `Enforce`, `Shadow` or `Disabled`.
+    /// The configured mode: `Enforce`, `Shadow` or `Disabled`.
     pub mode: Mode,
-    /// Intolerable share of failures, (0, 1].
+    /// The failure rate at which the breaker opens, in (0, 1].
     pub failure_rate_threshold: f64,
-    /// Intolerable share of failures and overloads together, (0, 1].
+    /// The combined rate of failures and overload responses at which the breaker opens, in (0, 1].
     pub overload_rate_threshold: f64,
-    /// Meter overload below that threshold: the throttle lets through as much as the backend
-    /// serves.
+    /// Whether overload below `overload_rate_threshold` is throttled to the rate that the backend
+    /// can serve.
     pub overload_throttle: bool,
-    /// Intolerable share of slow calls, (0, 1].
+    /// The rate of slow calls at which the breaker opens, in (0, 1].
     pub slow_call_rate_threshold: f64,
-    /// Calls that take longer are slow; `None`: [`Self::slow_call_factor`] decides.
+    /// The latency above which a call is slow. If `None`, [`Self::slow_call_factor`] applies
+    /// instead.
     pub slow_call_duration: Option<Duration>,
-    /// A call is slow if it takes this many times its usual latency, above 1; 0: off.
+    /// The multiple of the baseline latency above which a call is slow. Must be greater than 1, or
+    /// 0 to disable the check.
     pub slow_call_factor: f64,
-    /// Requests since the onset needed to convict, 1 and up.
+    /// The minimum number of requests since the start of a fault needed to open the breaker. At
+    /// least 1.
     pub min_request_volume: u32,
-    /// How far back evidence counts, 1 s to 60 s.
+    /// The period for which request outcomes count as evidence, from 1 s to 60 s.
     pub window: Duration,
-    /// Length of the first open period, 100 ms and up.
+    /// The length of the first open period. At least 100 ms.
     pub open_duration: Duration,
-    /// Longest open period, after doublings.
+    /// The upper bound on the open period, which doubles with each consecutive trip.
     pub max_open_duration: Duration,
-    /// Outstanding trial leases in the whole fleet, 1 and up.
+    /// The maximum number of concurrent trial requests in the whole fleet. At least 1.
     pub half_open_max_trials: u32,
-    /// Successful trials that close, 1 and up.
+    /// The number of successful trial requests needed to close the breaker. At least 1.
     pub half_open_successes: u32,
-    /// Time from closing to full admission; zero for at once.
+    /// The time over which traffic ramps up after the breaker closes. Zero restores all traffic
+    /// immediately.
     pub ramp_duration: Duration,
-    /// Share of the POPs with traffic that must vote failing, (0, 1].
+    /// The share of the POPs with traffic that must see failures to open the breaker fleet-wide, in
+    /// (0, 1].
     pub quorum: f64,
-    /// Share of the known agents that must be reporting, [0, 1].
+    /// The share of the known agents that must be reporting for a fleet-wide decision, from 0 to 1.
     pub min_coverage: f64,
     /// Lifetime of a trial lease: the route's total timeout + 1 s.
     pub trial_timeout: Duration,
     /// Settings that replace these while no other region can serve: see [`Self::alone`].
     pub when_alone: Alone,
-    /// No other region can serve.
+    /// Whether this is the variant of the policy that applies while no other region can serve.
     pub is_alone: bool,
 }
 
-/// Settings of a breaker beside its [`BreakerPolicy`], and which of the policy's values the file
-/// sets: those are obeyed as written, the others are ours to adapt.
+/// Breaker settings in addition to the [`BreakerPolicy`], and flags for the values that the fleet
+/// file sets explicitly. Explicit values apply as written, while defaults may be adapted to the
+/// situation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Tuning {
-    /// Requests that would wait longer for an answer are refused, 1 ms to 1 h; `None`: learned
-    /// from callers.
+    /// The latency beyond which requests are rejected, from 1 ms to 1 h. If `None`, the target is
+    /// learned from how long clients wait.
     pub latency_target: Option<Duration>,
-    /// The file sets `open_duration` or `max_open_duration`.
+    /// Whether the fleet file sets `open_duration` or `max_open_duration`.
     pub fixed_open_duration: bool,
-    /// The file sets `half_open_max_trials`.
+    /// Whether the fleet file sets `half_open_max_trials`.
     pub fixed_trials: bool,
-    /// The file sets `half_open_successes`.
+    /// Whether the fleet file sets `half_open_successes`.
     pub fixed_successes: bool,
-    /// The file sets `min_request_volume`.
+    /// Whether the fleet file sets `min_request_volume`.
     pub fixed_volume: bool,
 }
 
-/// Settings for a backend that no other region can replace. Refusing its callers then helps
-/// nobody, unless it is overloaded. Only defaults differ: a setting in the file applies in both
-/// cases.
+/// The settings for a backend while no other region can serve. Rejecting its clients then helps
+/// nobody, unless the backend is overloaded. Only the defaults differ: a value in the fleet file
+/// applies in both cases.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Alone {
-    /// As [`BreakerPolicy::failure_rate_threshold`], but high: only a backend that is down
-    /// opens.
+    /// Replaces [`BreakerPolicy::failure_rate_threshold`]. The default is high, so that the breaker
+    /// opens only if the backend is down.
     pub failure_rate_threshold: f64,
-    /// As [`BreakerPolicy::open_duration`], but short: callers wait for its recovery. A younger
-    /// outage is tried [sooner still](BreakerPolicy::during_outage).
+    /// Replaces [`BreakerPolicy::open_duration`]. The default is short, because clients are waiting
+    /// for the recovery. Early in an outage, trial requests are sent [even
+    /// sooner](BreakerPolicy::during_outage).
     pub open_duration: Duration,
-    /// As [`BreakerPolicy::max_open_duration`].
+    /// Replaces [`BreakerPolicy::max_open_duration`] while no other region can serve.
     pub max_open_duration: Duration,
-    /// As [`BreakerPolicy::ramp_duration`].
+    /// Replaces [`BreakerPolicy::ramp_duration`] while no other region can serve.
     pub ramp_duration: Duration,
 }
 
@@ -123,21 +130,22 @@ impl Default for Alone {
 }
 
 impl BreakerPolicy {
-    /// As [`half_open_max_trials`](Self::half_open_max_trials): a trial that takes long holds up no
-    /// other.
+    /// The value of [`half_open_max_trials`](Self::half_open_max_trials) that allows any number of
+    /// concurrent trials, so that a slow trial does not block the next one.
     pub const SIDE_BY_SIDE: u32 = u32::MAX;
 
-    /// Whether a trial may start while others are out, whatever their number.
+    /// Returns whether any number of trial requests may be in flight at once.
     pub const fn tries_side_by_side(&self) -> bool {
         self.half_open_max_trials == Self::SIDE_BY_SIDE
     }
 
-    /// Whether the failure rate's threshold is the same without another region, as when a file sets it.
+    /// Returns whether the failure rate threshold is the same whether or not another region can
+    /// serve, as it is when the fleet file sets it.
     pub fn has_fixed_failure_rate(&self) -> bool {
         self.failure_rate_threshold == self.when_alone.failure_rate_threshold
     }
 
-    /// The policy while no other region can serve.
+    /// Returns the variant of this policy that applies while no other region can serve.
     #[must_use]
     pub fn alone(&self) -> Self {
         let Alone {
@@ -158,7 +166,7 @@ impl BreakerPolicy {
 }
 
 impl Default for BreakerPolicy {
-    /// The documented defaults; where they come from is in docs/decisions.md.
+    /// Returns the default settings, which docs/decisions.md explains.
     fn default() -> Self {
         Self {
             mode: Mode::Enforce,

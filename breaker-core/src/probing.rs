@@ -1,10 +1,10 @@
-//! Active health checks: which agent probes which endpoint, when one prober finds an endpoint
-//! unhealthy, and how the findings of several are merged.
+//! Active health checks: which agents check which endpoints, when an agent considers an endpoint
+//! unhealthy, and how the agents' results are merged.
 //!
-//! A few agents of each POP probe an endpoint: with hundreds of agents, probes by all would be
-//! most of its traffic. Rendezvous hashing (Thaler, Ravishankar, 1998) picks them. Every
-//! replica of the control plane gets the same result from the same list of agents, and an agent
-//! that comes or goes moves only its own endpoints.
+//! Only a few agents in each POP (the probers) check an endpoint, because checks from hundreds of
+//! agents would make up most of its traffic. Rendezvous hashing (Thaler, Ravishankar, 1998) selects
+//! them. Every control-plane replica gets the same assignment from the same list of agents, and an
+//! agent that joins or leaves affects only its own endpoints.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,19 +13,20 @@ use crate::{
     shed::{finish, fnv1a},
 };
 
-/// One endpoint of one backend, and the number of agents that probe it in each POP.
+/// An endpoint to health-check, and the number of agents that check it in each POP.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Probed {
-    /// The backend.
+    /// The backend that the endpoint belongs to.
     pub backend: BackendName,
-    /// As in the fleet file.
+    /// The endpoint's address, as written in the fleet file.
     pub endpoint: String,
-    /// Probers of each POP, 1 and up.
+    /// The number of agents in each POP that check the endpoint. At least 1.
     pub probers: u32,
 }
 
-/// Assigns probers to every endpoint: in each POP the `probers` agents with the highest random
-/// weight, or all if there are fewer. The result has every agent, also those without endpoints.
+/// Assigns the health checks of every endpoint to agents. Each POP uses the `probers` agents with
+/// the highest hash weight, or all of its agents if it has fewer. The result lists every agent,
+/// including those with nothing to check.
 pub fn assign<'a>(
     endpoints: &'a [Probed],
     agents: &BTreeMap<PopId, BTreeSet<AgentId>>,
@@ -70,26 +71,27 @@ fn heaviest<'a>(
     weighed.into_iter().map(|(_, agent)| agent)
 }
 
-/// Probes in a row that change an endpoint's health.
+/// The numbers of consecutive health check results needed to change an endpoint's health.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RiseFall {
-    /// Successes in a row that make an endpoint healthy, 1 and up.
+    /// The number of consecutive successes that mark an endpoint healthy. At least 1.
     pub rise: u32,
-    /// Failures in a row that make it unhealthy, 1 and up.
+    /// The number of consecutive failures that mark an endpoint unhealthy. At least 1.
     pub fall: u32,
 }
 
-/// One endpoint's health as one prober sees it.
+/// One endpoint's health according to one agent's health checks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Health {
     healthy: bool,
-    /// Probes in a row with the opposite result.
+    /// The number of consecutive health checks that contradict the current state.
     against: u32,
 }
 
 impl Health {
-    /// The state before the first probe: the fleet's, so that a new prober does not restore a
-    /// dead endpoint without a success of its own.
+    /// Creates the state before the first health check. `healthy` should be the fleet's current
+    /// view, so that a newly assigned agent does not restore a dead endpoint without a successful
+    /// check.
     pub const fn new(healthy: bool) -> Self {
         Self {
             healthy,
@@ -97,12 +99,12 @@ impl Health {
         }
     }
 
-    /// Whether requests may go there.
+    /// Returns whether the endpoint may receive requests.
     pub const fn is_healthy(self) -> bool {
         self.healthy
     }
 
-    /// After one more probe.
+    /// Returns the state after one more health check result.
     #[must_use]
     pub const fn after(self, succeeded: bool, limits: RiseFall) -> Self {
         if succeeded == self.healthy {
@@ -123,30 +125,30 @@ impl Health {
     }
 }
 
-/// One endpoint's health as one POP's probers see it.
+/// One endpoint's health check results from one POP.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Finding<'a> {
-    /// As in the fleet file.
+    /// The endpoint's address, as written in the fleet file.
     pub endpoint: &'a str,
-    /// Their POP.
+    /// The POP whose agents ran the health checks.
     pub pop: &'a PopId,
-    /// Probers that find it healthy.
+    /// The number of agents that find the endpoint healthy.
     pub healthy: u32,
-    /// Probers that do not.
+    /// The number of agents that find the endpoint unhealthy.
     pub unhealthy: u32,
 }
 
-/// Where an endpoint takes no requests.
+/// The POPs at which an endpoint counts as unhealthy and gets no requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unhealthy {
-    /// At every POP: most POPs with probers find it unhealthy.
+    /// The endpoint is unhealthy at every POP, because most POPs that check it find it unhealthy.
     Everywhere,
-    /// At these POPs only, as their path to it is broken.
+    /// The endpoint is unhealthy only at these POPs, whose network path to it is broken.
     At(BTreeSet<PopId>),
 }
 
 impl Unhealthy {
-    /// Whether it is unhealthy for agents of `pop`.
+    /// Returns whether the endpoint is unhealthy for the agents of `pop`.
     pub fn at(&self, pop: &PopId) -> bool {
         match self {
             Self::Everywhere => true,
@@ -155,9 +157,9 @@ impl Unhealthy {
     }
 }
 
-/// The endpoints that are unhealthy somewhere, by recent findings. The majority of a POP's
-/// probers decides for the POP, and the majority of POPs for the fleet. Ties and endpoints
-/// without recent probes count as healthy.
+/// Merges recent health check results, and returns the endpoints that are unhealthy at any POP. A
+/// majority of the checking agents decides for a POP, and a majority of POPs decides for the fleet.
+/// Ties and endpoints without recent results count as healthy.
 pub fn merge<'a>(findings: impl IntoIterator<Item = Finding<'a>>) -> BTreeMap<String, Unhealthy> {
     let mut votes = BTreeMap::<&str, BTreeMap<&PopId, (u32, u32)>>::new();
     for finding in findings {
@@ -180,12 +182,13 @@ pub fn merge<'a>(findings: impl IntoIterator<Item = Finding<'a>>) -> BTreeMap<St
     judged.collect()
 }
 
-/// How a prober's error begins if it finds an endpoint healthy, but not all addresses of its name.
+/// The prefix of the health check error for an endpoint that is healthy overall, but whose hostname
+/// resolves to some failing addresses.
 pub const SOME_ADDRESSES_FAIL: &str = "some addresses fail";
 
-/// Stands among the unhealthy endpoints of a backend while only some addresses of this one fail.
-/// Names resolve differently from place to place, so each agent then checks its own addresses.
-/// Agents of e8bd73a ignore it.
+/// Returns the marker listed among a backend's unhealthy endpoints when only some of this
+/// endpoint's addresses fail. Hostnames resolve differently in different locations, so each agent
+/// then checks its own addresses. Agents built from commit e8bd73a ignore the marker.
 pub fn partly_unhealthy(endpoint: &str) -> String {
     format!("{endpoint} in part")
 }

@@ -1,12 +1,14 @@
-//! A backend's queue as gateways see it: how long requests wait, how many are served, and how long
-//! callers wait before they leave.
+//! Infers a backend's internal queue from what gateways observe: latency, throughput, and how long
+//! clients wait before giving up.
 //!
-//! A backend does not say that it has a queue. But then none of its answers is quick, or none comes
-//! at all; a backend with idle workers gives some quick ones however slow others are. A new request
-//! waits for those before it: requests in flight / answers a second (Little, 1961).
+//! A backend does not report that it has a queue. But with a queue, none of its responses is fast,
+//! or none arrives at all. A backend with idle workers returns some fast responses however slow the
+//! others are. A new request waits for those ahead of it: requests in flight / responses per second
+//! (Little, 1961).
 //!
-//! [`QueueMonitor`] measures that, for the fleet and for one agent alike. [`Limiter`] turns it into a
-//! share of the demand, for agents that keep no [learned limit](crate::backpressure).
+//! [`QueueMonitor`] takes these measurements, both for the fleet and for a single agent.
+//! [`Limiter`] turns them into a share of the demand to admit, for agents that do not support the
+//! [learned limit](crate::backpressure).
 
 mod limiter;
 mod mean;
@@ -21,112 +23,126 @@ pub use self::monitor::QueueMonitor;
 #[doc(hidden)]
 pub use self::released::{Flow, Queue, SPAN, Slowness, failover::FailoverLimit};
 
-/// Seconds of delay that a busy host or a longer route explain.
+/// The extra delay, in seconds, that a busy host or a longer network route can explain without any
+/// queue.
 const NOISE: f64 = 0.3;
 
-/// A new request waits at most so many times as long as the latest quick answers did.
+/// A new request is assumed to wait at most this many times as long as the latest fast responses
+/// took.
 const OVERTAKES: f64 = 4.0;
 
-/// The share of callers that leave when hardly anybody is served.
+/// The share of clients giving up at which a backend counts as serving almost nobody.
 const NEARLY_ALL: f64 = 0.75;
 
-/// A region loses callers if this share more of them leave than in another, of so many of the latest.
+/// A region counts as worse than another if its share of clients giving up is higher by
+/// `LOSES_SHARE`, measured over the latest `LOSES_SAMPLE` requests.
 const LOSES_SHARE: f64 = 0.03;
 const LOSES_SAMPLE: f64 = 128.0;
 
-/// Callers that wait for this many seconds without any answer may be long polls.
+/// Requests whose clients wait this many seconds without a response may be long polls.
 const LONG_POLL: f64 = 8.0;
 
-/// After a stall, answers show within this multiple of the usual latency how much a backend takes.
+/// After a stall, a backend's responses reveal its capacity within this multiple of its baseline
+/// latency.
 const RECOVERY: f64 = 4.0;
 
-/// A region that had a queue takes no other region's place for this long.
+/// The time for which a region that had a queue is not used as a replacement for another region.
 const FULL_FOR: Duration = Duration::from_secs(30);
 
-/// One backend's queue. Times are seconds, rates are requests a second.
+/// The measured state of one backend's queue. Times are in seconds, and rates are in requests per
+/// second.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct QueueState {
-    /// Requests that are meant for it.
+    /// The requests per second destined for the backend.
     pub wanted: f64,
-    /// Requests that it serves.
+    /// The requests per second that the backend serves.
     pub served: f64,
-    /// Requests that wait for an answer, as a number.
+    /// The number of requests in flight to the backend.
     pub waiting: f64,
-    /// Requests that wait for it at agents, as a number.
+    /// The number of requests queued at agents for the backend.
     pub held: f64,
-    /// The share of the latest requests that ended without an answer.
+    /// The share of recent requests that ended without a response.
     pub leaving: f64,
-    /// Mean wait of the latest answers; since the last one, if that is longer and requests wait.
+    /// The mean latency of recent responses, or the time since the last response if that is longer
+    /// and requests are pending.
     pub latency: f64,
-    /// Mean wait while there is no queue.
+    /// The baseline: the mean latency while there is no queue.
     pub usual: f64,
-    /// How long even its quick answers take, or how long none has come.
+    /// The latency of the backend's fastest recent responses, or the time since its last response
+    /// if that is longer.
     pub delay: f64,
-    /// How much of that is unusual.
+    /// The part of `delay` that is beyond the normal range for this backend.
     pub excess: f64,
-    /// When two of three callers have left; `None`: they were not seen to.
+    /// The time after which two thirds of clients give up, or `None` if that has not been observed.
     pub patience: Option<f64>,
-    /// It is asked for more than usual.
+    /// Whether demand is above its baseline.
     pub is_in_demand: bool,
-    /// It is asked for more than usual and has not slowed down, so load is the cause of a queue.
+    /// Whether demand is above its baseline while throughput has held up, so that any queue is
+    /// caused by load.
     pub is_crowded: bool,
-    /// It was asked for more than usual at some time since it became slow.
+    /// Whether demand has been above its baseline at any time since the backend became slow.
     pub(crate) is_slow_by_demand: bool,
-    /// It has a queue, also one at agents, or more requests in flight than it usually has at this rate.
+    /// Whether requests are queueing at the backend or at agents, or more are in flight than is
+    /// normal at this rate.
     pub is_full: bool,
-    /// It was full lately.
+    /// Whether `is_full` was true recently.
     pub was_full: bool,
-    /// Requests in flight for each one a second while there is no queue: how long they stay,
-    /// whether they are answered or not. 0: not known.
+    /// The mean time that a request stays in flight while there is no queue, whether or not it gets
+    /// a response. Computed as requests in flight divided by the request rate, or 0 if unknown.
     pub stay: f64,
-    /// The wait of the newest request that has waited much longer than failures take.
+    /// The age of the newest pending request that has waited much longer than failures take.
     pub(crate) outlasts_failures: Option<f64>,
-    /// Requests that it serves while there is no queue.
+    /// The requests per second that the backend serves while there is no queue.
     usual_rate: f64,
-    /// The highest `latency` since its answers were last as quick as usual.
+    /// The highest `latency` since the backend last responded at its baseline speed.
     worst: f64,
-    /// As `leaving`, of more requests and however soon their callers left.
+    /// The share of requests that ended without a response. Unlike `leaving`, this covers more
+    /// requests and includes clients that gave up early.
     lost: f64,
-    /// Of the latest callers that left, the share whose requests a later one had overtaken.
+    /// The share of recently abandoned requests that were overtaken by a later request.
     overtaken: f64,
-    /// A crowd made it slow before callers left, so its demand is not only their retries.
+    /// Whether a traffic spike slowed the backend before clients began to give up, so that the
+    /// extra demand is not just their retries.
     began_with_crowd: bool,
-    /// Time since it was last asked for twice as much as usual.
+    /// The time since demand was last above twice its baseline.
     since_surge: Option<Duration>,
-    /// Its `delay` is that of answers, not of silence.
+    /// Whether `delay` was measured from actual responses, as opposed to the time without any
+    /// response.
     is_answering: bool,
 }
 
 impl QueueState {
-    /// Whether requests wait much longer than usual.
+    /// Returns whether latency is well above its baseline.
     pub fn is_slow(&self) -> bool {
         self.excess > NOISE
     }
 
-    /// Whether callers are known to wait for a few seconds only.
+    /// Returns whether clients are known to give up after only a few seconds.
     pub fn callers_leave_soon(&self) -> bool {
         self.patience.is_some_and(|patience| patience < LONG_POLL)
     }
 
-    /// Whether it is asked for twice as much as usual, which chance does not explain.
+    /// Returns whether demand is more than twice its baseline, by more than chance can explain.
     pub(crate) fn is_surging(&self) -> bool {
         self.is_in_demand && self.wanted > 2.0 * self.usual_rate
     }
 
-    /// Whether its latest answers are to requests that were sent during a surge, or before its end.
+    /// Returns whether the latest responses belong to requests that were sent before a traffic
+    /// spike ended.
     pub fn answers_surge(&self) -> bool {
         self.since_surge
             .is_some_and(|since| since.as_secs_f64() < self.latency)
     }
 
-    /// The share of its demand that is usual, if there was a surge `within` this time.
+    /// Returns the baseline rate as a share of the current demand, if there was a traffic spike
+    /// within the last `within`.
     pub(crate) fn usual_share(&self, within: Duration) -> Option<f64> {
         let has_surged = self.since_surge.is_some_and(|since| since < within);
         has_surged.then(|| (self.usual_rate / self.wanted).min(1.0))
     }
 
-    /// Seconds that requests spend in its queue.
+    /// Returns the seconds that requests spend in the backend's queue.
     pub fn queued(&self) -> f64 {
         match self.is_slow() {
             true => (self.latency - self.usual).max(0.0),
@@ -134,8 +150,8 @@ impl QueueState {
         }
     }
 
-    /// Seconds after a stall in which it is not known whether it can serve everybody. A crowd has shown
-    /// that it cannot.
+    /// Returns the seconds after a stall during which the backend's capacity is still unknown.
+    /// Returns 0 if a traffic spike has already shown that the backend cannot serve all demand.
     pub fn recovery(&self) -> f64 {
         match self.began_with_crowd {
             true => 0.0,
@@ -143,20 +159,21 @@ impl QueueState {
         }
     }
 
-    /// Whether it should get the callers of `other`, which fails or is slow: it has had room, and
-    /// is not as slow as `other`.
+    /// Returns whether this backend should take the traffic of `other`, which is failing or slow.
+    /// This backend must have had spare capacity recently, and must not be as slow as `other`.
     pub fn can_replace(&self, other: &Self, other_is_slow: bool) -> bool {
         let is_as_slow = other_is_slow && 1.5 * self.latency > other.worst;
         !self.was_full && !is_as_slow
     }
 
-    /// Whether more callers leave without an answer than did at `other`, as when it is too far away
-    /// for the impatient ones.
+    /// Returns whether more clients give up here than did at `other`, for example because this
+    /// region is too far away for clients with short timeouts.
     pub fn loses_callers_of(&self, other: &Self) -> bool {
         self.lost > other.lost + LOSES_SHARE
     }
 
-    /// The same with the requests of other replicas, which make them `factor` times as many.
+    /// Returns the state with all rates and counts multiplied by `factor`, to account for the
+    /// traffic that other replicas see.
     #[must_use]
     pub fn times(self, factor: f64) -> Self {
         Self {
@@ -169,19 +186,22 @@ impl QueueState {
         }
     }
 
-    /// Whether callers leave because their own requests take long: a queue would not have let later ones pass.
-    /// In a crowd that proves nothing, as the queues of its endpoints differ.
+    /// Returns whether clients give up because their own requests are slow, and not because of a
+    /// queue, which would not have let later requests pass. This proves nothing during a traffic
+    /// spike, when the endpoints' queues differ in length.
     fn is_slow_without_queue(&self) -> bool {
         self.overtaken > 0.5 && !self.began_with_crowd
     }
 
-    /// Requests a second that leave its queue, answered or not. Callers that leave at the end of a
-    /// long queue make it no quicker, so they count for half at most.
+    /// Returns the requests per second that leave the queue, with or without a response. Abandoned
+    /// requests count for at most half, because clients giving up at the end of a long queue do not
+    /// make it faster.
     fn outflow(&self) -> f64 {
         self.served / (1.0 - self.leaving.min(0.5))
     }
 
-    /// Requests that a new one waits for. Not all that wait, if quick answers overtake them.
+    /// Returns the number of requests that a new request must wait for. This is less than all
+    /// pending requests if fast responses overtake them.
     fn ahead(&self) -> f64 {
         match self.is_answering {
             true => self.waiting.min(OVERTAKES * self.delay * self.served),
@@ -189,7 +209,8 @@ impl QueueState {
         }
     }
 
-    /// The share of the demand that makes `part` of what it serves; 0 while it is silent.
+    /// Returns the share of the demand that equals `part` of the backend's throughput, or 0 while
+    /// the backend is not responding.
     fn share_to_serve(&self, part: f64) -> f64 {
         match self.is_answering {
             true => part * self.served / self.wanted,
@@ -198,18 +219,19 @@ impl QueueState {
     }
 }
 
-/// Where else the requests of a backend could go.
+/// The state of the other regions to which a backend's requests could fail over.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Elsewhere {
-    /// Requests a second that other regions have room for; 0: there is none.
+    /// The spare capacity of the other regions in requests per second, or 0 if there is none.
     pub room: f64,
-    /// How much longer than usual requests wait in the best of them, in seconds.
+    /// The latency above baseline in the best of the other regions, in seconds.
     pub excess: f64,
-    /// How long callers wait, in seconds, as other regions have learned it.
+    /// The time after which clients give up, in seconds, as measured in the other regions.
     pub patience: Option<f64>,
     /// How long requests [`stay`](QueueState::stay) in another region.
     pub stay: f64,
-    /// One of them is limited, so this backend may be getting its callers.
+    /// Whether another region is being limited, so that this backend may be receiving its failover
+    /// traffic.
     pub sends_callers: bool,
 }

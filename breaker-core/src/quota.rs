@@ -1,40 +1,44 @@
-//! Fleet quotas: a rate for all gateways together, split into parts that add up to it.
+//! Splits a fleet-wide rate limit (a quota) into per-gateway shares that add up to it.
 //!
-//! A central counter would cost a call for every request, and equal parts would starve the
-//! gateway that has the clients. So parts follow the demand that gateways report. They are
-//! leases: a gateway that is cut off falls back to a rate that all can use at once without
-//! exceeding the quota.
+//! A central counter would cost a network call per request, and equal shares would starve the
+//! gateway that has the clients. Shares therefore follow the demand that gateways report. They are
+//! leases: a gateway that loses the control plane falls back to a rate that all gateways can use at
+//! once without exceeding the quota.
 //!
-//! Control planes split a rate fairly (`quota/fair.rs` there). [`split`] follows demand alone,
-//! as older control planes do; a newer one uses it to take no more beside an older one.
+//! The control plane splits a rate fairly, in its own `quota/fair.rs`. [`split`] follows demand
+//! alone, as older control planes do. A newer replica uses it to avoid exceeding its share while
+//! running beside an older one.
 
-/// Share of the rate that is split evenly whatever the demand, so that a gateway's first
-/// requests between two grants are not refused.
+/// The share of a quota that is split evenly regardless of demand, so that a gateway's first
+/// requests between two grants are not rejected.
 pub const FLOOR: f64 = 0.05;
 
-/// Share of the rate that all agents may use together when cut off. Below 1, so that a few of
-/// them do not exceed the quota beside the others' grants.
+/// The share of a quota that all agents together may use without a control plane. The value is
+/// below 1, so that a few disconnected agents do not exceed the quota on top of the other agents'
+/// grants.
 pub const ALONE: f64 = 0.75;
 
-/// Demand for a quota: of one agent, or of all agents of a replica.
+/// The demand for a quota from one agent, or from all agents of one replica.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Claim {
-    /// Agents that share this part; at least 1 for a part of the even split.
+    /// The number of agents behind this claim. Must be at least 1 to get any of the evenly split
+    /// share.
     pub agents: u32,
-    /// Requests a second, 0 and up.
+    /// The demand in requests per second. Must not be negative.
     pub wanted: f64,
 }
 
 impl Claim {
-    /// The demand of one agent.
+    /// Creates the claim of a single agent that wants `wanted` requests per second.
     pub const fn of_agent(wanted: f64) -> Self {
         Self { agents: 1, wanted }
     }
 }
 
-/// Splits `rate - reserved` (requests a second) over the claims, in their order: [`FLOOR`] of
-/// it evenly by agents and the rest by demand, or all of it evenly without demand. The parts
-/// add up to the whole, and each claim with agents gets more than 0 of a rate above 0.
+/// Splits `rate - reserved` requests per second among the claims, and returns the shares in the
+/// same order. [`FLOOR`] of the total is split evenly per agent and the rest by demand. Without any
+/// demand, all of it is split evenly. The shares add up to the total, and each claim with agents
+/// gets a positive share of a positive rate.
 pub fn split(rate: f64, reserved: f64, claims: &[Claim]) -> Vec<f64> {
     let rest = (rate - reserved).max(0.0);
     let agents: f64 = claims.iter().map(|claim| f64::from(claim.agents)).sum();
@@ -49,7 +53,8 @@ pub fn split(rate: f64, reserved: f64, claims: &[Claim]) -> Vec<f64> {
     claims.iter().map(part).collect()
 }
 
-/// Rate for each of `agents` when cut off: together [`ALONE`] of the whole.
+/// Returns the rate that each of `agents` may use without a control plane. Together they use
+/// [`ALONE`] of the quota.
 pub fn alone(rate: f64, agents: u32) -> f64 {
     ALONE * rate / f64::from(agents.max(1))
 }

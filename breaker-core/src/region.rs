@@ -1,4 +1,5 @@
-//! A region as one thing: it is down when several of its services are.
+//! Detects the outage of a whole region from several of its services being down. The region's other
+//! backends then need less evidence to open.
 
 use std::time::Duration;
 
@@ -8,32 +9,36 @@ use crate::{
     vantage::{FleetView, run::Run},
 };
 
-/// So many services must be down, and one for so many that serve: a large region always has a few that are.
+/// A region is down if at least `SEVERAL` services are down, and at least one for every
+/// `SERVING_FOR_ONE` that serve. The ratio is needed because a large region always has a few
+/// services down.
 const SEVERAL: usize = 3;
 const SERVING_FOR_ONE: usize = 4;
 
-/// A closed backend fails after so many bad requests in a row.
+/// The number of consecutive failed or slow requests after which a closed backend counts as
+/// failing.
 const FAILS_FROM: u64 = 3;
 
-/// A backend serves for this long after a good request.
+/// The time for which a backend counts as serving after a successful request.
 const SERVES_FOR: Duration = Duration::from_secs(10);
 
-/// What one backend says about its region.
+/// What one backend's state indicates about the health of its region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Sign {
-    /// It is open for the fleet.
+    /// The backend's breaker is open for the whole fleet.
     Down,
-    /// It is closed, though its latest requests failed: there may be no other region.
+    /// The backend's latest requests failed but its breaker is closed, possibly because there is no
+    /// other region.
     Failing,
-    /// Its latest request was served.
+    /// The backend served its latest request.
     Serving,
-    /// It has had no requests lately, or too few.
+    /// The backend has had too few recent requests to tell.
     Unknown,
 }
 
 impl Sign {
-    /// By a backend's breaker and outcomes.
+    /// Classifies a backend from its breaker and its recent request outcomes.
     pub fn of(breaker: &Breaker, view: &FleetView, now: Timestamp) -> Self {
         if breaker.fleet.state() != StateName::Closed {
             return Self::Down;

@@ -1,11 +1,12 @@
-//! When an agent reports on a backend or a service.
+//! Decides when an agent reports on a backend or service. Reports are infrequent in steady state to
+//! keep load low, and faster during faults so that decisions are quick.
 //!
 //! | rate | when | how often |
 //! |---|---|---|
-//! | calm | nothing is wrong | once a second, all together ([`CalmRound`]) |
-//! | hot | after a failure, and while admission is below 1 | every 100 ms |
-//! | prompt | after the control plane asked | every slot; empty reports too, less often |
-//! | expedited | a failure is not yet reported ([`Urgency`]) | at once, within a budget ([`Pace`]) |
+//! | calm | in steady state | once per second, for all backends together ([`CalmRound`]) |
+//! | hot | after a failure, and while traffic is restricted | every 100 ms |
+//! | prompt | after the control plane asks for reports | every 20 ms slot, or less often if empty |
+//! | expedited | a failure is not yet reported ([`Urgency`]) | immediately, within a budget ([`Pace`]) |
 
 use std::time::Duration;
 
@@ -14,34 +15,37 @@ use crate::{
     window::{Counts, SLOT},
 };
 
-/// The interval of calm reports, unless the control plane names another.
+/// The interval between reports in steady state, unless the control plane sets another.
 pub const CALM: Duration = Duration::from_secs(1);
 
-/// The interval of hot reports, unless the control plane names another.
+/// The interval between reports during a fault, unless the control plane sets another.
 pub const HOT: Duration = Duration::from_millis(100);
 
-/// Older counts are dropped: the control plane's window does not reach further back.
+/// The age at which unreported counts are dropped, because the control plane's window does not
+/// reach further back.
 pub const MAX_AGE: Duration = Duration::from_secs(10);
 
-/// How long reports stay hot after a failure.
+/// How long an agent keeps reporting at the faster rate after a failure.
 const HOT_FOR: Duration = Duration::from_secs(10);
 
-/// After the control plane asks, reports are sent every slot for this long.
+/// How long an agent reports every 20 ms time slot after the control plane asks for immediate
+/// reports.
 const PROMPT_FOR: Duration = Duration::from_secs(1);
 
-/// Empty ones are sent this often, since a missing report would be ambiguous.
+/// The interval between empty reports after the control plane asks for immediate reports. Empty
+/// reports are sent because a missing report would be ambiguous.
 const EMPTY_EVERY: Duration = Duration::from_millis(100);
 
-/// Least time between expedited reports.
+/// The minimum time between two immediate failure reports.
 const MIN_GAP: Duration = SLOT;
 
-/// Expedited reports a second, in the long run.
+/// The sustained rate of immediate failure reports, per second.
 const URGENT_RATE: f64 = 10.0;
 
-/// Expedited reports at once.
+/// The maximum burst of immediate failure reports.
 const URGENT_BURST: f64 = 5.0;
 
-/// When to report one backend or service.
+/// The reporting schedule for one backend or service.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Rhythm {
     urgent: bool,
@@ -51,14 +55,14 @@ pub struct Rhythm {
 }
 
 impl Rhythm {
-    /// Notes a failure: it is reported at once, and reports turn hot.
+    /// Records a failure, which is reported immediately and switches to the faster reporting rate.
     pub fn failed(&mut self, now: Timestamp) {
         self.hurry();
         self.heat(now);
     }
 
-    /// Notes that the agent refused a caller. The first refusal is reported at once, later ones
-    /// at the hot rate.
+    /// Records that the agent rejected a request. The first rejection is reported immediately, and
+    /// later ones at the faster reporting rate.
     pub fn refused(&mut self, now: Timestamp) {
         if !self.is_hot(now) {
             self.hurry();
@@ -66,53 +70,56 @@ impl Rhythm {
         self.heat(now);
     }
 
-    /// Makes reports hot for a while.
+    /// Switches to the faster reporting rate for a while.
     pub fn heat(&mut self, now: Timestamp) {
         self.hot_until = now + HOT_FOR;
     }
 
-    /// Whether reports are hot.
+    /// Returns whether the faster reporting rate applies because of a recent fault.
     pub fn is_hot(&self, now: Timestamp) -> bool {
         now < self.hot_until
     }
 
-    /// Requests an expedited report.
+    /// Requests an immediate report.
     pub fn hurry(&mut self) {
         self.urgent = true;
     }
 
-    /// Whether an expedited report is due.
+    /// Returns whether an immediate report is pending.
     pub fn is_urgent(&self) -> bool {
         self.urgent
     }
 
-    /// The control plane asked for prompt reports.
+    /// Records that the control plane asked for reports, which are then sent at the highest rate
+    /// for a second.
     pub fn asked(&mut self, now: Timestamp) {
         self.prompt_until = now + PROMPT_FOR;
         self.heat(now);
         self.sent = Timestamp::default();
     }
 
-    /// Whether prompt reports are on.
+    /// Returns whether the control plane's last request for immediate reports still applies.
     pub fn is_prompt(&self, now: Timestamp) -> bool {
         now < self.prompt_until
     }
 
-    /// Moves the next regular report a whole interval away. An agent does so when it changes
-    /// state: thousands of agents obey a decision at once, while others still wait for it.
+    /// Postpones the next regular report by a whole interval. Agents call this on a state change,
+    /// because thousands of them apply a decision at once, and their reports would delay its
+    /// delivery to the rest.
     pub fn put_off(&mut self, now: Timestamp) {
         self.sent = now;
     }
 
-    /// Whether a regular report of counts is due. `calm`: nothing is wrong. `intervals` are the
-    /// calm and the hot one.
+    /// Returns whether a regular report is due. `calm` is true in steady state. `intervals` holds
+    /// the report intervals for steady state and for faults.
     pub fn is_due(&self, now: Timestamp, calm: bool, intervals: (Duration, Duration)) -> bool {
         let calm_at = calm.then(|| after(self.sent, intervals.0));
         self.due_at(now, calm_at, intervals.1) <= now
     }
 
-    /// The first time from `from` on at which a regular report of counts is due. `calm_at` is
-    /// when a calm report is due; `None`: something is wrong, so the `hot` interval applies.
+    /// Returns the earliest time at or after `from` at which a regular report is due. `calm_at` is
+    /// the time of the next steady-state report. If it is `None`, there is a fault and the `hot`
+    /// interval applies.
     #[inline]
     pub fn due_at(&self, from: Timestamp, calm_at: Option<Timestamp>, hot: Duration) -> Timestamp {
         let prompt = from.max(self.sent + SLOT);
@@ -127,14 +134,15 @@ impl Rhythm {
         }
     }
 
-    /// The first time from `from` on at which a report is due although it has no counts.
+    /// Returns the earliest time at or after `from` at which a report is due even if there is
+    /// nothing to report.
     #[inline]
     pub fn empty_due_at(&self, from: Timestamp) -> Option<Timestamp> {
         let due = from.max(self.sent + EMPTY_EVERY);
         self.is_prompt(due).then_some(due)
     }
 
-    /// Time of the last report.
+    /// Returns the time of the last report.
     pub fn told_at(&self) -> Timestamp {
         self.sent
     }
@@ -154,19 +162,21 @@ fn after(start: Timestamp, interval: Duration) -> Timestamp {
     Timestamp::from_millis(start.as_millis().saturating_add(millis))
 }
 
-/// When an agent reports on all its calm backends and services, which share one message.
+/// The schedule for an agent's steady-state report, which covers all healthy backends and services
+/// in one message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CalmRound {
     next: Timestamp,
 }
 
 impl CalmRound {
-    /// When the next round is due.
+    /// Returns when the next steady-state report is due.
     pub fn due_at(&self) -> Timestamp {
         self.next
     }
 
-    /// Records a report. If the round was due, the next one follows after `interval`.
+    /// Records that a report was sent. If the steady-state report was due, schedules the next one
+    /// after `interval`.
     pub fn told(&mut self, now: Timestamp, interval: Duration) {
         if self.next <= now {
             self.next = after(now, interval);
@@ -174,21 +184,21 @@ impl CalmRound {
     }
 }
 
-/// Decides which outcomes of a backend are reported at once: failures, overloads, and more slow
-/// calls than by chance.
+/// Decides which outcomes of a backend are reported immediately: failures, overload responses, and
+/// more slow calls than chance explains.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Urgency {
-    /// Recent requests, and the slow calls among them. Both fade.
+    /// Decaying counts of recent requests (`requests`) and of the slow calls among them (`slow`).
     requests: f64,
     slow: f64,
     at: Timestamp,
 }
 
 impl Urgency {
-    /// How long requests and slow calls count.
+    /// The time constant with which the counts of requests and slow calls decay.
     const LASTS: Duration = Duration::from_secs(5);
 
-    /// Notes new outcomes, and returns whether they are urgent.
+    /// Records new outcomes, and returns whether they should be reported immediately.
     pub fn note(&mut self, now: Timestamp, counts: Counts) -> bool {
         let fades = (-now.since(self.at).as_secs_f64() / Self::LASTS.as_secs_f64()).exp();
         self.requests = self.requests * fades + counts.requests as f64;
@@ -199,7 +209,7 @@ impl Urgency {
     }
 }
 
-/// Limits expedited reports: a token bucket with a least distance.
+/// Rate-limits immediate failure reports, using a token bucket and a minimum gap between reports.
 #[derive(Debug)]
 pub struct Pace {
     tokens: f64,
@@ -218,7 +228,7 @@ impl Default for Pace {
 }
 
 impl Pace {
-    /// Takes a token for an expedited report, if one may be sent now.
+    /// Returns whether an immediate report may be sent now, and takes a token if so.
     pub fn allow(&mut self, now: Timestamp) -> bool {
         let earned = now.since(self.filled).as_secs_f64() * URGENT_RATE;
         self.tokens = (self.tokens + earned).min(URGENT_BURST);

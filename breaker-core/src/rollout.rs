@@ -1,10 +1,11 @@
-//! Whether a fleet file that some agents try hurts their callers. docs/rollouts.md is the manual.
+//! Detects whether a new fleet file harms clients while only some agents run it. See
+//! docs/rollouts.md for the behaviour.
 //!
-//! | module | what |
+//! | module | purpose |
 //! |---|---|
-//! | `meter` | what one agent's callers of one service get, and got before |
-//! | `evidence` | compares agents that have the file with those that lack it, and with the time before |
-//! | `stages` | chooses the agents of each stage |
+//! | `meter` | measures one service's responses at one agent, before and during the rollout |
+//! | `evidence` | compares agents that have the new file with the other agents, and with their own past |
+//! | `stages` | chooses the agents for each stage |
 
 mod evidence;
 mod meter;
@@ -20,5 +21,5 @@ pub use self::{
     stages::{Candidate, Stages},
 };
 
-/// Agents report, and replicas judge, this often during a rollout.
+/// The interval at which agents report and replicas evaluate during a rollout.
 pub const EVERY: std::time::Duration = std::time::Duration::from_millis(500);

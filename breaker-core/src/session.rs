@@ -1,37 +1,40 @@
-//! The timing of an agent's stream to the control plane: when it connects again, sends a
-//! heartbeat and acknowledges decisions. `dice` is uniform in [0, 1).
+//! The timing of an agent's stream to the control plane: when the agent reconnects, sends
+//! heartbeats and acknowledges decisions. In every function, `dice` is a uniform random number in
+//! [0, 1), which keeps agents from acting in lockstep.
 
 use std::time::Duration;
 
-/// Time-out for connecting, and again for Welcome.
+/// The timeout for connecting to the control plane, and then again for receiving its `Welcome`
+/// message.
 pub const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Interval of heartbeats.
+/// The interval between an agent's heartbeats.
 pub const HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// Heartbeats without an answer until the stream is given up.
+/// The number of unanswered heartbeats after which an agent closes its stream.
 pub const UNANSWERED: u32 = 3;
 
-/// No heartbeat is sent where a report was, and something was heard this lately, unless Welcome
-/// names a longer time. A heartbeat costs a control plane with thousands of agents as much as a
-/// report.
+/// An agent skips a heartbeat if it has just sent a report and has heard from the control plane
+/// within this time, or within a longer time set by `Welcome`. With thousands of agents, a
+/// heartbeat costs the control plane as much as a report.
 const HEARD_LATELY: Duration = Duration::from_millis(2500);
 
-/// The wait before a reconnect is random: below the first bound until every address was tried,
-/// then below the second. After a restart, a control plane waits a second for its agents before it
-/// trusts an empty store.
+/// The upper bounds of the random delay before reconnecting: `FIRST_BACKOFF` until every address
+/// has been tried, then `MAX_BACKOFF`. The latter matches the second for which a restarted control
+/// plane waits for its agents before trusting an empty store.
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Wait after an error that names no time and that a quick retry will not fix, such as a
-/// duplicate name.
+/// The default delay before reconnecting after an error that a quick retry will not fix, such as a
+/// duplicate agent name.
 pub const SLOWLY: Duration = Duration::from_secs(5);
 
-/// Longest wait that a control plane may ask for.
+/// The longest reconnect delay that a control plane may request.
 const MAX_WAIT: Duration = Duration::from_secs(300);
 
-/// The wait after a stream broke or could not be made. `attempts` failed before this one since
-/// the last Welcome, in turn at so many `addresses`.
+/// Returns the delay before reconnecting after a stream broke or could not be opened. `attempts`
+/// counts the earlier failures since the last `Welcome`, and `addresses` is the number of
+/// control-plane addresses tried in turn.
 pub fn wait_after_loss(attempts: u32, addresses: usize, dice: f64) -> Duration {
     let all_tried = attempts as usize >= addresses;
     if all_tried {
@@ -42,33 +45,36 @@ pub fn wait_after_loss(attempts: u32, addresses: usize, dice: f64) -> Duration {
     .mul_f64(dice)
 }
 
-/// The wait after the control plane asked to come back in this time. It has spread its agents
-/// already, so little is added.
+/// Returns the delay after the control plane asked the agent to reconnect in `asked`. Little jitter
+/// is added, because the control plane has already spread its agents out.
 pub fn wait_after_go_away(asked: Duration, dice: f64) -> Duration {
     asked
         .clamp(FIRST_BACKOFF, MAX_WAIT)
         .mul_f64(1.0 + dice / 10.0)
 }
 
-/// The wait after a refusal that a retry will not fix. `asked` is the time it names, if any.
+/// Returns the delay after a rejection that a quick retry will not fix. `asked` is the delay that
+/// the control plane requested, if any.
 pub fn wait_after_refusal(asked: Option<Duration>, dice: f64) -> Duration {
     let wait = asked.unwrap_or(SLOWLY).clamp(FIRST_BACKOFF, MAX_WAIT);
     wait.mul_f64(0.5 + dice)
 }
 
-/// How lately the control plane must have been heard to leave out a heartbeat. `named` is the
-/// time in Welcome, zero if there is none.
+/// Returns how recently an agent must have heard from the control plane to skip a heartbeat.
+/// `named` is the value from the `Welcome` message, or zero if there is none.
 pub fn heard_within(named: Duration) -> Duration {
     named.max(HEARD_LATELY)
 }
 
-/// How lately a report must have been sent to leave out a heartbeat. Calm reports are a little
-/// more than a heartbeat apart, but a quota lasts only two seconds from the last message.
+/// Returns how recently an agent must have sent a report to skip a heartbeat. Steady-state reports
+/// are slightly more than one heartbeat interval apart, but a quota lease lasts only two seconds
+/// from the last message.
 pub fn reported_within(has_quota: bool) -> Duration {
     if has_quota { HEARTBEAT } else { 2 * HEARTBEAT }
 }
 
-/// The wait before decisions are acknowledged, where Welcome spreads that over `within`.
+/// Returns a random delay before acknowledging decisions, in the second half of the period `within`
+/// that the control plane set.
 pub fn acknowledge_after(within: Duration, dice: f64) -> Duration {
     within.mul_f64(0.5 + 0.5 * dice)
 }

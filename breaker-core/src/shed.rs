@@ -1,28 +1,28 @@
-//! The order in which requests are shed.
+//! Defines the order in which requests are shed.
 //!
-//! A request's rank is its priority, then a position that depends on its shed key and the hour.
-//! Every gateway cuts this order at the same point, so a user is admitted everywhere or nowhere
-//! (DAGOR, Zhou et al., SoCC 2018, used by WeChat), and the same users are refused for an hour
-//! at most.
+//! Requests are ordered by priority, then by a position derived from their shed key and the current
+//! hour. Every gateway cuts this order at the same point, so a user is admitted everywhere or
+//! nowhere (DAGOR, Zhou et al., SoCC 2018, used by WeChat). The same users are rejected for at most
+//! an hour.
 
 use std::ops::{Add, AddAssign, Index, IndexMut};
 
-/// How important a request is, most important first.
+/// The priority of a request. Variants are listed from most to least important.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Priority {
-    /// Shed last: payments.
+    /// The highest priority, shed last. For example, payments.
     Critical,
-    /// Before normal.
+    /// Shed only after all NORMAL and LOW requests.
     High,
-    /// Everything else.
+    /// The default priority.
     #[default]
     Normal,
-    /// Shed first: marketing analytics.
+    /// The lowest priority, shed first. For example, marketing analytics.
     Low,
 }
 
 impl Priority {
-    /// As operators and callers type it.
+    /// Returns the priority's name as operators and clients write it.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Critical => "CRITICAL",
@@ -32,16 +32,16 @@ impl Priority {
         }
     }
 
-    /// All, most important first.
+    /// All priorities, most important first.
     pub const ALL: [Self; 4] = [Self::Critical, Self::High, Self::Normal, Self::Low];
 }
 
-/// Requests, or requests a second, of each priority.
+/// A request count or request rate for each priority.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct ByPriority(pub [f64; 4]);
 
 impl ByPriority {
-    /// Over all priorities.
+    /// Returns the sum over all priorities.
     pub fn total(&self) -> f64 {
         self.0.iter().sum()
     }
@@ -78,9 +78,10 @@ impl AddAssign for ByPriority {
     }
 }
 
-/// The mix of priorities of some demand, as shares that add up to 1. It is committed, and
-/// agents compute the cut from it themselves, because admissions change all the time and the
-/// mix hardly does. Default: all NORMAL, for as long as nothing is known.
+/// The share of each priority in some demand, adding up to 1. The default is all NORMAL.
+///
+/// The control plane commits the mix, and agents compute the shedding cutoff from it, because the
+/// admitted share changes constantly while the mix rarely does.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Mix(ByPriority);
 
@@ -91,14 +92,14 @@ impl Default for Mix {
 }
 
 impl Mix {
-    /// Of a demand; the default without any.
+    /// Computes the mix of a demand. Returns the default mix if there is no demand.
     pub fn of(demand: ByPriority) -> Self {
         let total = demand.total();
         if !(total > 0.0 && total.is_finite()) {
             return Self::default();
         }
-        // Shares that add up to 1 stay exactly the same, so that a mix can be sent and read
-        // back.
+        // Leave shares that already add up to 1 unchanged, so that a mix survives serialisation
+        // exactly.
         let total = match (total - 1.0).abs() < 1e-9 {
             true => 1.0,
             false => total,
@@ -108,21 +109,22 @@ impl Mix {
         ))
     }
 
-    /// Shares by priority, which add up to 1.
+    /// Returns the share of each priority. The shares add up to 1.
     pub const fn shares(&self) -> ByPriority {
         self.0
     }
 
-    /// A request's position in the order of the whole demand, [0, 1); 0 is shed last. `place`
-    /// is its position within its priority, [0, 1).
+    /// Returns a request's position in the shedding order of the whole demand, in [0, 1), where 0
+    /// is shed last. `place` is its position within its priority, also in [0, 1).
     ///
-    /// An admission of `a` lets through the requests with a position below `a`.
+    /// When the share `a` of the demand is admitted, requests with a position below `a` pass.
     pub fn position(&self, priority: Priority, place: f64) -> f64 {
         let before: f64 = self.0.0[..priority as usize].iter().sum();
         before + self.0[priority] * place
     }
 
-    /// Share of one priority that passes when `admission` of all does, 0 to 1.
+    /// Returns the share of one priority's requests that pass when the share `admission` of all
+    /// requests does.
     pub fn admitted(&self, priority: Priority, admission: f64) -> f64 {
         if admission >= 1.0 {
             return 1.0;
@@ -131,13 +133,15 @@ impl Mix {
         let share = self.0[priority];
         match share > 0.0 {
             true => ((admission - before) / share).clamp(0.0, 1.0),
-            // No such requests so far: all of them fit, or none.
+            // This priority has had no requests so far, so either all of its requests fit or none
+            // do.
             false => f64::from(u8::from(before < admission)),
         }
     }
 }
 
-/// A shed key, hashed once; the same on every host and in every version.
+/// The hash of a shed key, the value that groups requests which are admitted or shed together. The
+/// hash is the same on every host and in every version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ShedKey(u64);
 
@@ -147,17 +151,17 @@ impl ShedKey {
         Self(fnv1a(value))
     }
 
-    /// The hash, which is shown instead of the key's value.
+    /// Returns the hash, which is displayed instead of the key's value.
     pub const fn bits(self) -> u64 {
         self.0
     }
 
-    /// The key's position, [0, 1), for `salt` in this hour (Unix time / 3600). The salt is the
-    /// service for plans and the backend for its throttle, so that the two decisions about a
-    /// request are independent.
+    /// Returns the key's position in the shedding order, in [0, 1), for the given `salt` and `hour`
+    /// (Unix time / 3600). Failover plans use the service as the salt and throttles use the
+    /// backend, so that the two decisions about a request are independent.
     pub fn place(self, salt: Self, hour: u64) -> f64 {
         let mixed = finish(self.0 ^ finish(salt.0 ^ finish(hour)));
-        // 53 bits, the precision of a float between 0 and 1.
+        // Use the top 53 bits, which is the precision of an `f64`.
         (mixed >> 11) as f64 / (1_u64 << 53) as f64
     }
 }
@@ -168,8 +172,8 @@ pub(crate) fn fnv1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
 }
 
-/// The finaliser of SplitMix64 (Steele, Lea, Flood, OOPSLA 2014): spreads keys that differ in
-/// one bit.
+/// Applies the SplitMix64 finaliser (Steele, Lea, Flood, OOPSLA 2014), so that keys differing in
+/// one bit get unrelated hashes.
 pub(crate) const fn finish(mut x: u64) -> u64 {
     x = x.wrapping_add(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,8 +1,8 @@
-//! Divides a limit fairly: requests in flight into whole slots, or a quota.
+//! Divides a fleet-wide concurrency limit or quota among agents by max-min fairness.
 
-/// Divides `total` by max-min fairness: each gets what it wants, up to an equal part of what the others
-/// leave. Slots that nobody wants are spread evenly, so that first requests find one. Odd slots go to the
-/// first in the list.
+/// Divides `total` concurrency slots by max-min fairness: each agent gets what it wants, up to an
+/// equal share of what the others leave. Unclaimed slots are spread evenly, so that an idle agent's
+/// first request finds one. The remainder goes to the first agents in the list.
 pub fn divide(total: u32, wanted: &[u32]) -> Vec<u32> {
     let needs = Vec::from_iter(wanted.iter().map(|wanted| (f64::from(*wanted), 1.0)));
     let spare = f64::from(total) - needs.iter().map(|(need, _)| need).sum::<f64>();
@@ -20,8 +20,8 @@ pub fn divide(total: u32, wanted: &[u32]) -> Vec<u32> {
     parts
 }
 
-/// Max-min fairness: what each agent gets of those that need more: so much that all of `rest` is given out.
-/// `needs` are together more than that, each for so many agents.
+/// Returns the max-min fair share: the per-agent cap at which all of `rest` is given out. `needs`
+/// holds (demand, number of agents) pairs, whose total demand must exceed `rest`.
 pub fn fair_level(rest: f64, mut needs: Vec<(f64, f64)>) -> f64 {
     needs.retain(|(_, agents)| *agents > 0.0);
     needs.sort_by(|(a, of_a), (b, of_b)| (a / of_a).total_cmp(&(b / of_b)));
@@ -37,7 +37,8 @@ pub fn fair_level(rest: f64, mut needs: Vec<(f64, f64)>) -> f64 {
     left / agents.max(1.0)
 }
 
-/// The slots of each of so many agents when it is cut off: an equal part, and at least one.
+/// Returns the concurrency slots that each agent may use without a control plane: an equal share,
+/// and at least one.
 pub fn alone(limit: u32, agents: u32) -> u32 {
     (limit / agents.max(1)).max(1)
 }

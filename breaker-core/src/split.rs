@@ -1,8 +1,10 @@
-//! Whether the target of a split does clearly worse than the service whose requests it takes.
+//! Decides whether a traffic split's target (the new version) performs clearly worse than the
+//! service that it takes requests from.
 //!
-//! Both versions are compared over the same time, so a trouble that they share, such as a failing database, rolls
-//! nothing back. The test of `comparison.rs` runs over fading counts, at four time scales: a short one for a
-//! target that breaks, and long ones for few requests or small differences.
+//! Both versions are compared over the same period, so a shared fault such as a failing database
+//! causes no rollback. The test in `comparison.rs` runs on decaying counts at four time scales. The
+//! shortest detects a target that breaks outright, and the longer ones handle low traffic and small
+//! differences.
 
 use std::{collections::BTreeMap, fmt, time::Duration};
 
@@ -11,33 +13,34 @@ use crate::{
     comparison::{CERTAIN, CONFIRMING, MORE_FAILED, MORE_SLOW, Share, sane, slow_from},
 };
 
-/// Counts fade with these time constants, in seconds.
+/// The time constants with which the outcome counts decay, in seconds.
 const SCALES: [f64; 4] = [1.0, 10.0, 100.0, 1000.0];
 
-/// An agent with this share of a target's requests needs no other one to confirm what it sees.
+/// An agent that handles at least this share of a split target's requests can trigger a rollback
+/// without confirmation from other agents.
 const ONLY_WITNESS: f64 = 0.75;
 
-/// The target's users are counted in this many groups, by their hash. The worst group is left out of the evidence, so
-/// that one user cannot cause a rollback.
+/// The number of groups into which a split target's users are hashed. The worst group is excluded
+/// from the evidence, so that one user cannot cause a rollback.
 pub const USER_GROUPS: usize = 16;
 
-/// A request is slow after this time until there is a median.
+/// The latency above which a request counts as slow until a median latency is known.
 const SLOW_FROM_AT_FIRST: Duration = Duration::from_secs(1);
 
 /// Outcomes of one version's requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Outcomes {
-    /// All of them.
+    /// The total number of requests.
     pub requests: f64,
-    /// Those that failed or were refused.
+    /// The number of requests that failed or were rejected.
     pub failed: f64,
-    /// Those that were [slow](UsualLatency::slow_from).
+    /// The number of requests that were [slow](UsualLatency::slow_from).
     pub slow: f64,
 }
 
 impl Outcomes {
-    /// Figures that are negative or no numbers count as 0.
+    /// Creates outcomes from raw counts. Negative and non-finite values become 0.
     pub fn new([requests, failed, slow]: [f64; 3]) -> Self {
         Self {
             requests: sane(requests),
@@ -50,14 +53,14 @@ impl Outcomes {
         [self.requests, self.failed, self.slow]
     }
 
-    /// `self` times `own_weight`, plus `other` times `weight`.
+    /// Returns `self` times `own_weight`, plus `other` times `weight`.
     fn combined(self, own_weight: f64, other: Self, weight: f64) -> Self {
         let (own, other) = (self.figures(), other.figures());
         Self::new([0, 1, 2].map(|at| own[at] * own_weight + other[at] * weight))
     }
 }
 
-/// The outcomes of the route's own version and of the target, at each time scale.
+/// The request outcomes of a route's original service and of its split target, at each time scale.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Comparison {
     scales: [[Outcomes; 2]; SCALES.len()],
@@ -65,24 +68,26 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// Adds new outcomes: those of the route's own version, and those of the target.
+    /// Adds new outcomes, given as those of the original service followed by those of the split
+    /// target.
     pub fn add(&mut self, new: [Outcomes; 2], now: Timestamp) {
         let scales = [new; SCALES.len()];
         *self = self.plus(&Self { scales, faded: now }, 1.0, now);
     }
 
-    /// The sum with another one's outcomes, as of `now`.
+    /// Returns the sum of both comparisons, decayed to `now`.
     #[must_use]
     pub fn merged(&self, other: &Self, now: Timestamp) -> Self {
         self.plus(other, 1.0, now)
     }
 
-    /// The outcomes of about the last 100 s.
+    /// Returns the outcomes of about the last 100 s, for the original service and for the split
+    /// target.
     pub fn recent(&self) -> [Outcomes; 2] {
         self.scales[2]
     }
 
-    /// Its counts as of `now`, for other replicas.
+    /// Returns the counts, decayed to `now`, as a flat list to share with other replicas.
     pub fn figures(&self, now: Timestamp) -> Vec<f64> {
         let scales = self.merged(&Self::default(), now).scales;
         scales
@@ -92,7 +97,7 @@ impl Comparison {
             .collect()
     }
 
-    /// The reverse of [`figures`](Self::figures).
+    /// Rebuilds a comparison from the list returned by [`figures`](Self::figures).
     pub fn from_figures(figures: &[f64], now: Timestamp) -> Self {
         let mut scales = Self::default().scales;
         for (outcomes, figures) in scales
@@ -105,7 +110,8 @@ impl Comparison {
         Self { scales, faded: now }
     }
 
-    /// Grows with the target's bad requests, the latest most.
+    /// Returns a score that grows with the split target's failed and slow requests, weighting
+    /// recent ones most.
     pub fn blame(&self, now: Timestamp) -> f64 {
         let scales = self.merged(&Self::default(), now).scales;
         scales
@@ -114,13 +120,15 @@ impl Comparison {
             .sum()
     }
 
-    /// Why the target should be rolled back, if it should. `worst`: the part of the agent that blames it most, whose
-    /// path to the target may be the cause; the others must confirm it.
+    /// Returns the reason to roll back the split target, if there is one. `worst` holds the
+    /// outcomes of the agent with the worst results. That agent's network path may be the cause, so
+    /// the other agents must confirm the problem.
     pub fn verdict(&self, worst: &Self, now: Timestamp) -> Option<Verdict> {
         self.verdict_without(&Self::default(), worst, now)
     }
 
-    /// The [`verdict`](Self::verdict), if it is also certain without the outcomes of [these users](UserGroups::worst).
+    /// Returns the [`verdict`](Self::verdict) only if it also holds without the outcomes of [the
+    /// worst group of users](UserGroups::worst).
     pub fn verdict_without(&self, users: &Self, worst: &Self, now: Timestamp) -> Option<Verdict> {
         let [all, others, other_users] =
             [&Self::default(), worst, users].map(|part| self.plus(part, -1.0, now).scales);
@@ -153,13 +161,14 @@ impl Comparison {
     }
 }
 
-/// The target's outcomes in each of the [`USER_GROUPS`]. Requests of no known user are in none.
+/// A split target's request outcomes for each of the [`USER_GROUPS`]. Requests without a known user
+/// belong to no group.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct UserGroups(Box<[Comparison; USER_GROUPS]>);
 
 impl UserGroups {
-    /// Adds new outcomes, in the order of the groups.
+    /// Adds new outcomes, one entry per user group.
     pub fn add(&mut self, new: impl IntoIterator<Item = Outcomes>, now: Timestamp) {
         let none = Outcomes::default();
         for (group, new) in self.0.iter_mut().zip(new).filter(|(_, new)| *new != none) {
@@ -167,7 +176,8 @@ impl UserGroups {
         }
     }
 
-    /// At each time scale, the outcomes of the group with most bad requests.
+    /// Returns, for each time scale, the outcomes of the user group with the most failed or slow
+    /// requests.
     pub fn worst(&self, now: Timestamp) -> Comparison {
         let bad = |[_, target]: [Outcomes; 2]| target.failed + target.slow;
         let mut scales = Comparison::default().scales;
@@ -212,12 +222,13 @@ impl Witnesses {
         }
     }
 
-    /// The outcomes of all agents.
+    /// Returns the combined outcomes of all agents.
     pub fn all(&self) -> Comparison {
         self.all
     }
 
-    /// Those of the agent that blames the target most.
+    /// Returns the outcomes of the agent that sees the most failed or slow requests at the split
+    /// target.
     pub fn worst(&self) -> Comparison {
         let worst = self.worst.as_ref().and_then(|agent| self.agents.get(agent));
         worst.copied().unwrap_or_default()
@@ -255,24 +266,25 @@ impl Trouble {
     }
 }
 
-/// Why a target is rolled back.
+/// The reason why a traffic split's target is rolled back.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Verdict {
     trouble: Trouble,
     outcomes: [Outcomes; 2],
 }
 
-/// `7 of its last 9 requests failed, against 0 of 180 at the other version`.
+/// Formats the verdict as a comparison of the failed or slow requests of the two versions.
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [own, target] = self.outcomes;
         let what = match self.trouble {
             Trouble::Fails => "failed",
-            Trouble::Slow => "took over three times as long as usual",
+            Trouble::Slow => "took over three times the median latency",
         };
         write!(
             f,
-            "{:.0} of its last {:.0} requests {what}, against {:.0} of {:.0} at the other version",
+            "{:.0} of its last {:.0} requests {what}, compared with {:.0} of {:.0} for the other \
+             version",
             self.trouble.bad(target),
             target.requests,
             self.trouble.bad(own),
@@ -281,13 +293,14 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// The median latency of a route's own version at one gateway. Both versions are judged by it, so the comparison is
-/// fair even where it is wrong.
+/// The median latency of a route's original service at one gateway. Both versions in a split are
+/// measured against this value, so the comparison is fair even if the estimate is off.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct UsualLatency(Option<Duration>);
 
 impl UsualLatency {
-    /// A step towards a latency: the steps cancel out at the median.
+    /// Moves the estimate one step towards `took`. Upward and downward steps cancel out at the
+    /// median.
     #[must_use]
     pub fn with(self, took: Duration) -> Self {
         Self(Some(match self.0 {
@@ -297,7 +310,7 @@ impl UsualLatency {
         }))
     }
 
-    /// A request without an answer's header after this time is slow.
+    /// Returns the time without response headers after which a request counts as slow.
     pub fn slow_from(self) -> Duration {
         self.0.map_or(SLOW_FROM_AT_FIRST, slow_from)
     }

@@ -1,10 +1,11 @@
-//! The committed record of one service: its plan, drains and drill, and how they change.
+//! The committed traffic steering state of one service: its failover plan, drains and drill, and
+//! the inputs that change them.
 //!
-//! In failover mode `manual`, an operator decides which regions an origin may use: those of the
-//! plan in force. Their shares are still computed, so that an approved return continues as fast
-//! as ramp and failback allow, and an overloaded region sheds. A plan that needs another
-//! region, also to return, is proposed and waits for approval. A drain is an operator's
-//! decision already, so traffic that it leaves without a region may go anywhere.
+//! In failover mode `manual`, each group of POPs may use only the regions that the active plan
+//! gives it. The shares are still computed automatically, so an approved failback proceeds as fast
+//! as the ramp and failback rate allow, and an overloaded region sheds. A plan that needs another
+//! region, even to fail back, is proposed and waits for an operator's approval. A drain is already
+//! an operator's decision, so traffic that it leaves without a region may go anywhere.
 
 mod drill;
 mod manual;
@@ -24,66 +25,70 @@ use crate::{
     time::Timestamp,
 };
 
-/// One service's record.
+/// The committed failover plan, drains and drill of one service.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Steering {
-    /// Its place in the order of decisions.
+    /// The epoch and revision of this state.
     pub version: Version,
-    /// The plan in force; `None` before the first: regions are tried in order.
+    /// The active failover plan. Until the first plan exists, gateways try regions in order of
+    /// preference.
     pub plan: Option<Plan>,
-    /// The plan that waits for approval (failover mode manual).
+    /// The plan awaiting an operator's approval, in failover mode `manual`.
     pub proposed: Option<Plan>,
     /// Regions that operators have drained.
     pub drains: BTreeMap<RegionName, Drain>,
-    /// The drill that runs, or the last one.
+    /// The running drill, or else the most recent one.
     pub drill: Option<Drill>,
-    /// The mix of priorities of the whole demand, for agents whose origin has no plan.
+    /// The mix of priorities in the service's total demand, used by agents whose region order has
+    /// no plan.
     pub mix: Mix,
-    /// Learned capacities, requests a second.
+    /// The learned capacity of each region, in requests per second.
     pub learned: BTreeMap<RegionName, f64>,
 }
 
-/// An operator takes a region out of traffic.
+/// An operator's request to take a region out of traffic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Drain {
-    /// The operator who started it.
+    /// The operator who started the drain.
     pub actor: String,
-    /// The operator's reason.
+    /// The reason that the operator gave.
     pub reason: String,
-    /// When it was made.
+    /// The time at which the drain was created.
     pub created: Timestamp,
-    /// When it ends by itself.
+    /// The time at which the drain expires.
     pub expires: Timestamp,
-    /// It drains the last region, which the operator confirmed.
+    /// Whether this drains the service's last available region, which the operator explicitly
+    /// confirmed.
     pub break_glass: bool,
 }
 
-/// A rehearsed failure.
+/// A failure drill, which injects a fault into a backend to test failover.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Drill {
-    /// Unique.
+    /// The unique identifier of the drill.
     pub id: String,
-    /// The backend that fails.
+    /// The backend into which the fault is injected.
     pub backend: BackendName,
-    /// How it fails.
+    /// The kind of fault to inject.
     pub fault: Fault,
-    /// Share of the requests, (0, 1].
+    /// The share of requests that get the fault, in (0, 1].
     pub share: f64,
-    /// Only at these POPs; all when empty.
+    /// The POPs at which the fault is injected. An empty set means all POPs.
     pub pops: BTreeSet<PopId>,
-    /// The conditions that abort it.
+    /// The conditions that abort the drill.
     pub guard: Guard,
-    /// Share of the service's requests that must succeed at the end, (0, 1].
+    /// The share of the service's requests that must succeed at the end for the drill to pass, in
+    /// (0, 1].
     pub success_rate: f64,
-    /// Whether it runs, or how it ended.
+    /// Whether the drill is running, or how it ended.
     pub state: DrillState,
-    /// The operator who started it.
+    /// The operator who started the drill.
     pub actor: String,
-    /// The operator's reason.
+    /// The reason that the operator gave.
     pub reason: String,
-    /// When it started.
+    /// The time at which the drill started.
     pub started: Timestamp,
-    /// When it ends at the latest; when it ended, once it has.
+    /// The scheduled end of a running drill, or the actual end of a finished one.
     pub ends: Timestamp,
     /// The results so far.
     pub report: DrillReport,
@@ -92,78 +97,79 @@ pub struct Drill {
 /// The fault that a drill injects into requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Answered 503 without being sent.
+    /// The gateway responds with 503 without forwarding the request.
     Error,
-    /// Answered this much later.
+    /// The response is delayed by the given time.
     Delay(Duration),
-    /// No connection.
+    /// The connection to the backend fails.
     Dead,
 }
 
 /// The conditions that abort a drill.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Guard {
-    /// Least success rate of the service's requests, [0, 1].
+    /// The minimum success rate of the service's requests, from 0 to 1.
     pub min_success_rate: f64,
-    /// Highest p99; `None`: no limit.
+    /// The maximum p99 latency, or `None` for no limit.
     pub max_latency_p99: Option<Duration>,
-    /// Time from the start in which failures are expected.
+    /// The time after the drill starts during which failures are expected and do not abort it.
     pub grace: Duration,
 }
 
 /// The state of a drill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DrillState {
-    /// It runs.
+    /// The drill is in progress.
     Running,
-    /// It met its success condition.
+    /// The drill met its success condition.
     Passed,
-    /// It did not meet it in time.
+    /// The drill did not meet its success condition in time.
     Failed,
-    /// Its guard aborted it.
+    /// The drill was aborted because the success rate or latency crossed its safety limit.
     GuardTripped,
-    /// An operator stopped it.
+    /// An operator stopped the drill.
     Stopped,
 }
 
 /// The results of a drill.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct DrillReport {
-    /// From the start until the breaker opened or the plan moved the traffic.
+    /// The time from the start of the drill until the breaker opened or the plan moved the traffic.
     pub detected_after: Option<Duration>,
-    /// From the start until the region's traffic had moved and callers were served.
+    /// The time from the start of the drill until the region's traffic had moved and clients were
+    /// being served.
     pub moved_after: Option<Duration>,
-    /// Requests of the service since the start.
+    /// The number of requests to the service since the drill started.
     pub requests: u64,
-    /// Of those, served.
+    /// The number of `requests` that were served.
     pub succeeded: u64,
-    /// Of those, failed.
+    /// The number of `requests` that failed.
     pub failed: u64,
-    /// Of those, refused by gateways.
+    /// The number of `requests` that gateways rejected.
     pub shed: u64,
-    /// Highest p99 seen.
+    /// The highest p99 latency seen during the drill.
     pub worst_latency_p99: Option<Duration>,
-    /// Requests a second by region, before.
+    /// The requests per second in each region before the drill.
     pub before: BTreeMap<RegionName, f64>,
-    /// Requests a second by region, now or at the end.
+    /// The requests per second in each region, currently or at the end of the drill.
     pub at_end: BTreeMap<RegionName, f64>,
-    /// One sentence for a person.
+    /// A one-sentence summary for operators.
     pub summary: String,
 }
 
-/// Settings of one service's steering, already validated.
+/// One service's validated failover settings.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct SteeringSettings {
     /// Whether plans take effect by themselves or need approval.
     pub mode: FailoverMode,
     /// Share of a region's capacity that traffic from other regions may fill, (0, 1].
     pub target_utilization: f64,
-    /// Share of an origin's demand that moves back home each second, (0, 1].
+    /// The share of the demand that fails back to its preferred region each second, in (0, 1].
     pub failback_per_second: f64,
 }
 
 impl Default for SteeringSettings {
-    /// The documented defaults.
+    /// Returns the documented default settings.
     fn default() -> Self {
         Self {
             mode: FailoverMode::Automatic,
@@ -176,76 +182,77 @@ impl Default for SteeringSettings {
 /// Whether plans take effect by themselves or need approval.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum FailoverMode {
-    /// The control plane.
+    /// Failover plans take effect without approval.
     #[default]
     Automatic,
-    /// An operator.
+    /// An operator must approve any plan that uses an additional region.
     Manual,
 }
 
-/// An input that may change a service's record.
+/// An input that may change a service's failover plan, drains or drill.
 #[derive(Debug, Clone, PartialEq)]
 pub enum SteeringInput<'a> {
-    /// Time passed, or figures changed.
+    /// Time has passed, or the service's statistics have changed.
     Tick(&'a Observed),
-    /// An operator drains a region, or ends that.
+    /// An operator drains a region (`Some`) or ends its drain (`None`).
     Drain(RegionName, Option<Drain>),
-    /// An operator puts the proposed plan in force.
+    /// An operator approves the proposed plan, which becomes active.
     Approve,
-    /// An operator starts a drill with an empty report. Ignored while another runs.
+    /// An operator starts a drill, whose report must be empty. The input is ignored while another
+    /// drill is running.
     StartDrill(Box<Drill>),
-    /// The running drill is ended, with the last observation.
+    /// Ends the running drill with the given state and final observation.
     EndDrill(DrillState, &'a DrillObservation),
 }
 
-/// The current figures of a service.
+/// The current state and demand of a service's regions.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Observed {
-    /// Every region of the service, with configured capacities only and without drains: the
-    /// record has learned capacities and drains.
+    /// Every region of the service, with configured capacities only and without drains. Learned
+    /// capacities and drains come from the committed state.
     pub regions: BTreeMap<RegionName, RegionInput>,
-    /// Demand in requests a second for every region order of connected agents. Orders without
-    /// demand need a plan for their first request.
+    /// The demand in requests per second for every region order used by connected agents. Orders
+    /// without demand are included, because their first request needs a plan.
     pub demand: BTreeMap<RegionOrder, ByPriority>,
-    /// Learned capacities, requests a second, where known.
+    /// The learned capacity of each region in requests per second, where known.
     pub learned: BTreeMap<RegionName, f64>,
-    /// For region orders where some POPs cannot reach their first region and others can: their
-    /// share of the demand, above 0.
+    /// The share of the demand that comes from POPs which cannot reach their first-choice region
+    /// while other POPs can, by region order. Only positive shares are listed.
     pub cut_off: BTreeMap<RegionOrder, f64>,
-    /// The running drill's effect.
+    /// The service's traffic under the running drill, if there is one.
     pub drill: Option<DrillObservation>,
 }
 
 /// A service's traffic while a drill runs.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct DrillObservation {
-    /// Its backend's breaker admits nothing where the drill runs.
+    /// Whether the drilled backend's breaker blocks all requests at the POPs where the drill runs.
     pub open: bool,
-    /// Outcomes for callers in the last second.
+    /// The outcomes that clients saw in the last second.
     pub recent: Callers,
-    /// Outcomes since the start.
+    /// The outcomes that clients saw since the drill started.
     pub total: Callers,
-    /// p99 of the last second; `None`: too few requests.
+    /// The p99 latency of the last second, or `None` if there were too few requests.
     pub latency_p99: Option<Duration>,
-    /// Requests a second by region, over one second.
+    /// The requests per second in each region, measured over one second.
     pub rates: BTreeMap<RegionName, f64>,
-    /// When that second began; `None`: just now.
+    /// The start of the second over which `rates` was measured. `None` means just now.
     pub rates_since: Option<Timestamp>,
 }
 
-/// Outcomes for a service's callers, in requests.
+/// Counts of a service's requests by the outcome that the client saw.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Callers {
-    /// Served.
+    /// The number of requests that were served.
     pub succeeded: f64,
-    /// Failed at a backend, or on the way.
+    /// The number of requests that failed at a backend or on the way to it.
     pub failed: f64,
-    /// Refused by gateways, for any reason.
+    /// The number of requests that gateways rejected, for any reason.
     pub refused: f64,
 }
 
 impl Callers {
-    /// All of them.
+    /// Returns the total number of requests.
     pub fn requests(&self) -> f64 {
         self.succeeded + self.failed + self.refused
     }
@@ -257,28 +264,28 @@ impl Callers {
     }
 }
 
-/// An event of a step.
+/// An event produced by a change to a service's failover plan, drains or drill.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Steered {
-    /// A plan that moves traffic came into force.
+    /// A new plan that moves traffic became active.
     PlanChanged {
-        /// The plan in force now.
+        /// The newly active plan.
         plan: Plan,
-        /// Requests a second that it sends elsewhere than the one before.
+        /// The requests per second that the new plan routes differently from the previous one.
         moved: f64,
     },
-    /// A plan waits for an operator.
+    /// A plan is waiting for an operator's approval.
     PlanProposed(Plan),
-    /// An operator put it in force.
+    /// An operator approved the proposed plan.
     PlanApproved(Plan),
-    /// Some demand has no region with room.
+    /// The service started shedding requests, because no region has capacity for them.
     ShedStarted {
         /// Requests a second that are shed.
         shed: f64,
-        /// Requests a second that are wanted.
+        /// The total demand, in requests per second.
         demand: f64,
     },
-    /// Everything fits again.
+    /// The service stopped shedding requests.
     ShedEnded,
     /// A region was drained.
     DrainSet(RegionName, Drain),
@@ -290,7 +297,7 @@ pub enum Steered {
     DrillEnded(Box<Drill>),
 }
 
-/// The result of a step.
+/// The result of applying one input to a service's steering state.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SteeringStep {
     /// The record to commit, its revision one higher; `None` if nothing changed
@@ -298,6 +305,6 @@ pub struct SteeringStep {
     pub next: Option<Steering>,
     /// The step's events in order; empty if `next` is `None`.
     pub happenings: Vec<Steered>,
-    /// When to look again at the latest.
+    /// The latest time at which the service must be evaluated again.
     pub wake_at: Option<Timestamp>,
 }

@@ -1,4 +1,5 @@
-//! Changes of a breaker: one pure step for each input.
+//! The breaker's state machine. Each input is handled by one pure step, whose result the calling
+//! code commits.
 
 mod entering;
 mod metering;
@@ -17,18 +18,19 @@ use crate::{
     time::Timestamp,
 };
 
-/// Longest Retry-After of a backend that is respected.
+/// The longest `Retry-After` from a backend that is honoured.
 pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(300);
 
-/// Least admission of a ramp.
+/// The minimum share of requests that a recovery ramp admits.
 pub const RAMP_FLOOR: f64 = 0.1;
 
-/// A circuit stays closed for at least this long. Another replica may still judge older figures
-/// until the next exchange between replicas.
+/// The minimum time for which a circuit stays closed after a trip. Another replica may still be
+/// evaluating older statistics until the replicas next exchange data.
 pub const MIN_DWELL: Duration = Duration::from_millis(100);
 
 impl Breaker {
-    /// Takes one step. Pure: the caller commits `next`, or drops it.
+    /// Applies one input and returns the result without modifying `self`. The calling code commits
+    /// or discards `next`.
     pub fn step(&self, input: Input<'_>, policy: &BreakerPolicy, now: Timestamp) -> Step {
         let mut stepping = Stepping {
             next: self.clone(),
@@ -96,7 +98,8 @@ impl Breaker {
     }
 }
 
-/// Inputs for the length of an open period, besides policy and trips.
+/// The inputs that determine the length of an open period, in addition to the policy and the number
+/// of trips.
 #[derive(Clone, Copy)]
 pub(crate) struct Opening {
     retry_after: Option<Duration>,
@@ -104,7 +107,7 @@ pub(crate) struct Opening {
 }
 
 impl Opening {
-    /// The longest open period without a Retry-After.
+    /// Returns the longest open period that jitter can produce, ignoring any `Retry-After`.
     pub(crate) fn longest(policy: &BreakerPolicy, trips: u32) -> Duration {
         let longest = Self {
             retry_after: None,
@@ -120,14 +123,15 @@ impl Opening {
             .saturating_mul(doubled)
             .min(policy.max_open_duration);
         let spread = 0.8 + 0.4 * self.jitter.clamp(0.0, 1.0);
-        // Without another region, Retry-After is only a guess that would keep callers waiting.
+        // Ignore `Retry-After` if no other region can serve, because it is only a guess and would
+        // keep clients waiting.
         let asked = self.retry_after.filter(|_| !policy.is_alone);
         let asked = asked.unwrap_or_default().min(MAX_RETRY_AFTER);
         base.mul_f64(spread).max(asked)
     }
 }
 
-/// A step while it is computed.
+/// The working state while one input is applied to a breaker.
 struct Stepping<'a> {
     next: Breaker,
     policy: &'a BreakerPolicy,

@@ -1,24 +1,26 @@
-//! Makes text of users safe for logs, terminals and pages.
+//! Escapes user-supplied text so that it is safe to show in logs, terminals and web pages.
 
 use std::borrow::Cow;
 
-/// Whether a character breaks a line, commands a terminal or changes the direction of text.
+/// Returns whether a character is a line break, a terminal control character, or a text direction
+/// mark.
 pub fn is_unprintable(c: char) -> bool {
     c.is_control()
         || matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Spells out unprintable characters: `\n`, `\u{1b}`.
+/// Replaces unprintable characters with escape sequences such as `\n` and `\u{1b}`.
 pub fn escape(text: &str) -> Cow<'_, str> {
     replace(text, &[], |c| c.escape_default().to_string())
 }
 
-/// As [`escape`], but lines and tabs stay.
+/// Escapes like [`escape`], but keeps newlines and tabs.
 pub fn escape_lines(text: &str) -> Cow<'_, str> {
     replace(text, &['\n', '\t'], |c| c.escape_default().to_string())
 }
 
-/// Escapes the unprintable characters that JSON allows in its strings. The values stay the same.
+/// Escapes the unprintable characters that JSON allows inside strings. The decoded values do not
+/// change.
 pub fn escape_json(json: &str) -> Cow<'_, str> {
     replace(json, &['\n'], |c| format!("\\u{:04x}", u32::from(c)))
 }
@@ -38,7 +40,7 @@ fn replace<'t>(text: &'t str, kept: &[char], spell: fn(char) -> String) -> Cow<'
     Cow::Owned(safe)
 }
 
-/// A rate or count without decimals, thousands apart: "12,000".
+/// Formats a number without decimals and with thousands separators, for example "12,000".
 pub fn whole(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut text = String::new();

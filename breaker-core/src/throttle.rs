@@ -1,13 +1,13 @@
-//! Meters an overloaded backend instead of opening it: adaptive throttling (Google SRE book,
-//! ch. 21), over the sums of the fleet instead of one client.
+//! Throttles an overloaded backend instead of opening its breaker. This is adaptive throttling
+//! (Google SRE book, ch. 21), applied to the fleet's totals instead of one client's.
 //!
-//! A backend that refuses some requests gets [`MARGIN`] times as many as it accepts: admission
-//! = min(1, 1.1 · accepted / wanted). A fleet's sums are smooth enough for a margin of 10 %,
-//! which shows when the backend accepts more. (A single client needs a margin of 2, which does
-//! not throttle at all at half capacity.)
+//! A backend that rejects some requests gets [`MARGIN`] times as many as it accepts: admission =
+//! min(1, 1.1 · accepted / wanted). Fleet totals are smooth enough for a 10 % margin to reveal when
+//! the backend can accept more. (A single client needs a factor of 2, which does not throttle at
+//! all at half capacity.)
 //!
-//! The counts reach back only as far as they need to: a longer span still contains the time
-//! before the overload and reacts late.
+//! Counts cover the shortest period with enough requests, because a longer period would include the
+//! time before the overload and react late.
 
 mod mix;
 mod witnesses;
@@ -24,79 +24,83 @@ use crate::{
     window::{Counts, Window},
 };
 
-/// The share of a backend's demand that is let through, below 1.
+/// An active throttle, which admits only a share of a backend's demand.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Throttle {
-    /// 0 to 1.
+    /// The share of the demand that is admitted, from 0 to 1.
     pub admission: f64,
-    /// When it was first set.
+    /// The time at which throttling began.
     pub since: Timestamp,
-    /// When `admission` last changed, as changes are some time apart.
+    /// The time at which `admission` last changed, used to space out changes.
     pub changed: Timestamp,
-    /// The admission of the last event, 0 to 1.
+    /// The admitted share that was last reported in an event, from 0 to 1.
     pub told: f64,
 }
 
-/// Requests let through for each accepted one.
+/// The number of requests admitted for each request that the backend accepts.
 pub const MARGIN: f64 = 1.1;
 
-/// While nothing is refused, each change adds the margin, which soon fills a queue. After this time
-/// the throttle ends.
+/// The throttle is removed once the backend has rejected nothing for this long. Until then, each
+/// update raises it by the margin, which would soon fill any queue.
 const ALL_TAKEN: Duration = Duration::from_millis(1600);
 
-/// Least admission, which shows when the backend accepts more. One that accepts less than a
-/// tenth is opened instead.
+/// The minimum share that the throttle admits, which is enough to notice a recovery. A backend that
+/// accepts less than a tenth of its requests has its breaker opened instead.
 pub const FLOOR: f64 = 0.05;
 
-/// Smaller changes, unless they are a twentieth of the admission, are not committed, as each
-/// commit is sent to every agent.
+/// The smallest change of the admitted share that is committed, or a twentieth of the share if that
+/// is less. Smaller changes are skipped because each commit is sent to every agent.
 const STEP: f64 = 0.01;
 
-/// Least time between commits.
+/// The minimum time between two throttle changes.
 pub(crate) const SPACING: Duration = Duration::from_millis(200);
 
-/// Change of the admission that deserves an event; so does halving or doubling it.
+/// The change of the admitted share that is reported as an event. Halving or doubling the share is
+/// also reported.
 const EVENT_STEP: f64 = 0.2;
 
-/// Time until counts reflect a change: agents get it within milliseconds and report ten times a
-/// second.
+/// The time until request counts reflect a throttle change. Agents receive the change within
+/// milliseconds, and report ten times per second.
 const LAG: Duration = Duration::from_millis(200);
 
-/// Counts reach back at least this far, and further while they hold fewer
-/// requests than [`VOLUME`].
+/// The shortest period over which load is measured. The period is extended while it contains fewer
+/// than [`VOLUME`] requests.
 pub(crate) const SHORTEST: Duration = Duration::from_secs(1);
 
-/// Requests that give a share a precision of about 3 %.
+/// The number of requests needed to measure a share with a precision of about 3 %.
 const VOLUME: u64 = 100;
 
-/// Counts reach back no further.
+/// The longest period over which load is measured.
 pub const LONGEST: Duration = Duration::from_secs(10);
 
-/// Overloads needed before the throttle acts, since every restart causes a few.
+/// The minimum number of overload responses before the throttle acts, since every backend restart
+/// causes a few.
 const MIN_OVERLOADS: u64 = 5;
 
 /// Requests for a backend, and what it served, over all gateways.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Load {
-    /// Demand by priority, requests a second over the last ten seconds.
+    /// The demand by priority, in requests per second over the last ten seconds.
     pub directed: ByPriority,
-    /// How far back the counts below reach.
+    /// The period that the counts in this struct cover.
     pub span: Duration,
-    /// Requests: sent, or refused by the throttle, the ramp or a gateway's own
-    /// limit. Those refused for other reasons say nothing about what it takes.
+    /// The number of requests that were sent, or rejected by the throttle, the ramp or a gateway's
+    /// own limit. Requests rejected for other reasons say nothing about the backend's capacity.
     pub wanted: u64,
-    /// Of those, not refused by the throttle or the ramp.
+    /// The number of `wanted` requests that the throttle and the ramp let through.
     pub tried: u64,
-    /// Of those, answered other than with an overload.
+    /// The number of `tried` requests that ended with anything other than an overload response.
     pub accepted: u64,
-    /// Not only the worst witness saw overloads, or there is only one. Otherwise nothing is metered.
+    /// Whether more than one agent or POP saw overload responses, or only one uses the backend. The
+    /// backend is throttled only if this is true.
     pub confirmed: bool,
 }
 
 impl Load {
-    /// From all replicas' views. `metered` holds the requests refused by the throttle, the ramp
-    /// and gateways' limits; those by limits are its overloads. Outcomes from before `since` (see
-    /// `Breaker::evidence_since`) and those of `suspects` are left out.
+    /// Computes the load from the merged view of all replicas. `metered` holds the requests
+    /// rejected by the throttle, the ramp and gateways' limits, with the last kind counted as
+    /// overloads. Outcomes before `since` (see `Breaker::evidence_since`) and those of `suspects`
+    /// are excluded.
     pub fn of(
         view: &FleetView,
         metered: &Window,
@@ -143,27 +147,28 @@ impl Load {
         }
     }
 
-    /// Requests a second, from a count of this load.
+    /// Converts one of this load's counts to requests per second.
     pub fn per_second(&self, count: u64) -> f64 {
         count as f64 / self.span.as_secs_f64().max(0.1)
     }
 
-    /// Requests that the backend, or a gateway's own limit, refused.
+    /// Returns the number of requests rejected by the backend or by a gateway's own limit.
     pub(crate) const fn overloads(&self) -> u64 {
         self.tried.saturating_sub(self.accepted)
     }
 
-    /// Their share of those that were tried.
+    /// Returns the share of the tried requests that were rejected as overload.
     pub(crate) fn refused(&self) -> f64 {
         share(self.overloads(), self.tried)
     }
 
-    /// [`MARGIN`] · accepted / wanted.
+    /// Returns the share of the demand to admit: [`MARGIN`] · accepted / wanted.
     pub(crate) fn admission(&self) -> f64 {
         MARGIN * share(self.accepted, self.wanted)
     }
 
-    /// Overloaded by more than the margin that probes for more capacity.
+    /// Returns whether the backend rejects more than the margin of extra requests sent to detect
+    /// spare capacity.
     fn is_overloaded(&self) -> bool {
         self.overloads() >= MIN_OVERLOADS && MARGIN * (self.accepted as f64) < self.tried as f64
     }
@@ -173,7 +178,8 @@ fn share(part: u64, whole: u64) -> f64 {
     part as f64 / whole.max(1) as f64
 }
 
-/// The next throttle by `load`; unchanged if the difference is too small to commit.
+/// Returns the throttle to apply for `load`. The current throttle (`held`) is kept if the
+/// difference is too small to commit.
 pub(crate) fn next(held: Option<Throttle>, load: &Load, now: Timestamp) -> Option<Throttle> {
     if held.is_some_and(|held| now.since(held.changed) < SPACING) {
         return held;
@@ -205,7 +211,7 @@ pub(crate) fn next(held: Option<Throttle>, load: &Load, now: Timestamp) -> Optio
     }
 }
 
-/// The throttle with this admission; `None` for full admission.
+/// Returns a throttle that admits the given share, or `None` if the share is 1 or more.
 pub(crate) fn set(held: Option<Throttle>, admission: f64, now: Timestamp) -> Option<Throttle> {
     if admission >= 1.0 {
         return None;
@@ -240,15 +246,16 @@ fn admission_after(held: Option<Throttle>, load: &Load, now: Timestamp) -> f64 {
         let risen = (MARGIN * admission).max(load.admission()).min(1.0);
         return if load.span >= ALL_TAKEN { 1.0 } else { risen };
     }
-    // A constant admission is more exact than the counts, which depend on how shed keys spread the
-    // requests.
+    // Once the throttle has been constant for the whole period, scale its share directly. That is
+    // more exact than the counts, which depend on how shed keys distribute the requests.
     let target = match held.is_some_and(|held| now.since(held.changed) >= load.span + LAG) {
         true => MARGIN * (1.0 - load.refused()) * admission,
         false => load.admission(),
     };
     match target >= admission || load.is_overloaded() {
         true => target.clamp(FLOOR.min(admission), 1.0),
-        // Something else let fewer requests through.
+        // The backend is not overloaded, so something else reduced the traffic. Keep the current
+        // share.
         false => admission,
     }
 }

@@ -7,18 +7,18 @@ use std::{
     time::Duration,
 };
 
-/// Milliseconds on one clock: the store's in the control plane (Unix time), the
-/// agent's monotonic one in an agent. Two hosts' timestamps are never compared.
+/// A time in milliseconds. The control plane uses the store's clock (Unix time), and an agent uses
+/// its own monotonic clock. Timestamps from different hosts are never compared.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(u64);
 
 impl Timestamp {
-    /// From milliseconds.
+    /// Creates a timestamp from a number of milliseconds.
     pub const fn from_millis(millis: u64) -> Self {
         Self(millis)
     }
 
-    /// As milliseconds.
+    /// Returns the timestamp in milliseconds.
     pub const fn as_millis(self) -> u64 {
         self.0
     }

@@ -1,4 +1,5 @@
-//! Picks the agent that sends the next trial.
+//! Chooses the agent that sends the next trial request. Trials rotate among agents and POPs, so
+//! that one broken network path cannot keep a breaker open.
 
 use std::cmp::Reverse;
 
@@ -9,13 +10,13 @@ use crate::{
     time::Timestamp,
 };
 
-/// Most leases of one backend at a time.
+/// The maximum number of concurrent trial leases for one backend.
 const MOST_TRIALS: u32 = 100;
 
 impl Breaker {
-    /// Circuits that are HALF_OPEN and may grant another lease now; `None` is the fleet's.
-    /// Choose an agent with [`choose_trial`]. Each grant is a step of its own; call this again
-    /// after it.
+    /// Returns the HALF_OPEN circuits that may grant another trial lease now, where `None` is the
+    /// fleet-wide circuit. Choose an agent with [`choose_trial`]. Each grant is a separate step, so
+    /// call this again after each one.
     pub fn wants_trial(&self, policy: &BreakerPolicy, now: Timestamp) -> Vec<Option<PopId>> {
         let acting = self.mode(policy) == Mode::Enforce;
         let most = policy.half_open_max_trials.min(MOST_TRIALS);
@@ -25,8 +26,8 @@ impl Breaker {
         }
         self.circuits()
             .filter(|(pop, circuit)| {
-                // One at a time in a POP: a failure ends the others, and other POPs' circuits
-                // would not wait for them.
+                // Allow only one trial at a time in a POP's circuit. A failure would drop the other
+                // leases, and other POPs' circuits would not wait for those trials to finish.
                 let alone = pop.is_none() || circuit.outstanding(now) == 0;
                 let is_half_open = matches!(circuit, Circuit::HalfOpen { .. });
                 (alone && circuit.has_room(policy, now))
@@ -36,7 +37,7 @@ impl Breaker {
             .collect()
     }
 
-    /// Leases that have not run out, of every circuit.
+    /// Returns the number of unexpired trial leases across all circuits.
     pub fn outstanding(&self, now: Timestamp) -> usize {
         self.circuits().map(|(_, c)| c.outstanding(now)).sum()
     }
@@ -47,8 +48,8 @@ impl Circuit {
         self.leases().iter().filter(|l| l.expires > now).count()
     }
 
-    /// Whether another trial is useful. There are never more leases than missing successes, so
-    /// that none is left when the last success closes the circuit.
+    /// Returns whether another trial request is useful. Leases never outnumber the successes still
+    /// needed, so that none is outstanding when the last success closes the circuit.
     fn has_room(&self, policy: &BreakerPolicy, now: Timestamp) -> bool {
         match self {
             Self::HalfOpen { successes, .. } => {
@@ -60,22 +61,22 @@ impl Circuit {
     }
 }
 
-/// An agent that could run a trial.
+/// An agent that could send a trial request.
 #[derive(Debug, Clone, PartialEq)]
 pub struct TrialCandidate {
-    /// The agent.
+    /// The agent's name.
     pub agent: AgentId,
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: PopId,
-    /// Requests a second it wants to send.
+    /// The requests per second that the agent wants to send to the backend.
     pub demand: f64,
-    /// Of those, idempotent ones.
+    /// The part of `demand` that consists of idempotent requests, per second.
     pub idempotent: f64,
 }
 
-/// Picks the agent for the next trial among those with demand. Preferred are agents without a
-/// failed trial since it opened, or with the oldest one, then POPs and agents that have not
-/// tried in this round, then idempotent demand. `None` without demand.
+/// Picks the agent for the next trial request, or returns `None` if no agent has demand. Prefers
+/// agents with no failed trial since the breaker opened (or else the oldest failure), then POPs and
+/// agents that have not tried in this round, then agents with idempotent requests.
 pub fn choose_trial<'a>(
     breaker: &Breaker,
     pop: Option<&PopId>,
@@ -87,7 +88,8 @@ pub fn choose_trial<'a>(
     choose_among(breaker, pop, candidates, is_free)
 }
 
-/// As [`choose_trial`], among the agents that `may_try`. Those without demand come last.
+/// Picks an agent like [`choose_trial`], among those that `may_try` accepts. Agents without demand
+/// are chosen last.
 pub(crate) fn choose_among<'a>(
     breaker: &Breaker,
     pop: Option<&PopId>,
@@ -97,14 +99,14 @@ pub(crate) fn choose_among<'a>(
     let Circuit::HalfOpen { tried, .. } = breaker.circuit(pop)? else {
         return None;
     };
-    // Once for all candidates: there may be thousands.
+    // Look up the POPs of earlier trials once, because there may be thousands of candidates.
     let pop_of = |agent: &AgentId| candidates.iter().find(|c| c.agent == *agent);
     let tried_pops: Vec<&PopId> = tried.iter().filter_map(pop_of).map(|c| &c.pop).collect();
     let pop_tries = |pop: &PopId| tried_pops.iter().filter(|tried| **tried == pop).count();
     let failed = &breaker.failed_trials;
     let last_failure = |agent: &AgentId| failed.iter().rposition(|a| a == agent).map(|at| at + 1);
     let last_try = |agent: &AgentId| tried.iter().rposition(|a| a == agent).map(|at| at + 1);
-    // Rates as whole millirequests, so that they have an order.
+    // Convert rates to integer thousandths, because floats do not implement `Ord`.
     let rate = |per_second: f64| (per_second * 1000.0) as u64;
     candidates
         .iter()

@@ -1,9 +1,10 @@
-//! Which evidence convicts a backend: it must still hold without its worst witness, in each POP
-//! and over the fleet.
+//! Decides whether the evidence from agents and POPs justifies opening a breaker. The evidence must
+//! hold without its worst source, both within each POP and across the fleet.
 //!
-//! One agent with most of the traffic and a broken uplink would trip every plain ratio. So each
-//! POP is judged without the agent that accuses most, and the fleet without the POP that does.
-//! An agent that accuses alone is a suspect, and its samples are taken out of the fleet's sums.
+//! One agent with most of the traffic and a broken uplink would trip any simple failure ratio. Each
+//! POP is therefore evaluated without its worst agent, and the fleet without its worst POP. An
+//! agent whose failures nobody confirms is a suspect, and its outcomes are excluded from the
+//! fleet's totals.
 
 pub(crate) mod run;
 mod unreported;
@@ -23,34 +24,37 @@ use crate::{
     window::{Counts, FINE, Window, reach},
 };
 
-/// Of so many agents without failures, one shows whether requests are still served.
+/// Reports from one in this many agents without failures are enough to show whether a backend still
+/// serves requests.
 pub(crate) const HEARD_SHARE: usize = 4;
 
-/// Share of the POPs, and at least how many, that must see failures beyond the quorum where a single
-/// agent in each is enough: some see one by chance.
+/// When only one agent per POP sees failures, the quorum is raised by `MORE_POPS_SHARE` of the
+/// POPs, and by at least `MIN_MORE_POPS`, because some POPs see a failure by chance.
 const MORE_POPS_SHARE: f64 = 0.1;
 const MIN_MORE_POPS: usize = 2;
 
-/// The verdict on the evidence.
+/// The conclusion drawn from a backend's recent outcomes: whether it is failing, and for whom.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Verdict {
-    /// The evidence, convicted or not.
+    /// The evidence behind the verdict, whether or not the backend is failing.
     pub evidence: Evidence,
-    /// The backend fails for the fleet.
+    /// Whether the backend is failing for the whole fleet.
     pub fleet: bool,
-    /// POPs it fails for, when not for the fleet.
+    /// The POPs for which the backend is failing, if it is not failing for the whole fleet.
     pub pops: Vec<PopId>,
-    /// It fails for the fleet, but too few agents report to act on that.
+    /// Whether the backend appears to be failing fleet-wide, but too few agents are reporting to
+    /// act on that.
     pub thin: bool,
-    /// Outcomes of the last second over the fleet, without suspects: used while a breaker
-    /// closes or ramps.
+    /// The fleet's outcomes in the last second, excluding agents with unconfirmed failures. Used
+    /// while a breaker closes or ramps up.
     pub recent: Counts,
-    /// The same since `since`: used to forget trips.
+    /// The fleet's outcomes over the whole evidence period, excluding agents with unconfirmed
+    /// failures. Used to decide when to clear the trip count.
     pub seen: Counts,
 }
 
-/// Judges one backend by the outcomes since `since` (see `Breaker::evidence_since`), as far back as
-/// evidence [reaches](reach).
+/// Evaluates one backend by its outcomes after `since` (see `Breaker::evidence_since`), limited to
+/// the [maximum age of evidence](reach).
 pub fn judge(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -60,16 +64,16 @@ pub fn judge(
     judge_with(view, policy, since, now, Known::default())
 }
 
-/// What is known of the agents beside their outcomes.
+/// Facts about the agents that supplement their reported outcomes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Known {
-    /// All have reported up to this time, whatever the view says.
+    /// If set, all agents are assumed to have reported up to this time, regardless of the view.
     pub(crate) heard: Option<Timestamp>,
-    /// Agents whose local breakers are open.
+    /// The number of agents whose local breakers are open.
     pub(crate) open_locally: u32,
 }
 
-/// As [`judge`], with what else is `known`.
+/// Evaluates a backend like [`judge`], also using the facts in `known`.
 pub(crate) fn judge_with(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -79,7 +83,8 @@ pub(crate) fn judge_with(
 ) -> Verdict {
     let since = oldest_evidence(view, policy, since, now);
     let mut rules = Rule::all(policy, view.baseline);
-    // A rule without a bad outcome convicts nobody, and of equals the first decides.
+    // Skip rules without any failed or slow request, since they cannot open the breaker. Keep the
+    // first rule, which wins ties.
     let has_bad = |rule: &Rule| {
         view.pops
             .iter()
@@ -87,7 +92,7 @@ pub(crate) fn judge_with(
     };
     let mut is_first = true;
     rules.retain(|rule| std::mem::take(&mut is_first) || has_bad(rule));
-    // The rule that convicts most decides; of equals the first.
+    // The rule with the most severe verdict decides. The first rule wins ties.
     rules
         .iter()
         .map(|rule| (rule, judge_by(rule, view, policy, since, now, known)))
@@ -96,7 +101,9 @@ pub(crate) fn judge_with(
         .expect("failures and overloads are always judged")
 }
 
-/// Outcomes beyond the policy's window count only beside a bad one within it, and only while another region can serve.
+/// Returns the time from which outcomes count as evidence. Outcomes older than the policy's window
+/// count only if the window contains a failed or slow request, and only while another region can
+/// serve.
 fn oldest_evidence(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -110,8 +117,8 @@ fn oldest_evidence(
     }
 }
 
-/// Whether the backend would fail for the fleet if its agents had served no request since their last
-/// reports. Where the throttle meters, that is worth asking them.
+/// Returns whether the breaker would open fleet-wide if no agent has served a request since its
+/// last report. With the throttle enabled, it is then worth asking agents for immediate reports.
 pub fn awaits_reports(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -187,8 +194,8 @@ fn judge_by(
     }
     let votes = votes(&judged);
     let coverage = coverage(view);
-    // If one agent alone uses a backend, its evidence opens it for that agent's POP at most:
-    // its uplink may be the cause.
+    // If only one agent uses a backend, its own uplink may be the cause, so its evidence can open
+    // at most its POP's circuit.
     let lone = active.len() == 1
         && active[0].agents == 1
         && active[0].connected > 0
@@ -209,7 +216,8 @@ fn judge_by(
     let mut failures = FailureCounts::default();
     active.iter().for_each(|pop| failures += pop.failures);
     let mut suspects: Vec<Suspect> = judged.iter().filter_map(|p| p.suspect.clone()).collect();
-    // The first to report an outage has been confirmed.
+    // If the backend is failing fleet-wide, the first agent to report it was right and is not a
+    // suspect.
     suspects.retain(|_| !convicted);
     let lone_witnesses = active.iter().filter(|pop| pop.has_lone_witness());
     if !convicted && blamed.is_none() {
@@ -217,7 +225,8 @@ fn judge_by(
     }
     let mut pops: Vec<PopEvidence> = judged.into_iter().map(|p| p.evidence).collect();
     let lone = |pop: &PopId| active.iter().any(|p| p.pop == *pop && p.has_lone_witness());
-    // Where requests fail everywhere, some POP is the worst for a moment by chance.
+    // When requests fail at every POP, one POP is briefly the worst by chance, so do not open its
+    // circuit right away.
     let fails_everywhere = active.len() > 1 && votes >= needed && !convicted;
     let is_early =
         |p: &PopEvidence| fails_everywhere && unreported::is_recent(p.score.onset, &active, now);
@@ -255,14 +264,16 @@ fn judge_by(
     }
 }
 
-/// Whether all agents of the POPs that use the backend, two at least, have `open` local breakers. They
-/// send next to nothing then, so evidence that was just short of convicting would stay so.
+/// Returns whether all agents in the POPs that use the backend, and at least two, have open local
+/// breakers. Those agents send almost nothing, so evidence just below the threshold would never
+/// grow.
 fn is_open_everywhere(view: &FleetView, open: u32) -> bool {
     let agents = view.pops.iter().map(|pop| pop.connected.max(pop.agents));
     open >= agents.fold(0, u32::saturating_add).max(2)
 }
 
-/// Whether what the agents of `pops` have `seen` convicts, also beside what they have yet to report.
+/// Returns whether the outcomes in `seen` justify opening the breaker, even allowing for successes
+/// that the agents of `pops` have not reported yet.
 fn convicts(
     rule: &Rule,
     seen: &Window,
@@ -278,9 +289,11 @@ fn votes(judged: &[PopJudged<'_>]) -> usize {
     judged.iter().filter(|p| p.evidence.votes_failing).count()
 }
 
-/// In a fleet of many POPs, the first failures of an outage are of agents in different POPs. Where
-/// `needed` POPs see any, each of them votes, if the evidence of the fleet convicts without the
-/// worst agent of every POP: one broken agent in each, such as a canary, convicts nobody.
+/// Lets POPs vote on the evidence of a single agent, because in a fleet of many POPs an outage
+/// first shows at one agent in each.
+///
+/// At least `needed` POPs must see failures, and the fleet's evidence must hold without the worst
+/// agent of every POP. One broken agent per POP, such as a canary, therefore opens nothing.
 fn count_single_witnesses(
     rule: &Rule,
     judged: &mut [PopJudged<'_>],
@@ -302,7 +315,8 @@ fn count_single_witnesses(
     }
 }
 
-/// The one URL, caller or endpoint, over all POPs, that causes the failures. The policy's window begins `lately`.
+/// Returns the single URL, client or endpoint that causes the failures across all POPs, if there is
+/// one. `lately` is the start of the policy's window.
 fn blame(
     rule: &Rule,
     seen: &Window,
@@ -321,7 +335,8 @@ fn blame(
         .or_else(|| accused::blame(rule, seen, &accused, since, lately))
 }
 
-/// The only agent of a POP with traffic, if what it sees would convict.
+/// Returns a POP's only active agent as a suspect, if its own outcomes would justify opening the
+/// breaker.
 fn lone_suspect(rule: &Rule, pop: &PopView, since: Timestamp) -> Option<Suspect> {
     let witness = pop.worst.first()?;
     let score = rule.score(&witness.window, since);
@@ -332,13 +347,14 @@ fn lone_suspect(rule: &Rule, pop: &PopView, since: Timestamp) -> Option<Suspect>
     })
 }
 
-/// One POP by one rule.
+/// The result of evaluating one POP's outcomes by one rule.
 struct PopJudged<'a> {
     evidence: PopEvidence,
     suspect: Option<Suspect>,
-    /// Its samples without the suspect's.
+    /// The POP's outcomes, excluding those of an agent with unconfirmed failures.
     trusted: Cow<'a, Window>,
-    /// Its samples, and those of the agent that was left out.
+    /// All of the POP's outcomes (`total`), and those of the agent excluded from its score
+    /// (`worst`).
     total: &'a Window,
     worst: Option<&'a Window>,
 }
@@ -352,7 +368,7 @@ impl<'a> PopJudged<'a> {
             .iter()
             .map(|w| (rule.score_without(&view.total, &w.window, since), w))
             .min_by(|(a, _), (b, _)| a.cmp_strength(b));
-        // Where only one agent has traffic, its evidence is all there is.
+        // If only one agent has traffic, it cannot be excluded, because there is no other evidence.
         let (score, left_out) = match worst {
             Some((without, w)) if others(w) > 0 => (without, Some(w)),
             _ => (rule.score(&view.total, since), None),
@@ -386,15 +402,16 @@ impl<'a> PopJudged<'a> {
         }
     }
 
-    /// Its samples without its worst agent's: none, if it is the only one.
+    /// Returns the POP's outcomes without those of its worst agent. The result is empty if that is
+    /// its only agent.
     fn without_worst(&self) -> Window {
         let worst = self.worst.map(|worst| self.total.without(worst));
         worst.unwrap_or_default()
     }
 }
 
-/// Votes needed to open for the fleet: a share of the POPs with traffic, and at least two if
-/// there are two.
+/// Returns the number of POP votes needed to open the breaker fleet-wide: the `quorum` share of the
+/// POPs with traffic, and at least two if several have traffic.
 fn votes_needed(active: usize, quorum: f64) -> usize {
     match active {
         0 | 1 => 1,
@@ -409,7 +426,7 @@ fn coverage(view: &FleetView) -> f64 {
     }
 }
 
-/// The lowest score with one witness left out.
+/// Returns the weakest of the scores, each of which excludes one POP.
 fn weakest(scores: impl Iterator<Item = Score>) -> Score {
     scores.min_by(Score::cmp_strength).unwrap_or_default()
 }

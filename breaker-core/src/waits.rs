@@ -1,25 +1,25 @@
-//! How long requests wait for a backend: what agents report, and what a [queue](crate::queue) is
-//! measured by.
+//! Histograms of how long requests wait for a backend. Agents report them, and a backend's
+//! [queue](crate::queue) is measured from them.
 
 use std::time::Duration;
 
 use crate::time::Timestamp;
 
-/// Buckets of an octave: a time is known to within an eighth.
+/// The number of histogram buckets per power of two, which gives a precision of one eighth.
 const PER_OCTAVE: u32 = 8;
 
 /// The first bucket ends at 16 ms.
 const FIRST_OCTAVE: u32 = 4;
 
-/// Buckets of [`Ages`]; the last begins at two minutes.
+/// The number of buckets in an [`Ages`] histogram. The last bucket starts at two minutes.
 pub const BUCKETS: usize = 105;
 
-/// Requests by how long they waited.
+/// A histogram of requests by how long they waited.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Ages(Vec<u32>);
 
 impl Ages {
-    /// From counts by bucket. Buckets beyond [`BUCKETS`] are dropped.
+    /// Creates a histogram from its bucket counts. Buckets beyond [`BUCKETS`] are dropped.
     pub fn from_counts(counts: impl IntoIterator<Item = u32>) -> Self {
         let mut counts = Vec::from_iter(counts.into_iter().take(BUCKETS));
         let used = counts.iter().rposition(|count| *count > 0);
@@ -32,7 +32,7 @@ impl Ages {
         &self.0
     }
 
-    /// Adds requests that waited for this time.
+    /// Adds `count` requests that waited for `waited`.
     pub fn add(&mut self, waited: Duration, count: u32) {
         self.add_at(bucket(waited), count);
     }
@@ -54,69 +54,71 @@ impl Ages {
         self.0[at] = self.0[at].saturating_add(count);
     }
 
-    /// All requests.
+    /// Returns the total number of requests.
     pub fn total(&self) -> u64 {
         self.0.iter().copied().map(u64::from).sum()
     }
 
-    /// Whether there are none.
+    /// Returns whether the histogram contains no requests.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The longest wait; zero without requests.
+    /// Returns the longest wait, or zero if there are no requests.
     pub fn longest(&self) -> Duration {
         let last = self.0.len().checked_sub(1);
         last.map_or(Duration::ZERO, |at| Duration::from_secs_f64(middle(at)))
     }
 
-    /// The shortest wait in seconds.
+    /// Returns the shortest wait in seconds, or `None` if there are no requests.
     pub(crate) fn shortest(&self) -> Option<f64> {
         self.0.iter().position(|count| *count > 0).map(middle)
     }
 
-    /// Those that waited for more than so many seconds.
+    /// Returns a histogram of only the requests that waited longer than `seconds`.
     pub(crate) fn longer_than(&self, seconds: f64) -> Self {
         let counts = self.0.iter().enumerate();
         Self::from_counts(counts.map(|(at, count)| if middle(at) > seconds { *count } else { 0 }))
     }
 }
 
-/// One backend's requests since the last sample.
+/// The counts and wait times of one backend's requests since the last sample.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Waits {
-    /// Requests that were meant for it, those that we refused included.
+    /// The number of requests destined for the backend, including those that gateways rejected.
     pub wanted: u64,
-    /// Requests that it served.
+    /// The latencies of the requests that the backend served.
     pub answered: Ages,
-    /// When the last of them was served; `None`: just now.
+    /// The time at which the last request was served. `None` means just now.
     pub answered_at: Option<Timestamp>,
-    /// Requests that ended without an answer: the caller left, or a time-out expired.
+    /// The wait times of requests that ended without a response, because the client disconnected or
+    /// a timeout expired.
     pub left: Ages,
-    /// Requests that failed or were refused, by a time-out too.
+    /// The wait times of requests that failed or that the backend rejected, including timeouts.
     pub failed: Ages,
-    /// How long the callers of new requests said that they would wait.
+    /// The deadlines that clients set on new requests.
     pub deadlines: Ages,
-    /// Requests that wait now, as far as their ages are known.
+    /// The ages of the requests currently in flight, where known.
     pub waiting: Ages,
-    /// All requests that wait now.
+    /// The number of requests currently in flight.
     pub in_flight: u64,
-    /// Requests that wait for it at agents.
+    /// The number of requests queued at agents for the backend.
     pub held: u64,
-    /// The longest recent wait that two agents saw, or the only one: one broken path is no queue.
+    /// The longest recent wait seen by at least two agents, or by the only agent. Requiring two
+    /// keeps one broken network path from looking like a queue.
     pub confirmed: Duration,
 }
 
 impl Waits {
-    /// The longest wait of all its requests.
+    /// Returns the longest wait among served, abandoned and pending requests.
     pub fn longest(&self) -> Duration {
         let all = [&self.answered, &self.left, &self.waiting];
         all.map(Ages::longest).into_iter().max().unwrap_or_default()
     }
 }
 
-/// The bucket of a wait.
+/// Returns the index of the histogram bucket for a wait time.
 #[inline]
 pub fn bucket(waited: Duration) -> usize {
     let millis = u32::try_from(waited.as_millis()).unwrap_or(u32::MAX);

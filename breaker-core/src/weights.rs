@@ -1,17 +1,20 @@
-//! Decisions as weights, for proxies that take no more than a weight and a share of refusals for each region.
+//! Translates decisions into weights, for proxies such as Envoy and HAProxy that accept only a
+//! weight and a share of rejections per region.
 //!
-//! Requests move as at an agent, by [`Limits`] and the plan. But such a proxy sees neither priorities nor why a request
-//! failed, cannot hold one, and may not follow the weights at all. So it refuses only where that is known to help:
+//! Traffic moves as it does at an agent, according to [`Limits`] and the failover plan. However,
+//! such a proxy sees neither priorities nor why a request failed, cannot queue requests, and may
+//! ignore the weights entirely. It therefore rejects requests only where that is known to help:
 //!
-//! | limit | it refuses what has no other region |
+//! | limit | are requests with no other region rejected? |
 //! |---|---|
-//! | an override, `capacity_rps`, a ramp that the file asks for | yes: an operator said so |
-//! | the throttle for 503s and 429s | yes: the throttle tests its own effect |
-//! | an open breaker | once no region can replace the backend, and it fails every request at once |
-//! | a queue's limit, any other ramp | never |
+//! | an override, `capacity_rps`, or a configured ramp | yes, because an operator asked for it |
+//! | the throttle for 503s and 429s | yes, because the throttle verifies its own effect |
+//! | an open breaker | only if no region can take over and every request fails immediately |
+//! | a limit caused by queueing, or any other ramp | never |
 //!
-//! Nor does it see a queue, only that requests take longer, and that callers leave. A region that most callers leave is
-//! overrun: it takes fewer of the requests that move, and none while their first region serves them again.
+//! Such a proxy cannot see a queue either, only higher latency and clients giving up. A region
+//! where most clients give up counts as overrun. It gets less failover traffic, and none once that
+//! traffic's preferred region is serving again.
 
 mod recent;
 
@@ -28,22 +31,22 @@ use crate::{
     time::Timestamp,
 };
 
-/// Positions in the demand at which a plan is asked for a region.
+/// The number of evenly spaced points at which a failover plan is sampled to derive weights.
 const POSITIONS: u32 = 200;
 
-/// Requests a second that go to a region while a trial is wanted there. The weight is taken back some 20 ms after the
-/// first, so a second one seldom follows.
+/// The requests per second routed to a region while it needs a trial request. The weight is
+/// withdrawn about 20 ms after the first request, so a second one rarely follows.
 const TRIAL_RATE: f64 = 2.0;
 
-/// One region as a proxy meets it.
+/// The state of one region from the perspective of an Envoy or HAProxy.
 #[derive(Debug, Clone, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Region {
-    /// The limits at the proxy's POP, also those of SHADOW.
+    /// The limits that apply at the proxy's POP, including those that SHADOW mode does not enforce.
     pub limits: Limits,
-    /// The proxy has no way to it that takes a weight.
+    /// Whether the proxy's configuration has no weighted route to this region.
     pub is_missing: bool,
-    /// An operator has drained it.
+    /// Whether an operator has drained the region.
     pub is_drained: bool,
     recent: Recent,
     is_alone: bool,
@@ -52,7 +55,7 @@ pub struct Region {
 }
 
 impl Region {
-    /// By its breaker, and the policy in force.
+    /// Creates a region's state from its breaker, the active policy and its recent outcomes.
     pub fn of(
         breaker: &Breaker,
         policy: &BreakerPolicy,
@@ -88,30 +91,32 @@ impl Region {
     }
 }
 
-/// What a proxy does with one region.
+/// The routing weight and rejection share that a proxy applies to one region.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Weight {
-    /// The share of the service's requests that are routed to it.
+    /// The share of the service's requests that are routed to the region.
     pub share: f64,
-    /// The share of those that the proxy refuses.
+    /// The share of the region's requests that the proxy rejects.
     pub refused: f64,
-    /// The share of the service's requests that were meant for it, and go elsewhere apart from the plan.
+    /// The share of the service's requests that were destined for this region but are diverted
+    /// outside the failover plan.
     pub moved: f64,
-    /// Why it admits less than everything.
+    /// The reason why the region does not admit all requests, if any.
     pub limit: Option<RefusalReason>,
-    /// It admits trials only, or is drained.
+    /// Whether the region is drained or admits only trial requests.
     pub is_out: bool,
-    /// Its refusal is lifted for a trial: one request at a time may pass.
+    /// Whether rejection is suspended for a trial, so that one request at a time may pass.
     pub is_one_at_a_time: bool,
 }
 
-/// A weight for each region of a POP's order.
+/// The weights for a service's regions, in a POP's order of preference.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Weights(Vec<Weight>);
 
 impl Weights {
-    /// `None` while the first region takes everything and none is limited: the proxy's own configuration stands.
+    /// Computes the weights. Returns `None` while the first region gets all traffic and no region
+    /// is limited, so that the proxy's own configuration applies.
     pub fn of(strategy: &Strategy, regions: &[Region], now: Timestamp) -> Option<Self> {
         let plan = match strategy {
             Strategy::Planned(bands) => Some(bands),
@@ -133,12 +138,13 @@ impl Weights {
         Some(spread.finish())
     }
 
-    /// In the order of the regions.
+    /// Returns the weights in the order of the regions.
     pub fn regions(&self) -> &[Weight] {
         &self.0
     }
 
-    /// Lets a few of a proxy's `demand`, in requests a second, reach the region at this place.
+    /// Routes a few requests to the region at index `at` as trials. `demand` is the proxy's total
+    /// requests per second.
     pub fn offer_trial(&mut self, at: usize, demand: f64) {
         let (before, share) = (self.0[at].share, (TRIAL_RATE / demand).min(1.0));
         if before < share {
@@ -150,7 +156,8 @@ impl Weights {
         tried.is_one_at_a_time = std::mem::take(&mut tried.refused) > 0.0;
     }
 
-    /// For a proxy that must not refuse, unless an operator has forced a breaker open.
+    /// Removes all rejections except those from an operator's override, for a proxy that must not
+    /// reject requests automatically.
     pub fn lift_refusals(&mut self) {
         let automatic = self
             .0
@@ -160,18 +167,19 @@ impl Weights {
     }
 }
 
-/// The demand on its way to the regions. `refused` is a share of the whole demand until the end.
+/// The working state while demand is distributed over regions. Until `finish`, each weight's
+/// `refused` is a share of the whole demand.
 struct Spread<'a> {
     regions: &'a [Region],
     /// The share that each region admits.
     admitted: Vec<f64>,
     weights: Vec<Weight>,
-    /// The first region that the proxy has and that is not drained.
+    /// The index of the first region that the proxy can route to and that is not drained.
     home: usize,
 }
 
 impl<'a> Spread<'a> {
-    /// `None` if the proxy has none of the regions.
+    /// Creates the working state, or returns `None` if the proxy can route to none of the regions.
     fn new(regions: &'a [Region], planned: bool, now: Timestamp) -> Option<Self> {
         let present = || (0..regions.len()).filter(|at| !regions[*at].is_missing);
         let home = present()
@@ -203,13 +211,15 @@ impl<'a> Spread<'a> {
             .is_some_and(|reason| self.regions[at].refusal_helps(reason))
     }
 
-    /// Requests that no region admits.
+    /// Assigns a share of requests that no region admits to the region at index `at`, and marks it
+    /// as rejected if `is_refused`.
     fn leave(&mut self, at: usize, share: f64, is_refused: bool) {
         self.weights[at].share += share;
         self.weights[at].refused += if is_refused { share } else { 0.0 };
     }
 
-    /// Each region takes what it admits. The rest goes to the first one that admits any.
+    /// Gives each region in turn the share that it admits. The remainder goes to the first region
+    /// that admits anything.
     fn in_order(&mut self, order: &[usize]) {
         let mut left = 1.0;
         for at in order {
@@ -254,7 +264,8 @@ impl<'a> Spread<'a> {
         }
     }
 
-    /// What an overrun region has no room for goes to the next one that admits everything, or back to the first.
+    /// Moves excess traffic from an overrun failover region to the next region that admits
+    /// everything, or else back to the preferred region.
     fn relieve_overrun(&mut self, now: Timestamp) {
         let (home, mut excess) = (&self.regions[self.home], 0.0);
         if home.is_drained || self.weights[self.home].limit == Some(RefusalReason::Override) {

@@ -1,7 +1,7 @@
-//! Outcomes counted in slots of time, which add up over agents and replicas.
+//! Counts request outcomes in time slots that can be summed across agents and replicas.
 //!
-//! A window is sparse and exact. Unlike a decaying average, it gives the same integers for sums
-//! of agents, for differences without one witness, and for a replay of the same traffic.
+//! A window is sparse and exact. Unlike a decaying average, it yields exact integers when agents
+//! are summed, when one agent is subtracted, and when the same traffic is replayed.
 
 mod reach;
 
@@ -10,16 +10,16 @@ use std::{collections::VecDeque, ops::AddAssign, time::Duration};
 pub use self::reach::{LONGEST_REACH, reach};
 use crate::time::Timestamp;
 
-/// Counts of outcomes. They saturate instead of wrapping.
+/// Counts of request outcomes. Arithmetic on the counts saturates instead of wrapping.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// Completed requests of every class except `ClientGone`.
+    /// The number of completed requests of every class except `ClientGone`.
     pub requests: u64,
-    /// Of those, failures.
+    /// The number of `requests` that failed.
     pub failures: u64,
-    /// Of those, overloads.
+    /// The number of `requests` that got an overload response.
     pub overloads: u64,
-    /// Of those, slow calls, whatever their class.
+    /// The number of `requests` that were slow, regardless of their outcome.
     pub slow: u64,
 }
 
@@ -33,7 +33,7 @@ impl Counts {
         }
     }
 
-    /// The difference to `rhs`, zero where that has more.
+    /// Subtracts `rhs` from each count, stopping at zero.
     pub fn saturating_sub(self, rhs: Self) -> Self {
         self.zip(rhs, u64::saturating_sub)
     }
@@ -45,14 +45,14 @@ impl AddAssign for Counts {
     }
 }
 
-/// Outcomes, and requests known to be slow before they end.
+/// Counts of completed requests, and of requests that are known to be slow before they complete.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Seen {
-    /// Requests that have ended.
+    /// The outcomes of completed requests.
     pub counts: Counts,
-    /// Requests that are overdue: slow calls that have not ended.
+    /// The number of overdue requests: slow calls that have not completed yet.
     pub overdue: u64,
-    /// Of those that ended, the ones that were overdue before.
+    /// The number of completed requests that were counted as `overdue` earlier.
     pub late: u64,
 }
 
@@ -66,7 +66,8 @@ impl From<Counts> for Seen {
 }
 
 impl Seen {
-    /// The counts for slow calls: each request once, from when it is known to be slow.
+    /// Returns the counts for the slow-call rule. Each slow request is counted once, at the time it
+    /// became known to be slow.
     pub fn as_slow(self) -> Counts {
         let once = |ended: u64| {
             let others = ended.saturating_sub(self.late);
@@ -94,30 +95,31 @@ impl AddAssign for Seen {
     }
 }
 
-/// Width of a slot of the last second. With 100 ms slots the successes of the
-/// last calm moment dilute the first failures, and deciding takes several times
-/// as many failed requests.
+/// The length of a time slot within the last second. With 100 ms slots, the last successes before a
+/// fault would dilute its first failures, and a decision would take several times as many failed
+/// requests.
 pub const SLOT: Duration = Duration::from_millis(20);
 
-/// Slots older than this are merged: an onset that old needs no fine resolution.
+/// The age at which time slots are merged into coarser ones. A fault that began that long ago does
+/// not need fine resolution.
 pub const FINE: Duration = Duration::from_secs(1);
 
-/// Slots in one merged slot of 100 ms.
+/// The number of fine time slots that are merged into one 100 ms slot.
 const MERGED: u64 = 5;
 
 const SLOT_MS: u64 = SLOT.as_millis() as u64;
 
-/// A sparse ring of slots, oldest first, indexed by time / [`SLOT`]. Slots older
-/// than a second are merged into ones of 100 ms, under the index of the first.
-/// Its owner bounds it by [`Window::compact`]: 50 fine slots and ten a second
-/// for the rest.
+/// A sparse series of request outcomes in time slots, oldest first, indexed by time / [`SLOT`].
+/// Slots older than a second are merged into 100 ms slots under the index of the first. The owner
+/// bounds the size by calling [`Window::compact`], which leaves 50 fine slots plus ten per older
+/// second.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Window {
     slots: VecDeque<Slot>,
 }
 
-/// One slot in little memory: a control plane keeps many for each agent and backend. Counts
-/// above `u32::MAX` are cut to that.
+/// A compact representation of one time slot, because a control plane keeps many for each agent and
+/// backend. Counts saturate at `u32::MAX`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Slot {
     index: u64,
@@ -166,10 +168,11 @@ impl Slot {
     }
 }
 
-/// Slots that [`Window::add`] tries one by one.
+/// The number of newest slots that [`Window::add`] searches linearly before it uses a binary
+/// search.
 const NEAR_END: usize = 12;
 
-/// The widest sum with a place for each slot: a minute's.
+/// The widest range of slots that is summed in a dense array, which covers one minute.
 const DENSE: u64 = 3_000;
 
 impl Window {
@@ -199,18 +202,20 @@ impl Window {
         Self { slots: all.into() }
     }
 
-    /// Adds outcomes of the slot that holds `at`; any order.
+    /// Adds outcomes to the time slot that contains `at`. Calls need not be in time order.
     pub fn record(&mut self, at: Timestamp, counts: Counts) {
         self.add(at, counts.into());
     }
 
-    /// Adds what was seen in the slot that holds `at`; any order.
+    /// Adds outcomes and overdue requests to the time slot that contains `at`. Calls need not be in
+    /// time order.
     pub fn add(&mut self, at: Timestamp, seen: Seen) {
         if seen == Seen::default() {
             return;
         }
         let slot = Slot::new(at.as_millis() / SLOT_MS, seen);
-        // Most belong near the end, where a search from there touches least memory.
+        // Search from the end first, because most outcomes are recent and that touches the least
+        // memory.
         let is_older = |known: &Slot| known.index < slot.index;
         let place = match self.slots.iter().rev().take(NEAR_END).position(is_older) {
             Some(newer) => self.slots.len() - newer,
@@ -220,7 +225,8 @@ impl Window {
             Some(known) if known.index == slot.index => known.add(slot),
             _ => {
                 if self.slots.capacity() == 0 {
-                    // Most have one: a control plane keeps many for each agent and backend.
+                    // Allocate only one slot at first. Most windows never need more, and a control
+                    // plane keeps many for each agent and backend.
                     self.slots.reserve_exact(1);
                 }
                 self.slots.insert(place, slot);
@@ -257,9 +263,8 @@ impl Window {
         }
     }
 
-    /// Forgets slots that ended before `now - keep`, and merges those older
-    /// than a second. Slots further ahead than `keep`, which only a clock that
-    /// jumped back leaves, are forgotten as well.
+    /// Drops slots that ended before `now - keep`, and merges those older than a second. Also drops
+    /// slots more than `keep` in the future, which exist only after the clock has jumped back.
     pub fn compact(&mut self, now: Timestamp, keep: Duration) {
         if self.is_empty() {
             return;
@@ -274,7 +279,7 @@ impl Window {
         let gone = self.slots.partition_point(ended_by(expired.min(merging)));
         self.slots.drain(..gone);
         let old = self.slots.partition_point(ended_by(merging));
-        // Earlier calls have merged most of them.
+        // Skip the slots that earlier calls have already merged.
         let is_merged = |slot: &&Slot| slot.index.is_multiple_of(MERGED);
         let merged = self.slots.range(..old).take_while(is_merged).count();
         let mut kept = merged;
@@ -291,22 +296,22 @@ impl Window {
         self.slots.drain(kept..old);
     }
 
-    /// Slots with traffic, oldest first: (index, counts).
+    /// Returns (index, counts) for each slot with traffic, oldest first.
     pub fn slots(
         &self,
     ) -> impl DoubleEndedIterator<Item = (u64, Counts)> + ExactSizeIterator + Clone + '_ {
         self.seen().map(|(index, seen)| (index, seen.counts))
     }
 
-    /// The same with what was overdue.
+    /// Returns each slot with traffic, oldest first, including its counts of overdue requests.
     pub fn seen(
         &self,
     ) -> impl DoubleEndedIterator<Item = (u64, Seen)> + ExactSizeIterator + Clone + '_ {
         self.slots.iter().map(|slot| (slot.index, slot.seen()))
     }
 
-    /// Slots without those of `part`, newest first. `part` must be one of the
-    /// windows this one is the sum of.
+    /// Returns the slots with the counts of `part` subtracted, newest first. `part` must be one of
+    /// the windows that were summed into this one.
     pub(crate) fn newest_first_without<'a>(
         &'a self,
         part: Option<&'a Self>,
@@ -321,7 +326,7 @@ impl Window {
         })
     }
 
-    /// Of each slot, no more than `whole` has in it.
+    /// Returns a copy of this window in which each slot's counts are capped at those of `whole`.
     #[must_use]
     pub fn within(&self, whole: &Self) -> Self {
         let mut theirs = whole.seen().peekable();
@@ -335,7 +340,8 @@ impl Window {
         Self { slots }
     }
 
-    /// The sum without `part`, which must be one of the windows in it.
+    /// Returns this window with `part` subtracted. `part` must be one of the windows that were
+    /// summed into this one.
     pub fn without(&self, part: &Self) -> Self {
         let mut slots: VecDeque<_> = self
             .newest_first_without(Some(part))
@@ -346,12 +352,12 @@ impl Window {
         Self { slots }
     }
 
-    /// Sum over slots that start at or after `since`.
+    /// Sums the outcomes in the slots that start at or after `since`.
     pub fn total_since(&self, since: Timestamp) -> Counts {
         self.seen_since(since).counts
     }
 
-    /// The same with what was overdue.
+    /// Sums the outcomes and overdue requests in the slots that start at or after `since`.
     pub fn seen_since(&self, since: Timestamp) -> Seen {
         let first = first_slot(since);
         let from = self.slots.partition_point(|slot| slot.index < first);
@@ -360,19 +366,19 @@ impl Window {
         self.slots.range(from..).fold(Seen::default(), add)
     }
 
-    /// Whether any outcome was bad.
+    /// Returns whether any request failed, got an overload response or was slow.
     pub fn has_trouble(&self) -> bool {
         let bad = |slot: &Slot| slot.failures | slot.overloads | slot.slow | slot.overdue;
         self.slots.iter().any(|slot| bad(slot) > 0)
     }
 
-    /// The index of the oldest slot of which `is` holds.
+    /// Returns the index of the oldest slot that satisfies the predicate `is`.
     pub(crate) fn oldest_slot(&self, is: impl Fn(Seen) -> bool) -> Option<u64> {
         let found = self.slots.iter().find(|slot| is(slot.seen()));
         found.map(|slot| slot.index)
     }
 
-    /// No traffic at all.
+    /// Returns whether the window contains no traffic.
     pub fn is_empty(&self) -> bool {
         self.slots.is_empty()
     }
@@ -383,7 +389,7 @@ pub(crate) const fn first_slot(since: Timestamp) -> u64 {
     since.as_millis().div_ceil(SLOT_MS)
 }
 
-/// When a slot starts.
+/// Returns the start time of the slot with this index.
 pub const fn slot_start(index: u64) -> Timestamp {
     Timestamp::from_millis(index.saturating_mul(SLOT_MS))
 }

@@ -1,5 +1,8 @@
-//! An endpoint as a witness. Its failures travel as those of a caller with a marked hash, so that older control planes
-//! store them, pass them on, and open nothing for them either.
+//! Detects when a single endpoint causes a backend's failures.
+//!
+//! An endpoint's failures are reported as if they belonged to a client with a specially marked
+//! hash. Older control planes therefore store and forward them, and do not open the breaker for
+//! them either.
 
 use super::{Accused, AccusedKind, Blamed, LEAST_SHARED};
 use crate::{
@@ -9,15 +12,17 @@ use crate::{
     window::{SLOT, Window},
 };
 
-/// The upper half of an endpoint's hash.
+/// The marker in the upper 32 bits of a hash that identifies an endpoint instead of a client.
 const MARK: u64 = u32::from_be_bytes(*b"endp") as u64;
 
-/// Siblings share an endpoint's trouble from so many failures on, and from one for so many of its own.
+/// One endpoint is not considered the sole cause once the other endpoints have at least
+/// `SIBLINGS_FAIL` failures, and at least one for every `OWN_FOR_ONE` failures of that endpoint.
 const SIBLINGS_FAIL: u64 = 2;
 const OWN_FOR_ONE: u64 = 4;
 
 impl Accused {
-    /// The `failures` of an endpoint that has siblings. Its `key` is the same at every agent.
+    /// Creates an entry for the `failures` of one of a backend's several endpoints. `key`
+    /// identifies the endpoint and is the same at every agent.
     pub fn endpoint(key: ShedKey, failures: Window) -> Self {
         Self {
             kind: AccusedKind::Caller,
@@ -34,13 +39,15 @@ impl Accused {
 }
 
 impl Blamed {
-    /// Whether it is an endpoint, of which only failures are counted.
+    /// Returns whether the cause is an endpoint. Only failures are counted for endpoints, so
+    /// `requests` is 0.
     pub(crate) const fn is_endpoint(&self) -> bool {
         self.requests == 0
     }
 }
 
-/// The endpoint that has nearly all bad requests since their onset. `seen` holds all of the backend's outcomes.
+/// Returns the endpoint that accounts for nearly all failed requests since the failures began, if
+/// there is one. `seen` holds all of the backend's outcomes.
 pub(crate) fn blame_endpoint(
     rule: &Rule,
     seen: &Window,

@@ -1,28 +1,28 @@
-//! The reasons for which a gateway refuses a request to a backend.
+//! The reasons why a gateway rejects a request instead of forwarding it to a backend.
 
-/// Why a backend's gate refuses.
+/// The reason why a gateway rejected a request to a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RefusalReason {
     /// The fleet's or the POP's breaker is OPEN.
     Open,
-    /// It is HALF_OPEN and this request holds no trial lease.
+    /// The breaker is HALF_OPEN, and this request is not a trial request.
     HalfOpen,
-    /// Over the ramp's admission.
+    /// The request is beyond the share that the recovery ramp admits.
     Ramp,
-    /// This agent's own breaker.
+    /// The agent's local breaker rejected the request.
     Local,
     /// `limits.max_concurrency` requests are in flight.
     Limit,
-    /// It waited for `limits.queue_timeout` without a free slot.
+    /// The request waited for `limits.queue_timeout` without getting a concurrency slot.
     QueueTimeout,
-    /// An operator's override.
+    /// An operator's override blocks the backend.
     Override,
-    /// The fleet's throttle.
+    /// The request is beyond the share that the fleet's throttle admits.
     Throttle,
 }
 
 impl RefusalReason {
-    /// The reason in metrics, headers and problem bodies.
+    /// Returns the reason code used in metrics, headers and error response bodies.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Open => "open",

@@ -1,32 +1,35 @@
-//! The Retry-After of a refused request. Callers are spread over the time in which room returns,
-//! so that they do not come back together. `dice` is uniform in [0, 1).
+//! Computes the `Retry-After` of a rejected request.
+//!
+//! Values are spread over the period in which capacity returns, so that clients do not all retry
+//! together. In every function, `dice` is a uniform random number in [0, 1).
 
 use std::time::Duration;
 
 use super::{RefusalReason, Shares};
 use crate::{breaker::Ramp, time::Timestamp};
 
-/// The spread where there is no ramp.
+/// The minimum period over which `Retry-After` values are spread, used even without a ramp.
 const SPREAD: Duration = Duration::from_secs(1);
 
-/// The least Retry-After.
+/// The minimum `Retry-After`.
 const LEAST: Duration = Duration::from_secs(1);
 
-/// Time from 0 to full admission where the control plane admits 10 % more a second, as the
-/// throttle and returning traffic do.
+/// The time that admission takes to rise from 0 to 100 % at 10 % per second, the rate of the
+/// throttle and of traffic returning after a failover.
 const RISE: Duration = Duration::from_secs(10);
 
-/// For a request that may find room any moment.
+/// Returns the `Retry-After` for a request that could be admitted at any moment.
 pub fn soon(dice: f64) -> Duration {
     spread(Duration::ZERO, dice).max(LEAST)
 }
 
-/// For a request of the `refused` share of the demand, 0 to 1, that has no room.
+/// Returns the `Retry-After` for a request rejected for lack of capacity. `refused` is the share of
+/// the demand being rejected, from 0 to 1.
 pub fn without_room(refused: f64, dice: f64) -> Duration {
     spread(RISE.mul_f64(refused.clamp(0.0, 1.0)), dice).max(LEAST)
 }
 
-/// For a request that one of these shares refuses for `reason`.
+/// Returns the `Retry-After` for a request rejected by a ramp or the throttle in `shares`.
 pub fn over_share(shares: &Shares, reason: RefusalReason, now: Timestamp, dice: f64) -> Duration {
     if reason == RefusalReason::Throttle {
         return without_room(1.0 - shares.throttle.unwrap_or(1.0), dice);
@@ -36,13 +39,13 @@ pub fn over_share(shares: &Shares, reason: RefusalReason, now: Timestamp, dice: 
     spread(longest.unwrap_or_default(), dice).max(LEAST)
 }
 
-/// For a request to a backend that takes only trials: the time until the next trial, and the
-/// caller's place in the ramp behind it.
+/// Returns the `Retry-After` while a backend accepts only trial requests: the time until the next
+/// trial, plus a random part of the ramp that follows.
 pub fn while_shut(until_trial: Duration, ramp: Duration, dice: f64) -> Duration {
     (until_trial + spread(ramp, dice)).max(LEAST)
 }
 
-/// Spreads callers evenly over `wait`.
+/// Returns a random delay of up to `wait` plus `SPREAD`, so that retries are spread evenly.
 fn spread(wait: Duration, dice: f64) -> Duration {
     (wait + SPREAD).mul_f64(dice)
 }

@@ -3,7 +3,7 @@ use super::*;
 const NOW: Timestamp = Timestamp::from_millis(60_000);
 const RAMP: Duration = Duration::from_secs(10);
 
-/// A closed circuit whose ramp admits this share at [`NOW`].
+/// Returns a closed circuit whose ramp admits the given share of requests at [`NOW`].
 fn closed(admission: f64) -> Circuit {
     Circuit::Closed {
         since: NOW,

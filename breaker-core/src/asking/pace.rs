@@ -1,43 +1,49 @@
-//! How often agents talk, by how many there are: what each of thousands does at once keeps the control
-//! plane from telling the others.
+//! Scales the intervals for reports, acknowledgements and heartbeats with the number of agents.
+//!
+//! If thousands of agents all sent messages at once, the control plane would be slow to deliver
+//! decisions to the others.
 
 use std::time::Duration;
 
 use crate::reporting;
 
-/// Agents report this often in calm times.
+/// The interval between an agent's reports in steady state.
 pub const CALM_REPORTS: Duration = reporting::CALM;
 
-/// And this often when something is wrong,
+/// The shortest interval between an agent's reports during a fault.
 const HOT_REPORTS: Duration = reporting::HOT;
 
-/// but so much apart for each agent there is: a breaker that opens makes all of them report.
+/// The report interval during a fault, per agent in the fleet. The interval grows with the fleet
+/// because an opening breaker makes all agents report.
 const HOT_FOR_EACH: Duration = Duration::from_micros(500);
 
-/// Fewer agents may acknowledge decisions at once.
+/// The fleet size from which acknowledgements are spread over time. In smaller fleets, agents
+/// acknowledge decisions immediately.
 const PACED_FROM_AGENTS: u32 = 100;
 
-/// More of them take so much time for each.
+/// The time allowed for acknowledging a decision, per agent in the fleet.
 const ACKNOWLEDGE_FOR_EACH: Duration = Duration::from_micros(200);
 
-/// At least this, as the first agents are told before the others have connected.
+/// The minimum time allowed for acknowledgements in a large fleet. The first agents receive this
+/// setting before the others have connected.
 const ACKNOWLEDGE_LEAST: Duration = Duration::from_millis(200);
 
-/// Agents accept no longer time.
+/// The maximum time allowed for acknowledgements. Agents do not accept a longer value.
 const ACKNOWLEDGE_MOST: Duration = Duration::from_secs(5);
 
-/// An agent that reports sends heartbeats once it has heard nothing for so long for each agent there is,
-/// between these limits.
+/// An agent that is reporting sends a heartbeat after the control plane has been silent for this
+/// long per agent in the fleet, clamped between `HEARTBEAT_LEAST` and `HEARTBEAT_MOST`.
 const HEARTBEAT_FOR_EACH: Duration = Duration::from_millis(1);
 const HEARTBEAT_LEAST: Duration = Duration::from_millis(2500);
 const HEARTBEAT_MOST: Duration = Duration::from_secs(8);
 
-/// How often agents report when something is wrong.
+/// Returns the interval between an agent's reports during a fault.
 pub fn hot_reports(agents: usize) -> Duration {
     for_each(HOT_FOR_EACH, agents).clamp(HOT_REPORTS, CALM_REPORTS)
 }
 
-/// The first half of this time is for telling all agents, the second for their acknowledgements.
+/// Returns the time within which agents acknowledge a decision. The first half is reserved for
+/// sending the decision to all agents, and the second half for their acknowledgements.
 pub fn acknowledge_within(agents: usize) -> Duration {
     match agents < PACED_FROM_AGENTS as usize {
         true => Duration::ZERO,
@@ -45,7 +51,8 @@ pub fn acknowledge_within(agents: usize) -> Duration {
     }
 }
 
-/// How long an agent that reports waits for a word before it sends a heartbeat.
+/// Returns how long an agent that is reporting waits for a message from the control plane before it
+/// sends a heartbeat.
 pub fn heartbeat_after(agents: usize) -> Duration {
     for_each(HEARTBEAT_FOR_EACH, agents).clamp(HEARTBEAT_LEAST, HEARTBEAT_MOST)
 }

@@ -1,50 +1,55 @@
-//! Requests by when they were sent. The latest answers are the quick ones, so a latency is that of the latest
-//! requests of which most are answered.
+//! Groups requests into cohorts by the time they were sent, and measures each cohort's latency.
+//!
+//! The most recent responses are biased towards fast requests. Latency is therefore taken from the
+//! newest cohort in which most requests have completed.
 
 use std::{collections::BTreeMap, ops::AddAssign};
 
-/// Requests are counted in steps of so many milliseconds.
+/// The length of the time steps in which requests are counted, in milliseconds.
 pub const STEP_MS: u64 = 100;
 
 const STEP: f64 = STEP_MS as f64 / 1e3;
 
-/// Seconds of latency below which differences hardly count.
+/// The latency, in seconds, below which differences are treated mostly as noise.
 pub(super) const NOISE: f64 = 0.2;
 
-/// Requests of a cohort that is sent within one latency. A longer one needs fewer.
+/// The number of requests needed to form a cohort (a group of consecutive requests) that spans one
+/// latency period. Longer cohorts need fewer, down to `LEAST_SIZE`.
 const SIZE: f64 = 20.0;
 const LEAST_SIZE: f64 = 5.0;
 
-/// A request without an answer is assumed to take so many times as long as it has so far.
+/// A pending request is assumed to take this many times as long as it has waited so far.
 const UNANSWERED: f64 = 1.3;
 
-/// Steps that are kept: two minutes.
+/// The number of time steps kept, which covers two minutes.
 const KEPT: u64 = 1200;
 
-/// An answer's part of [`Step::speed`]. The mean of speeds follows quick answers, so a few long polls do not move it.
+/// Returns one response's contribution to [`Step::speed`], roughly the inverse of its latency. Fast
+/// responses dominate the mean of these values, so a few long polls do not distort it.
 pub fn speed(seconds: f64) -> f64 {
     1.0 / (seconds + NOISE)
 }
 
-/// The requests that were sent in one step. Those of several agents and reports add up.
+/// Counts of the requests sent during one time step. Counts from several agents and reports can be
+/// added together.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Step {
-    /// All of them.
+    /// The number of requests sent in this time step.
     pub sent: f64,
-    /// Those that were served,
+    /// The number of sent requests that the backend served.
     pub answered: f64,
-    /// and the sum of their [speeds](speed).
+    /// The sum of the [speeds](speed) (inverse latencies) of the served requests.
     pub speed: f64,
-    /// Of those, the ones whose callers had left.
+    /// The number of served requests whose clients had already disconnected.
     pub wasted: f64,
-    /// Those that were cancelled or failed after a long wait,
+    /// The number of requests that were cancelled or failed after a long wait.
     pub lost: f64,
-    /// and the sum of their speeds.
+    /// The sum of the speeds (inverse latencies) of the `lost` requests.
     pub lost_speed: f64,
-    /// Those that ended otherwise, and say nothing about a queue.
+    /// The number of requests that ended in any other way, which says nothing about queueing.
     pub ignored: f64,
-    /// Requests that ended in this step, whenever they were sent.
+    /// The number of requests that ended in this time step, regardless of when they were sent.
     pub ended: f64,
 }
 
@@ -61,37 +66,38 @@ impl AddAssign for Step {
     }
 }
 
-/// Requests that were sent one after the other.
+/// A group of consecutively sent requests whose latency is measured together.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Cohort {
-    /// When the first was sent.
+    /// The time at which the cohort's first request was sent, in seconds.
     pub(super) began: f64,
-    /// Those that have ended.
+    /// The number of requests in the cohort that have ended.
     pub(super) count: f64,
-    /// Requests in flight when they were sent.
+    /// The mean number of requests in flight when the cohort's requests were sent.
     pub(super) in_flight: f64,
     pub(super) latency: f64,
-    /// The share of those that have ended whose callers got no answer.
+    /// The share of the ended requests whose clients received no response.
     pub(super) in_vain: f64,
 }
 
 impl Cohort {
-    /// Whether hardly anybody has waited for its answers.
+    /// Returns whether almost all clients in this cohort went without a response.
     pub(super) fn is_wasted(&self) -> bool {
         self.in_vain > 0.9
     }
 }
 
-/// The steps that are not judged yet.
+/// The request counts of the time steps that have not been evaluated yet.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Cohorts {
     steps: BTreeMap<u64, Step>,
     first: u64,
-    /// The least latency of the requests after the last cohort that was taken.
+    /// A lower bound on the latency of the requests sent after the last completed cohort, in
+    /// seconds.
     pub(super) at_least: f64,
 }
 
-/// Sums over the steps of a cohort.
+/// Running totals over the time steps that make up one cohort of requests.
 #[derive(Default)]
 struct Sums {
     began: Option<f64>,
@@ -108,7 +114,8 @@ impl Cohorts {
         }
     }
 
-    /// Takes the cohorts whose latency is known, oldest first. Reports are complete up to `heard`.
+    /// Removes and returns the cohorts whose latency is known, oldest first. Agents' reports are
+    /// complete up to the time `heard`.
     pub(super) fn take(&mut self, mut in_flight: f64, usual: f64, heard: f64) -> Vec<Cohort> {
         let (mut known, mut sums) = (Vec::new(), Sums::default());
         in_flight -= self
@@ -129,7 +136,8 @@ impl Cohorts {
             if span >= 0.5 && sums.count() >= (SIZE / span.max(1.0)).max(LEAST_SIZE) {
                 if let Some(cohort) = sums.cohort() {
                     known.push(cohort);
-                    // Its last requests may be the first of a slowdown, so they begin the next one if none has ended.
+                    // The cohort's last requests may be the start of a slowdown. If none of them
+                    // has ended, they move to the next cohort.
                     (self.first, self.at_least) = (last_ended + 1, 0.0);
                 } else {
                     self.at_least = self.at_least.max(sums.latency(1.0));
@@ -160,7 +168,8 @@ impl Sums {
         self.pending_speed += pending * speed(now - sent_at);
     }
 
-    /// `None`: the requests in flight could still change its latency much.
+    /// Returns the completed cohort, or `None` if pending requests could still change its latency
+    /// significantly.
     fn cohort(&self) -> Option<Cohort> {
         let Step {
             sent,
@@ -183,7 +192,8 @@ impl Sums {
         })
     }
 
-    /// If the requests without an answer take so many `times` as long as they have so far.
+    /// Returns the cohort's latency, assuming that unanswered requests take `times` as long as they
+    /// have waited so far.
     fn latency(&self, times: f64) -> f64 {
         let Step {
             answered,
@@ -192,10 +202,12 @@ impl Sums {
             lost_speed,
             ..
         } = self.all;
-        // A young request or an impatient caller does not make the backend quick. `min` ignores a 0 / 0.
+        // Recently sent requests and clients that give up early must not make the backend look
+        // fast. `min` ignores the NaN from 0 / 0.
         let lost_speed = (lost_speed / times).min(lost * speed / answered);
         let pending_speed = (self.pending_speed / times).min(self.pending * speed / answered);
-        // If most still wait beside quick answers, they are long by nature.
+        // If most requests are still pending while others finish quickly, the pending ones are
+        // long-running by nature, so they get less weight.
         let counted = ((answered + lost).max(1.0) / 1.5 / self.pending).min(1.0);
         let count = answered + lost + counted * self.pending;
         let latency = count / (speed + lost_speed + counted * pending_speed) - NOISE;

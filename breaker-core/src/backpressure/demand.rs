@@ -1,56 +1,62 @@
-//! What agents have in flight, hold and are asked for.
+//! Tracks agents' demand for a backend: request rates, requests in flight and queued requests. The
+//! concurrency limit is divided according to this demand.
 
 use std::ops::AddAssign;
 
-/// Requests get places in this order: by priority, and within each a region's own callers before those that fail over.
+/// The number of ranks in which requests compete for concurrency slots. Requests rank by priority.
+/// Within each priority, a region's normal traffic comes before failover traffic.
 pub(super) const RANKS: usize = 8;
 
-/// Seconds over which rates are measured, and requests in flight.
+/// The averaging periods, in seconds, for request rates (`RATE_SPAN`) and for needed concurrency
+/// (`NEED_SPAN`).
 const RATE_SPAN: f64 = 2.0;
 const NEED_SPAN: f64 = 0.4;
 
-/// One agent's requests for one backend. Lists are by priority, the most important first.
+/// A sample of one agent's requests to one backend. Arrays are indexed by priority, most important
+/// first.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Sample {
-    /// Since the last sample: requests that were meant for it,
+    /// The number of requests destined for the backend since the last sample.
     pub wanted: [f64; 4],
-    /// that it answered,
+    /// The number of requests that the backend served since the last sample.
     pub answered: f64,
-    /// and that were refused or given up after a wait.
+    /// The number of requests that were rejected or abandoned after queueing, since the last
+    /// sample.
     pub unserved: f64,
-    /// Now: requests in flight,
+    /// The number of requests currently in flight.
     pub in_flight: [f64; 4],
-    /// and in the agent's queue.
+    /// The number of requests currently in the agent's queue.
     pub waiting: [f64; 4],
-    /// The agent prefers another region.
+    /// Whether the agent prefers another region and uses this backend only for failover.
     pub is_standby: bool,
 }
 
-/// The requests of any number of agents for one backend.
+/// The combined demand of any number of agents for one backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Demand {
-    /// Rates of a [`Sample`]'s counts, by rank.
+    /// The requests per second destined for the backend, by rank (priority, then normal before
+    /// failover traffic).
     pub wanted: [f64; RANKS],
-    /// Likewise.
+    /// The requests per second that the backend serves.
     pub answered: f64,
-    /// Likewise.
+    /// The requests per second that are rejected or abandoned after queueing.
     pub unserved: f64,
-    /// Places that requests could use, by rank.
+    /// The number of concurrency slots that the requests could use, by rank.
     pub need: [f64; RANKS],
-    /// Now.
+    /// The number of requests currently in flight.
     pub in_flight: f64,
-    /// Of the last moments.
+    /// A moving average of the number of requests in flight.
     pub mean_in_flight: f64,
-    /// Now.
+    /// The number of requests currently queued at agents.
     pub waiting: f64,
-    /// Agents with requests.
+    /// The number of agents that have requests for the backend.
     pub agents: f64,
 }
 
 impl Demand {
-    /// Requests a second that are meant for the backend.
+    /// Returns the total requests per second destined for the backend.
     pub fn rate(&self) -> f64 {
         self.wanted.iter().sum()
     }
@@ -71,7 +77,7 @@ impl AddAssign for Demand {
     }
 }
 
-/// Makes one agent's [`Demand`] of its samples.
+/// Turns one agent's samples into a smoothed [`Demand`].
 #[derive(Debug, Clone, Default)]
 pub struct Meter {
     last: Sample,
@@ -80,7 +86,7 @@ pub struct Meter {
 }
 
 impl Meter {
-    /// Takes a sample.
+    /// Adds a sample taken at `now`.
     pub fn add(&mut self, sample: Sample, now: f64) {
         self.demand(now);
         self.last = sample;
@@ -91,7 +97,7 @@ impl Meter {
         self.demand.unserved += sample.unserved / RATE_SPAN;
     }
 
-    /// The demand now.
+    /// Updates the moving averages to `now` and returns the current demand.
     pub fn demand(&mut self, now: f64) -> Demand {
         let passed = (now - std::mem::replace(&mut self.at, now)).max(0.0);
         let [of_rate, of_need] = [RATE_SPAN, NEED_SPAN].map(|span| (-passed / span).exp());
@@ -107,7 +113,8 @@ impl Meter {
             self.demand.mean_in_flight * of_rate + next.in_flight * (1.0 - of_rate);
         for priority in 0..4 {
             let rank = self.rank(priority);
-            // Requests that go on to another region are in no queue.
+            // Include a term for the request rate, because requests that fail over to another
+            // region never appear in the queue.
             let need = self.last.in_flight[priority]
                 + self.last.waiting[priority]
                 + next.wanted[rank] * NEED_SPAN / 2.0;

@@ -1,7 +1,9 @@
-//! Finds the limit: the requests in flight at which a backend is busy and its own queue is short.
+//! The limit algorithm. Finds the concurrency at which a backend is fully busy while its internal
+//! queue stays short.
 //!
-//! In calm times it is generous: twice what the backend works on, and a second's requests. Once answers are late it
-//! follows the [model](super::model): the backend's workers, and what they serve within the allowed delay.
+//! In steady state the limit is generous: twice the requests that the backend is working on, plus
+//! one second of requests. Once latency rises, the limit follows the [model](super::model): the
+//! backend's workers, plus the requests that they can serve within the allowed queueing delay.
 
 use super::{
     Demand, Limit, NO_QUEUE_IN_FLIGHT, Step, blend,
@@ -11,93 +13,108 @@ use super::{
     usual::Usual,
 };
 
-/// The allowed delay: this share of the base latency, and so many seconds.
+/// The queueing delay allowed at a backend is `DELAY_SHARE` of its base latency plus `DELAY`
+/// seconds.
 const DELAY_SHARE: f64 = 0.5;
 const DELAY: f64 = 0.4;
 
-/// Less than this share of the base latency would leave workers idle, whatever callers prefer.
+/// The minimum allowed queueing delay, as a share of the base latency. Less would leave workers
+/// idle, so this applies even if clients want faster responses.
 const LEAST_DELAY_SHARE: f64 = 0.2;
 
-/// Seconds of requests that may pile up in a backend which has shown no queue yet.
+/// The seconds' worth of requests that may accumulate in a backend that has not shown any queueing
+/// yet.
 const SPARE: f64 = 1.0;
 
-/// Requests reach a limit from this share of it on.
+/// The share of the concurrency limit at which the limit counts as reached.
 const NEAR: f64 = 0.8;
 
-/// A limit ends when it was not needed for so many seconds.
+/// The concurrency limit is lifted after it has not been needed for this many seconds.
 const STAYS: f64 = 5.0;
 
-/// It also ends when callers bear a silence of so many seconds, before the first are refused: they may be long polls.
+/// The concurrency limit is lifted when clients wait this many seconds for a silent backend without
+/// giving up, because the requests may be long polls. This is shorter than the time after which
+/// queued requests are rejected.
 const LONG_POLL: f64 = 9.0;
 
-/// Seconds until agents keep a new limit.
+/// The time until agents enforce a new limit, in seconds.
 const TAKES_EFFECT: f64 = 0.3;
 
-/// The rate of answers lags behind a rising limit by up to this factor.
+/// The maximum factor by which the response rate lags behind a rising limit.
 const RATE_LAG: f64 = 1.3;
 
-/// The limit stays between these quantiles of the model's, so it moves only when the model is fairly sure.
+/// The limit is kept between these quantiles of the model's estimate, so that it changes only when
+/// the model is fairly confident.
 const BETWEEN: [f32; 2] = [0.4, 0.7];
 
-/// One cohort moves the limit to at most so many times its requests in flight, or that part of them.
+/// The maximum factor by which one cohort of requests can move the limit above or below that
+/// cohort's concurrency.
 const MOST_CHANGE: f64 = 4.0;
 
-/// After a queue, the limit rises within about so many seconds.
+/// The approximate time, in seconds, over which the limit rises again after the backend has shown
+/// queueing.
 const RISES_WITHIN: f64 = 4.0;
 
-/// A delay below this share of the allowed one is none.
+/// A queueing delay below this share of the allowed delay is treated as no delay.
 const QUICK: f64 = 1.0 / 3.0;
 
-/// While the base latency is unusual, the backend's queue is longer by this share in every other stretch of so many
-/// latencies; in a mild overload, the whole limit is. At a steady limit the model could not see that it is too low.
+/// While the base latency is above its baseline, the backend's allowed queue is periodically
+/// extended by the share `SWING`, in alternating periods of `SWINGS_EVERY` latencies. In a mild
+/// overload the whole limit is raised by that share. A constant limit would never reveal spare
+/// capacity.
 const SWING: f64 = 0.5;
 const SWINGS_EVERY: f64 = 3.0;
 
-/// It is also tested about once in so many latencies, with this share of the workers.
+/// About once every `TESTED_EVERY` latencies, the limit is briefly lowered to `TESTED_WITH` of the
+/// estimated workers, to check the estimate.
 const TESTED_EVERY: f64 = 40.0;
 const TESTED_WITH: f64 = 0.6;
 
-/// A silent backend gets so many requests beyond its limit in each stretch as long as its silence.
+/// The number of requests sent beyond the limit to a backend that has stopped responding, per
+/// period as long as its silence so far.
 const PROBES: f64 = 4.0;
 
-/// What a [`Law`] has learned. Another one can go on from it.
+/// The state learned by the limit algorithm ([`Law`]), from which another instance can continue.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Memory {
-    /// The limit on requests in flight; 0: nothing is known yet.
+    /// The concurrency limit, or 0 if nothing has been learned yet.
     pub places: f64,
-    /// The latency without a queue.
+    /// The backend's latency without queueing, in seconds.
     pub base: f64,
-    /// The limit is in force.
+    /// Whether the concurrency limit is being enforced.
     pub is_limiting: bool,
 }
 
-/// What a limit depends on beside the requests.
+/// The inputs to the limit algorithm other than per-request measurements.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Terms {
-    /// The demand of the agents whose steps are recorded.
+    /// The demand of the agents whose requests this instance measures.
     pub own: Demand,
-    /// That of other replicas' agents.
+    /// The demand of the agents connected to other replicas.
     pub others: Demand,
-    /// Seconds for which reports may be outstanding.
+    /// The maximum delay of agents' reports, in seconds.
     pub lag: f64,
-    /// The longest recent wait that two agents saw, if there are two: one broken path is no queue.
+    /// The longest recent latency seen by at least two agents, if two use the backend. Requiring
+    /// two keeps one broken network path from looking like a queue.
     pub confirmed: Option<f64>,
     /// The service's `breaker.latency_target`.
     pub target: Option<f64>,
-    /// When most callers have left, if they were seen to.
+    /// The time after which most clients give up, in seconds, if that has been observed.
     pub patience: Option<f64>,
-    /// Unix time, by which laws that share a backend test their limits together.
+    /// The Unix time in seconds. All instances that limit the same backend use it to test their
+    /// limits simultaneously.
     pub unix: f64,
-    /// Other agents may use the backend, of which nothing is known.
+    /// Whether agents that this instance knows nothing about may also use the backend.
     pub is_partial: bool,
-    /// Another law decides, and this one only keeps up.
+    /// The state of the instance that decides the limit, if this instance only follows it.
     pub leader: Option<Memory>,
 }
 
 impl Terms {
-    /// The delay that requests may have in a backend with this base latency: at most half of what callers can spare.
+    /// Returns the queueing delay allowed at a backend with this base latency. The delay is at most
+    /// half of the extra time that clients are willing to wait.
     fn allowed(&self, base: f64) -> f64 {
         let longest = self
             .target
@@ -110,43 +127,47 @@ impl Terms {
     }
 }
 
-/// One backend's law.
+/// The algorithm that learns one backend's concurrency limit.
 #[derive(Debug, Clone, Default)]
 pub struct Law {
     cohorts: Cohorts,
     usual: Usual,
-    /// `None` in calm times, and while another law decides.
+    /// The model of the backend's capacity. `None` in steady state, and while another instance
+    /// decides the limit.
     model: Option<Box<Model>>,
     backend: Estimate,
     overload: Overload,
-    /// The newest that is judged.
+    /// The most recently evaluated cohort of requests.
     last: Cohort,
     places: f64,
-    /// When the limit was last needed; `None`: it is not in force.
+    /// The time at which the limit was last needed, or `None` if the limit is not active.
     needed_at: Option<f64>,
-    /// When the backend last showed a queue; `None`: not under this limit.
+    /// The time at which the backend last showed queueing, or `None` if it has not since the limit
+    /// became active.
     queued_at: Option<f64>,
-    /// The base latency before the last test of this limit.
+    /// The base latency estimated before the limit was last lowered as a test.
     tested_base: Option<f64>,
-    /// Since when a test holds requests below the limit.
+    /// The start of the running test, during which concurrency is kept below the normal limit.
     test_since: Option<f64>,
-    /// The limit is raised by its swing.
+    /// Whether the limit is temporarily raised to look for spare capacity.
     is_swung: bool,
-    /// When it last answered or owed nothing; `None`: since the last decision.
+    /// The time at which the backend last responded or had no pending requests. `None` if that
+    /// happened after the last call to `decide`.
     answered_at: Option<f64>,
-    /// Of the last decision.
+    /// The time of the last call to `decide`, in seconds.
     at: f64,
     unix: f64,
 }
 
 impl Law {
-    /// Adds to the step with this number: milliseconds / [`STEP_MS`](super::STEP_MS).
+    /// Adds request counts to time step `at`, which is the time in milliseconds divided by
+    /// [`STEP_MS`](super::STEP_MS).
     pub fn record(&mut self, at: u64, step: Step) {
         self.answered_at.take_if(|_| step.answered > 0.0);
         self.cohorts.record(at, step);
     }
 
-    /// What it has learned.
+    /// Returns the learned state, from which another instance can continue.
     pub fn memory(&self) -> Memory {
         let tested = self.test_since.map_or(f64::INFINITY, |_| {
             (TESTED_WITH * self.backend.workers).max(NO_QUEUE_IN_FLIGHT)
@@ -158,7 +179,8 @@ impl Law {
         }
     }
 
-    /// The limit, if one must be in force. Call it in every step while that may be so.
+    /// Returns the concurrency limit, or `None` if no limit is needed. Call this once per time step
+    /// while a limit may be needed.
     pub fn decide(&mut self, terms: &Terms, now: f64) -> Option<Limit> {
         let passed = (now - std::mem::replace(&mut self.at, now)).clamp(0.0, 1.0);
         let unix_before = std::mem::replace(&mut self.unix, terms.unix);
@@ -191,7 +213,8 @@ impl Law {
             {
                 self.needed_at = None;
             }
-            // It may go on from a part of less than one place.
+            // Keep at least one slot, because the algorithm may have resumed from an agent's share
+            // of less than one.
             None if self.is_needed(latency, &all, terms) => {
                 (self.needed_at, self.places) = (Some(now), self.places.max(1.0));
             }
@@ -239,12 +262,14 @@ impl Law {
         terms.allowed(self.backend.base)
     }
 
-    /// The rate at which the last cohort was served. Long polls in flight add nothing to it.
+    /// Returns the rate at which the last cohort of requests was served. The rate is capped so that
+    /// long polls in flight do not inflate it.
     fn rate(&self, all: &Demand) -> f64 {
         (self.last.in_flight / self.last.latency).min(RATE_LAG * all.answered)
     }
 
-    /// A limit begins when requests are late and pile up, and holds while they reach it.
+    /// Returns whether a limit is needed. A limit starts when requests are slow and accumulate, and
+    /// stays while requests reach it.
     fn is_needed(&self, latency: f64, all: &Demand, terms: &Terms) -> bool {
         let is_late = self.places > 0.0 && latency > self.backend.base + self.allowed(terms) / 2.0;
         let piles_up = all.in_flight > self.places / 2.0
@@ -253,7 +278,8 @@ impl Law {
         (is_late && piles_up) || (self.needed_at.is_some() && is_reached)
     }
 
-    /// Whether the last cohort took longer than its callers or its owner allow.
+    /// Returns whether most clients of the last cohort went without a response, or its latency
+    /// exceeded the configured target.
     fn is_too_late(&self, terms: &Terms) -> bool {
         self.last.in_vain > 0.5
             || terms
@@ -261,12 +287,14 @@ impl Law {
                 .is_some_and(|target| self.last.latency > target)
     }
 
-    /// Requests whose callers have left may keep all places. Half as many beside them show a recovery.
+    /// Returns the requests per second to allow beyond the limit while abandoned requests may
+    /// occupy every slot. Sending half as many again reveals a recovery.
     fn probes_while_wasted(&self) -> f64 {
         f64::from(self.last.is_wasted()) * self.places / 2.0 / self.last.latency.max(SPARE)
     }
 
-    /// At a steady limit, fewer workers look like slower ones. Only fewer requests tell them apart.
+    /// Returns whether to lower the limit briefly as a test. At a constant limit, fewer workers
+    /// look the same as slower workers, and only lower concurrency distinguishes them.
     fn needs_test(&self, unix_before: f64, terms: &Terms) -> bool {
         let Estimate { base, workers } = self.backend;
         let is_doubtful = self
@@ -279,14 +307,16 @@ impl Law {
         is_due && is_settled && self.is_exploring() && TESTED_WITH * workers > NO_QUEUE_IN_FLIGHT
     }
 
-    /// Whether it refuses requests by a base latency that calm times have not shown.
+    /// Returns whether requests are being rejected on the basis of a base latency that was never
+    /// seen in steady state.
     fn is_exploring(&self) -> bool {
         let is_unusual = !self.usual.is_known()
             || self.backend.base + NOISE > 1.4 * (self.usual.latency + NOISE);
         is_unusual && self.overload.is_lasting && self.model.is_some()
     }
 
-    /// A mild overload may be the limit's own doing, so each swing then tests for idle workers.
+    /// Switches the periodic increase of the limit on or off. The limit itself may be causing a
+    /// mild overload, so each increase then also tests for idle workers.
     fn follow_swing(&mut self) {
         let is_up = self.is_exploring() && self.turn(SWINGS_EVERY, self.unix).is_multiple_of(2);
         let was_up = std::mem::replace(&mut self.is_swung, is_up);
@@ -308,7 +338,9 @@ impl Law {
         f64::from(self.is_swung) * SWING * (self.places - steady).max(0.0)
     }
 
-    /// Numbers the stretches of so many latencies, or up to twice that, alike for all laws of a backend.
+    /// Returns the index of the current period, where a period lasts between `latencies` and twice
+    /// that many base latencies. The length is rounded to a power of two so that all instances for
+    /// a backend agree.
     fn turn(&self, latencies: f64, unix: f64) -> u64 {
         (unix
             / (latencies * (self.backend.base + NOISE))
@@ -347,7 +379,8 @@ impl Law {
             blend(&mut self.places, generous, 1.0 - NEAR);
             self.places = self.places.max(generous);
         } else if cohort.is_wasted() {
-            // Its latency shows only how long callers wait.
+            // Almost all clients gave up, so the measured latency reflects their timeout and not
+            // the backend.
             self.queued_at = Some(self.at);
             self.places = self.places.min(
                 (cohort.in_flight / 2.0)
@@ -359,16 +392,18 @@ impl Law {
         }
     }
 
-    /// Whether the last cohort was about as quick as usual, without a limit.
+    /// Returns whether no limit is active and the last cohort's latency was close to the baseline.
     fn is_calm(&self, terms: &Terms) -> bool {
         let delay = self.last.latency - self.usual.latency;
-        // A queue that grows slowly must not become usual.
+        // Be stricter when concurrency has grown, so that a slowly growing queue does not become
+        // the baseline.
         let may_queue = self.last.in_flight > 1.5 * self.usual.in_flight;
         let share = if may_queue { QUICK } else { 1.0 };
         self.needed_at.is_none() && delay <= share * terms.allowed(self.usual.latency)
     }
 
-    /// Twice what the backend works on, and a second's requests.
+    /// Returns the steady-state limit: twice the requests that the backend is working on, plus one
+    /// second of requests.
     fn generous(&self, all: &Demand, terms: &Terms) -> f64 {
         let Cohort {
             in_flight, latency, ..
@@ -383,8 +418,9 @@ impl Law {
             + NO_QUEUE_IN_FLIGHT
     }
 
-    /// Requests in flight that the last cohort has not waited for, as they are more than arrive within its latency.
-    /// They may be in another queue, so they show no workers.
+    /// Returns the number of in-flight requests that the last cohort overtook, estimated as the
+    /// excess over what arrives within its latency. Such requests may be in a different queue, so
+    /// they say nothing about the number of workers.
     fn overtaken(&self, all: &Demand) -> f64 {
         let ahead = 2.0 * all.rate().max(all.answered) * self.last.latency;
         (self.last.in_flight - self.usual.in_flight.max(1.0) - ahead).max(0.0)
@@ -406,13 +442,14 @@ impl Law {
         let [least, most] = model.places(BETWEEN, |base| terms.allowed(base));
 
         let has_queue = in_flight > self.backend.workers;
-        // A queue does no harm while the backend keeps up below the limit.
+        // Queueing is harmless as long as the backend keeps up with demand below the limit.
         let is_harmful = has_queue
             && (self.queued_at.is_some()
                 || in_flight > NEAR * self.places
                 || all.rate() * cohort.latency > RATE_LAG * in_flight
                 || self.is_too_late(terms));
-        // While it keeps up, requests in flight also rise with its latency if there is no queue. The cut will tell.
+        // While the backend keeps up, higher latency raises concurrency even without queueing. Make
+        // the model less certain, and let the lower limit show which case applies.
         if is_harmful
             && all.answered > NEAR * all.rate()
             && most < NEAR * self.places
@@ -432,7 +469,8 @@ impl Law {
                 .max(NO_QUEUE_IN_FLIGHT);
         } else {
             let wanted = (2.0 * all.rate() * self.backend.base).min(MOST_CHANGE * in_flight);
-            // Only a quick answer shows that those requests are in nobody's way, as long polls are.
+            // Raise the limit by the overtaken requests only if a fast response shows that they
+            // block nobody, as with long polls.
             let is_quick = cohort.latency < self.backend.base + QUICK * self.allowed(terms);
             let higher = (least + f64::from(is_quick && !has_queue) * overtaken)
                 .min(wanted.max(self.generous(all, terms)))

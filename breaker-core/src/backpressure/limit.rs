@@ -1,40 +1,45 @@
-//! Divides a limit among priorities and agents.
+//! Divides a backend's concurrency limit among priorities and agents, so that important requests at
+//! any agent are served first.
 
 use super::{Demand, Memory, Meter, demand::RANKS};
 
-/// A limit in force.
+/// An active concurrency limit for one backend.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Limit {
-    /// Its places, and what they follow from.
+    /// The number of concurrency slots, and the learned state behind it.
     pub memory: Memory,
-    /// What it is divided by.
+    /// The demand according to which the limit is divided.
     pub demand: Demand,
-    /// Of the latest requests, without their wait at agents.
+    /// The latency of the most recent requests in seconds, excluding time queued at agents.
     pub latency: f64,
-    /// The share of the demand that is served, once callers are refused or give up; else 1.
+    /// The share of the demand that is served. This stays 1 until requests are rejected or clients
+    /// give up.
     pub share: f64,
-    /// Requests a second beyond the limit, while the backend answers nobody.
+    /// The requests per second allowed beyond the limit while the backend is not responding.
     pub(super) probes: f64,
-    /// The share of the places that is kept for quick requests.
+    /// The share of the concurrency slots reserved for fast requests.
     pub(super) reserve: f64,
-    /// The rate that it serves in a lasting overload; else infinite.
+    /// The requests per second that the backend serves during a sustained overload. Infinite at
+    /// other times.
     pub(super) capacity: f64,
 }
 
-/// One agent's part of a [`Limit`]. Lists are by priority.
+/// One agent's share of a [`Limit`]. Arrays are indexed by priority.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Grant {
-    /// Its mean requests in flight.
+    /// The mean number of requests that the agent may have in flight.
     pub places: f64,
-    /// The share of them that is kept for quick requests.
+    /// The share of the agent's concurrency slots reserved for fast requests.
     pub reserve: f64,
-    /// With less than one place: the share of its requests that it may send, one at a time.
+    /// The share of its requests that an agent with less than one concurrency slot may send, one at
+    /// a time.
     pub chance: [f64; 4],
-    /// The share of requests that are served if they wait. It is less than 1 only in a lasting overload.
+    /// The share of requests that will be served if they queue. This is below 1 only during a
+    /// sustained overload.
     pub served: [f64; 4],
-    /// Requests a second beyond its places.
+    /// The requests per second that the agent may send beyond its concurrency slots.
     pub probes: f64,
     /// See [`Limit::latency`].
     pub latency: f64,
@@ -43,16 +48,18 @@ pub struct Grant {
 }
 
 impl Limit {
-    /// The part of the agent with this meter.
+    /// Returns the share of this limit for the agent whose demand `meter` tracks.
     pub fn grant(&self, meter: &Meter) -> Grant {
         let (places, all, own) = (self.memory.places, &self.demand, &meter.demand);
         let needed = fill(places, &all.need)
             .into_iter()
             .zip(own.need)
             .map(|(share, need)| share * need);
-        // Few agents have a burst at the same time.
+        // Give each agent more than an equal share of the spare slots, because few agents have a
+        // burst at the same time.
         let spare = (places - all.need.iter().sum::<f64>()).max(0.0) / all.agents.max(1.0).sqrt();
-        // The rate that fills the places within one latency, or a second.
+        // Compute the request rate that would fill the free slots within one latency, or within one
+        // second if that is longer.
         let within = self.latency.max(1.0);
         let rate = all.answered + (places - all.in_flight) / within;
         let by_priority =
@@ -68,7 +75,7 @@ impl Limit {
         }
     }
 
-    /// The share of each priority's requests that is refused.
+    /// Returns the share of requests that are rejected, for each priority.
     pub fn refused(&self) -> [f64; 4] {
         let (wanted, served) = (self.demand.wanted, fill(self.capacity, &self.demand.wanted));
         std::array::from_fn(|priority| {
@@ -82,7 +89,8 @@ impl Limit {
     }
 }
 
-/// The share of each rank that fits into `room`.
+/// Allocates the capacity `room` to the ranks in order, and returns the share of each rank's demand
+/// that fits.
 fn fill(mut room: f64, ranks: &[f64; RANKS]) -> [f64; RANKS] {
     ranks.map(|wanted| {
         let share = (room / wanted.max(f64::MIN_POSITIVE)).clamp(0.0, 1.0);

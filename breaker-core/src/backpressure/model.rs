@@ -1,88 +1,105 @@
-//! Estimates a backend's workers and base latency from `latency = base × max(1, requests in flight / workers)`.
+//! Estimates a backend's workers and base latency from `latency = base × max(1, requests in flight
+//! / workers)`.
 //!
-//! One late cohort fits a queue as well as a slowdown; cohorts with different requests in flight tell them apart. So the
-//! model keeps the probability of every pair on a grid, and updates it with each cohort by Bayes' rule. Between cohorts
-//! either figure may change, the base latency more often: a slow database leaves the workers as they are.
+//! One slow cohort of requests can be explained equally well by queueing or by a slowdown. Only
+//! cohorts at different concurrency levels distinguish the two. The model therefore keeps a
+//! probability for every (workers, base latency) pair on a grid, and updates it with each cohort by
+//! Bayes' rule.
+//!
+//! Either value may change between cohorts. The base latency changes more often: for example, a
+//! slow database does not change the number of workers.
 
 use super::{
     cohorts::{Cohort, NOISE},
     usual::Usual,
 };
 
-/// The grid is logarithmic with steps of 15 %: from 5 ms to 80 s, and from half a worker to a million. It takes 29 KB.
+/// The spacing of the logarithmic probability grid, about 15 % per step. The grid covers base
+/// latencies from 5 ms to 80 s and from half a worker to a million workers, and takes 29 KB.
 const STEP: f64 = 0.14;
 pub(super) const LEAST_BASE: f64 = 0.005;
 const BASES: usize = 70;
 const LEAST_WORKERS: f64 = 0.5;
 const WORKERS: usize = 104;
 
-/// Latencies are predicted in so many parts of a step.
+/// The number of subdivisions per grid step at which latencies are predicted.
 const PARTS: usize = 4;
 
-/// The chances that within one latency the base latency takes any new value, and each neighbouring one.
+/// The probabilities that, within one latency period, the base latency jumps to any new value
+/// (`BASE_JUMPS`) or drifts to each neighbouring grid value (`BASE_DRIFTS`).
 const BASE_JUMPS: f32 = 0.03;
 const BASE_DRIFTS: f32 = 0.05;
 
-/// What else changes within one latency.
+/// The model's assumptions about how a backend changes within one latency period.
 pub(super) struct Changes {
-    /// As for the base latency.
+    /// The probabilities that the number of workers jumps to any new value, or drifts to each
+    /// neighbouring grid value.
     workers_jump: f32,
     workers_drift: f32,
-    /// Slowdowns end: each step of base latency loses this share of its probability. At a steady limit nothing else
-    /// would keep the estimate from wandering upwards.
+    /// The share of its probability that a grid cell loses per step of base latency, reflecting
+    /// that slowdowns end. At a constant limit, nothing else would stop the estimate from drifting
+    /// upwards.
     fades: f32,
 }
 
-/// The law sees all requests.
+/// The assumptions used when the limit algorithm sees all of the backend's requests.
 pub(super) const WHOLE: Changes = Changes {
     workers_jump: 0.0015,
     workers_drift: 0.02,
     fades: 0.0015,
 };
 
-/// It shares a queue with requests that it does not see. They take workers, and their queue looks like a slowdown.
+/// The assumptions used when the backend also gets requests that the limit algorithm cannot see.
+/// Those requests occupy workers, and their queueing looks like a slowdown.
 pub(super) const SHARED: Changes = Changes {
     workers_jump: 0.03,
     workers_drift: 0.3,
     fades: 0.008,
 };
 
-/// The chance that a base latency which has just changed does so again: a slowdown spans several cohorts.
+/// The probability that a base latency that has just changed changes again. A slowdown usually
+/// develops over several measurements.
 const CHANGES_AGAIN: f32 = 0.3;
 
-/// Requests begin to wait before all workers are busy. A higher power gives a sharper bend.
+/// The exponent that shapes the transition from idle workers to queueing. Requests start to wait
+/// before all workers are busy, and a higher exponent makes the transition sharper.
 const BEND: i32 = 4;
 
-/// The relative error of a prediction however large the cohort is, and the degrees of freedom of its t distribution.
+/// The relative error of a latency prediction regardless of sample size (`ERROR`), and the degrees
+/// of freedom of its t distribution (`FREEDOM`).
 const ERROR: f64 = 0.12;
 const FREEDOM: f64 = 8.0;
 
-/// A backend as the model sees it.
+/// The model's estimate of a backend's base latency and number of workers.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Estimate {
-    /// The latency without a queue.
+    /// The backend's latency without queueing, in seconds.
     pub(super) base: f64,
-    /// Requests that it works on side by side; 0: not known.
+    /// The number of requests that the backend processes in parallel, or 0 if unknown.
     pub(super) workers: f64,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct Model {
-    /// Probabilities by workers and base latency.
+    /// The probability of each combination, indexed by number of workers and then by base latency.
     cells: Vec<[f32; BASES]>,
-    /// Where each figure lands if it jumps.
+    /// The probability distributions of the base latency and the number of workers after a sudden
+    /// change.
     new_base: [f32; BASES],
     new_workers: [f32; WORKERS],
-    /// The probability that the base latency jumped before the last cohort.
+    /// The probability that the base latency changed suddenly just before the last cohort of
+    /// requests.
     has_jumped: f32,
     variance: f64,
 }
 
 impl Model {
-    /// Starts from an `estimate` if its workers are known, else from the end of a calm time with this `rate` of requests.
+    /// Creates a model from `estimate` if its number of workers is known. Otherwise starts from the
+    /// steady-state baseline `usual` and the current request `rate`.
     pub(super) fn new(usual: &Usual, estimate: Estimate, rate: f64) -> Self {
         let latency = usual.latency.max(LEAST_BASE);
-        // The weight of a backend that is quicker or smaller than its calm times allow.
+        // The prior weight of a backend that is faster or has fewer workers than its baseline
+        // implies.
         let unlikely = if usual.is_known() { 0.03 } else { 1.0 };
         let new_base = distribution(|at| {
             let times = base_at(at) / latency;
@@ -91,10 +108,11 @@ impl Model {
             } else {
                 unlikely * times.sqrt()
             };
-            // Many changes are recoveries.
+            // Favour the baseline latency, because many changes are recoveries.
             any + 4.0 * near_one(times)
         });
-        // A backend with n workers has even chances of having 4 n.
+        // The prior assumes that a backend with at least n workers has a 50 % chance of having at
+        // least 4n.
         let any_workers = |fewer: f64| {
             distribution::<WORKERS>(|at| {
                 let times = workers_at(at) / usual.least_workers(rate);
@@ -127,7 +145,8 @@ impl Model {
         }
     }
 
-    /// Learns from a cohort that was sent so many `seconds` after the last one.
+    /// Updates the probabilities from a cohort of requests that was sent `seconds` after the
+    /// previous cohort.
     pub(super) fn learn(&mut self, cohort: &Cohort, seconds: f64, changes: &Changes) {
         let latencies = (seconds / (cohort.latency + NOISE)).clamp(0.1, 1.0) as f32;
         let base_jumps = latencies * BASE_JUMPS + CHANGES_AGAIN * self.has_jumped;
@@ -162,7 +181,8 @@ impl Model {
             .for_each(|cell| *cell /= total);
     }
 
-    /// Gives a tenth of the probability back to a backend that has served this cohort without a queue.
+    /// Shifts a tenth of the probability to the hypothesis that the backend served this cohort
+    /// without queueing.
     pub(super) fn doubt_queue(&mut self, mut usual: Usual, cohort: &Cohort) {
         (usual.latency, usual.in_flight) = (cohort.latency, cohort.in_flight);
         let other = Self::new(&usual, Estimate::default(), 0.0).cells;
@@ -171,7 +191,7 @@ impl Model {
         }
     }
 
-    /// The medians.
+    /// Returns the median base latency and the median number of workers.
     pub(super) fn estimate(&self) -> Estimate {
         Estimate {
             base: base_at(quantile(self.by_base(), 0.5)),
@@ -179,7 +199,8 @@ impl Model {
         }
     }
 
-    /// Quantiles of the requests in flight that wait for the `allowed` delay of each base latency.
+    /// Returns the given quantiles of the concurrency at which queueing delay equals the allowed
+    /// delay. `allowed` maps a base latency to that delay.
     pub(super) fn places(&self, quantiles: [f32; 2], allowed: impl Fn(f64) -> f64) -> [f64; 2] {
         let mut shares = [0.0; WORKERS + BASES];
         for b in 0..BASES {
@@ -192,12 +213,14 @@ impl Model {
         }
         quantiles.map(|share| {
             let places = workers_at(quantile(shares, share));
-            // Few workers with uneven work need spare requests to stay busy.
+            // A backend with few workers and variable request costs needs extra queued requests to
+            // stay busy.
             places + (places * self.variance / 2.0).sqrt()
         })
     }
 
-    /// The mean work over the base latency, which follows quick answers. A waiting request waits for the mean.
+    /// Returns the ratio of the mean service time to the base latency. The base latency tracks fast
+    /// responses, but a queued request waits for the mean service time.
     fn unevenness(&self) -> f64 {
         self.variance.exp().min(2.0)
     }
@@ -206,7 +229,8 @@ impl Model {
         std::array::from_fn(|b| self.cells.iter().map(|row| row[b]).sum())
     }
 
-    /// The likelihood of a cohort for each predicted latency, up to four times the longest base.
+    /// Returns the likelihood of the cohort's latency for each predicted latency, up to four times
+    /// the largest base latency.
     fn fits(&self, cohort: &Cohort) -> [f32; (BASES + 10) * PARTS] {
         let variance = self.variance / cohort.count.max(1.0) + ERROR * ERROR;
         std::array::from_fn(|at| {
@@ -225,19 +249,19 @@ fn workers_at(index: f64) -> f64 {
     LEAST_WORKERS * (STEP * index).exp()
 }
 
-/// A bell curve as wide as a step.
+/// Returns a bell curve that peaks at a ratio of 1 and is one grid step wide.
 fn near_one(ratio: f64) -> f64 {
     (-0.5 * (ratio.ln() / STEP).powi(2)).exp()
 }
 
-/// Probabilities by the weight of each index. None is 0.
+/// Normalises the weight of each index into a probability distribution in which no entry is 0.
 fn distribution<const N: usize>(weight: impl Fn(f64) -> f64) -> [f32; N] {
     let weights: [f64; N] = std::array::from_fn(|at| weight(at as f64).max(1e-9));
     let sum: f64 = weights.iter().sum();
     weights.map(|weight| (weight / sum) as f32)
 }
 
-/// The fractional index below which so much of the probability is.
+/// Returns the fractional index at which the cumulative probability reaches `below`.
 fn quantile(shares: impl IntoIterator<Item = f32>, mut below: f32) -> f64 {
     let mut index = -0.5;
     for share in shares {

@@ -1,39 +1,46 @@
-//! Tells a lasting overload, in which waiting is of no use, from a burst or a stall.
+//! Distinguishes a sustained overload from a burst or a stall. Queueing helps requests through a
+//! burst or stall, but only adds delay in a sustained overload.
 
 use super::{Demand, NO_QUEUE_IN_FLIGHT, blend};
 
-/// An overload lasts once a backlog has stood for so many seconds beyond the usual latency, at twice the capacity or
-/// more. A milder one takes up to twice as long. It ends after that time without a backlog.
+/// An overload counts as sustained once a backlog has persisted for this many seconds plus the
+/// baseline latency, with demand at twice the capacity or more. A milder overload takes up to twice
+/// as long. The state ends after the same time without a backlog.
 const LASTS_AFTER: f64 = 4.0;
 
-/// A backlog of more requests at each agent takes much memory, and stands for as little as a second.
+/// The number of queued requests per agent above which an overload counts as sustained sooner,
+/// after as little as a second, because the queue uses a lot of memory.
 const LARGE: f64 = 250.0;
 
-/// A backlog shrinks, and a priority is sure to be served, below this share of the capacity.
+/// The share of a backend's capacity below which a backlog shrinks and a priority is certain to be
+/// served.
 const FITS: f64 = 0.9;
 
-/// A backlog also stands while this share of the demand is refused or given up in it.
+/// A backlog also counts as persisting while more than this share of the demand is rejected or
+/// abandoned in the queue.
 const SOME: f64 = 0.03;
 
-/// Rates are those of so many answers.
+/// The number of responses over which rates are averaged during a sustained overload.
 const ANSWERS: f64 = 20.0;
 
-/// The served share changes in steps of this size, as each one is a decision for the fleet.
+/// The smallest change of the served share that is published. Every change is a decision that must
+/// be sent to the whole fleet.
 const SHARE_STEP: f64 = 0.1;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Overload {
-    /// Seconds for which the backlog has stood.
+    /// The time for which the backlog has persisted, in seconds.
     stood: f64,
     pub(super) is_lasting: bool,
-    /// With steadier rates while it lasts.
+    /// The current demand, with rates smoothed further during a sustained overload.
     pub(super) demand: Demand,
     /// The share of the demand that is not served.
     pub(super) unserved: f64,
 }
 
 impl Overload {
-    /// `is_busy`: the backend answers, and has a queue. `usual` is its latency of calm times.
+    /// Updates the overload state after `passed` seconds. `is_busy` is true if the backend is
+    /// responding and has a queue. `usual` is the backend's baseline latency.
     pub(super) fn follow(&mut self, now: &Demand, is_busy: bool, usual: f64, passed: f64) {
         let loses = |share: f64| now.unserved > share * now.rate();
         let has_backlog =
@@ -59,7 +66,7 @@ impl Overload {
                 blend(rate, before, kept);
             }
         }
-        // Callers who give up during a stall are not served either.
+        // Clients that give up during a stall also count as not served.
         let is_losing = self.is_lasting
             || (loses(if self.unserved > 0.0 {
                 SHARE_STEP
@@ -80,7 +87,8 @@ impl Overload {
         self.demand.rate() < 2.0 * self.demand.answered
     }
 
-    /// The rate that is sure to be served.
+    /// Returns the requests per second that are certain to be served, or infinity outside a
+    /// sustained overload.
     pub(super) fn capacity(&self) -> f64 {
         if self.is_lasting {
             FITS * self.demand.answered

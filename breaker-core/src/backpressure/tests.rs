@@ -1,10 +1,11 @@
-//! The law before a backend with workers and an endless queue. Whole fleets are in bench/worlds.
+//! Tests the limit algorithm against a simulated backend with a fixed number of workers and an
+//! unbounded queue. Whole-fleet scenarios are in bench/worlds.
 
 use std::collections::VecDeque;
 
 use super::*;
 
-/// Seconds.
+/// The length of one simulation step, in seconds.
 const TICK: f64 = 0.01;
 
 #[derive(Default)]
@@ -14,15 +15,16 @@ struct Rig {
     terms: Terms,
     limit: Option<Limit>,
     ticks: u64,
-    /// At the agent; at most two seconds' requests.
+    /// The number of requests queued at the agent, capped at two seconds' worth.
     waiting: f64,
-    /// The ticks at which requests were sent, and for those at work when they end.
+    /// The send ticks of the requests queued at the backend. `working` holds the send and end ticks
+    /// of the requests being processed.
     queued: VecDeque<u64>,
     working: Vec<(u64, u64)>,
     sample: Sample,
 }
 
-/// Of the second half of a stretch.
+/// The throughput and latency measured over the second half of a run.
 #[derive(Debug)]
 struct Served {
     rate: f64,
@@ -30,7 +32,7 @@ struct Served {
 }
 
 impl Rig {
-    /// After calm seconds at 30 requests a second of 0.1 s.
+    /// Returns a rig that has run in steady state at 30 requests/s with a latency of 0.1 s.
     fn warm() -> Self {
         let mut rig = Self::default();
         rig.run(20.0, 30.0, 10, 0.1);

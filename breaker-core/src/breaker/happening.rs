@@ -1,4 +1,4 @@
-//! Inputs and results of a breaker's step.
+//! The inputs to the breaker's state machine, and the events and results that it produces.
 
 use std::time::Duration;
 
@@ -11,152 +11,153 @@ use crate::{
     vantage::Verdict,
 };
 
-/// How a trial ended.
+/// The outcome of a trial request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TrialOutcome {
-    /// The backend served it.
+    /// The backend served the trial request.
     Succeeded,
-    /// The backend failed it.
+    /// The trial request failed.
     Failed,
-    /// It was never sent, or its client went away.
+    /// The trial request was never sent, or its client disconnected.
     Returned,
 }
 
 /// An input that may change a breaker.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Input<'a> {
-    /// Time passed, or evidence changed.
+    /// Time has passed, or the evidence has changed.
     Tick {
-        /// The verdict on the evidence.
+        /// The result of evaluating the recent request outcomes.
         verdict: &'a Verdict,
         /// The backend's own Retry-After, at most 300 s.
         retry_after: Option<Duration>,
-        /// Uniform in [0, 1): spreads open periods.
+        /// A uniform random number in [0, 1), used to jitter the open period.
         jitter: f64,
-        /// The blast-radius limit allows another trip now.
+        /// Whether the limit on how many breakers may open per minute allows another trip.
         may_open: bool,
-        /// Requests that gateways wanted to send and the backend took; `None`: not known, the
-        /// throttle stays as it is.
+        /// The demand for the backend and the number of requests it accepted. If `None`, the
+        /// throttle stays unchanged.
         load: Option<&'a Load>,
     },
-    /// Grant this lease; the caller picked an agent with
+    /// Grants a trial lease to the agent that the calling code selected with
     /// [`choose_trial`](crate::trial::choose_trial).
     Grant {
-        /// The circuit: `None` for the fleet's.
+        /// The POP whose circuit is to be tried, or `None` for the fleet-wide circuit.
         pop: Option<PopId>,
-        /// The lease.
+        /// The trial lease to grant.
         lease: TrialLease,
     },
-    /// A trial ended.
+    /// A trial request has ended.
     Trial {
-        /// The lease's id.
+        /// The ID of the trial's lease.
         lease: &'a str,
-        /// How it ended.
+        /// The outcome of the trial request.
         outcome: TrialOutcome,
-        /// The backend's own Retry-After, if it failed with one.
+        /// The `Retry-After` that the backend sent with a failed response, if any.
         retry_after: Option<Duration>,
-        /// Uniform in [0, 1).
+        /// A uniform random number in [0, 1), used to jitter the open period.
         jitter: f64,
     },
-    /// A trial was served, but took much longer than usual. It fails if the backend was opened
-    /// for slowness.
+    /// A trial request was served, but much more slowly than the baseline. This counts as a failure
+    /// if the breaker opened because of latency.
     SlowTrial {
-        /// The lease's id.
+        /// The ID of the trial's lease.
         lease: &'a str,
-        /// Uniform in [0, 1).
+        /// A uniform random number in [0, 1), used to jitter the open period.
         jitter: f64,
     },
-    /// No agent has had a request for it since it became HALF_OPEN. It closes, so that the next
-    /// request is not refused; real traffic then shows how it is.
+    /// No agent has had a request for the backend since the circuit became HALF_OPEN. The circuit
+    /// closes so that the next request is not rejected, and real traffic then shows whether the
+    /// backend has recovered.
     Unwanted {
-        /// The circuit: `None` for the fleet's.
+        /// The POP whose circuit is to close, or `None` for the fleet-wide circuit.
         pop: Option<PopId>,
     },
-    /// It is slow because of load: let this share of the demand through.
+    /// The backend is slow because of load, and is to be throttled to a share of the demand.
     Meter {
-        /// Share of the demand, 0 to 1.
+        /// The share of the demand to admit, from 0 to 1.
         admission: f64,
         /// Demand for the backend, and what it served.
         load: &'a Load,
     },
-    /// A health check succeeded while no agent has a request. It counts as a trial, once for
-    /// each `interval` since HALF_OPEN began.
+    /// A health check succeeded while no agent had a request to send. The check counts as a
+    /// successful trial, at most once per `interval` since HALF_OPEN began.
     Probe {
-        /// The circuit: `None` for the fleet's.
+        /// The POP whose circuit the health check applies to, or `None` for the fleet-wide circuit.
         pop: Option<PopId>,
-        /// When it succeeded.
+        /// The time at which the health check succeeded.
         succeeded: Timestamp,
-        /// How often the backend's endpoints are probed.
+        /// The interval between health checks of the backend's endpoints.
         interval: Duration,
     },
     /// An operator sets or clears the override.
     Override(Option<Override>),
-    /// A drill ended: close every circuit, since the failure was ours.
+    /// Closes every circuit, for example after a drill, whose failures were injected on purpose.
     Reset,
 }
 
-/// An event of a step.
+/// An event produced by one step of the breaker's state machine.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Happening {
-    /// A state changed.
+    /// A circuit changed its state.
     Transition {
-        /// `None` for the fleet.
+        /// The POP whose circuit changed, or `None` for the fleet-wide circuit.
         pop: Option<PopId>,
-        /// Before.
+        /// The state before the transition.
         from: StateName,
-        /// After.
+        /// The state after the transition.
         to: StateName,
-        /// Why it opened.
+        /// The reason why the circuit opened, if it did.
         reason: Option<TripReason>,
-        /// The evidence that opened it.
+        /// The evidence that caused the circuit to open.
         evidence: Option<Evidence>,
-        /// When it changes next by itself.
+        /// The time of the circuit's next scheduled change, such as the end of the open period.
         next: Option<Timestamp>,
     },
-    /// A lease was granted.
+    /// An agent was granted a lease to send a trial request.
     TrialGranted(TrialLease),
-    /// A lease ended.
+    /// A trial lease ended with the given outcome.
     TrialEnded(TrialLease, TrialOutcome),
-    /// A lease ran out.
+    /// A trial lease expired without a result.
     TrialLost(TrialLease),
-    /// A health check stood in for a trial.
+    /// A successful health check was counted as a trial request.
     ProbeSucceeded {
-        /// `None` for the fleet.
+        /// The POP whose circuit was tried, or `None` for the fleet-wide circuit.
         pop: Option<PopId>,
     },
-    /// Admission was cut during a ramp.
+    /// New failures reduced the share of requests admitted during a recovery ramp.
     RampCut {
-        /// `None` for the fleet.
+        /// The POP whose ramp was reduced, or `None` for the fleet-wide ramp.
         pop: Option<PopId>,
-        /// To this share.
+        /// The new share of admitted requests, from 0 to 1.
         admission: f64,
     },
-    /// Full admission.
+    /// A recovery ramp finished, so all requests are admitted again.
     RampFinished {
-        /// `None` for the fleet.
+        /// The POP whose ramp finished, or `None` for the fleet-wide ramp.
         pop: Option<PopId>,
     },
-    /// It would have opened without SHADOW mode or the blast-radius limit.
+    /// A circuit would have opened, but SHADOW mode or the blast-radius limit prevented it.
     ShadowTrip {
-        /// `None` for the fleet.
+        /// The POP whose circuit would have opened, or `None` for the fleet-wide circuit.
         pop: Option<PopId>,
-        /// Why.
+        /// The reason why the circuit would have opened.
         reason: TripReason,
-        /// The evidence that would have opened it.
+        /// The evidence that would have opened the circuit.
         evidence: Evidence,
-        /// The blast-radius limit held it back, not the mode.
+        /// Whether the blast-radius limit, and not SHADOW mode, kept the circuit closed.
         limited: bool,
     },
-    /// The throttle was set, or changed notably.
+    /// The throttle was set, or changed significantly.
     ThrottleSet {
         /// Share of the demand let through, 0 to 1.
         admission: f64,
-        /// Requests a second that the backend took.
+        /// The requests per second that the backend accepted.
         accepted: f64,
-        /// Requests a second that gateways wanted to send.
+        /// The requests per second that gateways wanted to send.
         wanted: f64,
     },
-    /// The throttle was removed, after this time.
+    /// The throttle was removed after being active for the given duration.
     ThrottleEnded(Duration),
     /// The override was set.
     OverrideSet(Override),
@@ -164,14 +165,14 @@ pub enum Happening {
     OverrideEnded(Override, bool),
 }
 
-/// The result of a step.
+/// The result of applying one input to a breaker.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Step {
     /// The breaker to commit, its revision one higher; `None` if nothing that
     /// agents or replicas must know has changed.
     pub next: Option<Breaker>,
-    /// The step's events in order; empty if `next` is `None`, except shadow trips.
+    /// The step's events, in order. If `next` is `None`, only shadow trips can appear here.
     pub happenings: Vec<Happening>,
-    /// When to step again at the latest, even without new evidence.
+    /// The latest time at which the breaker must be stepped again, even without new evidence.
     pub wake_at: Option<Timestamp>,
 }

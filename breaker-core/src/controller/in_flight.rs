@@ -1,5 +1,7 @@
-//! How many requests were in flight lately. Errors come at once and answers late, so the requests that
-//! have ended say little about those that were sent.
+//! Tracks the recent number of requests in flight.
+//!
+//! Errors return immediately while successful responses take longer, so completed requests alone
+//! misrepresent the requests that were sent.
 
 use std::collections::VecDeque;
 
@@ -9,10 +11,11 @@ use crate::{
     time::Timestamp,
 };
 
-/// Requests in flight over the longest span of a load.
+/// A history of the number of requests in flight, covering the longest period over which load is
+/// measured.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct InFlight {
-    /// Oldest first, and [`HOT`] or more apart.
+    /// Past samples, oldest first and at least [`HOT`] apart.
     earlier: VecDeque<(Timestamp, u32)>,
     latest: u32,
 }
@@ -29,13 +32,15 @@ impl InFlight {
         }
     }
 
-    /// How many more they are than at this time; negative: fewer.
+    /// Returns the change in the number of requests in flight since `from`. The result is negative
+    /// if the number fell.
     pub(super) fn grown_since(&self, from: Timestamp) -> i64 {
         let first = self.earlier.iter().find(|(at, _)| *at + HOT >= from);
         first.map_or(0, |(_, before)| i64::from(self.latest) - i64::from(*before))
     }
 
-    /// The load by requests that were sent, from those that have `ended`.
+    /// Converts a load measured from completed requests into a load of sent requests, by counting
+    /// the growth in requests in flight as accepted.
     pub(super) fn as_sent(&self, ended: Load, now: Timestamp) -> Load {
         let grown = self.grown_since(now - ended.span);
         let accepted = ended.accepted.saturating_add_signed(grown);

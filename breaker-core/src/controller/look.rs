@@ -1,4 +1,5 @@
-//! One look at a backend: the order of the rules, and what is tried again after a lost race.
+//! Runs one evaluation (a `Look`) of a backend. Defines the order of the rules, and what is retried
+//! when another replica commits first.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -22,24 +23,27 @@ use crate::{
     },
 };
 
-/// Attempts when another replica commits first. Each lost one means that the other made progress.
+/// The maximum number of attempts to commit a decision when other replicas keep committing first.
+/// Every lost attempt means that another replica made progress.
 pub const ATTEMPTS: usize = 4;
 
-/// A share that differs by less than one part in so many stays as it is.
+/// The throttle is left unchanged if its share would change by less than 1/`SHARE_PARTS` of its
+/// value.
 const SHARE_PARTS: f64 = 20.0;
 
-/// A look in progress: see the [module](super) for the loop that drives it.
+/// An evaluation of one backend that is in progress. See the [module](super) for the loop that
+/// drives it.
 #[derive(Debug)]
 pub struct Look<'a> {
     controller: &'a mut Controller,
     observed: &'a Observations<'a>,
     policy: &'a BreakerPolicy,
     stage: Stage,
-    /// Inputs that this stage may still propose.
+    /// The number of inputs that the current stage may still propose.
     attempts_left: usize,
-    /// Circuits that this stage has yet to visit, once each.
+    /// The circuits that the current stage has yet to process. Each is processed once.
     circuits: VecDeque<Option<PopId>>,
-    /// The share of the demand that the queue has room for.
+    /// The share of the demand that can be admitted without overloading the backend's queue.
     share: f64,
     verdict: Option<Verdict>,
     load: Option<Load>,
@@ -47,33 +51,36 @@ pub struct Look<'a> {
     wanted_reports: bool,
 }
 
-/// The next thing for the driver to do.
+/// A change that the controller proposes, for the calling code to apply and commit.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Decision<'a> {
-    /// Step the breaker with this, and commit what changes.
+    /// The input to apply to the breaker. The calling code commits any resulting change.
     pub input: Input<'a>,
-    /// Ask agents for reports first: the backend opens if they have served nothing meanwhile.
+    /// Whether to ask agents for immediate reports first. The breaker opens if the reports show no
+    /// recent successes.
     pub wants_reports: bool,
 }
 
-/// The result of a look.
+/// The result of one evaluation of a backend.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Conclusion {
-    /// The verdict on the evidence. Slow calls of a crowd or a pause convict nobody.
+    /// The verdict on the evidence. Slow calls caused by a traffic spike or a brief pause do not
+    /// count as a reason to open the breaker.
     pub verdict: Verdict,
-    /// When the breaker changes next by time alone.
+    /// The time of the breaker's next scheduled change, such as the end of the open period.
     pub wake_at: Option<Timestamp>,
-    /// Time until the next look, unless trouble is reported sooner.
+    /// The time until the next evaluation, unless a failure is reported sooner.
     pub next_look: Duration,
-    /// The next report may open it, so that look should not wait for [`SPACING`](super::SPACING).
+    /// Whether the next report may open the breaker. If so, the next evaluation should not wait for
+    /// [`SPACING`](super::SPACING).
     pub is_about_to_open: bool,
-    /// A [`Decision`] of this look wanted reports.
+    /// Whether any [`Decision`] in this evaluation asked for immediate reports from agents.
     pub wanted_reports: bool,
 }
 
-/// The stages of a look, in their order.
+/// The stages of an evaluation, in the order in which they run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Reset,
@@ -86,7 +93,7 @@ enum Stage {
     Done,
 }
 
-/// An input, without what it borrows from the look.
+/// A proposed breaker input, without the data that the final `Input` borrows from the evaluation.
 enum Proposal {
     Input(Input<'static>),
     EndTrial,
@@ -115,8 +122,9 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// The next decision about the breaker as it is now; `None` when the look is over. A decision
-    /// that was not [`applied`](Self::applied) counts as a lost race, and is made again.
+    /// Returns the next decision for the breaker's current state, or `None` when the evaluation is
+    /// finished. If [`applied`](Self::applied) was not called for the previous decision, another
+    /// replica is assumed to have committed first, and that decision is made again.
     pub fn next(
         &mut self,
         breaker: &Breaker,
@@ -135,7 +143,8 @@ impl<'a> Look<'a> {
         None
     }
 
-    /// Takes the step of the last decision, which was committed or changed nothing.
+    /// Records that the last decision was committed or changed nothing. `step` is the result of
+    /// applying it.
     pub fn applied(&mut self, step: &Step) {
         match self.stage {
             Stage::EndTrials => {
@@ -156,7 +165,8 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// Ends the look: learns from it, and says when to look again.
+    /// Finishes the evaluation, updates the baseline, and returns the verdict and when to evaluate
+    /// next.
     pub fn finish(mut self, breaker: &Breaker, now: Timestamp) -> Conclusion {
         let verdict = self.verdict.take();
         let verdict = verdict.unwrap_or_else(|| self.judge(breaker, &(), now));
@@ -165,7 +175,8 @@ impl<'a> Look<'a> {
         if let (Some(second), Some(own)) = (second, self.observed.own_view) {
             self.controller.learn(own, breaker, evidence, second);
         }
-        // A queue often returns when its limit ends.
+        // Keep evaluating frequently after a limit is lifted, because the queue often builds up
+        // again.
         let is_full =
             self.controller.queue().is_full || self.controller.limiter.was_overloaded(now);
         let interval = schedule::interval(breaker, evidence, is_full, self.observed);
@@ -178,7 +189,8 @@ impl<'a> Look<'a> {
         }
     }
 
-    /// The whole look, for a breaker that nobody else changes. Returns what happened to it as well.
+    /// Runs a whole evaluation on a breaker that no other replica changes. Returns the conclusion
+    /// and the resulting events.
     pub fn run(
         mut self,
         breaker: &mut Breaker,
@@ -235,13 +247,14 @@ impl<'a> Look<'a> {
         };
     }
 
-    /// Gives each of these circuits one attempt; after a lost race the next look does the rest.
+    /// Schedules one attempt for each of these circuits. If another replica commits first, the next
+    /// evaluation handles the rest.
     fn visit(&mut self, circuits: Vec<Option<PopId>>) {
         self.attempts_left = circuits.len();
         self.circuits = circuits.into();
     }
 
-    /// `None` ends the stage.
+    /// Returns the current stage's next proposal, or `None` if the stage is finished.
     fn propose(
         &mut self,
         breaker: &Breaker,
@@ -261,7 +274,8 @@ impl<'a> Look<'a> {
                 let share = share_to_commit(self.share, breaker);
                 let admission = share.filter(|_| around.meters())?;
                 let mut load = self.observed.load(&[], breaker.evidence_since(), now)?;
-                // For the event: requests that are still in the queue have no outcome.
+                // Correct the demand shown in the event, because queued requests have no outcome
+                // yet.
                 let wanted = self.queue().wanted * load.span.as_secs_f64();
                 load.wanted = load.wanted.max(wanted as u64);
                 self.load = Some(load);
@@ -314,7 +328,8 @@ impl<'a> Look<'a> {
         self.observed.queue.unwrap_or(self.controller.queue())
     }
 
-    /// Returns the share of the demand that the queue has room for.
+    /// Updates the queue measurements, and returns the share of the demand that the backend has
+    /// capacity for.
     fn measure_queue(&mut self, breaker: &Breaker, now: Timestamp) -> f64 {
         let Controller {
             queue,
@@ -351,7 +366,8 @@ impl<'a> Look<'a> {
             .min(self.observed.served_share)
     }
 
-    /// The load by which the throttle follows the backend's refusals.
+    /// Returns the load statistics from which the throttle is adjusted to the backend's overload
+    /// responses.
     fn load(&mut self, breaker: &Breaker, verdict: &Verdict, now: Timestamp) -> Option<Load> {
         let suspects = &verdict.evidence.suspects;
         let load = self
@@ -389,7 +405,8 @@ impl<'a> Look<'a> {
         };
         self.verdict = Some(verdict);
         self.wanted_reports |= wants_reports;
-        // If every race is lost, the next look goes on at once from what the others decided.
+        // If other replicas win every commit, evaluate again immediately, starting from their
+        // state.
         self.wake_at = Some(now);
         Proposal::Tick {
             may_open: !opens || around.may_open(now),
@@ -422,7 +439,8 @@ impl<'a> Look<'a> {
     }
 }
 
-/// The queue's `share`, if it is worth a commit that every agent gets. 1 ends the limit.
+/// Returns `share` if it differs enough from the current throttle to justify sending an update to
+/// every agent. A share of 1 removes the throttle.
 fn share_to_commit(share: f64, breaker: &Breaker) -> Option<f64> {
     let held = breaker.throttle.map_or(1.0, |held| held.admission);
     let differs = (share - held).abs() >= held / SHARE_PARTS;

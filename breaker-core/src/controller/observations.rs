@@ -1,4 +1,5 @@
-//! What a driver tells the controller: figures for every look, and answers to occasional questions.
+//! The controller's inputs: statistics supplied for every evaluation, and a trait for facts that
+//! are too expensive to supply every time.
 
 use std::time::Duration;
 
@@ -15,53 +16,59 @@ use crate::{
     window::Window,
 };
 
-/// Agents with demand that one replica lists; enough to prefer a POP that has not tried yet.
+/// The maximum number of agents that one replica lists as candidates for a trial request. This is
+/// enough to prefer a POP that has not tried yet.
 pub const CANDIDATES_TOLD: usize = 8;
 
-/// One backend's figures, over all agents that the driver knows of.
+/// One backend's statistics, over all agents that the calling code knows about.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Observations<'a> {
-    /// Outcomes of requests.
+    /// The recent request outcomes, by POP.
     pub view: &'a FleetView,
-    /// Uniform in [0, 1): spreads open periods.
+    /// A uniform random number in [0, 1), used to jitter the open period.
     pub jitter: f64,
-    /// The part of `view` from the driver's own agents; `None`: no baseline is learned.
+    /// The part of `view` reported by this replica's own agents. If `None`, no baseline is learned.
     pub own_view: Option<&'a FleetView>,
-    /// Requests refused by the throttle, the ramp and agents' limits, as for [`Load::of`]; `None`:
-    /// nothing is metered.
+    /// The requests rejected by the throttle, the ramp and agents' limits, as passed to
+    /// [`Load::of`]. If `None`, the backend is never throttled.
     pub metered: Option<&'a Window>,
-    /// Demand that the plan sent here, requests a second.
+    /// The demand that the failover plan sends to this backend, in requests per second.
     pub directed: ByPriority,
-    /// Requests a second that want the backend; `None`: not known, so only trials close it.
+    /// The requests per second destined for the backend. If unknown (`None`), only trial requests
+    /// can close the breaker.
     pub demand: Option<f64>,
-    /// Agents with demand, at most [`CANDIDATES_TOLD`] of each replica.
+    /// The agents that have requests for the backend, at most [`CANDIDATES_TOLD`] per replica.
     pub wanting: &'a [TrialCandidate],
-    /// The largest Retry-After that an agent saw, and the largest that another one did.
+    /// The largest `Retry-After` seen by any agent, followed by the largest seen by a different
+    /// agent.
     pub retry_after: [Option<Duration>; 2],
-    /// Agents whose local breakers are open.
+    /// The number of agents whose local breakers are open.
     pub open_locally: u32,
-    /// How long requests have waited since the last look; `None`: the queue is not measured.
+    /// The request latencies observed since the last evaluation, or `None` if the queue is not
+    /// measured.
     pub waits: Option<&'a Waits>,
-    /// Instead of `waits`: the queue as another controller measures it.
+    /// The queue state as measured by another controller, supplied instead of `waits`.
     pub queue: Option<QueueState>,
-    /// Requests that would wait longer are refused; `None`: callers show how long they wait.
+    /// The latency beyond which requests are rejected. If `None`, the target is learned from how
+    /// long clients wait before giving up.
     pub latency_target: Option<Duration>,
     /// The share of the demand that is served under a [learned limit](crate::backpressure).
     pub served_share: f64,
-    /// Some agents keep no learned limit, so a share of the demand must keep their part of the queue short.
+    /// Whether some agents do not support the learned concurrency limit. Those agents need a
+    /// throttle to keep the backend's queue short.
     pub needs_share: bool,
-    /// The service's other regions.
+    /// The state of the service's other regions.
     pub elsewhere: Elsewhere,
-    /// How often endpoints are probed; `None` without health checks.
+    /// The interval between health checks of the endpoints, or `None` without health checks.
     pub check_interval: Option<Duration>,
-    /// Set while no agent uses or wants the backend: the time between looks then. A report must wake
-    /// the driver.
+    /// The interval between evaluations, set only while no agent has requests for the backend. The
+    /// calling code must then start an evaluation when a report arrives.
     pub idle_interval: Option<Duration>,
 }
 
 impl<'a> Observations<'a> {
-    /// Outcomes, and nothing else.
+    /// Creates observations that contain only request outcomes.
     pub fn new(view: &'a FleetView, jitter: f64) -> Self {
         Self {
             view,
@@ -84,17 +91,19 @@ impl<'a> Observations<'a> {
         }
     }
 
-    /// The Retry-After to go by. One agent's value may be wrong: it counts where another saw as
-    /// much, or where no other uses the backend.
+    /// Returns the backend's `Retry-After`, if it can be trusted. One agent's value may be wrong,
+    /// so it counts only if another agent saw at least as much, or if no other agent uses the
+    /// backend.
     pub fn believed_retry_after(&self) -> Option<Duration> {
         let [largest, confirmed] = self.retry_after;
         let served: u32 = self.view.pops.iter().map(|pop| pop.agents).sum();
-        // While it is open no request is served, but others still want it.
+        // While the breaker is open no agent has outcomes, so also count the agents that want to
+        // send requests.
         let is_only_user = served <= 1 && self.wanting.len() <= 1;
         if is_only_user { largest } else { confirmed }
     }
 
-    /// Whether it is known that no request wants the backend.
+    /// Returns whether the demand for the backend is known to be zero.
     pub(super) fn has_no_demand(&self) -> bool {
         self.demand.is_some_and(|demand| demand <= 0.0)
     }
@@ -110,22 +119,23 @@ impl<'a> Observations<'a> {
     }
 }
 
-/// Facts that a look seldom needs and that may cost a pass over all agents or backends, so the
-/// controller asks for them. `()` is a driver without agents and without other backends.
+/// Facts that the controller queries on demand, because it rarely needs them and they may require a
+/// pass over all agents or backends. The implementation for `()` has no agents and no other
+/// backends.
 pub trait Surroundings {
-    /// The driver's own agents that want the backend and can be sent a lease. Those that wanted it
-    /// some seconds ago have a demand of 0.
+    /// Returns the connected agents that have requests for the backend and can be sent a trial
+    /// lease. Agents whose last request was several seconds ago have a demand of 0.
     fn trial_candidates(&self, now: Timestamp) -> Vec<TrialCandidate>;
 
-    /// An id that no other lease has.
+    /// Returns a unique ID for a new trial lease.
     fn lease_id(&self) -> String;
 
-    /// For how long after `since` an agent has reported that none of its requests is in flight.
+    /// Returns how long after `since` the agent has reported having no requests in flight.
     fn idle_for(&self, _agent: &AgentId, _since: Timestamp) -> Duration {
         Duration::ZERO
     }
 
-    /// When a health check last succeeded, at a POP or anywhere.
+    /// Returns when a health check last succeeded at the given POP, or at any POP for `None`.
     fn probe_succeeded(&self, _pop: Option<&PopId>) -> Option<Timestamp> {
         None
     }
@@ -140,33 +150,36 @@ pub trait Surroundings {
         true
     }
 
-    /// Whether so many other services are down in the backend's [region](crate::region) that it is down itself.
+    /// Returns whether so many other services are down in the backend's [region](crate::region)
+    /// that the whole region counts as down.
     fn is_region_down(&self, _now: Timestamp) -> bool {
         false
     }
 
-    /// Whether its endpoints were [replaced](crate::endpoints::are_replaced) since the last look.
+    /// Returns whether the backend's endpoints were [replaced](crate::endpoints::are_replaced)
+    /// since the last evaluation.
     fn has_new_endpoints(&self) -> bool {
         false
     }
 
-    /// Whether a drill that has ended left the breaker as it is.
+    /// Returns whether the breaker's current state was caused by a drill that has since ended.
     fn is_left_by_drill(&self, _breaker: &Breaker, _now: Timestamp) -> bool {
         false
     }
 
-    /// Whether nothing could be decided until a moment ago, so that agents went on by themselves.
+    /// Returns whether the control plane was unable to make decisions until a moment ago, so that
+    /// agents acted on their own.
     fn has_been_away(&self) -> bool {
         false
     }
 
-    /// Whether agents can be asked for reports.
+    /// Returns whether agents can be asked for immediate reports.
     fn can_ask(&self) -> bool {
         false
     }
 
-    /// Whether this driver sets the throttle. Only one of several replicas may, or
-    /// they would keep correcting each other.
+    /// Returns whether this replica sets the throttle. Only one replica may do so, or the replicas
+    /// would keep correcting each other.
     fn meters(&self) -> bool {
         true
     }

@@ -1,4 +1,5 @@
-//! Whether opening a backend helps its callers. Evidence that convicts it does not say so yet.
+//! Decides whether opening a breaker would help clients. Strong evidence of failure is not enough:
+//! for example, opening is useless if the backend has already recovered or is only overloaded.
 
 use std::time::Duration;
 
@@ -11,24 +12,25 @@ use crate::{
     vantage::{FleetView, Verdict},
 };
 
-/// Calls that are slower than usual for less time may be a pause.
+/// A slowdown shorter than this may be a brief pause, and does not open the breaker.
 const PAUSE: Duration = Duration::from_millis(1500);
 
-/// So many requests without a failure in the last second show that a backend serves again.
+/// A backend counts as recovered if it served at least this many requests in the last second
+/// without a failure.
 const SERVED_AGAIN: u64 = 3;
 
-/// What is known of a backend beside its outcomes.
+/// The context needed to decide whether opening a backend's breaker would help its clients.
 pub(super) struct Opening<'a> {
     pub(super) policy: &'a BreakerPolicy,
     pub(super) view: &'a FleetView,
     pub(super) queue: QueueState,
     pub(super) in_flight: &'a InFlight,
-    /// The outcomes are the fleet's, not one agent's.
+    /// Whether the outcomes come from the whole fleet, as opposed to a single agent.
     pub(super) sees_fleet: bool,
 }
 
 impl Opening<'_> {
-    /// The verdict without the openings that would help nobody.
+    /// Removes from the verdict any decision to open a circuit that would not help clients.
     pub(super) fn restrict(&self, mut verdict: Verdict, now: Timestamp) -> Verdict {
         let (for_fleet, for_pops) = match verdict.evidence.rule {
             TripReason::SlowCallRate => self.if_slow(&verdict.evidence, now),
@@ -42,13 +44,18 @@ impl Opening<'_> {
         verdict
     }
 
-    /// Whether a slow backend may open for the fleet, and for POPs. A crowd would follow to the next
-    /// region, and a pause ends by itself: the throttle moves only what would wait meanwhile. The agents
-    /// of one POP leave a region that is slower than usual by themselves.
+    /// Returns whether a slow backend's breaker may open fleet-wide, and whether it may open for
+    /// single POPs.
+    ///
+    /// A traffic spike would follow the clients to the next region, and a brief pause ends by
+    /// itself. In both cases the throttle moves only the requests that would otherwise wait.
+    /// Learned slowness never opens a POP's circuit, because the agents there avoid a slow region
+    /// on their own.
     fn if_slow(&self, evidence: &Evidence, now: Timestamp) -> (bool, bool) {
         let is_learned = self.policy.slow_call_duration.is_none();
         let may_be_pause = is_learned && now.since(evidence.overall.onset) < PAUSE;
-        // A crowd delays answers; it does not stop them.
+        // A traffic spike delays responses but does not stop them, so a silent backend is not just
+        // busy.
         let is_answering = self
             .view
             .pops
@@ -59,27 +66,30 @@ impl Opening<'_> {
         (!is_crowded && !may_be_pause, !is_crowded && !is_learned)
     }
 
-    /// The same for a failing backend whose callers have nowhere else to go: it must be down now.
+    /// Returns whether a failing backend with no alternative region may be opened fleet-wide, and
+    /// whether for single POPs. Both require that the backend is down right now.
     fn if_alone(&self, verdict: &Verdict) -> (bool, bool) {
         let evidence = &verdict.evidence;
         let is_down = !self.takes_requests(evidence) && !self.is_undecided(verdict);
         if evidence.rule != TripReason::OverloadRate || !self.policy.overload_throttle {
-            // Of several POPs that get errors, one has a long run of them by chance.
+            // When several POPs get errors, one of them will have many consecutive failures by
+            // chance. Open a POP's circuit only if the other POPs are healthy.
             let is_path = evidence.is_calm_without_worst_witness();
             return (is_down && !fails_in_part(verdict), is_down && is_path);
         }
-        // Opening for a part of the fleet, such as the gateway of one heavy caller, would refuse its
-        // other callers and move nobody.
+        // Never open for only part of the fleet, such as the gateway of one heavy client. That
+        // would reject the gateway's other clients without moving them anywhere.
         (is_down && self.sees_fleet, false)
     }
 
-    /// Whether it refuses requests because its queue is full. A file's threshold still moves its
-    /// callers to another region.
+    /// Returns whether the backend rejects requests because its queue is full, so that throttling
+    /// is better than opening. A configured `overload_rate_threshold` still opens the breaker if
+    /// clients can move to another region.
     fn throttle_is_enough(&self) -> bool {
         let policy = self.policy;
         let default = BreakerPolicy::default().overload_rate_threshold;
         let is_overloaded = match (policy.is_alone, policy.overload_rate_threshold == default) {
-            // Its queue may still be full of requests whose callers have left.
+            // The backend's queue may still be full of requests whose clients have disconnected.
             (true, true) => self.queue.was_full,
             (true, false) | (false, true) => self.is_busy(),
             (false, false) => false,
@@ -87,8 +97,9 @@ impl Opening<'_> {
         policy.overload_throttle && is_overloaded
     }
 
-    /// Whether failures reach their threshold only among the requests that got a response, as errors come
-    /// at once and answers late, or after their callers have left.
+    /// Returns whether the failure rate falls below its threshold once unanswered requests are
+    /// counted too. Errors return immediately, while successful responses come late or after their
+    /// clients have disconnected.
     fn takes_requests(&self, evidence: &Evidence) -> bool {
         let score = &evidence.overall;
         let grown = self.in_flight.grown_since(score.onset).max(0);
@@ -103,12 +114,13 @@ impl Opening<'_> {
         self.queue.is_full && self.queue.waiting > 0.0
     }
 
-    /// Whether most failures are errors of the last second, and more requests still wait. When a
-    /// backend goes on after a stall, errors are known before answers. Time-outs show that it has not.
+    /// Returns whether it is too early to open: most failures are errors from the last second, and
+    /// even more requests are still pending. When a backend resumes after a stall, its errors
+    /// arrive before its successes. Timeouts show that it has not resumed.
     fn is_undecided(&self, verdict: &Verdict) -> bool {
         let bad = verdict.evidence.overall.bad as f64;
         let kinds = &verdict.evidence.failures;
-        // A local breaker knows no kinds.
+        // A local breaker does not track kinds of failure, so all of these counts are 0 there.
         let goes_on = kinds.http_5xx + kinds.grpc + kinds.reset >= kinds.timeout + kinds.connect;
         goes_on
             && self.is_busy()
@@ -117,13 +129,14 @@ impl Opening<'_> {
     }
 }
 
-/// Whether most failures of the last second came before the onset, so that the evidence is only one of
-/// several runs of failures.
+/// Returns whether most failures of the last second came before the estimated start of the fault.
+/// If so, the evidence is just one of several bursts from a backend that fails only partly.
 const fn fails_in_part(verdict: &Verdict) -> bool {
     verdict.recent.failures > verdict.evidence.overall.bad.saturating_mul(2)
 }
 
-/// Evidence may convict late, as when another region recovers from the same outage and the thresholds fall.
+/// Returns whether the backend has already recovered. Evidence can cross the threshold late, for
+/// example when another region recovers from the same outage and the thresholds drop.
 fn serves_again(verdict: &Verdict) -> bool {
     let recent = verdict.recent;
     recent.requests >= SERVED_AGAIN && recent.failures + recent.overloads == 0

@@ -1,5 +1,7 @@
-//! The policy in force. While another region serves its callers, a backend stays open as long as its
-//! settings say. While they are refused or late, it is tried soon.
+//! Adapts the breaker policy during an outage.
+//!
+//! While another region serves the clients, a breaker stays open for as long as its settings say.
+//! While clients have no alternative, trial requests are sent much sooner.
 
 use std::{borrow::Cow, time::Duration};
 
@@ -12,22 +14,25 @@ use crate::{
     window::Counts,
 };
 
-/// The pause before the first trial.
+/// The delay before the first trial request when no other region can serve.
 const FIRST_PAUSE: Duration = Duration::from_millis(500);
 
-/// The pause between two trials grows by one part in so many of the outage's age.
+/// The delay between trial requests grows by the outage's age divided by this number.
 const AGE_PARTS: u32 = 50;
 
-/// Requests that open a backend again which has just served a trial. One that fails 60 % of its
-/// requests fails eight in a row every few seconds, and its callers gain nothing by an opening.
+/// The number of requests needed to reopen a breaker that has just closed while no other region can
+/// serve. A backend that fails 60 % of requests has eight consecutive failures every few seconds,
+/// and opening would not help its clients.
 const RELAPSE_VOLUME: u32 = 32;
 
-/// So many requests within this time, with one bad one in so many at most, show that an outage is over.
+/// An outage counts as over after `SERVED_REQUESTS` requests within `SERVED_WITHIN`, if at most one
+/// in `SERVED_REQUESTS` failed or was slow.
 const SERVED_REQUESTS: u64 = 10;
 const SERVED_WITHIN: Duration = Duration::from_secs(5);
 
 impl Controller {
-    /// The policy for the next look. `is_alone`: see [`is_alone`](crate::health::is_alone).
+    /// Returns the policy for the next evaluation. `is_alone` is true if no other region can serve:
+    /// see [`is_alone`](crate::health::is_alone).
     pub fn policy<'a>(
         &mut self,
         (configured, tuning): (&'a BreakerPolicy, Tuning),
@@ -50,8 +55,8 @@ impl Controller {
     }
 }
 
-/// Whether agents that went on by themselves have returned to a backend that is still shut for the fleet,
-/// and are served there. One of several agents does not show that.
+/// Returns whether agents acting on their own are successfully using a backend whose fleet-wide
+/// circuit is still open. In a fleet of several agents, at least two must be using it.
 pub(super) fn is_over_for_agents(
     breaker: &Breaker,
     view: &FleetView,
@@ -75,13 +80,14 @@ pub(super) fn is_over_for_agents(
         && bad <= seen.requests / SERVED_REQUESTS
 }
 
-/// Whether it has closed, and requests have been failing ever since.
+/// Returns whether the circuit closed after a trip, but requests have been failing ever since.
 fn is_unproven(circuit: &Circuit) -> bool {
     matches!(circuit, Circuit::Closed { trips: 1.., served, .. } if served.is_zero())
 }
 
 impl BreakerPolicy {
-    /// The policy [in force](Self::in_force) for an outage of this age. What the file sets stays.
+    /// Returns the [active policy](Self::in_force) for an outage of the given age. Settings from
+    /// the fleet file are never changed.
     pub fn during_outage(&self, tuning: Tuning, is_alone: bool, age: Duration) -> Cow<'_, Self> {
         if !is_alone {
             return Cow::Borrowed(self);
@@ -94,7 +100,8 @@ impl BreakerPolicy {
         if !tuning.fixed_trials {
             policy.half_open_max_trials = Self::SIDE_BY_SIDE;
         }
-        // An owner who sets the pause prefers a proven recovery to a quick one.
+        // Keep the normal number of successes if the open duration is configured, since that
+        // signals a preference for a proven recovery over a quick one.
         if !tuning.fixed_successes && !tuning.fixed_open_duration {
             policy.half_open_successes = 1;
         }

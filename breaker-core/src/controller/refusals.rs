@@ -1,8 +1,10 @@
-//! Whether a backend's 503s and 429s are caused by load, so that the throttle helps.
+//! Determines whether a backend's 503 and 429 responses are caused by load, in which case
+//! throttling helps.
 //!
-//! They are not if they belong to a few URLs or callers. Otherwise only a test can tell: after each
-//! cut of the admission, a smaller share must be refused, or as many must be served as before. The
-//! end of a throttle is a test, too: if the refusals multiply then, it resumes.
+//! Load is not the cause if the responses affect only a few URLs or clients. Otherwise only an
+//! experiment can tell. After each reduction of the admitted share, the backend must reject a
+//! smaller share of requests, or serve as many as before. Removing the throttle is also an
+//! experiment: if rejections multiply, the throttle resumes.
 
 use std::time::Duration;
 
@@ -17,88 +19,101 @@ use crate::{
     window::{Counts, Window, slot_start},
 };
 
-/// The throttle starts at this share of refusals, and at so many within this time. A cut for fewer would
-/// cost more callers than it serves before its effect is known.
+/// Throttling starts when the backend rejects at least `START_SHARE` of requests, and at least
+/// `START_REFUSALS` within `START_WITHIN`. With fewer rejections, a trial reduction would hurt more
+/// clients than it helps before its effect is known.
 const START_SHARE: f64 = 0.2;
 const START_REFUSALS: u64 = 20;
 const START_WITHIN: Duration = Duration::from_millis(2400);
 
-/// Refusals of at most so many URLs or callers are theirs, not the backend's.
+/// Rejections concentrated on at most this many URLs or clients are attributed to them, and not to
+/// an overloaded backend.
 const MAX_OUTLIERS: usize = 6;
 
-/// Time until reports show a cut; also the step in which spans are chosen.
+/// The time until a throttle change shows in agents' reports. Measurement periods are also
+/// multiples of this.
 const LAG: Duration = Duration::from_millis(400);
 
-/// Evidence that decides a test, in nats.
+/// The log-likelihood ratio, in nats, needed to decide whether a throttle reduction helped.
 const DECIDES: f64 = 3.0;
 
-/// A test takes no longer than this once the cut shows, however few requests there are.
+/// The maximum duration of a throttle test once the reduction has taken effect, even with very few
+/// requests.
 const LONGEST_TEST: Duration = Duration::from_millis(1500);
 
-/// A cut after which it serves less than this share of what it did fails its test.
+/// A throttle reduction fails its test if the backend's throughput drops below this share of its
+/// previous value.
 const HELD: f64 = 0.85;
 
-/// A throttle under which it serves less than this share of what it did ends, whatever its test said.
+/// The throttle is removed if the backend's throughput drops below this share of its previous
+/// value, even if the initial test passed.
 const LOST: f64 = 0.6;
 
-/// A throttle resumes if its end multiplies the refusals for each accepted request by this.
+/// The throttle resumes if removing it multiplies the ratio of rejected to accepted requests by
+/// this factor.
 const RELAPSE: f64 = 3.0;
 
-/// A lower admission would take seconds to rise by the margin.
+/// A throttle that admits less than this share is removed at once when rejections stop, because
+/// raising it gradually would take seconds.
 const DEEP: f64 = 0.2;
 
-/// After a first failed test, and after later ones, the same demand is not metered for this long. The
-/// first compares with the onset of the trouble, when the backend still served more than it can now.
+/// How long throttling is suspended at the same demand after the first failed test, and after later
+/// ones. The first pause is short because that test compares with the start of the fault, when the
+/// backend still served more than it can sustain.
 const FIRST_PAUSE: Duration = Duration::from_secs(2);
 const LATER_PAUSE: Duration = Duration::from_secs(30);
 
-/// Tests the throttle of one backend by its effect.
+/// Checks whether throttling one backend actually reduces its overload responses.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct Refusals {
     state: State,
-    /// There was a surge since the cut.
+    /// Whether a traffic spike has occurred since throttling began.
     has_surged: bool,
-    /// When the backend was last throttled, and how it fared.
+    /// The time at which the backend was last throttled, and its rejection rate and throughput
+    /// then.
     throttled: Option<(Timestamp, Before)>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 enum State {
-    /// Nothing is metered.
+    /// The backend is not throttled.
     #[default]
     Free,
-    /// The admission is cut, or about to be, and stays until its effect is known.
+    /// The throttle has been or is about to be tightened, and stays unchanged until the effect is
+    /// known.
     Testing {
         cut_at: Option<Timestamp>,
         before: Before,
     },
-    /// Load was the cause, and it has served so many requests a second since.
+    /// Load was confirmed as the cause. `accepted` is the backend's throughput since then, in
+    /// requests per second.
     Metered {
         accepted: f64,
-        /// The cut that showed it.
+        /// The time of the throttle reduction that confirmed the overload, and the measurements
+        /// from before it.
         test: Option<(Timestamp, Before)>,
     },
-    /// Load was not the cause at this demand, in requests a second.
+    /// Throttling is suspended because it did not help at a demand of `wanted` requests per second.
     Paused { until: Timestamp, wanted: f64 },
 }
 
-/// A backend before a cut, or before the end of a throttle.
+/// A backend's measurements from before the throttle was tightened or removed.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Before {
-    /// The share that it refused.
+    /// The share of requests that the backend rejected.
     refused: f64,
-    /// Requests a second that it served.
+    /// The requests per second that the backend served.
     accepted: f64,
-    /// The pause after this test, if it fails.
+    /// How long to suspend throttling if this test fails.
     pause: Duration,
 }
 
-/// The figures of one look.
+/// The statistics that the throttle test uses in one evaluation.
 pub(super) struct Figures<'a> {
     pub(super) view: &'a FleetView,
     pub(super) metered: &'a Window,
     pub(super) suspects: &'a [Suspect],
-    /// Over the throttle's own span.
+    /// The backend's load over the throttle's own measurement period.
     pub(super) load: Load,
     pub(super) in_flight: &'a InFlight,
     pub(super) queue: QueueState,
@@ -116,7 +131,7 @@ impl Figures<'_> {
         self.in_flight.as_sent(ended, self.now)
     }
 
-    /// The load that ends a throttle.
+    /// Returns the load marked as not being a confirmed overload, which makes the throttle end.
     fn not_by_load(&self) -> Load {
         Load {
             confirmed: false,
@@ -124,7 +139,7 @@ impl Figures<'_> {
         }
     }
 
-    /// The shortest recent span of which `is_enough` holds.
+    /// Returns the load of the shortest recent period that satisfies `is_enough`.
     fn latest(&self, is_enough: impl Fn(&Load) -> bool) -> Option<Load> {
         let spans = (1..).map(|steps| LAG * steps);
         let spans = spans.take_while(|span| *span < self.load.span + LAG);
@@ -133,13 +148,15 @@ impl Figures<'_> {
             .find(is_enough)
     }
 
-    /// The load since the last refusal, if that was a while ago.
+    /// Returns the load since the backend's last overload response, if there has been none for a
+    /// while.
     fn calm(&self) -> Option<Load> {
         let spans = (3..=8).map(|steps| self.since(self.now - SPACING * steps));
         spans.take_while(|load| load.overloads() == 0).last()
     }
 
-    /// The latest load, if the backend refuses many requests of many URLs and callers.
+    /// Returns the recent load if the backend is rejecting many requests across many URLs and
+    /// clients.
     fn overload(&self) -> Option<Load> {
         if !self.load.confirmed || self.load.overloads() < START_REFUSALS {
             return None;
@@ -153,7 +170,8 @@ impl Figures<'_> {
         !self.belongs_to_few(AccusedKind::Url) && !self.belongs_to_few(AccusedKind::Caller)
     }
 
-    /// Whether the others fare clearly better than the few URLs or callers with most refusals.
+    /// Returns whether the few URLs or clients with the most rejections are rejected clearly more
+    /// often than all others.
     fn belongs_to_few(&self, kind: AccusedKind) -> bool {
         let mut accused = Vec::new();
         for pop in &self.view.pops {
@@ -166,7 +184,8 @@ impl Figures<'_> {
     }
 
     fn others_fare_better(&self, accused: &[Accused]) -> bool {
-        // Their requests are counted from their first refusal on.
+        // The requests of these URLs or clients are only counted from their first rejection, so
+        // compare from that time.
         let first = accused.iter().filter_map(|one| one.window.slots().next());
         let first = first.map(|(slot, _)| slot_start(slot)).min();
         let from = first.unwrap_or_default().max(self.now - self.load.span);
@@ -174,25 +193,27 @@ impl Figures<'_> {
         for pop in &self.view.pops {
             all += pop.total.total_since(from);
         }
-        // Requests that wait were not refused, however late their answers come.
+        // Count pending requests as accepted, however late their responses arrive.
         all.requests += self.in_flight.grown_since(from).max(0).unsigned_abs();
         let theirs = accused.iter().map(|one| one.window.total_since(from));
         let others = theirs.fold(all, Counts::saturating_sub);
         let refused = |counts: Counts| counts.overloads as f64 / counts.requests as f64;
-        // Too few others may all be served by chance.
+        // Require enough other requests, because a few could all be served by chance.
         let nats = -(others.requests as f64) * (1.0 - refused(all)).ln();
         nats >= DECIDES && 2.0 * refused(others) < refused(all)
     }
 }
 
 impl Refusals {
-    /// The load that the throttle goes by, whose `admission` is in force; `None`: it stays as it is.
+    /// Returns the load from which to adjust the throttle, or `None` to leave the throttle
+    /// unchanged. `admission` is the share currently admitted.
     pub(super) fn load(&mut self, admission: f64, figures: &Figures<'_>) -> Option<Load> {
         let queue = &figures.queue;
         self.has_surged = queue.is_surging() || (self.has_surged && admission < 1.0);
         let is_too_deep = admission < DEEP && figures.calm().is_some();
-        // The share was cut for a crowd or a burst of refusals, and would leave the backend idle now. It
-        // rests, as retries of refused callers look like the next crowd.
+        // The throttle was set for a traffic spike or a burst of rejections that is over, and would
+        // leave the backend idle. Pause before throttling again, because the retries of rejected
+        // clients look like another spike.
         if is_too_deep || (self.has_surged && !queue.is_in_demand) {
             self.state = State::paused(figures.now + FIRST_PAUSE, &figures.load);
             self.throttled.take_if(|_| self.has_surged);
@@ -207,7 +228,8 @@ impl Refusals {
         self.state.load(admission, figures)
     }
 
-    /// The load for a throttle that has just ended, if the backend fares much worse without it.
+    /// Returns the load from which to resume a throttle that was just removed, if the backend
+    /// rejects far more requests without it.
     fn resume(&mut self, figures: &Figures<'_>) -> Option<Load> {
         let is_recent = |(at, _): &(Timestamp, Before)| figures.now.since(*at) < FIRST_PAUSE;
         let (ended, before) = self.throttled.filter(is_recent)?;
@@ -242,9 +264,10 @@ impl State {
                         accepted,
                         test: Some((cut_at, before)),
                     },
-                    // No further cut is possible.
+                    // The throttle is already at its minimum, so it cannot be tightened further.
                     _ if admission <= MARGIN * FLOOR => paused,
-                    // Refusing has eaten more of its capacity meanwhile, so the cut was too small to tell.
+                    // Rejecting requests has consumed more of the backend's capacity in the
+                    // meantime, so the reduction was too small to show an effect.
                     _ if before.has_worsened(&after) => {
                         return self.cut(after, accepted);
                     }
@@ -267,7 +290,8 @@ impl State {
                 if accepted_now < LOST * accepted || is_of_few {
                     return Some(not_by_load);
                 }
-                // It follows a rise slowly, as rates of a second scatter.
+                // Follow a rise in throughput slowly, because rates measured over one second are
+                // noisy.
                 let accepted = accepted + (accepted_now - accepted).max(0.0) / 50.0;
                 *self = Self::Metered { accepted, test };
                 Some(figures.calm().unwrap_or(figures.load))
@@ -277,7 +301,7 @@ impl State {
             {
                 Some(not_by_load)
             }
-            // Another replica has metered it so far.
+            // The throttle was set by another replica, so continue without a test.
             Self::Free | Self::Paused { .. } if is_cut => {
                 *self = Self::untested(0.0);
                 Some(figures.load)
@@ -285,7 +309,8 @@ impl State {
             _ => match figures.overload() {
                 Some(load) => self.start(load, figures),
                 None => {
-                    // A failed test counts while the refusals go on, also through a lull.
+                    // Remember a failed test for as long as the rejections continue, even through a
+                    // brief lull.
                     let has_failed =
                         matches!(*self, Self::Paused { until, .. } if now < until + LATER_PAUSE);
                     if !has_failed || figures.load.overloads() == 0 {
@@ -297,8 +322,9 @@ impl State {
         }
     }
 
-    /// The first cut lets the usual demand through if there is or was a surge: while a backend works that
-    /// off, it accepts less than it can.
+    /// Starts the first throttle test. During or just after a traffic spike, at least the baseline
+    /// demand is admitted, because a backend that is working off a spike accepts less than it
+    /// normally can.
     fn start(&mut self, load: Load, figures: &Figures<'_>) -> Option<Load> {
         let usual = figures.queue.usual_share(START_WITHIN).unwrap_or_default();
         let accepted = load.accepted.max((usual * load.wanted as f64) as u64);
@@ -314,7 +340,8 @@ impl State {
     }
 
     fn paused(until: Timestamp, load: &Load) -> Self {
-        // A short span may have few requests by chance, and the usual demand would end the pause.
+        // Use the planned demand as a lower bound. A short period may have few requests by chance,
+        // and normal demand would then end the pause.
         let wanted = load.per_second(load.wanted).max(load.directed.total());
         Self::Paused { until, wanted }
     }
@@ -346,13 +373,15 @@ impl Before {
         }
     }
 
-    /// Time until a cut shows. A backend that refuses most requests may have a backlog of refusals to
-    /// write, and waiting for it costs few callers.
+    /// Returns the time until a throttle reduction takes effect. A backend that rejects most
+    /// requests gets longer, because it may have a backlog of rejections to send, and waiting hurts
+    /// few clients.
     fn settles_in(&self) -> Duration {
         LAG.div_f64((1.0 - self.refused).max(0.25))
     }
 
-    /// Whether the share of refusals has fallen since a cut of this age; `None`: it is not known yet.
+    /// Returns whether the rejection rate has fallen since the throttle was tightened `age` ago, or
+    /// `None` if it is too early to tell.
     fn helps(&self, after: &Load, age: Duration) -> Option<bool> {
         let fallen = (self.refused / 2.0).min(2.0 * (MARGIN - 1.0));
         let nats = self.nats_for(fallen, after);
@@ -360,21 +389,23 @@ impl Before {
         (is_known || age > self.settles_in() + LONGEST_TEST).then_some(nats >= 0.0)
     }
 
-    /// Whether all requests since a cut refute its test: fewer are served, and the refusals go on.
+    /// Returns whether later traffic contradicts a passed throttle test: throughput is lower, and
+    /// the rejections continue.
     fn passed_by_chance(&self, after: &Load) -> bool {
         after.span >= SHORTEST
             && after.per_second(after.accepted) < HELD * self.accepted
             && after.refused() >= HELD * START_SHARE
     }
 
-    /// Whether the share of refusals has risen by more than chance explains.
+    /// Returns whether the rejection rate has risen by more than chance can explain.
     fn has_worsened(&self, after: &Load) -> bool {
         after.overloads() >= START_REFUSALS
             && HELD * after.refused() > self.refused
             && self.nats_for(after.refused(), after) >= DECIDES
     }
 
-    /// How much better this share of refusals explains a load than the share before does.
+    /// Returns the log-likelihood ratio of the rejection rate `refused` against the earlier rate,
+    /// given the observed `load`.
     fn nats_for(&self, refused: f64, load: &Load) -> f64 {
         let (now, before) = (refused.clamp(0.01, 0.99), self.refused.clamp(0.01, 0.95));
         load.overloads() as f64 * (now / before).ln()

@@ -1,4 +1,5 @@
-//! When to look at a backend again.
+//! Decides when to evaluate a backend next. Unhealthy backends are evaluated more often, so that
+//! healthy ones cost little.
 
 use std::time::Duration;
 
@@ -9,17 +10,18 @@ use crate::{
     time::Timestamp,
 };
 
-/// Time between two looks at a healthy backend.
+/// The interval between evaluations of a healthy backend.
 pub const CALM: Duration = Duration::from_secs(1);
 
-/// Time between two looks at one that fails, is slow or refuses requests.
+/// The interval between evaluations of a backend that is failing, slow or rejecting requests.
 pub const HOT: Duration = Duration::from_millis(100);
 
-/// Least time between two looks, however many agents report.
+/// The minimum interval between evaluations of a backend, however many agents report.
 pub const SPACING: Duration = Duration::from_millis(5);
 
-/// The regular time between looks. A report with a failure wakes the driver, so everyday failures need
-/// no more looks; a queue is limited by frequent ones.
+/// Returns the regular interval between evaluations. Occasional failures do not shorten it, because
+/// a report with a failure triggers an evaluation anyway. Limiting a queue does need frequent
+/// evaluations.
 pub(super) fn interval(
     breaker: &Breaker,
     evidence: &Evidence,
@@ -27,7 +29,8 @@ pub(super) fn interval(
     observed: &Observations<'_>,
 ) -> Duration {
     let is_well = breaker.is_unrestricted() && evidence.is_calm() && !is_full;
-    // The first findings of health checks wake nobody.
+    // Keep the regular interval for backends with health checks, because the first check results do
+    // not trigger an evaluation.
     let is_checked = observed.check_interval.is_some();
     match observed.idle_interval {
         _ if !is_well => HOT,
@@ -36,7 +39,8 @@ pub(super) fn interval(
     }
 }
 
-/// The regular interval, or less if the breaker changes by time before it ends.
+/// Returns the time until the next evaluation: the regular interval, or less if the breaker has an
+/// earlier deadline.
 pub(super) fn next_look(
     interval: Duration,
     wake_at: Option<Timestamp>,
@@ -46,7 +50,8 @@ pub(super) fn next_look(
     interval.min(wake).max(SPACING)
 }
 
-/// Whether a closed backend has just begun to fail, and only more witnesses are missing.
+/// Returns whether a closed backend has just begun to fail, and only reports from more agents are
+/// needed to open its breaker.
 pub(super) fn is_about_to_open(breaker: &Breaker, evidence: &Evidence, now: Timestamp) -> bool {
     let score = &evidence.overall;
     breaker.fleet.state() == StateName::Closed

@@ -1,8 +1,8 @@
-//! How a HALF_OPEN circuit is tried: by a leased request, by health checks where there is no request,
-//! or not at all where there is neither.
+//! Tests whether the backend of a HALF_OPEN circuit has recovered: with a leased trial request, or
+//! with health checks if there are no requests. Without either, the backend is not tested.
 //!
-//! Leases are part of the committed breaker, so the policy's limit holds whatever crashes. Each
-//! replica grants them to its own agents, and one commit wins.
+//! Leases are part of the committed breaker, so the policy's limit on trials holds even if a
+//! process crashes. Each replica grants leases to its own agents, and only one commit wins.
 
 use std::time::Duration;
 
@@ -16,13 +16,14 @@ use crate::{
     trial::choose_among,
 };
 
-/// Time with no request in flight after which an agent loses its lease.
+/// An agent loses its trial lease after this long without any request in flight.
 pub const IDLE_FOR: Duration = Duration::from_secs(5);
 
-/// Requests a second of the agents that hold leases while callers wait for a recovery.
+/// While clients wait for a recovery, trial leases are granted until the holders' combined demand
+/// reaches this many requests per second.
 const TRIAL_DEMAND: f64 = 3.0;
 
-/// How a trial ended.
+/// The result of a trial request, identified by its lease.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TrialResult {
     lease: String,
@@ -31,7 +32,8 @@ pub struct TrialResult {
 }
 
 impl TrialResult {
-    /// The result for the lease with this id. `slow`: it took much longer than usual.
+    /// Creates the result for the lease with this ID. `slow` is true if the request took much
+    /// longer than the baseline.
     pub const fn new(lease: String, outcome: TrialOutcome, slow: bool) -> Self {
         Self {
             lease,
@@ -54,8 +56,8 @@ impl TrialResult {
     }
 }
 
-/// Takes leases back from agents that do not use them, which would keep a recovered backend open
-/// until the lease expires.
+/// Returns results that revoke the trial leases of idle agents. An unused lease would keep a
+/// recovered backend's breaker open until the lease expires.
 pub(super) fn unused_leases(
     breaker: &Breaker,
     around: &impl Surroundings,
@@ -71,8 +73,9 @@ pub(super) fn unused_leases(
     leases.filter(is_unused).map(returned).collect()
 }
 
-/// A trial that has waited much longer than failures take was accepted. While callers are refused,
-/// they need not wait for its answer.
+/// Returns a success for a trial request that has been pending much longer than failures take,
+/// since the backend has evidently accepted it. Clients that are being rejected then need not wait
+/// for its response.
 pub(super) fn accepted(
     breaker: &Breaker,
     queue: &QueueState,
@@ -81,11 +84,13 @@ pub(super) fn accepted(
 ) -> Option<TrialResult> {
     let may_close = policy.tries_side_by_side() && policy.half_open_successes == 1 && !breaker.slow;
     let waited = queue.outlasts_failures.filter(|_| may_close)?;
-    // The queue does not show which POP a request is from.
+    // Only the fleet-wide circuit qualifies, because the queue statistics do not show which POP a
+    // request came from.
     let Circuit::HalfOpen { since, leases, .. } = &breaker.fleet else {
         return None;
     };
-    // An older request was sent before the breaker opened.
+    // A request that is older than the HALF_OPEN state was sent before the breaker opened, and is
+    // not the trial.
     let lease = leases
         .first()
         .filter(|_| waited < now.since(*since).as_secs_f64())?;
@@ -93,7 +98,8 @@ pub(super) fn accepted(
     Some(TrialResult::new(lease.id.clone(), outcome, false))
 }
 
-/// One more lease, if a circuit wants a trial and an agent can send it.
+/// Returns an input that grants one more trial lease, if a circuit needs a trial and an agent can
+/// send it.
 pub(super) fn grant(
     breaker: &Breaker,
     around: &impl Surroundings,
@@ -123,8 +129,9 @@ pub(super) fn grant(
     })
 }
 
-/// The agent for one more trial, if the leases that are out have taken a whole pause without a
-/// result, or if their agents see too few requests to use them soon.
+/// Chooses an agent for an additional concurrent trial. One is chosen if the outstanding leases
+/// have gone a whole open period without a result, or if their holders get too few requests to use
+/// them soon.
 fn beside_others<'a>(
     breaker: &Breaker,
     pop: Option<&PopId>,
@@ -144,8 +151,9 @@ fn beside_others<'a>(
     (demand < TRIAL_DEMAND).then(|| choose_among(breaker, pop, candidates, |c| !holds(c)))?
 }
 
-/// Whether agents for which all endpoints are unhealthy are spared a trial. After the longest open
-/// period they are not, so that a broken check does not keep a backend open for ever.
+/// Returns whether agents whose health checks fail for all endpoints are excluded from trials. The
+/// exclusion ends after `max_open_duration`, so that a broken health check cannot keep a breaker
+/// open forever.
 fn spares_unhealthy(circuit: &Circuit, policy: &BreakerPolicy, now: Timestamp) -> bool {
     match circuit {
         Circuit::HalfOpen { since, .. } => now.since(*since) < policy.max_open_duration,
@@ -153,7 +161,7 @@ fn spares_unhealthy(circuit: &Circuit, policy: &BreakerPolicy, now: Timestamp) -
     }
 }
 
-/// A circuit's last successful probe, as a trial.
+/// Returns an input that counts the circuit's last successful health check as a trial.
 pub(super) fn probe_as_trial(
     pop: Option<PopId>,
     interval: Duration,

@@ -1,5 +1,8 @@
-//! HALF_OPEN circuits with too little demand for leases: nobody knows which agent gets the next request. Health checks try
-//! them instead. Without checks they close, and the next request is the trial: its failure opens them again.
+//! Handles HALF_OPEN circuits with too little demand for trial leases ("unwanted" circuits).
+//!
+//! With little traffic, nobody can predict which agent gets the next request. Health checks then
+//! serve as trials. Without health checks the circuit closes, and the next request acts as the
+//! trial: if it fails, the circuit opens again.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,15 +15,18 @@ use crate::{
     vantage::run::QUIET,
 };
 
-/// Leases get at least this time to decide, while agents report.
+/// The time for which a low-traffic HALF_OPEN circuit waits for trial requests, with agents
+/// reporting, before it is tested in another way.
 const UNWANTED_FOR: Duration = Duration::from_secs(10);
 
-/// Since when each circuit has been unwanted; `None` is the fleet's.
+/// The time since which each HALF_OPEN circuit has had too little demand for trial leases. The key
+/// `None` is the fleet-wide circuit.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(super) struct Unwanted(BTreeMap<Option<PopId>, Timestamp>);
 
 impl Unwanted {
-    /// Missing reports, as after a start, do not count as little demand.
+    /// Updates which HALF_OPEN circuits have too little demand. Missing reports, for example after
+    /// a restart, do not count as low demand.
     pub(super) fn update(
         &mut self,
         breaker: &Breaker,
@@ -42,7 +48,8 @@ impl Unwanted {
             .collect();
     }
 
-    /// Circuits for which successful probes count as trials. Requests are preferred, as a passing check does not prove that they succeed.
+    /// Returns the circuits for which successful health checks count as trials. Real requests are
+    /// preferred, because a passing check does not prove that requests succeed.
     pub(super) fn tried_by_probes(
         &self,
         breaker: &Breaker,
@@ -57,7 +64,7 @@ impl Unwanted {
         }
     }
 
-    /// Circuits that close without a trial.
+    /// Returns the low-traffic circuits that should close without a trial request.
     pub(super) fn to_close(
         &self,
         breaker: &Breaker,
@@ -87,7 +94,8 @@ impl Unwanted {
     }
 }
 
-/// A POP's circuit also counts as unwanted while none of its agents has demand. A full list of agents may lack some.
+/// Returns whether a circuit has enough demand for trial leases. A POP's circuit also needs an
+/// agent with demand in that POP, which is assumed if the list of agents may have been truncated.
 fn is_wanted(pop: Option<&PopId>, observed: &Observations<'_>) -> bool {
     let wanting = observed.wanting;
     let is_among =

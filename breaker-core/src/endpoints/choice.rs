@@ -1,5 +1,5 @@
-//! The choice of an endpoint for a request. Nothing here allocates but [`Usable::of`], which is
-//! called when endpoints change.
+//! Chooses the endpoint for a request. Only [`Usable::of`] allocates, and it is called when
+//! endpoints change, not for each request.
 
 use std::time::Duration;
 
@@ -10,16 +10,18 @@ use crate::shed::ShedKey;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Usable {
-    /// Their places among all endpoints.
+    /// The indexes of the usable endpoints in the backend's full list.
     pub indexes: Vec<usize>,
-    /// Time until an ejection ends and changes the answer; `None`: time does not change it.
+    /// The time until an ejection expires and this list must be recomputed, or `None` if the list
+    /// does not expire.
     pub holds_for: Option<Duration>,
 }
 
 impl Usable {
-    /// The healthy ones that are neither ejected nor waiting for their first health check, else
-    /// all healthy ones, else all. Whether the backend gets requests at all is its breaker's
-    /// decision. `ejected_for` returns the rest of an endpoint's ejection.
+    /// Selects the healthy endpoints that are neither ejected nor awaiting their first health
+    /// check. Falls back to all healthy endpoints, and then to all endpoints, because only the
+    /// breaker decides whether a backend gets no requests. `ejected_for` returns an endpoint's
+    /// remaining ejection time.
     pub fn of<T>(
         endpoints: &[T],
         is_healthy: impl Fn(&T) -> bool,
@@ -52,7 +54,8 @@ pub fn cheaper_of_two<T>(candidates: &[T], cost: impl Fn(&T) -> Cost, roll: u64)
     let first = roll % count;
     let second = (first + 1 + (roll >> 32) % (count - 1)) % count;
     let (first, second) = (&candidates[first as usize], &candidates[second as usize]);
-    // These bits hardly decide which two were drawn.
+    // Reuse bits of the random number that have almost no influence on which two candidates were
+    // drawn.
     let luck = f64::from((roll >> 16) as u16) / 65536.0;
     Some(match cost(first).wins(cost(second), luck) {
         true => first,
@@ -60,8 +63,9 @@ pub fn cheaper_of_two<T>(candidates: &[T], cost: impl Fn(&T) -> Cost, roll: u64)
     })
 }
 
-/// The candidate for a key, the same at every agent (rendezvous hashing). The key moves only when
-/// its candidate leaves or a new one takes it. `salt` identifies a candidate.
+/// Returns the candidate for `key` by rendezvous hashing, so that every agent picks the same one. A
+/// key moves only when its candidate is removed or a new candidate outranks it. `salt` identifies a
+/// candidate.
 #[inline]
 pub fn for_key<T>(candidates: &[T], salt: impl Fn(&T) -> ShedKey, key: ShedKey) -> Option<&T> {
     let place = |candidate: &T| key.place(salt(candidate), 0);
@@ -70,8 +74,8 @@ pub fn for_key<T>(candidates: &[T], salt: impl Fn(&T) -> ShedKey, key: ShedKey) 
         .max_by(|a, b| place(a).total_cmp(&place(b)))
 }
 
-/// An endpoint for a retry, drawn at random among those not tried: a usable one, else any, since
-/// an ejected one may have recovered. `usable` are places among `endpoints`.
+/// Picks a random untried endpoint for a retry. Prefers the endpoints whose indexes are in
+/// `usable`, but falls back to the others, since an ejected endpoint may have recovered.
 pub fn untried<'a, T>(
     endpoints: &'a [T],
     usable: &[usize],
@@ -94,7 +98,7 @@ mod tests {
 
     #[test]
     fn ejected_endpoints_are_used_before_unhealthy_ones_and_those_before_none() {
-        // Whether each is healthy, and the seconds left of its ejection.
+        // Each endpoint is given as (is healthy, remaining seconds of ejection).
         let usable = |endpoints: &[(bool, Option<u64>)]| {
             let left = |e: &(bool, Option<u64>)| e.1.map(Duration::from_secs);
             let usable = Usable::of(endpoints, |e| e.0, |_| false, left);
@@ -116,7 +120,7 @@ mod tests {
             let ejected = |e: &char| (*e == 'e').then_some(Duration::from_secs(1));
             Usable::of(endpoints, |e| *e != 's', |e| *e == 'n', ejected).indexes
         };
-        // Good, new, sick and ejected ones.
+        // The letters stand for good, new, sick (unhealthy) and ejected endpoints.
         assert_eq!(usable(&['g', 'n']), [0]);
         assert_eq!(usable(&['s', 'n']), [1]);
         assert_eq!(usable(&['e', 'n']), [0, 1]);

@@ -1,10 +1,10 @@
-//! Whether an endpoint fails or refuses clearly more often than its siblings, and whether its
-//! ejection then helps.
+//! Detects an endpoint that fails or rejects requests clearly more often than the backend's other
+//! endpoints (its siblings), and checks whether ejecting it helps.
 //!
-//! A comparison begins with an error. From then on the endpoint's requests are counted beside
-//! those of its siblings, so both are of the same time and a trouble that all share makes no
-//! difference. It ends when the endpoint is not clearly worse, or when chance cannot explain that
-//! it is. No clock takes part: it needs the same few errors at any rate of requests.
+//! A comparison starts at an error. From then on, the requests of the endpoint and of its siblings
+//! are counted over the same period, so a fault that affects all endpoints has no effect. The
+//! comparison ends when the endpoint is not clearly worse, or when the difference is too large to
+//! be chance. No clock is involved, so the same few errors suffice at any request rate.
 
 use std::time::Duration;
 
@@ -13,35 +13,37 @@ use super::{
     ejection::{Ejection, EjectionReason},
 };
 
-/// An endpoint with a lower share of errors is worth more than it costs.
+/// The minimum error rate for ejecting an endpoint by comparison. With fewer errors, the endpoint's
+/// capacity is worth more than its errors cost.
 const LEAST_SHARE: f64 = 0.1;
 
 /// The log-likelihood ratio that rules out chance: among equal endpoints it is reached less than
 /// once in ten million requests.
 const CERTAIN: f64 = 17.0;
 
-/// An ejection ends when the siblings have lost so many requests, beyond the share at
-/// which they would still be clearly better.
+/// An ejection ends early once the remaining endpoints have failed this many requests beyond the
+/// rate at which they would still be clearly better than the ejected one.
 const TOLERATED: f64 = 5.0;
 
-/// Siblings have a queue when so many answers in a row take so many times as long as the ejected
-/// endpoint's did.
+/// The remaining endpoints count as overloaded when `QUEUED_ANSWERS` consecutive responses take
+/// `QUEUED_FACTOR` times as long as the ejected endpoint's responses did.
 const QUEUED_ANSWERS: u32 = 8;
 const QUEUED_FACTOR: f64 = 1.5;
 
-/// An answer within this time is better than the risk of an error, however quick others are.
+/// A response within this time never counts as queued. Such a short wait is better than risking an
+/// error at the ejected endpoint.
 const QUICK: Duration = Duration::from_millis(250);
 
-/// Requests that have ended.
+/// Counts of completed requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Totals {
     requests: u64,
-    /// Failed, refused or abandoned.
+    /// The number of requests that failed, were rejected or were abandoned.
     lost: u64,
 }
 
 impl Totals {
-    /// After one more request.
+    /// Returns the totals with one more request added.
     #[inline]
     #[must_use]
     pub const fn with(self, ending: Ending) -> Self {
@@ -62,7 +64,7 @@ impl Totals {
         self.lost as f64 / self.requests.max(1) as f64
     }
 
-    /// The logarithm of the likelihood of these counts at their own share.
+    /// Returns the log-likelihood of these counts under their own observed error rate.
     fn likelihood(self) -> f64 {
         let term = |count: u64| match count {
             0 => 0.0,
@@ -72,16 +74,17 @@ impl Totals {
     }
 }
 
-/// One endpoint beside its siblings. The default is a comparison that has not begun.
+/// A comparison of one endpoint's error rate with that of the backend's other endpoints. The
+/// default value has not started.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Comparison {
-    /// The totals of the whole backend when it began.
+    /// The whole backend's request totals when the comparison started.
     before: Totals,
     own: Totals,
     failed: u64,
     refused: u64,
     served: u64,
-    /// For the headers of those served, together.
+    /// The total time that the served requests waited for their response headers.
     waited: Duration,
 }
 
@@ -92,7 +95,7 @@ impl Comparison {
         self.own.requests > 0
     }
 
-    /// Adds a request of the endpoint. `all`: the backend's totals without that request.
+    /// Records a request to this endpoint. `all` holds the backend's totals before that request.
     #[inline]
     pub fn add(&mut self, ending: Ending, all: Totals) {
         if self.has_begun() {
@@ -122,8 +125,9 @@ impl Comparison {
         }
     }
 
-    /// Its requests, of which only errors count as lost: callers also leave an endpoint that
-    /// pauses for a moment, and the balancer avoids that one for no longer than it must.
+    /// Returns this endpoint's totals, counting only errors as lost. Abandoned requests are
+    /// excluded because clients also give up on an endpoint that pauses briefly, and the load
+    /// balancer already avoids such an endpoint for as long as needed.
     const fn errors(&self) -> Totals {
         Totals {
             requests: self.own.requests,
@@ -135,8 +139,8 @@ impl Comparison {
         all.without(self.before).without(self.own)
     }
 
-    /// Why the endpoint is to be ejected, if it is. It takes at least as many errors as the
-    /// settings ask for in a row.
+    /// Returns the reason to eject the endpoint, if there is one. At least `consecutive_failures`
+    /// errors are required, although they need not be consecutive.
     pub fn verdict(&self, all: Totals, settings: &Ejection) -> Option<EjectionReason> {
         let (own, siblings) = (self.errors(), self.siblings(all));
         let least = u64::from(settings.consecutive_failures);
@@ -154,29 +158,30 @@ impl Comparison {
         })
     }
 
-    /// Whether it serves requests between its errors. A health check that passes is then no news.
+    /// Returns whether the endpoint serves some requests between its errors. If so, a passing
+    /// health check does not show a recovery.
     pub const fn serves_some(&self) -> bool {
         self.served > 0
     }
 
-    /// Its errors and the requests that its siblings lost, in words.
+    /// Describes the error counts of this endpoint and of the backend's other endpoints, for logs.
     pub fn describe(&self, all: Totals) -> String {
         let (own, siblings) = (self.errors(), self.siblings(all));
         format!(
-            "{} of {} requests, its siblings {} of {}",
+            "{} of {} requests, compared with {} of {} at the other endpoints",
             own.lost, own.requests, siblings.lost, siblings.requests
         )
     }
 
-    /// The review of an ejection that begins now. An endpoint that was not compared is taken to
-    /// serve nothing.
+    /// Creates the review that checks whether a new ejection helps. If no comparison was running,
+    /// the endpoint is assumed to fail every request.
     pub fn review(&self) -> Review {
         let errors = match self.has_begun() {
             true => self.errors().share(),
             false => 1.0,
         };
-        // The siblings' own latency is no measure: it would grow with their queue, from ejection to
-        // ejection.
+        // Compare with the ejected endpoint's latency. The other endpoints' latency would grow with
+        // their queue from one ejection to the next.
         let wait = self.waited.as_secs_f64() / self.served as f64;
         let queued = Duration::try_from_secs_f64(QUEUED_FACTOR * wait);
         Review {
@@ -188,16 +193,18 @@ impl Comparison {
     }
 }
 
-/// Checks an ejection by its effect: do the siblings, with the load of the ejected endpoint,
-/// still serve clearly better than it did?
+/// Checks whether an ejection helps. With the extra load, the remaining endpoints must still
+/// perform clearly better than the ejected endpoint did.
 #[derive(Debug, Clone, Copy)]
 pub struct Review {
-    /// The share of requests that they may lose.
+    /// The share of requests that the remaining endpoints may fail before the ejection stops being
+    /// worthwhile.
     allowed: f64,
-    /// An answer that takes longer may have waited in a queue.
+    /// The latency above which a response is assumed to have waited in a queue.
     queued: Duration,
     queued_in_a_row: u32,
-    /// Requests lost beyond that share. Good times earn no credit.
+    /// The number of failed requests beyond the `allowed` share. The value never goes below 0, so
+    /// healthy periods build up no credit.
     excess: f64,
 }
 
@@ -207,10 +214,12 @@ impl Review {
         self.queued < Duration::MAX
     }
 
-    /// Adds a request of a sibling. Returns whether the ejection still helps.
+    /// Records a request to one of the remaining endpoints, and returns whether the ejection still
+    /// helps.
     ///
-    /// Errors come at once and answers late. So the requests that were sent since and are `in_flight`
-    /// count as served, unless the ejected endpoint could have served them sooner.
+    /// Errors return immediately while successes take longer. The `in_flight` requests sent since
+    /// the ejection therefore count as served, unless the ejected endpoint could have served them
+    /// sooner.
     #[inline]
     pub fn add(&mut self, ending: Ending, in_flight: u64) -> bool {
         let lost = f64::from(u8::from(ending.is_lost()));

@@ -1,39 +1,43 @@
-//! Which of two endpoints gets a request.
+//! Decides which of two endpoints gets a request.
 //!
-//! The one with fewer requests in flight, times their latency if one is much slower. But an
-//! endpoint may look idle because its errors are quick, because its callers leave, or because it
-//! is new. Such an endpoint keeps only a part of the requests that it would win.
+//! The endpoint with fewer requests in flight wins, weighted by latency if one is much slower.
+//! However, an endpoint may look idle because it fails quickly, because its clients give up, or
+//! because it is new. Such an endpoint gets only a share of the requests that it would otherwise
+//! win.
 
 use std::time::Duration;
 
 use super::{Ending, MORE_OFTEN, peak_ewma::PeakEwma};
 
-/// The least part that an endpoint keeps of the requests that it would win: enough to see it
-/// recover, or to warm it.
+/// The minimum share that a failing or new endpoint gets of the requests it would otherwise win.
+/// This is enough to notice a recovery or to warm the endpoint up.
 const LEAST_PART: f64 = 1.0 / 16.0;
 
-/// An endpoint has a queue if it has so many times as many requests in flight as another.
+/// An endpoint is assumed to have a queue if it has this many times as many requests in flight as
+/// another.
 const BUSIER: f64 = 6.0;
 
-/// The share of misses is an average over about so many requests.
+/// The approximate number of requests over which an endpoint's rate of unsuccessful requests is
+/// averaged.
 const LATELY: f64 = 8.0;
 
-/// Time in which a new endpoint rises to its whole share: enough for a JVM to compile its hot
-/// paths and for caches to fill.
+/// The time over which a new endpoint ramps up to its full share of traffic. This is long enough
+/// for a JVM to compile its hot paths and for caches to fill.
 pub const SLOW_START: Duration = Duration::from_secs(30);
 
-/// An endpoint's latest requests that got no good answer, for whatever reason.
+/// Tracks an endpoint's recent misses: requests that got no successful response, for whatever
+/// reason.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Misses {
     in_a_row: u8,
-    /// The latest of those, if they were failures or refusals.
+    /// The number of most recent consecutive requests that failed or were rejected.
     errors_in_a_row: u8,
     refusals_in_a_row: u8,
     share: f64,
 }
 
 impl Misses {
-    /// After one more request.
+    /// Returns the state with one more request recorded.
     #[inline]
     #[must_use]
     pub fn with(self, ending: Ending) -> Self {
@@ -43,7 +47,7 @@ impl Misses {
                 in_a_row: 0,
                 errors_in_a_row: 0,
                 refusals_in_a_row: 0,
-                // Arithmetic on subnormal numbers is slow.
+                // Round tiny values to zero, because arithmetic on subnormal numbers is slow.
                 share: if kept < f64::EPSILON { 0.0 } else { kept },
             },
             _ => Self {
@@ -61,27 +65,30 @@ impl Misses {
         }
     }
 
-    /// Whether it has refused its last two requests.
+    /// Returns whether the endpoint rejected its last two requests as overloaded.
     #[inline]
     pub const fn keeps_refusing(self) -> bool {
         self.refusals_in_a_row >= 2
     }
 
-    /// Whether it has missed more requests in a row than a flaky endpoint does by chance.
+    /// Returns whether the endpoint has had more consecutive unsuccessful requests than a merely
+    /// flaky endpoint would have by chance.
     #[inline]
     pub fn serves_nothing(self) -> bool {
         f64::from(self.in_a_row) >= 2.0 * LATELY
     }
 
-    /// The part that it keeps: halved for each miss in a row, if it misses clearly more often
-    /// than the `other` or serves clearly less often.
+    /// Returns the share that this endpoint keeps of the requests it would win against `other`. The
+    /// share halves with each consecutive unsuccessful request, if this endpoint fails clearly more
+    /// often or succeeds clearly less often than `other`.
     #[inline]
     fn part_beside(self, other: Self) -> f64 {
         let is_worse = || {
             self.share > MORE_OFTEN * other.share
                 || 1.0 - other.share > MORE_OFTEN * (1.0 - self.share)
         };
-        // Callers leave an endpoint that has a queue, and that is better than one error after another.
+        // Clients give up on an endpoint that has a queue, but that endpoint is still better than
+        // one that returns only errors.
         let is_only_late = || self.errors_in_a_row == 0 && other.errors_in_a_row >= 2;
         match self.in_a_row > 0 && is_worse() && !is_only_late() {
             true => 0.5_f64.powi(self.in_a_row.into()).max(LEAST_PART),
@@ -90,19 +97,19 @@ impl Misses {
     }
 }
 
-/// What a balancer knows of an endpoint.
+/// The measurements by which the load balancer compares one endpoint with another.
 #[derive(Debug, Clone, Copy)]
 pub struct Cost {
     latency: PeakEwma,
     misses: Misses,
     in_flight: u32,
-    /// How far its slow start has come, up to 1.
+    /// The progress of the endpoint's slow start, where 1 means fully warmed up.
     warmth: f64,
     is_needed: bool,
 }
 
 impl Cost {
-    /// The cost of an endpoint with so many requests in flight.
+    /// Creates the cost of an endpoint from its latency, recent errors and requests in flight.
     #[inline]
     pub const fn new(latency: PeakEwma, misses: Misses, in_flight: u32) -> Self {
         Self {
@@ -114,7 +121,7 @@ impl Cost {
         }
     }
 
-    /// With so much `left` of its [`SLOW_START`].
+    /// Marks the endpoint as warming up, with `left` remaining of its [`SLOW_START`] period.
     #[inline]
     #[must_use]
     pub fn starting(mut self, left: Duration) -> Self {
@@ -124,7 +131,8 @@ impl Cost {
         self
     }
 
-    /// Of an endpoint that serves a part of its requests, and that its siblings could not replace.
+    /// Sets whether the endpoint is needed despite its errors: it serves some requests, and the
+    /// other endpoints could not take over its load.
     #[inline]
     #[must_use]
     pub const fn needed(mut self, is_needed: bool) -> Self {
@@ -132,8 +140,8 @@ impl Cost {
         self
     }
 
-    /// Whether it gets the request rather than the `other`; among equals it does. `luck` is
-    /// uniform in [0, 1).
+    /// Returns whether this endpoint gets the request instead of `other`. Ties go to this endpoint.
+    /// `luck` is a uniform random number in [0, 1).
     #[inline]
     pub(super) fn wins(self, other: Self, luck: f64) -> bool {
         match self.times(other) * self.load() <= other.load() {
@@ -142,13 +150,15 @@ impl Cost {
         }
     }
 
-    /// How many times as long it takes as the `other`, where that counts.
+    /// Returns the ratio of this endpoint's latency to that of `other`, or 1 if latency should be
+    /// ignored.
     #[inline]
     fn times(self, other: Self) -> f64 {
         let times = self.latency.times(other.latency);
         let quicker = if times < 1.0 { self } else { other };
-        // A cold endpoint is slow, and stays so unless it gets requests. And the latency of one
-        // that misses is of earlier times.
+        // Ignore latency during slow start, because a cold endpoint stays slow unless it gets
+        // requests. Also ignore it if the faster endpoint is failing, because its measurement is
+        // out of date.
         match self.warmth < 1.0 || other.warmth < 1.0 || quicker.misses.in_a_row > 0 {
             true => 1.0,
             false => times,
@@ -160,18 +170,19 @@ impl Cost {
         f64::from(self.in_flight) + 1.0
     }
 
-    /// The part that it keeps of the requests that it would win against the `other`.
+    /// Returns the share that this endpoint keeps of the requests it would win against `other`.
     #[inline]
     fn part_beside(self, other: Self) -> f64 {
-        // A new endpoint always takes its part of the requests in flight, so that it relieves
-        // siblings that have a queue.
+        // A new endpoint always gets its proportional share of the requests in flight, so that it
+        // relieves endpoints that have a queue.
         let has_its_part = self.load() * other.warmth > other.load() * self.warmth;
         let started = match has_its_part {
             true => (self.warmth / other.warmth).min(1.0),
             false => 1.0,
         };
         let part = self.misses.part_beside(other.misses);
-        // Avoiding it would overload the other just as its ejection did, so it keeps an equal share.
+        // Avoiding this endpoint would overload the other one, just as ejecting it did, so it keeps
+        // an equal share.
         let relieves =
             self.is_needed && other.load() > BUSIER * self.load() && !self.misses.serves_nothing();
         started * if relieves { part.max(0.5) } else { part }

@@ -1,4 +1,5 @@
-//! When a failing endpoint is ejected, for how long, and how many may be at a time.
+//! Decides when a failing endpoint is ejected from load balancing, for how long, and how many
+//! endpoints may be ejected at once.
 
 use std::time::Duration;
 
@@ -6,20 +7,22 @@ use std::time::Duration;
 /// after its recovery.
 const MAX_TIMES: u32 = 10;
 
-/// An endpoint ejected for this long may be restored so that another failing one can be
-/// ejected: enough time for a restart, and one that is still dead costs one request.
+/// The minimum ejection time before an endpoint may be restored to let another failing one be
+/// ejected. This is enough for a restart, and an endpoint that is still dead costs only one
+/// request.
 const LEAST_OUT: Duration = Duration::from_secs(1);
 
-/// When an agent stops using one endpoint that fails while others do not.
+/// The settings for ejecting an endpoint that fails while the backend's other endpoints do not.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Ejection {
-    /// Failures in a row, 1 to 1,000; 0: never. Envoy's `consecutive_5xx` is 5.
+    /// The number of consecutive failures that ejects an endpoint, from 1 to 1,000, or 0 to disable
+    /// ejection. Envoy's `consecutive_5xx` defaults to 5.
     pub consecutive_failures: u32,
-    /// For how long the first time; the n-th time in a row n times as long. 1 s to
-    /// 1 h.
+    /// The duration of the first ejection, from 1 s to 1 h. The n-th consecutive ejection lasts n
+    /// times as long.
     pub base_ejection_time: Duration,
-    /// Share of a backend's endpoints that may be ejected at a time, (0, 1]; one
-    /// always may.
+    /// The maximum share of a backend's endpoints that may be ejected at once, in (0, 1]. One
+    /// endpoint can always be ejected.
     pub max_ejection: f64,
 }
 
@@ -37,16 +40,17 @@ impl Default for Ejection {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum EjectionReason {
-    /// [`Ejection::consecutive_failures`].
+    /// The endpoint reached [`Ejection::consecutive_failures`].
     FailuresInARow,
-    /// It fails clearly more often than its siblings.
+    /// The endpoint fails clearly more often than the backend's other endpoints.
     FailsMoreOften,
-    /// It refuses clearly more often than its siblings.
+    /// The endpoint returns overload responses clearly more often than the backend's other
+    /// endpoints.
     RefusesMoreOften,
 }
 
 impl EjectionReason {
-    /// Its name in logs and JSON.
+    /// Returns the reason's name in logs and JSON.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::FailuresInARow => "failures_in_a_row",
@@ -57,36 +61,39 @@ impl EjectionReason {
 }
 
 impl Ejection {
-    /// Whether an ejection for this reason depends on how the siblings fare. Failures in a row do
-    /// not where a file has changed these settings.
+    /// Returns whether an ejection for this reason takes the other endpoints' health into account.
+    /// Ejection for consecutive failures ignores them if the fleet file has changed the default
+    /// settings.
     pub fn heeds_siblings(&self, reason: EjectionReason) -> bool {
         reason != EjectionReason::FailuresInARow || *self == Self::default()
     }
 
-    /// Whether a sibling that last failed at this time shares an endpoint's trouble.
-    /// Failures in a row may then be chance, and only a comparison can tell.
+    /// Returns whether another endpoint failed recently enough to suggest a shared fault.
+    /// Consecutive failures may then be chance, and only a statistical comparison can justify an
+    /// ejection.
     pub fn shares_trouble(&self, last_failure: Duration, now: Duration) -> bool {
         now < last_failure + self.base_ejection_time
     }
 
-    /// Whether a failure of this endpoint adds to its failures in a row.
+    /// Returns whether a failure counts towards the endpoint's consecutive failures.
     pub fn counts_failure(&self, record: EjectionRecord, now: Duration) -> bool {
         self.consecutive_failures > 0 && !record.is_ejected(now)
     }
 
-    /// Whether so many failures in a row eject an endpoint.
+    /// Returns whether this many consecutive failures are enough to eject an endpoint.
     pub const fn is_due(&self, failures: u32) -> bool {
         failures >= self.consecutive_failures
     }
 
-    /// The failures in a row with which an endpoint returns: one more ejects it again.
+    /// Returns the consecutive-failure count that an endpoint starts with after an ejection, chosen
+    /// so that one more failure ejects it again.
     pub const fn probation(&self) -> u32 {
         self.consecutive_failures.saturating_sub(1)
     }
 
-    /// Room for one more ejection among all `endpoints` of a backend; `None`: there is none.
-    /// At the limit, the endpoint that was ejected first gives its place, as it may have
-    /// recovered.
+    /// Returns permission to eject one more of a backend's `endpoints`, or `None` if the limit
+    /// forbids it. At the limit, the endpoint that was ejected first is restored in exchange, since
+    /// it may have recovered.
     pub fn room<'a, T>(
         &self,
         endpoints: &'a [T],
@@ -108,24 +115,24 @@ impl Ejection {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Room<'a, T> {
-    /// The endpoint whose ejection must end for it.
+    /// The ejected endpoint that must be restored to stay within the ejection limit.
     pub restore: Option<&'a T>,
 }
 
-/// An endpoint's ejections. The default was never ejected.
+/// An endpoint's ejection history. The default value means that the endpoint was never ejected.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct EjectionRecord {
-    /// When the last one began.
+    /// The start of the last ejection.
     pub since: Duration,
-    /// When it ends.
+    /// The end of the last ejection.
     pub until: Duration,
-    /// Ejections in a row.
+    /// The number of consecutive ejections.
     pub times: u32,
 }
 
 impl EjectionRecord {
-    /// A record from its fields.
+    /// Creates a record from its fields.
     pub const fn new(since: Duration, until: Duration, times: u32) -> Self {
         Self {
             since,
@@ -139,13 +146,13 @@ impl EjectionRecord {
         now < self.until
     }
 
-    /// The rest of its ejection, if it is ejected.
+    /// Returns the remaining ejection time, or `None` if the endpoint is not ejected.
     pub fn left(self, now: Duration) -> Option<Duration> {
         self.is_ejected(now).then(|| self.until - now)
     }
 
-    /// The next ejection: longer for each one in a row, and shorter for each period without
-    /// one.
+    /// Returns the record for a new ejection starting at `now`. The duration grows with each
+    /// consecutive ejection, and shrinks with each base period that passed without one.
     #[must_use]
     pub fn ejected(self, now: Duration, settings: &Ejection) -> Self {
         let base = settings.base_ejection_time;
@@ -155,14 +162,16 @@ impl EjectionRecord {
         Self::new(now, now + base * times, times)
     }
 
-    /// Whether a health check that passes ends the ejection. `vouched`: a check ended the last
-    /// one, and no request has succeeded since; checks then say nothing about requests.
+    /// Returns whether a passing health check ends the ejection. `vouched` is true if a health
+    /// check ended the previous ejection and no request has succeeded since, which shows that the
+    /// checks are unreliable.
     pub fn ends_by_check(self, vouched: bool, now: Duration) -> bool {
         self.is_ejected(now) && !vouched
     }
 }
 
-/// Whether another endpoint may be ejected: up to a share of all, and always one.
+/// Returns whether another endpoint may be ejected. At most `share` of all endpoints may be
+/// ejected, but always at least one.
 fn may_eject(ejected: usize, all: usize, share: f64) -> bool {
     let allowed = (all as f64 * share) as usize;
     ejected < allowed.max(1)
@@ -182,7 +191,7 @@ mod tests {
             (0, 1, 30),
             (31, 2, 91),
             (92, 3, 182),
-            // One period of 30 s without: as many as before.
+            // One 30 s period without an ejection cancels one increase, so the count stays at 3.
             (182 + 31, 3, 213 + 90),
             (10_000, 1, 10_030),
         ] {

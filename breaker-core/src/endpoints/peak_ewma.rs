@@ -1,32 +1,34 @@
-//! An endpoint's latency, and how it compares with another's.
+//! Tracks an endpoint's latency and compares it with another endpoint's.
 //!
-//! It is an average that decays with time, not with requests, and jumps to a worse value at once
-//! ("peak EWMA", as in Finagle and linkerd). So an endpoint that becomes slow is avoided after
-//! its first slow answer. As a measurement ages, the endpoint is taken to be like the one it is
-//! compared with: it is tried again, but never preferred because nothing is known of it.
+//! The latency is an average that decays with time, not with requests, and jumps to a worse value
+//! immediately ("peak EWMA", as in Finagle and linkerd). An endpoint that becomes slow is therefore
+//! avoided after its first slow response. As a measurement ages, it converges to that of the
+//! endpoint being compared. A slow endpoint is thus tried again, but is never preferred just
+//! because it has no recent data.
 
 use std::time::Duration;
 
 use super::SLOWER;
 
-/// Time after which a measurement weighs a third: long enough to remember a slow endpoint
-/// between two requests, short enough to notice its recovery soon.
+/// The time after which a latency measurement has about a third of its weight. This is long enough
+/// to remember a slow endpoint between two requests, and short enough to notice its recovery soon.
 const DECAY: Duration = Duration::from_secs(5);
 
 /// Lower bound of measured latencies.
 const FLOOR: Duration = Duration::from_millis(1);
 
-/// The latency of one endpoint, as one balancer sees it. The default knows nothing.
+/// The latency of one endpoint, as measured by one load balancer. The default value has no
+/// measurements.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PeakEwma {
-    /// 0: not known.
+    /// The average latency in seconds, or 0 if unknown.
     seconds: f64,
     at: Duration,
 }
 
 impl PeakEwma {
-    /// Adds a good answer whose header came at `at`, after `waited`. Ignored if a later one is
-    /// known.
+    /// Records a successful response whose headers arrived at time `at`, after `waited`. The
+    /// response is ignored if a later one was already recorded.
     #[inline]
     #[must_use]
     pub fn with(self, waited: Duration, at: Duration) -> Self {
@@ -41,7 +43,8 @@ impl PeakEwma {
         Self { seconds, at }
     }
 
-    /// Adds a wait that may yet end in an error. It can only make a known latency worse.
+    /// Records the wait of a request that may still fail. The wait can only raise an already known
+    /// latency, never lower it.
     #[inline]
     #[must_use]
     pub fn at_least(self, waited: Duration, at: Duration) -> Self {
@@ -52,12 +55,12 @@ impl PeakEwma {
         }
     }
 
-    /// How many times as long it takes as the `other`, if one of them is much slower; else 1.
-    /// Small differences are ignored, or one slow answer would move all traffic.
+    /// Returns the ratio of this latency to `other` if one is much slower, and 1 otherwise. Small
+    /// differences are ignored, or one slow response would move all traffic.
     #[inline]
     pub(super) fn times(self, other: Self) -> f64 {
         let differ = |a: f64, b: f64| a > SLOWER * b || b > SLOWER * a;
-        // True for most, and avoids the exponential.
+        // This is the common case, and returning early avoids computing an exponential.
         if self.seconds == 0.0 || other.seconds == 0.0 || !differ(self.seconds, other.seconds) {
             return 1.0;
         }
@@ -69,7 +72,8 @@ impl PeakEwma {
         }
     }
 
-    /// Its seconds, nearer to the other's the older they are than those.
+    /// Returns this latency in seconds, blended towards `other` according to how much older this
+    /// measurement is.
     fn aged_beside(self, other: Self) -> f64 {
         let weight = weight(other.at.saturating_sub(self.at));
         self.seconds * weight + other.seconds * (1.0 - weight)

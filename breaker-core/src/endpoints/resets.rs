@@ -1,32 +1,34 @@
-//! Whether a region's connections keep breaking.
+//! Detects a region whose connections keep breaking.
 //!
-//! An error status may be the request's fault and come from any region. A broken connection is the
-//! region's, and its request often cannot be sent again. A plain proxy leaves an endpoint after the
-//! first, long before a breaker with few requests has its evidence.
+//! An error status may be caused by the request and could come from any region. A broken connection
+//! is the region's fault, and its request often cannot be retried. A plain proxy avoids an endpoint
+//! after the first broken connection, long before a low-traffic breaker has enough evidence.
 
 use std::time::Duration;
 
-/// Other regions are asked first for this long: nginx's `fail_timeout`.
+/// The time for which other regions are preferred once a region's connections keep breaking. This
+/// matches nginx's `fail_timeout`.
 pub const AVOIDED_FOR: Duration = Duration::from_secs(10);
 
-/// Answers that make up for one broken connection, and for any number of them.
+/// The number of responses that cancel out one broken connection (`ANSWERS_PER_RESET`), and any
+/// number of broken connections (`MAX_ANSWERS_OWED`).
 const ANSWERS_PER_RESET: u8 = 6;
 const MAX_ANSWERS_OWED: u8 = 18;
 
-/// Connections must break for this long. A restart breaks many at once, and with many requests the
-/// breaker decides sooner.
+/// The minimum time for which connections must keep breaking before a region is avoided. A restart
+/// breaks many connections at once, and under heavy traffic the breaker reacts sooner anyway.
 const LASTING: Duration = Duration::from_secs(1);
 
-/// One endpoint's broken connections that its answers have not made up for.
+/// Tracks one endpoint's broken connections that later responses have not yet cancelled out.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Resets {
     answers_due: u8,
-    /// When the first of them broke.
+    /// The time at which the first of the tracked connections broke.
     since: Duration,
 }
 
 impl Resets {
-    /// After a connection broke before its response began.
+    /// Records a connection that broke before its response began.
     #[must_use]
     pub fn broke(self, now: Duration) -> Self {
         Self {
@@ -35,7 +37,7 @@ impl Resets {
         }
     }
 
-    /// After a response of any status.
+    /// Records a response with any status code.
     #[inline]
     #[must_use]
     pub const fn answered(mut self) -> Self {
@@ -48,7 +50,8 @@ impl Resets {
     }
 }
 
-/// Whether connections break at all of a backend's usable `endpoints`, and not only for a moment.
+/// Returns whether connections have kept breaking at every one of a backend's usable `endpoints`
+/// for more than a moment.
 pub fn keep_breaking(mut endpoints: impl Iterator<Item = Resets>, now: Duration) -> bool {
     let first = endpoints.try_fold(now, |first, resets| Some(first.min(resets.first()?)));
     first.is_some_and(|first| now - first >= LASTING)
@@ -58,7 +61,8 @@ pub fn keep_breaking(mut endpoints: impl Iterator<Item = Resets>, now: Duration)
 mod tests {
     use super::*;
 
-    /// Whether they keep breaking after these requests, `x` for a reset, so many milliseconds apart.
+    /// Returns whether connections count as breaking after the given requests, sent `apart`
+    /// milliseconds apart. An `x` is a connection reset.
     fn after(endpoints: &[&str], apart: u64) -> bool {
         let at = |nth: usize| Duration::from_millis(apart * nth as u64);
         let resets = endpoints.iter().map(|requests| {

@@ -1,4 +1,5 @@
-//! The rules together: one balancer in front of endpoints that behave as a test says.
+//! Tests the load-balancing and ejection rules together, with one balancer in front of scripted
+//! endpoints.
 
 use std::time::Duration;
 
@@ -20,16 +21,18 @@ struct Endpoint {
     misses: Misses,
     comparison: Comparison,
     in_flight: u32,
-    /// What is left of its slow start, throughout.
+    /// The endpoint's remaining slow-start time, which stays constant during the test.
     starting: Duration,
     requests: usize,
     errors: usize,
-    /// Its first verdict, and its errors until then. It stays in use.
+    /// The first reason found to eject the endpoint, and its error count at that point. The test
+    /// keeps using the endpoint.
     verdict: Option<(EjectionReason, usize)>,
 }
 
-/// Sends a request every millisecond. `ends` gets an endpoint's place, the request's number and
-/// a number in [0, 1). Errors are immediate, and callers leave after 10 ms.
+/// Sends a request every millisecond. `ends` decides each outcome from the endpoint's index, the
+/// request's number and a random number in [0, 1). Errors are immediate, and clients give up after
+/// 10 ms.
 fn run(
     mut endpoints: Vec<Endpoint>,
     requests: u32,
@@ -91,7 +94,8 @@ fn ejected(endpoints: &[Endpoint]) -> Vec<usize> {
     Vec::from_iter((0..endpoints.len()).filter(|at| endpoints[*at].verdict.is_some()))
 }
 
-/// The comparison of an endpoint whose requests ended so, beside siblings that serve.
+/// Returns the comparison for an endpoint with the given outcomes, while the other endpoints serve
+/// every request.
 fn compared(endings: &[Ending]) -> Comparison {
     let (mut comparison, mut all) = (Comparison::default(), Totals::default());
     for ending in endings {

@@ -1,21 +1,25 @@
-//! Tells a change of the failure rate from a run of failures by chance.
+//! Distinguishes a real change in the failure rate from consecutive failures that occur by chance.
+//! Without this check, a backend that always fails a share of its requests would eventually trip
+//! its breaker.
 
 use std::time::Duration;
 
 use super::{Rule, Score};
 use crate::window::slot_start;
 
-/// The least time before an onset that is compared, and its least
-/// requests. In less time, the late answers of a dead backend look like a partial failure.
+/// The minimum period and number of requests before a suspected fault that are used for comparison.
+/// Over a shorter period, the last responses of a dead backend would look like a partial failure.
 const SHORT_SPAN: Duration = Duration::from_millis(500);
 const SHORT_VOLUME: u64 = 8;
 
-/// Nats against the threshold itself that convict whatever came before: 8 failures in a row at 50 %.
+/// The score against the configured threshold, in nats, at which the breaker opens regardless of
+/// the earlier failure rate. This is 8 consecutive failures at a threshold of 50 %.
 const BEYOND_THRESHOLD: f64 = 5.5;
 
 impl Rule {
-    /// The strongest onset at which the failure rate changed; `best` is the strongest of all
-    /// onsets. `sums` holds requests and bad requests since each slot, newest first.
+    /// Returns the strongest score whose start time marks a real change in the failure rate. `best`
+    /// is the strongest score overall. `sums` holds the total and failed requests since each time
+    /// slot, newest first.
     pub(super) fn strongest_change(
         &self,
         best: Score,
@@ -42,11 +46,12 @@ impl Rule {
         })
     }
 
-    /// Whether the failure rate changed at this onset. A backend that always fails a part of
-    /// its requests has runs of failures by chance, which score many nats against a healthy
-    /// baseline. So no time right before the onset may explain them as well, unless they are clearly
-    /// beyond the threshold, as after a slow rise. `sums` holds requests and bad requests since each
-    /// slot, newest first.
+    /// Returns whether the failure rate really changed at `found.onset`.
+    ///
+    /// A backend that always fails some requests has consecutive failures by chance, which score
+    /// highly against a healthy baseline. The failures therefore count only if the rate just before
+    /// them cannot explain them, or if they are clearly above the threshold, as after a slow rise.
+    /// `sums` holds the total and failed requests since each time slot, newest first.
     fn is_change(&self, found: &Score, sums: &[(u64, (u64, u64))], bar: f64) -> bool {
         let since = (found.requests, found.bad);
         if nats_against(since, self.intolerable.min(0.999)) >= BEYOND_THRESHOLD {
@@ -77,7 +82,7 @@ impl Rule {
     }
 }
 
-/// Requests in the [`SHORT_SPAN`] before an onset.
+/// Returns the number of requests in the [`SHORT_SPAN`] before the suspected start of the fault.
 fn shortly_before(found: &Score, sums: &[(u64, (u64, u64))]) -> u64 {
     let from = found.onset - SHORT_SPAN;
     let within = sums
@@ -87,8 +92,8 @@ fn shortly_before(found: &Score, sums: &[(u64, (u64, u64))]) -> u64 {
     requests.saturating_sub(found.requests)
 }
 
-/// Nats against the hypothesis that these bad requests come from the rate `theirs` and not from
-/// their own.
+/// Returns the log-likelihood ratio, in nats, of the observed failure rate against the hypothetical
+/// rate `theirs`.
 fn nats_against((requests, bad): (u64, u64), theirs: f64) -> f64 {
     let share = |part: u64, rate: f64| match part {
         0 => 0.0,

@@ -1,4 +1,5 @@
-//! Whether a backend that refuses requests is down, or only overloaded.
+//! Determines whether a backend that rejects requests is down or only overloaded. A backend that is
+//! down gets its breaker opened, while an overloaded one is throttled.
 
 use std::time::Duration;
 
@@ -9,44 +10,49 @@ use crate::{
     window::{SLOT, slot_start},
 };
 
-/// Requests needed where one of [`HEARD_SHARE`] agents without failures has reported. None of them has
-/// served a request in 0.3 % of cases, if the backend takes every other request.
+/// The number of rejections needed to open the breaker when only one in [`HEARD_SHARE`] of the
+/// agents without failures has reported. If the backend accepts every other request, those agents
+/// all miss a success in only 0.3 % of cases.
 const PARTLY_HEARD_VOLUME: u64 = 20;
 
-/// How far back to look for the first bad request; further if there are fewer requests than
-/// [`LATE_VOLUME`].
+/// How far back to search for the first failed or rejected request. The search goes further back if
+/// it covers fewer than [`LATE_VOLUME`] requests.
 const LATE: Duration = Duration::from_millis(1500);
 
-/// Slots that the first bad requests of two agents may be apart.
+/// The number of time slots by which two agents' first failures may differ and still count as
+/// simultaneous.
 const APART: u64 = 2;
 
-/// Further slots allowed for successes that are reported late. Each one needs one more refusal
-/// to convict: the slot doubles the chance that a backend which takes every other request
-/// counts as dead, and the refusal halves it again.
+/// The number of extra time slots allowed for successes that are reported late. Each extra slot
+/// requires one more rejection: the slot doubles the chance that a backend accepting every other
+/// request looks dead, and the rejection halves it again.
 const LATER: u64 = 3;
 
-/// A refusal before so many served requests has nothing to do with the later ones. A backend that
-/// takes every other request serves as many in a row in one of 65,000 cases.
+/// A rejection followed by this many served requests is unrelated to later rejections. A backend
+/// that accepts every other request serves this many in a row in only one of 65,000 cases.
 const STRAY: u64 = 16;
 
-/// So many refusals in a row are not stray: a backend that takes a number of requests each second
-/// refuses all others until the next one.
+/// This many consecutive rejections are never dismissed as noise. A rate-limited backend rejects
+/// all requests for the rest of each second.
 const ROW: u64 = 2;
 
-/// A row has no more served requests in between, and in each slot one refusal of so many requests.
+/// Rejections count as consecutive if at most `ROW_SERVED` requests were served between them, and
+/// more than one in `ROW_SHARE` requests was rejected in each time slot.
 const ROW_SERVED: u64 = 4;
 const ROW_SHARE: u64 = 5;
 
 /// Requests needed to distinguish a rate of 50 % from one of 90 %.
 const LATE_VOLUME: u64 = 50;
 
-/// Recent outcomes since the first bad one that is no [`STRAY`]. They distinguish a backend that is
-/// down from one that still serves a part, which the throttle meters.
+/// The recent outcomes since the first failure that is not isolated noise (see [`STRAY`]). These
+/// distinguish a backend that is down from one that still serves some requests and should be
+/// throttled.
 #[derive(Default)]
 pub(super) struct Late {
     forgives: bool,
     newest: Option<u64>,
-    /// Bad requests in a row, and those that were served before them.
+    /// The number of consecutive failed requests, and the number of requests served just before
+    /// them.
     row: (u64, u64),
     onset: u64,
     requests: u64,
@@ -61,7 +67,8 @@ impl Late {
         }
     }
 
-    /// Adds a slot, newest first, with its requests and those that were bad; the first ones are newer.
+    /// Adds one time slot. Slots must be added newest first. `(requests, bad)` are the totals of
+    /// all newer slots, and `(here, bad_here)` are this slot's counts.
     pub(super) fn add(
         &mut self,
         index: u64,
@@ -70,7 +77,8 @@ impl Late {
     ) {
         let newest = *self.newest.get_or_insert(index);
         let late = requests < LATE_VOLUME || newest - index < slots(LATE);
-        // Sums of replicas that claim too much are cut.
+        // Subtract with saturation, because inconsistent counts from other replicas could otherwise
+        // underflow.
         let served = (requests - bad).saturating_sub(self.requests - self.bad);
         let in_row = self.in_row(here, bad_here);
         let is_stray = self.forgives
@@ -84,7 +92,7 @@ impl Late {
         }
     }
 
-    /// How many bad requests there are in a row, from this slot on.
+    /// Returns the number of consecutive failed requests that start in this time slot.
     fn in_row(&mut self, here: u64, bad_here: u64) -> u64 {
         if bad_here == 0 {
             self.row.1 = self.row.1.saturating_add(here);
@@ -102,10 +110,12 @@ impl Late {
         bad
     }
 
-    /// Whether enough agents have reported since the first bad request and hardly any request was
-    /// served since: for [`SILENCE`], or from the onset on with `spare` requests more than
-    /// needed. At a threshold of 100 % only the former counts, as a backend may refuse
-    /// everything for a moment while it adapts to a load.
+    /// Returns whether the backend is down: enough agents have reported since the first failure,
+    /// and almost nothing was served since.
+    ///
+    /// That must hold either for [`SILENCE`], or right from `onset` with `spare` more requests than
+    /// the minimum. At a threshold of 100 % only the first case counts, because a backend may
+    /// briefly reject everything while it adapts to a load.
     pub(super) fn is_down(&self, rule: &Rule, onset: Timestamp, spare: u64) -> bool {
         let intolerable = rule.intolerable;
         let first = slot_start(self.onset);

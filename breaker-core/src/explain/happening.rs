@@ -1,4 +1,4 @@
-//! Events of a backend's breaker, in sentences for operators.
+//! Describes the events of a backend's breaker in sentences for operators.
 
 use super::{scope, throttle};
 use crate::{
@@ -8,7 +8,7 @@ use crate::{
     time::Timestamp,
 };
 
-/// The sentence for an event of the backend `name` at `now`.
+/// Describes an event of the backend `name`. Remaining times are relative to `now`.
 pub fn happening(name: &str, happening: &Happening, now: Timestamp) -> String {
     match happening {
         Happening::Transition {
@@ -19,7 +19,7 @@ pub fn happening(name: &str, happening: &Happening, now: Timestamp) -> String {
             evidence,
             next,
         } => {
-            // A closed one changes by itself at the end of its ramp only.
+            // A closed circuit has a next scheduled change only while it is ramping up.
             let ramps = next.is_some() && *reason != Some(TripReason::Override);
             let what = format!(
                 "{name} {} {}",
@@ -33,7 +33,7 @@ pub fn happening(name: &str, happening: &Happening, now: Timestamp) -> String {
             }
         }
         Happening::TrialGranted(lease) => format!(
-            "{} in {} may send one trial request to {name} within {:.1} s",
+            "agent {} in POP {} may send one trial request to {name} within {:.1} s",
             lease.agent,
             lease.pop,
             now.until(lease.expires).as_secs_f64(),
@@ -43,26 +43,28 @@ pub fn happening(name: &str, happening: &Happening, now: Timestamp) -> String {
                 TrialOutcome::Succeeded => "succeeded",
                 TrialOutcome::Failed => "failed",
                 TrialOutcome::Returned => {
-                    "was returned without an outcome; it is granted elsewhere"
+                    "ended without a result, so the trial will be reassigned"
                 }
             };
-            format!("the trial request of {} to {name} {how}", lease.agent)
+            format!("the trial request from agent {} to {name} {how}", lease.agent)
         }
         Happening::TrialLost(lease) => format!(
-            "the trial lease of {} for {name} ran out without an answer; it is granted elsewhere",
+            "agent {} reported no result before its trial lease for {name} expired, so the trial \
+             will be reassigned",
             lease.agent
         ),
         Happening::ProbeSucceeded { pop } => format!(
-            "nobody sends requests to {name}{}: a health check that succeeded stands in for a trial",
+            "{name} has too little traffic for trial requests{}, so a successful health check \
+             counts as a trial",
             at(pop.as_ref())
         ),
         Happening::RampCut { pop, admission } => format!(
-            "new failures of {name} cut its admission{} to {:.0} %",
+            "new failures during the recovery of {name} reduced its admitted traffic{} to {:.0} %",
             at(pop.as_ref()),
             admission * 100.0
         ),
         Happening::RampFinished { pop } => {
-            format!("{name} is fully admitted again{}", at(pop.as_ref()))
+            format!("{name} finished ramping up and admits all traffic again{}", at(pop.as_ref()))
         }
         Happening::ShadowTrip {
             pop,
@@ -71,7 +73,7 @@ pub fn happening(name: &str, happening: &Happening, now: Timestamp) -> String {
             ..
         } => {
             let why = match limited {
-                true => "too many backends opened within a minute, so our own view is suspect",
+                true => "too many backends opened within a minute, which suggests faulty telemetry",
                 false => "its mode is SHADOW",
             };
             format!(
@@ -89,24 +91,24 @@ pub fn happening(name: &str, happening: &Happening, now: Timestamp) -> String {
             throttle(name, *admission, *accepted, *wanted)
         ),
         Happening::ThrottleEnded(lasted) => format!(
-            "{name} takes everything again; it was throttled for {:.0} s",
+            "{name} is no longer throttled; the throttle lasted {:.0} s",
             lasted.as_secs_f64()
         ),
         Happening::OverrideSet(over) => set(name, over, now),
         Happening::OverrideEnded(over, expired) => format!(
-            "the override of {name} to {} by {} {}",
+            "the override of {name} to {} set by {} {}",
             over.mode.as_str(),
             over.actor,
-            if *expired { "ran out" } else { "was cleared" }
+            if *expired { "expired" } else { "was cleared" }
         ),
     }
 }
 
-/// A lone agent sees the backend `name` fail.
+/// Describes an agent that sees failures of the backend `name` which no other agent confirms.
 pub fn suspect(name: &str, suspect: &Suspect) -> String {
     format!(
-        "{} in {} sees {} of {} requests to {name} go wrong and nobody else confirms it: \
-         its own path is suspect, its local breaker acts for it alone",
+        "agent {} in POP {} sees {} of {} requests to {name} fail or run slowly, but no other \
+         agent confirms this: its network path is suspect, and only its local breaker will act",
         suspect.agent, suspect.pop, suspect.score.bad, suspect.score.requests
     )
 }
@@ -115,8 +117,8 @@ const fn verb(from: StateName, to: StateName, ramps: bool) -> &'static str {
     match (from, to) {
         (StateName::HalfOpen, StateName::Open) => "opened again",
         (_, StateName::Open) => "opened",
-        (_, StateName::HalfOpen) => "is HALF_OPEN and waits for trial requests",
-        (_, StateName::Closed) if ramps => "closed and ramps up",
+        (_, StateName::HalfOpen) => "became HALF_OPEN (trial requests only)",
+        (_, StateName::Closed) if ramps => "closed and is ramping up traffic",
         (_, StateName::Closed) => "closed",
     }
 }
@@ -124,21 +126,21 @@ const fn verb(from: StateName, to: StateName, ramps: bool) -> &'static str {
 fn for_scope(pop: Option<&PopId>) -> String {
     match pop {
         None => "for the fleet".to_owned(),
-        Some(pop) => format!("for {pop} only"),
+        Some(pop) => format!("for POP {pop} only"),
     }
 }
 
 fn at(pop: Option<&PopId>) -> String {
-    pop.map_or_else(String::new, |pop| format!(" at {pop}"))
+    pop.map_or_else(String::new, |pop| format!(" at POP {pop}"))
 }
 
 const fn because(reason: TripReason) -> &'static str {
     match reason {
-        TripReason::FailureRate => "on its failure rate",
-        TripReason::OverloadRate => "on its failures and overloads",
-        TripReason::SlowCallRate => "on slow calls",
+        TripReason::FailureRate => "because of its failure rate",
+        TripReason::OverloadRate => "because of its rate of failures and overload responses",
+        TripReason::SlowCallRate => "because of its rate of slow calls",
         TripReason::TrialFailed => "because a trial request failed",
-        TripReason::Override => "by an operator",
+        TripReason::Override => "because of an operator's override",
     }
 }
 

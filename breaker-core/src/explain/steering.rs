@@ -1,4 +1,4 @@
-//! Plans, drains and drills in sentences.
+//! Describes failover plans, drains and drills in sentences for operators.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,35 +9,36 @@ use crate::{
     text::whole,
 };
 
-/// An admission below this is mentioned.
+/// A region's admitted share is mentioned only if it is below this value.
 const FULL: f64 = 0.995;
 
-/// One change of a service.
+/// Describes one change to a service's failover plan, drains or drill.
 pub fn steered(service: &str, happening: &Steered) -> String {
     match happening {
         Steered::PlanChanged { plan: new, .. } => plan(service, new),
-        Steered::PlanProposed(new) => format!("waits for approval: {}", plan(service, new)),
-        Steered::PlanApproved(new) => format!("approved: {}", plan(service, new)),
+        Steered::PlanProposed(new) => format!("failover plan awaiting approval: {}", plan(service, new)),
+        Steered::PlanApproved(new) => format!("failover plan approved: {}", plan(service, new)),
         Steered::ShedStarted { shed, demand } => format!(
-            "{service} sheds {} of {} requests/s, lowest priority first: no region has room for them",
+            "{service} is shedding {} of {} requests/s, lowest priority first: no region has \
+             spare capacity",
             whole(*shed),
             whole(*demand)
         ),
-        Steered::ShedEnded => format!("{service} sheds nothing any more: everything fits"),
+        Steered::ShedEnded => format!("{service} stopped shedding requests: its regions have enough capacity again"),
         Steered::DrainSet(region, drain) => format!(
-            "{} drains {region} of {service} for {}: {}{}",
+            "{} drained region {region} of {service} for {}: {}{}",
             by(&drain.actor),
             seconds(drain.expires.since(drain.created)),
             drain.reason,
             broken_glass(drain)
         ),
         Steered::DrainEnded(region, drain, expired) => {
-            let how = if *expired { "ran out" } else { "was ended" };
+            let how = if *expired { "expired" } else { "was ended" };
             let actor = by(&drain.actor);
-            format!("the drain of {region} of {service} by {actor} {how}")
+            format!("the drain of region {region} of {service}, started by {actor}, {how}")
         }
         Steered::DrillStarted(drill) => format!(
-            "{} starts a drill: {} for {}: {}",
+            "{} started a drill: {} for {}: {}",
             by(&drill.actor),
             rehearsed(drill),
             seconds(drill.ends.since(drill.started)),
@@ -47,9 +48,8 @@ pub fn steered(service: &str, happening: &Steered) -> String {
     }
 }
 
-/// Where a plan sends a service's traffic, and why: "payments: us-east admits
-/// nothing; of the 4,000 requests/s for us-east 3,200 go to us-west, 800 are shed,
-/// lowest priority first".
+/// Describes where a failover plan sends a service's traffic, and which regions are drained or only
+/// partly admitted.
 pub fn plan(service: &str, plan: &Plan) -> String {
     let mut parts: Vec<String> = plan
         .regions
@@ -64,17 +64,18 @@ pub fn plan(service: &str, plan: &Plan) -> String {
     format!("{service}: {}", parts.join("; "))
 }
 
-/// Nothing moves. Where other regions are `reduced`, those in use are named.
+/// Describes a plan in which all traffic goes to its preferred region. If some regions are drained
+/// or limited (`reduced`), the regions in use are named.
 fn at_home(plan: &Plan, reduced: bool) -> String {
     let demand = whole(plan.demand());
     if demand == "0" {
-        return "hardly anybody sends requests".to_owned();
+        return "there is almost no traffic".to_owned();
     }
-    let mut text = format!("all {demand} requests/s go to their first region");
+    let mut text = format!("all {demand} requests/s go to their preferred region");
     let homes = homes(plan).into_iter();
     let used = homes.filter(|(_, home)| home.demand >= 0.5);
     let used: Vec<&str> = used.map(|(name, _)| name.as_str()).collect();
-    // Many regions with next to nothing each are none worth naming.
+    // The list can be empty if the traffic is spread thinly over many regions.
     if reduced && !used.is_empty() {
         text = format!("{text}, {}", used.join(" or "));
     }
@@ -86,14 +87,14 @@ fn reduced(name: &RegionName, figures: &RegionFigures) -> Option<String> {
         return Some(format!("{name} is drained"));
     }
     match figures.admission {
-        admission if admission <= 0.0 => Some(format!("{name} admits nothing")),
-        admission if admission < FULL => Some(format!("{name} admits {:.0} %", admission * 100.0)),
+        admission if admission <= 0.0 => Some(format!("{name} admits no requests")),
+        admission if admission < FULL => Some(format!("{name} admits {:.0} % of requests", admission * 100.0)),
         _ => None,
     }
 }
 
-/// The traffic that a plan moves from or to one region: "by plan r.12 us-east gets 0 % of its
-/// 4,000 requests/s, us-west takes 3,200/s, 800/s shed".
+/// Describes the traffic that a failover plan moves from or to one region. Returns `None` if there
+/// is none.
 pub fn region(plan: &Plan, revision: u64, region: &RegionName) -> Option<String> {
     let homes = homes(plan);
     let mut parts = Vec::new();
@@ -103,22 +104,23 @@ pub fn region(plan: &Plan, revision: u64, region: &RegionName) -> Option<String>
         let demand = whole(home.demand);
         parts.push(format!("gets {stays:.0} % of its {demand} requests/s"));
         let sent = home.to.iter().filter(|(_, rate)| **rate >= 0.5);
-        parts.extend(sent.map(|(to, rate)| format!("{to} takes {}/s", whole(*rate))));
+        parts.extend(sent.map(|(to, rate)| format!("{to} takes over {}/s", whole(*rate))));
         if home.shed >= 0.5 {
-            parts.push(format!("{}/s shed", whole(home.shed)));
+            parts.push(format!("{}/s are shed", whole(home.shed)));
         }
     }
     for (name, home) in &homes {
         let from = home.to.get(region).copied().unwrap_or_default();
         if from >= 0.5 {
-            parts.push(format!("takes {}/s of {name}", whole(from)));
+            parts.push(format!("takes over {} requests/s from {name}", whole(from)));
         }
     }
     let text = parts.join(", ");
-    (!parts.is_empty()).then(|| format!("by plan r.{revision} {region} {text}"))
+    (!parts.is_empty()).then(|| format!("by plan r.{revision}, {region} {text}"))
 }
 
-/// The regions that take each region's own traffic that does not stay there.
+/// Describes, for each region, where the traffic goes that prefers the region but is not served
+/// there.
 fn moves(plan: &Plan) -> Vec<String> {
     let sentence = |(name, home): (&RegionName, Home<'_>)| {
         let sent = home.to.into_iter().filter(|(_, rate)| *rate >= 0.5);
@@ -133,12 +135,12 @@ fn moves(plan: &Plan) -> Vec<String> {
         }
         let demand = whole(home.demand);
         let what = parts.join(", ");
-        (!parts.is_empty()).then(|| format!("of the {demand} requests/s for {name} {what}"))
+        (!parts.is_empty()).then(|| format!("of the {demand} requests/s for {name}, {what}"))
     };
     homes(plan).into_iter().filter_map(sentence).collect()
 }
 
-/// Traffic with a region as its first one, in requests a second.
+/// The traffic that has one region as its first choice, in requests per second.
 #[derive(Default)]
 struct Home<'a> {
     demand: f64,
@@ -147,7 +149,7 @@ struct Home<'a> {
 }
 
 impl Home<'_> {
-    /// Traffic that leaves the region or is shed.
+    /// Returns the requests per second that are sent to other regions or shed.
     fn left(&self) -> f64 {
         self.shed + self.to.values().sum::<f64>()
     }
@@ -167,14 +169,14 @@ fn homes(plan: &Plan) -> BTreeMap<&RegionName, Home<'_>> {
     homes
 }
 
-/// The result of a drill; `why` it ended, or empty.
+/// Describes the result of a drill. `why` is the reason it ended, and may be empty.
 pub fn drill(drill: &Drill, why: &str) -> String {
     let report = &drill.report;
     let how = match drill.state {
-        DrillState::Running => "runs",
+        DrillState::Running => "is running",
         DrillState::Passed => "passed",
         DrillState::Failed => "failed",
-        DrillState::GuardTripped => "was ended by its guard",
+        DrillState::GuardTripped => "was aborted by its safety limit",
         DrillState::Stopped => "was stopped",
     };
     let mut text = format!("the drill ({}) {how}", rehearsed(drill));
@@ -186,8 +188,8 @@ pub fn drill(drill: &Drill, why: &str) -> String {
         None => format!("not {what}"),
     };
     text = format!(
-        "{text}; {}, {}; of {} requests {} were served, {} failed, {} were refused",
-        after("noticed", report.detected_after),
+        "{text}; fault {}, traffic {}; of {} requests, {} were served, {} failed, {} were rejected",
+        after("detected", report.detected_after),
         after("moved", report.moved_after),
         whole(report.requests as f64),
         whole(report.succeeded as f64),
@@ -195,21 +197,21 @@ pub fn drill(drill: &Drill, why: &str) -> String {
         whole(report.shed as f64),
     );
     match report.worst_latency_p99 {
-        Some(p99) => format!("{text}; worst p99 {} ms", p99.as_millis()),
+        Some(p99) => format!("{text}; worst p99 latency {} ms", p99.as_millis()),
         None => text,
     }
 }
 
-/// "payments/us-east answers 30 % of requests with errors at fra1".
+/// Describes the fault that a drill injects, the share of requests affected, and the POPs involved.
 fn rehearsed(drill: &Drill) -> String {
     let share = match drill.share {
         share if share >= 1.0 => "all".to_owned(),
         share => format!("{:.0} % of", share * 100.0),
     };
     let fault = match drill.fault {
-        Fault::Error => "answered 503".to_owned(),
-        Fault::Delay(by) => format!("{} ms late", by.as_millis()),
-        Fault::Dead => "without a connection".to_owned(),
+        Fault::Error => "failing with 503".to_owned(),
+        Fault::Delay(by) => format!("delayed by {} ms", by.as_millis()),
+        Fault::Dead => "failing to connect".to_owned(),
     };
     let pops: Vec<&str> = drill.pops.iter().map(|pop| pop.as_str()).collect();
     let place = match pops.is_empty() {
@@ -228,7 +230,7 @@ fn by(actor: &str) -> &str {
 
 const fn broken_glass(drain: &Drain) -> &'static str {
     match drain.break_glass {
-        true => " (break-glass: it is the last region admitted)",
+        true => " (break-glass: this is the last available region)",
         false => "",
     }
 }
@@ -261,7 +263,7 @@ mod tests {
             regions: [(name("d"), RegionFigures::default())].into(),
             ..Plan::default()
         };
-        let expected = "pay: d admits nothing; all 1 requests/s go to their first region";
+        let expected = "pay: d admits no requests; all 1 requests/s go to their preferred region";
         assert_eq!(super::plan("pay", &plan), expected);
     }
 }

@@ -1,43 +1,47 @@
-//! Picks a request's region by the plan: pure arithmetic on shares, prepared when the plan
-//! arrives.
+//! Picks a request's region according to the failover plan, using only arithmetic on values
+//! prepared when the plan arrives.
 //!
-//! A request has a position in the order of the whole demand, 0 up to 1 (see
-//! [`crate::shed`]). Regions own consecutive bands of that order, the nearest first. So
-//! the most important requests stay nearest, others move outward, and requests beyond all bands
-//! are shed. Requests refused by their region (the plan may be a moment old, or this agent sees
-//! more than the fleet) use the other regions' headroom in the same way, so that no region gets
-//! more than it has room for.
+//! Each request has a position from 0 to 1 in the shedding order (see [`crate::shed`]). Regions own
+//! consecutive ranges (bands) of that order, the most preferred region first. The most important
+//! requests therefore stay in the preferred region, others fail over, and requests beyond all bands
+//! are shed.
+//!
+//! A region may still reject a request, because the plan is slightly out of date or this agent sees
+//! a fault that the fleet does not. Such requests are spread over the other regions' spare capacity
+//! in the same way, so that no region is overloaded.
 
 /// Rounding error of a sum of shares that should be 1.
 const ROUNDING: f64 = 1e-9;
 
-/// One origin's plan. One entry for each region of its order.
+/// The failover plan for one group of POPs, as one range (band) of the shedding order per region,
+/// in order of preference.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Bands(Box<[Band]>);
 
-/// One region's part.
+/// The range of the shedding order that a failover plan assigns to one region.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Band {
-    /// Share of the origin's demand that goes there, 0 to 1.
+    /// The share of the demand that goes to this region, from 0 to 1.
     pub share: f64,
-    /// Further share of it that fits there, 0 to 1.
+    /// The additional share of the demand that this region could accept, from 0 to 1.
     pub headroom: f64,
-    /// The band's limits; a band that reaches 1 has no end.
+    /// The start and end of the band. An end of 1 is stored as infinity.
     from: f64,
     to: f64,
 }
 
-/// A request's region by the plan.
+/// The region that the failover plan assigns to a request.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Placed {
-    /// Its place in the region order.
+    /// The index of the region in the order of preference.
     pub region: usize,
-    /// Its position in that region's band, [0, 1): 0 is refused last.
+    /// The request's position within the region's share, in [0, 1). Lower positions are rejected
+    /// last.
     pub within: f64,
 }
 
 impl Bands {
-    /// Bands from each region's share and headroom, in the region order.
+    /// Creates the bands from each region's (share, headroom), in order of preference.
     pub fn new(regions: impl IntoIterator<Item = (f64, f64)>) -> Self {
         let mut from = 0.0;
         let band = |(share, headroom): (f64, f64)| {
@@ -53,8 +57,8 @@ impl Bands {
         Self(regions.into_iter().map(band).collect())
     }
 
-    /// The use of a stale plan: `home` takes everything, the others at most their last share
-    /// and headroom.
+    /// Returns the bands to use once the plan is stale. The region at index `home` gets all
+    /// traffic, and each other region accepts at most its last share plus headroom.
     pub fn stale(&self, home: usize) -> Self {
         let part = |(at, band): (usize, &Band)| match at == home {
             true => (1.0, 0.0),
@@ -63,7 +67,7 @@ impl Bands {
         Self::new(self.0.iter().enumerate().map(part))
     }
 
-    /// Each region's part, in the region order.
+    /// Returns each region's band, in order of preference.
     #[inline]
     pub fn regions(&self) -> &[Band] {
         &self.0
@@ -76,14 +80,15 @@ impl Bands {
         if shed > ROUNDING { shed } else { 0.0 }
     }
 
-    /// The region that takes everything, if one does.
+    /// Returns the index of the region that gets all traffic, if there is one.
     #[inline]
     pub fn whole(&self) -> Option<usize> {
         let whole = |band: &Band| band.from <= 0.0 && band.to.is_infinite() && band.share > 0.0;
         self.0.iter().position(whole)
     }
 
-    /// The region of the request at position `x`; `None`: it is shed.
+    /// Returns the region for the request at position `x` in the shedding order, or `None` if the
+    /// request is shed.
     #[inline]
     pub fn place(&self, x: f64) -> Option<Placed> {
         let region = self.0.iter().position(|band| x < band.to)?;
@@ -94,14 +99,14 @@ impl Bands {
         })
     }
 
-    /// Another region for a refused request, if one has headroom.
+    /// Returns another region with spare capacity for a request that its planned region rejected.
     ///
-    /// `placed.within` is its position among the requests that its region refuses, [0, 1).
-    /// `refused` returns the share of its requests that a region refuses, 0 to 1; only regions
-    /// that refuse none have room.
+    /// `placed.within` is the request's position among the requests that its region rejects, in [0,
+    /// 1). `refused` returns the share of requests that a region rejects, from 0 to 1. Only regions
+    /// that reject nothing are eligible.
     pub fn alternate(&self, placed: Placed, refused: impl Fn(usize) -> f64) -> Option<usize> {
         let mass = |at: usize| self.0[at].share * refused(at);
-        // Requests refused by preferred regions go first.
+        // Requests rejected by more preferred regions get the spare capacity first.
         let before: f64 = (0..placed.region).map(mass).sum();
         let rank = before + placed.within * mass(placed.region);
         let mut to = 0.0;
@@ -133,20 +138,20 @@ mod tests {
 
     const REQUESTS: usize = 1000;
 
-    /// Places of requests that spread evenly.
+    /// Returns evenly spaced request positions between 0 and 1.
     fn places() -> impl Iterator<Item = f64> {
         (0..REQUESTS).map(|n| (n as f64 + 0.5) / REQUESTS as f64)
     }
 
-    /// Where requests end up when each region refuses so much of its own; the
-    /// last count is of those that go nowhere.
+    /// Counts the requests that each region serves when it rejects the share given in `refused`.
+    /// The last entry counts the requests that no region serves.
     fn spread(bands: &Bands, refused: &[f64]) -> Vec<usize> {
         let regions = bands.regions().len();
         let mut got = vec![0; regions + 1];
         for x in places() {
             let placed = bands.place(x);
             let to = placed.and_then(|placed| {
-                // Each band refuses its own last ones.
+                // Each region rejects the requests at the end of its band.
                 let admitted = 1.0 - refused[placed.region];
                 if placed.within < admitted {
                     return Some(placed.region);
@@ -214,7 +219,7 @@ mod tests {
                 .collect();
             let got = spread(&bands, &refused);
             prop_assert_eq!(got.iter().sum::<usize>(), REQUESTS);
-            // Each edge of a band, and each region's, rounds by a request.
+            // Allow a rounding error of one request at each edge of each band.
             let slack = 2.0 + 2.0 * regions.len() as f64;
             let mut moved = 0.0;
             let mut room = 0.0;
@@ -226,7 +231,7 @@ mod tests {
                 moved += got[at] as f64 - own * REQUESTS as f64;
                 room += free;
             }
-            // What room there is, is used.
+            // Rejected requests use all of the spare capacity that is available.
             let wanting = bands.regions().iter().zip(&refused).map(|(b, r)| b.share * r);
             let fits = wanting.sum::<f64>().min(room) * REQUESTS as f64;
             prop_assert!(moved >= fits - slack, "moved {moved} of {fits}: {got:?}");

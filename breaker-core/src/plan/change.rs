@@ -1,55 +1,59 @@
-//! When a new plan is worth committing: hysteresis.
+//! Decides whether a new failover plan differs enough to be committed. The thresholds provide
+//! hysteresis, because every committed plan is sent to all agents.
 
 use std::collections::BTreeMap;
 
 use super::{OriginPlan, Plan, RISE};
 use crate::ids::RegionName;
 
-/// Share of an origin's demand that must move outward, or begin to be shed.
+/// The share of the demand that must move to less preferred regions, or start being shed, to
+/// justify a new plan.
 const OUTWARD: f64 = 0.03;
 
-/// Share that must return, or no longer be shed. Less than outward, as returns are limited in
-/// speed and falling demand is held, so this cannot oscillate.
+/// The share of the demand that must fail back, or stop being shed, to justify a new plan. This can
+/// be lower than `OUTWARD` without causing oscillation, because failback is rate-limited and drops
+/// in demand are followed with a delay.
 const INWARD: f64 = 0.01;
 
-/// By how much a headroom must shrink.
+/// The decrease in a region's headroom, as a share of the demand, that justifies a new plan.
 const LESS_ROOM: f64 = 0.05;
 
-/// By how much it must grow.
+/// The increase in a region's headroom, as a share of the demand, that justifies a new plan.
 const MORE_ROOM: f64 = 0.1;
 
-/// Factor by which demand must differ. Operators see a plan with the demand it was made for.
+/// The factor by which demand must change to justify a new plan. Operators see the demand that a
+/// plan was computed for, so it should stay roughly current.
 const OTHER_DEMAND: f64 = 1.5;
 
-/// It must differ by so many standard deviations of both as well: a few requests a second vary by
-/// half all the time, and a new plan is made when they are unusually many or few.
+/// The number of standard deviations by which demand must also change to justify a new plan. At a
+/// few requests per second, demand constantly varies by half, and plans tend to be made at the
+/// extremes.
 const BY_CHANCE: f64 = 3.0;
 
-/// Demand is measured over so many seconds.
+/// The period over which demand is measured, in seconds.
 const MEASURED_OVER: f64 = 3.0;
 
-/// How a new plan differs from the one in force.
+/// How much a new failover plan differs from the active one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
-    /// Too small to commit.
+    /// The difference is too small to commit.
     None,
-    /// In headrooms only.
+    /// Only the headroom or the demand differs, so no traffic moves.
     Headroom,
-    /// Traffic moves, or shares consist of other requests. It may wait for a moment.
+    /// Traffic moves, or the priority mix changes. Committing the new plan can wait briefly.
     Gradual,
-    /// A region admits nothing any more or would be overfilled, or some agents have no plan
+    /// A region has stopped admitting requests or would be overloaded, or some agents have no plan
     /// yet.
     Urgent,
 }
 
 impl Plan {
-    /// Whether `next` differs enough from this plan, which is in force, to be
-    /// committed.
+    /// Returns whether `next` differs enough from this active plan to be committed.
     pub fn differs(&self, next: &Self, target_utilization: f64) -> bool {
         self.change(next, target_utilization) > Change::None
     }
 
-    /// How `next` differs from this plan, which is in force.
+    /// Classifies how much `next` differs from this active plan.
     pub fn change(&self, next: &Self, target_utilization: f64) -> Change {
         if self.lost_a_region(next) || self.overfills(next, target_utilization) {
             return Change::Urgent;
@@ -68,7 +72,8 @@ impl Plan {
         change
     }
 
-    /// Whether both send all requests to their first region: only demand and headrooms differ.
+    /// Returns whether both plans send all requests to their first-choice region, so that only
+    /// demand and headroom can differ.
     pub fn only_figures_differ(&self, next: &Self) -> bool {
         self.all_home()
             && next.all_home()
@@ -76,7 +81,7 @@ impl Plan {
             && !self.regions_changed(next)
     }
 
-    /// Whether an origin has clearly more or less headroom in `next`.
+    /// Returns whether any group of POPs has significantly more or less headroom in `next`.
     pub fn headroom_differs(&self, next: &Self) -> bool {
         next.origins.iter().any(|(order, new)| {
             let old = self.origins.get(order);
@@ -84,7 +89,7 @@ impl Plan {
         })
     }
 
-    /// Whether `next` only sends more requests to the regions that come first.
+    /// Returns whether the only change in `next` is traffic returning to more preferred regions.
     pub fn only_returns(&self, next: &Self) -> bool {
         let origins = || self.origins.iter().zip(&next.origins);
         self.origins.len() == next.origins.len()
@@ -94,8 +99,8 @@ impl Plan {
             })
     }
 
-    /// Whether the change to `next` deserves an event. The steps of a ramp or a return do not, nor do shares that
-    /// follow the demand.
+    /// Returns whether the change to `next` should be reported as an event. Individual steps of a
+    /// ramp or failback are not reported, nor are adjustments to changing demand.
     pub(crate) fn deserves_event(&self, next: &Self) -> bool {
         let outward = |(order, origin): (_, &OriginPlan)| {
             let current = self.origins.get(order);
@@ -181,13 +186,14 @@ impl OriginPlan {
         pairs.any(|(old, new)| old - new >= LESS_ROOM || new - old >= MORE_ROOM)
     }
 
-    /// Whether `next` is the first to need a further region, or to shed.
+    /// Returns whether `next` starts to use an additional region, or starts to shed requests.
     fn goes_further(&self, next: &Self) -> bool {
         let mut pairs = self.reach().zip(next.reach());
         pairs.any(|(old, new)| old > 1.0 - OUTWARD && new <= 1.0 - OUTWARD)
     }
 
-    /// Share of the demand that moves outward, or begins to be shed.
+    /// Returns the share of the demand that `next` moves to less preferred regions or starts to
+    /// shed.
     pub(crate) fn outward(&self, next: &Self) -> f64 {
         let pairs = self.reach().zip(next.reach());
         pairs.map(|(old, new)| old - new).fold(0.0, f64::max)

@@ -1,7 +1,9 @@
-//! Where requests may go at once when their own region refuses them: the room that a plan
-//! leaves, divided so that all origins can use their part at the same time. Without it,
-//! requests would overrun the next region in the moments between a breaker's opening and its
-//! plan, or when a local breaker opens.
+//! Computes headroom: the spare capacity that requests may use immediately when their planned
+//! region rejects them.
+//!
+//! The capacity that a plan leaves unused is divided so that all groups of POPs can use their
+//! shares at the same time. Without this, requests would overload the next region between a breaker
+//! opening and the next plan, or when a local breaker opens.
 
 use std::collections::BTreeMap;
 
@@ -11,11 +13,11 @@ use super::{
 };
 use crate::ids::RegionName;
 
-/// For each origin and each region of its order: the further share of its demand that fits
-/// there.
+/// Returns, for each group of POPs and each of its regions, the additional share of its demand that
+/// the region could accept.
 ///
-/// A region's room is divided in proportion to the demand that is not there yet, so its own
-/// clients need none of it.
+/// A region's spare capacity is divided in proportion to the demand that is not already going
+/// there, so traffic that the region already serves gets none.
 pub(super) fn headrooms(water: &Waterfall<'_>) -> Vec<Vec<f64>> {
     let mut could_come: BTreeMap<&RegionName, f64> = BTreeMap::new();
     for flow in &water.flows {
@@ -40,9 +42,9 @@ pub(super) fn headrooms(water: &Waterfall<'_>) -> Vec<Vec<f64>> {
 }
 
 impl Plan {
-    /// Gives an origin's headroom to the POPs that cannot reach their own region; `cut_off` has
-    /// their share of its demand. The other POPs are served by their own region and do not need
-    /// it.
+    /// Gives a POP group's headroom to those of its POPs that cannot reach their preferred region.
+    /// `cut_off` holds their share of the group's demand. The other POPs are still served normally
+    /// and need no headroom.
     pub(crate) fn give_room_to(&mut self, cut_off: &BTreeMap<RegionOrder, f64>) {
         for (order, part) in cut_off {
             let Some(origin) = self.origins.get_mut(order).filter(|_| *part > 0.0) else {
@@ -56,7 +58,7 @@ impl Plan {
     }
 }
 
-/// Further share of an origin's demand that a region's breaker would admit.
+/// Returns the additional share of a POP group's demand that a region's breaker would admit.
 fn further(outlet: &Outlet) -> f64 {
     (outlet.most - outlet.share).max(0.0)
 }

@@ -1,12 +1,14 @@
-//! Priorities across origins: no CRITICAL request is shed while a less important one is served
-//! by a region that it could have used.
+//! Enforces priorities across origins (groups of POPs with the same region order). No CRITICAL
+//! request is shed while a region that it could use serves a less important request.
 //!
-//! An origin's shares decide which of its requests are where: the nearest region gets the most
-//! important ones, and the least important are shed. If everything fits, nothing moves.
-//! Otherwise less important requests are displaced one for one, first those of other regions
-//! and then a region's own. A displaced request moves to a region further out, displaces an
-//! even less important one, or is shed. A region never gets more load than before: requests
-//! move in only as far as they and all that stays fit below the target.
+//! Within an origin, the most preferred region gets the most important requests, and the least
+//! important are shed. If everything fits, this module changes nothing. Otherwise less important
+//! requests are displaced one for one, failover traffic before a region's normal traffic. A
+//! displaced request moves to a less preferred region, displaces an even less important request, or
+//! is shed.
+//!
+//! A region's load never increases: requests move in only while they and the remaining traffic fit
+//! below the target utilization.
 
 use super::{
     NOTHING,
@@ -17,8 +19,8 @@ use crate::{
     shed::Priority::{self, Critical, High, Low, Normal},
 };
 
-/// Which priority displaces which: the most important first, and the least important are
-/// displaced first.
+/// Pairs of (priority that needs capacity, priority that gives it up), in processing order. The
+/// most important requests are placed first, and the least important are displaced first.
 const PAIRS: [(Priority, Priority); 6] = [
     (Critical, Low),
     (Critical, Normal),
@@ -28,17 +30,18 @@ const PAIRS: [(Priority, Priority); 6] = [
     (Normal, Low),
 ];
 
-/// Few are needed: more than one only if a displaced request displaces another.
+/// The maximum number of displacement rounds. More than one is needed only if a displaced request
+/// displaces another.
 const ROUNDS: usize = 64;
 
-/// An exchange of requests in one region.
+/// An exchange of less important requests for more important ones in one region.
 struct Swap<'a> {
     region: &'a RegionName,
-    /// Requests a second that want to move in, all origins together.
+    /// The requests per second that need to move into the region, summed over all groups of POPs.
     wanted: f64,
-    /// Requests a second that are exchanged.
+    /// The requests per second that are actually exchanged.
     swapped: f64,
-    /// Requests a second that each origin could give up.
+    /// The requests per second that each group of POPs could give up in this region.
     offers: Vec<f64>,
 }
 
@@ -52,7 +55,8 @@ impl<'a> Waterfall<'a> {
                     moved |= !swaps.is_empty();
                     swaps.iter().for_each(|swap| self.swap(swap, lacks, ring));
                 }
-                // Displaced traffic goes where it was before, not home ahead of its return.
+                // Apply the failback limit first, so that displaced traffic does not return to its
+                // preferred region ahead of schedule.
                 self.pour(true);
                 self.pour(false);
             }
@@ -62,8 +66,9 @@ impl<'a> Waterfall<'a> {
         }
     }
 
-    /// Exchanges by which origins with unserved `lacks` requests displace requests of at most
-    /// priority `yields`, in the regions of this ring of their order.
+    /// Returns the exchanges in which unserved requests of priority `lacks` displace requests of
+    /// priority `yields` or lower. Each group of POPs tries the region at index `ring` in its order
+    /// of preference.
     fn swaps(&self, lacks: Priority, yields: Priority, ring: usize) -> Vec<Swap<'a>> {
         let of_region = |name: &&'a RegionName| {
             let region = *name;
@@ -116,17 +121,18 @@ impl Flow<'_> {
         self.order().get(ring) == Some(region)
     }
 
-    /// Requests a second that are more important than a priority.
+    /// Returns the requests per second whose priority is higher than `priority`.
     fn begin(&self, priority: Priority) -> f64 {
         self.mix.position(priority, 0.0) * self.demand
     }
 
-    /// Requests a second up to a priority.
+    /// Returns the requests per second whose priority is `priority` or higher.
     fn end(&self, priority: Priority) -> f64 {
         self.mix.position(priority, 1.0) * self.demand
     }
 
-    /// Requests a second in `region` that rank below the first `first` requests a second.
+    /// Returns the requests per second assigned to `region` that are not among the most important
+    /// `first` requests per second.
     fn behind(&self, first: f64, region: &RegionName) -> f64 {
         let mut reach = 0.0;
         for (name, outlet) in self.order().iter().zip(&self.outlets) {
@@ -138,11 +144,11 @@ impl Flow<'_> {
         0.0
     }
 
-    /// Unserved requests a second of at least this priority that the region in this ring may
-    /// take.
+    /// Returns the unserved requests per second, of this priority or higher, that may go to the
+    /// region at index `ring` in the order of preference.
     fn lacks(&self, priority: Priority, ring: usize) -> f64 {
         let lacks = self.end(priority) - (self.demand - self.left);
-        // Smaller values are rounding errors.
+        // Treat tiny values as rounding errors.
         match lacks > NOTHING * self.demand {
             true => lacks.min(self.want(ring, false)),
             false => 0.0,

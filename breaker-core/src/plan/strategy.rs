@@ -1,18 +1,21 @@
-//! How the gateways with one order of regions choose among them, by a service's decision.
+//! Derives how a gateway chooses among a service's regions from the service's failover plan and
+//! drains.
 
 use super::{OriginPlan, bands::Bands};
 use crate::{steering::Steering, time::Timestamp};
 
-/// The choice of regions for requests.
+/// The way a gateway chooses the region for each request.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Strategy {
-    /// There is no plan: the first of these that takes it.
+    /// There is no failover plan. A request goes to the first of these regions, by index, that
+    /// admits it.
     InOrder(Box<[usize]>),
-    /// Regions as planned.
+    /// Requests are distributed according to the failover plan.
     Planned(Bands),
-    /// The plan is stale: the home region first, the others within their last shares.
+    /// The plan is stale. Requests go to the preferred region first, and other regions accept at
+    /// most their last planned shares.
     Stale {
-        /// The first region that is not drained.
+        /// The index of the first region that is not drained.
         home: usize,
         /// The shares of all regions.
         bands: Bands,
@@ -20,7 +23,8 @@ pub enum Strategy {
 }
 
 impl Steering {
-    /// The strategy for these regions, in a POP's order. `fresh`: the decision is recent enough to apply.
+    /// Returns the strategy for a POP that prefers `regions` in the given order. `fresh` is true if
+    /// the control plane confirmed the plan recently.
     pub fn strategy(&self, regions: &[&str], fresh: bool, now: Timestamp) -> Strategy {
         let order = self.undrained(regions, now);
         let Some(plan) = self.origin_plan(regions) else {
@@ -47,7 +51,8 @@ impl Steering {
         found.map(|(_, plan)| plan)
     }
 
-    /// The places of those regions that are not drained; of all if every one is.
+    /// Returns the indexes of the regions that are not drained, or of all regions if every one is
+    /// drained.
     pub fn undrained(&self, regions: &[&str], now: Timestamp) -> Vec<usize> {
         let all = 0..regions.len();
         let left = Vec::from_iter(all.clone().filter(|at| !self.is_drained(regions[*at], now)));

@@ -1,4 +1,7 @@
-//! Distributes demand outward, ring by ring, regardless of priority.
+//! Distributes demand over regions in order of preference, ignoring priorities.
+//!
+//! Each group of POPs (a `Flow`) first fills its first-choice region (a `Basin`), then its second
+//! choice, and so on. A `ring` is an index into that order of preference.
 
 use std::collections::BTreeMap;
 
@@ -15,24 +18,28 @@ use crate::{
 /// Constraints on a new plan from earlier ones.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Bounds<'a> {
-    /// The plan whose demand and mix are held.
+    /// The earlier plan whose demand and priority mix are kept unless they have changed
+    /// significantly.
     pub(crate) held: Option<&'a Plan>,
-    /// The plan from which traffic returns gradually; `None`: at once.
+    /// The earlier plan from which traffic fails back gradually. If `None`, traffic fails back
+    /// immediately.
     pub(crate) back: Option<&'a Plan>,
-    /// Into this region, and those further out, traffic returns at once.
+    /// A region to which traffic fails back immediately. Less preferred regions are exempt from the
+    /// gradual failback too.
     pub(crate) at_once: Option<&'a str>,
-    /// Regions that an origin may use, by its order; `None`: all.
+    /// For each region order, which of its regions may be used. If `None`, all regions may be used.
     pub(crate) within: Option<&'a BTreeMap<RegionOrder, Vec<bool>>>,
 }
 
-/// A plan, and whether another follows.
+/// A computed failover plan, and whether a gradual failback will need a further plan.
 pub(crate) struct Planned {
     pub(crate) plan: Plan,
-    /// More traffic will return later.
+    /// Whether the gradual failback is incomplete, so that more traffic will return in a later
+    /// plan.
     pub(crate) held_back: bool,
 }
 
-/// Works out a plan.
+/// Computes a failover plan within the constraints of `bounds`.
 pub(crate) fn work_out(input: &PlanInput, bounds: Bounds<'_>, now: Timestamp) -> Planned {
     let mut water = Waterfall::new(input, bounds, now);
     let held_back = water.pour(true);
@@ -50,36 +57,37 @@ pub(super) struct Waterfall<'a> {
     pub(super) flows: Vec<Flow<'a>>,
 }
 
-/// A region while it is filled.
+/// A region's limits and assigned load while a plan is being computed.
 pub(super) struct Basin {
     figures: RegionFigures,
-    /// Limit in requests a second with traffic of other regions; infinite if its capacity is
-    /// not known.
+    /// The load up to which the region accepts failover traffic, in requests per second. Infinite
+    /// if its capacity is unknown.
     limit: f64,
-    /// The limit for its own origins.
+    /// The load up to which the region accepts traffic that has it as first choice, in requests per
+    /// second.
     home_limit: f64,
     pub(super) load: f64,
 }
 
-/// One origin's demand while it is distributed.
+/// The demand of one group of POPs while it is being distributed over regions.
 pub(super) struct Flow<'a> {
     order: &'a RegionOrder,
-    /// Requests a second.
+    /// The total demand, in requests per second.
     pub(super) demand: f64,
     pub(super) mix: Mix,
     pub(super) left: f64,
     pub(super) outlets: Vec<Outlet>,
 }
 
-/// One region of an origin's order.
+/// The traffic from one group of POPs to one of its regions.
 pub(super) struct Outlet {
-    /// Requests a second.
+    /// The load assigned to the region, in requests per second.
     pub(super) load: f64,
     pub(super) share: f64,
-    /// Largest share by admission alone.
+    /// The largest share of the demand that the region's breaker admits, ignoring capacity.
     pub(super) most: f64,
-    /// Limit in requests a second for this region and nearer ones together, while traffic
-    /// returns gradually.
+    /// The limit on the combined load of this region and all more preferred ones during a gradual
+    /// failback, in requests per second.
     reach: f64,
 }
 
@@ -109,8 +117,8 @@ impl<'a> Waterfall<'a> {
         }
     }
 
-    /// Distributes the remaining demand. Returns whether `slowly` has kept traffic from
-    /// returning.
+    /// Distributes the remaining demand over the regions. If `slowly` is true, the failback limit
+    /// applies. Returns whether that limit kept any traffic from returning.
     pub(super) fn pour(&mut self, slowly: bool) -> bool {
         let mut held_back = false;
         for ring in 0..self.rings() {
@@ -137,7 +145,7 @@ impl<'a> Waterfall<'a> {
         self.flows.iter().map(|f| f.order.len()).max().unwrap_or(0)
     }
 
-    /// Gives origins without demand their first region that admits requests.
+    /// Assigns each group of POPs without demand to its first region that admits requests.
     fn place_idle(&mut self) {
         for flow in self.flows.iter_mut().filter(|flow| flow.demand <= 0.0) {
             let open = |at: &usize| flow.outlets.get(*at).is_some_and(|o| o.most > 0.0);
@@ -201,12 +209,14 @@ impl Basin {
         }
     }
 
-    /// Room left for origins that have it in this ring of their order.
+    /// Returns the region's spare capacity for traffic that has it at index `ring` in its order of
+    /// preference.
     pub(super) fn room(&self, ring: usize) -> f64 {
         self.room_beside(self.load, ring)
     }
 
-    /// Room for them beside a load of `load`.
+    /// Returns the spare capacity that the region would have at the given `load`, for traffic that
+    /// has it at index `ring` in its order of preference.
     pub(super) fn room_beside(&self, load: f64, ring: usize) -> f64 {
         let limit = match ring {
             0 => self.home_limit,
@@ -236,7 +246,7 @@ impl<'a> Flow<'a> {
             let allowed = within.is_none_or(|within| within.get(at).copied().unwrap_or(false));
             let region = input.regions.get(name).filter(|r| allowed && r.takes());
             let most = match region {
-                // Its capacity is not known: as much as its breaker admits.
+                // Without a configured capacity, only the breaker limits the region's share.
                 Some(region) if region.capacity.is_none() || !region.configured => {
                     share(region.admission)
                 }
@@ -259,7 +269,8 @@ impl<'a> Flow<'a> {
         }
     }
 
-    /// Requests a second it would still send to the region in this ring.
+    /// Returns the additional requests per second that this group of POPs would send to the region
+    /// at index `ring` in its order of preference.
     pub(super) fn want(&self, ring: usize, slowly: bool) -> f64 {
         let Some(outlet) = self.outlets.get(ring) else {
             return 0.0;
@@ -292,8 +303,9 @@ impl<'a> Flow<'a> {
     }
 }
 
-/// For each region, the share of an origin's demand that may be there or nearer while it
-/// returns gradually. The last region has no such limit, as nothing returns to it.
+/// Returns, for each region, the maximum share of the demand that it and all more preferred regions
+/// may get during a gradual failback. The last region has no limit, because no traffic fails back
+/// to it.
 fn reach(input: &PlanInput, bounds: Bounds<'_>, order: &RegionOrder, now: Timestamp) -> Vec<f64> {
     let bounding = bounds
         .back
@@ -316,7 +328,7 @@ fn reach(input: &PlanInput, bounds: Bounds<'_>, order: &RegionOrder, now: Timest
 }
 
 fn positive(value: f64) -> f64 {
-    // Not a number counts as none.
+    // Treat NaN and infinity as 0.
     if value.is_finite() {
         value.max(0.0)
     } else {

@@ -1,8 +1,8 @@
-//! The share of a backend's demand that it can answer in time.
+//! Computes the share of a backend's demand that it can serve before clients time out.
 //!
-//! The backend gets as many requests as it serves, and as many more or fewer as bring its queue to
-//! the longest wait that is still of use. So it is always busy, and the limit ends by itself when
-//! the queue shrinks.
+//! The backend gets as many requests as it serves, adjusted to bring its queue to the longest wait
+//! that is still useful to clients. The backend therefore stays busy, and the limit lifts by itself
+//! when the queue shrinks.
 
 use std::time::Duration;
 
@@ -13,55 +13,62 @@ use crate::{
     waits::Waits,
 };
 
-/// Seconds beyond three times the usual latency that callers are assumed to wait until some leave:
-/// a plain proxy waits as long.
+/// Until clients are seen to give up, they are assumed to wait this many seconds plus three times
+/// the baseline latency. A plain proxy waits about as long.
 const DEFAULT_PATIENCE: f64 = 60.0;
 
-/// The share of callers' patience that is kept as a reserve, and its most seconds.
+/// The safety margin subtracted from the client timeout: `RESERVE_SHARE` of it, but at most
+/// `MAX_RESERVE_SECONDS`.
 const RESERVE_SHARE: f64 = 0.2;
 const MAX_RESERVE_SECONDS: f64 = 2.0;
 
-/// Behind a long queue even quick answers take this multiple of the usual mean latency.
+/// The multiple of the baseline mean latency that even the fastest responses exceed behind a long
+/// queue.
 const QUEUED: f64 = 1.2;
 
-/// Requests of priority LOW may wait for this share of the time.
+/// The share of the longest useful wait that LOW priority requests may spend queueing.
 const LOW_WAITS: f64 = 0.75;
 
-/// Seconds that a request must save to be sent to another region.
+/// The minimum time, in seconds, that a request must save to be worth sending to another region.
 const WORTH_MOVING: f64 = 1.0;
 
-/// A backend with a long queue that serves this share of its usual rate lacks workers, not speed.
+/// A backend with a long queue that still serves this share of its baseline rate is short of
+/// workers, as opposed to having slowed down.
 const WORKING: f64 = 0.5;
 
-/// Seconds over which the rate of answers counts as its capacity.
+/// The period, in seconds, over which the response rate is averaged to estimate capacity.
 const CAPACITY_SPAN: f64 = 1.5;
 
-/// So many requests may always be in flight.
+/// The number of requests that may always be in flight.
 const MIN_IN_FLIGHT: f64 = 2.0;
 
-/// A backend that answers gets at least this share of what it serves: the first while no caller leaves,
-/// the second in any case, so that a fifth of its answers shows how long new requests take.
+/// The minimum traffic for a responding backend, as a share of its throughput.
+/// `MIN_SHARE_WHILE_ALL_WAIT` applies while no client gives up. `MIN_SHARE` always applies, so that
+/// a fifth of the responses reveal how long new requests take.
 const MIN_SHARE_WHILE_ALL_WAIT: f64 = 0.9;
 const MIN_SHARE: f64 = 0.3;
 
-/// A silent backend gets so many requests a second, or this share of its usual rate if that is less.
+/// A backend that is not responding still gets `TRICKLE_RATE` requests per second, or
+/// `TRICKLE_SHARE` of its baseline rate if that is less.
 const TRICKLE_RATE: f64 = 1.0;
 const TRICKLE_SHARE: f64 = 0.4;
 
-/// The least share: its answers show when the backend has room again.
+/// The minimum share of the demand to admit. The responses to these requests show when the backend
+/// has capacity again.
 const FLOOR: f64 = 0.02;
 
-/// Limits one backend's queue.
+/// Keeps one backend's queue short by admitting only a share of its demand.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Limiter {
     state: State,
-    /// Requests a second that it served while callers got its answers.
+    /// The requests per second that the backend served while clients were still receiving its
+    /// responses.
     capacity: f64,
-    /// A wait in seconds that less load did not shorten.
+    /// A latency, in seconds, that is accepted because reducing the load did not shorten it.
     tolerated: f64,
-    /// Since when most callers leave.
+    /// The time since which most clients have been giving up.
     leaving_since: Option<Timestamp>,
-    /// When its answers last showed a long queue, or one drained.
+    /// The last time that responses showed a long queue, or that a queue finished draining.
     overloaded_at: Option<Timestamp>,
     at: Timestamp,
 }
@@ -72,29 +79,31 @@ enum State {
     Free,
     Limited {
         since: Timestamp,
-        /// Requests a second that it served then.
+        /// The requests per second that the backend served when the limit began.
         served: f64,
-        /// When its answers last showed a queue.
+        /// The last time that the backend's responses showed a queue.
         queued_at: Timestamp,
     },
-    /// It works on requests whose callers have left, so no answer shows how far it is.
+    /// The backend is working through requests whose clients have disconnected, so no response
+    /// shows its progress.
     Draining { abandoned: f64 },
 }
 
-/// What a limit depends on beside the queue.
+/// The inputs to the queue limiter other than the queue measurements.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Terms {
-    /// Its service's `breaker.latency_target`.
+    /// The service's `breaker.latency_target`.
     pub latency_target: Option<Duration>,
-    /// Its service's other regions.
+    /// The state of the service's other regions.
     pub elsewhere: Elsewhere,
-    /// The priorities of its requests.
+    /// The mix of priorities among the backend's requests.
     pub mix: Mix,
 }
 
 impl Limiter {
-    /// The share of the demand to let through, up to 1. `monitor` has just observed `waits`.
+    /// Returns the share of the demand to admit, up to 1. `monitor` must have just observed
+    /// `waits`.
     pub fn share(
         &mut self,
         monitor: &mut QueueMonitor,
@@ -107,7 +116,8 @@ impl Limiter {
         let limit = longest_wait(&queue, patience, terms.latency_target);
         self.follow(&queue, now);
         let limit = limit.max(self.tolerated);
-        // Beyond the limit some requests are late, beyond this most are.
+        // Some requests are too late at a wait beyond `limit`, and most are at a wait beyond
+        // `late`.
         let late = match (terms.latency_target, terms.mix.shares()[Priority::Low]) {
             (None, 0.0) => limit.max(patience_of(&queue, patience) - queue.usual),
             _ => limit,
@@ -120,7 +130,7 @@ impl Limiter {
         if is_late && answers_queued {
             self.overloaded_at = Some(now);
         }
-        // Another region's callers are a crowd, too.
+        // Failover traffic from another region also counts as a traffic spike.
         let has_no_queue = queue.is_slow_without_queue() && !terms.elsewhere.sends_callers;
         self.state = match self.state {
             _ if has_no_queue && terms.latency_target.is_none() => State::Free,
@@ -136,14 +146,16 @@ impl Limiter {
                 served,
                 queued_at,
             } => self.check_effect(&queue, limit, since, served, queued_at, now),
-            // It answers with errors instead, such as a maintenance page.
+            // Stop draining if the backend returns errors instead of hanging, for example a
+            // maintenance page.
             State::Draining { .. } if waits.answered.is_empty() && queue.leaving <= 0.5 => {
                 State::Free
             }
             State::Draining { abandoned } if waits.answered.is_empty() => State::Draining {
                 abandoned: abandoned + waits.left.total() as f64,
             },
-            // All that was sent before an answered request is done.
+            // A response arrived, so every request sent before it has been processed and the queue
+            // has drained.
             State::Draining { .. } => {
                 let recovery = match self.was_overloaded(now) {
                     true => 0.0,
@@ -156,7 +168,8 @@ impl Limiter {
         };
         let queue = monitor.state();
         let least = kept_busy(&queue, terms.latency_target);
-        // Without a queue it serves what it gets, so only more requests show its capacity.
+        // Allow a longer wait during recovery. Without a queue the backend serves whatever it gets,
+        // so only more requests reveal its capacity.
         let limit = match terms.latency_target {
             None if monitor.is_recovering() && !queue.is_slow() => limit.max(queue.recovery()),
             _ => limit,
@@ -164,7 +177,8 @@ impl Limiter {
         let in_time = match self.state {
             State::Free => 1.0,
             State::Limited { .. } => by_priority(&queue, limit, terms.mix).max(least),
-            // More requests would lengthen the drain, fewer would show its end later.
+            // Send only a trickle. More requests would prolong the drain, and fewer would delay
+            // noticing its end.
             State::Draining { abandoned } => {
                 let least = TRICKLE_RATE.min(TRICKLE_SHARE * queue.usual_rate);
                 least.max(self.capacity / (MIN_IN_FLIGHT + abandoned).sqrt()) / queue.wanted
@@ -187,7 +201,7 @@ impl Limiter {
             self.capacity = self.capacity * kept + queue.served * (1.0 - kept);
         }
         self.tolerated = match queue.leaving > NEARLY_ALL {
-            // Another try costs hardly anybody an answer.
+            // Almost all clients give up anyway, so trying the limit again costs little.
             true => 0.0,
             false => self.tolerated.min(2.0 * queue.latency),
         };
@@ -202,20 +216,21 @@ impl Limiter {
         }
     }
 
-    /// Whether its capacity may be less than its usual rate.
+    /// Returns whether the backend was overloaded recently, so that its capacity may be below its
+    /// baseline rate.
     pub(crate) fn was_overloaded(&self, now: Timestamp) -> bool {
         self.overloaded_at
             .is_some_and(|at| now.since(at) < FULL_FOR)
     }
 
-    /// Whether a few answers that are due are missing.
+    /// Returns whether several responses that should have arrived by now are missing.
     fn is_silent(&self, monitor: &QueueMonitor) -> bool {
         monitor.silent_for() * self.capacity > 2.0 * MIN_IN_FLIGHT && !monitor.is_recovering()
     }
 
-    /// Whether a long wait means that new requests will be late. A backend that serves little or
-    /// stands still may have idle workers, and may be well again before their callers leave: it is
-    /// limited only when hardly anybody has been served for as long as callers wait.
+    /// Returns whether a long wait means that new requests will be too late. A backend that serves
+    /// little or has stalled may have idle workers, and may recover before clients give up. Such a
+    /// backend is limited only after almost nobody has been served for a whole client timeout.
     fn is_late(
         &self,
         queue: &QueueState,
@@ -233,7 +248,7 @@ impl Limiter {
         (queue.is_slow() && (starved || is_by_load)) || terms.latency_target.is_some()
     }
 
-    /// Ends a limit that shortens no wait, or that has no queue to shorten.
+    /// Lifts the limit if it does not reduce latency, or if there is no queue left.
     fn check_effect(
         &mut self,
         queue: &QueueState,
@@ -246,8 +261,8 @@ impl Limiter {
         let is_queued = queue.delay > limit / 2.0;
         let shows =
             |from: Timestamp| now.since(from).as_secs_f64() > queue.latency.max(limit) + 1.0;
-        // Silence proves nothing: it may have got too few requests to answer any. And it works on
-        // requests whose callers leave, too.
+        // Require responses, because a silent backend may just have received too few requests.
+        // Compare the outflow, because the backend also works on abandoned requests.
         if is_queued && queue.is_answering && shows(since) && queue.outflow() < 0.6 * served {
             self.tolerated = 1.5 * queue.latency;
             return State::Free;
@@ -267,19 +282,19 @@ fn patience_of(queue: &QueueState, learned: Option<f64>) -> f64 {
     learned.unwrap_or(DEFAULT_PATIENCE + 3.0 * queue.usual)
 }
 
-/// The longest wait that is of use to callers, in seconds.
+/// Returns the longest wait that is still useful to clients, in seconds.
 fn longest_wait(queue: &QueueState, patience: Option<f64>, target: Option<Duration>) -> f64 {
     let patience = patience_of(queue, patience);
-    // Some requests take longer than the mean.
+    // Keep a margin, because some requests take longer than the mean.
     let reserve = (RESERVE_SHARE * patience).min(MAX_RESERVE_SECONDS) + 1.5 * queue.usual;
-    // A limit near the usual latency would leave workers idle.
+    // Stay above the baseline latency, because a limit close to it would leave workers idle.
     let least = (1.5 * queue.usual).min(patience.midpoint(queue.usual));
     let longest = (patience - reserve).max(patience / 2.0).max(least);
     target.map_or(longest, |target| longest.min(target.as_secs_f64()))
 }
 
-/// The least share of the demand that is neither moved nor refused. A predicted wait may be wrong, so
-/// the cut is deep only as far as callers leave.
+/// Returns the minimum share of the demand that is neither moved nor rejected. The predicted wait
+/// may be wrong, so traffic is cut sharply only to the extent that clients actually give up.
 fn kept_busy(queue: &QueueState, target: Option<Duration>) -> f64 {
     queue.share_to_serve(match target {
         Some(_) => MIN_SHARE,
@@ -287,10 +302,11 @@ fn kept_busy(queue: &QueueState, target: Option<Duration>) -> f64 {
     })
 }
 
-/// Requests a second that bring the wait to `limit`.
+/// Returns the request rate that brings the queueing time to `limit` seconds.
 fn rate_for(queue: &QueueState, limit: f64) -> f64 {
     let room = (queue.outflow() * limit).max(MIN_IN_FLIGHT) - queue.ahead();
-    // Without a crowd, callers that leave are the rest of an earlier trouble, and make room.
+    // Without a traffic spike, clients that give up are left over from an earlier fault, and their
+    // departure frees capacity.
     let steady = match queue.is_in_demand {
         true => queue.served,
         false => queue.outflow(),
@@ -298,7 +314,8 @@ fn rate_for(queue: &QueueState, limit: f64) -> f64 {
     steady + room / (limit / 2.0).max(1.0)
 }
 
-/// The same as a share of the demand; above 1 if there is room for more.
+/// Returns the share of the demand that brings the queueing time to `limit` seconds. The result
+/// exceeds 1 if there is spare capacity.
 fn share_for(queue: &QueueState, limit: f64) -> f64 {
     rate_for(queue, limit) / queue.wanted
 }
@@ -310,27 +327,30 @@ fn by_priority(queue: &QueueState, limit: f64, mix: Mix) -> f64 {
 }
 
 impl QueueState {
-    /// A wait in seconds that is not worth moving a request for.
+    /// Returns the longest wait, in seconds, that does not justify moving a request to another
+    /// region.
     pub(super) fn short_wait(&self) -> f64 {
         2.0 * self.usual + WORTH_MOVING
     }
 
-    /// Requests a second that it takes without a longer wait, its own callers' included. Only a queue
-    /// shows that: it is infinite unless the backend was full lately.
+    /// Returns the requests per second, including its normal traffic, that the backend can take
+    /// without a long wait. Only a queue reveals this rate, so the result is infinite unless the
+    /// backend was full recently.
     pub fn room(&self) -> f64 {
         let served = match (self.is_full, self.was_full) {
             (true, _) => self.served,
             (false, true) => self.served.max(self.usual_rate),
             (false, false) => return f64::INFINITY,
         };
-        // Callers that leave make no room for others.
+        // Do not count clients that give up as freeing capacity for others.
         let mut queue = *self;
         (queue.served, queue.leaving) = (served, 0.0);
         rate_for(&queue, self.short_wait())
     }
 }
 
-/// The share that stays when the rest would be answered sooner in another region.
+/// Returns the share of the demand to keep in this region when the rest would be served sooner in
+/// another.
 fn kept_home(queue: &QueueState, elsewhere: Elsewhere) -> f64 {
     let limit = queue.short_wait() + elsewhere.excess;
     match elsewhere.room > 0.0 && queue.is_slow() && queue.delay > limit / 2.0 {

@@ -1,13 +1,13 @@
-//! Means and rates in which older values weigh less.
+//! Exponentially weighted means and rates, used to measure a backend's queue.
 
 use crate::waits::{Ages, BUCKETS, middle};
 
-/// A rate is measured over so many requests, a latency over half as many, and both over at least so
-/// many seconds.
+/// Rates are averaged over `SAMPLE_REQUESTS` requests and latencies over half as many, both over at
+/// least `SAMPLE_SECONDS`.
 pub(super) const SAMPLE_REQUESTS: f64 = 16.0;
 pub(super) const SAMPLE_SECONDS: f64 = 0.5;
 
-/// Seconds over which a rate is measured at most.
+/// The longest period over which a rate is averaged, in seconds.
 pub(super) const LONGEST_SAMPLE: f64 = 10.0;
 
 /// A mean in which older values weigh less.
@@ -18,7 +18,7 @@ pub(super) struct Mean {
 }
 
 impl Mean {
-    /// A rate that is assumed until requests show it.
+    /// Creates a mean that starts at `rate`, until real measurements replace it.
     pub(super) fn of_rate(rate: f64) -> Self {
         Self {
             sum: rate * SAMPLE_SECONDS,
@@ -34,16 +34,17 @@ impl Mean {
         }
     }
 
-    /// Adds to the `kept` share of what was there.
+    /// Scales the existing values by `kept`, then adds `sum` with the given `weight`.
     pub(super) fn add(&mut self, sum: f64, weight: f64, kept: f64) {
         self.sum = self.sum * kept + sum;
         self.weight = self.weight * kept + weight;
     }
 
-    /// Adds the requests of the last `passed` seconds to a rate over `least` seconds or more.
+    /// Adds the requests of the last `passed` seconds to a rate that is averaged over at least
+    /// `least` seconds.
     pub(super) fn add_rate(&mut self, requests: f64, passed: f64, least: f64) {
         let span = (SAMPLE_REQUESTS / self.get()).min(LONGEST_SAMPLE);
-        // A burst is a sample by itself.
+        // A burst of requests is a full sample by itself, so it makes older values fade faster.
         let faded = (passed / span)
             .max(requests / SAMPLE_REQUESTS)
             .min(passed / least);
@@ -57,7 +58,7 @@ pub(super) fn add(counts: &mut [f32; BUCKETS], ages: &Ages) {
     }
 }
 
-/// The mean wait of counts by bucket, in seconds.
+/// Returns the mean latency in seconds from histogram bucket counts.
 pub(super) fn mean(counts: impl Iterator<Item = f32>) -> f64 {
     let mut mean = Mean::default();
     for (at, count) in counts.enumerate().filter(|(_, count)| *count > 0.0) {

@@ -1,4 +1,5 @@
-//! Measures a backend's queue from the waits of its requests, and learns what is usual.
+//! Measures a backend's queue from the latencies of its requests, and learns the baseline to
+//! compare them with.
 
 use std::time::Duration;
 
@@ -12,32 +13,37 @@ use crate::{
     waits::{Ages, BUCKETS, Waits, middle},
 };
 
-/// The share of the latest answers that count as its quick ones.
+/// The quantile of recent latencies that represents a backend's fast responses.
 const QUICK: f32 = 0.2;
 
-/// A delay is unusual at the latest when it takes this share of the time that callers have to spare.
+/// A delay always counts as abnormal once it uses this share of the slack between the baseline
+/// latency and the client timeout.
 const SPARE: f64 = 0.3;
 
-/// Seconds after which a changed rate or latency is the usual one, by two thirds.
+/// The time, in seconds, after which the baseline has moved two thirds of the way to a changed rate
+/// or latency.
 const USUAL_AFTER: f64 = 120.0;
 
-/// How much a time with a queue counts for what is usual.
+/// The weight that measurements get in the baseline while the backend has a queue.
 const WHILE_FULL: f64 = 0.05;
 
-/// Requests in flight that chance explains.
+/// The number of extra requests in flight that random variation can explain.
 const BY_CHANCE: f64 = 5.0;
 
-/// A standby is loaded at this multiple of the latency in other regions, or if this share of its callers leaves.
+/// A failover region counts as loaded if its latency exceeds `LOADED_LATENCY_FACTOR` times that of
+/// other regions, or if `LOADED_LEAVING_SHARE` of its clients give up.
 const LOADED_LATENCY_FACTOR: f64 = 1.3;
 const LOADED_LEAVING_SHARE: f64 = 0.1;
 
-/// A crowd's queue shows within this time.
+/// The time within which a traffic spike shows up as a queue.
 const CROWDED_FOR: Duration = Duration::from_secs(2);
 
-/// A request is overtaken if an answered one is younger than this share of its age. Ages are not exact.
+/// A request counts as overtaken if a served request is younger than this share of its age. The
+/// margin allows for imprecise ages.
 const YOUNGER: f64 = 0.9;
 
-/// While a smaller share of callers leaves, their retries make no crowd.
+/// While less than this share of clients gives up, a rise in demand is not attributed to their
+/// retries.
 const FEW_LEAVE: f64 = 0.2;
 
 /// Measures one backend's queue.
@@ -50,25 +56,26 @@ pub struct QueueMonitor {
     leaving: Mean,
     lost: Mean,
     overtaken: Mean,
-    /// When the newest answered request was sent.
+    /// The send time of the newest request that got a response.
     newest_answered: Timestamp,
-    /// Waits of the latest answers.
+    /// A decaying histogram of the latencies of recent responses.
     latest: [f32; BUCKETS],
-    /// The weight in `latest` of the instant answer that [`restart`](Self::restart) assumes.
+    /// The weight in `latest` of the artificial zero-latency response that
+    /// [`restart`](Self::restart) adds.
     assumed_answer: f32,
     patience: Patience,
-    /// The longest wait of the latest failures.
+    /// The longest time that recent failed requests took, in seconds.
     fails_within: Option<f64>,
-    /// When a request was last served, or none waited.
+    /// The last time that a request was served, or that no request was pending.
     served_at: Timestamp,
-    /// The wait of its quick answers while there is no queue.
+    /// The baseline latency of the backend's fast responses, in seconds.
     usual_quick: Option<f64>,
     usual_latency: Mean,
     usual_rate: Mean,
     usual_stay: Mean,
-    /// The stay in another region.
+    /// The mean time that a request stays in flight in another region, in seconds.
     expected_stay: f64,
-    /// Requests a second that it counts as serving at least, until `recovered_at`.
+    /// The minimum throughput assumed until `recovered_at`, in requests per second.
     assumed_capacity: f64,
     recovered_at: Timestamp,
     used_at: Timestamp,
@@ -78,7 +85,7 @@ pub struct QueueMonitor {
 }
 
 impl QueueMonitor {
-    /// Nothing is known.
+    /// Creates a monitor without any measurements.
     pub fn new(now: Timestamp) -> Self {
         Self {
             state: QueueState::default(),
@@ -108,18 +115,19 @@ impl QueueMonitor {
         }
     }
 
-    /// The queue as of the last sample.
+    /// Returns the state of the queue as of the last sample.
     pub const fn state(&self) -> QueueState {
         self.state
     }
 
-    /// Sets how long requests [`stay`](QueueState::stay) in another region: a standby gets many at
-    /// once, before anything is known of it.
+    /// Sets how long requests [`stay`](QueueState::stay) in flight in another region. A failover
+    /// region gets many requests at once, before it has a baseline of its own.
     pub const fn expect(&mut self, stay: f64) {
         self.expected_stay = stay;
     }
 
-    /// What [`expect`](Self::expect) has set, or else its own stay; 0: not known.
+    /// Returns the time in flight set by [`expect`](Self::expect), or else the backend's own.
+    /// Returns 0 if neither is known.
     pub(super) fn expected(&self) -> f64 {
         match self.expected_stay > 0.0 {
             true => self.expected_stay,
@@ -127,29 +135,34 @@ impl QueueMonitor {
         }
     }
 
-    /// Whether a standby should share its requests with other standbys. That refuses nobody, so it takes
-    /// less evidence than a queue does. Other regions are the measure: a standby that is overrun from its
-    /// first request on learns its queue as usual.
+    /// Returns whether a failover region is loaded enough to share its traffic with other failover
+    /// regions. Sharing rejects no requests, so it needs less evidence than detecting a queue.
+    /// Latency is compared with other regions, because a region that is overloaded from its first
+    /// request would learn its queue as the baseline.
     pub fn is_loaded(&self) -> bool {
         let is_slower = self.state.latency > (LOADED_LATENCY_FACTOR * self.expected()).max(NOISE);
         self.state.was_full || is_slower || self.state.leaving > LOADED_LEAVING_SHARE
     }
 
-    /// Seconds without an answer while requests waited, as of the last sample.
+    /// Returns the seconds for which requests were pending without any response, as of the last
+    /// sample.
     pub(super) fn silent_for(&self) -> f64 {
         self.at.since(self.served_at).as_secs_f64()
     }
 
-    /// Adds what happened since the last call. Call it every 100 ms while the backend is slow.
+    /// Adds the measurements since the last call, and returns the new state. Call this every 100 ms
+    /// while the backend is slow.
     pub fn observe(&mut self, waits: &Waits, now: Timestamp) -> QueueState {
         let passed = now.since(self.at).as_secs_f64();
         self.at = now;
-        // A caller that does not wait for the usual latency says nothing about the backend.
+        // Ignore clients that give up before the baseline latency, because they say nothing about
+        // the backend.
         let mut gave_up = waits.left.longer_than(self.usual_latency.get());
         let (answered, left) = (waits.answered.total() as f64, gave_up.total() as f64);
         self.wanted
             .add_rate(waits.wanted as f64, passed, SAMPLE_SECONDS);
-        // A long queue changes slowly, and its length needs a precise rate.
+        // Average over a longer period for a long queue, which changes slowly and needs a precise
+        // rate to estimate.
         let span = SAMPLE_SECONDS.max(self.state.delay / 2.0);
         if answered > 0.0 && self.has_stalled() {
             self.served = Mean::of_rate(self.state.usual_rate);
@@ -157,7 +170,8 @@ impl QueueMonitor {
         self.served.add_rate(answered, passed, span);
         let latest = (SAMPLE_REQUESTS / 2.0).max(SAMPLE_SECONDS * self.served.get());
         let failed = waits.failed.total() as f64;
-        // Errors say nothing about a queue, unless no other request waits: then it has gone.
+        // Errors say nothing about a queue, unless no other request is waiting, in which case they
+        // show that the queue is gone.
         let errors = match waits.waiting.longer_than(NOISE).is_empty() {
             true => failed,
             false => 0.0,
@@ -190,7 +204,7 @@ impl QueueMonitor {
         self.state
     }
 
-    /// Counts the requests that were given up although a later one was answered.
+    /// Counts the requests that were abandoned although a later request got a response.
     fn count_overtaken(&mut self, gave_up: &Ages, waits: &Waits) -> f64 {
         if let Some(wait) = waits.answered.shortest() {
             let sent = waits.answered_at.unwrap_or(self.at) - Duration::from_secs_f64(wait);
@@ -200,8 +214,8 @@ impl QueueMonitor {
         gave_up.longer_than(age / YOUNGER).total() as f64
     }
 
-    /// Whether it has answered nobody for so long that its rate of answers says nothing about how
-    /// quickly it goes on.
+    /// Returns whether the backend has been silent for so long that its measured response rate says
+    /// nothing about its speed once it resumes.
     fn has_stalled(&self) -> bool {
         let (queue, silent) = (&self.state, self.silent_for());
         queue.is_slow()
@@ -217,14 +231,15 @@ impl QueueMonitor {
         let patience = self.patience.seconds(&waits.waiting);
         let excess = match (quick, self.usual_quick) {
             (Some(quick), Some(usual_quick)) => {
-                // Callers may leave before answers take twice as long.
+                // Use a lower threshold if clients would give up before latency doubles.
                 let spare =
                     patience.map_or(f64::INFINITY, |all| SPARE * (all - usual_quick) - NOISE);
                 (quick - usual_quick - spare.min(usual_quick).max(0.0)).max(silent - 3.0 * usual)
             }
             _ => 0.0,
         };
-        // No wait is longer than callers' patience, which may be little more than the usual latency.
+        // Measured waits cannot exceed the client timeout, which may be barely above the baseline
+        // latency. So also count the backend as slow if most clients give up.
         let in_vain = patience.filter(|all| *all < LONG_POLL && self.leaving.get() > NEARLY_ALL);
         let excess = in_vain.map_or(excess, |wait| excess.max(wait.min(confirmed) - usual));
         let is_used = waits.in_flight > 0 || self.wanted.sum >= 1.0;
@@ -237,7 +252,7 @@ impl QueueMonitor {
             waiting: waits.in_flight as f64,
             held: waits.held as f64,
             leaving: self.leaving.get(),
-            // One or two that leave prove nothing.
+            // Ignore the first two clients that give up, because so few prove nothing.
             lost: (self.lost.sum - 2.0).max(0.0) / self.lost.weight.max(1.0),
             overtaken: self.overtaken.sum / (self.overtaken.weight + 1.0),
             latency: mean(self.latest.iter().copied()).max(silent),
@@ -292,8 +307,8 @@ impl QueueMonitor {
         self.state = state;
     }
 
-    /// Learns what is usual. A time with a queue counts little, but a backend that is slower for
-    /// good is not full for ever.
+    /// Updates the baseline. Periods with a queue get a small weight, so that a permanently slower
+    /// backend does not count as full forever.
     fn learn(&mut self, answered: &Ages, passed: f64) {
         if self.state.wanted <= 0.0 {
             return;
@@ -302,13 +317,14 @@ impl QueueMonitor {
         let (count, passed) = (weight * answered.total() as f64, weight * passed);
         let kept = (-passed / USUAL_AFTER).exp();
         let counts = answered.counts().iter().map(|count| *count as f32);
-        // Waits of many seconds would outweigh all others.
+        // Cap the latency during queueing, because waits of many seconds would outweigh all other
+        // samples.
         let latency = match self.state.is_full && self.usual_latency.weight >= SAMPLE_REQUESTS {
             true => mean(counts).min(self.state.short_wait()),
             false => mean(counts),
         };
         self.usual_latency.add(latency * count, count, kept);
-        // Neither does the time before its first answer count, nor a time without demand.
+        // Exclude the time before the first response, and periods without demand.
         if self.usual_quick.is_some() && self.wanted.sum >= 1.0 {
             self.usual_rate.add(count, passed, kept);
             let (waiting, wanted) = (self.state.waiting, self.state.wanted);
@@ -321,14 +337,15 @@ impl QueueMonitor {
         }
     }
 
-    /// Requests a second that are usually meant for it: more than it serves, as some fail or are given up.
+    /// Returns the baseline demand in requests per second. This exceeds the baseline throughput,
+    /// because some requests fail or are abandoned.
     fn usual_demand(&self) -> f64 {
         let (wanted, seconds) = (self.usual_stay.weight, self.usual_rate.weight);
-        // Before its first answer that is 0 / 0, which `max` ignores.
+        // Before the first response this is 0 / 0, and `max` ignores the NaN.
         (wanted / seconds).max(self.usual_rate.get())
     }
 
-    /// The wait of the quick ones among the latest answers.
+    /// Returns the latency of the fastest fifth of recent responses, in seconds.
     pub(super) fn quick(&self) -> Option<f64> {
         let mut left = QUICK * self.latest.iter().sum::<f32>();
         let found = self.latest.iter().position(|count| {
@@ -338,13 +355,15 @@ impl QueueMonitor {
         found.map(middle)
     }
 
-    /// Whether its queue has drained so lately that most answers are still to come.
+    /// Returns whether the queue drained so recently that most new requests have not had a response
+    /// yet.
     pub(super) fn is_recovering(&self) -> bool {
         self.at < self.recovered_at
     }
 
-    /// The queue has drained: forgets the answers that waited in it, and assumes this capacity until
-    /// answers show it. For `recovery` seconds, missing answers do not lower it.
+    /// Resets the measurements after the queue has drained. Forgets the queued requests' latencies,
+    /// and assumes `capacity` until responses show the real value. For `recovery` seconds, missing
+    /// responses do not lower the assumed capacity.
     pub(super) fn restart(&mut self, capacity: f64, recovery: f64) {
         self.assumed_capacity = capacity;
         self.recovered_at = self.at + Duration::from_secs_f64(recovery);

@@ -1,28 +1,29 @@
-//! How long callers wait before they leave.
+//! Estimates the client timeout: how long clients wait before they give up.
 //!
-//! Of the requests that waited up to some time, a share was given up then. The product of the shares
-//! that stayed is the share of callers that wait longer (Kaplan and Meier, 1958). So a few impatient
-//! callers do not speak for the others, and a quick answer says nothing about how long its caller
-//! would have waited.
+//! Of the requests that reach a given age, some share is abandoned at that age. The product of the
+//! remaining shares is the share of clients that wait longer (Kaplan and Meier, 1958). With this
+//! estimator, a few clients with short timeouts do not represent the rest, and a fast response
+//! implies nothing about how long its client would have waited.
 
 use super::mean::add;
 use crate::waits::{Ages, BUCKETS, middle};
 
-/// Seconds after which a request weighs a third.
+/// The time, in seconds, after which a recorded request has about a third of its weight.
 pub(super) const REMEMBERED: f64 = 600.0;
 
-/// Callers that are assumed to stay at any time, so that one or two who leave prove nothing.
+/// The number of extra clients assumed to keep waiting at every age, so that one or two clients
+/// giving up do not set the estimate.
 const DOUBT: f32 = 1.25;
 
-/// The share of requests that outlast callers' patience. It is less than half, as impatient callers
-/// who retry leave several times.
+/// The share of requests still waiting at the estimated client timeout. This is less than half,
+/// because clients with short timeouts retry and are counted several times.
 const STAYING: f32 = 1.0 / 3.0;
 
-/// Requests that have ended, by how long they waited.
+/// Histograms of completed requests by how long they waited, used to estimate the client timeout.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct Patience {
     ended: [f32; BUCKETS],
-    /// Of those, the ones that were given up.
+    /// The requests in `ended` whose clients gave up.
     left: [f32; BUCKETS],
 }
 
@@ -47,13 +48,15 @@ impl Patience {
         add(&mut self.left, left);
     }
 
-    /// Seconds after which two of three callers have left; `None`: they were not seen to.
+    /// Returns the seconds after which two thirds of clients give up, or `None` if that has not
+    /// been observed.
     pub(super) fn seconds(&self, waiting: &Ages) -> Option<f64> {
         let mut reached = self.ended;
         add(&mut reached, waiting);
         let mut beyond = 0.0;
         for (here, left) in reached.iter_mut().zip(self.left).rev() {
-            // Most of the others in a bucket ended just before those who left.
+            // Count only a quarter of the bucket's other requests as at risk, because most of them
+            // ended just before the abandoned ones.
             let at_risk = beyond + left + (*here - left) / 4.0;
             beyond += std::mem::replace(here, at_risk);
         }
@@ -107,7 +110,7 @@ mod tests {
 
     #[test]
     fn impatient_callers_who_retry_do_not_outvote_the_others() {
-        // 30 callers of 100 make four attempts each.
+        // Of 100 clients, 30 have a short timeout and make four attempts each.
         assert_eq!(learned(&[], &[(1000, 120)], &[(4000, 70)]), None);
     }
 

@@ -1,6 +1,6 @@
-//! The limit of the first releases, kept for programs that are written against it. Rampmeter itself
-//! uses [`QueueMonitor`](super::QueueMonitor), as this one takes a backend with idle workers for an
-//! overloaded one whenever requests in flight grow for a second.
+//! The queue limiter of the first releases, kept for programs that use its public API. Rampmeter
+//! itself uses [`QueueMonitor`](super::QueueMonitor), because this limiter mistakes a backend with
+//! idle workers for an overloaded one whenever requests in flight grow for a second.
 
 pub(super) mod failover;
 
@@ -11,21 +11,21 @@ use crate::time::Timestamp;
 /// A backend's traffic at one moment, over all agents.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Flow {
-    /// Requests that wait for an answer.
+    /// The number of requests waiting for a response.
     pub in_flight: f64,
-    /// Answers a second, over the last [`SPAN`].
+    /// The responses per second, over the last [`SPAN`].
     pub answered: f64,
-    /// Requests a second refused by the throttle, over the same time.
+    /// The requests per second rejected by the throttle, over the same period as `answered`.
     pub refused: f64,
-    /// Mean latency of recent answers.
+    /// The mean latency of recent responses.
     pub took: Duration,
-    /// Usual latency of such requests.
+    /// The baseline latency of the same kinds of requests.
     pub usual: Duration,
 }
 
 impl Flow {
-    /// Requests that wait beyond the usual number, bounded by how much longer recent answers
-    /// took.
+    /// Estimates the queue length: the requests in flight beyond the normal number, capped by how
+    /// much slower recent responses were.
     fn waits(&self) -> f64 {
         let usual = self.usual.as_secs_f64();
         let longer = (self.took.as_secs_f64() - usual).max(0.0);
@@ -37,57 +37,60 @@ impl Flow {
 /// The cause of a backend's slowness.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Slowness {
-    /// It is as quick as usual.
+    /// The backend's latency is at its baseline.
     None,
-    /// Not known yet.
+    /// The backend is slow, but the cause is not known yet.
     Unclear,
-    /// Each request takes longer, whatever the load.
+    /// Each request takes longer, regardless of the load.
     Itself,
-    /// It is overloaded: let this share of the demand through, 0 to 1.
+    /// The backend is overloaded, and only the given share of the demand (0 to 1) should be
+    /// admitted.
     Load(f64),
 }
 
-/// Rates are taken over this long.
+/// The period over which rates are measured.
 pub const SPAN: Duration = Duration::from_secs(1);
 
-/// How long it is watched before the cause is decided.
+/// How long a slow backend is observed before the cause is determined.
 const WATCHED: Duration = Duration::from_millis(1000);
 
-/// More requests in flight than this many times the usual number count as a queue.
+/// Requests in flight beyond this multiple of the normal number count as a queue.
 const UNUSUAL: f64 = 1.7;
 
-/// This many more are ignored as chance.
+/// The number of extra requests in flight that is ignored as random variation.
 const FEW: f64 = 5.0;
 
-/// A growing queue may be this many times longer than recent answers suggest: they joined it
-/// when it was shorter.
+/// A growing queue may be this many times longer than recent responses suggest, because those
+/// requests joined it when it was shorter.
 const LAGS: f64 = 4.0;
 
-/// Least share of the requests that must be added to the queue for load to be the cause.
+/// The minimum share of requests that must accumulate in the queue for load to count as the cause
+/// of slowness.
 const LEFT: f64 = 0.05;
 
-/// Time over which a queue is drained.
+/// The target time for draining a queue.
 const RUN_OFF: Duration = Duration::from_millis(600);
 
-/// Share of the capacity let through once the queue is gone.
+/// The share of the estimated capacity that is admitted once the queue is gone.
 const CAREFUL: f64 = 0.97;
 
-/// Growth of the assumed capacity a second, to find out whether it can take more.
+/// The relative growth per second of the assumed capacity, to find out whether the backend can take
+/// more.
 const MORE: f64 = 0.02;
 
-/// If less load has not helped after this time, load is not the cause.
+/// If reducing the load has not helped within this time, load is not the cause of the slowness.
 const HELPS_WITHIN: Duration = Duration::from_secs(4);
 
-/// Then load is not reduced again for this long.
+/// The time for which load is not reduced again after a reduction did not help.
 const NOT_AGAIN: Duration = Duration::from_secs(60);
 
-/// Least share that is let through.
+/// The minimum share of the demand that is admitted.
 const FLOOR: f64 = 0.05;
 
-/// Finds the cause of one backend's slowness, and the share of its demand that it can answer.
+/// Finds the cause of one backend's slowness, and the share of its demand that it can serve.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Queue {
-    /// Recent requests in flight, oldest first.
+    /// Recent samples of the number of requests in flight, oldest first.
     seen: VecDeque<(Timestamp, f64)>,
     state: State,
 }
@@ -104,16 +107,16 @@ enum State {
     },
     Load {
         since: Timestamp,
-        /// Length of the queue when it began.
+        /// The longest queue seen during this overload, in requests.
         waited: f64,
-        /// Requests a second that it can answer.
+        /// The requests per second that the backend can serve.
         capacity: f64,
         at: Timestamp,
     },
 }
 
 impl Queue {
-    /// Judges the current traffic. Call it at least every 100 ms while the backend is slow.
+    /// Evaluates the current traffic. Call this at least every 100 ms while the backend is slow.
     pub fn look(&mut self, flow: Flow, now: Timestamp) -> Slowness {
         self.seen.push_back((now, flow.in_flight));
         while self
@@ -128,7 +131,7 @@ impl Queue {
         slowness
     }
 
-    /// Takes over from another replica that meters it already.
+    /// Takes over from another replica that is already throttling the backend.
     pub fn go_on(&mut self, flow: Flow, now: Timestamp) {
         if self.state == State::Usual {
             self.state = State::Load {
@@ -167,7 +170,8 @@ impl Queue {
             }
             State::Itself { until } if now < until => (self.state, Slowness::Itself),
             State::Itself { .. } if waits <= 0.0 => (State::Usual, Slowness::None),
-            // Watch it again, with full admission meanwhile.
+            // The queue is growing again, so observe the backend once more while admitting all
+            // requests.
             State::Itself { .. } if self.is_left_waiting(flow) => {
                 (State::Watched { since: now }, Slowness::Itself)
             }
@@ -184,7 +188,7 @@ impl Queue {
                 }
                 let passed = now.since(at).as_secs_f64();
                 let (capacity, let_in) = match waits > 0.0 {
-                    // It is always busy, so its rate of answers is its capacity.
+                    // A backend with a queue is always busy, so its response rate is its capacity.
                     true => {
                         let capacity = flow.answered.max(0.8 * capacity);
                         (capacity, capacity - waits / RUN_OFF.as_secs_f64())
@@ -212,7 +216,8 @@ impl Queue {
         }
     }
 
-    /// More requests arrived than were answered, in both halves of the time.
+    /// Returns whether more requests arrived than were served in both halves of the observation
+    /// period.
     fn is_left_waiting(&self, flow: Flow) -> bool {
         let half = self.seen.len() / 2;
         let at = |nth: usize| self.seen.get(nth).map_or(0.0, |(_, waiting)| *waiting);
@@ -222,7 +227,7 @@ impl Queue {
         flow.answered > 0.0 && first > least && second > least
     }
 
-    /// Growth of the requests in flight over the last second.
+    /// Returns the growth in requests in flight over the last second.
     fn grew(&self) -> f64 {
         let first = self.seen.front().map_or(0.0, |(_, waiting)| *waiting);
         let last = self.seen.back().map_or(0.0, |(_, waiting)| *waiting);

@@ -1,5 +1,8 @@
-//! Agents that have a file must do clearly worse than three others to condemn it: those that lack it, themselves in the time
-//! before, and any POP in which the same trouble has begun without it.
+//! Decides whether a rollout must be rolled back.
+//!
+//! To avoid blaming a new fleet file for an unrelated outage, the agents that run it must do
+//! clearly worse than three references: the agents without the file, their own results before the
+//! rollout, and any POP where the same problem began without the file.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,21 +12,24 @@ use crate::{
     comparison::{CERTAIN, CONFIRMING, MORE_FAILED, MORE_SLOW, Share},
 };
 
-/// Callers cause 4xx themselves, so a jump must be this large.
+/// The increase in the share of 4xx responses needed to blame a rollout. The value is large because
+/// clients also cause 4xx responses themselves.
 const MORE_CLIENT_ERRORS: f64 = 0.1;
 
-/// Fewer requests show nothing.
+/// The minimum number of requests for a comparison to be meaningful.
 const MIN_REQUESTS: f64 = 3.0;
 
-/// A finding must stand for this long, in which the other agents can report the same trouble.
+/// The time for which a problem must persist before a rollback, so that agents without the new file
+/// can report the same problem.
 const STANDS_FOR: Duration = Duration::from_millis(1400);
 
 #[derive(Debug, Clone, Copy)]
 enum Symptom {
     Unrouted,
-    /// Failed or refused: in an outage, agents differ in which.
+    /// The request failed or was rejected. The two are combined because during an outage some
+    /// agents see failures while others reject.
     NotServed,
-    /// That, or a 4xx.
+    /// The request failed, was rejected, or got a 4xx response.
     Errors,
     Slow,
 }
@@ -54,46 +60,47 @@ impl Symptom {
 
     fn in_words(self) -> &'static str {
         match self {
-            Self::Unrouted => "found no route",
-            Self::NotServed => "failed or were refused",
-            Self::Errors => "got a 4xx",
+            Self::Unrouted => "matched no route",
+            Self::NotServed => "failed or were rejected",
+            Self::Errors => "got a 4xx response",
             Self::Slow => "took over three times as long as before",
         }
     }
 }
 
-/// One agent's last report in a stage.
+/// One agent's latest report during a rollout stage.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Witness {
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: String,
-    /// It was given the file.
+    /// Whether the agent was given the new fleet file.
     pub has_file: bool,
-    /// Its stream broke, and its process did not come back.
+    /// Whether the agent's stream broke and its process did not reconnect.
     pub has_vanished: bool,
-    /// Why it rejects the file; empty if it does not.
+    /// The reason why the agent rejects the new fleet file, or empty if it does not.
     pub refusal: String,
-    /// By service.
+    /// The agent's request counts for each service, by service name.
     pub services: Vec<(String, Windows)>,
 }
 
-/// What a stage shows of one service.
+/// One service's request outcomes during a rollout stage.
 #[derive(Debug, Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct ServiceEvidence {
-    /// At the agents that have the file.
+    /// The outcomes at the agents that have the new fleet file.
     pub staged: Counts,
-    /// At the same before they had it.
+    /// The outcomes at the staged agents before they got the new fleet file.
     pub before: Counts,
-    /// At the others.
+    /// The outcomes at the agents that do not have the new fleet file.
     pub others: Counts,
-    /// By symptom: the highest share of bad requests that others of one POP have risen to.
+    /// For each kind of problem, the highest rate that it has risen to in any POP among agents
+    /// without the new fleet file.
     pub outage: [f64; 4],
 }
 
 impl ServiceEvidence {
-    /// Whether its callers were in trouble without the file, too.
+    /// Returns whether the service also had problems at agents without the new fleet file.
     pub fn has_outage(&self) -> bool {
         self.outage.iter().any(|share| *share > 0.0)
     }
@@ -117,7 +124,8 @@ impl ServiceEvidence {
         }
     }
 
-    /// The requests that were hurt, and a sentence.
+    /// Returns the number of affected requests and a description, if the new fleet file harms this
+    /// service.
     fn finding(&self, name: &str) -> Option<(f64, String)> {
         let mut both = self.others;
         both += self.before;
@@ -129,28 +137,30 @@ impl ServiceEvidence {
                 && staged.is_clearly_above(outage, margin);
             is_worse.then(|| {
                 let [with, before, others] = [staged, before, others].map(|share| format!("{:.0} of {:.0}", share.bad, share.all));
-                (staged.bad, format!("{with} requests for {name} {}, against {others} at other agents and {before} before", symptom.in_words()))
+                (staged.bad, format!("{with} requests for {name} {}, compared with {others} at other agents and \
+                     {before} before the rollout", symptom.in_words()))
             })
         })
     }
 }
 
-/// What a stage shows. That of several replicas merges.
+/// The results of a rollout stage. Results from several replicas can be merged.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Evidence {
-    /// By name.
+    /// The results for each service, by service name.
     pub services: BTreeMap<String, ServiceEvidence>,
-    /// Agents that lack the file, and those that have it.
+    /// The number of agents without the new fleet file, followed by the number with it.
     pub agents: [u32; 2],
-    /// Those of each that have vanished.
+    /// The number of agents that disconnected and did not return, in the same order as `agents`.
     pub vanished: [u32; 2],
-    /// Why one rejects the file; empty if none does.
+    /// The reason why an agent rejects the new fleet file, or empty if none does.
     pub refusal: String,
 }
 
 impl Evidence {
-    /// Counts anew from the latest reports. Outages are remembered, as their requests stay in the counts.
+    /// Recomputes the results from the agents' latest reports. Detected outages are kept, because
+    /// their requests remain in the counts.
     pub fn update<'w>(&mut self, witnesses: impl Iterator<Item = &'w Witness>) {
         (self.agents, self.vanished) = Default::default();
         for service in self.services.values_mut() {
@@ -183,7 +193,7 @@ impl Evidence {
         }
     }
 
-    /// Adds another replica's.
+    /// Merges in the results from another replica.
     pub fn merge(&mut self, other: Self) {
         for (name, service) in other.services {
             self.services.entry(name).or_default().merge(&service);
@@ -193,7 +203,7 @@ impl Evidence {
         self.refusal = other.refusal.max(std::mem::take(&mut self.refusal));
     }
 
-    /// The sum of some services.
+    /// Sums the results of the services selected by `is_meant`.
     pub fn sum(&self, is_meant: impl Fn(&str, &ServiceEvidence) -> bool) -> ServiceEvidence {
         let mut sum = ServiceEvidence::default();
         let meant = self
@@ -204,7 +214,7 @@ impl Evidence {
         sum
     }
 
-    /// What speaks against the file now.
+    /// Describes the current reason to roll back the new fleet file, if there is one.
     fn finding(&self) -> Option<String> {
         if !self.refusal.is_empty() {
             return Some(self.refusal.clone());
@@ -215,7 +225,8 @@ impl Evidence {
         });
         if staged.is_clearly_above(others.rate(), 0.5) {
             return Some(format!(
-                "{} of {} agents vanished with it, against {} of {} without it",
+                "{} of {} agents with the new configuration disconnected and did not return, \
+                 compared with {} of {} without it",
                 staged.bad, staged.all, others.bad, others.all
             ));
         }
@@ -226,10 +237,11 @@ impl Evidence {
         );
         let more = match found.len() {
             0 | 1 => String::new(),
-            count => format!("; {count} services are hurt"),
+            count => format!("; {count} services are affected"),
         };
         let worst = found.into_iter().max_by(|a, b| a.0.total_cmp(&b.0));
-        // Many quiet services show together what none shows alone.
+        // Also check all services together, because many low-traffic services can reveal a problem
+        // that none shows alone.
         let worst = worst.or_else(|| {
             self.sum(|_, service| !service.has_outage())
                 .finding("all services")
@@ -238,14 +250,15 @@ impl Evidence {
     }
 }
 
-/// Judges one stage.
+/// Decides whether one rollout stage must be rolled back.
 #[derive(Debug, Clone, Default)]
 pub struct Judge {
     suspects_since: Option<Timestamp>,
 }
 
 impl Judge {
-    /// Why the file must be taken back, if it must.
+    /// Returns the reason to roll back the new fleet file, once a problem has persisted long
+    /// enough.
     pub fn verdict(&mut self, evidence: &Evidence, now: Timestamp) -> Option<String> {
         let finding = evidence.finding();
         self.suspects_since = finding.as_ref().map(|_| self.suspects_since.unwrap_or(now));
@@ -255,7 +268,7 @@ impl Judge {
         })
     }
 
-    /// Whether a verdict may be about to come.
+    /// Returns whether a problem has been detected that leads to a rollback if it persists.
     pub fn suspects(&self) -> bool {
         self.suspects_since.is_some()
     }

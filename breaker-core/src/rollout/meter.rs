@@ -1,4 +1,5 @@
-//! What one agent's callers of one service get. A request belongs to the service that the file in force routes it to.
+//! Measures the responses that one service's clients get at one agent, for evaluating rollouts. A
+//! request is attributed to the service that the active fleet file routes it to.
 
 use std::{array, ops::AddAssign, time::Duration};
 
@@ -7,17 +8,19 @@ use crate::{
     comparison::{sane, slow_from},
 };
 
-/// Two for each doubling, from 128 µs to over a minute.
+/// The number of latency buckets: two per doubling, from 128 µs to over a minute.
 pub const LATENCY_BUCKETS: usize = 42;
 
-/// Seconds in which the time before fades, and the latest moments.
+/// The decay time constants, in seconds, of the pre-rollout counts (`BEFORE`) and of the most
+/// recent counts (`RECENT`).
 const BEFORE: f64 = 60.0;
 const RECENT: f64 = 2.0;
 
-/// Answers that show the usual latency. Without them nothing counts as slow.
+/// The number of responses needed to establish a baseline latency. Until then, no request counts as
+/// slow.
 const KNOWN_FROM: f64 = 10.0;
 
-/// The bucket of a latency.
+/// Returns the index of the histogram bucket for a latency.
 #[inline]
 pub fn bucket_of(took: Duration) -> usize {
     let steps = (took.as_micros() as u64 / 64).max(2);
@@ -25,12 +28,12 @@ pub fn bucket_of(took: Duration) -> usize {
     (2 * doublings as usize + (steps >> doublings & 1) as usize).min(LATENCY_BUCKETS - 1)
 }
 
-/// The least latency in a bucket.
+/// Returns the lowest latency in a histogram bucket.
 pub const fn bucket_start(bucket: usize) -> Duration {
     Duration::from_micros((64 * (2 + bucket as u64 % 2)) << (bucket / 2))
 }
 
-/// The latency within which this share of the counted answers came.
+/// Returns the latency within which the given share of the counted responses arrived.
 pub fn quantile(buckets: &[f64], share: f64) -> Duration {
     let mut left = share * buckets.iter().sum::<f64>();
     let within = buckets.iter().take(LATENCY_BUCKETS).position(|count| {
@@ -40,31 +43,31 @@ pub fn quantile(buckets: &[f64], share: f64) -> Duration {
     bucket_start(within.map_or(LATENCY_BUCKETS, |bucket| bucket + 1))
 }
 
-/// What a caller got, by the answer's header.
+/// The result that a client got, classified by the response headers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Answer {
-    /// Any other.
+    /// Any response that fits none of the other classes.
     Served,
     /// A 4xx, or a gRPC error of that kind.
     ClientError,
-    /// A 5xx, or none before the caller left.
+    /// A 5xx, or no response before the client disconnected.
     Failed,
-    /// The gateway refused it: a breaker, a limit or a quota.
+    /// The gateway rejected the request because of a breaker, a limit or a quota.
     Refused,
     /// No route matched.
     Unrouted,
 }
 
-/// Requests since an agent took its file.
+/// Cumulative request counts since an agent loaded its current fleet file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Totals {
-    /// Also those in flight.
+    /// The number of requests started, including those still in flight.
     pub started: u64,
-    /// By [`Answer`].
+    /// The number of completed requests, indexed by [`Answer`].
     pub answers: [u64; 5],
-    /// Of those that were served.
+    /// A latency histogram of the requests that were served.
     pub latencies: [u64; LATENCY_BUCKETS],
 }
 
@@ -79,7 +82,7 @@ impl Default for Totals {
 }
 
 impl Totals {
-    /// Combines each count with the other's.
+    /// Applies `combine` to each pair of corresponding counts in `self` and `other`.
     #[must_use]
     pub fn with(&self, other: &Self, combine: fn(u64, u64) -> u64) -> Self {
         Self {
@@ -90,26 +93,27 @@ impl Totals {
     }
 }
 
-/// Requests by what their callers got.
+/// Request counts by the result that the client got.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Counts {
-    /// All of them.
+    /// The total number of requests.
     pub requests: f64,
-    /// See [`Answer`].
+    /// The number of requests that got a 4xx or a similar gRPC error. See [`Answer`].
     pub client_errors: f64,
-    /// See [`Answer`].
+    /// The number of requests that got a 5xx or no response. See [`Answer`].
     pub failed: f64,
-    /// See [`Answer`].
+    /// The number of requests that the gateway rejected. See [`Answer`].
     pub refused: f64,
-    /// See [`Answer`].
+    /// The number of requests that matched no route. See [`Answer`].
     pub unrouted: f64,
-    /// Those that took three times as long as was usual at their agent, or still wait after that time.
+    /// The number of requests that took three times their agent's baseline latency, or are still
+    /// pending after that time.
     pub slow: f64,
 }
 
 impl Counts {
-    /// In the order of its fields.
+    /// Returns the counts as an array, in field order.
     pub fn figures(self) -> [f64; 6] {
         [
             self.requests,
@@ -121,7 +125,7 @@ impl Counts {
         ]
     }
 
-    /// The reverse.
+    /// Creates counts from an array in field order, as returned by `figures`.
     pub fn of(figures: [f64; 6]) -> Self {
         let [requests, client_errors, failed, refused, unrouted, slow] = figures.map(sane);
         Self {
@@ -146,36 +150,39 @@ impl AddAssign for Counts {
     }
 }
 
-/// Counts over three spans of time.
+/// Request counts over the three periods that a rollout compares.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Windows {
-    /// About the last minute under the file in force.
+    /// The counts for about the last minute before the rollout's file applied.
     pub before: Counts,
-    /// Since the stage began.
+    /// The counts since the rollout stage began.
     pub stage: Counts,
-    /// About its last two seconds.
+    /// The counts for about the last two seconds of the stage.
     pub recent: Counts,
 }
 
-/// Turns one service's totals into windows.
+/// Converts one service's cumulative totals into the periods that a rollout compares.
 #[derive(Debug, Clone, Default)]
 pub struct Meter {
     windows: Windows,
-    /// `windows.before` as it goes on during a stage.
+    /// The running counts from which `windows.before` is copied when a stage begins.
     history: Counts,
     usual: Vec<f64>,
     read: Totals,
     read_at: Timestamp,
-    /// So many requests had started at this time.
+    /// A checkpoint of the number of requests started and its time, used to detect slow requests
+    /// that are still pending.
     mark: (u64, Timestamp),
-    /// At least so many are slow and have not ended: now, and as the stage began.
+    /// Lower bounds on the number of slow requests still pending: now (`overdue`), and when the
+    /// stage began (`overdue_before`).
     overdue: f64,
     overdue_before: f64,
 }
 
 impl Meter {
-    /// `is_staged`: a rollout's file may have shaped the new requests.
+    /// Records the requests since the last call. `is_staged` is true if a rollout's file may have
+    /// affected them, which excludes them from the baseline.
     pub fn observe(&mut self, totals: &Totals, is_staged: bool, now: Timestamp) {
         let new = totals.with(
             &std::mem::replace(&mut self.read, *totals),
@@ -221,12 +228,12 @@ impl Meter {
         }
     }
 
-    /// The totals begin at 0 again.
+    /// Records that the cumulative totals have been reset to 0.
     pub fn restart(&mut self) {
         (self.read, self.mark, self.overdue) = Default::default();
     }
 
-    /// A stage begins.
+    /// Starts a new rollout stage, using the counts so far as its baseline.
     pub fn begin_stage(&mut self) {
         self.windows = Windows {
             before: self.history,
@@ -235,7 +242,7 @@ impl Meter {
         self.overdue_before = self.overdue;
     }
 
-    /// As of the last observation.
+    /// Returns the counts as of the last observation, with overdue requests counted as slow.
     pub fn windows(&self) -> Windows {
         let (mut windows, overdue) = (self.windows, (self.overdue - self.overdue_before).max(0.0));
         for counts in [&mut windows.stage, &mut windows.recent] {

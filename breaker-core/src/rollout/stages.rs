@@ -1,37 +1,39 @@
-//! Chooses agents that show what a change does, and that have few callers to hurt.
+//! Chooses the agents for each stage of a rollout. The chosen agents get enough affected traffic to
+//! reveal a problem, but have few clients that it could harm.
 
 use std::collections::BTreeMap;
 
-/// The first stage has one agent in so many, and at most so many.
+/// The first rollout stage includes one in `ONE_IN` agents, up to `MOST_AGENTS`.
 const ONE_IN: usize = 20;
 const MOST_AGENTS: usize = 10;
 
-/// An agent that can try a file.
+/// An agent that could take part in a rollout stage.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Candidate {
-    /// Its name.
+    /// The agent's name.
     pub name: String,
-    /// Its POP.
+    /// The POP that the agent belongs to.
     pub pop: String,
-    /// Its recent requests,
+    /// The number of requests that the agent handled recently.
     pub requests: f64,
-    /// and those of them that the change is about.
+    /// The number of those recent `requests` that the configuration change affects.
     pub affected: f64,
 }
 
-/// Who gets the file before all do.
+/// The agents that get a new fleet file before the whole fleet does.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stages {
-    /// The first stage.
+    /// The names of the agents in the first stage.
     pub agents: Vec<String>,
-    /// The POP that the second adds; `None` if the fleet has no other.
+    /// The POP that the second stage adds, or `None` if the fleet has only one POP.
     pub pop: Option<String>,
 }
 
 impl Stages {
-    /// The first agents are of different POPs where that is possible.
+    /// Chooses the stages of a rollout. The agents of the first stage come from different POPs
+    /// where possible.
     pub fn choose(candidates: &[Candidate]) -> Self {
         let mut pops = BTreeMap::<&str, Candidate>::new();
         for agent in candidates {
@@ -59,7 +61,8 @@ impl Stages {
     }
 }
 
-/// Those with at least half the median of affected requests, where there are any; the least busy first.
+/// Returns the candidates with at least half the median number of affected requests, least busy
+/// first. If no requests are affected, returns all candidates.
 fn fitting(all: &[Candidate]) -> Vec<&Candidate> {
     let mut affected = Vec::from_iter(
         all.iter()

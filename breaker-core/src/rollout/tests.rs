@@ -1,4 +1,5 @@
-//! Rollouts in drawn fleets: agents differ in load, mix, errors and distance, and their reports come late.
+//! Tests rollouts in randomly generated fleets, whose agents differ in load, traffic mix, error
+//! rate and distance, and whose reports arrive late.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use crate::Timestamp;
 
 const SERVICES: usize = 4;
 
-/// In turns of half a second: the time before, and each of two stages.
+/// The length of the baseline period and of each of the two stages, in steps of half a second.
 const STAGE: u64 = 60;
 
 #[derive(Debug, Clone, Copy)]
@@ -61,8 +62,9 @@ impl Flow {
     }
 }
 
-/// Seconds into the rollout at which it is taken back, and why. The file harms the first service; an outage hits one or all
-/// services at two to four POPs, and those differently.
+/// Simulates a rollout, and returns the second at which it is rolled back and the reason. `file` is
+/// the harm done to the first service. An outage hits one or all services at two to four POPs, each
+/// to a different degree.
 fn taken_back(
     seed: u64,
     agents: usize,
@@ -147,7 +149,7 @@ fn at_most_two_of_200_harmless_changes_are_taken_back_although_half_meet_an_outa
 fn each_harm_is_found_within_seconds_also_by_a_fleet_of_one() {
     for (harm, words) in HARMS
         .into_iter()
-        .zip(["failed", "refused", "4xx", "as long", "as long", "no route"])
+        .zip(["failed", "rejected", "4xx", "as long", "as long", "no route"])
     {
         for (seed, agents) in (0..10).zip([20, 1].into_iter().cycle()) {
             let (seconds, why) = taken_back(seed, agents, Some(harm), false).unwrap();

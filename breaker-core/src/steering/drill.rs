@@ -1,23 +1,25 @@
-//! Judges a drill by the outcomes for callers.
+//! Evaluates a failure drill by the outcomes that clients see, and aborts it if they cross its
+//! safety limits.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use super::{Callers, Drill, DrillObservation, DrillReport, DrillState};
 use crate::{explain, ids::RegionName, plan::Plan, time::Timestamp};
 
-/// Least requests in a second for a success rate.
+/// The minimum number of requests in a second for the success rate to be checked against a drill's
+/// safety limit.
 const JUDGED_FROM: f64 = 5.0;
 
-/// A region's traffic has moved once no more than this share is left: requests in flight and
-/// trials.
+/// A region's traffic counts as moved once at most this share remains. The remainder allows for
+/// requests in flight and trial requests.
 const STAYS: f64 = 0.1;
 
 /// Factor by which a new highest p99 must exceed the last one to be committed.
 const WORSE: f64 = 1.1;
 
 impl Drill {
-    /// The report up to `now`. The committed one may be older, as it is committed only when
-    /// something happens.
+    /// Returns the drill's report, updated to `now`. The committed report may be older, because it
+    /// is committed only on significant changes.
     pub fn report_with(
         &self,
         seen: &DrillObservation,
@@ -29,14 +31,15 @@ impl Drill {
         let region = self.backend.region();
         let planned = plan.and_then(|plan| plan.regions.get(region));
         if report.before.is_empty() {
-            // The last second, nearly all of which was before the drill.
+            // Use the first observation as the "before" rates, since nearly all of its second
+            // precedes the drill.
             report.before.clone_from(&seen.rates);
         }
         if seen.open || planned.is_some_and(|figures| figures.admission <= 0.0) {
             report.detected_after.get_or_insert(elapsed);
         }
         if report.detected_after.is_some() && self.moved(&report, seen) {
-            // Rates are of a whole second, which began at `by`.
+            // The rates cover a whole second, so date the move to the start of that second.
             let by = seen.rates_since.unwrap_or(now).since(self.started);
             let moved = by.max(report.detected_after.unwrap_or_default());
             report.moved_after.get_or_insert(moved);
@@ -50,7 +53,8 @@ impl Drill {
         report
     }
 
-    /// The region has lost its traffic and callers are served, so other regions have it.
+    /// Returns whether the traffic has failed over: the drilled region has lost its traffic, and
+    /// clients are still served.
     fn moved(&self, report: &DrillReport, seen: &DrillObservation) -> bool {
         let rate = |rates: &BTreeMap<RegionName, f64>| {
             let own = rates
@@ -58,13 +62,15 @@ impl Drill {
                 .find(|(name, _)| name.as_str() == self.backend.region());
             own.map_or(0.0, |(_, rate)| *rate)
         };
-        // The other POPs' traffic stays there.
+        // A drill limited to some POPs skips the rate check, because the other POPs keep using the
+        // region.
         let left = !self.pops.is_empty() || rate(&seen.rates) <= STAYS * rate(&report.before);
         left && recent(seen).is_some_and(|rate| rate >= self.success_rate)
     }
 }
 
-/// The drill to commit if it ended or its report changed.
+/// Evaluates a running drill. Returns the updated drill to commit if it ended or its report changed
+/// significantly.
 pub(super) fn judge(
     drill: &Drill,
     seen: &DrillObservation,
@@ -92,7 +98,7 @@ pub(super) fn judge(
     }
 }
 
-/// The drill, ended from outside.
+/// Returns the drill marked as ended by an external request, such as an operator's.
 pub(super) fn ended(drill: Drill, state: DrillState, now: Timestamp) -> Drill {
     end(drill, state, "", now)
 }
@@ -113,7 +119,7 @@ fn guard(drill: &Drill, seen: &DrillObservation, now: Timestamp) -> Option<(Dril
     let rate = seen.recent.success_rate()?;
     if rate < guard.min_success_rate {
         let why = format!(
-            "{:.1} % of requests succeeded in the last second, the guard needs {:.1} %",
+            "{:.1} % of requests succeeded in the last second, below the minimum of {:.1} %",
             rate * 100.0,
             guard.min_success_rate * 100.0
         );
@@ -123,7 +129,7 @@ fn guard(drill: &Drill, seen: &DrillObservation, now: Timestamp) -> Option<(Dril
     seen.latency_p99.filter(too_slow).map(|p99| {
         let max = guard.max_latency_p99.unwrap_or_default();
         let why = format!(
-            "p99 was {} ms in the last second, the guard allows {} ms",
+            "p99 latency was {} ms in the last second, above the maximum of {} ms",
             p99.as_millis(),
             max.as_millis()
         );
@@ -141,32 +147,33 @@ fn time_is_up(
         return None;
     }
     let Some(rate) = served(seen) else {
-        let why = "nobody sent a request, so it showed nothing".to_owned();
+        let why = "the service received no requests, so the drill showed nothing".to_owned();
         return Some((DrillState::Failed, why));
     };
     let figures = format!(
-        "{:.1} % of requests succeeded at the end, {:.1} % were needed",
+        "{:.1} % of requests succeeded at the end, and {:.1} % were required",
         rate * 100.0,
         drill.success_rate * 100.0
     );
     Some(match report.detected_after {
         None => (
             DrillState::Failed,
-            format!("the failure was not noticed; {figures}"),
+            format!("the injected fault was not detected; {figures}"),
         ),
         Some(_) if rate >= drill.success_rate => (DrillState::Passed, figures),
         Some(_) => (DrillState::Failed, figures),
     })
 }
 
-/// Success rate of the last second; without requests in it, of the whole drill.
+/// Returns the success rate of the last second, or of the whole drill if that second had no
+/// requests.
 fn served(seen: &DrillObservation) -> Option<f64> {
     let recent = recent(seen);
     recent.or_else(|| seen.total.success_rate())
 }
 
-/// Success rate of the last second, without a trial request: the drill fails it by design, and
-/// among few requests it would decide.
+/// Returns the success rate of the last second, ignoring a single failure. The drill makes trial
+/// requests fail by design, and at low traffic one of them would decide the result.
 fn recent(seen: &DrillObservation) -> Option<f64> {
     let Callers {
         succeeded, failed, ..

@@ -1,4 +1,5 @@
-//! Failover mode `manual`: plans that an operator has to approve.
+//! Implements failover mode `manual`, in which an operator must approve any plan that sends traffic
+//! to an additional region.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +9,14 @@ use crate::{
     plan::{self, Bounds, Change, OriginPlan, Plan, PlanInput, RegionOrder, work_out},
 };
 
-/// A region with at most this share of an origin's demand is not used by it.
+/// A region that gets at most this share of a POP group's demand counts as unused by that group.
 const UNUSED: f64 = 1e-6;
 
-/// Share of a full region that an origin keeps while it is shed, so that it still counts as
-/// using the region and may return.
+/// The tiny share of a full region that a POP group keeps while its requests are shed, so that it
+/// can return there without approval.
 const FOOTHOLD: f64 = 2.0 * UNUSED;
 
-/// Least share of an origin's demand for which another region is proposed.
+/// The minimum share of a POP group's demand for which an additional region is proposed.
 const WORTH_ASKING: f64 = 0.01;
 
 type Within = BTreeMap<RegionOrder, Vec<bool>>;
@@ -39,8 +40,8 @@ impl Stepping<'_> {
         self.propose(input);
     }
 
-    /// Proposes the plan of mode `automatic` after its gradual return, if it needs regions that
-    /// the plan in force does not use.
+    /// Proposes the plan that mode `automatic` would reach after any gradual failback, if it needs
+    /// regions that the active plan does not use.
     fn propose(&mut self, input: &PlanInput) {
         let bounds = Bounds {
             held: self.next.proposed.as_ref().or(self.next.plan.as_ref()),
@@ -92,8 +93,8 @@ impl Stepping<'_> {
     }
 }
 
-/// Regions that each origin may use without asking: those that it uses, and its
-/// first one before it uses any. All, if those are drained.
+/// Returns the regions that each group of POPs may use without approval: those it already uses, or
+/// its first choice if it uses none yet. If all of those are drained, every region is allowed.
 fn within(current: Option<&Plan>, input: &PlanInput) -> Within {
     let drained = |name: &RegionName| input.regions.get(name).is_some_and(|r| r.drained);
     let of = |order: &RegionOrder| {
@@ -113,8 +114,9 @@ fn within(current: Option<&Plan>, input: &PlanInput) -> Within {
     orders.map(|order| (order.clone(), of(order))).collect()
 }
 
-/// An origin whose regions admit nothing keeps them: their breakers refuse its requests and say
-/// why. An origin that is shed keeps a minimal share of full regions.
+/// Keeps each group of POPs on its approved regions. If those regions admit nothing, the shares
+/// stay, so that their breakers reject the requests with the right reason. A group whose requests
+/// are shed keeps a minimal share of each full region.
 fn stay(plan: &mut Plan, current: Option<&Plan>, used: &Within) {
     let regions = &plan.regions;
     for (order, origin) in &mut plan.origins {
@@ -145,7 +147,7 @@ fn stay(plan: &mut Plan, current: Option<&Plan>, used: &Within) {
     seal(plan);
 }
 
-/// Removes headrooms, so that no request moves without approval.
+/// Removes all headroom from the plan, so that no request moves to another region without approval.
 fn seal(plan: &mut Plan) {
     for origin in plan.origins.values_mut() {
         origin.headrooms.fill(0.0);
@@ -161,8 +163,8 @@ fn needs_more(wanted: &Plan, used: &Within) -> bool {
     })
 }
 
-/// Makes an approved plan the first step of a gradual return: origins that return from regions
-/// which still admit them start with `part` of their demand.
+/// Turns an approved plan into the first step of a gradual failback. Traffic returning from regions
+/// that still admit it starts by moving only `part` of the demand.
 fn begin(plan: &mut Plan, current: &Plan, part: f64) {
     let regions = &plan.regions;
     for (order, origin) in &mut plan.origins {

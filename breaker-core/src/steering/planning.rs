@@ -1,4 +1,5 @@
-//! Plans that come into force.
+//! Computes a service's next failover plan, and activates it if it differs enough from the current
+//! one.
 
 use super::{FailoverMode, Observed, Steered, step::Stepping};
 use crate::plan::{self, Bounds, Change, Plan, PlanInput, work_out};
@@ -55,7 +56,8 @@ impl Stepping<'_> {
         self.offer(planned.plan);
     }
 
-    /// The next step of the return is due one interval after the plan in force.
+    /// Schedules the next step of a gradual failback, one interval after the active plan was
+    /// created.
     pub(super) fn wake_for_failback(&mut self) {
         let interval = plan::back_interval(self.settings.failback_per_second);
         let made = self.next.plan.as_ref().map(|plan| plan.created);
@@ -68,7 +70,7 @@ impl Stepping<'_> {
         self.wake_at(due);
     }
 
-    /// Puts a plan in force if it differs enough from the current one.
+    /// Activates `plan` if it differs enough from the current plan.
     pub(super) fn offer(&mut self, plan: Plan) {
         let Some(current) = &self.next.plan else {
             if !plan.origins.is_empty() {
@@ -84,7 +86,7 @@ impl Stepping<'_> {
         }
     }
 
-    /// Puts a plan in force and records what happened.
+    /// Activates `plan` and records the resulting events.
     pub(super) fn put(&mut self, plan: Plan, approved: bool) {
         let old = self.next.plan.replace(plan.clone());
         self.changed();

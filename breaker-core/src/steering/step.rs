@@ -1,4 +1,5 @@
-//! Changes of a service's record: one pure step for each input.
+//! The state machine for a service's failover plan, drains and drill. Each input is handled by one
+//! pure step, whose result the calling code commits.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,22 +9,25 @@ use super::{
 };
 use crate::{ids::RegionName, plan, shed::ByPriority, time::Timestamp};
 
-/// Interval at which a running drill is judged: its guard must abort it within a second.
+/// The interval at which a running drill is evaluated. A drill that crosses its safety limits must
+/// be aborted within a second.
 const DRILL_LOOK: Duration = Duration::from_millis(100);
 
-/// For this long after a drill, traffic returns to its region at once: enough time for a
-/// replica to close the breaker, even if the one that ended the drill died.
+/// The time after a drill during which traffic returns to the drilled region immediately. This is
+/// long enough for a replica to close the breaker, even if the replica that ended the drill has
+/// died.
 const AFTER_DRILL: Duration = Duration::from_secs(10);
 
-/// A learned capacity is committed when it grew by this factor.
+/// A learned capacity is committed when it has grown by this factor.
 const LEARNED_MORE: f64 = 1.05;
 
-/// Or shrank to this share, so that replicas with slightly different figures do not overwrite
-/// each other.
+/// A learned capacity is committed when it has shrunk to this share. The gap keeps replicas with
+/// slightly different measurements from overwriting each other.
 const LEARNED_LESS: f64 = 0.8;
 
 impl Steering {
-    /// Takes one step. Pure: the caller commits `next`, or drops it.
+    /// Applies one input and returns the result without modifying `self`. The calling code commits
+    /// or discards `next`.
     pub fn step(
         &self,
         input: SteeringInput<'_>,
@@ -49,8 +53,8 @@ impl Steering {
         stepping.finish()
     }
 
-    /// The region of a drill that ended a moment ago. It was healthy all the time, so traffic
-    /// need not return slowly.
+    /// Returns the region of a drill that has just ended. The region was never really unhealthy, so
+    /// traffic need not return gradually.
     pub(super) fn rehearsed(&self, now: Timestamp) -> Option<&str> {
         let ended = |drill: &&Drill| {
             drill.state != DrillState::Running && now.since(drill.ends) < AFTER_DRILL
@@ -59,14 +63,14 @@ impl Steering {
         Some(drill.backend.region())
     }
 
-    /// The drill, if one runs.
+    /// Returns the running drill, if there is one.
     pub fn running_drill(&self) -> Option<&Drill> {
         let running = |drill: &&Drill| drill.state == DrillState::Running;
         self.drill.as_ref().filter(running)
     }
 }
 
-/// A step while it is computed.
+/// The working state while one input is applied to a service's steering state.
 pub(super) struct Stepping<'a> {
     pub(super) next: Steering,
     pub(super) settings: &'a SteeringSettings,

@@ -1,4 +1,4 @@
-//! Enters a state and records the transition.
+//! Moves a circuit into a new state, and records the transition as an event.
 
 use std::time::Duration;
 
@@ -20,13 +20,14 @@ impl Stepping<'_> {
         opening: Opening,
     ) {
         let before = self.next.circuit(pop).map_or(0, Circuit::trips);
-        // Without another region, trials cost nothing, so failed ones do not lengthen the open
-        // period.
+        // If no other region can serve, trial requests cost nothing, so a failed one does not
+        // lengthen the open period.
         let again = self.policy.is_alone && reason == TripReason::TrialFailed;
         let trips = before.saturating_sub(u32::from(again));
         let mut until = self.now + opening.duration(self.policy, trips);
         if !self.policy.tries_side_by_side() {
-            // Outstanding trials must have ended before the next round.
+            // Stay open until all outstanding trial leases have expired, so that rounds of trials
+            // do not overlap.
             let circuits = self.next.circuits();
             let out = circuits.flat_map(|(_, circuit)| circuit.leases());
             until = out.map(|lease| lease.expires).fold(until, Timestamp::max);
@@ -61,7 +62,8 @@ impl Stepping<'_> {
         self.next.slow = false;
         let closed = Circuit::Closed {
             since: self.now,
-            // Stays at the floor until a ramp from zero would have reached it.
+            // Hold the admitted share at the minimum until a ramp starting from zero would have
+            // reached it.
             ramp: (!duration.is_zero()).then(|| Ramp {
                 from: RAMP_FLOOR,
                 from_at: self.now + duration.mul_f64(RAMP_FLOOR),

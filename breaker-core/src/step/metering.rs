@@ -1,4 +1,4 @@
-//! Updates the throttle and the mix of priorities.
+//! Updates a breaker's throttle and its mix of request priorities.
 
 use super::Stepping;
 use crate::{
@@ -27,15 +27,16 @@ impl Stepping<'_> {
         }
     }
 
-    /// Removes a throttle for refusals. That for a queue would be set again at once.
+    /// Removes a throttle that was caused by overload responses. A throttle caused by queueing
+    /// stays, because it would be set again immediately.
     pub(super) fn unmeter(&mut self) {
         if !self.next.is_metered_for_slowness() {
             self.set_throttle(None, None);
         }
     }
 
-    /// As [`meter`](Self::meter), for a backend that queues excess requests instead of refusing
-    /// them.
+    /// Updates the throttle like [`meter`](Self::meter), but for a backend that queues excess
+    /// requests instead of rejecting them.
     pub(super) fn meter_slow(&mut self, admission: f64, load: &Load) {
         let acts = matches!(self.next.mode(self.policy), Mode::Enforce | Mode::Shadow);
         let closed = self.next.fleet.state() == StateName::Closed;
@@ -59,7 +60,8 @@ impl Stepping<'_> {
                     wanted: load.per_second(load.wanted),
                 });
             }
-            // If it opened instead, the transition says so.
+            // Report the end of the throttle only if the breaker is closed. If it opened instead,
+            // the transition event covers that.
             (Some(before), None) if self.next.state(self.policy, None) == StateName::Closed => {
                 let lasted = self.now.since(before.since);
                 self.happened(Happening::ThrottleEnded(lasted));

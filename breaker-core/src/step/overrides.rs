@@ -1,4 +1,4 @@
-//! Overrides by operators.
+//! Sets, clears and expires operators' overrides of a breaker.
 
 use super::{Stepping, entering::half_open};
 use crate::{
@@ -52,7 +52,8 @@ impl Stepping<'_> {
         }
     }
 
-    /// Outstanding trials of POPs become the fleet's.
+    /// Makes the fleet-wide circuit HALF_OPEN after a FORCED_OPEN override ends. Outstanding trial
+    /// leases of POP circuits move to the fleet-wide circuit.
     fn half_open_after_forced(&mut self, created: Timestamp) {
         if let Circuit::Closed { trips, .. } = self.next.fleet {
             let out = self

@@ -10,9 +10,9 @@ use crate::{
 };
 
 impl Stepping<'_> {
-    /// Closes every circuit at once, without a ramp, and ignores all evidence so far. Trips are
-    /// forgotten, also earlier ones, which are not recorded apart; an override stays.
-    /// Outstanding trials are dropped.
+    /// Closes every circuit immediately, without a ramp, and discards all evidence and outstanding
+    /// trials. The trip count is cleared entirely, because earlier trips are not recorded
+    /// separately. An override stays in place.
     pub(super) fn reset(&mut self) {
         let before: Vec<(Option<PopId>, StateName, bool)> = self
             .next

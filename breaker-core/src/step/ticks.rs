@@ -1,4 +1,5 @@
-//! Changes by time and evidence.
+//! Advances a breaker as time passes and evidence changes: opens circuits, ends open periods, and
+//! runs recovery ramps.
 
 use std::time::Duration;
 
@@ -12,15 +13,15 @@ use crate::{
     vantage::Verdict,
 };
 
-/// After a cut, a ramp holds for a tenth of its length and at least this long, so that the next
-/// cut is based on new evidence.
+/// The minimum pause of a ramp after new failures reduce it, so that the next reduction is based on
+/// new evidence. The pause is a tenth of the ramp's length if that is longer.
 const MIN_HOLD: Duration = Duration::from_secs(1);
 
-/// Healthy time is committed in this many parts of the last open period, since each commit is
-/// sent to every agent.
+/// The number of increments in which healthy time is committed, per length of the last open period.
+/// The number is small because each commit is sent to every agent.
 const SERVED_PARTS: u32 = 8;
 
-/// Least such part.
+/// The smallest increment in which healthy time is committed.
 const MIN_SERVED_PART: Duration = Duration::from_secs(1);
 
 impl Stepping<'_> {
@@ -35,7 +36,8 @@ impl Stepping<'_> {
         let learned = self.policy.slow_call_duration.is_none();
         let shut = self.next.fleet.state() != StateName::Closed;
         if self.next.slow && shut && self.policy.is_alone && learned {
-            // Slow is better than nothing.
+            // Close a breaker that opened for slowness once no other region can serve, because a
+            // slow backend is better than none.
             self.close_within(None, Duration::ZERO);
             return;
         }
@@ -53,15 +55,16 @@ impl Stepping<'_> {
         }
     }
 
-    /// The backend refuses everything with a Retry-After, or did a moment ago, and no other
-    /// region can serve: most likely a maintenance page. It helps callers more than our own
-    /// answer and costs the backend hardly anything, so it is passed on.
+    /// Returns whether the backend appears to be serving a maintenance page: it rejects everything
+    /// with a `Retry-After`, or just did, and no other region can serve. Requests are then still
+    /// forwarded, because that page helps clients more than our own rejection and costs the backend
+    /// almost nothing.
     pub(super) fn has_own_answer(&self, verdict: &Verdict, opening: Opening) -> bool {
         let (seen, recent) = (&verdict.evidence, verdict.recent);
         let all = &seen.overall;
-        // A backend that serves a few requests all the time is overloaded. A few successes are
-        // allowed for: from before the maintenance in its first slot, and from after it in the
-        // last second.
+        // A backend that steadily serves a few requests is overloaded, not in maintenance. Allow
+        // for a few successes from just before the maintenance began, and from the last second
+        // after it ended.
         let taken = recent.requests - recent.overloads.min(recent.requests);
         let steadily_serves = all.requests - all.bad > taken + recent.requests / 10 + 1;
         let refuses = seen.rule == TripReason::OverloadRate
@@ -101,7 +104,8 @@ impl Stepping<'_> {
         }
     }
 
-    /// Whether it is closed for long enough that all replicas judge new evidence.
+    /// Returns whether the circuit may open: it must have been closed long enough for all replicas
+    /// to be evaluating new evidence.
     fn may_trip(&self, pop: Option<&PopId>) -> bool {
         match self.next.circuit(pop) {
             None => true,
@@ -126,8 +130,8 @@ impl Stepping<'_> {
         }
     }
 
-    /// Whether a POP's circuit equals the fleet's and can be removed. It is kept for a window
-    /// after closing, because its `since` excludes older evidence.
+    /// Returns whether a POP's circuit has fully recovered and can be removed. The circuit is kept
+    /// for one window after closing, because its `since` time excludes older evidence.
     fn healthy(&self, pop: &PopId) -> bool {
         match self.next.pops.get(pop) {
             Some(Circuit::Closed {
@@ -149,7 +153,8 @@ impl Stepping<'_> {
             Some(Circuit::Open { until, .. }) if now < *until && !self.is_long_open(pop) => {}
             Some(Circuit::HalfOpen { leases, .. }) if !leases.is_empty() => {}
             Some(Circuit::Open { .. } | Circuit::HalfOpen { .. }) if shadow => {
-                // In SHADOW mode all traffic flows, so it replaces the trials.
+                // In SHADOW mode all traffic is forwarded, so its outcomes take the place of trial
+                // requests.
                 if bad_lately(verdict, self.policy) {
                     let evidence = &verdict.evidence;
                     self.reopen(pop, evidence.rule, Some(evidence), opening);
@@ -165,7 +170,8 @@ impl Stepping<'_> {
         }
     }
 
-    /// Other regions could serve when it opened, so its open period is long; now none can.
+    /// Returns whether a circuit should be tried early: it got a long open period while other
+    /// regions could serve, but now none can.
     fn is_long_open(&self, pop: Option<&PopId>) -> bool {
         let circuit = self.next.circuit(pop);
         let tried = circuit.and_then(|circuit| circuit.tried_at(self.policy));
@@ -177,11 +183,13 @@ impl Stepping<'_> {
         let hold = (self.policy.ramp_duration / 10).max(MIN_HOLD);
         let bad_recently = Rule::new(verdict.evidence.rule, self.policy, Baseline::default())
             .is_some_and(|rule| rule.bad_of(verdict.recent) > 0);
-        // The throttle limits it already.
+        // Do not reduce the ramp for overload responses, because the throttle already handles
+        // those.
         let metered =
             self.policy.overload_throttle && verdict.evidence.rule == TripReason::OverloadRate;
         let cut = bad_recently && !metered && nats >= TROUBLE_SCORE;
-        // It began while other regions could serve the rest.
+        // End a ramp that began while other regions could serve the remaining traffic, if none can
+        // any more.
         let is_needed = self.policy.is_alone && self.policy.ramp_duration.is_zero();
         let Some(Circuit::Closed { ramp, .. }) = self.next.circuit_mut(pop) else {
             return;
@@ -205,8 +213,9 @@ impl Stepping<'_> {
         }
     }
 
-    /// Counts the time for which real traffic succeeded, in a few parts. A part counts if there
-    /// was traffic and no sign of failure at its end.
+    /// Accumulates the time for which real traffic has succeeded, in a few increments, and
+    /// eventually clears the trip count. An increment counts if there was traffic and no sign of
+    /// failure at its end.
     fn count_served(&mut self, pop: Option<&PopId>, verdict: &Verdict) {
         let now = self.now;
         let good = verdict.seen.requests > 0 && verdict.evidence.is_clean();
@@ -233,12 +242,13 @@ impl Stepping<'_> {
     }
 }
 
-/// Healthy time that one commit adds.
+/// Returns the amount of healthy time that one commit adds.
 pub(crate) fn served_part(last_open: Duration) -> Duration {
     (last_open / SERVED_PARTS).max(MIN_SERVED_PART)
 }
 
-/// The last second still shows the intolerable rate.
+/// Returns whether the rate of failed or slow requests in the last second is still at or above the
+/// threshold.
 fn bad_lately(verdict: &Verdict, policy: &BreakerPolicy) -> bool {
     Rule::new(verdict.evidence.rule, policy, Baseline::default()).is_some_and(|rule| {
         let (requests, bad) = (verdict.recent.requests, rule.bad_of(verdict.recent));

@@ -1,4 +1,4 @@
-//! Leases granted, lost and answered.
+//! Grants and expires trial leases, and applies the results of trial requests to a breaker.
 
 use std::time::Duration;
 
@@ -10,8 +10,8 @@ use crate::{
     time::Timestamp,
 };
 
-/// Most agents remembered as having tried; the oldest is removed first. It bounds rounds that
-/// wait for demand.
+/// The maximum number of agents remembered as having had a trial lease. The oldest is dropped
+/// first. This bounds the list while a circuit stays HALF_OPEN waiting for demand.
 const MAX_TRIED: usize = 64;
 
 impl Stepping<'_> {
@@ -68,9 +68,10 @@ impl Stepping<'_> {
         }
     }
 
-    /// The n-th success must be later than n - 1 intervals after HALF_OPEN began. So the record
-    /// itself ensures that a probe counts once, whichever replica reports it, and that many
-    /// probers are no faster than one.
+    /// Counts a successful health check as a trial. The n-th success must come more than n - 1
+    /// intervals after HALF_OPEN began. The committed state thus ensures that each check counts
+    /// once, whichever replica reports it, and that many checking agents close the breaker no
+    /// faster than one.
     pub(super) fn probe_as_trial(
         &mut self,
         pop: Option<PopId>,
@@ -88,14 +89,16 @@ impl Stepping<'_> {
             return;
         };
         let fresh = succeeded > *since + interval.saturating_mul(*successes);
-        // A leased request says more than a probe.
+        // Ignore health checks while a trial lease is outstanding, because a real request is better
+        // evidence.
         if wanted && fresh && leases.is_empty() {
             self.happened(Happening::ProbeSucceeded { pop: pop.clone() });
             self.trial_succeeded(pop.as_ref());
         }
     }
 
-    /// Waits for the length of a first open period, as a quiet service may still get a request.
+    /// Closes a HALF_OPEN circuit that has too little demand for trials. Waits for `open_duration`
+    /// first, because a low-traffic service may still get a request.
     pub(super) fn close_unwanted(&mut self, pop: Option<&PopId>) {
         let wanted = self.next.wants_trial(self.policy, self.now);
         if let Some(Circuit::HalfOpen { since, leases, .. }) = self.next.circuit(pop)

@@ -1,14 +1,15 @@
-//! When a new mix of priorities is committed.
+//! Decides when a backend's mix of request priorities has changed enough to be committed.
 
 use super::LONGEST;
 use crate::shed::{ByPriority, Mix};
 
-/// Change of the mix that is committed: while nothing is shed, and while requests are shed.
+/// The change in one priority's share that is committed: `MIX_STEP_CALM` normally, and
+/// `MIX_STEP_SHEDDING` while requests are being shed.
 const MIX_STEP_CALM: f64 = 0.05;
 const MIX_STEP_SHEDDING: f64 = 0.02;
 
-/// The mix to commit, if it changed by more than a few points and by more than chance explains
-/// for this many requests.
+/// Returns the new priority mix if it changed by more than a few percentage points, and by more
+/// than chance explains at this request volume.
 pub(crate) fn next_mix(held: Mix, directed: ByPriority, admission: f64) -> Option<Mix> {
     let requests = directed.total() * LONGEST.as_secs_f64();
     if requests.is_nan() || requests < 1.0 {

@@ -1,4 +1,5 @@
-//! Whose overloads count: one broken path must not throttle the others.
+//! Decides whose overload responses count for the throttle, so that one agent's broken network path
+//! does not throttle the others.
 
 use std::time::Duration;
 
@@ -10,15 +11,15 @@ use crate::{
     window::{Counts, Window},
 };
 
-/// Share of the requests that must be overloads without the witness that saw most, so that one
-/// broken path does not meter the others.
+/// The share of requests that must still get overload responses after excluding the worst agent or
+/// POP, so that one broken network path does not throttle the others.
 const CONFIRMED: f64 = 0.02;
 
-/// Time for that share. Gateways that see only successes report once a second, so they might be
-/// missing in less.
+/// The period over which other agents must confirm an overload. Gateways that see only successes
+/// report once per second, so a shorter period could miss them.
 const CONFIRMED_WITHIN: Duration = Duration::from_millis(2500);
 
-/// A POP's counts without its suspects.
+/// Returns a POP's counts, excluding agents whose failures nobody else confirms.
 pub(super) fn trusted(pop: &PopView, suspects: &[Suspect], from: Timestamp) -> Counts {
     let mut counts = pop.total.total_since(from);
     for witness in &pop.worst {
@@ -30,8 +31,8 @@ pub(super) fn trusted(pop: &PopView, suspects: &[Suspect], from: Timestamp) -> C
     counts
 }
 
-/// Whether overloads remain without the witness that saw most. A witness that has been the only
-/// one for a while is believed.
+/// Returns whether overload responses remain after excluding the worst agent or POP. An agent that
+/// has been the backend's only user for a while needs no confirmation.
 pub(super) fn confirmed(
     view: &FleetView,
     metered: &Window,
@@ -53,7 +54,8 @@ pub(super) fn confirmed(
     overloads > 0 && overloads as f64 >= CONFIRMED * tried as f64
 }
 
-/// Counts without the worst of several POPs, or without the worst agent of the only one.
+/// Returns the total counts without the worst POP, or without the worst agent if there is only one
+/// POP.
 fn without_worst(pops: &[&PopView], from: Timestamp) -> Counts {
     let seen: Vec<Counts> = pops.iter().map(|p| p.total.total_since(from)).collect();
     let agents = |pop: &&PopView| -> Vec<Counts> {

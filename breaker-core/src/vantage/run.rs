@@ -1,5 +1,8 @@
-//! An unbroken run of bad requests. A witness can speak for a backend only by a request that it served, so a run needs no
-//! quorum: at a quiet backend most agents and POPs have sent nothing since it began.
+//! Opens a breaker on consecutive failed or slow requests (a `Run`), without a quorum of POPs.
+//!
+//! At a low-traffic backend, most agents have sent nothing since the fault began, so a quorum would
+//! take too long. Only a served request could show that the backend is healthy, and consecutive
+//! failures mean that no agent has seen one.
 
 use std::time::Duration;
 
@@ -14,40 +17,46 @@ use crate::{
     window::{SLOT, Window, slot_start},
 };
 
-/// A backend is quiet up to so many requests a second.
+/// The demand, in requests per second, up to which a backend counts as low-traffic.
 pub(crate) const QUIET: f64 = 10.0;
 
-/// A request may be bad by chance this often, besides the rate before the run.
+/// The assumed probability that a request fails by chance, added to the backend's earlier failure
+/// rate.
 const CHANCE: f64 = 0.05;
 
-/// Nats that a run needs: 7 failures at a backend that had none, and 3 in a region that is down.
+/// The score, in nats, at which consecutive failures open a breaker. `BY_ITSELF` is 7 failures at a
+/// backend that had none before. `IN_A_REGION` is 3 failures, and applies in a region that is down.
 const BY_ITSELF: f64 = 20.0;
 const IN_A_REGION: f64 = 8.9;
 
-/// Bad requests that a run needs without its worst POP or agent.
+/// The number of consecutive failures that must come from outside the worst POP or agent.
 const CONFIRMING: u64 = 2;
 
-/// A younger run may be a burst, or lack the successes that are not reported yet.
+/// The minimum time that consecutive failures must span. A shorter series may be a burst, or may be
+/// missing successes that are not reported yet.
 const LASTS: Duration = Duration::from_millis(500);
 
-/// Requests that the demand may lead one to expect beyond those of a run.
+/// The number of requests by which a series of failures may fall short of the expected demand and
+/// still count as completely reported.
 const MISSING: f64 = 2.0;
 
-/// What is known beside a backend's outcomes.
+/// Facts about a backend, other than its outcomes, that affect how many consecutive failures open
+/// its breaker.
 pub(crate) struct Prior<'a> {
-    /// Requests a second that want it.
+    /// The requests per second destined for the backend.
     pub(crate) demand: f64,
-    /// It has closed after a trip, and does not ramp up.
+    /// Whether the breaker has closed after a recent trip and is not ramping up.
     pub(crate) is_on_probation: bool,
     pub(crate) is_region_down: &'a dyn Fn() -> bool,
 }
 
-/// The latest requests, if all were bad.
+/// The series of consecutive failed or slow requests at the end of a backend's outcomes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Run {
     pub(crate) bad: u64,
     pub(crate) onset: Timestamp,
-    /// Requests before it, and the bad ones among them.
+    /// The number of requests before the series (`earlier`), and how many of those failed or were
+    /// slow (`earlier_bad`).
     earlier: u64,
     earlier_bad: u64,
 }
@@ -70,7 +79,7 @@ impl Run {
         run
     }
 
-    /// The longest by any rule.
+    /// Returns the longest current series of consecutive failed or slow requests under any rule.
     pub(crate) fn longest(view: &FleetView) -> Self {
         let outcomes = Window::sum(view.pops.iter().map(|pop| &pop.total));
         let rules = Rule::all(&BreakerPolicy::default(), Baseline::default());
@@ -80,14 +89,17 @@ impl Run {
         runs.max_by_key(|run| run.bad).unwrap_or_default()
     }
 
-    /// How unlikely it is by chance.
+    /// Returns how unlikely this many consecutive failures are by chance, as a negative
+    /// log-probability.
     fn nats(self) -> f64 {
         let usual = self.earlier_bad as f64 / (self.earlier + self.bad).max(1) as f64;
         -(self.bad as f64) * (CHANCE + usual).ln()
     }
 }
 
-/// The verdict, if a run since `since` convicts the backend. Only while another region can serve: else an error would refuse callers.
+/// Returns a verdict if consecutive failures after `since` justify opening the breaker. This
+/// applies only while another region can serve, because a wrong decision would otherwise reject
+/// clients.
 pub(crate) fn judge_run(
     view: &FleetView,
     policy: &BreakerPolicy,
@@ -111,7 +123,7 @@ pub(crate) fn judge_run(
             || prior.demand * (age + SLOT).as_secs_f64() <= run.bad as f64 + MISSING;
         let has_volume =
             volume == BreakerPolicy::default().min_request_volume || run.bad >= volume.into();
-        // One answer that came late, as after a time without requests, is no relapse.
+        // One slow response, for example after an idle period, does not count as a relapse.
         let is_unanswered =
             || rule.reason != TripReason::SlowCallRate || outcomes.total_since(since).requests == 0;
         let is_relapse = is_quiet && prior.is_on_probation && run.earlier == 0 && is_unanswered();
@@ -143,14 +155,15 @@ pub(crate) fn judge_run(
     })
 }
 
-/// Whom a run concerns.
+/// The part of the fleet that a series of consecutive failures affects.
 enum Scope<'a> {
     Fleet,
     Pop(&'a PopView),
 }
 
 impl<'a> Scope<'a> {
-    /// `None`: one agent.
+    /// Returns the scope of the consecutive failures, or `None` if they are essentially confined to
+    /// one agent.
     fn of(rule: &Rule, run: Run, pops: &[&'a PopView]) -> Option<Self> {
         let bad = |window: &Window| rule.bad_of(rule.total(window, run.onset));
         let worst = *pops.iter().max_by_key(|pop| bad(&pop.total))?;

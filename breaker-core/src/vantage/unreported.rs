@@ -1,5 +1,5 @@
-//! Requests that no report has brought yet. Agents report failures at once and successes once a
-//! second, so the last second looks worse than it was.
+//! Estimates the successful requests that agents have not reported yet. Agents report failures
+//! immediately and successes once per second, so the last second looks worse than it was.
 
 use std::{ops::Range, time::Duration};
 
@@ -10,25 +10,27 @@ use crate::{
     window::{SLOT, first_slot, slot_start},
 };
 
-/// Every agent has reported a request after this time, the way here included.
+/// The maximum time until a request is reported to the control plane, including network delay.
 pub(super) const REPORTED_WITHIN: Duration = Duration::from_millis(1200);
 
-/// The rate of requests is measured over this time.
+/// The period over which a POP's request rate is measured.
 const MEASURED: Duration = Duration::from_secs(1);
 
-/// No more than this share of the estimated requests has to be bad: the estimate is too rough for
-/// higher thresholds.
+/// The highest failure rate required when unreported successes are estimated. The estimate is too
+/// rough for higher thresholds.
 const MOST_NEEDED: f64 = 0.5;
 
-/// The first failure may be so much later than its onset says, but no more than this share of the time
-/// since: both the agent and the control plane round it down to a slot.
+/// The first failure may have happened up to `ROUNDING` after its recorded time, because both the
+/// agent and the control plane round down to a time slot. The correction is capped at
+/// `MAX_ROUNDING_SHARE` of the time since then.
 const ROUNDING: Duration = Duration::from_millis(25);
 const MAX_ROUNDING_SHARE: f64 = 0.7;
 
-/// Whether `score` would be below its threshold with the requests that the agents of `pops` have
-/// probably served and not reported.
+/// Returns whether `score` would fall below its threshold after adding the successes that the
+/// agents of `pops` have probably not reported yet.
 pub(super) fn may_outweigh(rule: &Rule, score: &Score, pops: &[&PopView], now: Timestamp) -> bool {
-    // The throttle asks agents, and needs no estimate.
+    // No estimate is needed with the throttle enabled, because agents are then asked for immediate
+    // reports.
     if rule.is_metered() {
         return false;
     }
@@ -44,8 +46,9 @@ pub(super) fn may_outweigh(rule: &Rule, score: &Score, pops: &[&PopView], now: T
         || rule.nats(requests, score.bad) < CONVICT_SCORE
 }
 
-/// When the failures of `score` began. Only the first failures of several POPs get the benefit of
-/// [`ROUNDING`]: among many POPs, or in a long time of failures, some slot is bad by chance.
+/// Returns when the failures in `score` began. The [`ROUNDING`] correction applies only to the
+/// first failures across several POPs, because with many POPs or a long history of failures, some
+/// time slot looks bad by chance.
 fn began(rule: &Rule, score: &Score, pops: &[&PopView], end: Timestamp) -> Timestamp {
     let bad = |pop: &&PopView| rule.bad_of(rule.total(&pop.total, score.onset - MEASURED));
     let before = pops.iter().map(bad).sum::<u64>().saturating_sub(score.bad);
@@ -61,8 +64,8 @@ fn began(rule: &Rule, score: &Score, pops: &[&PopView], end: Timestamp) -> Times
     }
 }
 
-/// Estimates the requests of one POP during the `failures` that are not among those since the `onset`,
-/// by its rate in the last second that is known.
+/// Estimates how many of one POP's requests during the period `failures` are missing from the
+/// counts since `onset`. The estimate uses the POP's rate in the last fully reported second.
 fn served(
     rule: &Rule,
     pop: &PopView,
@@ -76,18 +79,19 @@ fn served(
     let span = failures.end.since(known.max(failures.start));
     let expected = measured as f64 * span.div_duration_f64(MEASURED);
     let reported = since(known.max(onset));
-    // An agent with a failure has reported all that it served.
+    // Scale the estimate to the agents without failures, because an agent that saw a failure has
+    // already reported all of its successes.
     let without_failure = (-(rule.bad_of(reported) as f64) / f64::from(pop.agents.max(1))).exp();
     (expected - reported.requests as f64) * without_failure
 }
 
-/// Whether reports about all of the time since `onset` may still come.
+/// Returns whether `onset` is so recent that reports about any time since then may still arrive.
 pub(super) fn is_recent(onset: Timestamp, pops: &[&PopView], now: Timestamp) -> bool {
     now.since(onset) < REPORTED_WITHIN && pops.iter().any(|pop| pop.heard < now)
 }
 
-/// Whether traffic began so lately that POPs without failures may be missing from `active`, and would
-/// change the verdict: after a failover into a standby region, for example.
+/// Returns whether traffic began so recently that POPs without failures may not have reported yet,
+/// and could change the verdict. This happens after a failover to a standby region, for example.
 pub(super) fn may_lack_pops(
     view: &FleetView,
     active: &[&PopView],

@@ -1,4 +1,5 @@
-//! What agents saw of one backend, by POP: sums, and the worst witnesses to leave out of them.
+//! Aggregates the outcomes that agents saw for one backend, by POP. The worst agents' outcomes are
+//! also kept separately, so that they can be subtracted from the totals.
 
 use super::HEARD_SHARE;
 use crate::{
@@ -11,42 +12,45 @@ use crate::{
     window::Window,
 };
 
-/// Agents of one POP that are left out in turn to find the worst witness: those that accuse most.
+/// The maximum number of agents per POP that are excluded in turn to find the worst one. The agents
+/// with the strongest evidence of failure are chosen.
 const COMPARED: usize = 16;
 
-/// One agent's own window, kept apart so that it can be left out of a sum.
+/// One agent's outcomes, kept separately so that they can be subtracted from a POP's total.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Witness {
-    /// The agent.
+    /// The agent that reported the outcomes.
     pub agent: AgentId,
-    /// The outcomes of its requests.
+    /// The outcomes of the agent's requests.
     pub window: Window,
 }
 
-/// One replica's counts for one backend in one POP. Views of replicas add up.
+/// One replica's outcome counts for one backend in one POP. Views from several replicas can be
+/// added together.
 ///
-/// `total` and the witnesses' windows have the same slots and are compacted together, so that a
-/// witness can be subtracted exactly.
+/// `total` and the windows in `worst` have the same time slots and are compacted together, so that
+/// an agent's outcomes can be subtracted exactly.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PopView {
-    /// The POP.
+    /// The POP that this view covers.
     pub pop: PopId,
-    /// Agents with traffic in the window.
+    /// The number of agents with traffic in the window.
     pub agents: u32,
-    /// Sum over all its agents.
+    /// The combined outcomes of all of the POP's agents.
     pub total: Window,
-    /// The worst agents by each rule, at most one for each rule and replica. An
-    /// agent that moved between replicas is one witness with both windows.
+    /// The agents with the worst outcomes, at most one per rule and replica. An agent that moved
+    /// between replicas has one entry with both windows merged.
     pub worst: Vec<Witness>,
-    /// Four fifths of its agents have reported up to this time: see [`PopView::heard`].
+    /// The time up to which four fifths of the POP's agents have reported: see [`PopView::heard`].
     pub heard: Timestamp,
-    /// A quarter of its agents without failures has: see [`PopView::partly_heard`].
+    /// The time up to which a quarter of the POP's agents without failures have reported: see
+    /// [`PopView::partly_heard`].
     pub partly_heard: Timestamp,
-    /// Connected agents, with traffic or without; 0: not known.
+    /// The number of connected agents, with or without traffic, or 0 if unknown.
     pub connected: u32,
-    /// URLs and callers whose requests fail.
+    /// The URLs and clients whose requests are failing.
     pub accused: Vec<Accused>,
-    /// How requests failed over the last ten seconds.
+    /// The failures of the last ten seconds, by kind.
     pub failures: FailureCounts,
 }
 
@@ -65,8 +69,9 @@ impl PopView {
         Self::of_total(pop, total, agents.len(), &agents, policy, baseline, since)
     }
 
-    /// As [`Self::of_agents`], with the sum of the windows of all `count` agents with traffic. `agents`
-    /// need only be those with bad outcomes, or the only one.
+    /// Builds the view like [`Self::of_agents`], from the precomputed `total` of all `count` agents
+    /// with traffic. `agents` only needs to list those with failed or slow requests, or the sole
+    /// agent if `count` is 1.
     pub fn of_total(
         pop: PopId,
         total: Window,
@@ -97,8 +102,8 @@ impl PopView {
             .collect();
         accused.sort_by_key(|(agent, _)| *agent);
         accused.dedup_by_key(|(agent, _)| *agent);
-        // A lone agent is named even without a bad outcome. After it moves to another replica,
-        // its successes there must not count as another witness's.
+        // List a POP's only agent even if it has no failures. If it moves to another replica, its
+        // successes there must not be mistaken for a second agent's.
         if let (1, &[alone]) = (count, agents) {
             accused = vec![alone];
         }
@@ -112,9 +117,9 @@ impl PopView {
         view
     }
 
-    /// Sets when its agents with traffic last reported; without this call the view counts as
-    /// complete. A fifth of them may be late, so that one agent that hangs does not delay the
-    /// verdict.
+    /// Sets the times at which the POP's agents with traffic last reported. Without this call, the
+    /// view counts as complete. A fifth of the agents may be late, so that one hung agent does not
+    /// delay the verdict.
     #[must_use]
     pub fn heard(mut self, mut times: Vec<Timestamp>) -> Self {
         let late = times.len() / 5;
@@ -123,9 +128,9 @@ impl PopView {
         self
     }
 
-    /// Sets when its agents with traffic and without failures last reported. Failures are reported at
-    /// once, so a quarter of the others shows whether requests are still served. Call it after
-    /// [`heard`](Self::heard).
+    /// Sets the times at which the POP's agents with traffic and without failures last reported.
+    /// Failures are reported immediately, so a quarter of these agents is enough to show whether
+    /// requests are still served. Call this after [`heard`](Self::heard).
     #[must_use]
     pub fn partly_heard(mut self, mut times: Vec<Timestamp>) -> Self {
         let late = times.len() - times.len().div_ceil(HEARD_SHARE);
@@ -150,19 +155,19 @@ impl PopView {
         self.failures += other.failures;
     }
 
-    /// Only one of several connected agents has traffic.
+    /// Returns whether only one of the POP's several connected agents has traffic.
     pub(super) const fn has_lone_witness(&self) -> bool {
         self.agents == 1 && self.connected > 1
     }
 }
 
-/// The time that `earlier` others are before.
+/// Returns the time at index `earlier` in ascending order.
 fn nth(times: &mut [Timestamp], earlier: usize) -> Option<Timestamp> {
     (earlier < times.len()).then(|| *times.select_nth_unstable(earlier).1)
 }
 
-/// The agent without which the evidence is weakest; of equals the one that accuses most, then
-/// the first by name.
+/// Returns the agent whose exclusion weakens the evidence most. Ties go to the agent with the
+/// strongest evidence of its own, then to the first by name.
 fn worst_by<'a>(
     rule: &Rule,
     total: &Window,
@@ -192,18 +197,18 @@ fn worst_by<'a>(
 /// All evidence about one backend.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct FleetView {
-    /// One entry for each POP.
+    /// The outcomes reported by each POP.
     pub pops: Vec<PopView>,
-    /// Failure rates while healthy.
+    /// The backend's failure rates while healthy.
     pub baseline: Baseline,
-    /// Agents known in the last minute.
+    /// The number of agents seen in the last minute.
     pub agents_known: u32,
-    /// Of those, reporting.
+    /// The number of known agents that are currently reporting.
     pub agents_reporting: u32,
 }
 
 impl FleetView {
-    /// Whether any outcome since then was bad.
+    /// Returns whether any request after `since` failed, got an overload response or was slow.
     pub(crate) fn has_trouble_since(&self, since: Timestamp) -> bool {
         self.pops.iter().any(|pop| {
             let seen = pop.total.seen_since(since);

@@ -1,46 +1,50 @@
-//! What a backend's last outcomes at such proxies say, beside its breaker.
+//! Tracks a backend's recent outcomes at Envoy and HAProxy, to detect states that its breaker does
+//! not show: completely down, full, or overrun.
 
 use std::time::Duration;
 
 use crate::time::Timestamp;
 
-/// So many failures in a row, over this time, show that a backend serves nobody. One that is only overloaded serves
-/// some request in every second.
+/// A backend counts as completely down after `DOWN_FAILURES` consecutive failures spanning at least
+/// `DOWN_FOR`. A backend that is merely overloaded serves some requests every second.
 const DOWN_FAILURES: u64 = 20;
 const DOWN_FOR: Duration = Duration::from_secs(1);
 
-/// A sample of outcomes is judged once it has this size and this length.
+/// A sample of outcomes is evaluated once it has `SAMPLE_SIZE` requests and spans `SAMPLE_TIME`.
 const SAMPLE_SIZE: u64 = 5;
 const SAMPLE_TIME: Duration = Duration::from_secs(1);
 
-/// The share of a sample that a backend which is well serves.
+/// The share of a sample's requests that a backend must serve to count as healthy.
 const WELL: f64 = 0.9;
 
-/// A backend is full if requests take so many times as long as usual, and so many seconds more.
+/// A backend counts as full if its latency exceeds `FULL_FACTOR` times the baseline plus
+/// `FULL_EXTRA_SECONDS`.
 const FULL_FACTOR: f64 = 2.0;
 const FULL_EXTRA_SECONDS: f64 = 0.05;
 
-/// The part of its way to a sample's time that the usual time goes: downwards, and upwards.
+/// The fractions by which the baseline latency moves towards a faster sample (`USUAL_FALLS_BY`) and
+/// towards a slower one (`USUAL_RISES_BY`).
 const USUAL_FALLS_BY: f64 = 0.5;
 const USUAL_RISES_BY: f64 = 0.01;
 
-/// How much of its room an overrun backend regains in a second.
+/// The share of failover traffic that an overrun backend regains per second.
 const ROOM_REGAINED: f64 = 0.05;
 
-/// A backend counts as full, or as overrun, for this time after its last such sample.
+/// The time for which a backend still counts as full or overrun after the last sample that showed
+/// it.
 const REMEMBERED_FOR: Duration = Duration::from_secs(30);
 
-/// How the requests of one report ended.
+/// The outcomes of the requests in one report from a proxy.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 #[non_exhaustive]
 pub struct Ends {
-    /// With an answer that is no failure.
+    /// The number of requests that got a successful response.
     pub served: u64,
-    /// With a failure or an overload.
+    /// The number of requests that failed or got an overload response.
     pub failed: u64,
-    /// Their clients left first.
+    /// The number of requests whose clients disconnected first.
     pub gone: u64,
-    /// The time that requests were in flight, all together.
+    /// The total time that all requests spent in flight.
     pub waited: Duration,
 }
 
@@ -55,22 +59,25 @@ impl Ends {
 /// A backend's recent outcomes.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct Recent {
-    /// Since it last served a request, with the time of the first and of the last.
+    /// The number of failures since the last served request, with the times of the first and the
+    /// last.
     failures: (u64, Timestamp, Timestamp),
-    /// A trial has had to wait since then.
+    /// Whether a trial request has stayed pending, instead of failing immediately, since the last
+    /// served request.
     keeps_waiting: bool,
-    /// Outcomes that are not judged yet, and the time of the first.
+    /// The outcomes that have not been evaluated yet, and the time of the first one.
     sample: (Ends, Timestamp),
     is_well: bool,
-    /// Seconds that a request usually takes.
+    /// The baseline latency, in seconds.
     usual: Option<f64>,
     full: Option<Timestamp>,
-    /// When most of its callers last left unanswered, and the room that it had then.
+    /// The last time that most clients gave up waiting, and the share of failover traffic that the
+    /// backend was allowed then.
     overrun: Option<(Timestamp, f64)>,
 }
 
 impl Recent {
-    /// Adds one report.
+    /// Records the outcomes from one proxy report.
     pub fn record(&mut self, ends: Ends, now: Timestamp) {
         let (count, first, _) = self.failures;
         if ends.served > 0 {
@@ -92,7 +99,8 @@ impl Recent {
         }
     }
 
-    /// Notes a trial that did not fail at once: requests may be served by now, or after a wait.
+    /// Records a trial request that did not fail immediately, which suggests that the backend may
+    /// be serving again, possibly slowly.
     pub fn record_waiting_trial(&mut self) {
         self.keeps_waiting = true;
     }
@@ -121,12 +129,13 @@ impl Recent {
         }
     }
 
-    /// Whether requests have lately waited there, so that it cannot replace another region for long.
+    /// Returns whether requests have recently queued at the backend, so that it cannot replace
+    /// another region for long.
     pub fn is_full(&self, now: Timestamp) -> bool {
         self.full.is_some_and(|at| now.since(at) < REMEMBERED_FOR)
     }
 
-    /// Whether it fails every request, and at once.
+    /// Returns whether the backend fails every request immediately.
     pub(super) fn is_down(&self) -> bool {
         let (count, first, last) = self.failures;
         count >= DOWN_FAILURES && last.since(first) >= DOWN_FOR && !self.keeps_waiting
@@ -141,7 +150,7 @@ impl Recent {
             .is_some_and(|(at, _)| now.since(at) < REMEMBERED_FOR)
     }
 
-    /// The share that it takes of the requests that would move to it.
+    /// Returns the share of its failover traffic that the backend should currently receive.
     pub(super) fn room(&self, now: Timestamp) -> f64 {
         self.overrun.map_or(1.0, |(at, room)| {
             (room + ROOM_REGAINED * now.since(at).as_secs_f64()).min(1.0)

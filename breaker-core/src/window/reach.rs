@@ -1,17 +1,20 @@
-//! How far back evidence reaches: it ages by later requests, not by the clock alone.
+//! Determines how far back outcomes count as evidence. Outcomes expire when later requests replace
+//! them, not by time alone, so that low-traffic backends still have enough evidence.
 
 use std::time::Duration;
 
 use super::{Window, slot_start};
 use crate::time::Timestamp;
 
-/// So many of the latest requests are evidence, also beyond a policy's `window`.
+/// The number of most recent requests that count as evidence even if they are older than the
+/// policy's `window`.
 const LATEST: u64 = 40;
 
-/// None is for longer than this.
+/// The maximum age of any outcome that counts as evidence.
 pub const LONGEST_REACH: Duration = Duration::from_hours(1);
 
-/// The age of the oldest evidence among these `outcomes` of one backend: `window` at least.
+/// Returns the age of the oldest of a backend's `outcomes` that still counts as evidence. The
+/// result is at least `window`.
 pub fn reach<'a>(
     outcomes: impl Iterator<Item = &'a Window> + Clone,
     window: Duration,

@@ -1,5 +1,6 @@
-//! The breaker while no other region can serve, with slowness, with standbys without demand, and
-//! with agents whose trials fail. It refuses requests only where that helps.
+//! Tests that a breaker rejects requests only where that helps: when no other region can serve,
+//! when the backend is slow, when a standby has no demand, and when some agents' trial requests
+//! fail.
 
 use std::time::Duration;
 
@@ -129,7 +130,8 @@ const SLOW: Counts = Counts {
     ..FAILED
 };
 
-/// Opened for `bad` requests, and HALF_OPEN since `now`.
+/// Returns a scene whose breaker was opened by `bad` requests, and the time at which it became
+/// HALF_OPEN.
 fn half_open(policy: BreakerPolicy, bad: Counts) -> (Scene, Timestamp) {
     let mut scene = Scene::new(policy);
     scene.see(at(10), bad, 20);

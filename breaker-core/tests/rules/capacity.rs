@@ -1,4 +1,4 @@
-//! Learned capacity against a model that keeps every load.
+//! Tests the learned capacity against a naive model that stores every load sample.
 
 use breaker_core::{Timestamp, capacity::LearnedCapacity};
 use proptest::prelude::*;
@@ -7,7 +7,7 @@ fn at(millis: u64) -> Timestamp {
     Timestamp::from_millis(1_000_000 + millis)
 }
 
-/// Loads, at most one a second, in requests a second.
+/// A reference model that stores every load sample, at most one per second.
 #[derive(Default)]
 struct Naive {
     loads: Vec<f64>,
@@ -44,7 +44,7 @@ proptest! {
             now += wait;
             match (learned.capacity(), naive.capacity()) {
                 (Some(learned), Some(naive)) => {
-                    // The histogram errs by 1.6 %, and counts thousandths.
+                    // Allow for the histogram's 1.6 % error and its rounding to thousandths.
                     prop_assert!((learned - naive).abs() <= 0.016 * naive + 0.002, "{learned} {naive}");
                 }
                 (learned, naive) => prop_assert_eq!(learned, naive),
@@ -53,7 +53,7 @@ proptest! {
     }
 }
 
-/// Observes a load for so many seconds from `from`, also in seconds.
+/// Records `load` for `seconds` seconds, starting at second `from`, and returns the end time.
 fn see(learned: &mut LearnedCapacity, load: f64, from: u64, seconds: u64) -> u64 {
     for second in from..from + seconds {
         learned.observe(load, at(second * 1000));

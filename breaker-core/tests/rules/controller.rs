@@ -1,4 +1,4 @@
-//! The controller of one backend in virtual time, and what it means that a region can serve.
+//! Tests one backend's controller in virtual time, and the rules for whether a region can serve.
 
 mod health;
 mod judging;

@@ -1,5 +1,6 @@
-//! Requests that reach a dead backend before the whole fleet refuses, and broken vantages that
-//! must not convict a healthy one. Printed figures: run with `--nocapture`.
+//! Measures how many requests reach a dead backend before the whole fleet stops sending, and tests
+//! that broken agents do not open a healthy backend's breaker. Run with `--nocapture` to see the
+//! measurements.
 
 use breaker_core::{
     PopId, Timestamp,
@@ -15,8 +16,8 @@ fn dead_from(onset: Micros) -> Fault {
     Box::new(move |_, now| if now >= onset { 1.0 } else { 0.0 })
 }
 
-/// Requests that reached the backend from the onset until all agents refuse,
-/// and the milliseconds from the first failure until then.
+/// Returns the number of requests that reach a dead backend before all agents reject, and the
+/// milliseconds from the first failure until then.
 fn outage(setup: Setup) -> (usize, u64) {
     requests_reached(World::new(setup, dead_from(ONSET)))
 }
@@ -38,8 +39,8 @@ fn requests_reached(mut world: World) -> (usize, u64) {
     (late.len(), (world.now - late[0]) / 1000)
 }
 
-/// Median and worst of 101 seeds: requests that reached the backend, and the
-/// milliseconds it took.
+/// Returns the median and worst case over 101 seeds, for the requests that reached a dead backend
+/// and for the milliseconds until all agents rejected.
 fn figures(name: &str, setup: impl Fn(u64) -> Setup) -> [(usize, usize); 2] {
     let mut runs: Vec<(usize, u64)> = (1..=101).map(|seed| outage(setup(seed))).collect();
     runs.sort_unstable();
@@ -85,7 +86,7 @@ fn where_overload_is_metered_it_is_opened_once_all_agents_have_reported() {
     assert!(slowest <= 300, "slowest {slowest} ms");
 }
 
-/// One request in a hundred was refused before, as on any day.
+/// Before the outage, the backend rejects one request in a hundred as normal background noise.
 #[test]
 fn everyday_503s_do_not_put_off_the_decision_about_one_that_refuses_everything() {
     for (agents, pops, rate, most) in [(20, 4, 200.0, 30), (300, 20, 2000.0, 140)] {
@@ -105,8 +106,8 @@ fn everyday_503s_do_not_put_off_the_decision_about_one_that_refuses_everything()
     }
 }
 
-/// It takes a number of requests each second, and refuses those that come after them: first a few, in
-/// the end one in twenty.
+/// The backend accepts a fixed number of requests each second and rejects the rest: only a few at
+/// first, and eventually one in twenty.
 #[test]
 fn a_backend_with_a_quota_for_each_second_is_metered_and_not_opened() {
     for (seed, pops) in (1..=8).map(|seed| (seed, [4, 1][seed as usize % 2])) {
@@ -122,7 +123,7 @@ fn a_backend_with_a_quota_for_each_second_is_metered_and_not_opened() {
     }
 }
 
-/// Reports of two agents about the same moment arrive up to 60 ms apart.
+/// Two agents' reports about the same moment arrive up to 60 ms apart.
 #[test]
 fn where_overload_is_metered_reports_that_take_their_time_do_not_put_it_off() {
     let setup = |seed| {
@@ -152,7 +153,8 @@ fn small_and_large_fleets_decide_as_well() {
     }
 }
 
-/// A version that is tried on one host of each POP fails, and one request in a hundred elsewhere.
+/// A canary version on one host per POP fails every request, while other hosts see 1 % of requests
+/// fail.
 #[test]
 fn one_broken_agent_in_every_pop_convicts_nobody_else() {
     for seed in 1..=5 {
@@ -162,7 +164,7 @@ fn one_broken_agent_in_every_pop_convicts_nobody_else() {
         };
         let even = Setup::even(seed, 60, 20, 500.0);
         let mut some_alone = even.clone();
-        // Five POPs have one host, which can only speak for itself.
+        // Five POPs have only one active host, so no other agent there can contradict its failures.
         let alone = |agent: &usize| *agent >= 20 && agent % 20 < 5;
         for agent in (0..60).filter(alone) {
             some_alone.weights[agent] = 0.0;
@@ -218,8 +220,8 @@ fn scopes_opened(world: &World) -> Vec<Option<PopId>> {
     scopes
 }
 
-/// `share` of the traffic goes evenly through `heavy`, the rest evenly through
-/// the others.
+/// Returns a setup in which the `heavy` agents evenly split `share` of the traffic, and the other
+/// agents split the rest.
 fn skewed(seed: u64, heavy: &[usize], share: f64) -> Setup {
     let mut setup = Setup::even(seed, 20, 4, 200.0);
     let rest = (1.0 - share) / (20 - heavy.len()) as f64;
@@ -291,8 +293,8 @@ fn a_broken_pop_is_opened_for_itself_alone() {
     }
 }
 
-/// No transition in two minutes of 500 requests a second. (With 100 seeds, six
-/// million requests, there is none either.)
+/// Asserts that random failures at `rate` cause no state change in two minutes at 500 requests/s.
+/// (This also holds for 100 seeds, or six million requests.)
 fn noise_is_tolerated(rate: f64, seeds: u64) {
     for seed in 1..=seeds {
         let world = run(Setup::even(seed, 20, 4, 500.0), secs(120), move |_, _| rate);

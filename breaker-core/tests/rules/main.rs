@@ -1,4 +1,4 @@
-//! The decisions, through the public API and in seeded fleets.
+//! Tests the decision rules through the public API and in simulated fleets with fixed seeds.
 
 mod alone;
 mod capacity;

@@ -1,4 +1,4 @@
-//! One backend's throttle and mix, step by step.
+//! Tests how one backend's throttle and priority mix change, step by step.
 
 use std::time::Duration;
 
@@ -16,7 +16,8 @@ fn ms(ms: u64) -> Duration {
     Duration::from_millis(ms)
 }
 
-/// Requests of one second: wanted, sent to the backend, and accepted.
+/// Returns the load of one second, from the numbers of requests wanted, sent to the backend, and
+/// accepted.
 fn load(wanted: u64, tried: u64, accepted: u64) -> Load {
     Load {
         span: Duration::from_secs(1),
@@ -47,7 +48,7 @@ impl Scene {
         }
     }
 
-    /// Metered at this admission since a minute ago.
+    /// Creates a scene that has been throttled to the given share for a minute.
     fn metered(admission: f64) -> Self {
         let mut scene = Self::new();
         scene.breaker.throttle = Some(Throttle {
@@ -59,7 +60,8 @@ impl Scene {
         scene
     }
 
-    /// Steps after so long; returns the events, and whether there is a change to commit.
+    /// Advances time by `after` and steps the breaker. Returns the events, and whether there is a
+    /// change to commit.
     fn look(&mut self, after: Duration, load: &Load) -> (Vec<Happening>, bool) {
         self.now = self.now + after;
         let verdict = calm(&self.policy, self.now);
@@ -102,7 +104,7 @@ fn a_tenth_more_than_it_takes_is_let_through() {
     );
     assert_eq!(
         explain::throttle("pay/us-east", 0.55, 200.0, 400.0),
-        "the throttle lets 55 % through: pay/us-east took 200 of 400 requests/s"
+        "the throttle admits 55 % of requests: pay/us-east accepted 200 of 400 requests/s"
     );
 }
 
@@ -165,11 +167,11 @@ fn commits_are_two_hundred_milliseconds_and_a_point_apart() {
 
 #[test]
 fn once_steady_its_own_share_counts_and_not_the_share_that_came_of_it() {
-    // A few heavy users are let through: 70 % of the requests instead of 50 %.
+    // A few heavy users are admitted, so 70 % of the requests pass instead of 50 %.
     let mut scene = Scene::metered(0.5);
     scene.look(ms(0), &load(400, 280, 200));
     assert_eq!(scene.percent(), 39, "or it would never fall far enough");
-    // And the other way round.
+    // In the opposite case, only 30 % of the requests pass instead of 50 %.
     let mut scene = Scene::metered(0.5);
     scene.look(ms(0), &load(400, 120, 118));
     assert_eq!(scene.percent(), 54, "or it would never rise");
@@ -265,8 +267,8 @@ fn refusals_that_one_witness_alone_sees_keep_no_throttle_up() {
     assert!(scene.percent() > 50, "{} %", scene.percent());
 }
 
-/// A fleet's view: POPs with agents, each with so many requests a second, of which
-/// so many were refused as overload, for the last ten seconds.
+/// Builds a fleet view covering the last ten seconds. Each POP is a list of agents, given as
+/// (requests per second, overload responses per second).
 fn view(pops: &[&[(u64, u64)]]) -> FleetView {
     let pops = pops.iter().enumerate().map(|(at, agents)| {
         let windows: Vec<(AgentId, Window)> = agents
@@ -339,7 +341,7 @@ fn overload_needs_a_second_witness_where_there_is_one() {
         let load = load_of(&view(pops), Timestamp::default());
         assert_eq!(load.confirmed, confirmed, "{witnesses}");
     }
-    // The first witness to report is not the only one yet.
+    // The first agent to report must not yet be treated as the backend's only user.
     let mut first = Window::default();
     let counts = Counts {
         requests: 100,
@@ -428,11 +430,11 @@ fn shed_priorities_are_listed_lowest_first() {
     let mix = Mix::of(ByPriority([10.0, 20.0, 50.0, 20.0]));
     let cases = [
         (1.0, ""),
-        (0.9, "LOW 50 %"),
-        (0.6, "LOW wholly, NORMAL 40 %"),
+        (0.9, "50 % of LOW"),
+        (0.6, "all LOW, 40 % of NORMAL"),
         (
             0.05,
-            "LOW wholly, NORMAL wholly, HIGH wholly, CRITICAL 50 %",
+            "all LOW, all NORMAL, all HIGH, 50 % of CRITICAL",
         ),
         (0.0, ""),
     ];

@@ -1,5 +1,5 @@
-//! Windows, scores and verdicts against a naive model that keeps every event in
-//! a `Vec` and knows no ring, no sums and no differences.
+//! Tests windows, scores and verdicts against a naive model that stores every request in a `Vec`
+//! and recomputes everything from scratch.
 
 #![allow(clippy::unwrap_used)] // A test may panic.
 
@@ -25,14 +25,15 @@ struct Seen {
 const NOW: Timestamp = Timestamp::from_millis(20_000);
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// Bursts, so that evidence gathers; failures more likely for some agents.
+/// Generates requests in bursts, so that evidence accumulates. Some agents are more likely to see
+/// failures.
 fn events() -> impl Strategy<Value = Vec<Seen>> {
     let one = (0..3_usize, 0..3_usize, 0..5_000_u64, 0..10_u8, 1..6_usize);
     let agent_health = prop::collection::vec(0..=10_u8, 9);
     (prop::collection::vec(one, 0..60), agent_health).prop_map(|(bursts, health)| {
         let mut events = Vec::new();
         for (pop, agent, back, luck, n) in bursts {
-            // Denser towards now.
+            // Make recent requests more frequent than old ones.
             let at_ms = NOW.as_millis() - back * back / 2_500;
             let failed = luck < health[pop * 3 + agent];
             events.extend(vec![
@@ -87,12 +88,13 @@ mod naive {
         seen.at_ms / 100 * 100 + 100 > (NOW - WINDOW).as_millis()
     }
 
-    /// (failing, nats) by every possible onset, with p0 = 3 % and p1 = 50 %.
+    /// Returns the best (is failing, score in nats) over every possible start of the fault, with a
+    /// normal rate of 3 % and a threshold of 50 %.
     pub(super) fn score(events: &[Seen], bar: f64, volume: usize) -> (bool, f64) {
         score_of_part(events, events, bar, volume)
     }
 
-    /// The same for a part of `all` events. An onset may be any slot of those.
+    /// Scores `events`, a subset of `all`. The fault may start in any time slot of `all`.
     fn score_of_part(events: &[Seen], all: &[Seen], bar: f64, volume: usize) -> (bool, f64) {
         let mut best = (false, 0.0);
         let onsets: BTreeSet<u64> = all.iter().map(|seen| slot(seen.at_ms)).collect();
@@ -113,7 +115,8 @@ mod naive {
         best
     }
 
-    /// It is clearly beyond the threshold, or no stretch of slots right before the onset fails about as often.
+    /// Returns whether the failure rate changed at `onset`: it is clearly above the threshold, or
+    /// no period just before has a similar rate.
     fn changes(onset: u64, (requests, bad): (usize, usize), before: &[&Seen], bar: f64) -> bool {
         let own = bad as f64 / requests as f64;
         let good = (requests - bad) as f64;
@@ -167,7 +170,7 @@ mod naive {
         let own = |agent: usize| score(&without(events, |s| s.agent != agent), CONVICT_SCORE, 5);
         let mut agents: BTreeSet<usize> = events.iter().map(|s| s.agent).collect();
         let is_alone = agents.len() == 1;
-        // Only agents that accuse are left out.
+        // Only agents that see failures are candidates for exclusion.
         agents.retain(|agent| own(*agent).1 > 0.0);
         if is_alone || agents.is_empty() {
             return Pop {
@@ -181,7 +184,8 @@ mod naive {
             score_of_part(&rest, events, CONFIRM_SCORE, 4)
         };
         let left = weakest(agents.iter().map(|agent| confirm(*agent))).expect("one accuses");
-        // Of agents whose loss weakens the case equally, the loudest is the suspect.
+        // Among agents whose exclusion weakens the evidence equally, the one with the highest score
+        // is the suspect.
         let suspect = agents
             .iter()
             .filter(|agent| confirm(**agent) == left && own(**agent).0 && !left.0)
@@ -197,7 +201,7 @@ mod naive {
         }
     }
 
-    /// (fleet, failing POPs).
+    /// Returns whether the backend is failing fleet-wide, and the POPs for which it is failing.
     pub(super) fn judge(events: &[Seen]) -> (bool, Vec<usize>) {
         let active: BTreeSet<usize> = events.iter().map(|seen| seen.pop).collect();
         let pops: Vec<(usize, Pop)> = active
@@ -229,7 +233,8 @@ mod naive {
     }
 }
 
-/// Both rules in force are the same, so that the model needs one.
+/// Returns a policy whose failure and overload rules are identical, so that the model needs only
+/// one rule.
 fn policy() -> BreakerPolicy {
     BreakerPolicy {
         overload_rate_threshold: 0.5,
@@ -279,7 +284,8 @@ fn judged(view: &FleetView) -> Verdict {
     judge(view, &policy(), Timestamp::default(), NOW)
 }
 
-/// Enough to find a bug in any one comparison of the scan or the vantage rule; a second in all.
+/// The number of property test cases. This is enough to find a bug in any single comparison of the
+/// scoring or quorum logic, and takes about a second.
 const CASES: u32 = 1000;
 
 proptest! {
@@ -362,7 +368,8 @@ proptest! {
         let verdict = judged(&view(&events, |_| true));
         prop_assert!(!verdict.fleet);
         prop_assert_eq!(verdict.pops, vec![]);
-        // Nor when its reports come through two replicas, as after a move.
+        // The breaker also stays closed if the agent's reports arrive through two replicas, as
+        // after a reconnect.
         let mut moved = view(&events, |s| s.at_ms % 2 == 0);
         moved.merge(&view(&events, |s| s.at_ms % 2 == 1));
         let verdict = judged(&moved);

@@ -1,4 +1,4 @@
-//! A backend that fails a part of its requests, and the requests that the breaker refuses on top.
+//! Tests a backend that fails some of its requests, and measures how many more the breaker rejects.
 
 use breaker_core::{
     BreakerPolicy, Counts, Timestamp, TripReason, Window,
@@ -8,8 +8,8 @@ use breaker_core::{
 
 use crate::sim::{Setup, World, ms, secs};
 
-/// Share of the requests that callers lose over a minute, and how often a breaker
-/// opened, where a backend fails this share from the tenth second on.
+/// Simulates a backend that fails `share` of its requests from the tenth second on. Returns the
+/// share of requests that clients lose over a minute, and how often a breaker opened.
 fn lost(share: f64, seed: u64, policy: &BreakerPolicy) -> (f64, usize) {
     let mut setup = Setup::even(seed, 4, 2, 45.0);
     setup.policy = policy.clone();
@@ -45,7 +45,7 @@ fn a_backend_without_another_region_serves_all_that_it_can() {
 #[test]
 fn with_another_region_a_steady_part_below_the_threshold_seldom_opens_it() {
     let policy = BreakerPolicy::default();
-    // Its first few requests may fail by chance.
+    // Allow a few trips at 30 %, because the first few requests may all fail by chance.
     for (share, most) in [(0.1, 0), (0.2, 0), (0.3, 5)] {
         let runs: Vec<_> = (1..=20).map(|seed| lost(share, seed, &policy)).collect();
         let opened: usize = runs.iter().map(|(_, opened)| opened).sum();
@@ -69,8 +69,8 @@ fn a_small_part_that_begins_to_fail_opens_nothing_in_a_large_fleet() {
     }
 }
 
-/// Whether a backend that is alone is convicted at some time, after 200 served requests and then these: `x` fails,
-/// `.` is served.
+/// Returns whether a backend with no other region is ever found to be failing, after 200 successes
+/// followed by `outcomes` (`x` fails, `.` succeeds).
 fn is_convicted(outcomes: &str, apart_ms: u64) -> bool {
     let policy = &BreakerPolicy::default().alone();
     let mut window = Window::default();

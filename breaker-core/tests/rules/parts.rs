@@ -1,5 +1,5 @@
-//! The small parts: the choice of an agent for a trial, buckets of latencies, baselines, and
-//! behaviour of a breaker that no trace shows.
+//! Tests small components: choosing an agent for a trial, latency buckets, baselines, and breaker
+//! behaviour that the trace tests do not cover.
 
 use std::time::Duration;
 
@@ -133,13 +133,14 @@ fn learned_slowness_counts_only_while_another_region_can_serve() {
     assert!(!slow(&policy.alone()).failing);
     policy.slow_call_factor = 0.0;
     assert!(!slow(&policy).failing);
-    // A setting of the file holds either way.
+    // A configured `slow_call_duration` applies whether or not another region can serve.
     policy.slow_call_duration = Some(Duration::from_secs(1));
     assert!(slow(&policy).failing && slow(&policy.alone()).failing);
 }
 
-/// One agent's view of a backend that serves for a second and then refuses ten requests, one each
-/// slot, except in the slots chosen by `serves`. Its reports are in up to `reported`.
+/// Returns one agent's view of a backend that serves for a second and then rejects one request in
+/// each of ten time slots, except the slots chosen by `serves`. The agent has reported up to
+/// `reported`.
 fn refusing(serves: impl Fn(u64) -> bool, reported: Timestamp) -> FleetView {
     let mut window = Window::default();
     for slot in 0..60 {
@@ -164,7 +165,7 @@ fn refusing(serves: impl Fn(u64) -> bool, reported: Timestamp) -> FleetView {
 
 #[test]
 fn where_overload_is_metered_refusals_convict_once_all_agents_have_reported() {
-    // The first refusal was in the slot that began at 11,000 ms.
+    // The first rejection is in the time slot that starts at 11,000 ms.
     let now = Timestamp::from_millis(11_200);
     let fails = |reported: u64, serves: fn(u64) -> bool, threshold: f64| {
         let policy = BreakerPolicy {
@@ -198,7 +199,7 @@ fn silence_of_a_second_means_that_nothing_was_seen() {
     assert!(fails(12_020));
 }
 
-/// A POP without traffic.
+/// Returns the view of a POP without traffic.
 fn nobody() -> PopView {
     PopView::of_agents(
         PopId::new("fra1").expect("a name"),

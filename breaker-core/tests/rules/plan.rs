@@ -1,4 +1,4 @@
-//! The distribution of traffic: worked examples, and properties that hold for any figures.
+//! Tests failover plans with worked examples, and with properties that must hold for any input.
 
 use breaker_core::{
     Plan,
@@ -24,7 +24,7 @@ fn everything_stays_home_as_long_as_it_fits() {
         &input(&regions, &[("a b", 800.0), ("b a", 300.0)]),
         &["a b: 1.000 0.000", "b a: 1.000 0.000"],
     );
-    // A region's own clients may have all of it.
+    // A region's normal traffic may use its full capacity, beyond the target utilization.
     check(
         &input(&regions, &[("a b", 1000.0), ("b a", 850.0)]),
         &["a b: 1.000 0.000", "b a: 1.000 0.000"],
@@ -33,7 +33,7 @@ fn everything_stays_home_as_long_as_it_fits() {
 
 #[test]
 fn a_dead_region_s_traffic_fills_the_survivor_up_to_its_target_and_no_further() {
-    // b takes 0.8 · 1000 and has 300 of its own.
+    // Region b may be filled to 0.8 · 1000 requests/s, and already has 300 of its own.
     let regions = [("a", admits(0.0, takes(1000.0))), ("b", takes(1000.0))];
     check(
         &input(&regions, &[("a b", 1000.0), ("b a", 300.0)]),
@@ -176,7 +176,8 @@ fn figures_that_are_no_numbers_make_no_plan_of_none() {
 
 #[test]
 fn headroom_is_what_is_left_and_is_promised_once() {
-    // c has 0.8 · 1000 - 200 left: a quarter of the 2,400 that could come.
+    // Region c has 0.8 · 1000 - 200 requests/s spare, a quarter of the 2,400 that could fail over
+    // to it.
     let regions = [
         ("a", takes(2000.0)),
         ("b", takes(2000.0)),
@@ -189,7 +190,7 @@ fn headroom_is_what_is_left_and_is_promised_once() {
     );
     assert_eq!(made.origins[&order("a c")].headrooms, [0.0, 0.25]);
     assert_eq!(made.origins[&order("b c")].headrooms, [0.0, 0.25]);
-    // a is filled to its target already.
+    // Region a is already filled to its target utilization.
     assert_eq!(made.origins[&order("c a")].headrooms, [0.0, 0.0]);
     let unknown = [("a", unknown()), ("b", unknown())];
     let made = plan(&input(&unknown, &[("a b", 100.0)]), None, at(0));
@@ -207,7 +208,7 @@ fn away_at_once_and_back_a_part_a_second() {
     let first = plan(&well, None, at(0));
     let away = plan(&down, Some(&first), at(10));
     assert_eq!(shares(&away), ["a b: 0.000 1.000"]);
-    // However old the plan, one step at a time.
+    // Traffic fails back one step at a time, however old the previous plan is.
     let back = plan(&well, Some(&away), at(60_000));
     assert_eq!(shares(&back), ["a b: 0.020 0.980"]);
     let back = plan(&well, Some(&back), at(60_100));
@@ -288,7 +289,7 @@ fn a_few_percent_are_no_reason_for_a_new_plan_and_an_overfilled_region_is() {
     assert_eq!(change(850.0), Change::None);
 }
 
-/// Two moments of one service.
+/// Generates a service's plan inputs at two moments, and the milliseconds between them.
 fn moments() -> impl Strategy<Value = (PlanInput, PlanInput, u64)> {
     (inputs(), regions(), 0.5..1.5, 0..5000_u64).prop_map(|(before, regions, factor, later)| {
         let mut now = before.clone();
@@ -300,7 +301,7 @@ fn moments() -> impl Strategy<Value = (PlanInput, PlanInput, u64)> {
     })
 }
 
-/// Requests a second that others may fill a region to.
+/// Returns the requests per second up to which failover traffic may fill a region.
 fn target(input: &PlanInput, name: &RegionName) -> f64 {
     let region = &input.regions[name];
     match region.capacity {
@@ -308,12 +309,13 @@ fn target(input: &PlanInput, name: &RegionName) -> f64 {
         Some(capacity) if region.configured => {
             input.target_utilization * region.admission * capacity
         }
-        // A learned capacity is no limit.
+        // A learned capacity does not limit the plan.
         _ => f64::INFINITY,
     }
 }
 
-/// Requests a second that a region may get, of guests and of its own clients.
+/// Returns the requests per second that a region may get in total, from failover and from its
+/// normal traffic.
 fn room(input: &PlanInput, made: &Plan, name: &RegionName) -> f64 {
     let region = &input.regions[name];
     let own = |(order, _): &(&RegionOrder, &OriginPlan)| order.first() == Some(name);
@@ -378,7 +380,8 @@ proptest! {
                 let region = &now.regions[name];
                 let full = match region.capacity {
                     _ if region.drained => true,
-                    // Without a known capacity, as much as its breaker admits.
+                    // Without a configured capacity, a region is full at the share that its breaker
+                    // admits.
                     _ if !region.configured => origin.shares[at] >= region.admission - 1e-6,
                     _ if at == 0 => made.regions[name].planned >= room(&now, &made, name) - 1e-6,
                     _ => made.regions[name].planned >= target(&now, name) - 1e-6,
@@ -437,7 +440,7 @@ proptest! {
 
     #[test]
     fn names_and_their_order_make_no_difference(input in inputs()) {
-        // Renamed so that every map runs the other way round.
+        // Rename the regions so that every map iterates in reverse order.
         let other = |name: &RegionName| {
             let at = NAMES.iter().position(|n| *n == name.as_str());
             region(NAMES[NAMES.len() - 1 - at.expect("a known name")])

@@ -1,4 +1,4 @@
-//! Which requests displace which when not all fit.
+//! Tests which priorities displace which when the regions cannot serve all demand.
 
 use breaker_core::{
     Plan, Priority,
@@ -23,7 +23,7 @@ fn low_requests_give_way_to_critical_ones_from_elsewhere_and_no_further() {
         ];
         mixed(&regions, &origins)
     };
-    // Up to the target, 800.
+    // Region b is filled only up to its target of 800 requests/s.
     check(
         &with(50.0, 800.0),
         &["a b: 0.000 1.000", "b a: 0.938 0.000, shed 0.062"],
@@ -32,7 +32,7 @@ fn low_requests_give_way_to_critical_ones_from_elsewhere_and_no_further() {
         &with(200.0, 700.0),
         &["a b: 0.000 1.000", "b a: 0.857 0.000, shed 0.143"],
     );
-    // Above it, one for one: b is no fuller than it was.
+    // Above the target, requests are displaced one for one, so region b's load does not grow.
     check(
         &with(90.0, 900.0),
         &["a b: 0.000 1.000", "b a: 0.900 0.000, shed 0.100"],
@@ -76,7 +76,8 @@ fn displaced_requests_look_for_another_region() {
 
 #[test]
 fn the_least_important_give_way_first_wherever_they_are() {
-    // b has 300 CRITICAL and 500 NORMAL, c 800 LOW: c's give way to those that a cannot serve.
+    // Region b has 300 CRITICAL and 500 NORMAL requests/s, and c has 800 LOW. The LOW requests give
+    // way to those that region a cannot serve.
     let dead = admits(0.0, takes(1000.0));
     let regions = [("a", dead), ("b", takes(1000.0)), ("c", takes(1000.0))];
     let origins = [
@@ -119,7 +120,8 @@ fn displaced_requests_do_not_return_in_haste() {
         plan(&mixed(&regions, &origins), previous, at(now))
     };
     let away = after([dead, dead], None, 0);
-    // Both are back. Some of what moves to b gives way there; a is not calm yet.
+    // Both regions are back. Some of the traffic returning to b is displaced there, and region a
+    // still shows signs of failure.
     let restless = RegionInput {
         calm: false,
         ..takes(1000.0)
@@ -131,19 +133,18 @@ fn displaced_requests_do_not_return_in_haste() {
     );
 }
 
-/// Requests a second of an origin that have a place, less important ones than
-/// `priority` last.
+/// Returns the requests per second of a POP group that the plan assigns to any region.
 fn placed(origin: &OriginPlan) -> f64 {
     origin.shares.iter().sum::<f64>() * origin.demand
 }
 
-/// Its demand up to a priority.
+/// Returns a POP group's demand at `priority` or higher, in requests per second.
 fn up_to(origin: &OriginPlan, priority: Priority) -> f64 {
     origin.mix.position(priority, 1.0) * origin.demand
 }
 
-/// An origin's load in a region, and how much of it is less important than
-/// `priority`: the nearest region has the most important requests.
+/// Returns a POP group's load in a region, and how much of that load is less important than
+/// `priority`. The most preferred region has the most important requests.
 fn load(
     order: &RegionOrder,
     origin: &OriginPlan,
@@ -159,9 +160,9 @@ fn load(
     (load, load - important)
 }
 
-/// An origin that sheds requests of a priority finds nothing less important in any region that it
-/// could use, unless requests that are no less important already fill that region as far as the
-/// origin may fill it.
+/// Checks that no request is shed while a region that it could use serves a less important one. The
+/// exception is a region that equally or more important requests already fill to the limit for
+/// failover traffic.
 fn priorities_hold(input: &PlanInput, made: &Plan) -> Result<(), String> {
     for (order, origin) in &made.origins {
         for priority in Priority::ALL {
@@ -211,8 +212,8 @@ proptest! {
     }
 }
 
-/// Two priorities of two origins in whole numbers: how much of CRITICAL, and then
-/// of LOW, any placement gets into two regions.
+/// Finds by brute force the most CRITICAL requests, and then the most LOW requests, from two POP
+/// groups that fit into two regions.
 fn best(rooms: [u32; 2], critical: [u32; 2], low: [u32; 2]) -> (u32, u32) {
     let mut best = (0, 0);
     let all = |[one, two]: [u32; 2]| {

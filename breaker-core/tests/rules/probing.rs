@@ -1,4 +1,5 @@
-//! Probers: exactly as many as configured, moved as little as possible, and a majority decides.
+//! Tests health check assignment: each endpoint gets exactly the configured number of agents,
+//! assignments change as little as possible, and a majority decides on health.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +23,7 @@ fn agent(pop: usize, n: usize) -> AgentId {
     AgentId::new(&format!("pop{pop}-agent{n}")).expect("a valid name")
 }
 
-/// As many agents at each POP.
+/// Creates one POP for each entry of `sizes`, with that many agents.
 fn agents(sizes: &[usize]) -> Agents {
     let of_pop = |(p, size): (usize, &usize)| (pop(p), (0..*size).map(|n| agent(p, n)).collect());
     sizes.iter().enumerate().map(of_pop).collect()
@@ -37,7 +38,7 @@ fn endpoints(count: usize, probers: u32) -> Vec<Probed> {
     (0..count).map(endpoint).collect()
 }
 
-/// The agents that probe each endpoint.
+/// Returns the agents assigned to health-check each endpoint.
 fn probers<'a>(
     endpoints: &'a [Probed],
     agents: &Agents,
@@ -147,7 +148,7 @@ fn two_hundred_agents_share_the_work_about_evenly() {
         .map(|e| e.len())
         .collect();
     assert_eq!(loads.iter().sum::<usize>(), 4 * 1000);
-    // 20 each on average; five standard deviations of chance are 22.
+    // Each agent checks 20 endpoints on average, and five standard deviations are 22.
     assert!(
         loads.iter().all(|load| (1..=42).contains(load)),
         "{loads:?}"
@@ -178,7 +179,7 @@ fn most_probers_of_a_pop_and_most_pops_must_agree() {
     check(&[(0, 0, 1), (1, 0, 0)], everywhere());
     check(&[(0, 0, 1), (1, 0, 1), (2, 1, 0)], everywhere());
     check(&[(0, 0, 1), (1, 0, 1), (2, 1, 0), (3, 1, 0)], at(&[0, 1]));
-    // Two replicas' probers of one POP add up.
+    // Results for the same POP from two replicas are added together.
     check(&[(0, 0, 1), (0, 2, 0), (1, 1, 0)], None);
 }
 
@@ -198,7 +199,8 @@ fn half_open() -> Breaker {
     }
 }
 
-/// After a probe that succeeded this long after HALF_OPEN began; interval 5 s.
+/// Returns the breaker after a health check that succeeded `ms` milliseconds after HALF_OPEN began,
+/// with a check interval of 5 s.
 fn probed(breaker: &Breaker, ms: u64) -> Option<Breaker> {
     let succeeded = BEGAN + Duration::from_millis(ms);
     let input = Input::Probe {

@@ -11,11 +11,12 @@ use breaker_core::{
 use crate::sim::{Micros, Network, Setup, World, chaos::Chaos, secs};
 
 const CALM_AGAIN: Micros = secs(45);
-/// Longest open period with jitter, three trials that each lose a lease first,
-/// the ramp, and some repetitions of what the network lost.
+/// The deadline for a full recovery. It allows for the longest open period with jitter, three
+/// trials that each lose a lease first, the ramp, and some resending of lost messages.
 const HEALED: Micros = CALM_AGAIN + secs(10 + 3 * 2 * 3 + 5 + 10);
 
-/// Dead for a while, back for a moment, dead again, half dead, then healthy.
+/// Returns the backend's failure rate over time: dead for a while, briefly healthy, dead again,
+/// partly failing, and finally healthy.
 fn fault(now: Micros) -> f64 {
     match now / 1_000_000 {
         10..25 | 28..31 => 1.0,
@@ -31,7 +32,7 @@ fn rough(seed: u64, trials: u32) -> World {
             loss: 0.05,
             duplication: 0.05,
         },
-        // Some answers take nearly as long as the route's timeout of 2 s.
+        // Some responses take nearly as long as the route's timeout of 2 s.
         slow: Some((0.2, 1_900)),
         policy: BreakerPolicy {
             open_duration: Duration::from_secs(1),
@@ -48,7 +49,8 @@ fn rough(seed: u64, trials: u32) -> World {
     world
 }
 
-/// One test for each promise, over all seeds, so that a failure names the promise.
+/// Runs `check` on the simulation for every seed. Each guarantee has its own test, so that a
+/// failure names the broken guarantee.
 fn on_every_seed(check: impl Fn(&World)) {
     for seed in 1..=30 {
         let mut world = rough(seed, 1 + (seed % 2) as u32);
@@ -98,7 +100,7 @@ fn transitions_are_totally_ordered() {
                     let was = states.insert(pop.clone(), *to).unwrap_or(StateName::Closed);
                     assert_eq!(was, *from, "{happening:?}");
                     transitions += 1;
-                    // The fleet's opening takes the POPs' circuits in.
+                    // Opening the fleet-wide circuit removes the POPs' own circuits.
                     if pop.is_none() && *to == StateName::Open {
                         states.retain(|pop, _| pop.is_none());
                     }
@@ -161,7 +163,7 @@ fn while_everyone_refuses_only_leased_requests_reach_the_backend() {
         let later = |(at, ..): &&(Timestamp, _, Vec<Happening>)| *at >= since;
         let history = world.store.history.iter().filter(later);
         let trials = history.flat_map(|(_, _, h)| h).filter(granted).count();
-        // 2 + 4 + 8 + 16 seconds: four rounds, one request each.
+        // Open periods of 2, 4, 8 and 16 seconds give four rounds, with one trial request each.
         assert_eq!(trials, 4, "seed {seed}");
         assert_eq!(world.reached.len() - before, trials, "seed {seed}");
     }

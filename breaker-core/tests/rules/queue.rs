@@ -1,4 +1,4 @@
-//! `QueueMonitor` and `Limiter` on scripted waits.
+//! Tests `QueueMonitor` and `Limiter` with scripted request latencies.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use breaker_core::{
     waits::Waits,
 };
 
-/// A backend that is asked for ten requests a second.
+/// A simulated backend with a demand of ten requests per second.
 struct Backend {
     monitor: QueueMonitor,
     limiter: Limiter,
@@ -17,7 +17,7 @@ struct Backend {
 }
 
 impl Backend {
-    /// One that has answered after so many seconds for a minute.
+    /// Creates a backend that has responded with a latency of `seconds` for a minute.
     fn usually(seconds: f64) -> Self {
         let now = Timestamp::from_millis(1000);
         let mut backend = Self {

@@ -1,4 +1,5 @@
-//! A quiet backend's evidence reaches far back. Everyday errors must not add up to an opening there.
+//! Tests that occasional errors do not add up to open a low-traffic backend's breaker, even though
+//! its evidence covers a long period.
 
 use breaker_core::{
     AgentId, Breaker, BreakerPolicy, Counts, PopId, Timestamp, Window,
@@ -10,7 +11,8 @@ use breaker_core::{
 
 const WEEK_MS: u64 = 7 * 24 * 3_600_000;
 
-/// How often it opens in `span_ms`, with one request every `apart_ms` at one of these agents.
+/// Returns how often the breaker opens within `span_ms`, when one of the agents sends a request
+/// every `apart_ms`.
 fn openings((pops, per_pop): (usize, usize), apart_ms: u64, errors: f64, span_ms: u64) -> usize {
     let (policy, mut dice) = (BreakerPolicy::default(), fastrand::Rng::with_seed(apart_ms));
     let mut agents = Vec::from_iter((0..pops * per_pop).map(|n| {

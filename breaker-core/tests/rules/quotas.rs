@@ -1,4 +1,4 @@
-//! Parts of a quota add up to it, follow demand, and leave no agent without one.
+//! Tests that the shares of a quota add up to it, follow demand, and give every agent something.
 
 use breaker_core::quota::{ALONE, Claim, FLOOR, alone, split};
 use proptest::{prelude::*, sample::SizeRange};

@@ -1,5 +1,5 @@
-//! `queue::Queue` behaves as it was released: a backend is metered if load makes it slow, and left
-//! alone otherwise.
+//! Tests that `queue::Queue` keeps its released behaviour: a backend is throttled only if load is
+//! what makes it slow.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -8,16 +8,16 @@ use breaker_core::{
     queue::{Flow, Queue, SPAN, Slowness},
 };
 
-/// Workers that each take some time for a request, and a queue without end.
+/// A simulated backend with a fixed number of workers and an unbounded queue.
 struct Backend {
     workers: usize,
     took: u64,
-    /// When each request that is worked on ends, and when it came.
+    /// The end time and arrival time of each request being processed.
     busy: Vec<(u64, u64)>,
     waiting: VecDeque<u64>,
-    /// When each answer was given, and after how long.
+    /// The time and latency of each response.
     answers: VecDeque<(u64, u64)>,
-    /// Requests that wait for an answer by nature, or hang, and delay no others.
+    /// The number of long polls and hung requests, which stay in flight without delaying others.
     silent: usize,
 }
 
@@ -44,7 +44,8 @@ impl Backend {
         }
     }
 
-    /// The mean latency that the control plane knows: over this second and the one before.
+    /// Returns the mean latency as the control plane measures it, over the current and the previous
+    /// second.
     fn took_lately(&self, now: u64) -> Duration {
         let lately = |(at, _): &&(u64, u64)| at / 1000 + 2 > now / 1000;
         let took = self.answers.iter().rev().take_while(lately).map(|a| a.1);
@@ -58,14 +59,15 @@ impl Backend {
 }
 
 struct Run {
-    /// Answers of each second, and the longest time but for one in a hundred.
+    /// The number of responses and the p99 latency in each second.
     seconds: Vec<(usize, u64)>,
     refused: usize,
     last: Slowness,
 }
 
-/// Requests a second come evenly; agents report those in flight every 100 ms and get the new
-/// share a little later. `change` changes the backend over time (ms).
+/// Simulates evenly arriving requests. Agents report their requests in flight every 100 ms, and
+/// receive the new throttle slightly later. `change` modifies the backend, given the time in
+/// milliseconds.
 fn run(
     seconds: u64,
     rate: impl Fn(u64) -> f64,
@@ -132,7 +134,7 @@ fn run(
 
 #[test]
 fn from_the_fifth_second_on_a_backend_with_a_queue_serves_nine_tenths_of_what_it_can_and_quickly() {
-    // 400 requests/s, and 800 come from the fifth second on.
+    // The backend can serve 400 requests/s, and demand rises to 800 after five seconds.
     for (workers, took) in [(40, 100), (20, 50), (8, 20)] {
         let rate = |now| if now < 5000 { 200.0 } else { 800.0 };
         let run = run(40, rate, took, Backend::new(workers, took), |_, _| {});
@@ -187,7 +189,8 @@ fn a_burst_is_no_reason_to_refuse_anybody() {
 
 #[test]
 fn long_polls_that_come_back_and_requests_that_hang_beside_quick_ones_are_no_queue() {
-    // 1,000 clients connect again over four seconds; then a third of the requests hang.
+    // In the first case 1,000 long-poll clients reconnect over four seconds. In the second, a third
+    // of the requests hang.
     for (from, until, a_second) in [(5000, 9000, 250), (5000, 30_000, 100)] {
         let change = |backend: &mut Backend, now: u64| {
             if (from..until).contains(&now) && now.is_multiple_of(1000) {

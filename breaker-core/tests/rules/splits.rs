@@ -1,4 +1,4 @@
-//! When a split's target is rolled back, over seeded traffic of twenty agents.
+//! Tests when a traffic split's target is rolled back, using seeded traffic from twenty agents.
 
 use breaker_core::{
     AgentId, Timestamp,
@@ -7,16 +7,18 @@ use breaker_core::{
 
 use crate::sim::rng;
 
-/// Requests a second, of which the target gets 5 %.
+/// The total requests per second, of which the split target gets 5 %.
 const RATE: u64 = 400;
 
-/// Runs so many seconds. `fails` has the share of failures by agent, second and version: own, target. Returns the second
-/// of the rollback, and the target's failures since it became worse.
+/// Simulates a split for `seconds`. `fails` returns the failure rates of the original service and
+/// the target, by agent and second. Returns the second of the rollback, and the target's failures
+/// since it became worse.
 fn rollback(seed: u64, seconds: u64, fails: impl Fn(usize, u64) -> [f64; 2]) -> Option<(f64, u32)> {
     rollback_beside(0.0, seed, seconds, fails)
 }
 
-/// The same, where one user sends this share of the target's requests, and all of those fail.
+/// Simulates a split like `rollback`, but one user sends the share `one_user` of the target's
+/// requests, and all of those fail.
 fn rollback_beside(
     one_user: f64,
     seed: u64,

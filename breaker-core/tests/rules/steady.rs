@@ -1,5 +1,5 @@
-//! A service's record in the long run: it does not follow noise, in mode manual nothing moves by
-//! itself, and traffic returns as slowly as it should.
+//! Tests failover plans over long periods: plans do not follow noise, nothing moves without
+//! approval in mode `manual`, and traffic fails back no faster than configured.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -21,7 +21,7 @@ use crate::steer::{
     takes,
 };
 
-/// Even numbers in [-1, 1), the same each time (SplitMix64).
+/// A deterministic source of uniform numbers in [-1, 1), based on SplitMix64.
 struct Noise(u64);
 
 impl Noise {
@@ -33,7 +33,7 @@ impl Noise {
         (x >> 11) as f64 / (1_u64 << 52) as f64 - 1.0
     }
 
-    /// Each origin's demand ± 10 %, each priority of it ± 2 % more.
+    /// Varies each POP group's demand by ±10 %, and each priority within it by a further ±2 %.
     fn on(
         &mut self,
         means: &BTreeMap<RegionOrder, ByPriority>,
@@ -51,8 +51,8 @@ fn planned(service: &Service) -> Plan {
     service.steering.plan.clone().expect("a plan")
 }
 
-/// Plans within some seconds of noise that move more than a thousandth of an
-/// origin's traffic.
+/// Applies noisy demand for `seconds`, and counts the plans that move more than a thousandth of a
+/// POP group's traffic.
 fn moves(service: &mut Service, noise: &mut Noise, from: u64, seconds: u64) -> usize {
     let means = service.seen.demand.clone();
     let mut moves = 0;
@@ -72,7 +72,8 @@ fn moves(service: &mut Service, noise: &mut Noise, from: u64, seconds: u64) -> u
     moves
 }
 
-/// Two regions with every priority, where b may take so many requests a second.
+/// Returns a service with two regions and demand at every priority. Region b can serve `capacity`
+/// requests per second.
 fn mixed_pair(capacity: f64) -> Service {
     let mut service = Service::new(&[("a", takes(4000.0)), ("b", takes(capacity))], &[]);
     for (names, rates) in [
@@ -86,7 +87,8 @@ fn mixed_pair(capacity: f64) -> Service {
 
 #[test]
 fn noise_moves_nothing_for_a_minute() {
-    // Nothing is shed; the survivor has room; it has none for all; its own give way.
+    // The cases are: no failure; the surviving region has enough capacity; it has too little; its
+    // own traffic is displaced.
     for (fails, capacity) in [
         (false, 4000.0),
         (true, 8000.0),
@@ -100,13 +102,14 @@ fn noise_moves_nothing_for_a_minute() {
             if fails {
                 service.set("a", dead());
             }
-            // Settled once it has seen about the highest demand: that is held.
+            // Let the plan settle. Once it has seen roughly the peak demand, it keeps planning for
+            // that value.
             moves(&mut service, &mut noise, 200, 20);
             let settled = planned(&service).created.as_millis() - at(0).as_millis();
             let held = (settled + 60_000 - 20_200) / 1000;
             let moved = moves(&mut service, &mut noise, 20_200, held);
             assert!(moved <= 1, "{moved} moves with {capacity} and seed {seed}");
-            // In the long run, a few times a minute that the held demand is let go.
+            // Over a longer period, the planned demand is refreshed a few times per minute.
             let moved = moves(&mut service, &mut noise, 20_200 + held * 1000, 600);
             assert!(moved <= 40, "{moved} moves in ten minutes with {capacity}");
             if !fails {
@@ -128,7 +131,7 @@ fn the_home_share_rises_by_a_tenth_a_second_and_by_what_was_shed() {
         let shares = &plan.origins[&order("a b")].shares;
         (shares[0], 1.0 - shares.iter().sum::<f64>())
     };
-    // A ramp of five seconds, and ten more.
+    // Run a five-second recovery ramp, followed by ten more seconds.
     let mut seen = vec![shares(&service)];
     for tick in 1..=150_u32 {
         let admission = (f64::from(tick) / 50.0).min(1.0);
@@ -143,14 +146,14 @@ fn the_home_share_rises_by_a_tenth_a_second_and_by_what_was_shed() {
     assert_eq!(seen.last().map(|(home, _)| *home), Some(1.0), "{seen:?}");
     for second in seen.windows(11) {
         let ((home, shed), (later, still)) = (second[0], second[10]);
-        // One part, 2 %, may have been due already.
+        // Allow for one failback step of 2 % that may already have been due.
         let most = 0.1 + 0.02 + (shed - still).max(0.0);
         assert!(later - home <= most + 1e-9, "{home} {later}: {seen:?}");
         assert!(still <= shed + 1e-9);
     }
 }
 
-/// Regions that a plan sends an origin's traffic to.
+/// Returns, for each region in `order`, whether the plan sends traffic there.
 fn used(plan: &Plan, order: &RegionOrder) -> Vec<bool> {
     plan.origins[order]
         .shares

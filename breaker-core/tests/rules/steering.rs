@@ -1,4 +1,4 @@
-//! A service's record: plans that come into force, approvals, drains, drills.
+//! Tests a service's steering state: plan activation, approvals, drains and drills.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -41,9 +41,10 @@ fn a_failure_moves_traffic_at_once_and_is_reported_with_its_numbers() {
     assert_eq!(
         service.take_events(),
         [
-            "pay: a admits nothing; of the 3,000 requests/s for a 2,400 go to b, 600 are shed, \
+            "pay: a admits no requests; of the 3,000 requests/s for a, 2,400 go to b, 600 are shed, \
              lowest priority first",
-            "pay sheds 600 of 3,800 requests/s, lowest priority first: no region has room for them",
+            "pay is shedding 600 of 3,800 requests/s, lowest priority first: no region has spare \
+             capacity",
         ]
     );
 }
@@ -62,7 +63,7 @@ fn a_region_that_gets_nothing_gets_0_percent_however_its_parts_are_rounded() {
             ..Plan::default()
         };
         let text = explain::steering::region(&plan, 1, &region("a")).expect("traffic moves");
-        assert!(text.starts_with("by plan r.1 a gets 0 % of its"), "{text}");
+        assert!(text.starts_with("by plan r.1, a gets 0 % of its"), "{text}");
     }
 }
 
@@ -71,15 +72,15 @@ fn a_region_that_nobody_prefers_may_fail_without_a_contradiction() {
     let mut service = pair();
     service.set("b", dead());
     for (demand, expected) in [
-        (3000.0, "all 3,000 requests/s go to their first region, a"),
-        (0.0, "hardly anybody sends requests"),
+        (3000.0, "all 3,000 requests/s go to their preferred region, a"),
+        (0.0, "there is almost no traffic"),
     ] {
         service.seen.demand.insert(order("a b"), normal(demand));
         service.steering.plan = None;
         service.tick(at(0));
         let plan = service.steering.plan.as_ref().expect("a plan");
         let text = explain::steering::plan("pay", plan);
-        assert_eq!(text, format!("pay: b admits nothing; {expected}"));
+        assert_eq!(text, format!("pay: b admits no requests; {expected}"));
     }
 }
 
@@ -108,8 +109,8 @@ fn the_way_back_takes_ten_seconds_and_is_reported_twice() {
     assert_eq!(
         service.take_events(),
         [
-            "pay: of the 3,000 requests/s for a 2,940 go to b",
-            "pay: all 3,000 requests/s go to their first region",
+            "pay: of the 3,000 requests/s for a, 2,940 go to b",
+            "pay: all 3,000 requests/s go to their preferred region",
         ]
     );
 }
@@ -150,8 +151,8 @@ fn in_mode_manual_nothing_moves_until_somebody_approves() {
     assert_eq!(
         service.take_events(),
         [
-            "waits for approval: pay: a admits nothing; of the 3,000 requests/s for a 3,000 go to b",
-            "approved: pay: a admits nothing; of the 3,000 requests/s for a 3,000 go to b",
+            "failover plan awaiting approval: pay: a admits no requests; of the 3,000 requests/s for a, 3,000 go to b",
+            "failover plan approved: pay: a admits no requests; of the 3,000 requests/s for a, 3,000 go to b",
         ]
     );
 }
@@ -204,8 +205,8 @@ fn a_drain_moves_traffic_in_either_mode_and_runs_out() {
         assert_eq!(
             service.take_events()[..2],
             [
-                "ann drains a of pay for 60 s: new kernel",
-                "pay: a is drained; of the 3,000 requests/s for a 3,000 go to b",
+                "ann drained region a of pay for 60 s: new kernel",
+                "pay: a is drained; of the 3,000 requests/s for a, 3,000 go to b",
             ]
         );
     }
@@ -223,7 +224,7 @@ fn the_mix_is_committed_when_it_moved() {
     service.seen.demand.insert(order("a b"), demand);
     assert!(service.tick(at(2000)));
     assert!(service.steering.mix.shares()[Priority::Low] > 0.09);
-    // Each origin has its own, and keeps it when its demand ends.
+    // Each group of POPs has its own priority mix, and keeps it when its demand stops.
     let mix = |service: &Service| {
         let plan = service.steering.plan.as_ref().expect("a plan");
         plan.origins[&order("a b")].mix.shares()[Priority::Low]
@@ -269,7 +270,8 @@ fn learned_capacities_are_shown_and_shed_nothing() {
     service.set("a", admits(0.0, crate::steer::unknown()));
     service.tick(at(1000));
     assert_eq!(service.in_force(), ["a b: 0.000 1.000"]);
-    // About the same: replicas may differ.
+    // A slightly lower learned capacity is not committed, because replicas' measurements may
+    // differ.
     service.seen.learned = map(&[("b", 450.0)]);
     assert!(!service.tick(at(2000)));
     assert_eq!(service.steering.learned[&region("b")], 500.0);
@@ -286,7 +288,7 @@ fn a_pop_that_cannot_reach_its_region_gets_all_the_room_that_the_others_leave() 
         plan.origins[&order("a b")].headrooms[1]
     };
     service.tick(at(0));
-    // 48 requests/s for all 180 that could come.
+    // The 48 requests/s of spare capacity are shared among all 180 requests/s that could fail over.
     assert!((headroom(&service) - 48.0 / 180.0).abs() < 1e-9);
     service.seen.cut_off = [(order("a b"), 1.0 / 3.0)].into();
     assert!(service.tick(at(1000)));
@@ -343,7 +345,7 @@ fn a_drill_that_moves_the_traffic_passes_and_says_how_fast() {
     };
     service.seen.drill = Some(seen.clone());
     service.tick(at(1100));
-    // The breaker opens, the plan moves; then the traffic has moved.
+    // First the breaker opens and the plan changes. Then the measured traffic follows.
     service.set("a", dead());
     seen.open = true;
     seen.recent = callers(2500.0, 30.0, 470.0);
@@ -362,9 +364,11 @@ fn a_drill_that_moves_the_traffic_passes_and_says_how_fast() {
     assert_eq!(
         service.take_events(),
         [
-            "the drill (all requests to pay/a without a connection) passed: 100.0 % of requests \
-             succeeded at the end, 99.0 % were needed; noticed after 0.3 s, moved after 0.6 s; of \
-             30,000 requests 29,500 were served, 30 failed, 470 were refused; worst p99 40 ms"
+            "the drill (all requests to pay/a failing to connect) passed: 100.0 % of requests \
+             succeeded at the end, and 99.0 % were required; fault detected after 0.3 s, traffic \
+             moved after 0.6 s; of \
+             30,000 requests, 29,500 were served, 30 failed, 470 were rejected; worst p99 latency \
+             40 ms"
         ]
     );
     let report = service.steering.drill.as_ref().map(|d| d.report.clone());
@@ -373,8 +377,9 @@ fn a_drill_that_moves_the_traffic_passes_and_says_how_fast() {
     assert_eq!(report.at_end, rates(0.0, 3000.0));
 }
 
-/// When a drill's traffic had moved: 10 requests a second of which the plan knows 20, and
-/// after a second `left` of them at the region that fails, and these for callers.
+/// Returns when a drill counts its traffic as moved. The real rate is 10 requests/s while the plan
+/// assumes 20. After a second, `left` requests/s remain at the failing region, and clients see the
+/// outcomes in `recent`.
 fn moved_with(left: f64, recent: Callers) -> Option<Duration> {
     let mut service = pair();
     service.tick(at(0));
@@ -429,7 +434,7 @@ fn a_guard_ends_a_drill_once_its_grace_is_over() {
         state(&mut service, &seen, at(2900)),
         Some(DrillState::Running)
     );
-    // Too few to judge.
+    // Four requests are too few to abort the drill.
     seen.recent = callers(1.0, 3.0, 0.0);
     assert_eq!(
         state(&mut service, &seen, at(3100)),
@@ -441,7 +446,8 @@ fn a_guard_ends_a_drill_once_its_grace_is_over() {
         Some(DrillState::GuardTripped)
     );
     assert!(service.take_events().pop().is_some_and(|last| last.contains(
-        "was ended by its guard: 49.0 % of requests succeeded in the last second, the guard needs 50.0 %"
+        "was aborted by its safety limit: 49.0 % of requests succeeded in the last second, below \
+         the minimum of 50.0 %"
     )));
 }
 
@@ -499,7 +505,7 @@ fn one_drill_at_a_time_and_it_can_be_stopped() {
     assert!(service.act(start(at(400)), at(400)));
 }
 
-/// "a" is out of traffic because of a drill, until `ends`.
+/// Returns a service whose region "a" was taken out of traffic by a drill that ended at `ends`.
 fn rehearsed(settings: impl Fn(Service) -> Service, ends: u64) -> Service {
     let mut service = settings(pair());
     service.tick(at(0));

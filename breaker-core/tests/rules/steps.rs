@@ -16,11 +16,11 @@ const POPS: [&str; 3] = ["fra", "iad", "sin"];
 enum Weather {
     Calm,
     Silent,
-    /// Every POP fails everything.
+    /// Every request fails at every POP.
     Dead,
-    /// One POP fails everything.
+    /// Every request fails at the POP with this index.
     DeadIn(usize),
-    /// Enough to cut a ramp, not enough to open.
+    /// Enough requests fail to reduce a ramp, but not enough to open the breaker.
     Uneasy,
 }
 
@@ -28,7 +28,8 @@ enum Weather {
 enum Act {
     Wait(u64),
     Tick(Weather, bool),
-    /// From now on so much of a demand of hundreds is refused as overload.
+    /// From now on, the backend rejects this share of its requests as overload, out of a demand of
+    /// several hundred.
     Overload(f64),
     Grant(usize),
     Trial(usize, TrialOutcome),
@@ -119,7 +120,8 @@ fn verdict(weather: Weather, breaker: &Breaker, policy: &BreakerPolicy, now: Tim
             .filter(|c| c.pop == pop(at))
             .map(|c| {
                 let mut window = Window::default();
-                // The slot that holds now may begin before the last change.
+                // Record in the next time slot, because the current one may have started before the
+                // last state change.
                 window.record(now + Duration::from_millis(20), counts);
                 (c.agent, window)
             })
@@ -140,8 +142,7 @@ struct World {
     policy: BreakerPolicy,
     breaker: Breaker,
     now: Timestamp,
-    /// Every lease ever granted and not yet ended, whether or not the breaker
-    /// still knows it.
+    /// Every trial lease that was granted and has not ended, even if the breaker has dropped it.
     out: Vec<TrialLease>,
     granted: u64,
     wake_at: Option<Timestamp>,
@@ -162,7 +163,7 @@ impl World {
         }
     }
 
-    /// The load that results from the breaker's admission.
+    /// Returns the load that results from the share that the breaker currently admits.
     fn load(&self) -> Load {
         let passing = self.breaker.admission(&self.policy, None, self.now);
         let tried = (400.0 * passing) as u64;
@@ -242,7 +243,8 @@ impl World {
         });
     }
 
-    /// Every circuit is closed, and evidence from the drill changes nothing.
+    /// Resets the breaker, and checks that every circuit is closed and that evidence from the drill
+    /// has no effect.
     fn reset(&mut self) {
         let out = std::mem::take(&mut self.out);
         self.step(Input::Reset);
@@ -327,8 +329,8 @@ impl World {
         }
     }
 
-    /// With demand, a healthy backend and nothing else, it ends in full
-    /// admission: within how long?
+    /// Asserts that, with demand and a healthy backend, the breaker admits all traffic again within
+    /// `limit`.
     fn heals_within(&mut self, limit: Duration) {
         let start = self.now;
         self.overload = 0.0;
@@ -346,14 +348,16 @@ impl World {
                 return;
             }
             assert!(self.now.since(start) < limit, "still {:?}", self.breaker);
-            // As a driver would: at the deadline, or when an answer is due.
+            // Advance time as the control plane would: to the next deadline, or to when a response
+            // is due.
             let soon = self.now + Duration::from_millis(500);
             self.now = self.wake_at.map_or(soon, |at| at.min(soon));
         }
     }
 }
 
-/// Enough for every pair of acts in every state many times over; seconds in all.
+/// The number of property test cases. This covers every pair of actions in every state many times,
+/// and takes a few seconds.
 const CASES: u32 = 2000;
 
 proptest! {
@@ -365,9 +369,9 @@ proptest! {
         for act in &acts {
             world.act(act);
         }
-        // The longest override, open period with jitter, leases that are still
-        // out, trials, ramp, and three times the longest open period of good
-        // traffic to forget trips by.
+        // The limit adds up the longest override, an open period with jitter, outstanding leases,
+        // the trials, the ramp, and three maximum open periods of healthy traffic to clear the trip
+        // count.
         world.heals_within(Duration::from_secs(20 + 36 + 20 + 10 + 20 + 3 * 60));
     }
 }

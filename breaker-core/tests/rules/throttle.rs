@@ -1,5 +1,5 @@
-//! A fleet in front of a backend that takes so many requests a second and answers
-//! 503 to the excess. Printed figures: run with `--nocapture`.
+//! Tests a simulated fleet in front of a backend that has a fixed capacity and responds with 503 to
+//! the excess. Run with `--nocapture` to see the measurements.
 
 use std::{cell::RefCell, rc::Rc};
 
@@ -7,12 +7,12 @@ use breaker_core::breaker::{Happening, StateName};
 
 use crate::sim::{Micros, Network, Setup, World, secs};
 
-/// Work in a leaky bucket: a request that does not fit is refused, which costs a
-/// part of its work too.
+/// A backend modelled as a leaky bucket of work. A request that does not fit is rejected, which
+/// also costs some work.
 struct Backend {
-    /// Requests a second.
+    /// The backend's capacity, in requests per second.
     capacity: f64,
-    /// Work of refusing one, in requests.
+    /// The cost of rejecting a request, as a fraction of the cost of serving one.
     refusing: f64,
     level: f64,
     at: Micros,
@@ -20,10 +20,11 @@ struct Backend {
     taken: Vec<Micros>,
 }
 
-/// The bucket holds this much work, like a queue for 100 ms.
+/// The amount of work that the backend can queue, in seconds.
 const QUEUE_S: f64 = 0.1;
 
-/// Refusals lie this much work ahead at most: the rest is dropped by the kernel.
+/// The maximum backlog of work spent on rejections, in seconds. The kernel drops anything beyond
+/// that.
 const BACKLOG_S: f64 = 1.0;
 
 impl Backend {
@@ -84,7 +85,7 @@ impl Scene {
     }
 
     fn set_capacity(&mut self, capacity: f64) {
-        // Catches up with the work done until now.
+        // Account for the work done at the old capacity before changing it.
         let mut backend = self.backend.borrow_mut();
         let done = backend.capacity * (self.world.now - backend.at) as f64 / 1e6;
         backend.level = (backend.level - done).max(0.0);
@@ -100,7 +101,7 @@ impl Scene {
             .map_or(1.0, |t| t.admission)
     }
 
-    /// Requests a second that the backend took in the last so many.
+    /// Returns the requests per second that the backend accepted over the last `seconds`.
     fn taken(&self, seconds: u64) -> f64 {
         self.rate(&self.backend.borrow().taken, seconds)
     }
@@ -115,7 +116,7 @@ impl Scene {
         late.count() as f64 / seconds as f64
     }
 
-    /// How often a circuit opened.
+    /// Returns how often any circuit has opened.
     fn trips(&self) -> usize {
         let opened = |h: &&&Happening| {
             matches!(
@@ -191,8 +192,8 @@ const CASES: [Case; 6] = [
 
 const SEEDS: u64 = 4;
 
-/// These backends refuse everything for a moment when their capacity falls, until
-/// their queue is that much shorter: at any other threshold they count as dead.
+/// An overload threshold of 100 %. When their capacity falls, these backends briefly reject
+/// everything until their queue shrinks, and would count as dead at any lower threshold.
 const PATIENT: f64 = 1.0;
 
 fn scene(case: &Case, seed: u64, capacity: f64) -> Scene {
@@ -237,7 +238,8 @@ fn when_it_takes_everything_again_everything_passes_within_two_seconds() {
         for seed in 1..=SEEDS {
             let mut scene = scene(case, seed, 0.5);
             scene.run(30);
-            // A throttle under which nothing is refused ends for a moment.
+            // The throttle lifts briefly whenever the backend rejects nothing, so wait for it to
+            // return.
             if scene.admission() == 1.0 {
                 scene.run(3);
             }
@@ -287,8 +289,8 @@ fn a_backend_at_its_limit_is_left_alone() {
     }
 }
 
-/// Refusing takes half the work of serving: at twice its capacity it does
-/// nothing else.
+/// Rejecting a request costs half as much as serving one, so at twice its capacity the backend only
+/// rejects.
 #[test]
 fn without_a_throttle_a_backend_that_works_to_refuse_flaps_and_with_one_it_serves() {
     let minutes = |metered: bool| {
@@ -318,7 +320,8 @@ fn without_a_throttle_goodput_collapses_where_the_breaker_does_not_open() {
     let goodput = |metered: bool| {
         let mut setup = Setup::even(1, 20, 4, 400.0);
         setup.policy.overload_throttle = metered;
-        // As long as it takes something it stays closed.
+        // With this threshold, the breaker stays closed as long as the backend accepts any
+        // requests.
         setup.policy.overload_rate_threshold = PATIENT;
         let mut scene = Scene::new(setup, Backend::new(500.0, 0.4));
         scene.run(20);
@@ -394,6 +397,7 @@ fn a_few_changes_get_events_and_not_every_step() {
     let set = scene.happened(|h| matches!(h, Happening::ThrottleSet { .. }));
     let ended = scene.happened(|h| matches!(h, Happening::ThrottleEnded(_)));
     assert!((1..=8).contains(&set), "set {set} times");
-    // Its first test may fail, as it compares with a backend whose queue was empty.
+    // The throttle may end once early, because its first test compares with a backend whose queue
+    // was still empty.
     assert!((1..=2).contains(&ended), "ended {ended} times");
 }

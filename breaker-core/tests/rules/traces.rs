@@ -1,7 +1,9 @@
-//! Recorded sequences of commands for one backend in text files, each with its output.
+//! Replays the command sequences in `tests/traces` against one breaker, and compares the output
+//! with the recorded text.
 //!
-//! `> TIME COMMAND…` lines are run, and their output follows them. To write the printed lines
-//! anew, and then read them: `UPDATE_TRACES=1 cargo test -p breaker-core traces::`.
+//! Lines of the form `> TIME COMMAND…` are run, and their expected output follows them. To
+//! regenerate the output, run `UPDATE_TRACES=1 cargo test -p breaker-core traces::`, then review
+//! the changes.
 
 #![allow(clippy::unwrap_used)] // A test may panic.
 
@@ -69,7 +71,7 @@ impl Default for World {
             policy: BreakerPolicy::default(),
             breaker: Breaker::new(1, Timestamp::default()),
             windows: BTreeMap::new(),
-            // Learned: nothing failed in calm times.
+            // Start with a learned baseline in which no request failed.
             baseline: Baseline {
                 requests: 1000,
                 ..Baseline::default()

@@ -1,4 +1,5 @@
-//! Decisions as weights: what moves, and what a proxy that sees little may refuse.
+//! Tests how decisions become weights for Envoy and HAProxy: which traffic moves, and what those
+//! proxies may reject.
 
 use std::time::Duration;
 
@@ -51,7 +52,8 @@ fn alone(circuit: Circuit, recent: Recent) -> Region {
     region(circuit, &BreakerPolicy::default().alone(), recent)
 }
 
-/// Requests that were served, failed and were left, each after so many milliseconds.
+/// Builds a report from the counts of served, failed and abandoned requests, each taking `millis`
+/// milliseconds.
 fn ends(counts: [u64; 3], millis: u64) -> Ends {
     let mut ends = Ends::default();
     [ends.served, ends.failed, ends.gone] = counts;
@@ -82,7 +84,7 @@ fn planned(bands: &[(f64, f64)], regions: &[Region]) -> Option<Weights> {
     )
 }
 
-/// Each region's share and refusals, in %.
+/// Returns each region's share of traffic and share of rejections, in percent.
 fn percents(weights: Option<Weights>) -> Vec<(u32, u32)> {
     let percent = |share: f64| (share * 100.0).round() as u32;
     let weights = weights.expect("weights");
@@ -160,12 +162,12 @@ fn a_survivor_gets_no_more_than_the_plan_has_room_for() {
         percents(planned(&[(0.0, 0.0), (0.4, 0.0)], &regions)),
         [(60, 100), (40, 0)]
     );
-    // The plan is a moment old.
+    // The plan is slightly out of date, and still sends all traffic to the open region.
     assert_eq!(
         percents(planned(&[(1.0, 0.0), (0.0, 0.4)], &regions)),
         [(60, 100), (40, 0)]
     );
-    // More is wanted than both regions' `capacity_rps`.
+    // Demand exceeds the combined `capacity_rps` of both regions.
     let well = [Region::default(), Region::default()];
     assert_eq!(
         percents(planned(&[(0.6, 0.0), (0.2, 0.0)], &well)),
@@ -186,7 +188,7 @@ fn a_trial_gets_two_requests_a_second_and_lifts_a_refusal_for_one_at_a_time() {
     assert_eq!(percents(Some(refused)), [(100, 0)]);
 }
 
-/// A second of these outcomes, which ended so many seconds ago.
+/// Returns one second of the given outcomes, ending `ago` seconds ago.
 fn sample(counts: [u64; 3], ago: u64) -> Recent {
     let mut recent = Recent::default();
     for ago in [ago + 1, ago] {

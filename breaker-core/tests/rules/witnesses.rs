@@ -1,5 +1,5 @@
-//! Evidence that must not open a backend for others: that of a region's only agent, of one URL,
-//! or of one caller.
+//! Tests that failures seen by a backend's only agent, or caused by one URL or one client, do not
+//! open the breaker for everyone else.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ const FAILED: Counts = Counts {
     ..GOOD
 };
 
-/// Requests 20 ms apart up to now, the last of them last.
+/// Builds a window from `requests`, spaced 20 ms apart and ending just before now.
 fn seen(requests: &[Counts]) -> Window {
     let mut window = Window::default();
     for (nth, counts) in requests.iter().rev().enumerate() {
@@ -29,13 +29,13 @@ fn seen(requests: &[Counts]) -> Window {
     window
 }
 
-/// The verdict on the traffic of one agent of POP `fra`, with so many agents connected there and
-/// so many known everywhere.
+/// Returns the verdict when one agent in POP `fra` saw `window`. `connected` is the number of
+/// agents in that POP, and `known` is the number in the whole fleet.
 fn judged(window: &Window, connected: u32, known: u32, accused: Vec<Accused>) -> Verdict {
     judged_of(&["f1"], window, connected, known, accused)
 }
 
-/// The same where several agents of that POP saw the same.
+/// Returns the verdict when each of several `agents` in POP `fra` saw the same `window`.
 fn judged_of(
     agents: &[&str],
     window: &Window,
@@ -69,11 +69,11 @@ fn the_only_agent_that_uses_a_region_opens_it_for_itself_alone() {
     let verdict = judged(&window, 3, 5, Vec::new());
     assert!(!verdict.fleet && verdict.pops.is_empty());
     assert_eq!(verdict.evidence.suspects.len(), 1, "and is named");
-    // It is its POP's only agent, so a circuit that opens there binds only itself.
+    // The agent is the only one in its POP, so opening that POP's circuit affects nobody else.
     let verdict = judged(&window, 1, 5, Vec::new());
     assert!(!verdict.fleet);
     assert_eq!(verdict.pops.len(), 1);
-    // It is the whole fleet.
+    // The agent is the only one in the fleet, so its evidence opens the fleet-wide circuit.
     assert!(judged(&window, 1, 1, Vec::new()).fleet);
 }
 
@@ -116,8 +116,8 @@ fn one_url_or_caller_that_fails_again_and_again_opens_nothing_for_others() {
         let verdict = judged(&all, 1, 1, vec![one]);
         assert!(!verdict.fleet && verdict.pops.is_empty());
         let text = explain::evidence(&verdict.evidence);
-        assert!(text.contains("nothing is opened for others"), "{text}");
-        // It makes nearly all of the requests.
+        assert!(text.contains("other requests are not affected, so the breaker stays closed"), "{text}");
+        // A URL or client that sends nearly all requests does open the breaker.
         assert!(judged(&all, 1, 1, vec![accused(kind, own.clone(), 0.9)]).fleet);
     }
 }
@@ -142,14 +142,14 @@ fn the_first_request_of_a_new_agent_does_not_count_as_all_of_its_traffic() {
         ..accused(AccusedKind::Url, own, 1.0)
     };
     assert!(!judged(&all, 1, 1, vec![new.clone()]).fleet);
-    // Beside the counts of others it hardly matters.
+    // A share measured over few requests has little weight when merged with other agents' counts.
     let mut merged = vec![accused(AccusedKind::Url, Window::default(), 0.1)];
     named::merge(&mut merged, std::slice::from_ref(&new));
     assert!(
         merged[0].share < 0.2 && merged[0].share_of == 65,
         "{merged:?}"
     );
-    // There are no other requests.
+    // The breaker opens if the failing URL accounts for all requests.
     let only = seen(&[FAILED; 20]);
     let new = Accused {
         window: only.clone(),

@@ -1,63 +1,66 @@
-//! How many requests one agent may have in flight at a region that other POPs prefer.
+//! Limits the requests that one agent has in flight to a failover region.
 //!
-//! Each quick answer raises this limit and each slow request lowers it. Agents use the
-//! [learned limit](crate::backpressure) instead.
+//! Each fast response raises the limit, and each slow request lowers it. This module is kept for
+//! its released API. Agents use the [learned limit](crate::backpressure) instead.
 
 use std::time::Duration;
 
 use crate::queue::{OVERTAKES, QueueMonitor, patience::REMEMBERED};
 use crate::waits::{Ages, Waits};
 
-/// An answer is quick within this multiple of the latency at home, and so many seconds for the distance;
+/// A response counts as fast within `OF_HOME` times the preferred region's latency, plus
+/// `FOR_DISTANCE` seconds for the longer network path.
 const OF_HOME: f64 = 1.3;
 const FOR_DISTANCE: f64 = 0.4;
 
-/// or within this multiple of the region's own quickest answer;
+/// A response also counts as fast within this multiple of the region's own fastest response.
 const OF_QUICKEST: f64 = 1.5;
 
-/// or within this share of the time that callers were seen to wait.
+/// A response also counts as fast within this share of the time that clients were seen to wait.
 const OF_PATIENCE: f64 = 0.3;
 
-/// So many slow requests in a row show a queue.
+/// The number of consecutive slow requests that indicates a queue.
 const IN_A_ROW: f64 = 3.0;
 
-/// A limit of less than no request is a pause.
+/// The lowest value of the limit. A negative limit pauses requests until it has risen again.
 const LEAST: f64 = -2.0;
 
 /// Limits the requests that one agent fails over to one backend.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct FailoverLimit {
-    /// Requests in flight; `None`: any number.
+    /// The maximum number of requests in flight, or `None` for no limit.
     limit: Option<f64>,
-    /// Seconds within which an answer is quick.
+    /// The latency, in seconds, within which a response counts as fast.
     quick_within: Option<f64>,
-    /// Requests that still wait and were counted as slow.
+    /// The number of pending requests that were already counted as slow.
     counted: f64,
-    /// Requests that have waited so long that they may be long polls. They do not use the limit.
+    /// The number of requests pending for so long that they may be long polls. These do not count
+    /// against the limit.
     overtaken: u64,
-    /// Slow requests that no quick answer has made up for.
+    /// The number of slow requests that fast responses have not yet cancelled out.
     slow: f64,
-    /// Seconds that its quickest answer took.
+    /// The latency of the backend's fastest response, in seconds.
     quickest: Option<f64>,
-    /// Slow answers in a row at a limit of one request or none.
+    /// The latencies of consecutive slow responses while the limit was at most one request.
     slow_alone: Ages,
-    /// The longest wait of a held request; older waits count less.
+    /// The longest time that a request has waited in the agent's queue, decaying over time.
     held_for: Duration,
 }
 
-/// What became of requests since the last sample.
+/// The outcomes of requests since the last sample.
 #[derive(Clone, Copy)]
 struct Sample {
     quick: f64,
-    /// Each counts once, as soon as it has waited too long.
+    /// The number of slow requests. Each is counted once, as soon as it has waited too long.
     slow: f64,
-    /// Slow ones whose callers left.
+    /// The number of slow requests whose clients gave up.
     left: f64,
 }
 
 impl FailoverLimit {
-    /// Adds the `waits` of the time that has `passed`, which `monitor` has just observed. Meanwhile a
-    /// caller was seen to wait at the agent for `held_for`.
+    /// Updates the limit from the `waits` of the last `passed`, which `monitor` must have just
+    /// observed. `held_for` is how long a client was seen to wait in the agent's queue during that
+    /// time.
     pub fn observe(
         &mut self,
         monitor: &QueueMonitor,
@@ -77,7 +80,7 @@ impl FailoverLimit {
         self.overtaken = waits.waiting.longer_than(OVERTAKES * quick_within).total();
         let queued = waits.in_flight.saturating_sub(self.overtaken);
         self.limit = match self.limit {
-            // Nothing is slow until a usual latency is known.
+            // No request counts as slow until a baseline latency is known.
             _ if monitor.expected() <= 0.0 => {
                 self.slow = 0.0;
                 None
@@ -88,18 +91,19 @@ impl FailoverLimit {
                 None
             }
             Some(limit) => {
-                // Without requests only time can raise it.
+                // With no requests in flight, there are no fast responses, so raise the limit with
+                // time instead.
                 let idle = match queued {
                     0 => passed.as_secs_f64() / quick_within,
                     _ => 0.0,
                 };
-                // The backend may still work on a request whose caller has left, so its place is not free.
+                // Subtract abandoned requests, because the backend may still be working on them.
                 Some((limit + quick + (idle - slow) / 2.0 - left).max(LEAST))
             }
         };
     }
 
-    /// Requests that may be in flight; `None`: any number.
+    /// Returns the maximum number of requests in flight, or `None` if there is no limit.
     pub fn get(&self) -> Option<u32> {
         self.limit
             .map(|limit| (limit.round() as u32).saturating_add(self.overtaken as u32))
@@ -117,15 +121,16 @@ impl FailoverLimit {
     }
 
     fn quick_within(&self, monitor: &QueueMonitor) -> f64 {
-        // A few patient callers do not speak for the others, once those were seen to leave.
+        // Once most clients were seen to give up, use their timeout even if a few wait longer.
         let patience = monitor.state().patience.unwrap_or(f64::INFINITY);
         (OF_HOME * monitor.expected() + FOR_DISTANCE)
             .max(OF_QUICKEST * self.quickest.unwrap_or_default())
             .max(OF_PATIENCE * patience.min(self.held_for.as_secs_f64()))
     }
 
-    /// Learns how quick the backend can be. If single requests are slow again and again, the limit shortens
-    /// no wait: the backend has become slower. That is accepted until a caller leaves.
+    /// Learns the backend's best achievable latency. If requests sent one at a time are repeatedly
+    /// slow, the backend itself has become slower and the limit cannot help. The new latency is
+    /// then accepted until a client gives up.
     fn learn(&mut self, answered: &Ages, sample: Sample, at_home: f64) {
         let known = [
             self.quickest,
@@ -149,7 +154,8 @@ mod tests {
     use super::*;
     use crate::Timestamp;
 
-    /// A second in which requests were answered after, and still wait for, these milliseconds.
+    /// Simulates one second, given the latencies of the served requests and the ages of the pending
+    /// ones in milliseconds.
     fn second(limit: &mut FailoverLimit, answered: &[u64], waiting: &[u64]) -> Option<u32> {
         let mut waits = Waits {
             in_flight: waiting.len() as u64,

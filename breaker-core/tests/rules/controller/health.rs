@@ -1,4 +1,5 @@
-//! Whether a region can serve, and where the plan counts differently.
+//! Tests whether a region can serve, and how the failover planner's view differs from the clients'
+//! view.
 
 use breaker_core::{
     Evidence, Mode, Throttle,
@@ -7,7 +8,7 @@ use breaker_core::{
 
 use super::scene::{FAILED, SERVED, Scene};
 
-/// The region as callers meet it, and as the plan counts it.
+/// Returns the region's availability as clients see it and as the failover planner sees it.
 fn both(scene: &Scene, evidence: Option<&Evidence>) -> [Availability; 2] {
     [Availability::of, Availability::for_plan]
         .map(|of| of(&scene.breaker, evidence, &scene.policy, scene.now))

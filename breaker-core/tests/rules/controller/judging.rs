@@ -1,4 +1,5 @@
-//! Evidence, the baseline, and the time of the next look.
+//! Tests how the controller evaluates evidence, learns the baseline, and schedules the next
+//! evaluation.
 
 use std::time::Duration;
 
@@ -53,7 +54,8 @@ fn the_blast_radius_limit_turns_a_trip_into_an_event() {
     assert_eq!(conclusion.next_look, HOT);
 }
 
-/// Each agent's last failures share a slot with successes: 80 % fail, and 90 % would open it.
+/// Returns a scene in which 80 % of the latest requests failed, just below the 90 % that would open
+/// the breaker. The failures share a time slot with successes.
 fn just_short_of_opening() -> Scene {
     let mut scene = Scene::new();
     scene.policy = scene.policy.alone();
@@ -77,7 +79,7 @@ fn it_opens_when_the_local_breakers_of_all_its_agents_have_and_says_so() {
     assert_eq!(scene.state(), StateName::Open);
     assert_eq!(
         explain::evidence(&evidence),
-        "16 of 20 requests failed since the onset; the local breakers of all agents are open"
+        "16 of 20 requests failed since the problem began; the local breakers of all agents are open"
     );
 }
 

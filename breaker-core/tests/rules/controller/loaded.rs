@@ -1,4 +1,5 @@
-//! A controller before a backend with workers and a queue, by the millisecond.
+//! Simulates a controller in front of a backend with workers and a queue, in steps of one
+//! millisecond.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -10,33 +11,34 @@ use breaker_core::{
     waits::Waits,
 };
 
-/// Milliseconds between two looks.
+/// The interval between the controller's evaluations, in milliseconds.
 const LOOK: u64 = 100;
 
-/// What became of the requests of some seconds.
+/// The outcomes of the requests during one simulated period.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Got {
     pub(crate) served: u64,
-    /// By the throttle.
+    /// The number of requests rejected by the throttle.
     pub(crate) refused: u64,
-    /// By the backend.
+    /// The number of requests rejected by the backend.
     pub(crate) shed: u64,
     pub(crate) late: u64,
     pub(crate) longest_ms: u64,
 }
 
-/// Times are milliseconds. The backend works on requests whose callers have left, too.
+/// A simulated backend and its controller, with times in milliseconds. The backend keeps working on
+/// requests whose clients have disconnected.
 pub(crate) struct Loaded {
     pub(crate) rate: f64,
     pub(crate) workers: usize,
     pub(crate) takes: u64,
-    /// More waiting requests get a 503.
+    /// The backend's queue capacity. Requests beyond it get a 503.
     pub(crate) queue: usize,
-    /// So does every n-th request, whatever the load.
+    /// Every n-th request gets a 503, regardless of the load.
     pub(crate) sheds_every: u64,
     pub(crate) patience: u64,
     pub(crate) stands_still: bool,
-    /// Requests that hang beside the others.
+    /// The number of requests that hang without blocking the others.
     pub(crate) hanging: u64,
     pub(crate) latency_target: Option<Duration>,
     pub(crate) elsewhere: Elsewhere,
@@ -44,10 +46,11 @@ pub(crate) struct Loaded {
     pub(crate) breaker: Breaker,
     pub(crate) controller: Controller,
     now: u64,
-    /// Parts of a request that are due, and admitted.
+    /// Fractional accumulators for the requests that are due to arrive and due to be admitted.
     due: (f64, f64),
     sent: u64,
-    /// When each waiting request came; when each running one ends, and came.
+    /// The arrival time of each queued request. `running` holds the end and arrival times of the
+    /// requests being processed.
     waiting: VecDeque<u64>,
     running: Vec<(u64, u64)>,
     waits: Waits,
@@ -57,7 +60,8 @@ pub(crate) struct Loaded {
 }
 
 impl Loaded {
-    /// It can serve 100 requests a second, and has served 50 for a while.
+    /// Creates a backend that can serve 100 requests/s and has been serving 50 requests/s for a
+    /// while.
     pub(crate) fn new() -> Self {
         let mut loaded = Self {
             rate: 50.0,

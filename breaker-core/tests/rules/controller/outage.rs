@@ -1,4 +1,4 @@
-//! While callers suffer, an open backend is tried soon.
+//! Tests that an open backend is tried again quickly while its clients have no other region.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use breaker_core::{
 
 use super::scene::{FAILED, NOTHING, SERVED, SLOW, Scene, secs};
 
-/// One tick under the policy in force.
+/// Runs one tick with the policy that the controller selects for the situation.
 fn tick(scene: &mut Scene, is_alone: bool, tuning: Tuning) {
     let configured = BreakerPolicy::default();
     let policy =
@@ -30,7 +30,7 @@ fn opened() -> Scene {
     scene
 }
 
-/// How long it takes until so many leases are out.
+/// Returns the time until the given number of trial leases is outstanding.
 fn until_leases(scene: &mut Scene, leases: usize, is_alone: bool, tuning: Tuning) -> Duration {
     let began = scene.now;
     while scene.lessees().len() < leases {

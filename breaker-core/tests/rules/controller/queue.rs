@@ -1,4 +1,4 @@
-//! Only what would be late is refused.
+//! Tests that the queue limiter rejects only requests that would be served too late.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use super::loaded::Loaded;
 fn a_crowd_is_served_at_the_backends_capacity_and_all_are_admitted_when_it_has_left() {
     let mut backend = Loaded::new();
     backend.rate = 300.0;
-    // The first callers leave, and the backend works off what was sent until then.
+    // Let the first clients give up, and the backend work through the requests sent until then.
     backend.run(18);
     let got = backend.run(20);
     assert!(got.served >= 1950 && got.late == 0, "{got:?}");
     let said = explain::queue(&backend.controller.queue());
     assert!(
-        said.contains("callers leave after 2.9 s; it serves "),
+        said.contains("clients give up after 2.9 s; the backend serves "),
         "{said}"
     );
     backend.rate = 50.0;
@@ -96,7 +96,7 @@ fn a_stall_that_callers_outlast_refuses_nobody_and_a_long_one_leaves_no_backlog(
     assert_eq!(backend.run(5).refused, 0);
     backend.run(55);
     backend.stands_still = false;
-    // Unmetered, a minute's requests would take another minute.
+    // Without the throttle, the backlog from a one-minute stall would take another minute to clear.
     backend.run(8);
     let got = backend.run(5);
     assert_eq!((got.refused, got.late), (0, 0), "{got:?}");

@@ -1,4 +1,4 @@
-//! Another replica commits first, or the store fails in the middle of a look.
+//! Tests evaluations during which another replica commits first or the store fails.
 
 use breaker_core::{
     breaker::{Input, StateName, TrialOutcome},

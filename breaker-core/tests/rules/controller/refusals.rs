@@ -1,4 +1,4 @@
-//! A backend's 503s are metered only if less load lessens them.
+//! Tests that a backend returning 503s is throttled only if reducing the load reduces the 503s.
 
 use super::loaded::Loaded;
 
@@ -20,7 +20,7 @@ fn refusals_that_do_not_fall_with_load_cost_others_a_moment_at_most() {
         let mut backend = Loaded::new();
         backend.sheds_every = every;
         let got = backend.run(25);
-        // Two tests, of 35 each.
+        // Allow for two trial periods of the throttle, each rejecting 35 requests.
         assert!(got.refused <= 70, "every {every}: {got:?}");
         assert_eq!(backend.breaker.throttle, None);
     }

@@ -1,4 +1,4 @@
-//! One controller and its breaker, on scripted observations.
+//! A test fixture that runs one controller and its breaker on scripted observations.
 
 use std::{cell::Cell, time::Duration};
 
@@ -12,7 +12,7 @@ pub(crate) const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }
 
-/// What each of the two agents sees in one tick.
+/// Outcome counts that each of the two agents can report in one tick.
 pub(crate) const SERVED: Counts = counts(0, 0, 0);
 pub(crate) const FAILED: Counts = counts(10, 0, 0);
 pub(crate) const REFUSED: Counts = counts(0, 10, 0);
@@ -31,7 +31,7 @@ const fn counts(failures: u64, overloads: u64, slow: u64) -> Counts {
     }
 }
 
-/// The answers to the controller's questions.
+/// Scripted return values for the controller's `Surroundings` queries.
 #[derive(Default)]
 pub(crate) struct Around {
     pub(crate) candidates: Vec<TrialCandidate>,
@@ -41,7 +41,7 @@ pub(crate) struct Around {
     pub(crate) at_blast_limit: bool,
     pub(crate) drill_ended: bool,
     pub(crate) another_replica_meters: bool,
-    /// Questions that cost a pass over all agents or backends.
+    /// The number of queries made that would require a pass over all agents or backends.
     pub(crate) costly_questions: Cell<u32>,
     leases: Cell<u32>,
 }
@@ -87,7 +87,7 @@ impl Surroundings for Around {
     }
 }
 
-/// Two agents in one POP, each with 100 requests a second.
+/// A test fleet of two agents in one POP, each sending 100 requests/s.
 pub(crate) struct Scene {
     pub(crate) now: Timestamp,
     pub(crate) policy: BreakerPolicy,
@@ -100,10 +100,10 @@ pub(crate) struct Scene {
     pub(crate) idle_interval: Option<Duration>,
     pub(crate) agents_reporting: u32,
     pub(crate) open_locally: u32,
-    /// The agents' last reports; `None`: just now.
+    /// The time of the agents' last reports. `None` means just now.
     pub(crate) heard: Option<Timestamp>,
     agents: [AgentId; 2],
-    /// The same at both agents.
+    /// The request outcomes, which are identical at both agents.
     window: Window,
 }
 
@@ -138,7 +138,7 @@ impl Scene {
         }
     }
 
-    /// A backend whose open period has just ended.
+    /// Creates a scene in which the breaker's open period has just ended.
     pub(crate) fn about_to_be_tried() -> Self {
         let mut scene = Self::new();
         scene.breaker.fleet = Circuit::Open {
@@ -149,7 +149,8 @@ impl Scene {
         scene
     }
 
-    /// Each agent sees `counts` every 100 ms, and a look follows. Returns the last one's result.
+    /// Reports `counts` from each agent every 100 ms, and evaluates after each report. Returns the
+    /// last evaluation's result.
     pub(crate) fn run(&mut self, lasting: Duration, counts: Counts) -> Conclusion {
         for _ in 1..lasting.as_millis() / HOT.as_millis() {
             self.tick(counts);
@@ -193,13 +194,13 @@ impl Scene {
         self.breaker.fleet.state()
     }
 
-    /// The agents that hold a lease.
+    /// Returns the names of the agents that hold a trial lease.
     pub(crate) fn lessees(&self) -> Vec<&str> {
         let leases = self.breaker.fleet.leases().iter();
         leases.map(|lease| lease.agent.as_str()).collect()
     }
 
-    /// The first lease's trial ends.
+    /// Ends the trial request of the first outstanding lease with the given outcome.
     pub(crate) fn end_trial(&mut self, outcome: TrialOutcome, slow: bool) {
         let lease = self.breaker.fleet.leases()[0].id.clone();
         self.controller

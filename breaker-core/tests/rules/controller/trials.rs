@@ -1,4 +1,4 @@
-//! Leases, probes as trials, and circuits that nobody wants.
+//! Tests trial leases, health checks that count as trials, and HALF_OPEN circuits without demand.
 
 use breaker_core::{
     breaker::{StateName, TrialOutcome},
@@ -65,7 +65,7 @@ fn successful_probes_are_trials_only_without_demand() {
     for (wanted, state) in [(false, StateName::Closed), (true, StateName::HalfOpen)] {
         let mut scene = Scene::about_to_be_tried();
         scene.check_interval = Some(secs(1));
-        // No lease is out that would keep probes from counting.
+        // Prevent trial leases, because health checks do not count while one is outstanding.
         scene.around.unhealthy = true;
         scene.around.candidates.retain(|_| wanted);
         for _ in 0..5 {

@@ -1,10 +1,10 @@
-//! States in sentences, for the traces.
+//! Describes breaker states in sentences, for the output of the trace tests.
 
 use std::{fmt::Write as _, time::Duration};
 
 use breaker_core::{Breaker, BreakerPolicy, Circuit, Mode, Timestamp, Verdict, explain};
 
-/// Why `breaker` is as it is, and what comes next.
+/// Describes why `breaker` is in its current state, and what happens next.
 pub(crate) fn breaker(
     breaker: &Breaker,
     verdict: &Verdict,
@@ -48,7 +48,7 @@ fn mode(breaker: &Breaker, policy: &BreakerPolicy, now: Timestamp) -> String {
     }
 }
 
-/// One circuit: its state, for how long, and what comes next.
+/// Describes one circuit: its state, how long it has been in that state, and what happens next.
 pub(crate) fn circuit(circuit: &Circuit, policy: &BreakerPolicy, now: Timestamp) -> String {
     match circuit {
         Circuit::Closed {
@@ -117,7 +117,7 @@ pub(crate) fn circuit(circuit: &Circuit, policy: &BreakerPolicy, now: Timestamp)
     }
 }
 
-/// "340 ms", "1.2 s", "12 s", "5 min 3 s".
+/// Formats a duration, for example "340 ms", "1.2 s", "12 s" or "5 min 3 s".
 fn span(span: Duration) -> String {
     let ms = span.as_millis();
     match ms {

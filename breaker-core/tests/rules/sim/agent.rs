@@ -1,5 +1,5 @@
-//! The gateway's side: requests, outcomes and trial leases, with the real rules for admission and
-//! reporting.
+//! A simulated agent, which handles requests, outcomes and trial leases using the real admission
+//! and reporting rules.
 
 use std::time::Duration;
 
@@ -19,24 +19,25 @@ use super::{
 
 /// The backend's own latency.
 const SERVICE_TIME: Micros = ms(5);
-/// A route's timeout: nothing takes longer.
+/// The route's timeout, which no request exceeds.
 const LONGEST_SERVICE: Duration = Duration::from_secs(2);
 
 pub struct Agent {
     pub pop: PopId,
     pub up: bool,
-    /// Rises with each crash, so that messages for an earlier life are dropped.
+    /// The agent's restart count, used to drop messages that were sent to it before a crash.
     pub life: u64,
     pub replica: usize,
     pub applied: Option<Breaker>,
-    /// Versions applied in this life, oldest first.
+    /// The decision versions applied since the last restart, oldest first.
     pub history: Vec<Version>,
     lease: Option<TrialLease>,
-    /// Every lease of this life: a repeated message grants nothing.
+    /// The IDs of all leases received since the last restart, so that a duplicated message grants
+    /// nothing.
     granted: Vec<String>,
     slots: Vec<(u64, Counts)>,
     demand: u64,
-    /// Refused by the throttle or the ramp.
+    /// The number of requests rejected by the throttle or the ramp.
     refused: u64,
     sequence: u64,
     in_flight: u64,
@@ -82,8 +83,8 @@ impl Agent {
         })
     }
 
-    /// A lease is worth something only while its circuit is HALF_OPEN, and while
-    /// a request can still end before the lease does.
+    /// Takes the trial lease if it is usable: its circuit is HALF_OPEN, and a request can still
+    /// finish before the lease expires.
     fn take_lease(&mut self, policy: &BreakerPolicy, now: Timestamp) -> Option<TrialLease> {
         let half_open = self.state(policy) == StateName::HalfOpen;
         self.lease
@@ -95,7 +96,7 @@ impl Agent {
         applied.map_or(StateName::Closed, |b| b.state(policy, Some(&self.pop)))
     }
 
-    /// `hot` is the interval of hot reports.
+    /// Returns whether a report is due. `hot` is the report interval during a fault.
     fn is_report_due(&mut self, policy: &BreakerPolicy, hot: Duration, now: Timestamp) -> bool {
         if self.rhythm.is_urgent() && self.pace.allow(now) {
             return true;
@@ -216,7 +217,7 @@ impl World {
         });
     }
 
-    /// Returns a lease that is too late to use, so that another agent may try.
+    /// Gives back a trial lease that expires too soon to use, so that another agent can try.
     pub(super) fn return_lease_if_late(&mut self, index: usize) {
         let now = self.time();
         let agent = &mut self.agents[index];

@@ -1,14 +1,15 @@
-//! Crashes and outages.
+//! Injects random crashes of agents and replicas, and outages of the store, into the simulated
+//! fleet.
 
 use super::{Event, Micros, World, ms, replica::Replica, secs};
 
 pub enum Chaos {
-    /// Something breaks now and then, until this time.
+    /// Breaks a random component at intervals until the given time.
     Season(Micros),
     AgentUp(usize),
     ReplicaUp(usize),
     StoreUp,
-    /// The agent finds another replica, if its own is down.
+    /// The agent connects to another replica if its own is down.
     Reconnect(usize),
 }
 
@@ -56,7 +57,7 @@ impl World {
         }
     }
 
-    /// Its agents notice, each in its own time.
+    /// Makes a failed replica's agents reconnect, each after a random delay.
     fn scatter(&mut self, replica: usize) {
         for agent in 0..self.agents.len() {
             if self.agents[agent].replica == replica {

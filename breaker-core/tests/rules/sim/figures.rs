@@ -1,4 +1,5 @@
-//! What one replica knows from its agents' reports, and the register that it shares with the others.
+//! The statistics that a simulated replica collects from its agents' reports, and the snapshot
+//! (`Register`) that it shares with other replicas.
 
 use std::{cell::Cell, collections::BTreeMap, time::Duration};
 
@@ -11,7 +12,7 @@ use breaker_core::{
 
 use super::agent_id;
 
-/// Demand this recent makes an agent a candidate for a trial.
+/// An agent is a candidate for a trial request if it had demand within this time.
 const LATELY: Duration = Duration::from_secs(2);
 
 #[derive(Clone)]
@@ -30,22 +31,23 @@ pub struct Report {
     pub in_flight: u64,
 }
 
-/// What a report means for the replica.
+/// The actions that an agent's report calls for at the replica.
 #[derive(Default)]
 pub struct Intake {
-    /// It has failures or overloads.
+    /// Whether the report contains failures or overload responses.
     pub urgent: bool,
-    /// The backend refuses enough to ask the other agents.
+    /// Whether the backend rejects enough requests that the other agents should be asked for
+    /// reports.
     pub overloaded: bool,
 }
 
-/// One replica's figures, or the sum of all.
+/// A snapshot of one replica's statistics, or the sum over all replicas.
 #[derive(Clone, Default)]
 pub struct Register {
     pub view: FleetView,
-    /// Requests refused by the throttle and the ramp.
+    /// The requests rejected by the throttle and the ramp.
     pub metered: Window,
-    /// Requests a second.
+    /// The demand for the backend, in requests per second.
     pub demand: f64,
     pub wanting: Vec<TrialCandidate>,
 }
@@ -63,12 +65,12 @@ struct AgentFigures {
     id: AgentId,
     pop: PopId,
     window: Window,
-    /// Its demand, as requests.
+    /// The agent's demand, counted in requests.
     wanted: Window,
-    /// Life and sequence of its newest report.
+    /// The restart count and sequence number of the agent's newest report.
     newest: Option<(u64, u64)>,
     last_report: Timestamp,
-    /// When it last reported a request in flight.
+    /// The last time that the agent reported a request in flight.
     busy: Timestamp,
 }
 
@@ -80,7 +82,7 @@ pub struct Figures {
 }
 
 impl Figures {
-    /// Takes in a report, unless a newer one came first.
+    /// Records an agent's report, unless a newer one has already arrived.
     pub fn record(&mut self, agent: usize, pop: &PopId, report: Report, now: Timestamp) -> Intake {
         let known = self.agents.entry(agent).or_insert_with(|| AgentFigures {
             id: agent_id(agent),
@@ -115,19 +117,20 @@ impl Figures {
         }
     }
 
-    /// Agents that lately used the backend.
+    /// Returns the agents that recently used the backend.
     pub fn users(&self) -> Vec<(usize, PopId)> {
         let agents = self.agents.iter();
         agents.map(|(at, known)| (*at, known.pop.clone())).collect()
     }
 
-    /// The agent with this name, and the life that it last reported in.
+    /// Returns the index of the named agent, and its restart count in its last report.
     pub fn session(&self, id: &AgentId) -> Option<(usize, u64)> {
         let (agent, known) = self.agents.iter().find(|(_, known)| known.id == *id)?;
         known.newest.map(|(life, _)| (*agent, life))
     }
 
-    /// Forgets what is old, and sums up the rest. The worst agents are those since `since`.
+    /// Drops old data and sums the rest into a snapshot. The worst agents are chosen by their
+    /// outcomes after `since`.
     pub fn register(
         &mut self,
         policy: &BreakerPolicy,
@@ -183,12 +186,14 @@ impl Figures {
     }
 }
 
-/// Answers the controller's questions: there are no health checks, drills or other backends.
+/// The controller's `Surroundings` in the simulation, which has no health checks, drills or other
+/// backends.
 pub struct ReplicaSurroundings<'a> {
     pub figures: &'a Figures,
-    /// Leases of all replicas so far.
+    /// The number of trial leases that all replicas have granted so far.
     pub leases: &'a Cell<u64>,
-    /// As in the control plane, only the first live replica sets the throttle.
+    /// Whether this replica sets the throttle. As in the control plane, only the first live replica
+    /// does.
     pub meters: bool,
 }
 

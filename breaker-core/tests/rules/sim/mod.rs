@@ -1,9 +1,9 @@
-//! A fleet in virtual time: agents in POPs, replicas, and a store with a
-//! compare-and-set, over a network that delays, reorders, loses and duplicates.
-//! One seed repeats one run.
+//! Simulates a fleet in virtual time: agents in POPs, replicas, and a compare-and-set store. The
+//! network delays, reorders, loses and duplicates messages. The same seed reproduces the same run.
 //!
-//! The rules are the product's: the controller, asking, reporting and admission. There is one backend
-//! in one region, and agents have no local breakers and report no latencies.
+//! The simulation uses the product's real controller, and its rules for requesting reports,
+//! reporting and admission. There is one backend in one region. Agents have no local breakers and
+//! report no latencies.
 
 // Each test file uses its own part of the simulator.
 #![allow(dead_code, unreachable_pub)]
@@ -48,7 +48,7 @@ pub const fn micros(time: Duration) -> Micros {
 
 #[derive(Debug, Clone)]
 pub struct Network {
-    /// One way, both ends included, in milliseconds.
+    /// The inclusive range of one-way network delays, in milliseconds.
     pub delay_ms: (u64, u64),
     pub loss: f64,
     pub duplication: f64,
@@ -61,13 +61,14 @@ pub struct Setup {
     pub replicas: usize,
     /// Share of the traffic for each agent; agent `i` is in POP `i % pops`.
     pub weights: Vec<f64>,
-    /// Requests a second in the whole fleet.
+    /// The whole fleet's request rate, per second.
     pub rate: f64,
     pub network: Network,
     pub policy: BreakerPolicy,
-    /// The backend answers 503, not 500.
+    /// Whether failing requests get a 503 instead of a 500.
     pub overloads: bool,
-    /// This share of answers takes this many milliseconds; the others take 5.
+    /// The share of responses that are slow, and their latency in milliseconds. Other responses
+    /// take 5 ms.
     pub slow: Option<(f64, u64)>,
 }
 
@@ -91,7 +92,7 @@ impl Setup {
     }
 }
 
-/// How likely a request of this agent fails at this time, 0 to 1.
+/// A function from an agent's index and the time to the probability that a request fails.
 pub type Fault = Box<dyn Fn(usize, Micros) -> f64>;
 
 pub enum Event {
@@ -136,7 +137,8 @@ pub enum Event {
     Chaos(chaos::Chaos),
 }
 
-/// Earliest first, then in the order of scheduling.
+/// A scheduled simulation event. Events run earliest first, and ties run in the order they were
+/// scheduled.
 struct Scheduled {
     order: Reverse<(Micros, u64)>,
     event: Event,
@@ -171,9 +173,10 @@ pub enum ToReplica {
 #[derive(Clone)]
 pub enum ToAgent {
     Decision(Box<Breaker>),
-    /// For one life of the agent: a stream does not outlive either end.
+    /// Grants a trial lease. The number is the agent's restart count, because a real stream does
+    /// not survive a restart.
     Grant(TrialLease, u64),
-    /// Asks for a report at once.
+    /// Asks the agent to report immediately.
     ReportNow,
 }
 
@@ -181,9 +184,9 @@ pub enum ToAgent {
 pub struct Store {
     pub up: bool,
     pub breaker: Breaker,
-    /// By replica, with the time of writing.
+    /// Each replica's snapshot of its statistics, with the time it was written.
     pub registers: BTreeMap<usize, (Timestamp, Register)>,
-    /// Everything ever committed, with what happened.
+    /// Every breaker state ever committed, with its time and events.
     pub history: Vec<(Timestamp, Breaker, Vec<Happening>)>,
 }
 
@@ -196,12 +199,12 @@ pub struct World {
     pub agents: Vec<Agent>,
     pub replicas: Vec<Replica>,
     pub store: Store,
-    /// Leases so far.
+    /// The number of trial leases granted so far.
     leases: Cell<u64>,
     pub fault: Fault,
-    /// Requests that reached the backend: time and agent.
+    /// The time and agent index of each request that reached the backend.
     pub reached: Vec<(Micros, usize)>,
-    /// Trials that the backend is serving now, by lease.
+    /// The lease IDs of the trial requests that the backend is currently serving.
     pub trials_in_flight: Vec<String>,
     pub most_trials_in_flight: usize,
 }
@@ -257,7 +260,7 @@ impl World {
         });
     }
 
-    /// Sends over the network: late, perhaps twice, perhaps never.
+    /// Sends a message over the simulated network, which delays it and may duplicate or lose it.
     pub fn send(&mut self, event: impl Fn() -> Event) {
         let Network {
             delay_ms: (low, high),
@@ -277,7 +280,7 @@ impl World {
         self.run_while(end, |_| true);
     }
 
-    /// Runs until `end` or until `go_on` says no after an event.
+    /// Runs the simulation until `end`, or until `go_on` returns false after an event.
     pub fn run_while(&mut self, end: Micros, go_on: impl Fn(&Self) -> bool) {
         while let Some(next) = self.queue.pop() {
             let Reverse((at, _)) = next.order;
@@ -336,7 +339,7 @@ impl World {
         }
     }
 
-    /// Every living agent refuses.
+    /// Returns whether every running agent rejects all requests.
     pub fn all_refuse(&self) -> bool {
         let now = self.time();
         self.agents
@@ -345,12 +348,13 @@ impl World {
             .all(|a| a.admission(&self.setup.policy, now) == 0.0)
     }
 
-    /// The merged view of all replicas' current registers.
+    /// Returns the merged view from all replicas' current snapshots.
     pub fn view(&self) -> FleetView {
         self.registers().view
     }
 
-    /// The sum of all current registers, with the agents that are known and connected.
+    /// Returns the sum of all replicas' current snapshots, with the counts of known and connected
+    /// agents.
     fn registers(&self) -> Register {
         let mut sum = Register::default();
         for (written, register) in self.store.registers.values() {
@@ -371,7 +375,7 @@ impl World {
         sum
     }
 
-    /// Transitions so far, as (POP, from, to).
+    /// Returns the state transitions committed so far.
     pub fn transitions(&self) -> Vec<&Happening> {
         self.store
             .history

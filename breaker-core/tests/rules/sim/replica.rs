@@ -1,5 +1,6 @@
-//! The control plane's side: it shares registers, drives the real controller and the real rules for
-//! asking, commits and publishes. All decisions of one look go into one commit.
+//! A simulated control-plane replica. It shares snapshots of its statistics, runs the real
+//! controller and the real rules for requesting reports, then commits and publishes. All decisions
+//! from one evaluation go into one commit.
 
 use std::time::Duration;
 
@@ -16,9 +17,9 @@ use super::{
     micros, ms,
 };
 
-/// A round trip to the store.
+/// The round-trip time to the store.
 const STORE: Micros = ms(1);
-/// How soon the store is tried again while it is away.
+/// The retry interval while the store is unreachable.
 const AWAY: Micros = ms(250);
 pub const REGISTER_LIFE: Duration = Duration::from_secs(3);
 
@@ -26,7 +27,8 @@ pub struct Proposal {
     expected: Version,
     next: Breaker,
     happenings: Vec<Happening>,
-    /// Trial results it used up, to be used again if it loses.
+    /// The trial results that this proposal consumed, which are reused if another replica commits
+    /// first.
     results: Vec<TrialResult>,
 }
 
@@ -38,12 +40,12 @@ pub struct Replica {
     controller: Controller,
     asking: Asking,
     results: Vec<TrialResult>,
-    /// Time of the next look.
+    /// The time of the next evaluation.
     due: Option<Micros>,
-    /// No look begins before this.
+    /// The earliest time at which the next evaluation may start.
     spaced_until: Micros,
     committing: bool,
-    /// The store's breaker as last seen.
+    /// The breaker as this replica last read it from the store.
     adopted: Option<Breaker>,
     published: Option<Version>,
     published_at: Micros,
@@ -135,7 +137,7 @@ impl World {
         }
     }
 
-    /// Plans a look after `wait`, unless one is due sooner.
+    /// Schedules an evaluation after `wait`, unless one is due sooner.
     pub(super) fn look_in(&mut self, replica: usize, wait: Micros) {
         let it = &mut self.replicas[replica];
         let at = (self.now + wait).max(it.spaced_until);
@@ -145,7 +147,7 @@ impl World {
         }
     }
 
-    /// Repeats the decision now and then, as the network may have lost it.
+    /// Periodically resends the current decision, because the network may have lost it.
     pub(super) fn replica_tick(&mut self, replica: usize, life: u64) {
         let it = &self.replicas[replica];
         if !it.is_in(life) {
@@ -173,7 +175,7 @@ impl World {
         self.look_in(replica, wait);
     }
 
-    /// Returns the time until the next look.
+    /// Evaluates the backend, and returns the time until the next evaluation.
     fn look(&mut self, replica: usize) -> Micros {
         let now = self.time();
         let mut breaker = self.store.breaker.clone();
@@ -248,7 +250,8 @@ impl World {
                 self.after(STORE, Event::Hint { replica: other });
             }
         }
-        // A breaker that the store accepted stays, even if its author died meanwhile.
+        // A commit that the store accepted stays, even if the replica that made it has crashed
+        // since.
         let it = &mut self.replicas[replica];
         if !it.is_in(life) {
             return;
@@ -273,7 +276,8 @@ impl World {
         }
     }
 
-    /// Sends the decision to this replica's agents, if they do not have it yet or `again`.
+    /// Sends the decision to this replica's agents if it has not been sent yet, or if `again` is
+    /// true.
     fn publish(&mut self, replica: usize, again: bool) {
         let it = &mut self.replicas[replica];
         let Some(breaker) = it.adopted.clone() else {

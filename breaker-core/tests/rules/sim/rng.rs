@@ -1,5 +1,5 @@
-//! A small generator of its own (SplitMix64), so that a seed repeats a run on
-//! every machine and with every version of every crate.
+//! A small self-contained random number generator (SplitMix64), so that a seed reproduces a run on
+//! every machine and with any dependency versions.
 
 pub struct Rng(u64);
 
@@ -16,7 +16,7 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// Uniform in [0, 1).
+    /// Returns a uniform random number in [0, 1).
     pub fn unit(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
@@ -29,7 +29,7 @@ impl Rng {
         low + (self.unit() * (high - low + 1) as f64) as u64
     }
 
-    /// Exponential with this mean.
+    /// Returns an exponentially distributed random number with the given mean.
     pub fn exponential(&mut self, mean: f64) -> f64 {
         -mean * (1.0 - self.unit()).ln()
     }

@@ -1,4 +1,4 @@
-//! Generates any service, for property tests.
+//! Generates arbitrary services for property tests.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Regions, orders and plans in few words.
+//! Helpers for writing regions, region orders and failover plans concisely in tests.
 
 pub(crate) mod any;
 pub(crate) mod service;
@@ -19,7 +19,7 @@ pub(crate) fn region(name: &str) -> RegionName {
     RegionName::new(name).expect("a valid name")
 }
 
-/// "a b c".
+/// Parses a space-separated region order such as "a b c".
 pub(crate) fn order(names: &str) -> RegionOrder {
     names.split_whitespace().map(region).collect()
 }
@@ -49,13 +49,14 @@ pub(crate) fn admits(admission: f64, region: RegionInput) -> RegionInput {
     }
 }
 
-/// Regions and origins with NORMAL demand, with u = 0.8 and a failback of 10 % a second.
+/// Builds a plan input with all demand at NORMAL priority, a target utilization of 0.8, and a
+/// failback rate of 10 % per second.
 pub(crate) fn input(regions: &[(&str, RegionInput)], origins: &[(&str, f64)]) -> PlanInput {
     let origins: Vec<_> = origins.iter().map(|(o, d)| (*o, normal(*d).0)).collect();
     mixed(regions, &origins)
 }
 
-/// With demand by priority.
+/// Builds a plan input from demand that is given per priority.
 pub(crate) fn mixed(regions: &[(&str, RegionInput)], origins: &[(&str, [f64; 4])]) -> PlanInput {
     PlanInput {
         regions: map(regions),
@@ -68,7 +69,7 @@ pub(crate) fn mixed(regions: &[(&str, RegionInput)], origins: &[(&str, [f64; 4])
     }
 }
 
-/// "a b: 0.800 0.000, shed 0.200" for each origin.
+/// Formats each POP group's shares, for example "a b: 0.800 0.000, shed 0.200".
 pub(crate) fn shares(plan: &Plan) -> Vec<String> {
     let figures = |values: &[f64]| {
         let values = values.iter().map(|value| format!("{value:.3}"));
@@ -86,7 +87,7 @@ pub(crate) fn shares(plan: &Plan) -> Vec<String> {
     plan.origins.iter().map(line).collect()
 }
 
-/// Share of an origin's demand that goes to a region.
+/// Returns the share of demand that the POP group with region order `names` sends to region `name`.
 pub(crate) fn share_of(plan: &Plan, names: &str, name: &str) -> f64 {
     let order = order(names);
     let position = order.iter().position(|n| n.as_str() == name);
@@ -95,7 +96,7 @@ pub(crate) fn share_of(plan: &Plan, names: &str, name: &str) -> f64 {
     *share.expect("a region of that origin")
 }
 
-/// Requests a second, all NORMAL.
+/// Returns a demand of `rate` requests per second, all at NORMAL priority.
 pub(crate) fn normal(rate: f64) -> ByPriority {
     let mut demand = ByPriority::default();
     demand[Priority::Normal] = rate;

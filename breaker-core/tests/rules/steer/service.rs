@@ -1,4 +1,4 @@
-//! A service whose steps are committed.
+//! A test fixture that applies inputs to a service's steering state and commits each result.
 
 use breaker_core::{
     Steering, Timestamp,
@@ -9,7 +9,7 @@ use breaker_core::{
 
 use super::{admits, at, map, normal, order, region, share_of, shares, takes};
 
-/// A service under one set of settings, whose steps are committed.
+/// A service with fixed failover settings, whose steering steps are committed immediately.
 pub(crate) struct Service {
     pub(crate) settings: SteeringSettings,
     pub(crate) steering: Steering,
@@ -45,7 +45,7 @@ impl Service {
         self.seen.regions.insert(region(name), input);
     }
 
-    /// Whether something was committed.
+    /// Evaluates the service at `now`, and returns whether a change was committed.
     pub(crate) fn tick(&mut self, now: Timestamp) -> bool {
         let seen = self.seen.clone();
         self.act(SteeringInput::Tick(&seen), now)
@@ -70,7 +70,8 @@ impl Service {
         changed
     }
 
-    /// Ticks when asked to, and at least once a second, up to `until`.
+    /// Evaluates the service at each requested wake-up time, and at least once per second, until
+    /// `until`.
     pub(crate) fn run(&mut self, from: u64, until: u64) -> Vec<(u64, f64)> {
         let mut homes = Vec::new();
         let mut now = from;
