@@ -21,11 +21,18 @@ def _command(folder: Path, words: list[str]) -> Iterator[tuple[str, set[str]]]:
     asked = [str(folder / words[0]), *words[1:], "--help"]
     text = subprocess.run(asked, env={}, capture_output=True, text=True, check=True).stdout
     yield from of_help(" ".join(words), text)
-    listed = text.partition("\nCommands:\n")[2].partition("\n\n")[0]
-    for name, said in re.findall(r"^  (\S+)(.*)", listed, re.MULTILINE):
+    for name in subcommands(text):
+        yield from _command(folder, [*words, name])
+
+
+def subcommands(text: str) -> Iterator[str]:
+    """Yields the names and aliases of the subcommands that a help text lists, except `help`."""
+    # Subcommands come between the usage and the first argument or flag. Their headings are ignored,
+    # because rampctl groups its commands under several.
+    listed = ENTRY.split(text.partition("Usage: ")[2])[0]
+    for name, summary in re.findall(r"^  (\S+)(.*)", listed, re.MULTILINE):
         if name != "help":
-            for each in [name, *_listed("alias(?:es)?", said)]:
-                yield from _command(folder, [*words, each])
+            yield from [name, *_listed("alias(?:es)?", summary)]
 
 
 def of_help(command: str, text: str) -> Iterator[tuple[str, set[str]]]:

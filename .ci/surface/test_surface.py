@@ -63,6 +63,24 @@ Examples:
       --reason maintenance
 """
 
+GROUPED_HELP = """Usage: ctl [OPTIONS] <COMMAND>
+
+Inspect:
+  status  Show a summary
+  top     Open a live view [alias: live]
+
+Other:
+  drain   Drain a region
+  help    Print this message
+
+Global options:
+  -o, --output <HOW>
+          Output format
+
+Exit codes:
+  0  success
+"""
+
 PAGE = '# TYPE refused_total counter\nrefused_total{agent="a",reason="open"} 1\n'
 
 
@@ -195,6 +213,11 @@ class Comparison(unittest.TestCase):
             ("--output <HOW>", "--format <HOW>  [aliases: --output]", None),
         ]
         self.holds_for(HELP, lambda text: dict(flags.of_help("ctl drain", text)), changes)
+
+    def test_subcommands_are_found_under_any_heading(self):
+        for text in GROUPED_HELP, GROUPED_HELP.replace("Inspect:", "Commands:").replace("\nOther:\n", ""):
+            self.assertEqual(list(flags.subcommands(text)), ["status", "top", "live", "drain"])
+        self.assertEqual(list(flags.subcommands(HELP)), [])
 
     def test_changes_of_metrics(self):
         def surface(page: str) -> Surface:

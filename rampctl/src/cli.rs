@@ -1,10 +1,12 @@
-//! The command line. Every flag has an environment variable; those of one
-//! command start with `RAMPMETER_CTL_`, so that an agent's or a control plane's
-//! environment does not change what rampctl does.
+//! Defines rampctl's command line.
+//!
+//! Every flag has an environment variable. The variables of command-specific flags start with
+//! `RAMPMETER_CTL_`, so that variables set for an agent or a control plane do not affect rampctl.
 
 mod added;
 mod config;
 mod drill;
+mod groups;
 mod identity;
 mod moment;
 mod steer;
@@ -33,25 +35,26 @@ pub(crate) use steer::{Approve, Drain, Mode, Override, Plan, PlanAction, Undrain
 
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  done
-  1  the control plane failed, or something here did
-  2  the command line is wrong
-  3  the control plane cannot be reached, or does not answer in time
-  4  there is no such backend, service or agent
-  5  the control plane refused: the file or the request is wrong, or it is not
-     the time for it
-  6  a drill or a rollout did not pass, --strict found a warning, or callers
+  0  success
+  1  the control plane reported an error, or a local operation failed
+  2  the command line is invalid
+  3  the control plane is unreachable, or did not respond in time
+  4  the backend, service or agent does not exist
+  5  the request was rejected: the file or the request is invalid, or is not
+     allowed in the current state
+  6  a drill or a rollout did not pass, --strict found a warning, or requests
      would not be served without a region";
 
-/// Heads the options that each command has.
-const EVERY_COMMAND: &str = "Options of every command";
+/// The help heading for the options that every command accepts.
+const EVERY_COMMAND: &str = "Global options";
 
-/// Ask a Rampmeter fleet how it is, and decide for it.
+/// Inspect and operate a Rampmeter fleet
 #[derive(Debug, Parser)]
 #[command(name = "rampctl", version, after_help = EXIT_CODES, propagate_version = true)]
 pub struct Cli {
-    /// The control plane, any replica: http://HOST:PORT or https://HOST:PORT; of several, with
-    /// commas, the first that answers. Without it, that of `rampctl login`
+    /// URL of any control plane replica: http://HOST:PORT or https://HOST:PORT. Given a
+    /// comma-separated list, rampctl uses the first one that responds. A URL saved by
+    /// `rampctl login` replaces the default
     #[arg(
         long,
         global = true,
@@ -62,7 +65,7 @@ pub struct Cli {
         value_parser = urls
     )]
     pub control_plane: String,
-    /// Tables for people, or the API's JSON for scripts
+    /// Output format
     #[arg(
         short,
         long,
@@ -72,7 +75,7 @@ pub struct Cli {
         default_value = "table"
     )]
     pub output: Output,
-    /// How long to wait for an answer, for example 500ms or 10s
+    /// How long to wait for the control plane to respond, for example 500ms or 10s
     #[arg(
         long,
         global = true,
@@ -83,33 +86,37 @@ pub struct Cli {
         value_parser = duration
     )]
     pub timeout: Duration,
-    /// Who calls.
+    /// The credentials and TLS settings for connecting to the control plane.
     #[command(flatten)]
     pub proof: Proof,
-    /// What to do.
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// The whole command line: [`Cli`], and the commands that came after its release.
+/// Returns the complete command line: [`Cli`], plus the commands and flags that were added after
+/// that type was released.
 pub fn command_line() -> clap::Command {
-    AddedFlags::augment(Added::augment_subcommands(Cli::command()))
+    let all = AddedFlags::augment(Added::augment_subcommands(Cli::command()));
+    groups::with_grouped_help(all)
 }
 
-/// One run of rampctl, with any command of [`command_line`].
+/// A parsed invocation of rampctl, which can hold any command of [`command_line`].
 #[derive(Debug)]
 pub struct Invocation {
-    /// Its `command` stands for nothing if there is an added one.
+    /// The global options and the command. If `added` is set, `cli.command` is only a placeholder.
     pub(crate) cli: Cli,
     pub(crate) added: Option<Added>,
     pub(crate) flags: AddedFlags,
 }
 
 impl Invocation {
-    /// From the command line, the environment and what `rampctl login` kept.
+    /// Builds the invocation from the command line, the environment and the settings saved by
+    /// `rampctl login`.
     ///
     /// # Errors
-    /// An argument is wrong.
+    ///
+    /// Returns an error if an argument is invalid.
     pub fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
         if !matches.subcommand_name().is_some_and(Added::has_subcommand) {
             return Ok(Self {
@@ -146,10 +153,12 @@ impl From<Cli> for Invocation {
 }
 
 impl Cli {
-    /// From the command line, the environment and what `rampctl login` kept.
+    /// Reads the arguments from the command line, the environment and the settings saved by
+    /// `rampctl login`.
     ///
     /// # Errors
-    /// An argument is wrong.
+    ///
+    /// Returns an error if an argument is invalid.
     pub fn read(matches: &ArgMatches) -> Result<Self, clap::Error> {
         Ok(Self::with_login(Self::from_arg_matches(matches)?, matches))
     }
@@ -168,7 +177,7 @@ impl Cli {
         if is_default {
             cli.control_plane.clone_from(&login.control_plane);
         }
-        // The token goes nowhere else.
+        // Send the saved token only to the control plane that it was saved for.
         let is_its = cli.control_plane == login.control_plane;
         if is_its && cli.proof.token.is_none() && !matches!(cli.command, Command::Login) {
             cli.proof.token = Some(login.token);
@@ -179,31 +188,33 @@ impl Cli {
     }
 }
 
-/// How to print.
+/// The output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Output {
-    /// For people.
+    /// Tables and text for people to read.
     Table,
-    /// For scripts: canonical JSON of the API's messages; streams print one message a
-    /// line. Fields that are not set are left out where unset is not 0: `throttle`,
-    /// `override`, `drain`, `plan`, times; in jq `.throttle // 1`.
+    /// The API's messages as canonical JSON, for scripts. Streams print one message per line.
+    /// Optional fields (`throttle`, `override`, `drain`, `plan` and times) are omitted when unset,
+    /// so supply a default in jq, for example `.throttle // 1`.
     Json,
 }
 
-/// What to do.
+/// The commands that rampctl had when this type was released. Later commands are in `Added`.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// The fleet in a few lines
+    /// Show a summary of the fleet's health
     Status,
-    /// Every backend with its breaker; rates are averages of the last ten seconds
+    /// List backends with their breaker state and traffic
+    ///
+    /// Rates are averages over the last 10 seconds.
     #[command(after_help = "Examples:
   rampctl backends --state open --state half-open
   rampctl backends -o json | jq -r '.backends[] | select(.admission < 1).name'")]
     Backends {
-        /// Only this service
+        /// Show only the backends of this service
         #[arg(long, env = "RAMPMETER_CTL_SERVICE")]
         service: Option<String>,
-        /// Only this state; may be given several times
+        /// Show only backends whose breaker is in this state; may be repeated
         #[arg(
             long = "state",
             env = "RAMPMETER_CTL_STATE",
@@ -212,67 +223,78 @@ pub enum Command {
         )]
         states: Vec<State>,
     },
-    /// Why a backend is in the state it is in, and what happens next
+    /// Explain why a backend is in its current state, and what happens next
     #[command(after_help = "Example:\n  rampctl explain payments/us-east")]
     Explain {
-        /// SERVICE/REGION
+        /// The backend to explain, as SERVICE/REGION
         name: String,
     },
-    /// Every service, with the state of its regions; rates as of `backends`
+    /// List services with the breaker state of each region
+    ///
+    /// Rates are averages over the last 10 seconds.
     Services,
-    /// Where a service's traffic goes, and why
+    /// Show which regions receive a service's traffic, and why
     #[command(after_help = "Examples:
   rampctl service payments
   rampctl service payments -o json | jq .plan.shedPerSecond")]
     Service {
-        /// SERVICE
+        /// The name of the service
         name: String,
     },
-    /// The fleet live in this terminal; ? there lists the keys
+    /// Open a live view of the fleet in this terminal
+    ///
+    /// Press ? in the view to list the keys.
     Top {
-        /// Who decides what is changed there; the user of this shell if not given
+        /// Name to record as the author of changes made in this view. Defaults to your token's
+        /// name, or else your user name
         #[arg(long, env = "RAMPMETER_CTL_ACTOR")]
         actor: Option<String>,
     },
-    /// Every backend once, then every change as it happens
+    /// Print every backend's state, then each change as it happens
     Watch {
-        /// Only this service
+        /// Watch only the backends of this service
         #[arg(long, env = "RAMPMETER_CTL_SERVICE")]
         service: Option<String>,
     },
-    /// Every agent with its machine, also those lost within the last day and not replaced
+    /// List agents and the hosts they run on
+    ///
+    /// The list includes agents that were lost within the last day and have not been replaced.
     Agents {
-        /// Only this POP
+        /// Show only the agents in this POP
         #[arg(value_name = "POP", conflicts_with = "pop")]
         named: Option<String>,
-        /// The same
+        /// Show only the agents in this POP (same as the POP argument)
         #[arg(long, env = "RAMPMETER_CTL_POP")]
         pop: Option<String>,
     },
-    /// What happened, oldest first; repeats are folded into one line, unless --limit is given
+    /// List recent events, oldest first
+    ///
+    /// Repeated events are combined into one line, unless --limit is given.
     #[command(after_help = "Examples:
   rampctl events payments/us-east --limit 5
   rampctl events payments
   rampctl events --since 14:00 --until 14:10
   rampctl events --follow -o json")]
     Events {
-        /// Only this backend, SERVICE/REGION, or what was decided about this service as a whole
+        /// Show only the events of this backend (SERVICE/REGION), or the service-wide events of
+        /// this service
         #[arg(value_name = "BACKEND|SERVICE", conflicts_with_all = ["backend", "service"])]
         named: Option<String>,
-        /// Only this backend, SERVICE/REGION
+        /// Show only the events of this backend, given as SERVICE/REGION
         #[arg(long, env = "RAMPMETER_CTL_BACKEND")]
         backend: Option<String>,
-        /// Only what was decided about this service as a whole: plans, drains, drills,
+        /// Show only the service-wide events of this service: failover plans, drains, drills and
         /// quotas
         #[arg(long, env = "RAMPMETER_CTL_SERVICE", conflicts_with = "backend")]
         service: Option<String>,
-        /// Then go on with new events as they happen
+        /// Keep running, and print new events as they happen
         #[arg(long, env = "RAMPMETER_CTL_FOLLOW", value_parser = BoolishValueParser::new())]
         follow: bool,
-        /// Only from then on, in UTC: 14:02, "2026-11-23 14:02:11", or 2h for two hours ago
+        /// Show only events from this time on. Give a time in UTC, such as 14:02 or "2026-11-23
+        /// 14:02:11", or an age, such as 2h for two hours ago
         #[arg(long, env = "RAMPMETER_CTL_SINCE", value_name = "TIME", value_parser = moment)]
         since: Option<SystemTime>,
-        /// Only until then
+        /// Show only events up to this time, in the same format as --since
         #[arg(
             long,
             env = "RAMPMETER_CTL_UNTIL",
@@ -281,7 +303,8 @@ pub enum Command {
             conflicts_with = "follow"
         )]
         until: Option<SystemTime>,
-        /// How many of the latest; 50 if not given, 1000 with --since or --until
+        /// Maximum number of events to show, keeping the most recent. Defaults to 50, or 1000 with
+        /// --since or --until
         #[arg(
             long,
             env = "RAMPMETER_CTL_LIMIT",
@@ -289,16 +312,19 @@ pub enum Command {
         )]
         limit: Option<u32>,
     },
-    /// Check fleet files and agents' host files, without a control plane
+    /// Check fleet files and host files for errors, without a control plane
     #[command(
         after_help = "Examples:\n  rampctl validate fleet.yaml host.yaml\n  rampctl validate --strict -o json fleet/"
     )]
     Validate {
-        /// Fleet, team or host files, YAML or JSON, or a folder of them; - for standard input
+        /// Fleet, team or host files (YAML or JSON), or a directory of them. Use - for standard
+        /// input
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
     },
-    /// Put a fleet file, a folder or a team's file into force, whole or not at all
+    /// Apply a fleet file, a team's file or a directory of files
+    ///
+    /// The change is atomic: either all of it is applied, or none of it.
     #[command(after_help = "Examples:
   rampctl apply fleet.yaml --dry-run
   rampctl apply teams/payments/ --staged
@@ -306,20 +332,21 @@ pub enum Command {
   rampctl apply --revision 6 --reason 'INC-42: back to what worked'
   rampctl config | sed 's/open_duration: 30s/open_duration: 2s/' | rampctl apply -f -")]
     Apply(Apply),
-    /// The fleet file in force, an earlier one, or who changed it when and why
+    /// Print the active configuration, an earlier revision, or the history
     #[command(after_help = "Examples:
   rampctl config > fleet.yaml
   rampctl config --history
   rampctl config --defaults | grep payments.breaker
   rampctl config --revision 6 | diff - fleet.yaml")]
     Config {
-        /// An earlier revision; the last 32 are kept, 16 MiB of them at most
+        /// Print this earlier revision. The last 32 revisions are kept, up to 16 MiB in total
         #[arg(long, env = "RAMPMETER_CTL_REVISION", conflicts_with = "history")]
         revision: Option<u64>,
-        /// List the changes instead, newest first
+        /// List who changed the configuration, when and why, newest first
         #[arg(long, env = "RAMPMETER_CTL_HISTORY", value_parser = BoolishValueParser::new())]
         history: bool,
-        /// List every setting that has a value instead, also the defaults of this version
+        /// List the effective value of every setting, including the defaults of this rampctl
+        /// version
         #[arg(
             long,
             env = "RAMPMETER_CTL_DEFAULTS",
@@ -328,21 +355,26 @@ pub enum Command {
         )]
         defaults: bool,
     },
-    /// Force a backend's breaker for a while, or let it go again
+    /// Temporarily force a backend's breaker into a mode, or clear the override
     #[command(after_help = "Examples:
   rampctl override payments/us-east --mode open --for 10m --reason 'INC-42: disk full'
   rampctl override payments/us-east --clear --reason 'INC-42 is over'")]
     Override(Override),
-    /// Take a region out of traffic for a while; the others take over what fits
+    /// Temporarily move traffic out of a region
+    ///
+    /// The other regions take over as much of the traffic as they have capacity for.
     #[command(after_help = "Examples:
   rampctl drain us-east --dry-run
   rampctl drain us-east --for 30m --reason 'CHG-7: kernel update'
   rampctl drain us-east --service payments --for 10m --reason 'INC-42: slow disk'")]
     Drain(Drain),
-    /// Put a drained region back into traffic now
+    /// End a drain, so that the region receives traffic again
     #[command(after_help = "Example:\n  rampctl undrain us-east --reason 'CHG-7 is done'")]
     Undrain(Undrain),
-    /// The plan of where a service's traffic goes, and the one that waits for approval
+    /// Show or approve a service's failover plan
+    ///
+    /// A failover plan says how much of a service's traffic goes to each region. This command shows
+    /// the active plan, and any plan that is waiting for approval.
     #[command(
         args_conflicts_with_subcommands = true,
         subcommand_negates_reqs = true,
@@ -351,73 +383,82 @@ pub enum Command {
   rampctl plan approve payments --version 1795442531500.7 --reason 'INC-42: us-east is gone'"
     )]
     Plan(Plan),
-    /// Rehearse a failure, and see what users would see
+    /// Simulate a region failure on live traffic and measure the effect
     #[command(subcommand)]
     Drill(Drill),
-    /// A configuration that runs beside the one in force, and acts on nothing
+    /// Evaluate a candidate configuration without affecting traffic
     #[command(subcommand)]
     Candidate(Candidate),
-    /// Let new agents join the fleet
+    /// Create tokens that let new agents join the fleet
     #[command(subcommand)]
     Join(Join),
-    /// Tokens for people and scripts
+    /// Create and list access tokens for people and scripts
     #[command(subcommand)]
     Token(Token),
-    /// End a token or an agent's certificates at once
+    /// Revoke a token, or the credentials of an agent or a person
+    ///
+    /// A revocation takes effect immediately.
     #[command(subcommand)]
     Revoke(Revoke),
-    /// Replace the fleet's authority while everything runs, in three steps
+    /// Rotate the fleet's certificate authority (CA) without downtime
+    ///
+    /// Run the three steps in order: prepare, switch and finish.
     #[command(subcommand)]
     Authority(Authority),
-    /// Keep a token for later commands: the given one, or it asks
+    /// Save an access token for later commands
+    ///
+    /// Prompts for the token unless --token is given.
     #[command(after_help = "Example:\n  rampctl login --control-plane https://cp.example.com:7700")]
     Login,
-    /// Forget what `rampctl login` kept
+    /// Delete the token saved by `rampctl login`
     Logout,
-    /// Who the control plane takes you for
+    /// Show the name and role that you are authenticated as
     Whoami,
-    /// Completion script for a shell
+    /// Print a shell completion script
     #[command(after_help = "Example:\n  rampctl completions bash > /etc/bash_completion.d/rampctl")]
     Completions {
-        /// Which shell
+        /// The shell to generate completions for
         shell: Shell,
     },
 }
 
-/// Who decides, and why.
+/// The arguments that record who made a change and why. The reason is required.
 #[derive(Debug, Args)]
 pub struct Why {
-    /// Why, for those who read the events later
+    /// Reason for the change, which is recorded in the event log
     #[arg(
         long,
         env = "RAMPMETER_CTL_REASON",
         value_parser = NonEmptyStringValueParser::new()
     )]
     pub reason: String,
-    /// Who decides; the user of this shell if not given
+    /// Name to record as the author of the change. Defaults to your token's name, or else your user
+    /// name
     #[arg(long, env = "RAMPMETER_CTL_ACTOR")]
     pub actor: Option<String>,
 }
 
-/// Who changes the configuration, and why.
+/// The arguments that record who made a change and why. The reason is optional.
 #[derive(Debug, Clone, Default, Args)]
 pub struct By {
-    /// Why, for those who read the events and `rampctl config --history` later
+    /// Reason for the change, which is recorded in the event log and, for configuration changes, in
+    /// `rampctl config --history`
     #[arg(long, env = "RAMPMETER_CTL_REASON")]
     pub reason: Option<String>,
-    /// Who decides; the user of this shell if not given
+    /// Name to record as the author of the change. Defaults to your token's name, or else your user
+    /// name
     #[arg(long, env = "RAMPMETER_CTL_ACTOR")]
     pub actor: Option<String>,
 }
 
-/// A breaker's state.
+/// A breaker state to filter backends by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum State {
-    /// Requests pass
+    /// Requests are sent to the backend
     Closed,
-    /// No request passes
+    /// No requests are sent to the backend
     Open,
-    /// Leased trials pass
+    /// Only trial requests are sent, to check for recovery
     #[value(alias = "half_open")]
     HalfOpen,
 }
@@ -429,7 +470,7 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     days.map(|days| Duration::from_hours(24 * u64::from(days)))
         .or_else(|| fleet_config::parse_duration(text))
         .filter(|duration| !duration.is_zero())
-        .ok_or_else(|| "use a number with ms, s, m, h or d, for example 10m".to_owned())
+        .ok_or_else(|| "use a positive number with the unit ms, s, m, h or d, for example 10m".to_owned())
 }
 
 fn share(text: &str) -> Result<f64, String> {
@@ -440,11 +481,11 @@ fn share(text: &str) -> Result<f64, String> {
 fn positive_share(text: &str) -> Result<f64, String> {
     share(text).and_then(|share| match share > 0.0 {
         true => Ok(share),
-        false => Err("use more than 0%, at most 100%".to_owned()),
+        false => Err("use a value of more than 0% and at most 100%".to_owned()),
     })
 }
 
-/// `EPOCH.REVISION`.
+/// Parses a plan version of the form `EPOCH.REVISION`.
 fn version(text: &str) -> Result<Version, String> {
     let parse = |text: &str| {
         let (epoch, revision) = text.split_once('.')?;
@@ -453,16 +494,16 @@ fn version(text: &str) -> Result<Version, String> {
             revision: revision.parse().ok()?,
         })
     };
-    parse(text).ok_or_else(|| "use EPOCH.REVISION, as `rampctl plan` shows it".to_owned())
+    parse(text).ok_or_else(|| "use the form EPOCH.REVISION, as shown by `rampctl plan`".to_owned())
 }
 
-/// As agents take them.
+/// Parses a comma-separated list of control plane URLs, in the same format that agents accept.
 fn urls(text: &str) -> Result<String, String> {
     let urls = text.split(',').map(|one| url(one.trim()));
     Ok(urls.collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
-/// `http://HOST:PORT` or `https://HOST:PORT`; the scheme may be left out.
+/// Parses `http://HOST:PORT` or `https://HOST:PORT`. The scheme defaults to `http`.
 fn url(text: &str) -> Result<String, String> {
     let (scheme, rest) = text.split_once("://").unwrap_or(("http", text));
     let authority = rest.strip_suffix('/').unwrap_or(rest);

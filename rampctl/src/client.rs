@@ -1,4 +1,5 @@
-//! The connection to a control plane.
+//! Connects to a control plane over gRPC, with the user's credentials and timeout. The user can
+//! give several addresses, so that rampctl keeps working when one replica is down.
 
 use std::{
     sync::Arc,
@@ -31,21 +32,25 @@ use crate::{
     user::user_name,
 };
 
-/// Largest answer: a fleet file of 4 MiB, or a page of 1000 backends, and room.
+/// The maximum size of a gRPC message. It leaves ample margin for the largest responses, which are
+/// a 4 MiB fleet file or a page of 1000 backends.
 const MAX_MESSAGE_BYTES: usize = 16 << 20;
-/// Between two pings on a stream, so that one to a host that vanished ends.
+/// The interval between HTTP/2 pings, which detect that the host at the other end of a stream has
+/// disappeared.
 const KEEPALIVE: Duration = Duration::from_secs(15);
 
-/// A stream that breaks sooner is not tried again at the same address.
+/// The minimum age of a connection for rampctl to reconnect to the same address after a stream
+/// breaks.
 const HAS_WORKED: Duration = Duration::from_secs(1);
 
-/// Header of an answer: errors travel in it.
+/// The maximum size of the response headers. The limit is high because gRPC sends error details in
+/// headers.
 const MAX_HEADER_BYTES: u32 = 1 << 20;
 
-/// A connection that shows the caller's token with every call.
+/// A gRPC channel that sends the user's token with every call.
 type Wire = InterceptedService<Channel, Bearer>;
 
-/// Adds a token to calls.
+/// An interceptor that adds the bearer token, if there is one, to each call.
 #[derive(Clone)]
 pub(crate) struct Bearer(Option<MetadataValue<Ascii>>);
 
@@ -60,10 +65,10 @@ impl Interceptor for Bearer {
     }
 }
 
-/// A connection to one of the control planes given.
+/// A connection to one of the control planes listed in `--control-plane`.
 #[derive(Clone)]
 pub(crate) struct Client {
-    /// All of them, with commas.
+    /// The URLs of all listed control planes, separated by commas.
     all: String,
     address: String,
     timeout: Duration,
@@ -73,7 +78,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Connects to the first that answers.
+    /// Connects to the first reachable control plane in the comma-separated list `all`.
     pub(crate) async fn connect(
         all: &str,
         timeout: Duration,
@@ -84,7 +89,7 @@ impl Client {
             .as_ref()
             .map(|token| format!("Bearer {token}").parse());
         let token = token.transpose().map_err(|_| {
-            let why = "--token: it is no token: one is printed by rampctl token create";
+            let why = "--token: the value is not a valid token: create one with `rampctl token create`";
             Failure::Refused(why.to_owned())
         })?;
         let tls = match all.contains("https://") {
@@ -93,7 +98,7 @@ impl Client {
         };
         let mut urls = all.split(',');
         if let Some(url) = urls.find(|url| proof.token.is_some() && is_open(url)) {
-            let why = format!("{url}: the token would travel in plain text: use https://");
+            let why = format!("{url}: the token would be sent unencrypted: use https://");
             return Err(Failure::Refused(why));
         }
         let mut reasons = Vec::new();
@@ -119,7 +124,9 @@ impl Client {
         })
     }
 
-    /// Another connection for a stream that broke: a load balancer may have cut it.
+    /// Reconnects after a stream broke, since a load balancer may simply have closed it. Returns
+    /// `failure` instead if it is not a connection failure, or if the only address failed right
+    /// after connecting.
     pub(crate) async fn instead(&self, failure: Failure) -> Result<Self, Failure> {
         match failure {
             Failure::Unreachable { .. }
@@ -131,7 +138,7 @@ impl Client {
         }
     }
 
-    /// Another connection, to the first control plane that answers now.
+    /// Opens a new connection to the first control plane that is reachable now.
     pub(crate) async fn again(&self) -> Result<Self, Failure> {
         Self::connect(&self.all, self.timeout, self.proof.clone()).await
     }
@@ -194,7 +201,8 @@ impl Client {
         TokenServiceClient::new(self.channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES)
     }
 
-    /// Who decides: as given, else by the token's name, else the shell's user.
+    /// Returns the name to record as the author of a change: `given` if set, or else the local user
+    /// name. With a token, the default is empty, and the control plane uses the token's name.
     pub(crate) fn actor(&self, given: Option<String>) -> String {
         match (given, &self.proof.token) {
             (Some(given), _) => given,
@@ -203,26 +211,27 @@ impl Client {
         }
     }
 
-    /// `HOST:PORT` of the control planes given.
+    /// Returns the `HOST:PORT` of each listed control plane.
     pub(crate) fn hosts(&self) -> Vec<String> {
         let hosts = self.all.split(',').filter_map(|url| url.split_once("://"));
         hosts.map(|(_, host)| host.to_owned()).collect()
     }
 
-    /// A request that must be answered within the time-out.
+    /// Wraps `message` in a request whose deadline is `--timeout`.
     pub(crate) fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
         request.set_timeout(self.timeout);
         request
     }
 
-    /// The answer, or the failure that its status stands for.
+    /// Returns the response message of a call, or converts its error status into a `Failure`.
     pub(crate) fn answer<T>(&self, result: Result<Response<T>, Status>) -> Result<T, Failure> {
         let answer = result.map(Response::into_inner);
         answer.map_err(|status| self.failure(&status))
     }
 
-    /// As [`Self::answer`], for a call that older control planes lack.
+    /// Works like [`Self::answer`], but for a call that older control planes do not implement.
+    /// Their error is reported as the control plane being too old.
     pub(crate) fn newer<T>(&self, result: Result<Response<T>, Status>) -> Result<T, Failure> {
         match result {
             Err(status) if status.code() == Code::Unimplemented => Err(Failure::Refused(format!(
@@ -239,19 +248,20 @@ impl Client {
                 if self.proof.is_kept && status.code() == Code::Unauthenticated =>
             {
                 Failure::Refused(format!(
-                    "{why}\nthe token is that of `rampctl login`: log in again, or `rampctl logout`"
+                    "{why}\nthe token was saved by `rampctl login`: log in again, or run \
+                     `rampctl logout`"
                 ))
             }
             failure => failure,
         }
     }
 
-    /// A stream ended that should go on.
+    /// Returns the failure for a stream that the control plane closed unexpectedly.
     pub(crate) fn ended(&self) -> Failure {
-        self.unreachable("it ended the stream, as when it stops")
+        self.unreachable("the server closed the stream, possibly because it is shutting down")
     }
 
-    /// A server answered that is no control plane.
+    /// Returns a failure saying that no control plane is reachable at the connected address.
     pub(crate) fn unreachable(&self, reason: &str) -> Failure {
         Failure::Unreachable {
             address: self.address.clone(),
@@ -260,7 +270,7 @@ impl Client {
     }
 }
 
-/// Others could read what is sent there.
+/// Returns whether traffic to `url` would cross the network unencrypted.
 fn is_open(url: &str) -> bool {
     let uri = url.parse::<tonic::transport::Uri>().unwrap_or_default();
     url.starts_with("http://") && !network::is_loopback_host(network::host_of(&uri))
@@ -290,10 +300,10 @@ async fn open(
             }
         }
     };
-    // The library's time-out begins once the name is resolved.
+    // tonic's connect timeout only starts after name resolution, so limit the whole attempt here.
     match tokio::time::timeout(timeout, connecting).await {
         Ok(connected) => connected.map_err(|e| root_cause(&e)),
-        Err(_) => Err("no connection within --timeout".to_owned()),
+        Err(_) => Err("could not connect within --timeout".to_owned()),
     }
 }
 
@@ -307,7 +317,8 @@ fn read(flag: &str, file: &std::path::Path) -> Result<String, String> {
     text.map_err(|error| format!("{flag} {}: {error}", file.display()))
 }
 
-/// Which control planes are believed: a token names its fleet's authority.
+/// Determines how to verify the control plane's certificate: against `--ca` if given, or else
+/// against the CA that the token identifies.
 fn trust(proof: &Proof) -> Result<Trust, String> {
     if let Some(ca) = &proof.ca {
         let roots = Roots::from_pem(&read("--ca", ca)?);
@@ -316,14 +327,14 @@ fn trust(proof: &Proof) -> Result<Trust, String> {
             .map_err(|error| format!("--ca: {error}"));
     }
     let Some(token) = &proof.token else {
-        let why = "https:// needs a token (rampctl login, or --token) or --ca FILE";
+        let why = "an https:// control plane requires a token (`rampctl login` or --token) or --ca FILE";
         return Err(why.to_owned());
     };
     let read = OwnerToken::unchecked(token)
         .map(|(limited, authority)| (limited.person, authority))
         .or_else(|_| PersonToken::unchecked(token));
     let (_, authority) = read.map_err(|why| {
-        format!("--token: {why}; with a token of an identity provider add --ca FILE")
+        format!("--token: {why}; if the token is from an identity provider, add --ca FILE")
     })?;
     Ok(Trust::Pinned(authority.to_owned()))
 }
@@ -335,6 +346,6 @@ fn own(proof: &Proof) -> Result<Option<Own>, String> {
             certificate: read("--cert", cert)?,
             key: read("--key", key)?,
         })),
-        _ => Err("--cert and --key belong together".to_owned()),
+        _ => Err("--cert and --key must be given together".to_owned()),
     }
 }

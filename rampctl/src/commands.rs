@@ -1,4 +1,5 @@
-//! One function for each command: ask, then print.
+//! Runs the commands. Each command has one function, which calls the control plane and prints the
+//! result. All output goes through `Io`, so that tests and `rampctl top` can capture it.
 
 mod apply;
 mod config;
@@ -30,24 +31,26 @@ use crate::{
     view::Eye,
 };
 
-/// Resolves when the command is interrupted.
+/// A future that completes when the user interrupts the command.
 pub type Interrupt = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// The outputs of a command.
+/// The output streams and the interrupt signal of a command.
 pub struct Io<'a> {
-    /// The command's result.
+    /// The stream for the command's result, normally standard output.
     pub out: &'a mut dyn Write,
-    /// Remarks that must not get into a pipe.
+    /// The stream for warnings and hints, normally standard error, so that they stay out of piped
+    /// output.
     pub notes: &'a mut dyn Write,
-    /// Whether `out` shows colour.
+    /// Whether output written to `out` may use colours.
     pub colour: bool,
-    /// Ctrl-C; used only by commands that must clean up.
+    /// Completes when the user presses Ctrl-C. Only commands that must clean up wait for it.
     pub interrupt: Interrupt,
 }
 
 impl Io<'_> {
     pub(crate) fn eye(&self) -> Eye {
-        // Only a terminal shows colour.
+        // Colours are enabled only on a terminal, so without them the width is treated as
+        // unlimited.
         let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
         let size = size.filter(|size| self.colour && size.ws_col > 0);
         Eye {
@@ -57,7 +60,7 @@ impl Io<'_> {
         }
     }
 
-    /// Prints and flushes: a stream's lines must not wait for more.
+    /// Prints `text` and flushes it, so that streamed lines appear immediately.
     pub(crate) fn print(&mut self, text: &str) -> Result<(), Failure> {
         self.out.write_all(text.as_bytes())?;
         Ok(self.out.flush()?)
@@ -82,7 +85,7 @@ impl Io<'_> {
         self.print(&json::text(message, false)?)
     }
 
-    /// Prints in either way.
+    /// Prints `message` in the requested format: as JSON, or as the text that `view` renders.
     pub(crate) fn answer<M: Named>(
         &mut self,
         output: Output,
@@ -100,10 +103,11 @@ impl Io<'_> {
 }
 
 impl Invocation {
-    /// Runs its command to its end.
+    /// Runs the command to completion.
     ///
     /// # Errors
-    /// Why it did not succeed; see [`Failure::exit_code`].
+    ///
+    /// Returns the reason why the command failed. See [`Failure::exit_code`].
     pub async fn run(self, io: &mut Io<'_>) -> Result<(), Failure> {
         let Self {
             mut cli,
@@ -146,10 +150,12 @@ impl Invocation {
     }
 }
 
-/// Runs a released command to its end.
+/// Runs the command in `cli` to completion. Commands that were added after `Cli` was released need
+/// `Invocation::run` instead.
 ///
 /// # Errors
-/// Why it did not succeed; see [`Failure::exit_code`].
+///
+/// Returns the reason why the command failed. See [`Failure::exit_code`].
 pub async fn run(cli: Cli, io: &mut Io<'_>) -> Result<(), Failure> {
     run_with(cli, AddedFlags::default(), io).await
 }
@@ -191,8 +197,8 @@ async fn run_with(cli: Cli, flags: AddedFlags, io: &mut Io<'_>) -> Result<(), Fa
     match cli.command {
         Command::Logout => {
             let said = match Login::forget()? {
-                true => "the token is forgotten\n",
-                false => "there was no token to forget\n",
+                true => "deleted the saved token\n",
+                false => "there is no saved token to delete\n",
             };
             return io.print(said);
         }

@@ -1,4 +1,5 @@
-//! `rampctl envoy bootstrap`.
+//! Implements `rampctl envoy bootstrap`, which prints the configuration that connects an Envoy to
+//! the fleet.
 
 use std::{fmt, time::SystemTime};
 
@@ -7,10 +8,11 @@ use identity::{Claims, JoinToken};
 
 use crate::{Failure, Io, cli::Envoy};
 
-/// A token that ends sooner was probably made for agents, which need it only once.
+/// The remaining lifetime, in days, below which a join token causes a warning. Such a token was
+/// probably meant for gateway agents, which need it only once, whereas an Envoy keeps using it.
 const SHORT_LIVED_DAYS: u64 = 30;
 
-/// A join token, and the control planes that follow its `@`.
+/// A parsed `--join` value: the join token, and the control plane addresses after the `@`.
 #[derive(Clone)]
 pub(crate) struct Invitation {
     text: String,
@@ -18,7 +20,7 @@ pub(crate) struct Invitation {
     hosts: Option<String>,
 }
 
-/// The text is a secret.
+/// Omits the token's text, because it is a secret.
 impl fmt::Debug for Invitation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.token.fmt(f)
@@ -26,7 +28,7 @@ impl fmt::Debug for Invitation {
 }
 
 impl Invitation {
-    /// Reads `TOKEN@HOST:PORT`, or the whole line of `rampctl join create`.
+    /// Parses `TOKEN@HOST:PORT`, or the whole command that `rampctl join create` prints.
     fn parse(given: &str) -> Result<Self, String> {
         let word = given
             .split_whitespace()
@@ -37,7 +39,8 @@ impl Invitation {
             .map_or((word, None), |(text, hosts)| (text, Some(hosts)));
         let (token, _) = JoinToken::unchecked(text).map_err(|error| error.to_string())?;
         if token.uses.is_some() {
-            return Err("Envoys cannot be counted: make their token without --uses".to_owned());
+            return Err("a token with a limited number of uses does not work for Envoy: create one \
+                 without --uses".to_owned());
         }
         Ok(Self {
             text: text.to_owned(),
@@ -61,7 +64,7 @@ pub(crate) fn run(control_planes: &str, io: &mut Io<'_>, command: Envoy) -> Resu
         .map_err(refused)?;
     if invitation.is_none() && control_planes.starts_with("https://") {
         return Err(Failure::Refused(
-            "an https:// control plane needs --join and --trusted-ca".to_owned(),
+            "an https:// control plane requires --join and --trusted-ca".to_owned(),
         ));
     }
     let all = invitation
@@ -78,9 +81,10 @@ pub(crate) fn run(control_planes: &str, io: &mut Io<'_>, command: Envoy) -> Resu
         .rsplit_once(':')
         .and_then(|(host, port)| Some((host, port.parse().ok()?)));
     let (host, port) =
-        address.ok_or_else(|| Failure::Refused(format!("{first:?} is no HOST:PORT")))?;
+        address.ok_or_else(|| Failure::Refused(format!("{first:?} is not of the form HOST:PORT")))?;
     if all.contains(',') {
-        io.warn(&format!("an Envoy uses one address, {first}: let that name or a load balancer lead to any replica"))?;
+        io.warn(&format!("Envoy uses only the first address, {first}: point that name or a load balancer at \
+             all replicas"))?;
     }
     let of_token = invitation
         .as_ref()
@@ -94,7 +98,8 @@ pub(crate) fn run(control_planes: &str, io: &mut Io<'_>, command: Envoy) -> Resu
             .unwrap_or_default();
         if left.as_secs() < SHORT_LIVED_DAYS * 24 * 3600 {
             io.warn(&format!(
-                "Envoys are refused when this token ends, in {} h: make one with --ttl 365d",
+                "this token expires in {} h, and Envoys that use it will then be rejected: \
+                 create one with --ttl 365d",
                 left.as_secs().div_ceil(3600)
             ))?;
         }

@@ -1,66 +1,67 @@
-//! Kinds of failures, by the operator's remedy.
+//! Defines the errors that a command can fail with. They are grouped by what the operator should do
+//! about them, which also determines the exit code.
 
 use std::io;
 
 use tonic::{Code, Status};
 use tonic_types::StatusExt;
 
-/// Why a command did not succeed.
+/// The reason why a command failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
-    /// No control plane answers.
+    /// No control plane could be reached, or none responded in time.
     #[error(
-        "cannot reach a control plane at {address}: {reason}\n\
-         check that it runs there, or give another with --control-plane URL (or \
-         RAMPMETER_CONTROL_PLANE)"
+        "cannot reach a control plane at {address}: {reason}\ncheck that it is running, or set \
+         another address with --control-plane URL (or RAMPMETER_CONTROL_PLANE)"
     )]
     Unreachable {
         /// The address that was tried.
         address: String,
-        /// The cause.
+        /// The reason why the connection or call failed.
         reason: String,
     },
     /// The requested object does not exist.
     #[error("{0}")]
     NotFound(String),
-    /// The file or the request is wrong, or it is not the time for it.
-    #[error("refused: {0}")]
+    /// The file or request is invalid, or is not allowed in the current state.
+    #[error("rejected: {0}")]
     Refused(String),
-    /// The control plane failed.
+    /// The control plane reported an error of its own.
     #[error("the control plane failed ({code:?}): {message}")]
     Server {
-        /// The gRPC status.
+        /// The gRPC status code.
         code: Code,
-        /// Its message.
+        /// The control plane's error message.
         message: String,
     },
-    /// A drill ended, and not well; or a prediction says that callers would be hurt.
+    /// A check did not pass: a drill or rollout was unsuccessful, `--strict` found a warning, or a
+    /// prediction shows that requests would not be served.
     #[error("{0}")]
     NotPassed(String),
-    /// A drill runs that cannot be watched any more.
-    #[error("{why}\nthe drill goes on by itself, and ends at {until} UTC at the latest")]
+    /// rampctl lost contact with the control plane while a drill was running.
+    #[error("{why}\nthe drill is still running, and will end by {until} UTC at the latest")]
     LeftAlone {
-        /// When it ends by itself.
+        /// The time at which the drill ends automatically, in UTC.
         until: String,
-        /// The cause.
+        /// The reason why rampctl can no longer follow the drill.
         why: String,
     },
     /// A file could not be read.
     #[error("cannot read {path}: {reason}")]
     File {
-        /// As given.
+        /// The path of the file, as the user gave it.
         path: String,
-        /// Why.
+        /// The reason why the file could not be read.
         reason: String,
     },
     /// The result could not be printed.
-    #[error("cannot print: {0}")]
+    #[error("cannot write output: {0}")]
     Print(#[from] io::Error),
 }
 
 impl Failure {
-    /// The process's exit code, as `--help` lists them; 2 is the argument
-    /// parser's.
+    /// Returns the process exit code, as listed in `--help`. Code 2 is reserved for the argument
+    /// parser.
     pub fn exit_code(&self) -> u8 {
         match self {
             Self::Server { .. } | Self::File { .. } => 1,
@@ -68,18 +69,20 @@ impl Failure {
             Self::NotFound(_) => 4,
             Self::Refused(_) => 5,
             Self::NotPassed(_) => 6,
-            // As if killed by SIGPIPE, when a pipe's reader has seen enough.
+            // The reader closed the pipe early, so exit with the code of a process killed by
+            // SIGPIPE.
             Self::Print(_) if self.is_closed_pipe() => 141,
             Self::Print(_) => 1,
         }
     }
 
-    /// The reader of the output closed the pipe, which is no error.
+    /// Returns whether the output's reader closed the pipe, as `head` does. This is not reported as
+    /// an error.
     pub fn is_closed_pipe(&self) -> bool {
         matches!(self, Self::Print(error) if error.kind() == io::ErrorKind::BrokenPipe)
     }
 
-    /// From what a call to `address` returned.
+    /// Converts the error status of a call to the control plane at `address` into a failure.
     pub(crate) fn of(status: &Status, address: &str) -> Self {
         let message = explain(status);
         match status.code() {
@@ -91,10 +94,10 @@ impl Failure {
             | Code::OutOfRange
             | Code::PermissionDenied
             | Code::Unauthenticated => Self::Refused(message),
-            // The client's own deadline comes as CANCELLED.
+            // tonic reports the expiry of rampctl's own deadline as CANCELLED.
             Code::DeadlineExceeded | Code::Cancelled if !is_foreign(status) => Self::Unreachable {
                 address: address.to_owned(),
-                reason: "no answer within --timeout".to_owned(),
+                reason: "no response within --timeout".to_owned(),
             },
             Code::Unavailable if is_foreign(status) => Self::Unreachable {
                 address: address.to_owned(),
@@ -102,14 +105,15 @@ impl Failure {
             },
             _ if is_foreign(status) => Self::Unreachable {
                 address: address.to_owned(),
-                reason: format!("what answers there does not speak Rampmeter's API ({message})"),
+                reason: format!("the server does not implement Rampmeter's API ({message})"),
             },
             code => Self::Server { code, message },
         }
     }
 }
 
-/// The connection broke, or the server is no control plane.
+/// Returns whether `status` comes from a broken connection or from a server that is not a control
+/// plane.
 fn is_foreign(status: &Status) -> bool {
     let mut causes = std::iter::successors(std::error::Error::source(status), |e| e.source());
     let broke = std::error::Error::source(status).is_some();
@@ -117,7 +121,8 @@ fn is_foreign(status: &Status) -> bool {
     broke && !late || status.code() == Code::Unimplemented
 }
 
-/// The message and, a line each, the fields it is about, unless it names them.
+/// Formats the status message with its root cause, and adds a line for each invalid field that the
+/// message does not already describe.
 fn explain(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let source = std::error::Error::source(status);
@@ -133,7 +138,8 @@ fn explain(status: &Status) -> String {
     text
 }
 
-/// The text of the innermost error: "Connection refused", and not "transport error".
+/// Returns the text of the innermost error, such as "Connection refused" instead of "transport
+/// error".
 pub(crate) fn root_cause(error: &(dyn std::error::Error + 'static)) -> String {
     let mut error = error;
     while let Some(source) = error.source() {

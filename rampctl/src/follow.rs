@@ -1,4 +1,4 @@
-//! Events: the latest, and new ones as they happen.
+//! Implements `rampctl events`, which lists recent events and can follow new ones as they happen.
 
 use std::{collections::BTreeSet, time::SystemTime};
 
@@ -8,24 +8,26 @@ use crate::{
     cli::Output, client::Client, commands::Io, failure::Failure, view::events as view, words,
 };
 
-/// Events asked for at a time where many may be out of range.
+/// The number of events requested per page. It is large because rampctl filters by time itself, and
+/// may discard many of them.
 const PAGE_SIZE: u32 = 1000;
 
-/// Most events that are folded.
+/// The maximum number of events to fetch when repeated events are combined into one line.
 pub(crate) const FOLDED: u32 = 5000;
 
-/// Printed events that are remembered, in case another control plane sends them again.
+/// The number of printed event IDs to remember, so that events are not printed twice after a
+/// reconnection.
 const REMEMBERED: usize = 5000;
 
 /// A filter for events.
 pub(crate) struct Wanted {
-    /// About this backend; all when empty.
+    /// The backend whose events are wanted, or empty for no filter.
     pub(crate) backend: String,
-    /// About this service as a whole; all when empty.
+    /// The service whose service-wide events are wanted, or empty for no filter.
     pub(crate) service: String,
     pub(crate) since: Option<SystemTime>,
     pub(crate) until: Option<SystemTime>,
-    /// Of those, the latest.
+    /// The maximum number of matching events to return. The most recent ones are kept.
     pub(crate) limit: u32,
 }
 
@@ -38,12 +40,13 @@ impl Wanted {
         !self.is_too_old(event) && self.until.is_none_or(|until| time(event) <= Some(until))
     }
 
-    /// Says that there are none: `no events of payments from 2026-11-23 14:00:00.000 UTC`.
+    /// Returns the message for an empty result, such as `no events for payments from 2026-11-23
+    /// 14:00:00.000 UTC`.
     fn none(&self) -> String {
         let mut text = "no events".to_owned();
         for (word, value) in [
-            (" of ", self.backend.clone()),
-            (" of ", self.service.clone()),
+            (" for ", self.backend.clone()),
+            (" for ", self.service.clone()),
             (" from ", shown(self.since)),
             (" until ", shown(self.until)),
         ] {
@@ -54,7 +57,7 @@ impl Wanted {
         text
     }
 
-    /// Oldest first.
+    /// Fetches the most recent matching events, and returns them oldest first.
     async fn list(&self, client: &Client) -> Result<ListEventsResponse, Failure> {
         let all = self.since.is_none() && self.until.is_none();
         let mut request = ListEventsRequest {
@@ -89,7 +92,7 @@ impl Wanted {
     }
 }
 
-/// In UTC; empty if there is none.
+/// Formats a time in UTC, or returns an empty string for `None`.
 fn shown(at: Option<SystemTime>) -> String {
     at.map_or_else(String::new, |at| words::clock(Some(at.into())) + " UTC")
 }
@@ -114,7 +117,8 @@ pub(crate) async fn past(
     Ok(())
 }
 
-/// As [`past`], with each event's repeats in its line; `wanted.limit` counts lines.
+/// Prints past events like [`past`], but combines repeated events into one line. `wanted.limit` is
+/// the number of lines.
 pub(crate) async fn folded(
     client: &Client,
     io: &mut Io<'_>,
@@ -133,13 +137,13 @@ pub(crate) async fn folded(
     if count == 0 {
         writeln!(io.notes, "{}", wanted.none())?;
     } else if count > folded.len() {
-        writeln!(io.notes, "Repeats are folded; --limit 1000 lists each.")?;
+        writeln!(io.notes, "Repeated events are combined; use --limit 1000 to list them separately.")?;
     }
     Ok(())
 }
 
-/// The latest, then new ones for ever; continues at another control plane, if there is one, when
-/// the stream ends.
+/// Prints recent events, then new ones until interrupted. If the stream breaks, reconnects to any
+/// listed control plane that is reachable.
 pub(crate) async fn follow(
     client: &Client,
     output: Output,
@@ -149,7 +153,7 @@ pub(crate) async fn follow(
     let mut client = client.clone();
     let mut printed = BTreeSet::new();
     let mut print = |event: Event| {
-        // Ids are sorted by time.
+        // Event IDs sort by time, so this forgets the oldest event.
         if printed.len() > REMEMBERED {
             printed.pop_first();
         }
@@ -165,13 +169,13 @@ pub(crate) async fn follow(
     }
 }
 
-/// The latest, then new ones until the stream ends.
+/// Passes recent events to `print`, and then each new event until the stream breaks.
 pub(crate) async fn follow_one(
     client: &Client,
     wanted: &Wanted,
     print: &mut impl FnMut(Event) -> Result<(), Failure>,
 ) -> Result<std::convert::Infallible, Failure> {
-    // Listen first and ask for the past second, so that nothing falls between.
+    // Subscribe before listing past events, so that no event is missed in between.
     let request = WatchEventsRequest {
         backend: wanted.backend.clone(),
         service: wanted.service.clone(),

@@ -1,4 +1,4 @@
-//! The API's messages as JSON.
+//! Formats the API's protobuf messages as JSON, for `--output json`.
 
 use std::io;
 
@@ -6,7 +6,8 @@ use prost::Message;
 use rampmeter_api::json;
 use serde_json::Serializer;
 
-/// Messages that are printed, by their name in the API.
+/// A message that can be printed as JSON. `NAME` is its full protobuf name, which is used to look
+/// up its schema.
 pub(crate) trait Named: Message {
     const NAME: &'static str;
 }
@@ -34,7 +35,8 @@ named! {
     GetShadowReportResponse ListRegionsResponse PredictLossResponse
 }
 
-/// As JSON on one line or, `pretty`, on many; fields in the API's order.
+/// Formats `message` as JSON, on one line unless `pretty` is set. Fields appear in the order of the
+/// API definition.
 pub(crate) fn text<M: Named>(message: &M, pretty: bool) -> io::Result<String> {
     let message = json::decode(M::NAME, &message.encode_to_vec()).map_err(io::Error::other)?;
     let mut text = Vec::new();
@@ -47,7 +49,7 @@ pub(crate) fn text<M: Named>(message: &M, pretty: bool) -> io::Result<String> {
     Ok(breaker_core::text::escape_json(&text).into_owned())
 }
 
-/// `list` as a document, with the hosts of `hosts` as one more field.
+/// Formats `list` as a JSON document, with an additional `hosts` field taken from `hosts`.
 pub(crate) fn with_hosts(
     list: &impl Named,
     hosts: &rampmeter_api::v1::ListHostsResponse,

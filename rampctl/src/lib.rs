@@ -1,7 +1,7 @@
-//! `rampctl`: an operator's queries and decisions, from a shell or a script.
+//! `rampctl` is the command-line tool for inspecting and operating a Rampmeter fleet.
 //!
-//! A library with a small `main`, so that tests use the same door. Rendering is
-//! pure: messages and the time go in, text comes out.
+//! The crate is a library with a small `main`, so that tests can run commands through the same
+//! entry point. Rendering does no I/O: it turns API messages and the current time into text.
 
 mod cli;
 mod client;

@@ -1,4 +1,5 @@
-//! What `rampctl login` keeps: a control plane and a token, in a file of the user's own.
+//! Stores the control plane address and token from `rampctl login`, in a file that only the user
+//! can read.
 
 use std::{
     env,
@@ -13,12 +14,13 @@ use serde_json::{Value, json};
 
 use crate::failure::Failure;
 
-/// What was kept.
+/// The settings saved by `rampctl login`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Login {
     pub(crate) control_plane: String,
     pub(crate) token: String,
-    /// The file with the fleet's authorities, for a token that does not name them.
+    /// The file with the fleet's CA certificates, which is needed if the token does not identify
+    /// the CA.
     pub(crate) ca: Option<PathBuf>,
 }
 
@@ -37,7 +39,7 @@ fn failed(path: &std::path::Path, error: &io::Error) -> Failure {
 }
 
 impl Login {
-    /// The one that was kept; `None`: there is none.
+    /// Reads the saved login. Returns `None` if the file is missing or invalid.
     pub(crate) fn read() -> Option<Self> {
         let text = fs::read_to_string(path()?).ok()?;
         let kept: Value = serde_json::from_str(&text).ok()?;
@@ -49,7 +51,7 @@ impl Login {
         })
     }
 
-    /// Keeps it, readable for its owner only.
+    /// Saves the login in a file that only its owner can read, and returns the file's path.
     pub(crate) fn keep(&self) -> Result<PathBuf, Failure> {
         let path = path().ok_or_else(|| Failure::File {
             path: "~/.config/rampmeter/login.json".to_owned(),
@@ -65,7 +67,7 @@ impl Login {
             if let Some(folder) = path.parent() {
                 fs::create_dir_all(folder)?;
             }
-            // One that was left may have other rights.
+            // Remove any leftover temporary file, because it may have different permissions.
             let _ = fs::remove_file(&new);
             let options = OpenOptions::new()
                 .write(true)
@@ -79,7 +81,7 @@ impl Login {
         Ok(path)
     }
 
-    /// Forgets it; `false`: there was none.
+    /// Deletes the saved login. Returns `false` if there was none.
     pub(crate) fn forget() -> Result<bool, Failure> {
         let Some(path) = path() else {
             return Ok(false);
@@ -92,7 +94,7 @@ impl Login {
     }
 }
 
-/// Reads a token from standard input; on a terminal it asks, and shows nothing.
+/// Reads a token from standard input. On a terminal, prompts for the token and hides the input.
 pub(crate) fn ask() -> Result<String, Failure> {
     let input = io::stdin();
     let hidden = input.is_terminal().then(|| Hidden::new(&input)).flatten();
@@ -100,13 +102,13 @@ pub(crate) fn ask() -> Result<String, Failure> {
     drop(hidden);
     match line.trim() {
         "" => Err(Failure::Refused(
-            "there is no token: make one with rampctl token create".to_owned(),
+            "no token was entered: create one with `rampctl token create`".to_owned(),
         )),
         token => Ok(token.to_owned()),
     }
 }
 
-/// Reads up to Enter or Ctrl-D, and obeys Backspace and Ctrl-U.
+/// Reads input up to Enter or Ctrl-D, handling Backspace and Ctrl-U.
 fn read_line(input: impl BufRead) -> io::Result<String> {
     let mut line = Vec::new();
     for byte in input.bytes() {
@@ -120,7 +122,7 @@ fn read_line(input: impl BufRead) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&line).into_owned())
 }
 
-/// A terminal that does not show what is typed, until this is dropped.
+/// A guard that turns off the terminal's echo until it is dropped.
 struct Hidden {
     terminal: File,
     before: termios::Termios,
@@ -131,7 +133,8 @@ impl Hidden {
         let terminal = File::open("/dev/tty").ok()?;
         let before = termios::tcgetattr(input).ok()?;
         let mut hidden = before.clone();
-        // A terminal that edits lines cuts them at 4,095 characters.
+        // Also turn off canonical mode, because it truncates lines at 4,095 characters and a token
+        // can be longer.
         hidden.local_modes -= LocalModes::ECHO | LocalModes::ICANON;
         hidden.special_codes[termios::SpecialCodeIndex::VMIN] = 1;
         termios::tcsetattr(input, OptionalActions::Flush, &hidden).ok()?;
@@ -142,7 +145,7 @@ impl Hidden {
 
 impl Drop for Hidden {
     fn drop(&mut self) {
-        // A terminal that is gone shows nothing either.
+        // Ignore errors: if the terminal is gone, there is nothing to restore.
         let _ = termios::tcsetattr(&self.terminal, OptionalActions::Flush, &self.before);
         eprintln!();
     }

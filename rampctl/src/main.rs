@@ -1,4 +1,4 @@
-//! The operator's command line.
+//! The `rampctl` binary, which parses the command line, runs the command and sets the exit code.
 
 use std::{io, process::ExitCode};
 
@@ -28,7 +28,7 @@ fn main() -> ExitCode {
         }),
     };
     let done = runtime.block_on(invocation.run(&mut io));
-    // A resolver that does not answer would keep the process.
+    // Do not wait for blocking tasks, because a hung DNS lookup would keep the process alive.
     runtime.shutdown_background();
     match done {
         Ok(()) => ExitCode::SUCCESS,

@@ -1,25 +1,25 @@
-//! Colour, where a terminal shows it.
+//! Defines styled text, which is coloured on a terminal and plain elsewhere.
 
 use std::fmt;
 
-/// The importance of a word, shown as its colour.
+/// The severity of a piece of text, which determines its colour.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum Tone {
-    /// As it is.
+    /// Normal text, without colour.
     #[default]
     Plain,
-    /// All is well.
+    /// A healthy state, shown in green.
     Good,
-    /// On its way.
+    /// A degraded or transitional state, shown in yellow.
     Warn,
-    /// Look here first.
+    /// A problem that needs attention first, shown in bold red.
     Bad,
-    /// Less important.
+    /// Secondary text such as headings, shown dimmed.
     Faint,
 }
 
 impl Tone {
-    /// As terminals take it; `None`: as it is.
+    /// Returns the tone's ANSI style code, or `None` for plain text.
     fn code(self) -> Option<&'static str> {
         match self {
             Self::Plain => None,
@@ -31,8 +31,8 @@ impl Tone {
     }
 }
 
-/// Text with a tone. Text from elsewhere (reasons, versions) may hold control
-/// characters that would command the terminal: they are replaced.
+/// A piece of text with a tone. Control characters are replaced, because external text such as
+/// reasons and versions could otherwise send commands to the terminal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Word {
     text: String,
@@ -69,12 +69,13 @@ impl Word {
         self.tone
     }
 
-    /// Columns on a terminal; names are ASCII, and reasons come last.
+    /// Returns the width in terminal columns, counting one per character. That is enough for
+    /// alignment, because names are ASCII and free text is in a table's last column.
     pub(crate) fn width(&self) -> usize {
         self.text.chars().count()
     }
 
-    /// Appends it, padded to `width`.
+    /// Appends the text to `out`, padded with spaces to `width` columns.
     pub(crate) fn write(&self, out: &mut String, width: usize, colour: bool) {
         match self.tone.code().filter(|_| colour && !self.text.is_empty()) {
             Some(code) => *out += &format!("\x1b[{code}m{}\x1b[0m", self.text),
@@ -84,7 +85,7 @@ impl Word {
     }
 }
 
-/// The words of a line that [`Word::write`] wrote.
+/// Parses a line written by [`Word::write`] back into styled pieces of text.
 pub(crate) fn words(line: &str) -> Vec<Word> {
     let tones = [Tone::Good, Tone::Warn, Tone::Bad, Tone::Faint];
     let mut parts = line.split("\x1b[");

@@ -1,8 +1,8 @@
-//! Aligned tables.
+//! Formats text tables with aligned columns.
 
 use crate::style::{Tone, Word};
 
-/// Rows under headings, aligned to the left, two spaces apart.
+/// A table whose columns are left-aligned and separated by two spaces.
 pub(crate) struct Table {
     rows: Vec<Vec<Word>>,
 }
@@ -17,7 +17,7 @@ impl Table {
         }
     }
 
-    /// A table without headings, of keys and values.
+    /// Creates a table without headings, for keys and values.
     pub(crate) fn plain() -> Self {
         Self { rows: Vec::new() }
     }
@@ -26,7 +26,7 @@ impl Table {
         self.rows.push(cells.into());
     }
 
-    /// Appends the table, each line after `indent`.
+    /// Appends the table to `out`, starting each line with `indent`.
     pub(crate) fn write(&self, out: &mut String, indent: &str, colour: bool) {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or_default();
         let width = |column: usize| {
@@ -51,8 +51,8 @@ impl Table {
     }
 }
 
-/// A line of a table whose rows come one by one, so that its columns have widths fixed
-/// beforehand; a wider cell shifts the rest.
+/// Formats one row of a streamed table. Later rows are not known yet, so each cell has a fixed
+/// width, and a longer cell pushes the following ones to the right.
 pub(crate) fn line(cells: &[(Word, usize)], last: &Word, colour: bool) -> String {
     let mut out = String::new();
     for (cell, width) in cells {

@@ -1,7 +1,8 @@
-//! `rampctl top`: the fleet live in a terminal.
+//! Implements `rampctl top`, a live view of the fleet in the terminal.
 //!
-//! [`feed`] hears the control plane, [`terminal`] the keyboard. Everything else is pure: news and
-//! keys change [`fleet`] and [`screen`], and [`draw`] makes a picture of both.
+//! Only two modules do I/O: [`feed`] reads from the control plane, and [`terminal`] reads the
+//! keyboard. Their updates and key presses change the state in [`fleet`] and [`screen`], which
+//! [`draw`] renders. The rest can therefore be tested without a terminal or a control plane.
 
 mod condition;
 mod draw;
@@ -43,22 +44,23 @@ use crate::{
     view::Eye,
 };
 
-/// Least time between two pictures.
+/// The minimum time between two redraws of the screen.
 const PAUSE: Duration = Duration::from_millis(40);
 
-/// Ages count on while nothing happens.
+/// The interval between redraws when nothing happens, which keeps the displayed ages up to date.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// The answer to a change, on its way.
+/// The pending result of a change that was sent to the control plane.
 type Answer = Pin<Box<dyn Future<Output = Result<String, String>>>>;
 
-/// Shows the fleet until the operator leaves.
+/// Runs the live view until the user quits.
 pub(crate) async fn show(
     client: Client,
     io: &mut Io<'_>,
     actor: Option<String>,
 ) -> Result<(), Failure> {
-    // What is wrong from the start is said as by every other command.
+    // Query the fleet before taking over the terminal, so that connection errors are reported as in
+    // every other command.
     let all = read::fleet(&client).await?;
     let colour = io.colour;
     let (news, mut heard) = mpsc::unbounded_channel();
@@ -105,7 +107,8 @@ pub(crate) async fn show(
                         None => {}
                     }
                     if open.borrow().as_ref() != screen.topic() {
-                        // What was printed of it earlier is out of date.
+                        // A different page was opened, so discard the cached output, which may be
+                        // stale.
                         fleet.printed = None;
                         open.send_replace(screen.topic().cloned());
                     }
@@ -129,7 +132,7 @@ pub(crate) async fn show(
     }
 }
 
-/// Waits for the answer to a change; for ever, if none was made.
+/// Waits for the result of the pending change. Never completes if no change is pending.
 async fn until_answered(answer: &mut Option<Answer>) -> Result<String, String> {
     match answer {
         Some(answer) => answer.await,
@@ -137,7 +140,8 @@ async fn until_answered(answer: &mut Option<Answer>) -> Result<String, String> {
     }
 }
 
-/// Makes a change as the command of its name does, and returns what that says.
+/// Applies a change by running the corresponding rampctl command, and returns that command's output
+/// or error message.
 async fn make(client: Client, change: Change) -> Result<String, String> {
     let command = async |io: &mut Io<'_>| match change {
         Change::Override(over) if over.clear => {
@@ -149,12 +153,12 @@ async fn make(client: Client, change: Change) -> Result<String, String> {
     };
     let said = printed(false, command).await;
     said.map_err(|failure| match failure {
-        Failure::Unreachable { .. } => format!("no control plane answers: {}", reason(failure)),
+        Failure::Unreachable { .. } => format!("cannot reach a control plane: {}", reason(failure)),
         other => reason(other),
     })
 }
 
-/// Why something failed, on one line, without the advice for those who start a command.
+/// Formats a failure on one line, without the advice about command-line flags.
 fn reason(failure: Failure) -> String {
     let why = match failure {
         Failure::Unreachable { reason, .. } => reason,
@@ -163,7 +167,7 @@ fn reason(failure: Failure) -> String {
     why.replace('\n', " ")
 }
 
-/// What a command prints.
+/// Runs a command and returns its captured output.
 async fn printed(
     colour: bool,
     command: impl AsyncFnOnce(&mut Io<'_>) -> Result<(), Failure>,

@@ -1,9 +1,9 @@
-//! The name of the shell's user, for events.
+//! Determines the local user's name, which is recorded in events as the author of a change.
 
 use std::{env, fs};
 
-/// The user's name as the shell has it; in a container or a CI job, where it has none,
-/// the account and the host.
+/// Returns the user name from the environment. If none is set, as in many containers and CI jobs,
+/// returns the account name and the host name.
 pub(crate) fn user_name() -> String {
     let of_shell = ["USER", "LOGNAME", "USERNAME"].into_iter();
     let name = of_shell.filter_map(|key| env::var(key).ok());
@@ -17,6 +17,7 @@ pub(crate) fn user_name() -> String {
         })
 }
 
+/// Looks up the user ID in `accounts`, the contents of `/etc/passwd`, and returns text such as
 /// `root on build-17`.
 fn account(accounts: &str, user: u32, host: &str) -> String {
     let known = accounts.lines().find_map(|line| {

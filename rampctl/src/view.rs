@@ -1,5 +1,5 @@
-//! Answers as people read them. Pure: the output depends only on the message, the time and
-//! the terminal.
+//! Renders API responses as text for people to read. The output depends only on the message, the
+//! time and the terminal's properties, so it can be tested with snapshots.
 
 pub(crate) mod access;
 pub(crate) mod agents;
@@ -24,11 +24,11 @@ pub(crate) mod tests;
 
 use std::time::SystemTime;
 
-/// Inputs of a view besides its message.
+/// The rendering context: the current time and the terminal's properties.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Eye {
     pub(crate) now: SystemTime,
     pub(crate) colour: bool,
-    /// Columns of the terminal; `None`: lines may have any length.
+    /// The terminal's width in columns, or `None` if lines may have any length.
     pub(crate) width: Option<usize>,
 }

@@ -1,4 +1,4 @@
-//! The API's values in the fewest words.
+//! Formats API values, such as states, rates and times, compactly enough for table cells.
 
 use std::time::{Duration, SystemTime};
 
@@ -40,7 +40,8 @@ pub(crate) fn version(version: Option<Version>) -> String {
     version.map_or("-".to_owned(), |v| format!("{}.{}", v.epoch, v.revision))
 }
 
-/// A share, 0 to 1, as a percentage that is 0 or 100 only if the share is.
+/// Formats a share from 0 to 1 as a percentage. Rounding never produces 0% or 100% unless the share
+/// is exactly that.
 pub(crate) fn percent(share: f64) -> String {
     let rounded = match share * 100.0 {
         p if p > 99.0 && p < 100.0 => (p * 10.0).floor() / 10.0,
@@ -60,13 +61,13 @@ pub(crate) fn admission(share: f64) -> Word {
     Word::new(percent(share), tone)
 }
 
-/// `1 agent`, `2 agents`.
+/// Formats a count with a singular or plural noun, as in `1 agent` or `2 agents`.
 pub(crate) fn count(count: u32, of: &str) -> String {
     let s = if count == 1 { "" } else { "s" };
     format!("{count} {of}{s}")
 }
 
-/// A rate a second.
+/// Formats a per-second rate, with one decimal place if it is below 10.
 pub(crate) fn rate(rate: f64) -> String {
     match rate {
         0.0 => "0".to_owned(),
@@ -75,7 +76,8 @@ pub(crate) fn rate(rate: f64) -> String {
     }
 }
 
-/// `CRITICAL 40, LOW 60`, without those there are none of.
+/// Formats the rate of each priority, as in `CRITICAL 40, LOW 60`. Priorities without traffic are
+/// omitted.
 pub(crate) fn by_priority(rates: &ByPriority) -> String {
     let ByPriority {
         critical,
@@ -96,12 +98,12 @@ pub(crate) fn by_priority(rates: &ByPriority) -> String {
     words.join(", ")
 }
 
-/// Over all priorities.
+/// Returns the sum of the rates of all priorities.
 pub(crate) fn total(rates: &ByPriority) -> f64 {
     rates.critical + rates.high + rates.normal + rates.low
 }
 
-/// Two units are enough: `3m 12s`.
+/// Formats a duration with at most two units, as in `3m 12s`.
 pub(crate) fn duration(duration: Duration) -> String {
     let secs = duration.as_secs();
     match secs {
@@ -127,7 +129,7 @@ pub(crate) fn wire_duration(wire: Option<prost_types::Duration>) -> String {
     known.map_or("-".to_owned(), duration)
 }
 
-/// `2026-11-23 14:02:11.123`, in UTC.
+/// Formats a timestamp in UTC, as in `2026-11-23 14:02:11.123`.
 pub(crate) fn clock(at: Option<Timestamp>) -> String {
     let Some(at) = at else {
         return "-".to_owned();
@@ -144,7 +146,8 @@ pub(crate) fn clock(at: Option<Timestamp>) -> String {
     }
 }
 
-/// How long ago; the two hosts' clocks may differ, so never negative.
+/// Formats the time elapsed since `at`. A future time counts as zero, because the control plane's
+/// clock may be ahead of this host's.
 pub(crate) fn ago(at: Option<Timestamp>, now: SystemTime) -> String {
     let at = at.and_then(|at| SystemTime::try_from(at).ok());
     at.map_or("-".to_owned(), |at| {
@@ -152,7 +155,7 @@ pub(crate) fn ago(at: Option<Timestamp>, now: SystemTime) -> String {
     })
 }
 
-/// How long until; "now" once it has passed.
+/// Formats the time remaining until `at`, as in `in 18s`, or `now` if that time has passed.
 pub(crate) fn until(at: Option<Timestamp>, now: SystemTime) -> Option<String> {
     let at = SystemTime::try_from(at?).ok()?;
     match at.duration_since(now) {

@@ -1,8 +1,8 @@
-//! Breaks long lines for a terminal.
+//! Wraps long lines of styled text to the terminal's width.
 
 use crate::style::{self, Tone, Word};
 
-/// Breaks each line of a view's text.
+/// Wraps each line of rendered text to `width` columns, preserving its colours.
 pub(crate) fn text(text: &str, width: usize, colour: bool) -> String {
     let mut out = String::new();
     for line in text
@@ -17,7 +17,8 @@ pub(crate) fn text(text: &str, width: usize, colour: bool) -> String {
     out
 }
 
-/// As [`wrap`], in `most` lines. If more would follow, the last ends with an ellipsis.
+/// Wraps a line like [`wrap`], but returns at most `most` lines. Truncated text ends with an
+/// ellipsis.
 pub(crate) fn cut(line: &[Word], width: usize, most: usize) -> Vec<Vec<Word>> {
     let mut lines = wrap(line, width);
     if lines.len() > most {
@@ -30,8 +31,8 @@ pub(crate) fn cut(line: &[Word], width: usize, most: usize) -> Vec<Vec<Word>> {
     lines
 }
 
-/// Breaks a line between words. What follows is indented as the line's second column, or as the
-/// line, so that tables stay readable.
+/// Wraps a line at spaces. Continuation lines are indented to the line's second column, or else to
+/// its first, so that tables stay readable.
 pub(crate) fn wrap(line: &[Word], width: usize) -> Vec<Vec<Word>> {
     let chars = line
         .iter()
@@ -49,7 +50,7 @@ pub(crate) fn wrap(line: &[Word], width: usize) -> Vec<Vec<Word>> {
             return lines;
         }
         let space = rest[..=room].iter().rposition(|(char, _)| *char == ' ');
-        // A column's padding is no place to break before.
+        // Do not break within leading spaces, which would produce a blank line.
         let is_text = |at: &usize| rest[..*at].iter().any(|(char, _)| *char != ' ');
         let end = space.filter(is_text).unwrap_or(room);
         lines.push(words(start.iter().chain(&rest[..end])));
@@ -59,7 +60,8 @@ pub(crate) fn wrap(line: &[Word], width: usize) -> Vec<Vec<Word>> {
     }
 }
 
-/// After the first two spaces that follow a text, or where the text begins.
+/// Returns the indent for continuation lines: the start of the second column, which follows the
+/// first gap of two spaces, or else the start of the text.
 fn hanging(line: &[(char, Tone)]) -> Option<usize> {
     let is_space = |at: usize| line.get(at).is_some_and(|(char, _)| *char == ' ');
     let text = (0..line.len()).find(|at| !is_space(*at))?;

@@ -1,4 +1,6 @@
-//! Commands and flags that came after the release. The released [`Command`](super::Command) cannot gain variants.
+//! Defines the commands and flags that were added after rampctl's public types were released. They
+//! are separate because adding a variant to [`Command`](super::Command) would break code that
+//! matches on it.
 
 use std::{net::IpAddr, path::PathBuf, time::Duration};
 
@@ -9,7 +11,7 @@ use super::{By, Why, duration};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Added {
-    /// Outages and drills, newest first: since when, why, and what they cost callers
+    /// List outages and drills with their cause and impact, newest first
     #[command(
         display_order = 2,
         after_help = "Examples:
@@ -17,14 +19,14 @@ pub(crate) enum Added {
   rampctl outages payments/us-east"
     )]
     Outages {
-        /// Only of this backend, SERVICE/REGION, or of this service
+        /// Show only the outages of this backend (SERVICE/REGION) or service
         #[arg(value_name = "BACKEND|SERVICE")]
         name: Option<String>,
-        /// How many of the latest
+        /// Maximum number of outages to show, keeping the most recent
         #[arg(long, env = "RAMPMETER_CTL_LIMIT", default_value = "50", value_parser = clap::value_parser!(u32).range(1..=1000))]
         limit: u32,
     },
-    /// One outage with its timeline, as Markdown for a post-mortem
+    /// Print an outage's report and timeline as Markdown, for a post-mortem
     #[command(
         display_order = 2,
         after_help = "Examples:
@@ -32,39 +34,49 @@ pub(crate) enum Added {
   rampctl outage payments/us-east@2026-11-23T18:30:12Z"
     )]
     Outage {
-        /// Its id, as `rampctl outages` lists it, or a backend or a region for its latest outage
+        /// An outage ID from `rampctl outages`, or the name of a backend or region to show its
+        /// latest outage
         #[arg(value_name = "ID|BACKEND|REGION")]
         id: String,
     },
-    /// Regions: which are down and whom that hurts, and whether the loss of each would be survived
+    /// List regions, their outages, and whether each could be lost safely
+    ///
+    /// For a region that is down, the output also shows the impact on each service.
     #[command(display_order = 2)]
     Regions,
-    /// Would we survive losing a region now? Exits with 6 if requests would not be served
+    /// Predict whether all requests would still be served without a region
+    ///
+    /// The prediction changes nothing. Exits with code 6 if some of the current requests would not
+    /// be served.
     #[command(
         display_order = 2,
         after_help = "Examples:\n  rampctl survive us-east\n  rampctl survive us-east --service payments --strict"
     )]
     Survive {
-        /// The region that is lost
+        /// The region to assume is lost
         region: String,
-        /// Only this service
+        /// Predict only for this service
         #[arg(long, env = "RAMPMETER_CTL_SERVICE")]
         service: Option<String>,
-        /// Also exit with 6 if a capacity is unknown, or the last day's peak would not fit
+        /// Also exit with code 6 if a region's capacity is unknown, or if the last day's peak
+        /// traffic would not be served
         #[arg(long, env = "RAMPMETER_CTL_STRICT", value_parser = BoolishValueParser::new())]
         strict: bool,
     },
-    /// Requests that ENFORCE would have saved and refused, for each service in SHADOW
+    /// Estimate what switching from SHADOW to ENFORCE mode would have done
+    ///
+    /// For each service in SHADOW mode, shows how many failed requests ENFORCE mode would have
+    /// saved, and how many requests it would have rejected.
     #[command(display_order = 2, after_help = "Example:\n  rampctl shadow --last 7d")]
     Shadow {
-        /// How far back, up to 7d
+        /// The period to report on, up to 7d
         #[arg(long, env = "RAMPMETER_CTL_LAST", default_value = "1d", value_name = "DURATION", value_parser = duration)]
         last: Duration,
     },
-    /// Take one endpoint out of traffic for a deploy, and put it back
+    /// Drain or undrain a single endpoint, for example during a deployment
     #[command(subcommand, display_order = 14)]
     Endpoint(Endpoint),
-    /// Which route, filters, service and region a request meets
+    /// Show the route, filters, service and regions that a request would use
     #[command(
         display_order = 3,
         after_help = "Examples:
@@ -72,37 +84,39 @@ pub(crate) enum Added {
   rampctl route 'POST https://shop.example.com/pay' -H 'x-canary: true' --file fleet.yaml"
     )]
     Route(Route),
-    /// Canaries and other splits: how they do; roll one back or resume it
+    /// List, roll back or resume traffic splits, such as canary releases
     #[command(subcommand, display_order = 14)]
     Split(Split),
-    /// The fleet file that goes out in stages: how it does; pause, promote or abort it
+    /// Show or control the staged rollout of a configuration change
     #[command(display_order = 10)]
     Rollout {
         #[command(subcommand)]
         action: Option<Rollout>,
     },
-    /// Go back to the previous revision of the fleet file, at once; operators may
+    /// Restore the previous configuration immediately
+    ///
+    /// Requires the operator role.
     #[command(
         display_order = 10,
         after_help = "Example:\n  rampctl revert --reason 'INC-42: began with revision 7'"
     )]
     Revert {
-        /// Remove services that it lacks even if callers use them
+        /// Remove services that are not in the previous revision, even if they still have traffic
         #[arg(long, env = "RAMPMETER_CTL_BREAK_GLASS", value_parser = BoolishValueParser::new())]
         break_glass: bool,
         #[command(flatten)]
         by: By,
     },
-    /// Make an Envoy an agent of the fleet
+    /// Configure an Envoy proxy to act as an agent of the fleet
     #[command(subcommand, display_order = 20)]
     Envoy(Envoy),
 }
 
-/// Flags that released commands have gained.
+/// The flags that were added to existing commands after their argument types were released.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct AddedFlags {
     pub(crate) strict: bool,
-    /// `None`: as the file says.
+    /// Whether to roll out a configuration change in stages. If `None`, the fleet file decides.
     pub(crate) staged: Option<bool>,
     pub(crate) no_wait: bool,
     pub(crate) owners: Vec<String>,
@@ -121,7 +135,8 @@ impl AddedFlags {
                 .action(ArgAction::SetTrue)
                 .value_parser(BoolishValueParser::new())
         };
-        // The released types need a value, which is not used then.
+        // Makes an argument optional when `flag` is set. The released argument types require a
+        // value, so the argument then gets a placeholder that is never used.
         let unless = |flag: &'static str, unused: &'static str| {
             move |arg: Arg| {
                 arg.required(false)
@@ -134,19 +149,21 @@ impl AddedFlags {
                 .arg(flag(
                     "dry-run",
                     "RAMPMETER_CTL_DRAIN_DRY_RUN",
-                    "Only say where traffic would go; exit with 6 if requests would not be served",
+                    "Show where the traffic would go, without draining. Exits with code 6 if \
+                     some requests would not be served",
                 ))
                 .arg(flag(
                     "only-movable",
                     "RAMPMETER_CTL_ONLY_MOVABLE",
-                    "Leave out the services that have no other region",
+                    "Skip services that have no other region to move to",
                 ))
                 .mut_arg("expires_in", unless("dry-run", "1s"))
                 .mut_arg("reason", unless("dry-run", "-"))
         };
         let failover = |failover: Command| {
             let help =
-                "Instead of SERVICE: all services with traffic there and another region to go to";
+                "Instead of one SERVICE, drill every service that has traffic in the region and \
+                 another region to fail over to";
             failover
                 .arg(
                     flag("all-services", "RAMPMETER_CTL_ALL_SERVICES", help)
@@ -157,10 +174,11 @@ impl AddedFlags {
         let strict = |help| flag("strict", "RAMPMETER_CTL_STRICT", help);
         let apply = |apply: Command| {
             apply.args([
-            flag("staged", "RAMPMETER_CTL_STAGED", "Roll it out in stages, also without `rollout` in the file"),
-            flag("skip-stages", "RAMPMETER_CTL_SKIP_STAGES", "To all agents at once, also with `rollout` in the file; a rollout that runs ends"),
-            flag("no-wait", "RAMPMETER_CTL_NO_WAIT", "Return when its rollout has begun"),
-            strict("Apply nothing, and exit with 6, if there is a warning"),
+            flag("staged", "RAMPMETER_CTL_STAGED", "Roll out the change in stages, even if the file has no `rollout` section"),
+            flag("skip-stages", "RAMPMETER_CTL_SKIP_STAGES", "Apply the change to all agents at once, even if the file has a `rollout` \
+                 section. This cancels any running rollout"),
+            flag("no-wait", "RAMPMETER_CTL_NO_WAIT", "Return as soon as the rollout has started, instead of waiting for it to finish"),
+            strict("Treat warnings as errors: apply nothing, and exit with code 6"),
         ])
         };
         let owner = Arg::new("owner")
@@ -174,11 +192,11 @@ impl AddedFlags {
                     .then(|| name.to_owned())
                     .ok_or(owners::NAME_RULE)
             })
-            .help("Its role holds only for this owner's services; may be repeated");
+            .help("Limit the token's role to the services of this owner; may be repeated");
         all.mut_subcommand("drain", drain)
             .mut_subcommand("apply", apply)
             .mut_subcommand("validate", |validate| {
-                validate.arg(strict("Exit with 6 if there is a warning"))
+                validate.arg(strict("Exit with code 6 if there is a warning"))
             })
             .mut_subcommand("token", |token| {
                 token.mut_subcommand("create", |create| create.arg(owner))
@@ -212,38 +230,41 @@ impl AddedFlags {
     }
 }
 
-/// `rollout`.
+/// The subcommands of `rampctl rollout`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Rollout {
-    /// The last hundred
+    /// List the last 100 rollouts
     List,
-    /// Follow the latest to its end; exits with 6 unless its file is in force then
+    /// Wait for the latest rollout to finish; exit with code 6 unless its configuration became
+    /// active
     Wait,
-    /// Stay in this stage; it is still taken back if it hurts callers
+    /// Pause the rollout at its current stage; it is still rolled back if it harms clients
     Pause(Why),
-    /// Go on after a pause
+    /// Resume a paused rollout
     Resume(Why),
-    /// Put its file in force now
+    /// Skip the remaining stages, and activate the new configuration on all agents
     Promote(Why),
-    /// Return its agents to the file in force
+    /// Cancel the rollout, and return its agents to the active configuration
     #[command(after_help = "Example:\n  rampctl rollout abort --reason 'wrong totals'")]
     Abort(Why),
 }
 
-/// `envoy`.
+/// The subcommands of `rampctl envoy`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Envoy {
-    /// Print the lines to add to an Envoy's bootstrap, as YAML; it calls no control plane
+    /// Print the YAML to add to an Envoy's bootstrap file, without contacting a control plane
     #[command(after_help = "Examples:
   rampctl envoy bootstrap --pop fra1
   rampctl envoy bootstrap --join \"$(rampctl join create --pop fra1 --ttl 365d)\" --trusted-ca /etc/envoy/rampmeter-ca.pem
 
-The first is for an Envoy on the machine of --control-plane, or in a network that it trusts.")]
+Use the first form if the Envoy runs on the same host as the control plane, or in a network that
+the control plane trusts.")]
     Bootstrap {
-        /// The Envoy's POP in the fleet file
+        /// The POP that the Envoy belongs to, as named in the fleet file
         #[arg(long, env = "RAMPMETER_CTL_POP", required_unless_present = "join", value_parser = pop)]
         pop: Option<String>,
-        /// For TLS: what `rampctl join create` prints. The token decides the POP
+        /// Connect over TLS, using the output of `rampctl join create`. The join token determines
+        /// the POP
         #[arg(
             long,
             env = "RAMPMETER_CTL_JOIN",
@@ -252,7 +273,7 @@ The first is for an Envoy on the machine of --control-plane, or in a network tha
             requires = "trusted_ca"
         )]
         join: Option<String>,
-        /// Where the Envoy's machine has a copy of ca.pem from the control plane's --pki
+        /// Path on the Envoy's host to a copy of ca.pem from the control plane's --pki directory
         #[arg(
             long,
             env = "RAMPMETER_CTL_TRUSTED_CA",
@@ -267,13 +288,13 @@ fn pop(text: &str) -> Result<String, breaker_core::ids::NameError> {
     breaker_core::PopId::new(text).map(|pop| pop.to_string())
 }
 
-/// `route`.
+/// The arguments of `rampctl route`.
 #[derive(Debug, Args)]
 pub(crate) struct Route {
-    /// A URL, with a method before it unless that is GET
+    /// The request to look up, as a URL or as a method and a URL. The method defaults to GET
     #[arg(value_name = "REQUEST", required = true, num_args = 1..=2)]
     pub(crate) request: Vec<String>,
-    /// A header field of the request, 'NAME: VALUE'; may be repeated
+    /// A request header, as 'NAME: VALUE'; may be repeated
     #[arg(
         short = 'H',
         long = "header",
@@ -282,73 +303,75 @@ pub(crate) struct Route {
         value_name = "FIELD"
     )]
     pub(crate) headers: Vec<String>,
-    /// The client's address, for the lists of `access`
+    /// The client's IP address, which is checked against the route's `access` rules
     #[arg(long, env = "RAMPMETER_CTL_CLIENT", value_name = "IP")]
     pub(crate) client: Option<IpAddr>,
-    /// Only the regions of this POP
+    /// Show the region order of this POP only
     #[arg(long, env = "RAMPMETER_CTL_POP", value_name = "NAME")]
     pub(crate) pop: Option<String>,
-    /// By this fleet file and without a control plane; else by the one in force
+    /// Use this fleet file instead of the active configuration, without contacting a control plane
     #[arg(short, long, env = "RAMPMETER_CTL_ROUTE_FILE", value_name = "FILE")]
     pub(crate) file: Option<PathBuf>,
 }
 
-/// `split`.
+/// The subcommands of `rampctl split`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Split {
-    /// All splits, with how each target does beside its service
+    /// List all splits, comparing each target's failed and slow requests with those of its service
     List,
-    /// Send the target no more requests, until it is resumed
+    /// Stop sending requests to a split's target until the split is resumed
     #[command(
         after_help = "Example:\n  rampctl split rollback payments-v2 --reason 'wrong totals'"
     )]
     Rollback {
-        /// The target, or a service for all its targets
+        /// The target to roll back, or a service to roll back all of its targets
         name: String,
         #[command(flatten)]
         why: Why,
     },
-    /// Give a target that was rolled back its share again
+    /// Send a rolled-back target its share of the traffic again
     #[command(
         after_help = "Example:\n  rampctl split resume payments-v2 --reason 'v2.1 is deployed'"
     )]
     Resume {
-        /// The target, or a service for all its targets
+        /// The target to resume, or a service to resume all of its targets
         name: String,
         #[command(flatten)]
         why: Why,
     },
 }
 
-/// `endpoint`.
+/// The subcommands of `rampctl endpoint`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Endpoint {
-    /// Send it no new requests for a while; those in flight finish
+    /// Temporarily stop sending new requests to an endpoint; requests in flight are completed
     #[command(
         after_help = "Example:\n  rampctl endpoint drain 10.0.0.10:8080 --for 10m --reason 'deploy of v42'"
     )]
     Drain {
         #[command(flatten)]
         target: Target,
-        /// For how long, 1s to 1d; then it gets requests again by itself
+        /// How long to drain the endpoint, from 1s to 1d. It then receives requests again
+        /// automatically
         #[arg(long = "for", env = "RAMPMETER_CTL_FOR", value_name = "DURATION", value_parser = duration)]
         expires_in: Duration,
     },
-    /// Put it back into traffic now
+    /// End a drain, so that the endpoint receives requests again
     #[command(
         after_help = "Example:\n  rampctl endpoint undrain 10.0.0.10:8080 --reason 'v42 is up'"
     )]
     Undrain(Target),
-    /// Endpoints that are drained
+    /// List the drained endpoints
     List,
 }
 
-/// Which endpoint, and who decides.
+/// The arguments that `rampctl endpoint drain` and `rampctl endpoint undrain` share.
 #[derive(Debug, Args)]
 pub(crate) struct Target {
-    /// HOST:PORT, as in the fleet file
+    /// The endpoint's HOST:PORT, as written in the fleet file
     pub(crate) endpoint: String,
-    /// Only for this backend, SERVICE/REGION; for every backend that has the endpoint if not given
+    /// Limit the change to this backend (SERVICE/REGION). By default it applies to every backend
+    /// that has the endpoint
     #[arg(long, env = "RAMPMETER_CTL_BACKEND")]
     pub(crate) backend: Option<String>,
     #[command(flatten)]

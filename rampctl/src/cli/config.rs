@@ -1,4 +1,4 @@
-//! Arguments of what puts fleet files into force, or beside the one in force.
+//! Defines the arguments of the commands that apply a configuration or evaluate a candidate one.
 
 use std::path::{Path, PathBuf};
 
@@ -6,28 +6,28 @@ use clap::{Args, Subcommand, builder::BoolishValueParser};
 
 use super::{By, Why};
 
-/// `apply`.
+/// The arguments of `rampctl apply`.
 #[derive(Debug, Args)]
 pub struct Apply {
-    /// The fleet file or a team's, YAML or JSON, or a folder of them; - for standard input
+    /// The fleet file or team file (YAML or JSON), or a directory of them. Use - for standard input
     #[arg(
         value_name = "FILE",
         required_unless_present_any = ["file", "revision"],
         conflicts_with_all = ["file", "revision"]
     )]
     pub named: Option<PathBuf>,
-    /// The same
+    /// The file or directory to apply (same as the FILE argument)
     #[arg(short, long, env = "RAMPMETER_CTL_FILE", value_name = "FILE")]
     pub file: Option<PathBuf>,
-    /// Apply this earlier revision again instead of a file; `rampctl config --history`
-    /// lists them
+    /// Apply this earlier revision again instead of a file. `rampctl config --history` lists the
+    /// revisions
     #[arg(long, env = "RAMPMETER_CTL_REVISION", conflicts_with = "file")]
     pub revision: Option<u64>,
-    /// Check it and show what would change, but change nothing
+    /// Validate the configuration and show what would change, without applying it
     #[arg(long, env = "RAMPMETER_CTL_DRY_RUN", value_parser = BoolishValueParser::new())]
     pub dry_run: bool,
-    /// Refuse unless the fleet runs this revision, so that nobody's change is
-    /// lost; 0 for any
+    /// Fail unless this revision is the active one, to avoid overwriting someone else's change. 0
+    /// skips the check
     #[arg(
         long,
         env = "RAMPMETER_CTL_EXPECTED_REVISION",
@@ -35,45 +35,46 @@ pub struct Apply {
         value_name = "REVISION"
     )]
     pub expected_revision: u64,
-    /// Remove services that the file lacks even if callers use them
+    /// Remove services that are missing from the file, even if they still have traffic
     #[arg(long, env = "RAMPMETER_CTL_BREAK_GLASS", value_parser = BoolishValueParser::new())]
     pub break_glass: bool,
-    /// Who decides, and why.
+    /// The author of the change and the reason for it.
     #[command(flatten)]
     pub by: By,
 }
 
 impl Apply {
-    /// The file, however it was given.
+    /// Returns the path to apply, from either `--file` or the positional argument.
     pub(crate) fn file(&self) -> Option<&Path> {
         self.file.as_deref().or(self.named.as_deref())
     }
 }
 
-/// `candidate`.
+/// The subcommands of `rampctl candidate`.
 #[derive(Debug, Subcommand)]
 pub enum Candidate {
-    /// Run a fleet file beside the one in force, on the same samples
+    /// Start evaluating a fleet file on the same traffic statistics as the active configuration
     #[command(after_help = "Example:
   rampctl config | sed 's/min_request_volume: 5/min_request_volume: 50/' | rampctl candidate set -f -")]
     Set {
-        /// The fleet file, with the backends of the one in force; - for standard input
+        /// The candidate fleet file, which must have the same backends as the active configuration.
+        /// Use - for standard input
         #[arg(short, long, env = "RAMPMETER_CTL_FILE", value_name = "FILE")]
         file: PathBuf,
-        /// Check it and show what differs, but run nothing
+        /// Validate the file and show the differences, without starting the evaluation
         #[arg(long, env = "RAMPMETER_CTL_DRY_RUN", value_parser = BoolishValueParser::new())]
         dry_run: bool,
-        /// Who decides, and why.
+        /// The author of the change and the reason for it.
         #[command(flatten)]
         by: By,
     },
-    /// What it would have done: when it would have opened, rejected and moved
+    /// Show when the candidate would have opened breakers, rejected requests and moved traffic
     Show {
-        /// Only this service
+        /// Show only the backends of this service
         #[arg(long, env = "RAMPMETER_CTL_SERVICE")]
         service: Option<String>,
     },
-    /// Run it no longer
+    /// Stop evaluating the candidate configuration
     #[command(after_help = "Example:\n  rampctl candidate drop --reason 'it would open too often'")]
     Drop(Why),
 }

@@ -1,4 +1,4 @@
-//! Arguments of rehearsals.
+//! Defines the arguments of `rampctl drill`, which rehearses failures by injecting faults.
 
 use std::time::Duration;
 
@@ -6,12 +6,14 @@ use clap::{Args, Subcommand, ValueEnum, builder::BoolishValueParser};
 
 use super::{Why, duration, positive_share, share};
 
-/// `drill`.
+/// The subcommands of `rampctl drill`.
 #[derive(Debug, Subcommand)]
 pub enum Drill {
-    /// Make a region of a service fail for a while, and see that its traffic flows elsewhere
+    /// Temporarily inject a fault into one region of a service, and check that its traffic fails
+    /// over
     #[command(
-        after_help = "Follows the drill to its end, and succeeds only if it passed; Ctrl-C ends it.
+        after_help = "The command waits for the drill to finish, and succeeds only if the drill passes.
+Press Ctrl-C to stop the drill.
 
 Examples:
   rampctl drill failover payments --region us-east --for 60s --reason 'game day'
@@ -20,39 +22,39 @@ Examples:
       --max-p99 1s --reason 'game day: a slow disk'"
     )]
     Failover(Failover),
-    /// The drill that runs, or the last one, of each service
+    /// List the running or most recent drill of each service
     List {
-        /// Only this service
+        /// Show only the drills of this service
         #[arg(long, env = "RAMPMETER_CTL_SERVICE")]
         service: Option<String>,
-        /// Also earlier ones, newest first, as long as their events are kept
+        /// Also list earlier drills whose events are still stored, newest first
         #[arg(long, env = "RAMPMETER_CTL_HISTORY", value_parser = BoolishValueParser::new())]
         history: bool,
     },
-    /// One drill and its report
+    /// Show a drill and its report
     Show {
-        /// As `rampctl drill list` shows it
+        /// The drill's ID, from `rampctl drill list`
         id: String,
     },
-    /// End a drill now
+    /// Stop a running drill
     Stop {
-        /// As `rampctl drill list` shows it
+        /// The drill's ID, from `rampctl drill list`
         id: String,
-        /// Who decides, and why.
+        /// The person who stops the drill, and the reason.
         #[command(flatten)]
         why: Why,
     },
 }
 
-/// `drill failover`.
+/// The arguments of `rampctl drill failover`.
 #[derive(Debug, Args)]
 pub struct Failover {
-    /// SERVICE
+    /// The service to drill
     pub service: String,
-    /// The region that fails
+    /// The region to inject the fault into
     #[arg(long, env = "RAMPMETER_CTL_REGION")]
     pub region: String,
-    /// For how long, 5s to 1h
+    /// How long the drill runs, from 5s to 1h
     #[arg(
         long = "for",
         env = "RAMPMETER_CTL_FOR",
@@ -60,10 +62,10 @@ pub struct Failover {
         value_parser = duration
     )]
     pub duration: Duration,
-    /// How it fails; dead if not given, delay if --delay is
+    /// The kind of fault to inject. Defaults to dead, or to delay if --delay is given
     #[arg(long, env = "RAMPMETER_CTL_FAULT", ignore_case = true)]
     pub fault: Option<Fault>,
-    /// By how much requests are late, 1ms to 60s
+    /// The delay to add to each affected request, from 1ms to 60s
     #[arg(
         long,
         env = "RAMPMETER_CTL_DELAY",
@@ -72,7 +74,7 @@ pub struct Failover {
         required_if_eq("fault", "delay")
     )]
     pub delay: Option<Duration>,
-    /// Share of its requests that fail or are late
+    /// The share of the region's requests that the fault affects
     #[arg(
         long,
         env = "RAMPMETER_CTL_SHARE",
@@ -80,10 +82,10 @@ pub struct Failover {
         value_parser = positive_share
     )]
     pub share: f64,
-    /// Only at this POP; may be given several times
+    /// Inject the fault only at this POP; may be repeated
     #[arg(long = "pop", env = "RAMPMETER_CTL_POP", value_delimiter = ',')]
     pub pops: Vec<String>,
-    /// The guard ends it when callers see less than this share of requests succeed
+    /// Safety limit: abort the drill if the service's success rate falls below this value
     #[arg(
         long,
         env = "RAMPMETER_CTL_MIN_SUCCESS",
@@ -92,7 +94,8 @@ pub struct Failover {
         value_parser = share
     )]
     pub min_success: f64,
-    /// The guard ends it when the service's p99 exceeds this; no limit if not given
+    /// Safety limit: abort the drill if the service's p99 latency exceeds this value. By default
+    /// there is no latency limit
     #[arg(
         long,
         env = "RAMPMETER_CTL_MAX_P99",
@@ -100,7 +103,7 @@ pub struct Failover {
         value_parser = duration
     )]
     pub max_p99: Option<Duration>,
-    /// For how long the guard looks away at the start
+    /// How long to wait after the start of the drill before checking the safety limits
     #[arg(
         long,
         env = "RAMPMETER_CTL_GRACE",
@@ -109,7 +112,7 @@ pub struct Failover {
         value_parser = duration
     )]
     pub grace: Duration,
-    /// It passes when this share of requests succeeds at its end
+    /// The success rate that the service must have at the end for the drill to pass
     #[arg(
         long,
         env = "RAMPMETER_CTL_SUCCESS",
@@ -118,18 +121,18 @@ pub struct Failover {
         value_parser = positive_share
     )]
     pub success: f64,
-    /// Who decides, and why.
+    /// The person who starts the drill, and the reason.
     #[command(flatten)]
     pub why: Why,
 }
 
-/// How a region fails.
+/// The kind of fault that a drill injects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Fault {
-    /// No connection comes about
+    /// Connections to the region fail
     Dead,
-    /// Requests are answered 503
+    /// Requests get a 503 response
     Error,
-    /// Requests are answered late
+    /// Responses are delayed
     Delay,
 }

@@ -1,4 +1,4 @@
-//! Arguments about who agents and people are.
+//! Defines the arguments for authentication, and for managing tokens and certificates.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -6,10 +6,10 @@ use clap::{Args, Subcommand, ValueEnum};
 
 use super::{By, EVERY_COMMAND, Why};
 
-/// How rampctl proves who calls, and whom it believes.
+/// The credentials that rampctl presents, and the CAs that it trusts.
 #[derive(Debug, Clone, Default, Args)]
 pub struct Proof {
-    /// Token of `rampctl token create`; without it that of `rampctl login`
+    /// Access token, from `rampctl token create`. Defaults to the token saved by `rampctl login`
     #[arg(
         long,
         global = true,
@@ -19,147 +19,151 @@ pub struct Proof {
         value_name = "TOKEN"
     )]
     pub token: Option<String>,
-    /// PEM file with the fleet's authorities, for https:// without a token
+    /// PEM file with the fleet's CA certificates, to verify an https:// control plane without a
+    /// token
     #[arg(long, global = true,
         help_heading = EVERY_COMMAND, env = "RAMPMETER_CA", value_name = "FILE")]
     pub ca: Option<PathBuf>,
-    /// PEM file with a certificate of yours, of an authority of your own
+    /// PEM file with a client certificate issued by your own CA
     #[arg(long, global = true,
         help_heading = EVERY_COMMAND, env = "RAMPMETER_CERT", value_name = "FILE")]
     pub cert: Option<PathBuf>,
-    /// PEM file with its key
+    /// PEM file with the private key for --cert
     #[arg(long, global = true,
         help_heading = EVERY_COMMAND, env = "RAMPMETER_KEY", value_name = "FILE")]
     pub key: Option<PathBuf>,
-    /// On a control plane's machine: call it as an admin, by its --pki folder
+    /// Authenticate as an admin using the control plane's --pki directory, when running on its host
     #[arg(long, global = true,
         help_heading = EVERY_COMMAND, env = "RAMPMETER_LOCAL_PKI", value_name = "DIR")]
     pub(crate) local_pki: Option<PathBuf>,
-    /// The token is that of `rampctl login`.
+    /// Whether `token` was loaded from the file that `rampctl login` saved.
     #[arg(skip)]
     pub(crate) is_kept: bool,
 }
 
-/// `join`.
+/// The subcommands of `rampctl join`.
 #[derive(Debug, Subcommand)]
 pub enum Join {
-    /// Print the one command that starts an agent at a new POP
+    /// Create a join token, and print the command that starts an agent with it
     #[command(after_help = "Examples:
   rampctl join create --pop fra1
   rampctl join create --pop fra1 --ttl 7d --uses 20 --reason 'CHG-7: twenty new edges'")]
     Create {
-        /// The POP: agents that join with this token are there
+        /// The POP that agents joining with this token belong to
         #[arg(long, env = "RAMPMETER_CTL_POP")]
         pop: String,
-        /// How long agents may join with it, 1m to 365d
+        /// How long the token can be used to join, from 1m to 365d
         #[arg(long, env = "RAMPMETER_CTL_TTL", default_value = "1h", value_parser = life)]
         ttl: Duration,
-        /// How many agents may join with it; any number if not given
+        /// Maximum number of agents that can join with the token. Unlimited by default
         #[arg(long, env = "RAMPMETER_CTL_USES")]
         uses: Option<u32>,
-        /// Who decides, and why.
+        /// The person who creates the join token, and the reason.
         #[command(flatten)]
         by: By,
     },
 }
 
-/// `token`.
+/// The subcommands of `rampctl token`.
 #[derive(Debug, Subcommand)]
 pub enum Token {
-    /// Print a new token for a person or a script
+    /// Create and print an access token for a person or a script
     #[command(after_help = "Examples:
   rampctl token create --name ana@example.com --role operator
   rampctl token create --name prometheus --role viewer --ttl 30d > /etc/prometheus/rampmeter.token")]
     Create {
-        /// Who has it, as events will name it
+        /// The name of the token's holder, which is recorded in events
         #[arg(long, env = "RAMPMETER_CTL_NAME")]
         name: String,
-        /// What it allows
+        /// The role that the token grants
         #[arg(long, env = "RAMPMETER_CTL_ROLE", ignore_case = true)]
         role: Role,
-        /// How long, 1m to 365d
+        /// How long the token is valid, from 1m to 365d
         #[arg(long, env = "RAMPMETER_CTL_TTL", default_value = "90d", value_parser = life)]
         ttl: Duration,
-        /// Sign with the authority in this folder, without a control plane: for the first token
-        /// where --require-tls or --require-login is set
+        /// Sign the token with the CA in this directory, without contacting a control plane. Use
+        /// this to create the first token when the control plane runs with --require-tls or
+        /// --require-login
         #[arg(long, env = "RAMPMETER_CTL_PKI", value_name = "DIR")]
         pki: Option<PathBuf>,
-        /// Who decides, and why.
+        /// The person who creates the token, and the reason.
         #[command(flatten)]
         by: By,
     },
-    /// Tokens that have not expired, join tokens included; those of --pki are not known
+    /// List unexpired access tokens and join tokens, except those signed locally with --pki
     List,
 }
 
-/// `revoke`.
+/// The subcommands of `rampctl revoke`.
 #[derive(Debug, Subcommand)]
 pub enum Revoke {
-    /// End every certificate that an agent has; it may join again with a new token
+    /// Revoke all of an agent's certificates; the agent can join again with a new token
     Agent {
-        /// Its name
+        /// The name of the agent
         name: String,
-        /// Who decides, and why.
+        /// The person who revokes the certificates, and the reason.
         #[command(flatten)]
         why: Why,
     },
-    /// End every token and certificate that a person has, and the tokens that the person made
+    /// Revoke all of a person's tokens and certificates, and the tokens that the person created
     Person {
-        /// Its name
+        /// The name of the person
         name: String,
-        /// Who decides, and why.
+        /// The person who revokes the credentials, and the reason.
         #[command(flatten)]
         why: Why,
     },
-    /// End a token
+    /// Revoke a single token
     Token {
-        /// Its id, as `rampctl token list` shows it
+        /// The token's ID, from `rampctl token list`
         id: String,
-        /// Who decides, and why.
+        /// The person who revokes the token, and the reason.
         #[command(flatten)]
         why: Why,
     },
-    /// Let a revoked agent or person back in, with what your own authority or identity provider has
-    /// issued since
+    /// Let a revoked agent or person back in
+    ///
+    /// Credentials that your own CA or identity provider has issued since the revocation are
+    /// accepted again.
     Lift {
-        /// agent/NAME or person/NAME
+        /// The agent or person to let back in, as agent/NAME or person/NAME
         subject: String,
-        /// Who decides, and why.
+        /// The person who lifts the revocation, and the reason.
         #[command(flatten)]
         why: Why,
     },
-    /// What is revoked
+    /// List the revoked tokens, agents and people
     List,
 }
 
-/// `authority`.
+/// The subcommands of `rampctl authority`, which are the steps of a CA rotation.
 #[derive(Debug, Subcommand)]
 pub enum Authority {
-    /// 1. Make the next authority: trusted from now on, it does not sign yet
+    /// Step 1: create the new CA, which is trusted but does not sign anything yet
     Prepare {
-        /// The folder that control planes have as --pki
+        /// The directory that the control planes use as --pki
         pki: PathBuf,
     },
-    /// 2. Let the next authority sign: certificates are renewed within a minute
+    /// Step 2: start signing with the new CA; certificates are renewed within a minute
     Switch {
-        /// The folder that control planes have as --pki
+        /// The directory that the control planes use as --pki
         pki: PathBuf,
     },
-    /// 3. Trust the old authority no more: its tokens end, too
+    /// Step 3: stop trusting the old CA, which also invalidates the tokens that it signed
     Finish {
-        /// The folder that control planes have as --pki
+        /// The directory that the control planes use as --pki
         pki: PathBuf,
     },
 }
 
-/// What a token allows.
+/// The role that an access token grants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Role {
-    /// Read
+    /// Read-only access
     Viewer,
-    /// And overrides, drains, drills, plans
+    /// Viewer access, plus overrides, drains, drills and plan approvals
     Operator,
-    /// And configurations, joins, tokens
+    /// Operator access, plus changing the configuration and creating tokens and join tokens
     Admin,
 }
 
@@ -173,8 +177,8 @@ impl From<Role> for identity::Role {
     }
 }
 
-/// How long a token lives.
+/// Parses the lifetime of a token.
 fn life(text: &str) -> Result<Duration, String> {
     super::duration(text)
-        .map_err(|_| "use a number with m, h or d, for example 1h or 7d".to_owned())
+        .map_err(|_| "use a number with the unit m, h or d, for example 1h or 7d".to_owned())
 }

@@ -1,4 +1,4 @@
-//! Points in time as people type them.
+//! Parses the times given to `--since` and `--until`: an age, or a full or partial UTC timestamp.
 
 use std::time::{Duration, SystemTime};
 
@@ -8,12 +8,13 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) fn moment(text: &str) -> Result<SystemTime, String> {
     parse(text.trim(), SystemTime::now()).ok_or_else(|| {
-        "use a time in UTC such as 14:02 or \"2026-11-23 14:02:11\", or how long ago, such as 2h or 3d"
+        "use a time in UTC, such as 14:02 or \"2026-11-23 14:02:11\", or an age, such as 2h or 3d"
             .to_owned()
     })
 }
 
-/// What is left out of a date or time is today's, or 0; a time alone is the last such one.
+/// Parses an age or a UTC timestamp. A time of day without a date means its most recent occurrence,
+/// and missing parts of the time are zero.
 fn parse(text: &str, now: SystemTime) -> Option<SystemTime> {
     if let Some(ago) = fleet_config::parse_duration(text) {
         return now.checked_sub(ago);

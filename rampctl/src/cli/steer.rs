@@ -1,4 +1,4 @@
-//! Arguments of what an operator decides about traffic.
+//! Defines the arguments of the commands that steer traffic: overrides, drains and plan approvals.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use rampmeter_api::v1::Version;
 
 use super::{Why, duration, version};
 
-/// `override`.
+/// The arguments of `rampctl override`.
 #[derive(Debug, Args)]
 pub struct Override {
-    /// SERVICE/REGION
+    /// The backend to override, as SERVICE/REGION
     pub name: String,
-    /// What to force
+    /// The mode to force the breaker into
     #[arg(
         long,
         env = "RAMPMETER_CTL_MODE",
@@ -20,7 +20,7 @@ pub struct Override {
         ignore_case = true
     )]
     pub mode: Option<Mode>,
-    /// For how long, 1s to 1d; then it ends by itself
+    /// How long the override lasts before it expires, from 1s to 1d
     #[arg(
         long = "for",
         env = "RAMPMETER_CTL_FOR",
@@ -29,43 +29,43 @@ pub struct Override {
         required_unless_present = "clear"
     )]
     pub expires_in: Option<Duration>,
-    /// Who decides, and why.
+    /// The author of the change and the reason for it.
     #[command(flatten)]
     pub why: Why,
-    /// Force it open even if the service has no other admitted region
+    /// Force the breaker open even if no other region of the service admits requests
     #[arg(long, env = "RAMPMETER_CTL_BREAK_GLASS", conflicts_with = "clear", value_parser = BoolishValueParser::new())]
     pub break_glass: bool,
-    /// End the override now
+    /// Clear the backend's override now
     #[arg(long, env = "RAMPMETER_CTL_CLEAR", conflicts_with_all = ["mode", "expires_in"], value_parser = BoolishValueParser::new())]
     pub clear: bool,
 }
 
-/// What an override forces.
+/// The mode that an override forces a breaker into.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Mode {
-    /// Refuse every request
+    /// Send no requests to the backend
     #[value(aliases = ["forced_open", "FORCED_OPEN"])]
     Open,
-    /// Let every request through, whatever happens
+    /// Let every request through, even if requests fail
     #[value(aliases = ["forced_closed", "FORCED_CLOSED"])]
     Closed,
-    /// Decide and count, but let every request through
+    /// Record the breaker's decisions, but let every request through
     #[value(alias = "SHADOW")]
     Shadow,
-    /// Neither decide nor act
+    /// Turn the breaker off, so that it makes no decisions
     #[value(alias = "DISABLED")]
     Disabled,
 }
 
-/// `drain`.
+/// The arguments of `rampctl drain`.
 #[derive(Debug, Args)]
 pub struct Drain {
-    /// REGION
+    /// The region to drain
     pub region: String,
-    /// Only this service; every service in the region if not given
+    /// Drain only this service. By default, every service in the region is drained
     #[arg(long, env = "RAMPMETER_CTL_SERVICE")]
     pub service: Option<String>,
-    /// For how long, 1s to 1d; then it ends by itself
+    /// How long the drain lasts before it expires, from 1s to 1d
     #[arg(
         long = "for",
         env = "RAMPMETER_CTL_FOR",
@@ -73,52 +73,54 @@ pub struct Drain {
         value_parser = duration
     )]
     pub expires_in: Duration,
-    /// Who decides, and why.
+    /// The author of the change and the reason for it.
     #[command(flatten)]
     pub why: Why,
-    /// Drain it even if a service has no other admitted region
+    /// Drain the region even if a service has no other region that admits requests
     #[arg(long, env = "RAMPMETER_CTL_BREAK_GLASS", value_parser = BoolishValueParser::new())]
     pub break_glass: bool,
 }
 
-/// `undrain`.
+/// The arguments of `rampctl undrain`.
 #[derive(Debug, Args)]
 pub struct Undrain {
-    /// REGION
+    /// The drained region
     pub region: String,
-    /// Only this service; every service that has the region drained if not given
+    /// End the drain only for this service. By default, it ends for every service drained from the
+    /// region
     #[arg(long, env = "RAMPMETER_CTL_SERVICE")]
     pub service: Option<String>,
-    /// Who decides, and why.
+    /// The author of the change and the reason for it.
     #[command(flatten)]
     pub why: Why,
 }
 
-/// `plan`.
+/// The arguments of `rampctl plan`.
 #[derive(Debug, Args)]
 pub struct Plan {
-    /// SERVICE
+    /// The service whose failover plan to show
     #[arg(required = true)]
     pub service: Option<String>,
-    /// What else to do with a plan than to show it.
+    /// The subcommand, if any. Without one, the plan is shown.
     #[command(subcommand)]
     pub action: Option<PlanAction>,
 }
 
-/// What to do with a plan.
+/// The subcommands of `rampctl plan`.
 #[derive(Debug, Subcommand)]
 pub enum PlanAction {
-    /// Put the plan that waits into force (failover mode manual)
+    /// Approve the pending failover plan of a service whose failover mode is manual
     Approve(Approve),
 }
 
-/// `plan approve`.
+/// The arguments of `rampctl plan approve`.
 #[derive(Debug, Args)]
 #[command(disable_version_flag = true)]
 pub struct Approve {
-    /// SERVICE
+    /// The service whose pending plan to approve
     pub service: String,
-    /// Only if this plan still waits, EPOCH.REVISION; the one that waits now if not given
+    /// Approve only if the pending plan has this version. By default, the currently pending plan is
+    /// approved
     #[arg(
         long,
         env = "RAMPMETER_CTL_PLAN_VERSION",
@@ -126,7 +128,7 @@ pub struct Approve {
         value_parser = version
     )]
     pub version: Option<Version>,
-    /// Who decides, and why.
+    /// The person who approves the plan, and the reason.
     #[command(flatten)]
     pub why: Why,
 }

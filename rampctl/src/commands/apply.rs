@@ -1,4 +1,5 @@
-//! `rampctl apply` and `rampctl revert`.
+//! Implements `rampctl apply` and `rampctl revert`, which change the configuration and follow any
+//! resulting rollout.
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use crate::{
     failure::Failure,
 };
 
-/// The longest wait for other rollouts.
+/// The maximum time to wait for other rollouts to finish before giving up on a change.
 const PATIENCE: Duration = Duration::from_hours(1);
 
 struct Job<'a> {
@@ -112,7 +113,7 @@ impl Job<'_> {
             if ended.state() == RolloutState::Superseded
                 && self.is_unchanged(&answer.changes, io).await
             {
-                writeln!(io.notes, "{}: applying it again", ended.summary)?;
+                writeln!(io.notes, "{}: applying the change again", ended.summary)?;
                 answer = self.ask(io, false).await?;
                 continue;
             }
@@ -127,14 +128,16 @@ impl Job<'_> {
             .map_or(Ok(()), |ended| rollout::outcome(io, &ended))
     }
 
-    /// Whether it would still make just these changes, and so undo nothing of a change that came first.
+    /// Returns whether a dry run still reports exactly `changes`. If so, applying the files again
+    /// cannot undo a change that someone else made in the meantime.
     async fn is_unchanged(&self, changes: &[String], io: &mut Io<'_>) -> bool {
         self.ask(io, true)
             .await
             .is_ok_and(|now| now.changes == changes)
     }
 
-    /// Waits while another rollout runs.
+    /// Sends the change to the control plane. If another rollout is running, waits for it to finish
+    /// and retries, unless `--no-wait` is set.
     async fn ask(
         &self,
         io: &mut Io<'_>,
@@ -166,7 +169,8 @@ impl Job<'_> {
         }
     }
 
-    /// Older control planes take one file, for all agents at once.
+    /// Sends the change through the API of older control planes, which accept only a single file
+    /// and do not support staged rollouts.
     async fn ask_older(&self, validate_only: bool) -> Result<ChangeConfigResponse, Failure> {
         let (client, asked) = (&self.client, self.request.clone());
         let yaml = match (asked.revision, asked.staged) {
@@ -209,7 +213,8 @@ impl Job<'_> {
                 message: reason, ..
             } = &mut failure
         {
-            reason.push_str("\nthe outcome is unknown: the file may have been applied. `rampctl config --history` and `rampctl rollout` tell");
+            reason.push_str("\nthe outcome is unknown: the file may have been applied. Check with `rampctl \
+                 config --history` and `rampctl rollout`");
         }
         failure
     }
@@ -228,16 +233,16 @@ impl Job<'_> {
     fn print_end(&self, io: &mut Io<'_>, answer: &ChangeConfigResponse) -> Result<(), Failure> {
         let revision = answer.revision;
         io.answer(self.output, answer, |answer, _| match &answer.rollout {
-            _ if answer.applied => format!("applied: revision {revision} is in force\n"),
+            _ if answer.applied => format!("applied: revision {revision} is active\n"),
             Some(open) if open.is_open() => format!(
-                "rollout {} has begun: `rampctl rollout wait` follows it\n",
+                "rollout {} has started: run `rampctl rollout wait` to follow it\n",
                 open.id
             ),
             Some(_) => "not applied\n".to_owned(),
             None if answer.changes.is_empty() => {
-                format!("nothing changes: revision {revision} stays in force\n")
+                format!("no changes: revision {revision} remains active\n")
             }
-            None => format!("not applied (dry run): revision {revision} stays in force\n"),
+            None => format!("not applied (dry run): revision {revision} remains active\n"),
         })
     }
 }

@@ -1,4 +1,4 @@
-//! Fleet files: the one in force, and the one beside it.
+//! Implements `rampctl config` and `rampctl candidate`, and reads fleet files for other commands.
 
 use std::{
     io::{self, IsTerminal, Read},
@@ -24,7 +24,8 @@ use crate::{
     words,
 };
 
-/// Reads a file, a folder, or standard input.
+/// Reads the configuration files at `path`, which is a file, a directory, or `-` for standard
+/// input.
 pub(super) fn read_files(path: &Path) -> Result<Vec<File>, Failure> {
     let failure = |path: &Path, reason| Failure::File {
         path: path.display().to_string(),
@@ -33,12 +34,12 @@ pub(super) fn read_files(path: &Path) -> Result<Vec<File>, Failure> {
     if path.as_os_str() != "-" {
         return files::read(path).map_err(|(path, why)| failure(&path, why));
     }
-    // One byte more than allowed shows that the file is too large.
+    // Read one byte past the limit, to detect input that is too large.
     let (mut bytes, most) = (Vec::new(), fleet_config::MAX_FILE_BYTES);
     let text = match io::stdin().take(most as u64 + 1).read_to_end(&mut bytes) {
         Err(error) => Err(error.to_string()),
         Ok(size) if size > most => {
-            Err("it is larger than the 4 MiB a fleet file may have".to_owned())
+            Err("the input exceeds the 4 MiB limit for a fleet file".to_owned())
         }
         Ok(_) => fleet_config::decode(bytes),
     };
@@ -49,10 +50,10 @@ pub(super) fn read_files(path: &Path) -> Result<Vec<File>, Failure> {
 }
 
 fn wrong(errors: impl std::fmt::Display) -> Failure {
-    Failure::Refused(format!("the file is wrong\n{errors}"))
+    Failure::Refused(format!("the file is invalid\n{errors}"))
 }
 
-/// For a call that takes only one.
+/// Merges `files` into the text of a single fleet file, for API calls that accept only one.
 pub(super) fn as_one(files: &[File]) -> Result<String, Failure> {
     match files {
         [one] => Ok(one.text.clone()),
@@ -63,8 +64,11 @@ pub(super) fn as_one(files: &[File]) -> Result<String, Failure> {
     }
 }
 
-/// The control plane is the judge: it may know more keys than this rampctl. But where both refuse, only the errors from here
-/// are complete.
+/// Converts the control plane's rejection of `files` into a failure.
+///
+/// The control plane decides whether a file is valid, because it may support newer keys than this
+/// rampctl. If the local check also fails, its errors are reported instead, because only they are
+/// complete.
 pub(super) fn refusal(client: &Client, files: &[File], status: &tonic::Status) -> Failure {
     let checked = (status.code() == tonic::Code::InvalidArgument && !files.is_empty())
         .then(|| Files::parse(files)?.check());
@@ -73,23 +77,23 @@ pub(super) fn refusal(client: &Client, files: &[File], status: &tonic::Status) -
         .map_or_else(|| client.failure(status), wrong)
 }
 
-/// For a control plane that does not send them.
+/// Computes a fleet file's warnings locally, for use when the control plane does not send them.
 pub(super) fn file_warnings(yaml: &str) -> Vec<String> {
     Fleet::parse_lenient(yaml, "")
         .map(|fleet| fleet.warnings)
         .unwrap_or_default()
 }
 
-/// An earlier revision, or the one in force (0).
+/// Fetches the given revision of the configuration, or the active one if `revision` is 0.
 pub(super) async fn read_config(
     client: &Client,
     revision: u64,
 ) -> Result<GetConfigResponse, Failure> {
     let request = client.request(GetConfigRequest { revision });
     let found = client.answer(client.operator().get_config(request).await)?;
-    // Older control planes answer with the revision in force.
+    // Older control planes ignore the requested revision and return the active one.
     if revision != 0 && found.revision != revision {
-        let message = "this control plane keeps no earlier revisions: it is older than rampctl";
+        let message = "this control plane is too old to store earlier revisions";
         return Err(Failure::Refused(message.to_owned()));
     }
     Ok(found)
@@ -129,10 +133,10 @@ fn beside(answer: &ApplyConfigResponse) -> String {
     let revision = answer.revision;
     let end = match answer.applied {
         true => format!(
-            "it runs beside revision {revision} and acts on nothing: `rampctl candidate show` tells \
-             what it would have done\n"
+            "evaluating the candidate alongside revision {revision}, without affecting traffic: \
+             run `rampctl candidate show` for the results\n"
         ),
-        false => format!("not set (dry run): only revision {revision} runs\n"),
+        false => format!("candidate not set (dry run): revision {revision} remains active\n"),
     };
     lines(&answer.changes) + &end
 }
@@ -169,11 +173,11 @@ pub(super) async fn drop_candidate(
     });
     let answer = client.answer(client.operator().drop_candidate(request).await)?;
     io.answer(output, &answer, |_, _| {
-        "the candidate runs no longer\n".to_owned()
+        "stopped evaluating the candidate configuration\n".to_owned()
     })
 }
 
-/// Every setting, a line each or as one JSON object.
+/// Prints the effective value of every setting, one per line or as a single JSON object.
 pub(super) async fn show_settings(
     client: &Client,
     output: Output,

@@ -1,4 +1,4 @@
-//! Rehearsals, from the start to the report.
+//! Implements `rampctl drill`: starts drills, follows their progress, and prints their reports.
 
 mod whole_region;
 
@@ -22,11 +22,12 @@ use crate::{
     words,
 };
 
-/// How often a drill that runs is looked at.
+/// The interval between polls of a running drill's state.
 const LOOK: Duration = Duration::from_millis(250);
-/// How long its control plane may be unreachable before the command gives up.
+/// How long the control plane may be unreachable before rampctl stops following a drill.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Most pages of a service's events that are read. A control plane keeps two at most.
+/// The maximum number of pages of a service's events to read. A control plane stores at most two
+/// pages.
 const EVENT_PAGES: usize = 5;
 const BY_CTRL_C: &str = "ended with Ctrl-C";
 
@@ -37,7 +38,8 @@ pub(super) async fn failover(
     args: Failover,
 ) -> Result<(), Failure> {
     let never: super::Interrupt = Box::pin(std::future::pending());
-    // Handles Ctrl-C from here on, so that it ends the drill and does not leave it running.
+    // Install the Ctrl-C handler before the drill starts, so that an interrupt stops the drill
+    // instead of leaving it running.
     let mut interrupted = tokio::spawn(std::mem::replace(&mut io.interrupt, never));
     let everything = WatchEventsRequest::default();
     let events = client.answer(client.fleet().watch_events(everything).await)?;
@@ -65,7 +67,7 @@ pub(super) async fn failover(
             _ = look.tick() => drill = following.look(drill).await?,
             _ = &mut interrupted, if !stopping => {
                 stopping = true;
-                writeln!(io.notes, "ending the drill")?;
+                writeln!(io.notes, "stopping the drill")?;
                 drill = following.stop(drill, BY_CTRL_C).await?;
             }
         }
@@ -90,7 +92,7 @@ fn start_request(client: &Client, args: Failover) -> Result<StartDrillRequest, F
         (None | Some(Fault::Dead), None) => DrillFault::Dead,
         (Some(Fault::Error), None) => DrillFault::Error,
         (Some(Fault::Dead | Fault::Error), Some(_)) => {
-            let message = "--delay says by how much requests are late: it goes with --fault delay";
+            let message = "--delay can only be used with --fault delay";
             return Err(Failure::Refused(message.to_owned()));
         }
     };
@@ -112,18 +114,19 @@ fn start_request(client: &Client, args: Failover) -> Result<StartDrillRequest, F
     })
 }
 
-/// A drill whose progress is printed.
+/// The state needed to follow a running drill and print its progress.
 struct Following<'a> {
     client: &'a Client,
     service: String,
-    /// `None` once the stream has ended: the drill goes on without its lines.
+    /// The event stream, or `None` once it has closed. rampctl then keeps polling the drill without
+    /// printing events.
     events: Option<Streaming<WatchEventsResponse>>,
-    /// When the control plane last answered.
+    /// The time of the control plane's last successful response.
     answered: Instant,
 }
 
 impl Following<'_> {
-    /// The next event that is about the service. Cancel safe.
+    /// Waits for the next event about the drilled service. This method is cancel safe.
     async fn event(&mut self) -> Event {
         while let Some(stream) = &mut self.events {
             match stream.message().await {
@@ -137,7 +140,8 @@ impl Following<'_> {
         std::future::pending().await
     }
 
-    /// The drill's current state; the last known one while the control plane does not answer.
+    /// Fetches the drill's current state. If the call fails, returns the last known state, until
+    /// the control plane has not responded for `PATIENCE`.
     async fn look(&mut self, drill: Drill) -> Result<Drill, Failure> {
         let request = self.client.request(GetDrillRequest {
             id: drill.id.clone(),
@@ -154,7 +158,8 @@ impl Following<'_> {
         }
     }
 
-    /// Ends it. One that has just ended by itself is looked at again.
+    /// Stops the drill. If the control plane rejects that because the drill has just finished,
+    /// fetches the drill's final state instead.
     async fn stop(&mut self, drill: Drill, reason: &str) -> Result<Drill, Failure> {
         let request = self.client.request(StopDrillRequest {
             id: drill.id.clone(),
@@ -177,7 +182,7 @@ fn left_alone(drill: &Drill, failure: &Failure) -> Failure {
     }
 }
 
-/// About the service, or one of its backends.
+/// Returns whether `event` concerns `service` or one of its backends.
 fn is_about(event: &Event, service: &str) -> bool {
     let of_backend = event.backend.split('/').next() == Some(service);
     of_backend || event.service == service
@@ -207,7 +212,8 @@ pub(super) async fn list(
     })
 }
 
-/// The drill that runs, or the last one, of each service or of one.
+/// Fetches the running or most recent drill of `service`, or of every service if `service` is
+/// empty.
 pub(crate) async fn last_of_each(
     client: &Client,
     service: String,
@@ -216,8 +222,8 @@ pub(crate) async fn last_of_each(
     client.answer(client.fleet().list_drills(request).await)
 }
 
-/// The services of these drills. Only they can have earlier ones, as each service's last one is
-/// always known.
+/// Returns the services that the drills in `last` belong to. No other service can have earlier
+/// drills, because the control plane always keeps each service's latest drill.
 fn drilled(last: &[Drill]) -> BTreeSet<String> {
     let services = last
         .iter()
@@ -225,7 +231,7 @@ fn drilled(last: &[Drill]) -> BTreeSet<String> {
     services.map(str::to_owned).collect()
 }
 
-/// Drills of a service that have ended, newest first, from the events that are kept.
+/// Returns a service's finished drills, newest first, by searching its stored events.
 async fn ended(client: &Client, service: String) -> Result<Vec<Drill>, Failure> {
     let mut request = ListEventsRequest {
         service,
@@ -247,7 +253,8 @@ async fn ended(client: &Client, service: String) -> Result<Vec<Drill>, Failure> 
     Ok(drills)
 }
 
-/// A drill that is not the last one of its service.
+/// Searches the stored events for the drill `id`. This finds drills that are older than their
+/// service's latest one.
 async fn earlier(client: &Client, id: &str) -> Result<Option<Drill>, Failure> {
     let last = last_of_each(client, String::new()).await?;
     for service in drilled(&last.drills) {

@@ -1,4 +1,4 @@
-//! Single endpoints out of traffic, and back.
+//! Implements `rampctl endpoint`, which drains and undrains individual endpoints.
 
 use rampmeter_api::v1::{
     ClearEndpointDrainRequest, DrainEndpointRequest, ListEndpointDrainsRequest,

@@ -1,4 +1,6 @@
-//! Outages and graphs. Older control planes have neither, and other commands then do without.
+//! Implements `rampctl outages` and `rampctl outage`, and fetches outages and graphs for other
+//! commands. Older control planes provide neither, so those commands treat an error as an empty
+//! result.
 
 use std::time::Duration;
 
@@ -7,7 +9,7 @@ use rampmeter_api::v1::{GetOutageRequest, Graph, ListGraphsRequest, ListOutagesR
 use super::{Io, read::PAGE_SIZE};
 use crate::{cli::Output, client::Client, failure::Failure, view::outages};
 
-/// Most pages of outages or graphs that another command asks for.
+/// The maximum number of pages to fetch when a command adds outages or graphs to its output.
 const MAX_PAGES: usize = 20;
 
 pub(super) async fn list(
@@ -43,7 +45,8 @@ pub(super) async fn show(
     })
 }
 
-/// The ongoing outages of a backend or a service, or of all.
+/// Fetches the ongoing outages of the backend or service `name`, or of the whole fleet if `name` is
+/// empty.
 pub(crate) async fn ongoing(client: &Client, name: &str) -> outages::Ongoing {
     let mut request = ListOutagesRequest::default();
     (request.name, request.ongoing, request.page_size) = (name.to_owned(), true, PAGE_SIZE);
@@ -65,7 +68,7 @@ pub(crate) async fn ongoing(client: &Client, name: &str) -> outages::Ongoing {
         .collect()
 }
 
-/// The graph of a backend, or of all.
+/// Fetches the traffic graph of `backend`, or of every backend if `backend` is empty.
 pub(crate) async fn graphs(client: &Client, backend: &str, span: Duration) -> Vec<Graph> {
     let mut request = ListGraphsRequest::default();
     (request.backend, request.span) = (backend.to_owned(), span.try_into().ok());

@@ -1,4 +1,5 @@
-//! Who agents and people are: joining, tokens, revocation, login.
+//! Implements the commands that manage access: join tokens, access tokens, revocation, CA rotation
+//! and login.
 
 use std::{
     fmt::Display,
@@ -25,10 +26,11 @@ use crate::{
     words,
 };
 
-/// Where agents keep what they must not lose.
+/// The `--state-dir` in the printed join command, where an agent stores its persistent state.
 const STATE_DIR: &str = "/var/lib/rampmeter";
 
-/// The life of the token of `--local-pki`, which is kept nowhere: a shift with `rampctl top`.
+/// The lifetime of the in-memory token that `--local-pki` creates. It is long enough to keep
+/// `rampctl top` open for an on-call shift.
 const LOCAL_FOR: Duration = Duration::from_hours(12);
 
 pub(super) async fn join(
@@ -60,13 +62,14 @@ pub(super) async fn join(
     if matches!(output, Output::Table) {
         writeln!(
             io.notes,
-            "Run this at the new POP before {until} UTC. Later starts use the same command, also after that."
+            "Run this command at the new POP before {until} UTC. Once the agent has joined, the \
+             same command restarts it, even after that time."
         )?;
         if !is_known {
             writeln!(
                 io.notes,
-                "Check the address behind @: agents must reach a control plane there. Control planes \
-                 started with --advertise HOST:PORT name their own."
+                "Check that agents can reach a control plane at the address after the @. To set \
+                 this address, start the control plane with --advertise HOST:PORT."
             )?;
         }
     }
@@ -120,12 +123,12 @@ fn describe_token(io: &mut Io<'_>, id: &str, until: Option<Timestamp>) -> Result
     let until = words::clock(until);
     writeln!(
         io.notes,
-        "Token {id}, valid until {until} UTC. It is not shown again."
+        "Token {id}, valid until {until} UTC. Save it now: it will not be shown again."
     )?;
     Ok(())
 }
 
-/// Signs a token with the authority's files.
+/// Signs and prints a token using the CA files in `pki`, without contacting a control plane.
 pub(super) fn sign_token(
     io: &mut Io<'_>,
     pki: &Path,
@@ -147,8 +150,9 @@ pub(super) fn sign_token(
     describe_token(io, &token.id, Some(until.into()))
 }
 
-/// Makes an admin's proof from `--local-pki`: a token where the authority's key is there, else the
-/// control plane's own certificate. A token or certificate that was given stays.
+/// Derives admin credentials from the `--local-pki` directory. Signs a token if the directory has
+/// the CA's key, and otherwise uses the control plane's own certificate. Does nothing if the user
+/// gave a token or certificate.
 pub(super) fn use_local_pki(proof: &mut Proof) -> Result<(), Failure> {
     let has_proof = proof.token.is_some() || proof.cert.is_some();
     let Some(pki) = proof.local_pki.as_ref().filter(|_| !has_proof) else {
@@ -211,7 +215,7 @@ pub(super) async fn revoke(
                 .lift_revocation(client.request(request))
                 .await;
             return io.answer(output, &client.answer(answer)?, |_, _| {
-                format!("{subject} may come back\n")
+                format!("lifted the revocation of {subject}\n")
             });
         }
         Revoke::List => {
@@ -233,34 +237,36 @@ pub(super) async fn revoke(
     Ok(())
 }
 
-/// Works on files alone.
+/// Runs one step of a CA rotation. Only the files in the PKI directory change, and no control plane
+/// is contacted.
 pub(super) fn replace_authority(io: &mut Io<'_>, step: &Step) -> Result<(), Failure> {
     let (pki, run, then): (_, fn(&Folder) -> _, _) = match step {
         Step::Prepare { pki } => (
             pki,
             rotation::prepare,
-            "The new authority is trusted, and does not sign yet. Copy the folder to every control \
-             plane. When each has logged \"new certificates are in use\", run rampctl authority \
-             switch with the same folder.",
+            "The new CA is trusted, but does not sign anything yet. Copy the directory to every \
+             control plane. When each has logged \"loaded new certificates\", run `rampctl \
+             authority switch` with the same directory.",
         ),
         Step::Switch { pki } => (
             pki,
             rotation::switch,
-            "The new authority signs now. Copy the folder to every control plane; agents renew \
-             within a minute. Give people and scripts new tokens: the last step ends the old ones. \
-             Then run rampctl authority finish with the same folder.",
+            "The new CA is now used for signing. Copy the directory to every control plane; \
+             agents renew their certificates within a minute. Issue new tokens to people and \
+             scripts, because the last step invalidates the old ones. Then run `rampctl \
+             authority finish` with the same directory.",
         ),
         Step::Finish { pki } => (
             pki,
             rotation::finish,
-            "This one alone is trusted now. Copy the folder to every control plane.",
+            "Only the new CA is trusted now. Copy the directory to every control plane.",
         ),
     };
     let done = Folder::open(pki)
         .map_err(Into::into)
         .and_then(|folder| run(&folder));
     let roots = done.map_err(|error| Failure::Refused(error.to_string()))?;
-    io.print(&format!("authorities: {}\n", roots.fingerprints()))?;
+    io.print(&format!("trusted CAs: {}\n", roots.fingerprints()))?;
     writeln!(io.notes, "{then}")?;
     Ok(())
 }
@@ -279,7 +285,8 @@ pub(super) async fn whoami(
     io.answer(output, &who, |who, eye| access::caller(who, eye) + &roles)
 }
 
-/// A line for each owner that the caller has a role for. Older control planes know none.
+/// Returns one line for each owner whose services the user has a role for. The result is empty with
+/// older control planes, which do not support owners.
 async fn owner_roles(client: &Client) -> String {
     let answer = client
         .configs()
@@ -297,12 +304,13 @@ async fn owner_roles(client: &Client) -> String {
 pub(super) async fn login(client: &Client, io: &mut Io<'_>, login: Login) -> Result<(), Failure> {
     let who = caller(client).await?;
     if who.name.is_empty() {
-        let why = "the control plane takes no token there: is it started with --pki?";
+        let why = "the control plane does not accept tokens at this address: check that it was started \
+             with --pki";
         return Err(Failure::Refused(why.to_owned()));
     }
     let path = login.keep()?;
     let text = access::caller(&who, io.eye()) + &owner_roles(client).await;
     io.print(&text)?;
-    writeln!(io.notes, "Kept in {}.", path.display())?;
+    writeln!(io.notes, "Saved the token in {}.", path.display())?;
     Ok(())
 }

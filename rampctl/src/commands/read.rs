@@ -1,4 +1,5 @@
-//! Questions about the fleet.
+//! Implements the read-only commands that show the state of the fleet, and the paginated queries
+//! that `rampctl top` shares with them.
 
 use std::convert::Infallible;
 
@@ -21,12 +22,12 @@ use crate::{
     },
 };
 
-/// Items asked for at a time.
+/// The number of items requested in each page of a list call.
 pub(crate) const PAGE_SIZE: u32 = 1000;
-/// Events that an explanation has at most.
+/// The maximum number of events that the control plane includes in a backend's explanation.
 const HISTORY: usize = 20;
-/// Most pages that are asked for: a million items, and a server that never ends
-/// its list ends here.
+/// The maximum number of pages to fetch, which allows a million items. The limit prevents an
+/// endless loop if a server never ends its list.
 const MAX_PAGES: usize = 1000;
 
 pub(super) async fn show_status(
@@ -44,8 +45,8 @@ pub(super) async fn show_status(
     })
 }
 
-/// The open backends that the status names; none if the control plane does not tell, as the
-/// status has their number.
+/// Fetches the first few open backends, for `rampctl status` to name. Returns an empty list on
+/// error, since the status still shows how many are open.
 async fn some_open(client: &Client) -> Vec<Backend> {
     let request = client.request(ListBackendsRequest {
         states: vec![BreakerState::Open.into()],
@@ -56,20 +57,22 @@ async fn some_open(client: &Client) -> Vec<Backend> {
     answer.map_or_else(|_| Vec::new(), |answer| answer.into_inner().backends)
 }
 
-/// The fleet; an error if the server is no control plane.
+/// Fetches the fleet summary. Returns an error if the server is not a Rampmeter control plane.
 pub(crate) async fn fleet(client: &Client) -> Result<GetFleetResponse, Failure> {
     let request = client.request(GetFleetRequest {});
     let fleet = client.answer(client.fleet().get_fleet(request).await)?;
-    // Each replica knows at least itself. An empty message is a valid one, too.
+    // An empty message decodes successfully, but a real control plane always reports its version
+    // and at least one replica.
     if fleet.version.is_empty() || fleet.replicas.is_empty() {
         return Err(
-            client.unreachable("something else answers there: it names no version or no replica")
+            client.unreachable("the server is not a control plane: its response has no version or no replicas")
         );
     }
     Ok(fleet)
 }
 
-/// Checks after an empty answer that the server is a control plane: any gRPC server may send one.
+/// Verifies that the server is a control plane if a list was empty (`of_nothing`). Any gRPC server
+/// could send an empty response, which would look like an empty fleet.
 async fn be_sure(client: &Client, of_nothing: bool) -> Result<(), Failure> {
     if of_nothing {
         fleet(client).await?;
@@ -184,12 +187,14 @@ pub(crate) async fn show_explanation(
         (Output::Table, Some((service, _))) => service.to_owned(),
         _ => return io.answer(output, &answer, explain::render),
     };
-    // The backend's part of the plan, which is optional in an explanation.
+    // Fetch the service's failover plan, to show this backend's share. The explanation is still
+    // printed if that fails.
     let request = client.request(GetServiceRequest { name: service });
     let service = client.fleet().get_service(request).await;
     let plan = service.ok().and_then(|answer| answer.into_inner().plan);
     let graph = history::graphs(client, &name, graph::HOUR).await.pop();
-    // A full history may be nothing but trials.
+    // If the history is full, it may consist only of repeated trial events. Fetch more, so that
+    // older events remain after the repeats are combined.
     let shown = answer.history.len();
     if shown >= HISTORY {
         let request = ListEventsRequest {
@@ -234,7 +239,7 @@ pub(super) async fn show_agents(
     io.print(&text)
 }
 
-/// None from an older control plane.
+/// Fetches the host details of all agents. The result is empty with older control planes.
 pub(crate) async fn list_hosts(client: &Client) -> agents::Hosts {
     let (mut all, mut request) = (agents::Hosts::new(), ListHostsRequest::default());
     request.page_size = PAGE_SIZE;
@@ -283,7 +288,8 @@ pub(crate) async fn list_agents(
     Ok(all)
 }
 
-/// Continues at another control plane, if there is one, when the stream ends.
+/// Prints backend changes as they happen. If the stream breaks, reconnects to any listed control
+/// plane that is reachable.
 pub(super) async fn watch(
     client: &Client,
     output: Output,
@@ -309,7 +315,7 @@ async fn watch_one(
     let request = WatchBackendsRequest {
         service: service.to_owned(),
     };
-    // No deadline: it goes on until it is interrupted.
+    // The call has no deadline, because the stream runs until the user interrupts it.
     let call = client.fleet().watch_backends(request).await;
     let mut stream = client.answer(call)?;
     if output == Output::Table && shown.is_none() {

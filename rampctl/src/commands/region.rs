@@ -1,4 +1,5 @@
-//! Regions, their loss, and SHADOW's report.
+//! Implements `rampctl regions`, `survive`, `drain` and `shadow`, which report on regions and
+//! predict the effect of losing one.
 
 use std::time::Duration;
 
@@ -25,7 +26,8 @@ pub(super) async fn list(client: &Client, output: Output, io: &mut Io<'_>) -> Re
     io.answer(output, &answer, regions::list)
 }
 
-/// `drain`: its flags, if the region is lost by one.
+/// Requests a prediction of what would happen without `region`. If the region would be drained
+/// rather than fail, `drain` holds the flags of that drain.
 pub(super) async fn predict(
     client: &Client,
     region: &str,
@@ -63,13 +65,13 @@ fn judge(region: &str, answer: &PredictLossResponse, is_strict: bool) -> Result<
         [Survival::No, _] => "some requests would not be served",
         [Survival::Yes, Survival::Yes] => return Ok(()),
         _ if !is_strict => return Ok(()),
-        [_, Survival::No] => "some requests of the last day's peak would not be served",
-        _ => "it is not known whether all requests would be served",
+        [_, Survival::No] => "some requests would not be served at the last day's peak traffic",
+        _ => "it is unknown whether all requests would be served",
     };
     Err(Failure::NotPassed(format!("without {region}, {why}")))
 }
 
-/// Drains, unless it is a dry run, and shows where the traffic goes.
+/// Drains a region and shows where its traffic goes. A dry run only shows the prediction.
 pub(super) async fn drain(
     client: &Client,
     output: Output,
@@ -87,7 +89,7 @@ pub(super) async fn drain(
         return judge(&region, &answer, false);
     }
     steer::drain(client, output, io, drain, flags.only_movable).await?;
-    // An older control plane predicts nothing.
+    // Older control planes cannot make predictions, so a missing one is not an error.
     match predicted.ok().filter(|_| output == Output::Table) {
         Some(answer) => io.print(&format!("\n{}", regions::services(&answer, io.eye()))),
         None => Ok(()),

@@ -1,4 +1,4 @@
-//! Rollouts: showing, following and steering them.
+//! Implements `rampctl rollout`, which shows, follows and controls staged configuration rollouts.
 
 use std::time::{Duration, Instant};
 
@@ -15,7 +15,8 @@ use crate::{
     view::rollouts,
 };
 
-/// A rollout is followed through a restart of this length.
+/// How long rampctl keeps following a rollout without any news of it, for example while the control
+/// plane restarts.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(
@@ -31,7 +32,8 @@ pub(super) async fn run(
     };
     let latest = async || {
         let all = list(client).await?.rollouts;
-        all.iter().find(|one| one.is_open()).or(all.first()).cloned().ok_or_else(|| Failure::NotFound("there has been no rollout: `rollout` in the fleet file, or `rampctl apply --staged`, begins one".to_owned()))
+        all.iter().find(|one| one.is_open()).or(all.first()).cloned().ok_or_else(|| Failure::NotFound("there have been no rollouts: to start one, run `rampctl apply --staged` or add a \
+             `rollout` section to the fleet file".to_owned()))
     };
     let rollout = match action {
         None => latest().await?,
@@ -67,7 +69,7 @@ async fn list(client: &Client) -> Result<ListRolloutsResponse, Failure> {
     )
 }
 
-/// Prints its progress until it ends, also through another replica.
+/// Prints a rollout's progress until it finishes, reconnecting to another replica if necessary.
 pub(super) async fn follow(
     client: &mut Client,
     io: &mut Io<'_>,
@@ -87,7 +89,7 @@ pub(super) async fn follow(
             return Err(Failure::Unreachable {
                 address: client.hosts().join(","),
                 reason: format!(
-                    "the outcome of rollout {} is unknown: `rampctl rollout list` tells",
+                    "the outcome of rollout {} is unknown: check with `rampctl rollout list`",
                     rollout.id
                 ),
             });
@@ -116,7 +118,8 @@ pub(super) async fn wait_for_others(client: &Client, io: &mut Io<'_>) -> Result<
     Ok(())
 }
 
-/// Fails if it has ended without its file in force.
+/// Returns an error if the rollout finished without activating its configuration. Otherwise prints
+/// the rollout's notes as warnings.
 pub(super) fn outcome(io: &mut Io<'_>, rollout: &Rollout) -> Result<(), Failure> {
     match rollout.is_open() || rollout.state() == RolloutState::Done {
         true => rollout.notes.iter().try_for_each(|note| io.warn(note)),

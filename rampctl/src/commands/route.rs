@@ -1,4 +1,5 @@
-//! `rampctl route`: which route, filters, service and region a request meets. It uses the agents' own router.
+//! Implements `rampctl route`, which shows the route, filters, service and regions that a request
+//! would use. It runs the same router as the agents, so that the results agree.
 
 use breaker_core::text::escape_json;
 use fleet_config::{
@@ -20,7 +21,7 @@ use crate::{
     table::Table,
 };
 
-/// The request, as it was typed.
+/// The request that the user described on the command line.
 struct Request {
     method: String,
     scheme: Scheme,
@@ -28,23 +29,24 @@ struct Request {
     headers: Vec<(String, String)>,
 }
 
-/// What a request meets.
+/// The result of routing a request.
 #[derive(Default)]
 struct Found {
     service: String,
     route: String,
     filters: Vec<(String, String)>,
-    /// The gateway's own answer, if no backend gets it.
+    /// The response that the gateway itself would send, if the request would not reach a backend.
     answer: Option<String>,
-    /// Else the path that backends get,
+    /// The path that the backend would receive, if the request would be forwarded.
     path: Option<String>,
-    /// and the regions in the order of each POP.
+    /// The service's regions in each POP's order of preference, if the request would be forwarded.
     regions: Vec<(String, Vec<String>)>,
-    /// Where the service's requests go now.
+    /// The control plane's summary of where the service's traffic currently goes.
     now: Option<String>,
 }
 
-/// By the fleet file in force, or without a client by `--file`.
+/// Routes the request and prints the result. Uses the active configuration, or the file from
+/// `--file` if `client` is `None`.
 pub(super) async fn run(
     client: Option<&Client>,
     output: Output,
@@ -63,7 +65,7 @@ pub(super) async fn run(
             Files::parse(&read_files(&path)?).and_then(Files::check)
         }
     };
-    let file = file.map_err(|errors| Failure::Refused(format!("the file is wrong\n{errors}")))?;
+    let file = file.map_err(|errors| Failure::Refused(format!("the file is invalid\n{errors}")))?;
     if let Some(pop) = route
         .pop
         .as_ref()
@@ -71,7 +73,7 @@ pub(super) async fn run(
     {
         let known = Vec::from_iter(file.pops.keys().map(|pop| pop.as_str())).join(", ");
         return Err(Failure::NotFound(format!(
-            "there is no POP {pop:?}: the fleet file has {known}"
+            "unknown POP {pop:?}: the fleet file defines {known}"
         )));
     }
     let mut found = find(&file, &request, &route)?;
@@ -115,7 +117,7 @@ impl Request {
         let headers = route.headers.iter().map(|field| {
             let (name, value) = field
                 .split_once(':')
-                .ok_or("--header must be 'NAME: VALUE'")?;
+                .ok_or("--header must have the form 'NAME: VALUE'")?;
             Ok::<_, String>((name.trim().to_ascii_lowercase(), value.trim().to_owned()))
         });
         Ok(Self {
@@ -130,7 +132,7 @@ impl Request {
 fn find(file: &Fleet, request: &Request, asked: &Route) -> Result<Found, Failure> {
     let uri = &request.uri;
     let path = paths::normalise(uri.path());
-    let path = path.map_err(|_| Failure::Refused("the path has a malformed escape".to_owned()))?;
+    let path = path.map_err(|_| Failure::Refused("the URL's path contains an invalid percent-encoding".to_owned()))?;
     let host = uri
         .host()
         .unwrap_or_default()
@@ -151,7 +153,7 @@ fn find(file: &Fleet, request: &Request, asked: &Route) -> Result<Found, Failure
     let (router, merged) = (Router::of(file, Some), paths::merged(&path));
     let entry = router.route(&routed, &merged);
     let entry = entry
-        .ok_or_else(|| Failure::NotFound("no route matches: gateways answer 404".to_owned()))?;
+        .ok_or_else(|| Failure::NotFound("no route matches this request, so gateways would respond with 404".to_owned()))?;
     let sent = if entry.route.normalize_path {
         &path
     } else {
@@ -209,7 +211,8 @@ fn filters(entry: &RouteEntry<'_>) -> Vec<(String, String)> {
     all
 }
 
-/// The answer of the first filter that has one, in their order at agents.
+/// Returns the response of the first filter that would handle the request at the gateway. Filters
+/// are checked in the same order as in the agents.
 fn own_answer(
     entry: &RouteEntry<'_>,
     request: &Request,
@@ -259,7 +262,7 @@ impl Found {
             .regions
             .iter()
             .map(|(pop, regions)| match regions.is_empty() {
-                true => format!("{pop}: none, so 503"),
+                true => format!("{pop}: no regions, so requests get a 503"),
                 false => format!("{pop}: {}", regions.join(", then ")),
             });
         rows("service", vec![self.service.clone()]);
@@ -271,10 +274,10 @@ impl Found {
                 .map(|(key, value)| format!("{key}: {value}"))
                 .collect(),
         );
-        rows("answer", Vec::from_iter(self.answer.clone()));
+        rows("response", Vec::from_iter(self.answer.clone()));
         rows("path", Vec::from_iter(self.path.clone()));
         rows("regions", regions.collect());
-        rows("now", Vec::from_iter(self.now.clone()));
+        rows("traffic", Vec::from_iter(self.now.clone()));
         table.render(colour)
     }
 

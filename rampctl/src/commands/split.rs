@@ -1,4 +1,4 @@
-//! Splits: how they do, rolling them back, and resuming them.
+//! Implements `rampctl split`, which lists, rolls back and resumes traffic splits.
 
 use rampmeter_api::v1::{ListSplitsRequest, ResumeSplitRequest, RollBackSplitRequest};
 

@@ -1,4 +1,5 @@
-//! Operators' decisions about traffic: overrides, drains, plans.
+//! Implements the commands that steer traffic: breaker overrides, region drains and failover plan
+//! approvals.
 
 use rampmeter_api::v1::{
     ApprovePlanRequest, ClearDrainRequest, ClearOverrideRequest, DrainRegionRequest,
@@ -66,7 +67,7 @@ pub(crate) async fn clear(
     io.answer(output, &answer, |answer, _| {
         let version = words::version(answer.version);
         format!(
-            "the override of {} is cleared (decision {version})\n",
+            "cleared the override of {} (decision {version})\n",
             over.name
         )
     })
@@ -96,7 +97,7 @@ pub(crate) async fn drain(
         let until = words::clock(set.expire_time);
         let services = answer.services.join(", ");
         let mut text = format!(
-            "{} is drained of {services} until {until} UTC\n",
+            "{} is drained for {services} until {until} UTC\n",
             drain.region
         );
         for warning in &answer.warnings {
@@ -121,7 +122,7 @@ pub(crate) async fn undrain(
     let answer = client.answer(client.operator().clear_drain(request).await)?;
     io.answer(output, &answer, |answer, _| {
         let services = answer.services.join(", ");
-        format!("{} takes traffic of {services} again\n", undrain.region)
+        format!("{} receives traffic for {services} again\n", undrain.region)
     })
 }
 
@@ -147,14 +148,14 @@ pub(super) async fn approve(
     approve: Approve,
 ) -> Result<(), Failure> {
     let service = approve.service;
-    // Always names the version, so that it approves the plan that was shown, and not one that
-    // replaced it in the meantime.
+    // Always send a version, so that a plan that replaces this one in the meantime is not approved
+    // by accident.
     let version = match approve.version {
         Some(version) => version,
         None => {
             let waiting = service_of(client, service.clone()).await?.proposed_plan;
             waiting.and_then(|plan| plan.version).ok_or_else(|| {
-                Failure::Refused(format!("no plan of {service} waits for approval"))
+                Failure::Refused(format!("no plan for {service} is waiting for approval"))
             })?
         }
     };
@@ -167,6 +168,6 @@ pub(super) async fn approve(
     let answer = client.answer(client.operator().approve_plan(request).await)?;
     io.answer(output, &answer, |answer, eye| {
         let plan = answer.plan.clone().unwrap_or_default();
-        plans::one(&format!("{service}: in force"), &plan, eye)
+        plans::one(&format!("{service}: active"), &plan, eye)
     })
 }

@@ -1,4 +1,4 @@
-//! `rampctl validate`: checks files without a control plane.
+//! Implements `rampctl validate`, which checks configuration files without a control plane.
 
 use std::{collections::BTreeSet, path::PathBuf};
 
@@ -17,13 +17,14 @@ use serde_json::{Value, json};
 use super::{Io, config::read_files};
 use crate::{cli::Output, failure::Failure};
 
-/// Begins the warnings that `--strict` lets pass: a CI job has no secrets of agents.
+/// The prefix of warnings about files that are unreadable on this machine. `--strict` ignores these
+/// warnings, because a CI job does not have the agents' secrets.
 const HERE: &str = "on this machine";
 
-/// The kind of a file, and its warnings.
+/// The result of checking a file: its kind (fleet, team or host) and its warnings, or its errors.
 type Checked = Result<(&'static str, Vec<String>), ConfigErrors>;
 
-/// Checks each file or folder by itself.
+/// Validates each file or directory in `paths` independently, and prints the results.
 pub(super) fn run(
     output: Output,
     io: &mut Io<'_>,
@@ -45,7 +46,7 @@ pub(super) fn run(
                     io.print(&format!(
                         "{}: a valid {kind} {}\n",
                         escape(&name),
-                        if path.is_dir() { "folder" } else { "file" }
+                        if path.is_dir() { "directory" } else { "file" }
                     ))?;
                     warnings.iter().try_for_each(|warning| io.warn(warning))?;
                 }
@@ -61,7 +62,7 @@ pub(super) fn run(
     match wrong.is_empty() {
         true => check_warnings(strict, warned),
         false => Err(Failure::Refused(format!(
-            "the file is wrong\n{}",
+            "the file is invalid\n{}",
             wrong.join("\n")
         ))),
     }
@@ -108,7 +109,8 @@ fn check(files: &[File]) -> Checked {
             "host",
             [invalid_certificates(&config), config.warnings].concat(),
         )),
-        // A key that only fleet files have makes it a fleet file.
+        // The file is valid as neither kind. If it has a key that only fleet files have, report the
+        // fleet file errors.
         Err(of_host) => match of_host.errors().iter().any(|e| is_of_fleet(&e.key)) {
             true => Err(of_fleet),
             false => Err(of_host),
@@ -116,7 +118,8 @@ fn check(files: &[File]) -> Checked {
     }
 }
 
-/// Files that agents need and this machine cannot read.
+/// Returns a warning for each file that the configuration refers to but that cannot be read on this
+/// machine.
 fn unreadable_files(fleet: &Fleet) -> Vec<String> {
     let values = fleet.value_files().into_iter();
     let values = values.filter_map(|path| fleet_config::read_value(path).err());
@@ -131,7 +134,8 @@ fn unreadable_files(fleet: &Fleet) -> Vec<String> {
     values.chain(keys).map(warning).collect()
 }
 
-/// Listeners' certificates that are not valid now, as far as their files are on this machine.
+/// Returns a warning for each listener certificate that is expired or not yet valid. Certificate
+/// files that are not on this machine are skipped.
 fn invalid_certificates(config: &HostConfig) -> Vec<String> {
     let listeners = config.listeners.iter().flat_map(|listener| &listener.tls);
     let files = listeners

@@ -1,4 +1,5 @@
-//! How a backend is, as the dashboard says it.
+//! Classifies and describes the health of a backend for `rampctl top`, using the same categories as
+//! the dashboard.
 
 use std::time::SystemTime;
 
@@ -15,18 +16,19 @@ use crate::{
     words,
 };
 
-/// From this share of failing requests on, a backend needs a look.
+/// The failure rate at or above which a backend is marked as needing attention.
 const FAILING: f64 = 0.05;
 
-/// Each has a shape of its own, for those who do not see its colour.
+/// The status symbol of a backend. Each has a distinct shape, so that it can be recognised without
+/// colour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {
     Closed,
     Open,
     HalfOpen,
-    /// Takes traffic, but not as it should.
+    /// The backend receives traffic, but is degraded.
     Part,
-    /// As an operator wants it.
+    /// An operator has overridden or drained the backend, or is running a drill on it.
     Hand,
 }
 
@@ -39,7 +41,8 @@ impl Shape {
         Self::Closed,
     ];
 
-    /// None is drawn as an emoji, which would be wider.
+    /// Returns the character to draw. None of these renders as an emoji, which would take two
+    /// columns.
     pub(super) fn sign(self) -> char {
         match self {
             Self::Closed => '✓',
@@ -60,18 +63,18 @@ impl Shape {
 
     pub(super) fn meaning(self) -> &'static str {
         match self {
-            Self::Closed => "takes traffic",
-            Self::Open => "OPEN: gets no requests",
-            Self::HalfOpen => "HALF_OPEN: gets trial requests, one at a time",
-            Self::Part => "takes traffic, but needs a look",
-            Self::Hand => "as an operator wants it: forced, drained, or in a drill",
+            Self::Closed => "healthy: receives traffic",
+            Self::Open => "OPEN: receives no requests",
+            Self::HalfOpen => "HALF_OPEN: receives trial requests, one at a time",
+            Self::Part => "receives traffic, but needs attention",
+            Self::Hand => "overridden, drained or in a drill, by an operator",
         }
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Condition {
-    /// 0 is the most urgent.
+    /// The sort order by urgency, where 0 is the most urgent.
     pub(super) rank: u8,
     pub(super) shape: Shape,
     pub(super) word: &'static str,
@@ -96,7 +99,8 @@ impl Condition {
         match (state, mode) {
             _ if backend.drain.is_some() => is(4, Shape::Hand, "drained"),
             (_, Mode::ForcedOpen | Mode::ForcedClosed) => is(3, Shape::Hand, mode.word()),
-            // What it decides is recorded, and every request is let through.
+            // In these modes the breaker's state is only recorded, and every request is let
+            // through.
             (BreakerState::Open | BreakerState::HalfOpen, Mode::Shadow | Mode::Disabled) => {
                 is(2, Shape::Part, mode.word())
             }
@@ -112,14 +116,14 @@ impl Condition {
         self.shape == Shape::Closed
     }
 
-    /// Its sign and its word.
+    /// Returns the coloured symbol and label, such as `✗ OPEN`.
     pub(super) fn badge(self) -> Word {
         let Self { shape, word, .. } = self;
         Word::new(format_args!("{} {word}", shape.sign()), shape.tone())
     }
 }
 
-/// What brought a backend there, without its name.
+/// Describes why a backend is in its current state, without repeating the backend's name.
 pub(super) fn why(backend: &Backend, outages: &Ongoing) -> String {
     let by = |actor: &str, reason: &str| format!("{actor}: {reason}");
     if let Some(over) = &backend.r#override {
@@ -134,39 +138,39 @@ pub(super) fn why(backend: &Backend, outages: &Ongoing) -> String {
     let change = backend.last_change.as_str();
     let change = change.strip_prefix(&backend.name).unwrap_or(change).trim();
     match (change, Condition::of(backend).is_well(), backend.throttle) {
-        ("", true, _) => "it was never in another state".to_owned(),
-        ("", false, None) => "some of its requests fail".to_owned(),
-        ("", false, Some(_)) => "it takes less than is wanted".to_owned(),
+        ("", true, _) => "the breaker has never changed state".to_owned(),
+        ("", false, None) => "some requests to this backend are failing".to_owned(),
+        ("", false, Some(_)) => "throttled, because demand exceeds what the backend accepts".to_owned(),
         (change, ..) => change.to_owned(),
     }
 }
 
-/// Who feels it, among a service's callers.
+/// Describes the current impact on a service's clients.
 pub(super) fn hurt(service: &str, traffic: Option<&ServiceTraffic>) -> String {
     let Some(traffic) = traffic else {
-        return "nobody calls it".to_owned();
+        return "none: the service has no traffic".to_owned();
     };
     let got = callers(traffic);
     match (lost(traffic) > 0.0, traffic.succeeded_per_second > 0.0) {
-        (true, _) => format!("callers of {service}: {}", got.text()),
-        (false, true) => format!("nobody: {}", got.text()),
-        (false, false) => format!("nobody: {service} has no callers now"),
+        (true, _) => format!("clients of {service}: {}", got.text()),
+        (false, true) => format!("none: {}", got.text()),
+        (false, false) => format!("none: {service} has no traffic"),
     }
 }
 
-/// Requests a second that callers did not get served.
+/// Returns the rate of a service's requests that failed or were rejected, per second.
 pub(super) fn lost(traffic: &ServiceTraffic) -> f64 {
     traffic.failed_per_second + traffic.refused_per_second + traffic.over_quota_per_second
 }
 
-/// What happens to a backend next by itself.
+/// Describes what will happen to a backend next if no operator intervenes.
 pub(super) fn next(backend: &Backend, eye: Eye) -> String {
     let until = |time| words::until(time, eye.now).unwrap_or_else(|| "soon".to_owned());
     if let Some(drain) = &backend.drain {
-        return format!("the drain ends {}", until(drain.expire_time));
+        return format!("the drain expires {}", until(drain.expire_time));
     }
     if let Some(over) = &backend.r#override {
-        return format!("the override ends {}", until(over.expire_time));
+        return format!("the override expires {}", until(over.expire_time));
     }
     match backend.state() {
         BreakerState::Open => {
@@ -176,41 +180,43 @@ pub(super) fn next(backend: &Backend, eye: Eye) -> String {
         BreakerState::HalfOpen => {
             let trial = match backend.trial_leases.first() {
                 Some(lease) => format!("{} sends a trial request", lease.agent),
-                None => "it waits for a trial request".to_owned(),
+                None => "waiting for a trial request".to_owned(),
             };
             match backend.trial_successes {
                 0 => trial,
                 some => format!("{trial}; {some} succeeded"),
             }
         }
-        _ if backend.throttle.is_some() => "more is let through as it takes more".to_owned(),
+        _ if backend.throttle.is_some() => "the throttle is raised as the backend accepts more requests".to_owned(),
         _ if backend.admission() < 1.0 => {
             let share = words::percent(backend.admission());
-            format!("it ramps up, {share} so far")
+            format!("traffic is ramping up, now at {share}")
         }
         _ => match note(backend, eye) {
-            none if none.is_empty() => "nothing, as long as it stays so".to_owned(),
+            none if none.is_empty() => "no change is expected".to_owned(),
             some => some,
         },
     }
 }
 
-/// What is wrong with an agent that is connected; lost ones are among the fleet's problems.
+/// Describes the problem of a connected agent, if it has one. Lost agents are skipped, because the
+/// control plane already lists them among the fleet's problems.
 pub(super) fn trouble(agent: &Agent) -> Option<String> {
     let Agent { name, pop, .. } = agent;
     let what = match agent {
         _ if agent.lost => return None,
-        _ if !agent.config_error.is_empty() => "refused the config",
+        _ if !agent.config_error.is_empty() => "rejected the configuration",
         _ if !agent.in_sync => "is out of sync",
         _ if !agent.suspect_for.is_empty() => "sees failures that no other agent confirms",
         _ => return None,
     };
     Some(format!(
-        "agent {name} of POP {pop} {what}: `rampctl agents`"
+        "agent {name} in POP {pop} {what}: `rampctl agents`"
     ))
 }
 
-/// How long a backend has been as it is.
+/// Returns how long a backend has been in its current condition, counted from its override, drain,
+/// outage or last state change.
 pub(super) fn since(backend: &Backend, outages: &Ongoing, now: SystemTime) -> String {
     let by_hand = backend.r#override.as_ref().and_then(|one| one.create_time);
     let by_hand = by_hand.or_else(|| backend.drain.as_ref().and_then(|one| one.create_time));

@@ -1,4 +1,4 @@
-//! The picture of a moment: what is known and what the operator looks at go in, a frame comes out.
+//! Renders one frame of `rampctl top` from the fleet's data and the state of the user interface.
 
 mod board;
 mod over;
@@ -19,7 +19,7 @@ use crate::{
     wrap::wrap,
 };
 
-/// From this age on, the picture is not live.
+/// The age, in seconds, at which the displayed data is marked as stale instead of live.
 const LIVE: u64 = 4;
 
 pub(super) fn picture(frame: &mut Frame<'_>, fleet: &Fleet, screen: &Screen, eye: Eye) {
@@ -34,7 +34,7 @@ pub(super) fn picture(frame: &mut Frame<'_>, fleet: &Fleet, screen: &Screen, eye
     }
 }
 
-/// Takes lines from the top of an area.
+/// Removes up to `height` lines from the top of `area`, and returns them as a separate area.
 fn take(area: &mut Rect, height: usize) -> Rect {
     let height = u16::try_from(height).unwrap_or(u16::MAX).min(area.height);
     let taken = Rect { height, ..*area };
@@ -43,7 +43,7 @@ fn take(area: &mut Rect, height: usize) -> Rect {
     taken
 }
 
-/// Writes lines from the top of an area, as many as fit.
+/// Draws `lines` from the top of `area`, dropping those that do not fit.
 fn write(frame: &mut Frame<'_>, mut area: Rect, lines: impl IntoIterator<Item = Line<'static>>) {
     for line in lines {
         if area.height == 0 {
@@ -54,7 +54,7 @@ fn write(frame: &mut Frame<'_>, mut area: Rect, lines: impl IntoIterator<Item = 
     }
 }
 
-/// Words on the left, and others at the right end.
+/// Builds a line of `width` columns, with `left` aligned to the left and `right` to the right.
 fn spread(left: Vec<Word>, right: Word, width: u16) -> Vec<Word> {
     let used: usize = left.iter().map(Word::width).sum();
     let gap = usize::from(width).saturating_sub(used + right.width());
@@ -63,7 +63,7 @@ fn spread(left: Vec<Word>, right: Word, width: u16) -> Vec<Word> {
     all
 }
 
-/// How old the picture is.
+/// Returns the indicator that shows whether the data is live, or else how old it is.
 fn age(fleet: &Fleet, eye: Eye) -> Word {
     let Some(heard) = fleet.heard else {
         return Word::new("…", Tone::Faint);
@@ -78,28 +78,30 @@ fn age(fleet: &Fleet, eye: Eye) -> Word {
     }
 }
 
-/// Since when no control plane answers, and what that means.
+/// Returns the warning shown while the control plane is unreachable or rejects rampctl's requests.
+/// The result is empty otherwise.
 fn silence(fleet: &Fleet, width: u16, eye: Eye) -> Vec<Line<'static>> {
     let Some(why) = &fleet.silent else {
         return Vec::new();
     };
     let since = words::clock(fleet.heard.map(Into::into));
-    let since = since.get(11..19).unwrap_or("the start");
+    let since = since.get(11..19).unwrap_or("startup");
     let text = match fleet.refused {
         true => format!(
-            "▲ The control plane has refused to answer since {since} UTC: {why}. This is the last \
-             picture."
+            "▲ The control plane has rejected requests since {since} UTC: {why}. Showing the \
+             last known state."
         ),
         false => format!(
-            "▲ No control plane has answered since {since} UTC: {why}. Gateways go on with its \
-             last decisions. This is the last picture; it comes back by itself."
+            "▲ No control plane has responded since {since} UTC: {why}. Gateways keep applying \
+             the last decisions. Showing the last known state while reconnecting."
         ),
     };
     let lines = wrap(&[Word::new(text, Tone::Bad)], width.into());
     lines.iter().map(|words| line(words, eye.colour)).collect()
 }
 
-/// The keys of a page, in the last line, or what the last change led to.
+/// Returns the bottom line of the screen: the result of the last change if there is one, or else
+/// the key hints.
 fn keys(screen: &Screen, keys: &str, eye: Eye) -> Line<'static> {
     match screen.said.as_str() {
         "" => line(&[Word::new(keys, Tone::Faint)], eye.colour),
@@ -108,7 +110,7 @@ fn keys(screen: &Screen, keys: &str, eye: Eye) -> Line<'static> {
     }
 }
 
-/// The last line while a search is typed.
+/// Returns the bottom line of the screen while the user is typing a search.
 fn typed(search: &str) -> Line<'static> {
-    Line::raw(format!("/{search}▏  Enter keep  Esc show all"))
+    Line::raw(format!("/{search}▏  Enter confirm  Esc clear"))
 }

@@ -1,5 +1,7 @@
-//! What the control plane says: streams of what changes, and figures in turns, about a request a
-//! second, or more in a large fleet. After an interruption it goes on by itself.
+//! Fetches the data for `rampctl top` from the control plane, and reconnects after errors.
+//!
+//! State changes and events arrive on streams. Statistics are polled in rotation, at about one
+//! request per second, or more in a large fleet.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -28,16 +30,18 @@ use crate::{
     view::{drills, outages::Ongoing},
 };
 
-/// First and longest pause before another attempt. It is short again after an answer for longer.
+/// The initial delay before reconnecting. The delay doubles up to `LONGEST_PAUSE`, and is reset
+/// after a connection has lasted longer than that.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
-/// What is asked for at a time.
+/// A group of data that is fetched in one polling step.
 #[derive(Debug, Clone, Copy)]
 enum Part {
     Backends,
     Services,
-    /// With its agents, so that they fit together.
+    /// The fleet summary and the list of agents, which are fetched together so that they are
+    /// consistent.
     Fleet,
 }
 
@@ -45,15 +49,15 @@ const TURNS: [Part; 4] = [Part::Services, Part::Backends, Part::Fleet, Part::Bac
 
 pub(super) struct Feed {
     pub(super) news: mpsc::UnboundedSender<News>,
-    /// The one that answers; changes are made with it, too.
+    /// The current connection to a control plane, which is also used to send the user's changes.
     pub(super) client: watch::Sender<Client>,
-    /// The report on the screen.
+    /// The topic of the page that is currently open, or `None` on the main page.
     pub(super) topic: watch::Receiver<Option<Topic>>,
     pub(super) colour: bool,
 }
 
 impl Feed {
-    /// Tells news for ever.
+    /// Sends updates to the user interface indefinitely, reconnecting after each failure.
     pub(super) async fn follow(self) -> Infallible {
         let mut pause = FIRST_PAUSE;
         loop {
@@ -75,7 +79,7 @@ impl Feed {
         }
     }
 
-    /// Reads everything until something fails.
+    /// Reads both streams and polls the statistics, until one of them fails.
     async fn read(&self, client: &Client) -> Result<Infallible, Failure> {
         let (never, ..) = tokio::try_join!(
             self.changes(client),
@@ -93,11 +97,11 @@ impl Feed {
     }
 
     fn tell(&self, news: News) {
-        // Without a reader, the screen is closed.
+        // Sending fails only if the view has been closed, so the error can be ignored.
         let _ = self.news.send(news);
     }
 
-    /// States as they change.
+    /// Forwards backend state changes from the control plane's stream.
     async fn changes(&self, client: &Client) -> Result<Infallible, Failure> {
         let all = WatchBackendsRequest::default();
         let mut stream = client.answer(client.fleet().watch_backends(all).await)?;
@@ -147,14 +151,15 @@ impl Feed {
         }
     }
 
-    /// Returns how many requests it took.
+    /// Fetches one group of data, and returns the number of requests used, which sets the polling
+    /// delay.
     async fn ask(&self, client: &Client, part: Part) -> Result<usize, Failure> {
         let pages = |items: usize| items / PAGE_SIZE as usize + 1;
         Ok(match part {
             Part::Backends => {
                 let all = read::list_backends(client, None, &[]).await?.backends;
                 let requests = pages(all.len());
-                // A calm fleet has no outage to ask for.
+                // If no breaker has ever changed state, there are no outages to fetch.
                 let is_calm = all.iter().all(|one| one.last_change.is_empty());
                 self.tell(News::Backends(all));
                 self.tell(News::Outages(match is_calm {
@@ -179,7 +184,8 @@ impl Feed {
         })
     }
 
-    /// Runs the command for a topic, if it needs one. Returns how many requests it took.
+    /// Fetches the content of the page `topic`, usually by running the equivalent rampctl command.
+    /// Returns the number of requests used.
     async fn print(&self, client: &Client, topic: Topic) -> Result<usize, Failure> {
         let (requests, result) = match topic.clone() {
             Topic::Events => return Ok(0),
@@ -216,14 +222,17 @@ impl Feed {
     }
 }
 
-/// Longest rest: figures of a large fleet would be old otherwise.
+/// The maximum delay between polls, in seconds. Without it, the statistics of a large fleet would
+/// become stale.
 const LONGEST_REST: usize = 3;
 
-/// A second for each request, unless another page is opened.
+/// Sleeps one second for each request just made, to limit the load on the control plane. Returns
+/// early if the user opens another page.
 async fn rest(requests: usize, topic: &mut watch::Receiver<Option<Topic>>) {
     let pause = Duration::from_secs(requests.min(LONGEST_REST) as u64);
     if let Ok(Ok(())) = timeout(pause, topic.changed()).await {
-        // The next rest ends at once, too, until the topic is read.
+        // Mark the topic as changed again, so that further sleeps are also skipped until the new
+        // page has been fetched.
         topic.mark_changed();
     }
 }

@@ -1,4 +1,5 @@
-//! The fleet as last heard of. Pure: news and the time go in.
+//! Holds the last known state of the fleet for `rampctl top`. This module does no I/O: updates and
+//! the current time are passed in.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -10,40 +11,42 @@ use rampmeter_api::v1::{Backend, Event, GetFleetResponse, Graph, ListAgentsRespo
 use super::{condition::Condition, report::Topic};
 use crate::view::{agents::Hosts, events, outages::Ongoing};
 
-/// How far back the figures of each backend go.
+/// How much history is kept for each backend's graphs.
 pub(super) const PAST: Duration = Duration::from_mins(15);
 
-/// Of looks within this time, the highest figures are kept.
+/// The resolution of the graph history. Samples within one step are merged by keeping the highest
+/// values.
 const STEP: Duration = Duration::from_secs(5);
 
-/// Events that are kept, the newest.
+/// The maximum number of events kept. The oldest are dropped first.
 pub(super) const EVENTS: usize = 2000;
 
-/// What a control plane said, or that none does.
+/// An update from the control plane, or a report that fetching one failed.
 #[derive(Debug)]
 pub(super) enum News {
-    /// All of them, with new figures.
+    /// The complete list of backends, with fresh statistics.
     Backends(Vec<Backend>),
-    /// One changed.
+    /// A backend whose state has changed.
     Backend(Box<Backend>),
-    /// It exists no more.
+    /// The name of a backend that was removed from the configuration.
     Removed(String),
     Fleet(GetFleetResponse, ListAgentsResponse),
     Services(Vec<Service>),
     Hosts(Hosts),
     Outages(Ongoing),
-    /// Figures from before the first look.
+    /// The control plane's traffic history, which fills the graphs for the time before `top`
+    /// started.
     Graphs(Vec<Graph>),
     Event(Box<Event>),
-    /// What the command for a topic prints, or why it fails.
+    /// The text of a page: the output of its command, or that command's error message.
     Printed(Topic, String),
-    /// No control plane answers, and why.
+    /// No control plane is reachable, for the given reason.
     Silent(String),
-    /// It answers, but not what is asked for, and why.
+    /// The control plane responded with the given error.
     Refused(String),
 }
 
-/// What is known of the fleet.
+/// The last known state of the fleet.
 #[derive(Debug, Default)]
 pub(super) struct Fleet {
     pub(super) all: GetFleetResponse,
@@ -52,20 +55,20 @@ pub(super) struct Fleet {
     pub(super) agents: ListAgentsResponse,
     pub(super) hosts: Hosts,
     pub(super) outages: Ongoing,
-    /// Newest first.
+    /// The most recent events, newest first.
     pub(super) events: VecDeque<Event>,
-    /// The last topic that was asked for, and what its command printed.
+    /// The most recently fetched page, with its text.
     pub(super) printed: Option<(Topic, String)>,
-    /// The last answer.
+    /// The time of the last successful response from the control plane.
     pub(super) heard: Option<SystemTime>,
-    /// Why there is none now.
+    /// The error message, if fetching updates is currently failing.
     pub(super) silent: Option<String>,
-    /// There is one, but it refuses.
+    /// Whether the control plane is reachable but responds with errors.
     pub(super) refused: bool,
     past: BTreeMap<String, VecDeque<Figures>>,
 }
 
-/// Of a backend at one time.
+/// One sample of a backend's request rate and failure rate.
 #[derive(Debug, Clone, Copy)]
 struct Figures {
     at: SystemTime,
@@ -73,7 +76,8 @@ struct Figures {
     failing: f64,
 }
 
-/// The highest figures of a part of the past; `None`: nobody looked.
+/// The peak request rate and failure rate in one column of a graph, or `None` if that period has no
+/// samples.
 pub(super) type Highest = Option<(f64, f64)>;
 
 impl Fleet {
@@ -133,7 +137,8 @@ impl Fleet {
             }
             while figures.pop_front_if(|first| age(first) > PAST).is_some() {}
         }
-        // The list took a while: a change that came meanwhile is newer.
+        // Fetching the list takes time, so keep any newer version of a backend that arrived on the
+        // stream in the meantime.
         let version = |one: &Backend| one.version.map(|version| (version.epoch, version.revision));
         let mut known = std::mem::take(&mut self.backends);
         let newest = all.into_iter().map(|one| match known.remove(&one.name) {
@@ -150,7 +155,7 @@ impl Fleet {
         self.past.retain(|name, _| self.backends.contains_key(name));
     }
 
-    /// Takes the control plane's figures as a backend's past.
+    /// Replaces a backend's graph history with the one from the control plane.
     fn recall(&mut self, graph: Graph) {
         let figures = graph.points.iter().filter_map(|point| {
             let requests = f64::from(point.requests_per_second);
@@ -163,14 +168,14 @@ impl Fleet {
         self.past.insert(graph.backend, figures.collect());
     }
 
-    /// The events with their repeats folded, newest first.
+    /// Returns the events, newest first, with repeated events combined.
     pub(super) fn folded_events(&self) -> Vec<Event> {
         let mut folded = events::folded(self.events.iter().rev().cloned());
         folded.reverse();
         folded
     }
 
-    /// A backend's condition, which says so if a drill causes it.
+    /// Returns a backend's condition. An outage caused by a drill is reported as a drill.
     pub(super) fn condition(&self, backend: &Backend) -> Condition {
         match self.outages.get(&backend.name) {
             Some(outage) if !outage.drill_id.is_empty() => Condition::DRILL,
@@ -178,7 +183,8 @@ impl Fleet {
         }
     }
 
-    /// Ids are sorted by time. After an interruption, events come again.
+    /// Inserts an event in time order, using its ID. Duplicates are ignored, because events are
+    /// sent again after a reconnection.
     fn add(&mut self, event: Event) {
         let at = self.events.partition_point(|known| known.id > event.id);
         if self.events.get(at).is_none_or(|known| known.id != event.id) {
@@ -187,7 +193,8 @@ impl Fleet {
         }
     }
 
-    /// The last minutes of a backend in so many parts, oldest first.
+    /// Divides a backend's history into `parts` equal periods, and returns the peak values of each,
+    /// oldest first.
     pub(super) fn past(&self, backend: &str, parts: usize, now: SystemTime) -> Vec<Highest> {
         let mut past = vec![None; parts];
         for figures in self.past.get(backend).into_iter().flatten() {
@@ -202,8 +209,9 @@ impl Fleet {
         past
     }
 
-    /// Backends that the filter lets through; first the services whose outages hurt most callers, then those with the most
-    /// urgent backend, and each service's backends by urgency.
+    /// Returns the backends that match `filter`, grouped by service. Services whose outages affect
+    /// the most requests come first, then those with the most urgent backend. Within a service,
+    /// backends are sorted by urgency.
     pub(super) fn rows(&self, filter: &str) -> Vec<(&Backend, Condition)> {
         let mut urgency: BTreeMap<&str, u8> = BTreeMap::new();
         let mut rows = Vec::with_capacity(self.backends.len());
@@ -215,7 +223,8 @@ impl Fleet {
                 rows.push((backend, condition));
             }
         }
-        // In steps, or rows would change places all the time.
+        // Round each service's impact to a power of two, so that small fluctuations do not keep
+        // reordering the rows.
         let pain = BTreeMap::from_iter(self.outages.keys().map(|backend| {
             let traffic = self
                 .services
@@ -243,18 +252,18 @@ impl Fleet {
     }
 }
 
-/// Whether `text` has all words of a search, in any case.
+/// Returns whether `text` contains every word of `search`, ignoring case.
 pub(super) fn matches(search: &str, text: &str) -> bool {
     let (search, text) = (search.to_lowercase(), text.to_lowercase());
     search.split_whitespace().all(|word| text.contains(word))
 }
 
-/// `payments` of `payments/us-east`.
+/// Returns the service part of a backend name: `payments` for `payments/us-east`.
 pub(super) fn service_of(backend: &str) -> &str {
     backend.split('/').next().unwrap_or_default()
 }
 
-/// `us-east` of `payments/us-east`.
+/// Returns the region part of a backend name: `us-east` for `payments/us-east`.
 pub(super) fn region_of(backend: &str) -> &str {
     backend.split_once('/').map_or("", |(_, region)| region)
 }

@@ -1,4 +1,5 @@
-//! Asks for what a change needs, says what it does, and has it confirmed.
+//! Implements the forms for overrides and drains in `rampctl top`. A form collects the parameters,
+//! describes the effect, and asks for confirmation.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,13 +12,13 @@ use crate::{
     words,
 };
 
-/// How long a change lasts unless another time is typed.
+/// The default duration of an override or drain.
 const USUAL: &str = "15m";
 
-/// Longest reason.
+/// The maximum number of characters in a text input, such as the reason for a change.
 const LONGEST: usize = 400;
 
-/// A change, as the command of the same name takes it.
+/// A confirmed change, holding the arguments of the equivalent rampctl command.
 #[derive(Debug)]
 pub(super) enum Change {
     Override(Override),
@@ -26,7 +27,7 @@ pub(super) enum Change {
 }
 
 impl Change {
-    /// Names who makes it.
+    /// Sets the name that is recorded as the author of the change.
     pub(super) fn by(mut self, actor: Option<String>) -> Self {
         let why = match &mut self {
             Self::Override(Override { why, .. })
@@ -50,11 +51,11 @@ pub(super) enum Kind {
 pub(super) enum Step {
     Asking,
     Confirming,
-    /// The control plane has it.
+    /// The change has been sent, and the form is waiting for the control plane's response.
     Sent,
 }
 
-/// One line that is asked for.
+/// A labelled input in a form.
 #[derive(Debug)]
 pub(super) struct Field {
     pub(super) name: &'static str,
@@ -64,7 +65,7 @@ pub(super) struct Field {
 #[derive(Debug)]
 pub(super) enum Input {
     Text(String),
-    /// One of these.
+    /// A list of options, and the index of the selected one.
     Choice(Vec<String>, usize),
 }
 
@@ -73,13 +74,13 @@ pub(super) struct Form {
     pub(super) kind: Kind,
     pub(super) backend: String,
     pub(super) fields: Vec<Field>,
-    /// The field that is filled in.
+    /// The index of the field that has the focus.
     pub(super) at: usize,
     pub(super) step: Step,
     pub(super) error: String,
 }
 
-/// What a key did to a form.
+/// The result of a key press in a form.
 #[derive(Debug)]
 pub(super) enum Done {
     Nothing,
@@ -88,11 +89,11 @@ pub(super) enum Done {
 }
 
 const WHAT: &str = "What";
-const WHY: &str = "Why";
-const FOR: &str = "For";
+const WHY: &str = "Reason";
+const FOR: &str = "Duration";
 const LAST: &str = "Last region";
 
-/// Overrides, the gravest first.
+/// The override modes that the form offers, with the most drastic first.
 const MODES: [(Mode, &str); 4] = [
     (Mode::Open, "FORCED_OPEN"),
     (Mode::Closed, "FORCED_CLOSED"),
@@ -118,7 +119,7 @@ impl Form {
             }
             Kind::Drain | Kind::ClearDrain => {
                 let service = format!("only {}", service_of(backend));
-                let all = "all services there".to_owned();
+                let all = "all services in the region".to_owned();
                 fields.push(choice(WHAT, vec![service, all]));
             }
             Kind::ClearOverride => {}
@@ -137,7 +138,8 @@ impl Form {
         }
     }
 
-    /// Ends what an operator has in force there; `None`: there is nothing.
+    /// Creates a form that clears the backend's override or drain. Returns `None` if the backend
+    /// has neither.
     pub(super) fn undo(backend: &Backend) -> Option<Self> {
         let kind = match (&backend.r#override, &backend.drain) {
             (Some(_), _) => Kind::ClearOverride,
@@ -163,7 +165,7 @@ impl Form {
         }
     }
 
-    /// The service that a drain is about; `None`: all in the region.
+    /// Returns the service to drain or undrain, or `None` for all services in the region.
     fn drained(&self) -> Option<&str> {
         (self.choice(WHAT) == 0).then(|| service_of(&self.backend))
     }
@@ -173,13 +175,13 @@ impl Form {
         let region = region_of(backend);
         match self.kind {
             Kind::Override => format!("Override {backend}"),
-            Kind::ClearOverride => format!("End the override of {backend}"),
+            Kind::ClearOverride => format!("Clear the override of {backend}"),
             Kind::Drain => format!("Drain {region}"),
             Kind::ClearDrain => format!("End the drain of {region}"),
         }
     }
 
-    /// What is confirmed.
+    /// Describes the action for the confirmation prompt, completing the phrase "Press y to".
     pub(super) fn does(&self) -> String {
         let backend = &self.backend;
         let region = region_of(backend);
@@ -187,55 +189,56 @@ impl Form {
         match self.kind {
             Kind::Override => match MODES[self.choice(WHAT)].0 {
                 Mode::Open => format!("force {backend} open"),
-                Mode::Closed => format!("let all traffic into {backend}"),
-                Mode::Shadow => format!("only watch {backend}"),
+                Mode::Closed => format!("force {backend} closed"),
+                Mode::Shadow => format!("put {backend} in SHADOW mode"),
                 Mode::Disabled => format!("disable the breaker of {backend}"),
             },
-            Kind::ClearOverride => "end the override".to_owned(),
-            Kind::Drain => format!("drain {region} of {whom}"),
+            Kind::ClearOverride => "clear the override".to_owned(),
+            Kind::Drain => format!("drain {region} for {whom}"),
             Kind::ClearDrain => format!("let {whom} use {region} again"),
         }
     }
 
-    /// What the change does, and when it ends.
+    /// Describes the effect of the change, and when it expires.
     pub(super) fn effect(&self, now: SystemTime) -> String {
         let backend = &self.backend;
         let region = region_of(backend);
         let effect = match self.kind {
             Kind::Override => match MODES[self.choice(WHAT)].0 {
                 Mode::Open => format!(
-                    "No gateway sends requests to {backend}. Other regions take what they have \
-                     room for."
+                    "Gateways will send no requests to {backend}. Other regions take over up to \
+                     their capacity."
                 ),
                 Mode::Closed => {
-                    format!("Every gateway sends requests to {backend}, however many of them fail.")
+                    format!("Gateways will keep sending requests to {backend}, even if they fail.")
                 }
                 Mode::Shadow => format!(
-                    "The fleet decides about {backend} and records it, but lets every request \
+                    "The breaker of {backend} will record its decisions, but let every request \
                      through."
                 ),
                 Mode::Disabled => format!(
-                    "The fleet does not decide about {backend}, and lets every request through."
+                    "The breaker of {backend} will make no decisions, and let every request \
+                     through."
                 ),
             },
-            Kind::ClearOverride => "The breaker decides again.".to_owned(),
+            Kind::ClearOverride => "The breaker will return to its configured mode.".to_owned(),
             Kind::Drain => {
                 let who = match self.drained() {
-                    Some(service) => format!("{service} leaves"),
-                    None => "All services leave".to_owned(),
+                    Some(service) => format!("Traffic for {service} will leave"),
+                    None => "Traffic for all services will leave".to_owned(),
                 };
-                format!("{who} {region}. Other regions take what they have room for.")
+                format!("{who} {region}. Other regions take over up to their capacity.")
             }
             Kind::ClearDrain => match self.drained() {
-                Some(service) => format!("{service} uses {region} again."),
-                None => format!("All services use {region} again."),
+                Some(service) => format!("{region} will receive traffic for {service} again."),
+                None => format!("{region} will receive traffic for all services again."),
             },
         };
         match self.lasts().ok().and_then(|lasts| now.checked_add(lasts)) {
             Some(end) if !self.text(FOR).is_empty() => {
                 let end = words::clock(Some(end.into()));
                 let end = end.get(..16).unwrap_or_default();
-                format!("{effect} It ends by itself at {end} UTC.")
+                format!("{effect} Expires at {end} UTC.")
             }
             _ => effect,
         }
@@ -256,7 +259,7 @@ impl Form {
                 Err(why) => self.refuse(why),
             },
             (Step::Confirming, _) => self.step = Step::Asking,
-            // Its answer is on the way.
+            // Ignore keys while waiting for the control plane's response.
             (Step::Sent, _) => {}
         }
         Done::Nothing
@@ -269,7 +272,8 @@ impl Form {
         ) && matches!(self.fields[self.at].input, Input::Choice(..))
             && self.fields[self.at].name != LAST
         {
-            // The glass was broken for another change.
+            // The user is choosing a different change, so discard any break-glass confirmation
+            // given for the previous one.
             self.fields.retain(|field| field.name != LAST);
         }
         let last = self.fields.len() - 1;
@@ -297,7 +301,8 @@ impl Form {
         Done::Nothing
     }
 
-    /// Shows why, and asks again. The last region of a service needs one answer more.
+    /// Shows the error `why` and returns to editing. If the change would remove a service's last
+    /// region, adds a field that asks for a break-glass confirmation.
     pub(super) fn refuse(&mut self, why: String) {
         self.step = Step::Asking;
         let (problem, hint) = why.rsplit_once(". ").unwrap_or((&why, ""));
@@ -306,7 +311,7 @@ impl Form {
             true => {
                 if self.choice(LAST) == 0 {
                     self.fields.retain(|field| field.name != LAST);
-                    let answers = ["keep it", "break the glass: do it all the same"];
+                    let answers = ["keep it in service", "break glass: proceed anyway"];
                     let input = Input::Choice(answers.map(str::to_owned).into(), 0);
                     self.fields.push(Field { name: LAST, input });
                 }
@@ -316,14 +321,15 @@ impl Form {
         };
     }
 
-    /// As the command would have it, or what is missing.
+    /// Builds the command's arguments from the form, or returns a message about a missing or
+    /// invalid field.
     fn change(&self) -> Result<Change, String> {
         let why = Why {
             reason: self.text(WHY).to_owned(),
             actor: None,
         };
         if why.reason.is_empty() {
-            return Err("say why, for whoever looks at 3 a.m.".to_owned());
+            return Err("enter a reason, which is recorded in the event log".to_owned());
         }
         let break_glass = self.choice(LAST) > 0;
         let region = region_of(&self.backend).to_owned();
@@ -356,7 +362,8 @@ impl Form {
     }
 }
 
-/// Types a key into a text.
+/// Applies a key press to a text input: a character is appended, Backspace deletes one, and Ctrl-U
+/// clears the text.
 pub(super) fn edit(text: &mut String, key: KeyEvent) {
     let is_typed = !key
         .modifiers

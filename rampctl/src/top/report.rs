@@ -1,4 +1,5 @@
-//! The pages beside the fleet's: scrolling text about one topic. Pure.
+//! Builds the secondary pages of `rampctl top`, each of which is scrollable text about one topic.
+//! This module does no I/O.
 
 use rampmeter_api::v1::{Agent, Event};
 
@@ -13,23 +14,23 @@ use crate::{
     words,
 };
 
-/// Most agents on a page; a search finds the others.
+/// The maximum number of agents listed on the Agents page. The others can be found by searching.
 const AGENTS: usize = 500;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Topic {
-    /// Why a backend is in its state.
+    /// The explanation of the named backend's state.
     Backend(String),
-    /// Where a service's traffic goes.
+    /// The traffic distribution of the named service.
     Service(String),
     Agents,
     Events,
-    /// Overrides, drains and drills.
+    /// The operators' manual actions: overrides, drains and drills.
     ByHand,
 }
 
 impl Topic {
-    /// What Tab goes through; `None` is the fleet.
+    /// Returns the pages that the Tab key cycles through. `None` is the main page.
     pub(super) fn tabs(service: Option<&str>) -> Vec<Option<Self>> {
         let service = service.map(|name| Self::Service(name.to_owned()));
         let others = [Self::Agents, Self::Events, Self::ByHand];
@@ -42,7 +43,7 @@ impl Topic {
             Self::Backend(name) | Self::Service(name) => name,
             Self::Agents => "Agents",
             Self::Events => "Events",
-            Self::ByHand => "By hand",
+            Self::ByHand => "Manual actions",
         }
     }
 
@@ -54,7 +55,7 @@ impl Topic {
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) topic: Topic,
-    /// Lines that were scrolled away.
+    /// The scroll position, as the number of lines hidden above the screen.
     pub(super) top: usize,
     pub(super) search: String,
 }
@@ -68,12 +69,12 @@ impl Report {
         }
     }
 
-    /// All of its lines in a terminal of this width.
+    /// Returns all lines of the page, wrapped to `width` columns.
     pub(super) fn lines(&self, fleet: &Fleet, width: usize, mut eye: Eye) -> Vec<Vec<Word>> {
         eye.width = Some(width);
         let printed = match &fleet.printed {
             Some((topic, text)) if *topic == self.topic => text,
-            _ => "Asking the control plane…",
+            _ => "Waiting for the control plane…",
         };
         let text = match self.topic {
             Topic::Backend(_) | Topic::Service(_) => printed.to_owned(),
@@ -85,7 +86,7 @@ impl Report {
     }
 }
 
-/// Refused newcomers, then agents in trouble, then the others.
+/// Renders the Agents page. Rejected agents come first, then agents with problems, then the rest.
 fn list_agents(fleet: &Fleet, search: &str, eye: Eye) -> String {
     let is_wanted = |one: &&Agent| {
         let host = fleet.hosts.get(&one.name).map_or("", |host| &host.name);
@@ -108,7 +109,7 @@ fn list_agents(fleet: &Fleet, search: &str, eye: Eye) -> String {
         false => agents::brief(&found, &fleet.hosts, eye),
     };
     if more > 0 {
-        text += &format!("{more} more: / finds them.");
+        text += &format!("{more} more agents: press / to search.");
     }
     text.trim_start().to_owned()
 }
@@ -127,7 +128,7 @@ fn list_events(fleet: &Fleet, search: &str, eye: Eye) -> String {
         false => events::table(found.into_iter(), "", eye),
     };
     if fleet.events.len() == EVENTS {
-        text += &format!("Only the newest {EVENTS} are here: `rampctl events` has older ones.");
+        text += &format!("Showing the newest {EVENTS} events. Run `rampctl events` for older ones.");
     }
     text
 }
@@ -153,9 +154,9 @@ fn overrides_and_drains(fleet: &Fleet, eye: Eye) -> String {
         }
     }
     if rows.is_empty() {
-        return "No overrides and no drains.\n".to_owned();
+        return "No overrides or drains.\n".to_owned();
     }
-    let mut table = Table::new(&["BACKEND", "WHAT", "BY", "ENDS", "REASON"]);
+    let mut table = Table::new(&["BACKEND", "ACTION", "BY", "EXPIRES", "REASON"]);
     rows.into_iter().for_each(|row| table.row(row));
     table.render(eye.colour)
 }

@@ -1,4 +1,5 @@
-//! What the operator looks at, and what keys do. Pure: a key goes in, a wish may come out.
+//! Holds the user interface state of `rampctl top`, and handles key presses. This module does no
+//! I/O: a key that needs an action, such as quitting, returns it as a `Wish`.
 
 use std::time::SystemTime;
 
@@ -14,10 +15,10 @@ use super::{
 };
 use crate::view::Eye;
 
-/// Lines of a report that are not its own: its title, and the keys.
+/// The number of lines that a text page uses for its title and key hints.
 pub(super) const FRAME: u16 = 2;
 
-/// What covers the fleet.
+/// The page that is currently shown.
 #[derive(Debug, Default)]
 pub(super) enum Page {
     #[default]
@@ -31,16 +32,16 @@ pub(super) struct Screen {
     pub(super) size: Size,
     pub(super) page: Page,
     pub(super) filter: String,
-    /// Keys go to the filter, or to a report's search.
+    /// Whether key presses go to the backend filter or to the open page's search.
     pub(super) is_typing: bool,
-    /// The chosen backend; empty: the first, whichever it is.
+    /// The name of the selected backend. If empty, the first row is selected.
     pub(super) chosen: String,
     pub(super) form: Option<Form>,
-    /// What the last change led to.
+    /// The result message of the last change, which is shown in the bottom line.
     pub(super) said: String,
 }
 
-/// What a key asks for beyond another picture.
+/// An action requested by a key press, which the event loop must carry out.
 #[derive(Debug)]
 pub(super) enum Wish {
     Leave,
@@ -48,7 +49,7 @@ pub(super) enum Wish {
 }
 
 impl Screen {
-    /// The topic of the open report.
+    /// Returns the topic of the open text page, if there is one.
     pub(super) fn topic(&self) -> Option<&Topic> {
         match &self.page {
             Page::Report(report) => Some(&report.topic),
@@ -56,7 +57,8 @@ impl Screen {
         }
     }
 
-    /// The pages of Tab, with the service on the screen or that of the chosen backend.
+    /// Returns the pages that the Tab key cycles through. The service page is for the service being
+    /// shown, or else for the selected backend's service.
     pub(super) fn tabs(&self, fleet: &Fleet) -> Vec<Option<Topic>> {
         if let Some(Topic::Backend(name) | Topic::Service(name)) = self.topic() {
             return Topic::tabs(Some(service_of(name)));
@@ -66,17 +68,18 @@ impl Screen {
         Topic::tabs(names.nth(self.position(names.clone())).map(service_of))
     }
 
-    /// Where the chosen backend is among the rows.
+    /// Returns the row index of the selected backend, or 0 if it is not among `names`.
     pub(super) fn position<'a>(&self, mut names: impl Iterator<Item = &'a str>) -> usize {
         names.position(|name| name == self.chosen).unwrap_or(0)
     }
 
-    /// The answer to a change.
+    /// Handles the result of a change: closes the form on success, and otherwise shows the error.
     pub(super) fn answer(&mut self, answer: Result<String, String>) {
         match answer {
             Ok(said) => {
                 self.form = None;
-                // There is one line, and a warning comes last.
+                // Only one line is available and commands print warnings last, so reverse the lines
+                // to keep warnings visible.
                 let lines: Vec<&str> = said.trim().lines().rev().collect();
                 self.said = lines.join("; ");
             }
@@ -111,7 +114,7 @@ impl Screen {
         None
     }
 
-    /// Opens the next page, or the one before.
+    /// Switches to the next page for Tab, or to the previous one for Shift-Tab.
     fn turn(&mut self, code: KeyCode, fleet: &Fleet) {
         let mut tabs = self.tabs(fleet);
         let at = tabs.iter().position(|tab| tab.as_ref() == self.topic());
@@ -125,7 +128,7 @@ impl Screen {
     }
 
     fn find(&mut self, key: KeyEvent) {
-        // The place in the list is given up, as it may be hidden now.
+        // Reset the scroll position or selection, because the new search text may hide that row.
         let words = match &mut self.page {
             Page::Report(report) => {
                 report.top = 0;
@@ -185,7 +188,8 @@ impl Screen {
         let lines = report.lines(fleet, self.size.width.into(), eye).len();
         let shown = usize::from(self.size.height.saturating_sub(FRAME)).max(1);
         if let Some(step) = step(key.code, shown, lines) {
-            // The notice of an outage takes some lines.
+            // The connection warning covers some lines, so allow scrolling further while it is
+            // shown.
             let shown = if fleet.silent.is_some() { 1 } else { shown };
             let last = lines.saturating_sub(shown);
             report.top = report.top.saturating_add_signed(step).min(last);
@@ -202,7 +206,7 @@ impl Screen {
         }
     }
 
-    /// Opens the form of a change.
+    /// Opens the override, drain or undo form for the backend `name`, depending on the key.
     fn ask(&mut self, code: KeyCode, name: &str, fleet: &Fleet) {
         self.form = match code {
             KeyCode::Char('o') => Some(Form::new(Kind::Override, name)),
@@ -210,20 +214,20 @@ impl Screen {
             KeyCode::Char('u') => {
                 let form = fleet.backends.get(name).and_then(Form::undo);
                 if form.is_none() {
-                    self.said = format!("{name} has no override and no drain to end");
+                    self.said = format!("{name} has no override or drain to undo");
                 }
                 form
             }
             _ => None,
         };
         if self.form.is_some() {
-            // It stays the chosen one, wherever it moves.
+            // Keep this backend selected even if the change moves it to another row.
             self.chosen = name.to_owned();
         }
     }
 }
 
-/// By how many lines a key moves.
+/// Returns the number of lines that a navigation key moves by, or `None` for other keys.
 fn step(code: KeyCode, page: usize, lines: usize) -> Option<isize> {
     let signed = |lines: usize| isize::try_from(lines).unwrap_or(isize::MAX);
     Some(match code {

@@ -1,4 +1,5 @@
-//! The terminal while it shows the fleet. It is as before once this ends, in whatever way.
+//! Manages the terminal for `rampctl top`, and restores its original state on exit, including after
+//! a panic or a signal.
 
 use std::{
     env,
@@ -21,28 +22,30 @@ use crate::failure::Failure;
 pub(super) struct Terminal {
     inner: DefaultTerminal,
     events: mpsc::UnboundedReceiver<io::Result<Event>>,
-    /// When the last picture was drawn.
+    /// The time of the last redraw.
     pub(super) drawn: Instant,
 }
 
-/// Whether there is a terminal that can show it.
+/// Returns an error unless standard output is a terminal that supports a full-screen view.
 pub(crate) fn check() -> Result<(), Failure> {
     let is_dumb = env::var_os("TERM").is_some_and(|term| term == "dumb");
     let why = match (io::stdout().is_terminal(), is_dumb) {
         (true, false) => return Ok(()),
-        (true, true) => "this terminal moves no cursor (TERM=dumb)",
-        (false, _) => "standard output is no terminal",
+        (true, true) => "this terminal does not support cursor movement (TERM=dumb)",
+        (false, _) => "standard output is not a terminal",
     };
-    let instead = "`rampctl backends` prints the fleet once, `rampctl watch` what changes";
+    let instead = "use `rampctl backends` for the current state, or `rampctl watch` for changes";
     Err(io::Error::other(format!("{why}; {instead}")).into())
 }
 
 impl Terminal {
-    /// A panic restores the terminal, too, before it says what happened.
+    /// Switches the terminal to full-screen mode. Also installs a panic hook that restores the
+    /// terminal before the panic message is printed.
     pub(super) fn open() -> io::Result<Self> {
         let inner = ratatui::try_init()?;
         let (sender, events) = mpsc::unbounded_channel();
-        // Reading blocks. The thread ends with the process.
+        // Reading terminal input blocks, so use a separate thread, which runs until the process
+        // exits.
         thread::spawn(move || while sender.send(event::read()).is_ok() {});
         Ok(Self {
             inner,
@@ -51,10 +54,10 @@ impl Terminal {
         })
     }
 
-    /// A key, or another size.
+    /// Waits for the next terminal event, such as a key press or a resize.
     pub(super) async fn event(&mut self) -> io::Result<Event> {
         let event = self.events.recv().await;
-        event.unwrap_or_else(|| Err(io::Error::other("the keyboard is gone")))
+        event.unwrap_or_else(|| Err(io::Error::other("cannot read keyboard input")))
     }
 
     pub(super) fn draw(&mut self, picture: impl FnOnce(&mut Frame<'_>)) -> io::Result<()> {
@@ -66,14 +69,14 @@ impl Terminal {
 
 impl Drop for Terminal {
     fn drop(&mut self) {
-        // After a panic it is restored already, and shows what happened.
+        // During a panic, the hook has already restored the terminal and printed the message.
         if !thread::panicking() {
             ratatui::restore();
         }
     }
 }
 
-/// SIGTERM, or SIGHUP as when the connection to this host ends.
+/// Waits for SIGTERM or SIGHUP. The latter is sent when an SSH session closes, for example.
 pub(super) async fn ended() {
     let signals = [SignalKind::terminate(), SignalKind::hangup()].map(signal);
     let [Ok(mut terminate), Ok(mut hang_up)] = signals else {

@@ -1,4 +1,4 @@
-//! Pictures of a fleet at one moment, and what keys do.
+//! Tests the rendering of `rampctl top` at a fixed time, and its handling of key presses.
 
 mod reports;
 
@@ -39,7 +39,7 @@ fn well(name: &str) -> Backend {
     }
 }
 
-/// A backend of each kind, and two minutes of figures.
+/// Returns a fleet with a backend in each condition, and six minutes of statistics.
 fn fleet() -> Fleet {
     let mut fleet = Fleet::default();
     let service = Service {
@@ -126,16 +126,16 @@ fn what_is_broken_comes_first_and_is_told() {
     ✗ payments/us-east is OPEN                                                ✓ live
     200 requests/s   5% not served   19 of 20 agents in sync   store available
     ▲ POP sin1 has no agent
-    ▲ agent iad1-c of POP iad1 is out of sync: `rampctl agents`
-      BACKEND          STATE           ADMISSION REQ/S FAILING P99  REQ 15m BAD 15m
+    ▲ agent iad1-c in POP iad1 is out of sync: `rampctl agents`
+      BACKEND          STATE           ADMISSION REQ/S FAILING P99  REQ 15m ERR 15m
       payments/us-east ✗ OPEN          0%        1.1   100%    12ms     ██▁     ··█
       payments/us-west ◆ HALF_OPEN     0%        0     -       -        ···     ···
       search/eu-west   ■ FORCED_CLOSED 99.4%     512   0.1%    80ms     ███     ▁▁▁
       auth/us-east     ✓ CLOSED        100%      40    0%      8ms      ███     ···
     payments/us-east OPEN for 11s
-    Why   opened for the fleet: 11 of 11 refused
-    Hurt  callers of payments: 190/s served, 0/s failed, 10/s refused
-    Next  HALF_OPEN in 18s, then one trial request at a time
+    Cause   opened for the fleet: 11 of 11 refused
+    Impact  clients of payments: 190/s served, 0/s failed, 10/s rejected
+    Next    HALF_OPEN in 18s, then one trial request at a time
 
     Events (UTC)
     14:02:00 CLOSED → OPEN  11 of 11 requests refused since 14:01:59
@@ -146,7 +146,7 @@ fn what_is_broken_comes_first_and_is_told() {
 
 
 
-    Tab pages  Enter explain  / find  o override  d drain  u undo  ? help  q leave
+    Tab pages  Enter explain  / find  o override  d drain  u undo  ? help  q quit
     ");
 }
 
@@ -157,16 +157,16 @@ fn a_wide_terminal_shows_notes_and_more_events() {
     ✗ payments/us-east is OPEN                                                                                                                                                                        ✓ live
     200 requests/s   5% not served   19 of 20 agents in sync   store available
     ▲ POP sin1 has no agent
-    ▲ agent iad1-c of POP iad1 is out of sync: `rampctl agents`
+    ▲ agent iad1-c in POP iad1 is out of sync: `rampctl agents`
       BACKEND          STATE           ADMISSION REQ/S FAILING P99  REQUESTS 15m                   FAILING 15m                    NOTE
       payments/us-east ✗ OPEN          0%        1.1   100%    12ms                  █     █     ▁                  ·     ·     █ trial in 18s
       payments/us-west ◆ HALF_OPEN     0%        0     -       -                     ·     ·     ·                  ·     ·     · trial at fra1-a; 2 trials succeeded
-      search/eu-west   ■ FORCED_CLOSED 99.4%     512   0.1%    80ms                  █     █     █                  ▁     ▁     ▁ iad1 OPEN 0%; FORCED_CLOSED by ana, ends in 9m: drill �[2J
+      search/eu-west   ■ FORCED_CLOSED 99.4%     512   0.1%    80ms                  █     █     █                  ▁     ▁     ▁ iad1 OPEN 0%; FORCED_CLOSED by ana, expires in 9m: drill �[2J
       auth/us-east     ✓ CLOSED        100%      40    0%      8ms                   █     █     █                  ·     ·     ·
     payments/us-east OPEN for 11s
-    Why   opened for the fleet: 11 of 11 refused
-    Hurt  callers of payments: 190/s served, 0/s failed, 10/s refused
-    Next  HALF_OPEN in 18s, then one trial request at a time
+    Cause   opened for the fleet: 11 of 11 refused
+    Impact  clients of payments: 190/s served, 0/s failed, 10/s rejected
+    Next    HALF_OPEN in 18s, then one trial request at a time
 
     Events (UTC)
     14:02:00 CLOSED → OPEN  11 of 11 requests refused since 14:01:59
@@ -193,7 +193,7 @@ fn a_wide_terminal_shows_notes_and_more_events() {
 
 
 
-    Tab pages  Enter explain  / find  o override  d drain  u undo  ? help  q leave
+    Tab pages  Enter explain  / find  o override  d drain  u undo  ? help  q quit
     ");
 }
 
@@ -216,11 +216,11 @@ fn without_answers_the_last_picture_stays_and_says_since_when() {
     insta::assert_snapshot!(head.join("\n"), @r"
     ✗ payments/us-east is OPEN                                             ▲ 12s old
     200 requests/s   5% not served   19 of 20 agents in sync   store available
-    ▲ No control plane has answered since 14:02:11 UTC: Connection refused. Gateways
-    go on with its last decisions. This is the last picture; it comes back by
-    itself.
+    ▲ No control plane has responded since 14:02:11 UTC: Connection refused.
+    Gateways keep applying the last decisions. Showing the last known state while
+    reconnecting.
     ▲ POP sin1 has no agent
-    ▲ agent iad1-c of POP iad1 is out of sync: `rampctl agents`
+    ▲ agent iad1-c in POP iad1 is out of sync: `rampctl agents`
     ");
 }
 
@@ -279,24 +279,24 @@ fn an_override_is_asked_for_confirmed_and_made() {
     let form = screen.form.as_ref().expect("it is open");
     assert_eq!(
         (form.step, &*form.error),
-        (Step::Asking, "say why, for whoever looks at 3 a.m.")
+        (Step::Asking, "enter a reason, which is recorded in the event log")
     );
     press(&mut screen, &fleet, "\x1bo\nINC-42: slow disk\n\n");
     insta::assert_snapshot!(picture(&fleet, &mut screen, (80, 24), eye()), @r"
     ✗ payments/us-east is OPEN                                                ✓ live
     200 requests/s   5% not served   19 of 20 agents in sync   store available
     ▲ POP sin1 has no agent
-    ▲ agent iad1-c of POP iad1 is out of sync: `rampctl agents`
-      BACKEND          STATE           ADMISSION REQ/S FAILING P99  REQ 15m BAD 15m
+    ▲ agent iad1-c in POP iad1 is out of sync: `rampctl agents`
+      BACKEND          STATE           ADMISSION REQ/S FAILING P99  REQ 15m ERR 15m
       payments/us-east ✗ OPEN          0%        1.1   100%    12ms     ██▁     ··█
       payments/us-west ◆ HALF_OPEN     0%        0     -       -        ···     ···
       ┌ Override payments/us-west ───────────────────────────────────────────────┐▁
-      │ No gateway sends requests to payments/us-west. Other regions take what   │·
-    pa│ they have room for. It ends by itself at 2026-11-23 14:17 UTC.           │
-    Wh│                                                                          │
-    Hu│   What         FORCED_OPEN                                               │
-    Ne│   Why          INC-42: slow disk                                         │
-      │   For          15m                                                       │
+      │ Gateways will send no requests to payments/us-west. Other regions take   │·
+    pa│ over up to their capacity. Expires at 2026-11-23 14:17 UTC.              │
+    Ca│                                                                          │
+    Im│   What         FORCED_OPEN                                               │
+    Ne│   Reason       INC-42: slow disk                                         │
+      │   Duration     15m                                                       │
     Ev│                                                                          │
     14│ Press y to force payments/us-west open; any other key goes back          │
     13└──────────────────────────────────────────────────────────────────────────┘
@@ -306,7 +306,7 @@ fn an_override_is_asked_for_confirmed_and_made() {
 
 
 
-    Tab pages  Enter explain  / find  o override  d drain  u undo  ? help  q leave
+    Tab pages  Enter explain  / find  o override  d drain  u undo  ? help  q quit
     ");
     let Some(Wish::Change(Change::Override(over))) = press(&mut screen, &fleet, "y") else {
         panic!("no override");
@@ -316,7 +316,7 @@ fn an_override_is_asked_for_confirmed_and_made() {
     assert_eq!(over.expires_in, Some(std::time::Duration::from_secs(900)));
     assert_eq!(over.why.reason, "INC-42: slow disk");
     assert!(!over.break_glass && !over.clear);
-    // The keys that follow are for the fleet again.
+    // A successful change closes the form, so that further keys go to the main page.
     screen.answer(Ok("payments/us-west is FORCED_OPEN\n".into()));
     assert!(screen.form.is_none());
     assert_eq!(screen.said, "payments/us-west is FORCED_OPEN");
@@ -337,12 +337,12 @@ fn the_last_region_is_drained_only_after_another_answer() {
     );
     assert!(!first.break_glass);
     let why =
-        "refused: us-east is the last. To do it anyway, set break_glass (rampctl: --break-glass)";
+        "rejected: us-east is the last. To do it anyway, set break_glass (rampctl: --break-glass)";
     screen.answer(Err(why.into()));
     let form = screen.form.as_ref().expect("it asks again");
-    assert_eq!(form.error, "refused: us-east is the last.");
+    assert_eq!(form.error, "rejected: us-east is the last.");
     assert!(drain(press(&mut screen, &fleet, " \ny")).break_glass);
-    // Whoever keeps the region changes nothing.
+    // Choosing to keep the last region closes the form without making a change.
     screen.answer(Err(why.into()));
     press(&mut screen, &fleet, " \n");
     assert!(screen.form.is_none());
@@ -355,7 +355,7 @@ fn only_what_is_in_force_is_undone() {
     press(&mut screen, &fleet, "u");
     assert_eq!(
         screen.said,
-        "payments/us-east has no override and no drain to end"
+        "payments/us-east has no override or drain to undo"
     );
     let wish = press(&mut screen, &fleet, "jjuover\ny");
     let Some(Wish::Change(Change::Override(over))) = wish else {

@@ -1,4 +1,5 @@
-//! rampctl's words as lines of a screen.
+//! Converts rampctl's styled text into ratatui lines, so that `top` can reuse the output of other
+//! commands.
 
 use ratatui::{
     style::{Color, Modifier, Style},
@@ -10,7 +11,8 @@ use crate::{
     wrap::wrap,
 };
 
-/// The same as in tables. Without colour, brightness stays.
+/// Returns the ratatui style for a tone, matching the colours of rampctl's tables. If colour is
+/// off, bold and dim still apply.
 pub(super) fn look(tone: Tone, colour: bool) -> Style {
     let plain = Style::new();
     match (tone, colour) {
@@ -32,7 +34,7 @@ pub(super) fn line(words: &[Word], colour: bool) -> Line<'static> {
     words.iter().map(|word| span(word, colour)).collect()
 }
 
-/// Text as a view printed it, in lines of this width at most.
+/// Parses a command's rendered output into styled lines, wrapped to `width` columns.
 pub(super) fn page(text: &str, width: usize) -> Vec<Vec<Word>> {
     let lines = text.lines().map(style::words);
     lines.flat_map(|line| wrap(&line, width)).collect()

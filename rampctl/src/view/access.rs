@@ -1,4 +1,4 @@
-//! Who calls, who was refused, what is revoked.
+//! Renders the user's identity, and the lists of tokens, revocations and rejected agents.
 
 use rampmeter_api::v1::{
     GetCallerResponse, ListRevocationsResponse, ListTokensResponse, RefusedAgent,
@@ -13,7 +13,7 @@ use crate::{
 
 pub(crate) fn caller(caller: &GetCallerResponse, _: Eye) -> String {
     match &*breaker_core::text::escape(&caller.name) {
-        "" => "nobody in particular: no token or certificate was shown\n".to_owned(),
+        "" => "anonymous: no token or certificate was presented\n".to_owned(),
         name => format!(
             "{name}, {}, until {} UTC\n",
             caller.role,
@@ -36,7 +36,7 @@ pub(crate) fn revocations(all: &ListRevocationsResponse, eye: Eye) -> String {
 }
 
 pub(crate) fn tokens(all: &ListTokensResponse, eye: Eye) -> String {
-    let mut table = Table::new(&["ID", "FOR", "ROLE", "ENDS", "MADE (UTC)", "BY", "REASON"]);
+    let mut table = Table::new(&["ID", "NAME", "ROLE", "EXPIRES", "CREATED (UTC)", "BY", "REASON"]);
     for token in &all.tokens {
         table.row([
             Word::plain(&token.id),
@@ -59,12 +59,13 @@ pub(crate) fn tokens(all: &ListTokensResponse, eye: Eye) -> String {
     table.render(eye.colour)
 }
 
-/// Callers that were refused as agents; empty if there are none.
+/// Renders a table of the agents whose connections were rejected, or an empty string if there are
+/// none.
 pub(crate) fn refused(all: &[RefusedAgent], eye: Eye) -> String {
     if all.is_empty() {
         return String::new();
     }
-    let mut table = Table::new(&["REFUSED", "ADDRESS", "LAST", "ATTEMPTS", "WHY"]);
+    let mut table = Table::new(&["REJECTED", "ADDRESS", "LAST", "ATTEMPTS", "REASON"]);
     for refused in all {
         let name = match &refused.name[..] {
             "" => "-",

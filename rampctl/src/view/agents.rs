@@ -1,4 +1,4 @@
-//! Agents, a line each.
+//! Renders the table of agents.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::{
     words,
 };
 
-/// The machines of agents, by their names. Older control planes know none.
+/// The host details of each agent, keyed by agent name. Older control planes provide none.
 pub(crate) type Hosts = BTreeMap<String, Host>;
 
 pub(crate) fn render(agents: &[Agent], hosts: &Hosts, eye: Eye) -> String {
@@ -22,7 +22,7 @@ pub(crate) fn render(agents: &[Agent], hosts: &Hosts, eye: Eye) -> String {
         "ADDRESS",
         "REPLICA",
         "CONNECTED",
-        "HEARD",
+        "LAST SEEN",
         "RTT",
         "CONFIG",
         "SYNC",
@@ -58,10 +58,10 @@ pub(crate) fn render(agents: &[Agent], hosts: &Hosts, eye: Eye) -> String {
     table.render(eye.colour)
 }
 
-/// Fewer columns, for a narrow terminal.
+/// Renders the table of agents with fewer columns, to fit in `rampctl top`.
 pub(crate) fn brief(agents: &[&Agent], hosts: &Hosts, eye: Eye) -> String {
     let mut table = Table::new(&[
-        "AGENT", "POP", "SYNC", "HEARD", "CONFIG", "VERSION", "HOST", "NOTE",
+        "AGENT", "POP", "SYNC", "LAST SEEN", "CONFIG", "VERSION", "HOST", "NOTE",
     ]);
     for agent in agents {
         let host = hosts.get(&agent.name);
@@ -100,7 +100,7 @@ fn sync(agent: &Agent) -> Word {
     }
 }
 
-/// Of a long error, what fits on a line; `-o json` has it whole.
+/// Shortens an error to its first line and at most 120 characters. `-o json` shows the full text.
 fn first(error: &str) -> String {
     const SHOWN: usize = 120;
     let line = error.lines().next().unwrap_or_default();
@@ -115,20 +115,20 @@ fn note(agent: &Agent, host: Option<&Host>) -> Word {
     let mut notes = Vec::new();
     if let Some(host) = host.filter(|host| !host.file_error.is_empty()) {
         notes.push(format!(
-            "refused its host file: {}",
+            "rejected its host file: {}",
             first(&host.file_error)
         ));
     }
     notes.extend(host.iter().flat_map(|host| host.notes.clone()));
     if !agent.config_error.is_empty() {
         notes.push(format!(
-            "refused the config: {}",
+            "rejected the configuration: {}",
             first(&agent.config_error)
         ));
     }
     if !agent.suspect_for.is_empty() {
         notes.push(format!(
-            "suspect vantage for {}",
+            "sees unconfirmed failures of {}",
             agent.suspect_for.join(", ")
         ));
     }

@@ -1,4 +1,4 @@
-//! Backends, a line each.
+//! Renders the table of backends.
 
 use rampmeter_api::v1::{Backend, BreakerState, Drain, Mode, Override, Traffic};
 
@@ -12,7 +12,8 @@ use crate::{
     words,
 };
 
-/// Share of the demand from which retries, and clients that left, are shown.
+/// The minimum rate of retries or abandoned requests, as a share of demand, that is mentioned in a
+/// backend's note.
 const NOTABLE: f64 = 0.05;
 
 pub(crate) fn render(backends: &[Backend], outages: &Ongoing, eye: Eye) -> String {
@@ -24,7 +25,7 @@ pub(crate) fn render(backends: &[Backend], outages: &Ongoing, eye: Eye) -> Strin
         "FOR",
         "REQ/S",
         "FAILING",
-        "REFUSED/S",
+        "REJECTED/S",
         "P99",
         "NOTE",
     ]);
@@ -44,7 +45,7 @@ pub(crate) fn render(backends: &[Backend], outages: &Ongoing, eye: Eye) -> Strin
         ]);
     }
     let mut out = table.render(eye.colour);
-    // Scripts get the table alone.
+    // Add the footnote only on a terminal, so that scripts get just the table.
     if eye.width.is_some() {
         Word::new("Rates, FAILING and P99 cover the last 10 s.", Tone::Faint)
             .write(&mut out, 0, eye.colour);
@@ -53,7 +54,8 @@ pub(crate) fn render(backends: &[Backend], outages: &Ongoing, eye: Eye) -> Strin
     out
 }
 
-/// A drained backend gets nothing, whatever its breaker admits.
+/// Formats the share of requests that a backend admits. A drained backend shows 0 %, regardless of
+/// its breaker.
 pub(crate) fn admission(backend: &Backend) -> Word {
     words::admission(if backend.drain.is_some() {
         0.0
@@ -62,7 +64,7 @@ pub(crate) fn admission(backend: &Backend) -> Word {
     })
 }
 
-/// Modes that an operator forces stand out.
+/// Formats a backend's mode, highlighting every mode other than ENFORCE.
 pub(crate) fn mode(backend: &Backend) -> Word {
     match backend.mode() {
         Mode::Enforce => Word::plain(words::mode(Mode::Enforce)),
@@ -79,7 +81,7 @@ pub(crate) fn failing(traffic: &Traffic) -> Word {
     }
 }
 
-/// Its outage first, and then [`note`].
+/// Returns the summary of the backend's ongoing outage, if any, followed by its [`note`].
 pub(crate) fn note_with_outage(backend: &Backend, outages: &Ongoing, eye: Eye) -> String {
     match (outages.get(&backend.name), note(backend, eye)) {
         (None, note) => note,
@@ -88,7 +90,7 @@ pub(crate) fn note_with_outage(backend: &Backend, outages: &Ongoing, eye: Eye) -
     }
 }
 
-/// Details that have no column.
+/// Returns the text of a backend's NOTE column, with the details that have no column of their own.
 pub(crate) fn note(backend: &Backend, eye: Eye) -> String {
     let mut notes = Vec::new();
     if let Some(left) = words::until(backend.retry_time, eye.now) {
@@ -110,11 +112,11 @@ pub(crate) fn note(backend: &Backend, eye: Eye) -> String {
         notes.push(format!("throttled to {}", words::percent(share)));
     }
     if !backend.shedding.is_empty() {
-        notes.push(format!("sheds {}", backend.shedding));
+        notes.push(format!("shedding {}", backend.shedding));
     }
     if backend.agents_open_locally > 0 && backend.state() != BreakerState::Open {
         let agents = words::count(backend.agents_open_locally, "agent");
-        notes.push(format!("refused by {agents} alone"));
+        notes.push(format!("local breaker open at {agents}"));
     }
     let traffic = backend.traffic.unwrap_or_default();
     if traffic.queued > 0 {
@@ -122,7 +124,7 @@ pub(crate) fn note(backend: &Backend, eye: Eye) -> String {
     }
     for (per_second, what) in [
         (traffic.retries_per_second, "retries"),
-        (traffic.client_gone_per_second, "clients left"),
+        (traffic.client_gone_per_second, "abandoned by clients"),
     ] {
         if per_second >= NOTABLE * traffic.demand_per_second && per_second > 0.0 {
             notes.push(format!("{}/s {what}", words::rate(per_second)));
@@ -137,12 +139,12 @@ pub(crate) fn note(backend: &Backend, eye: Eye) -> String {
         let left = words::until(over.expire_time, eye.now).unwrap_or_default();
         let mode = words::mode(over.mode());
         let Override { actor, reason, .. } = over;
-        notes.push(format!("{mode} by {actor}, ends {left}: {reason}"));
+        notes.push(format!("{mode} by {actor}, expires {left}: {reason}"));
     }
     if let Some(drain) = &backend.drain {
         let left = words::until(drain.expire_time, eye.now).unwrap_or_default();
         let Drain { actor, reason, .. } = drain;
-        notes.push(format!("drained by {actor}, ends {left}: {reason}"));
+        notes.push(format!("drained by {actor}, expires {left}: {reason}"));
     }
     notes.join("; ")
 }

@@ -1,4 +1,4 @@
-//! Decisions that a candidate configuration would have made.
+//! Renders the decisions that a candidate configuration would have made.
 
 use rampmeter_api::v1::{BreakerState, CandidateBackend, GetCandidateResponse};
 
@@ -22,7 +22,7 @@ pub(crate) fn render(answer: &GetCandidateResponse, eye: Eye) -> String {
     Word::new(source, Tone::Faint).write(&mut out, 0, eye.colour);
     out += "\n";
     if !answer.changes.is_empty() {
-        out += "\nWhat differs\n";
+        out += "\nDifferences from the active configuration\n";
     }
     for change in &answer.changes {
         out += "  ";
@@ -30,12 +30,12 @@ pub(crate) fn render(answer: &GetCandidateResponse, eye: Eye) -> String {
         out += "\n";
     }
     if !answer.backends.is_empty() {
-        out += "\nOn the same samples\n";
+        out += "\nBreaker states on the same traffic\n";
         backends(&answer.backends).write(&mut out, "  ", eye.colour);
     }
     let episodes = answer.backends.iter().any(|b| !b.episodes.is_empty());
     if episodes {
-        out += "\nWhen it would have been open\n";
+        out += "\nPeriods when the candidate's breakers would have been open\n";
         self::episodes(&answer.backends).write(&mut out, "  ", eye.colour);
     }
     out

@@ -1,4 +1,4 @@
-//! Changes of backends, a line each, for `watch`.
+//! Renders the output of `rampctl watch`, with one line for each change of a backend.
 
 use std::collections::BTreeMap;
 
@@ -16,13 +16,13 @@ use crate::{
     words,
 };
 
-/// The last printed state of each backend. Traffic changes all the time; a line is worth printing
-/// only when something was decided.
+/// The last printed state of each backend. It is used to skip updates in which only the traffic
+/// statistics changed.
 #[derive(Debug, Default)]
 pub(crate) struct Shown(BTreeMap<String, Backend>);
 
 impl Shown {
-    /// The line for a change, unless nothing about the breaker changed.
+    /// Returns the line to print for an update, or `None` if only statistics have changed.
     pub(crate) fn line(&mut self, change: WatchBackendsResponse, eye: Eye) -> Option<String> {
         match change.change? {
             Change::Backend(backend) => {
@@ -44,7 +44,8 @@ impl Shown {
     }
 }
 
-/// The backend without measurements, and a ramp in steps of a tenth.
+/// Returns a copy of the backend for detecting changes. Statistics are removed, and admission is
+/// rounded down to steps of 10 % so that a ramp prints few lines.
 fn decided(backend: &Backend) -> Backend {
     let health = backend.endpoint_status.iter().map(|status| EndpointStatus {
         endpoint: status.endpoint.clone(),
@@ -86,7 +87,7 @@ fn row(name: &str, state: Word, admission: Word, note: &str, eye: Eye) -> String
     aligned(cells, Word::plain(note), eye)
 }
 
-/// The first line.
+/// Returns the heading line of `rampctl watch`.
 pub(crate) fn headings(eye: Eye) -> String {
     let heading = |text| Word::new(text, Tone::Faint);
     let cells = ["TIME (UTC)", "BACKEND", "STATE", "ADMISSION"].map(heading);

@@ -1,4 +1,4 @@
-//! Drills and their results.
+//! Renders drills and their reports.
 
 use std::time::Duration;
 
@@ -11,17 +11,17 @@ use crate::{
     words,
 };
 
-/// The line before anything has happened.
+/// Returns the line that announces the start of a drill.
 pub(crate) fn started(drill: &Drill) -> String {
     let until = words::clock(drill.end_time);
     let Drill { id, .. } = drill;
     let what = what(drill);
-    format!("drill {id}: {what}, until {until} UTC at the latest; Ctrl-C ends it\n")
+    format!("drill {id}: {what}, until {until} UTC at the latest; press Ctrl-C to stop\n")
 }
 
-/// A line each.
+/// Builds a table with one row for each drill.
 pub(crate) fn table<'a>(drills: impl IntoIterator<Item = &'a Drill>) -> Table {
-    let mut table = Table::new(&["DRILL", "WHAT", "STATE", "STARTED (UTC)", "BY", "REASON"]);
+    let mut table = Table::new(&["DRILL", "FAULT", "STATE", "STARTED (UTC)", "BY", "REASON"]);
     for drill in drills {
         table.row([
             Word::plain(&drill.id),
@@ -35,12 +35,12 @@ pub(crate) fn table<'a>(drills: impl IntoIterator<Item = &'a Drill>) -> Table {
     table
 }
 
-/// Three lines each, for a narrow terminal.
+/// Renders each drill on three short lines, to fit in `rampctl top`.
 pub(crate) fn brief(drills: &[Drill], colour: bool) -> String {
     if drills.is_empty() {
         return "No drills.\n".to_owned();
     }
-    let mut table = Table::new(&["DRILL", "WHAT"]);
+    let mut table = Table::new(&["DRILL", "FAULT"]);
     for drill in drills {
         let Drill { actor, reason, .. } = drill;
         let start = words::clock(drill.start_time);
@@ -54,7 +54,7 @@ pub(crate) fn brief(drills: &[Drill], colour: bool) -> String {
     table.render(colour)
 }
 
-/// One, with its report.
+/// Renders a single drill with its report.
 pub(crate) fn render(answer: &GetDrillResponse, eye: Eye) -> String {
     let drill = answer.drill.clone().unwrap_or_default();
     let report = drill.report.clone().unwrap_or_default();
@@ -75,7 +75,7 @@ fn facts(drill: &Drill, report: &DrillReport) -> Table {
     let mut table = Table::plain();
     let mut fact = |name: &str, value: Word| table.row([Word::new(name, Tone::Faint), value]);
     fact("drill", Word::plain(&drill.id));
-    fact("what", what(drill).into());
+    fact("fault", what(drill).into());
     let ending = Word::new(ending(drill), tone(drill.state()));
     fact("result", ending);
     fact(
@@ -92,13 +92,13 @@ fn facts(drill: &Drill, report: &DrillReport) -> Table {
         None => Word::new("no", Tone::Warn),
     };
     fact("moved", moved);
-    fact("callers got", callers(report));
+    fact("outcomes", callers(report));
     if report.worst_latency_p99.is_some() {
         let worst = words::wire_duration(report.worst_latency_p99);
         fact("worst p99", worst.into());
     }
     if drill.guard.is_some() {
-        fact("guard", guard(drill).into());
+        fact("safety limit", guard(drill).into());
     }
     table
 }
@@ -127,7 +127,7 @@ fn guard(drill: &Drill) -> String {
         None => String::new(),
     };
     format!(
-        "at least {} of requests succeed{latency}, after {} of grace",
+        "success rate at least {}{latency}, checked after the first {}",
         words::percent(guard.min_success_rate),
         words::wire_duration(guard.grace)
     )
@@ -151,7 +151,8 @@ fn traffic(report: &DrillReport) -> Table {
     table
 }
 
-/// `payments/us-east is dead`, `20% of payments/us-east's requests are 2s late at fra1`.
+/// Describes a drill's fault, such as `payments/us-east is unreachable` or
+/// `20% of payments/us-east is delayed by 2s at fra1`.
 fn what(drill: &Drill) -> String {
     let Drill { backend, .. } = drill;
     let whole = drill.share >= 1.0;
@@ -160,9 +161,9 @@ fn what(drill: &Drill) -> String {
         false => format!("{} of {backend}", words::percent(drill.share)),
     };
     let fault = match drill.fault() {
-        DrillFault::Dead => "is dead".to_owned(),
-        DrillFault::Error => "answers 503".to_owned(),
-        DrillFault::Delay => format!("is {} late", words::wire_duration(drill.delay)),
+        DrillFault::Dead => "is unreachable".to_owned(),
+        DrillFault::Error => "responds with 503".to_owned(),
+        DrillFault::Delay => format!("is delayed by {}", words::wire_duration(drill.delay)),
         DrillFault::Unspecified => "fails".to_owned(),
     };
     let pops = match drill.pops.as_slice() {
@@ -185,7 +186,7 @@ fn tone(state: DrillState) -> Tone {
     }
 }
 
-/// How it ended, in words.
+/// Describes a drill's result and how long the drill ran.
 pub(crate) fn ending(drill: &Drill) -> String {
     let after = match (drill.start_time, drill.end_time) {
         (Some(start), Some(end)) => {
@@ -199,9 +200,9 @@ pub(crate) fn ending(drill: &Drill) -> String {
     };
     match drill.state() {
         DrillState::Running => "running".to_owned(),
-        DrillState::Passed => format!("passed, after {after}"),
-        DrillState::Failed => format!("failed: not well by its end, after {after}"),
-        DrillState::GuardTripped => format!("its guard ended it after {after}"),
+        DrillState::Passed => format!("passed after {after}"),
+        DrillState::Failed => format!("failed after {after}: the pass criteria were not met"),
+        DrillState::GuardTripped => format!("aborted by its safety limit after {after}"),
         DrillState::Stopped => format!("stopped after {after}"),
         DrillState::Unspecified => "unknown".to_owned(),
     }

@@ -1,11 +1,11 @@
-//! Drained endpoints.
+//! Renders endpoint drains.
 
 use rampmeter_api::v1::EndpointDrain;
 
 use crate::{style::Word, table::Table, view::Eye, words};
 
 pub(crate) fn list(drains: &[EndpointDrain], eye: Eye) -> String {
-    let mut table = Table::new(&["ENDPOINT", "BACKEND", "ENDS", "BY", "REASON"]);
+    let mut table = Table::new(&["ENDPOINT", "BACKEND", "EXPIRES", "BY", "REASON"]);
     for drain in drains {
         table.row([
             Word::plain(&drain.endpoint),
@@ -20,13 +20,13 @@ pub(crate) fn list(drains: &[EndpointDrain], eye: Eye) -> String {
     table.render(eye.colour)
 }
 
-/// One line for each drain that was just set or cleared.
+/// Renders a confirmation line for each endpoint drain that was just set or cleared.
 pub(crate) fn changed(drains: &[EndpointDrain], eye: Eye) -> String {
     let mut table = Table::plain();
     for drain in drains {
         let what = match words::until(drain.expire_time, eye.now) {
-            Some(ends) => format!("gets no new requests; the drain ends {ends}"),
-            None => "gets requests again".to_owned(),
+            Some(ends) => format!("receives no new requests; the drain expires {ends}"),
+            None => "receives requests again".to_owned(),
         };
         table.row([format!("{} of {} {what}", drain.endpoint, drain.backend).into()]);
     }

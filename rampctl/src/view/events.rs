@@ -1,4 +1,5 @@
-//! Events, a line each. Where a terminal is too narrow for that, summaries go below their lines.
+//! Renders events, one per line. If the terminal is too narrow, each summary is moved below its
+//! event.
 
 use rampmeter_api::v1::{Event, EventKind};
 
@@ -9,7 +10,8 @@ use crate::{
     words, wrap,
 };
 
-/// Folds repeats of events that are oldest first. The latest stands for all, and its summary counts them.
+/// Combines repeated events in a list that is sorted oldest first. Each group is represented by its
+/// latest event, with the count added to the summary.
 pub(crate) fn folded(events: impl IntoIterator<Item = Event>) -> Vec<Event> {
     let folded = rampmeter_api::fold(events)
         .into_iter()
@@ -25,13 +27,13 @@ pub(crate) fn folded(events: impl IntoIterator<Item = Event>) -> Vec<Event> {
     folded.collect()
 }
 
-/// In the order given, each line after `indent`.
+/// Renders `events` as a table in the given order, starting each line with `indent`.
 pub(crate) fn table<'a>(
     events: impl Iterator<Item = &'a Event> + Clone,
     indent: &str,
     eye: Eye,
 ) -> String {
-    let headings = ["TIME (UTC)", "ABOUT", "SCOPE", "WHAT", "SUMMARY"];
+    let headings = ["TIME (UTC)", "SUBJECT", "SCOPE", "EVENT", "SUMMARY"];
     let mut wide = Table::new(&headings);
     for event in events.clone() {
         let [time, about, scope, what] = cells(event);
@@ -46,7 +48,8 @@ pub(crate) fn table<'a>(
     events.clone().for_each(|event| narrow.row(cells(event)));
     let narrow = narrow.render(eye.colour);
     if exceeded(&narrow, eye).is_some() {
-        // One long name would break every row.
+        // Even the table without summaries is too wide. Drop the alignment, so that one long name
+        // does not make every row wrap.
         return events
             .map(|event| unaligned(event, indent, width, eye))
             .collect();
@@ -58,7 +61,7 @@ pub(crate) fn table<'a>(
         .collect()
 }
 
-/// One event by itself, while events are followed.
+/// Renders a single event with fixed column widths, for streamed output.
 pub(crate) fn line(event: &Event, eye: Eye) -> String {
     let columns: Vec<_> = cells(event).into_iter().zip([25, 26, 16, 24]).collect();
     let wide = table::line(&columns, &Word::plain(&event.summary), eye.colour);
@@ -83,7 +86,7 @@ fn cells(event: &Event) -> [Word; 4] {
     ]
 }
 
-/// The terminal's width, if a line of `text` is longer.
+/// Returns the terminal's width if any line of `text` exceeds it.
 fn exceeded(text: &str, eye: Eye) -> Option<usize> {
     let length = |line| style::words(line).iter().map(Word::width).sum::<usize>();
     eye.width
@@ -95,7 +98,7 @@ fn summary(event: &Event, indent: &str, width: usize) -> String {
     wrap::text(text.text(), width, false)
 }
 
-/// The backend, or the service where it was decided for all of it.
+/// Returns the subject of an event: its backend, or its service for a service-wide event.
 fn about(event: &Event) -> &str {
     match (event.backend.as_str(), event.service.as_str()) {
         ("", "") => "-",

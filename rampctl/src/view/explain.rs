@@ -1,4 +1,4 @@
-//! Why a backend is in the state it is in.
+//! Renders the output of `rampctl explain`, which shows why a backend is in its current state.
 
 use rampmeter_api::v1::{
     Backend, ByPriority, EndpointStatus, Event, Evidence, ExplainBackendResponse, Graph, Mode,
@@ -20,7 +20,8 @@ pub(crate) fn render(answer: &ExplainBackendResponse, eye: Eye) -> String {
     with_more(answer, None, None, eye)
 }
 
-/// The explanation, with the backend's part of its service's plan, and its graph.
+/// Renders the explanation, adding the backend's share of the failover plan and its traffic graph
+/// if they are given.
 pub(crate) fn with_more(
     answer: &ExplainBackendResponse,
     plan: Option<&Plan>,
@@ -72,7 +73,7 @@ fn facts(answer: &ExplainBackendResponse, plan: Option<&Plan>, eye: Eye) -> Tabl
             fact("throttle", Word::new(throttle(share), Tone::Warn));
         }
         if let Some(mix) = backend.mix.filter(|mix| words::total(mix) > 0.0) {
-            fact("mix", mixed(&mix, &backend.shedding).into());
+            fact("demand", mixed(&mix, &backend.shedding).into());
         }
         if let Some(planned) = plan.and_then(|plan| planned(backend, plan)) {
             fact("plan", planned.into());
@@ -81,7 +82,7 @@ fn facts(answer: &ExplainBackendResponse, plan: Option<&Plan>, eye: Eye) -> Tabl
         }
         fact("decision", words::version(backend.version).into());
         if backend.trips > 0 {
-            fact("trips", format!("{} in a row", backend.trips).into());
+            fact("trips", format!("{} consecutive", backend.trips).into());
         }
         let note = note(backend, eye);
         if !note.is_empty() {
@@ -102,7 +103,7 @@ fn facts(answer: &ExplainBackendResponse, plan: Option<&Plan>, eye: Eye) -> Tabl
     }
     if let Some(evidence) = &answer.evidence {
         fact("evidence", strength(evidence).into());
-        fact("vantage", vantage(evidence).into());
+        fact("quorum", vantage(evidence).into());
     }
     if let Some(policy) = &answer.policy {
         fact("policy", rules(policy).into());
@@ -111,40 +112,40 @@ fn facts(answer: &ExplainBackendResponse, plan: Option<&Plan>, eye: Eye) -> Tabl
     table
 }
 
-/// Notes that a mode overrules the breaker's state above.
+/// Formats a forced mode, noting that it takes precedence over the breaker's state.
 fn overrules(backend: &Backend) -> Word {
     let mode = words::mode(backend.mode());
-    Word::new(format!("{mode}, whatever the state"), Tone::Warn)
+    Word::new(format!("{mode}, regardless of the breaker state"), Tone::Warn)
 }
 
 fn throttle(share: f64) -> String {
     let share = words::percent(share);
-    format!("it takes less than is wanted: {share} of the requests are let through")
+    format!("admitting {share} of requests, because demand exceeds what the backend accepts")
 }
 
 fn mixed(mix: &ByPriority, shedding: &str) -> String {
     let mix = words::by_priority(mix);
     match shedding {
-        "" => format!("{mix} a second; its breaker sheds none"),
-        shedding => format!("{mix} a second; shed: {shedding}"),
+        "" => format!("{mix} requests/s; the breaker is shedding none"),
+        shedding => format!("{mix} requests/s; shedding {shedding}"),
     }
 }
 
-/// The traffic that the service's plan sends here, and the figures behind it.
+/// Describes how much traffic the failover plan sends to the backend, and the backend's capacity.
 fn planned(backend: &Backend, plan: &Plan) -> Option<String> {
     let (_, region) = backend.name.split_once('/')?;
     let figures = plan.regions.iter().find(|f| f.region == region)?;
     let version = words::version(plan.version);
     let drained = if figures.drained { "; drained" } else { "" };
     Some(format!(
-        "{version} sends {}/s here; capacity {}{drained}",
+        "version {version} sends {} requests/s here; capacity {}{drained}",
         words::rate(figures.planned_per_second),
         plans::capacity(figures)
     ))
 }
 
 fn endpoints(all: &[&EndpointStatus]) -> Table {
-    let mut table = Table::new(&["ENDPOINT", "HEALTH", "PROBED BY", "PROBES/S", "ERROR"]);
+    let mut table = Table::new(&["ENDPOINT", "HEALTH", "CHECKED BY", "CHECKS/S", "ERROR"]);
     for status in all {
         let health = match (status.healthy, status.unhealthy_pops.as_slice()) {
             (true, []) => Word::new("healthy", Tone::Good),
@@ -189,8 +190,8 @@ fn strength(e: &Evidence) -> String {
         None => String::new(),
     };
     format!(
-        "{rule}: score {score:.1} of {score_threshold:.1} needed; {bad} of {requests} requests \
-         bad{onset} (tolerated {}, intolerable {})",
+        "{rule}: score {score:.1} (threshold {score_threshold:.1}); {bad} of {requests} requests \
+         failed or were slow{onset} (a rate of {} is tolerated, {} is not)",
         words::percent(e.tolerated_rate),
         words::percent(e.intolerable_rate),
     )
@@ -198,7 +199,7 @@ fn strength(e: &Evidence) -> String {
 
 fn vantage(e: &Evidence) -> String {
     format!(
-        "{} of {} active POPs vote failing, {} needed; {} of the agents report",
+        "{} of {} active POPs see the problem, {} needed; {} of agents are reporting",
         e.pops_failing,
         e.pops_active,
         e.pops_needed,
@@ -209,23 +210,24 @@ fn vantage(e: &Evidence) -> String {
 fn rules(p: &Policy) -> String {
     let slow = match p.slow_call_duration {
         Some(slow) => format!(
-            ", {} slower than {}",
+            ", or {} slower than {}",
             words::percent(p.slow_call_rate_threshold),
             words::wire_duration(Some(slow))
         ),
         None if p.slow_call_factor > 0.0 => format!(
-            ", {} slower than {} times the usual",
+            ", or {} slower than {} times the baseline",
             words::percent(p.slow_call_rate_threshold),
             p.slow_call_factor
         ),
         None => String::new(),
     };
     let alone = match p.alone {
-        true => "no other region can serve: ",
+        true => "no other region can serve, so the breaker ",
         false => "",
     };
     format!(
-        "{alone}opens at {} failures, {} failures and overloads{slow}, over {}, {} requests at least",
+        "{alone}opens at {} failures, {} failures and overloads{slow}, over {} with at least {} \
+         requests",
         words::percent(p.failure_rate_threshold),
         words::percent(p.overload_rate_threshold),
         words::wire_duration(p.window),
@@ -235,7 +237,8 @@ fn rules(p: &Policy) -> String {
 
 fn pace(p: &Policy, revision: u64) -> String {
     format!(
-        "for {} up to {}; {} trials close it, {} at a time; ramp {} (config revision {revision})",
+        "stays open for {}, backing off to {}; closes after {} successful trials, {} at a time; \
+         ramps up over {} (config revision {revision})",
         words::wire_duration(p.open_duration),
         words::wire_duration(p.max_open_duration),
         p.half_open_successes,
@@ -251,13 +254,13 @@ fn witnesses(out: &mut String, evidence: &Evidence, eye: Eye) {
     if !evidence.pops.is_empty() {
         *out += "\nPOPs\n";
         let mut table = Table::new(&[
-            "POP", "SCORE", "BAD", "REQUESTS", "AGENTS", "VOTE", "LEFT OUT",
+            "POP", "SCORE", "FAILED/SLOW", "REQUESTS", "AGENTS", "VOTE", "EXCLUDED AGENT",
         ]);
         for pop in &evidence.pops {
             let vote = match (pop.failing, pop.votes_failing) {
-                (true, _) => Word::new("failing alone", Tone::Bad),
+                (true, _) => Word::new("failing (POP scope)", Tone::Bad),
                 (false, true) => Word::new("failing", Tone::Warn),
-                (false, false) => Word::new("well", Tone::Good),
+                (false, false) => Word::new("healthy", Tone::Good),
             };
             table.row([
                 Word::plain(&pop.pop),
@@ -272,8 +275,8 @@ fn witnesses(out: &mut String, evidence: &Evidence, eye: Eye) {
         table.write(out, "  ", eye.colour);
     }
     if !evidence.suspects.is_empty() {
-        *out += "\nSuspect vantages: agents whose evidence no other confirms\n";
-        let mut table = Table::new(&["AGENT", "POP", "SCORE", "BAD", "REQUESTS"]);
+        *out += "\nSuspect agents, whose failures no other agent confirms\n";
+        let mut table = Table::new(&["AGENT", "POP", "SCORE", "FAILED/SLOW", "REQUESTS"]);
         for suspect in &evidence.suspects {
             table.row([
                 Word::new(&suspect.agent, Tone::Warn),

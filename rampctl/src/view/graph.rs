@@ -1,4 +1,4 @@
-//! Graphs as lines of bars.
+//! Renders time series as one-line bar graphs (sparklines).
 
 use std::time::{Duration, SystemTime};
 
@@ -11,16 +11,16 @@ use crate::{
     words,
 };
 
-/// How far back [`last_hour`] goes, in as many columns as minutes.
+/// The period that [`last_hour`] shows. On a wide terminal, each column is one minute.
 pub(crate) const HOUR: Duration = Duration::from_hours(1);
 
-/// Columns that the name and the highest value take.
+/// The number of columns reserved for a graph's label and peak value.
 const BESIDE: usize = 28;
 
-/// Heights of a graph, lowest first.
+/// The characters for the bars of a graph, from lowest to highest.
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-/// A bar for a share of the full height. A dot stands for none, and a space for a time without figures.
+/// Returns the bar for a value from 0 to 1. Zero is drawn as a dot, and missing data as a space.
 pub(crate) fn bar(share: Option<f64>) -> char {
     match share {
         None => ' ',
@@ -32,14 +32,15 @@ pub(crate) fn bar(share: Option<f64>) -> char {
     }
 }
 
-/// A backend's figures under a heading, one line each; empty without any requests.
+/// Renders a backend's last hour, with one graph for each statistic. Returns an empty string if
+/// there were no requests.
 pub(crate) fn last_hour(graph: &Graph, eye: Eye) -> String {
     type Line = (&'static str, fn(&GraphPoint) -> f32, fn(f64) -> String);
     let per_second = |rate| format!("{}/s", words::rate(rate));
     let lines: [Line; 6] = [
         ("requests", |p| p.requests_per_second, per_second),
         ("failed", |p| p.failed_per_second, per_second),
-        ("refused", |p| p.refused_per_second, per_second),
+        ("rejected", |p| p.refused_per_second, per_second),
         ("moved", |p| p.moved_per_second, per_second),
         ("admission", |p| p.admission, words::percent),
         (
@@ -84,7 +85,7 @@ pub(crate) fn last_hour(graph: &Graph, eye: Eye) -> String {
             format!("≤ {}", shown(most)).into(),
         ]);
     }
-    let mut out = "\nThe last hour, until now\n".to_owned();
+    let mut out = "\nLast hour (newest on the right)\n".to_owned();
     table.write(&mut out, "  ", eye.colour);
     out
 }

@@ -1,10 +1,11 @@
-//! Changes of the configuration, a line each.
+//! Renders the table of configuration changes for `rampctl config --history`.
 
 use rampmeter_api::v1::{ConfigChange, GetConfigResponse};
 
 use crate::{style::Word, table::Table, view::Eye, words};
 
-/// `file:/etc/rampmeter/fleet.yaml on cp-a`, or the operator.
+/// Describes the source of a change: an operator, or a file such as
+/// `file:/etc/rampmeter/fleet.yaml on cp-a`.
 fn by(change: &ConfigChange) -> String {
     match change.replica.as_str() {
         "" => change.source.clone(),
@@ -12,10 +13,10 @@ fn by(change: &ConfigChange) -> String {
     }
 }
 
-/// Newest first.
+/// Renders the configuration history, newest first.
 pub(crate) fn render(config: &GetConfigResponse, eye: Eye) -> String {
     let mut table = Table::new(&["REVISION", "TIME (UTC)", "BY", "REASON", "CHANGES"]);
-    // An older version has kept no more than this.
+    // Older control planes keep no history, so fall back to a row for the active revision.
     let only = ConfigChange {
         revision: config.revision,
         apply_time: config.apply_time,

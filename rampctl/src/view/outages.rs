@@ -1,4 +1,4 @@
-//! Outages, a line each.
+//! Renders the table of outages.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::{
     view::Eye,
 };
 
-/// Outages that have not ended, by backend.
+/// The ongoing outages, keyed by backend name.
 pub(crate) type Ongoing = BTreeMap<String, Outage>;
 
 pub(crate) fn list(outages: &[Outage], eye: Eye) -> String {
@@ -26,7 +26,8 @@ pub(crate) fn list(outages: &[Outage], eye: Eye) -> String {
     table.render(eye.colour)
 }
 
-/// Since when a backend is as it is. Each trial changes its state, so an outage counts from its start.
+/// Returns when a backend entered its current condition. During an outage this is the start of the
+/// outage, because every trial request changes the breaker's state.
 pub(crate) fn since(backend: &Backend, outages: &Ongoing) -> Option<prost_types::Timestamp> {
     let outage = outages.get(&backend.name);
     outage.map_or(backend.state_time, |outage| outage.start_time)

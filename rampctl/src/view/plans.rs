@@ -1,4 +1,4 @@
-//! Where a service's traffic goes.
+//! Renders failover plans, which say how much of a service's traffic goes to each region.
 
 use rampmeter_api::v1::{GetServiceResponse, OriginPlan, Plan, RegionFigures};
 
@@ -9,32 +9,33 @@ use crate::{
     words,
 };
 
-/// The plan in force and the one that waits.
+/// Renders a service's active plan, and any plan that is waiting for approval.
 pub(crate) fn render(answer: &GetServiceResponse, eye: Eye) -> String {
     let service = answer.service.as_ref().map_or("", |s| s.name.as_str());
     let mut out = match &answer.plan {
-        Some(plan) => one("in force", plan, eye),
+        Some(plan) => one("active", plan, eye),
         None => format!(
-            "no plan of {service} is in force: its regions are tried in the order of each POP\n"
+            "{service} has no active failover plan: each POP tries the regions in its configured \
+             order\n"
         ),
     };
     if let Some(plan) = &answer.proposed_plan {
         out += "\n";
-        out += &one("waits for approval", plan, eye);
+        out += &one("waiting for approval", plan, eye);
         let version = words::version(plan.version);
         out += &format!(
-            "\nrampctl plan approve {service} --version {version} --reason … puts it in force\n"
+            "\nTo approve, run: rampctl plan approve {service} --version {version} --reason …\n"
         );
     }
     out
 }
 
-/// One plan under a title.
+/// Renders one plan, with a heading that starts with `title`.
 pub(crate) fn one(title: &str, plan: &Plan, eye: Eye) -> String {
     let version = words::version(plan.version);
     let made = words::clock(plan.create_time);
     let mut out = String::new();
-    let heading = format!("{title}: plan {version}, made {made} UTC");
+    let heading = format!("{title}: plan {version}, created {made} UTC");
     Word::plain(heading).write(&mut out, 0, eye.colour);
     out += "\n";
     if !plan.summary.is_empty() {
@@ -47,12 +48,13 @@ pub(crate) fn one(title: &str, plan: &Plan, eye: Eye) -> String {
     out
 }
 
-/// By the order of regions that agents have.
+/// Builds a table of where traffic is sent, with one row for each group of POPs that have the same
+/// region order.
 pub(crate) fn origins(origins: &[OriginPlan]) -> Table {
-    let mut table = Table::new(&["FROM POPS THAT PREFER", "DEMAND/S", "GOES TO", "SHED"]);
+    let mut table = Table::new(&["POP REGION ORDER", "DEMAND/S", "SENT TO", "SHED"]);
     for origin in origins {
         let sent: f64 = origin.regions.iter().map(|region| region.share).sum();
-        // Shares are rounded; less than a thousandth is not worth a colour.
+        // Shares are rounded, so treat a remainder below 0.1 % as no shedding.
         let shed = match 1.0 - sent {
             none if none < 0.001 => Word::new("-", Tone::Faint),
             some => Word::new(words::percent(some), Tone::Bad),
@@ -70,7 +72,7 @@ pub(crate) fn origins(origins: &[OriginPlan]) -> Table {
 fn goes_to(origin: &OriginPlan) -> String {
     let parts = origin.regions.iter().map(|region| {
         let room = match region.headroom {
-            room if room > 0.0 => format!(" (room for {} more)", words::percent(room)),
+            room if room > 0.0 => format!(" (headroom {})", words::percent(room)),
             _ => String::new(),
         };
         format!("{} {}{room}", region.region, words::percent(region.share))
@@ -96,7 +98,8 @@ fn regions(regions: &[RegionFigures]) -> Table {
     table
 }
 
-/// `400 (learned)`; configured ones need no word.
+/// Formats a region's capacity. A capacity that was not configured is marked, as in
+/// `400 (learned)`.
 pub(crate) fn capacity(region: &RegionFigures) -> String {
     match region.capacity_per_second {
         None => "not known".to_owned(),

@@ -1,4 +1,5 @@
-//! Regions: their outages, their loss and their drills; and SHADOW's report.
+//! Renders region outages, predictions of a region's loss, region-wide drills, and the report on
+//! SHADOW mode.
 
 use breaker_core::text::{escape, whole};
 use rampmeter_api::v1::{
@@ -13,10 +14,12 @@ use crate::{
     words,
 };
 
-/// A drill with fewer requests need not have been noticed.
+/// The minimum number of requests for a failed drill to count. With fewer, the fleet cannot be
+/// expected to detect the fault.
 const ENOUGH_REQUESTS: u64 = 10;
 
-/// The sentence of a problem that is a region's outage.
+/// Returns the description of the outage if `problem` reports a region outage, which is recognised
+/// by its suffix.
 pub(crate) fn outage_in(problem: &str) -> Option<&str> {
     problem.strip_suffix(": `rampctl regions`")
 }
@@ -28,7 +31,7 @@ pub(crate) fn list(answer: &ListRegionsResponse, eye: Eye) -> String {
         .filter(|outage| outage.end_time.is_none())
         .map(|one| outage(one, eye))
         .collect();
-    let mut table = Table::new(&["REGION", "WOULD WE SURVIVE ITS LOSS?"]);
+    let mut table = Table::new(&["REGION", "ALL REQUESTS SERVED WITHOUT IT?"]);
     for region in &answer.regions {
         table.row([Word::plain(&region.name), total(region.loss.as_ref())]);
     }
@@ -40,14 +43,14 @@ pub(crate) fn list(answer: &ListRegionsResponse, eye: Eye) -> String {
 }
 
 fn outage(outage: &RegionOutage, eye: Eye) -> String {
-    let mut table = Table::new(&["SERVICE", "CALLERS", "HURT/S", "FAILED", "REFUSED"]);
+    let mut table = Table::new(&["SERVICE", "OUTCOME", "AFFECTED/S", "FAILED", "REJECTED"]);
     for one in &outage.services {
         let fate = match one.fate() {
-            _ if one.recovered => Word::new("back", Tone::Good),
-            Fate::Shed => Word::new("shed in part", Tone::Bad),
-            Fate::NeedsApproval => Word::new("wait for approval", Tone::Bad),
-            Fate::Stays => Word::new("stay there", Tone::Bad),
-            Fate::Nowhere => Word::new("nowhere to go", Tone::Bad),
+            _ if one.recovered => Word::new("recovered", Tone::Good),
+            Fate::Shed => Word::new("partly shed", Tone::Bad),
+            Fate::NeedsApproval => Word::new("awaiting approval", Tone::Bad),
+            Fate::Stays => Word::new("not moved", Tone::Bad),
+            Fate::Nowhere => Word::new("no other region", Tone::Bad),
             _ => Word::plain("moved"),
         };
         table.row([
@@ -89,7 +92,7 @@ pub(crate) fn loss(region: &str, answer: &PredictLossResponse, eye: Eye) -> Stri
         total(answer.peak.as_ref()),
     ]);
     format!(
-        "Would we survive losing {}?\n{}\n{}",
+        "Would all requests be served without {}?\n{}\n{}",
         escape(region),
         totals.render(eye.colour),
         services(answer, eye)
@@ -108,14 +111,14 @@ pub(crate) fn services(answer: &PredictLossResponse, eye: Eye) -> String {
             },
         )
     };
-    let mut table = Table::new(&["SERVICE", "NOW", "AT ITS PEAK"]);
+    let mut table = Table::new(&["SERVICE", "NOW", "AT PEAK"]);
     for one in &answer.services {
         table.row([Word::plain(&one.service), word(&one.now), word(&one.peak)]);
     }
     table.render(eye.colour)
 }
 
-/// Whether it failed for lack of requests.
+/// Returns whether a drill failed and saw too few requests for that result to be meaningful.
 pub(crate) fn has_too_few_requests(drill: &Drill) -> bool {
     drill.state() == DrillState::Failed
         && drill
@@ -126,7 +129,7 @@ pub(crate) fn has_too_few_requests(drill: &Drill) -> bool {
 
 pub(crate) fn drills(answer: &ListDrillsResponse, eye: Eye) -> String {
     let mut table = Table::new(&[
-        "BACKEND", "RESULT", "REQUESTS", "FAILED", "REFUSED", "DRILL",
+        "BACKEND", "RESULT", "REQUESTS", "FAILED", "REJECTED", "DRILL",
     ]);
     for drill in &answer.drills {
         let result = if has_too_few_requests(drill) {
@@ -148,7 +151,7 @@ pub(crate) fn drills(answer: &ListDrillsResponse, eye: Eye) -> String {
 }
 
 pub(crate) fn shadow(report: &GetShadowReportResponse, eye: Eye) -> String {
-    let mut table = Table::new(&["SERVICE", "SAVED", "REFUSED", "OF THOSE, SERVED IN SHADOW"]);
+    let mut table = Table::new(&["SERVICE", "SAVED", "REJECTED", "REJECTED BUT SERVED IN SHADOW"]);
     for one in &report.services {
         table.row([
             Word::plain(&one.service),
@@ -161,7 +164,7 @@ pub(crate) fn shadow(report: &GetShadowReportResponse, eye: Eye) -> String {
     match report.services.is_empty() {
         true => format!("{summary}\n"),
         false => format!(
-            "{summary}.\nThese are estimates, which assume that the other regions were well.\n\n{}",
+            "{summary}.\nThese estimates assume that the other regions were healthy.\n\n{}",
             table.render(eye.colour)
         ),
     }

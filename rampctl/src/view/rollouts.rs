@@ -1,4 +1,5 @@
-//! Rollouts.
+//! Renders staged configuration rollouts, comparing the agents that have the new configuration with
+//! the others.
 
 use breaker_core::text::escape;
 use rampmeter_api::v1::{ListRolloutsResponse, Rollout};
@@ -6,7 +7,7 @@ use rampmeter_api::v1::{ListRolloutsResponse, Rollout};
 use crate::{style::Word, table::Table, view::Eye, words};
 
 pub(crate) fn list(all: &ListRolloutsResponse, eye: Eye) -> String {
-    let mut table = Table::new(&["ID", "STATE", "BEGAN (UTC)", "FROM", "WHY"]);
+    let mut table = Table::new(&["ID", "STATE", "STARTED (UTC)", "SOURCE", "REASON"]);
     for one in &all.rollouts {
         let state = one
             .state()
@@ -31,7 +32,7 @@ pub(crate) fn one(rollout: &Rollout, eye: Eye) -> String {
     let mut fact = |name: &str, text: &str| facts.row([name, text].map(Word::plain));
     fact("changes", &rollout.changes);
     fact(
-        "began",
+        "started",
         &format!(
             "{} UTC, from {}",
             words::clock(rollout.start_time),
@@ -50,10 +51,10 @@ pub(crate) fn one(rollout: &Rollout, eye: Eye) -> String {
     }
     rollout.notes.iter().for_each(|note| fact("note", note));
     let mut sides = Table::new(&[
-        "AGENTS", "REQUESTS", "FAILED", "REFUSED", "NO ROUTE", "4XX", "SLOW",
+        "AGENTS", "REQUESTS", "FAILED", "REJECTED", "NO ROUTE", "4XX", "SLOW",
     ]);
     for (name, counts) in [
-        ("with the file", rollout.staged),
+        ("new config", rollout.staged),
         ("others", rollout.others),
     ] {
         let of = counts.unwrap_or_default();

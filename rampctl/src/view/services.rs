@@ -1,4 +1,4 @@
-//! Services: all in a table, or one with the reasons.
+//! Renders the table of services, and the details of a single service.
 
 use rampmeter_api::v1::{Backend, Drain, GetServiceResponse, QuotaStatus, Service, ServiceTraffic};
 
@@ -9,15 +9,16 @@ use crate::{
     words,
 };
 
-/// All of them, a line each.
+/// Renders a table with one row for each service.
 pub(crate) fn list(services: &[Service], backends: &[Backend], eye: Eye) -> String {
-    let mut table = Table::new(&["SERVICE", "REQ/S", "REFUSED/S", "REGIONS", "ROUTES"]);
+    let mut table = Table::new(&["SERVICE", "REQ/S", "REJECTED/S", "REGIONS", "ROUTES"]);
     for service in services {
         let own = |backend: &&Backend| service.backends.contains(&backend.name);
         let own: Vec<_> = backends.iter().filter(own).collect();
         let sum = |rate: fn(&Backend) -> f64| own.iter().map(|b| rate(b)).sum::<f64>();
         let served = sum(|b| b.traffic.map_or(0.0, |t| t.requests_per_second));
-        // Control planes of the first version report it for backends only.
+        // The first release of the control plane reports rejections only per backend, so fall back
+        // to their sum.
         let refused = match &service.traffic {
             Some(traffic) => traffic.refused_per_second + traffic.over_quota_per_second,
             None => sum(|b| b.traffic.map_or(0.0, |t| t.rejected_per_second)),
@@ -36,7 +37,8 @@ pub(crate) fn list(services: &[Service], backends: &[Backend], eye: Eye) -> Stri
     table.render(eye.colour)
 }
 
-/// Refusals before a backend was chosen, which no backend's figures include.
+/// Describes the requests that were rejected before a backend was chosen. No backend's statistics
+/// include these requests.
 pub(crate) fn refused_before(services: &[Service]) -> String {
     let mut text = String::new();
     for service in services {
@@ -44,21 +46,21 @@ pub(crate) fn refused_before(services: &[Service]) -> String {
         let mut parts = Vec::new();
         if traffic.shed_per_second > 0.0 {
             let rate = words::rate(traffic.shed_per_second);
-            parts.push(format!("{rate}/s shed, as no region has room"));
+            parts.push(format!("{rate}/s because no region has spare capacity"));
         }
         if traffic.over_quota_per_second > 0.0 {
             let rate = words::rate(traffic.over_quota_per_second);
-            parts.push(format!("{rate}/s over the quota"));
+            parts.push(format!("{rate}/s because of its quota"));
         }
         if !parts.is_empty() {
             let parts = parts.join("; ");
-            text += &format!("{} also refuses {parts}\n", service.name);
+            text += &format!("{} is also rejecting {parts}\n", service.name);
         }
     }
     text
 }
 
-/// `us-east CLOSED, us-west OPEN`.
+/// Lists the state of each of a service's regions, as in `us-east CLOSED, us-west OPEN`.
 fn regions(backends: &[&Backend]) -> Word {
     let all_pass = backends
         .iter()
@@ -82,7 +84,7 @@ fn region(backend: &Backend) -> &str {
         .map_or("", |(_, region)| region)
 }
 
-/// One, and why its traffic goes where it goes.
+/// Renders the details of one service, including where its traffic goes and why.
 pub(crate) fn render(answer: &GetServiceResponse, eye: Eye) -> String {
     let mut out = String::new();
     if !answer.summary.is_empty() {
@@ -93,7 +95,7 @@ pub(crate) fn render(answer: &GetServiceResponse, eye: Eye) -> String {
     out += "\nRegions\n";
     states(answer, eye).write(&mut out, "  ", eye.colour);
     if let Some(plan) = &answer.plan {
-        out += "\nWhere the plan sends it\n";
+        out += "\nFailover plan\n";
         plans::origins(&plan.origins).write(&mut out, "  ", eye.colour);
     }
     if !answer.drains.is_empty() {
@@ -126,7 +128,7 @@ fn facts(answer: &GetServiceResponse) -> Table {
         };
         let total = words::rate(words::total(&demand));
         fact("demand", format!("{total}/s{mix}").into());
-        fact("callers got", callers(traffic));
+        fact("outcomes", callers(traffic));
     }
     if let Some(plan) = &answer.plan {
         let version = words::version(plan.version);
@@ -134,7 +136,7 @@ fn facts(answer: &GetServiceResponse) -> Table {
     }
     if let Some(plan) = &answer.proposed_plan {
         let version = words::version(plan.version);
-        let text = format!("{version} waits for approval: {}", plan.summary);
+        let text = format!("{version} is waiting for approval: {}", plan.summary);
         fact("", Word::new(text, Tone::Warn));
     }
     table
@@ -151,7 +153,7 @@ pub(crate) fn callers(traffic: &ServiceTraffic) -> Word {
         ..
     } = *traffic;
     let mut text = format!(
-        "{}/s served, {}/s failed, {}/s refused",
+        "{}/s served, {}/s failed, {}/s rejected",
         words::rate(succeeded_per_second),
         words::rate(failed_per_second),
         words::rate(refused_per_second)
@@ -165,7 +167,7 @@ pub(crate) fn callers(traffic: &ServiceTraffic) -> Word {
     }
     if shadowed_per_second > 0.0 {
         let rate = words::rate(shadowed_per_second);
-        text += &format!("; SHADOW: would have moved or refused {rate}/s");
+        text += &format!("; ENFORCE mode would have moved or rejected {rate}/s");
     }
     let refused = refused_per_second + over_quota_per_second;
     let tone = match (shed_per_second > 0.0, refused > 0.0) {
@@ -209,7 +211,7 @@ fn states(answer: &GetServiceResponse, eye: Eye) -> Table {
 }
 
 fn drains(drains: &[Drain], eye: Eye) -> Table {
-    let mut table = Table::new(&["REGION", "BY", "ENDS", "REASON"]);
+    let mut table = Table::new(&["REGION", "BY", "EXPIRES", "REASON"]);
     for drain in drains {
         let reason = match drain.break_glass {
             true => format!("{} (break glass)", drain.reason),
@@ -227,7 +229,7 @@ fn drains(drains: &[Drain], eye: Eye) -> Table {
 }
 
 fn quotas(quotas: &[QuotaStatus]) -> Table {
-    let mut table = Table::new(&["KEY", "RATE/S", "WANTED/S", "ADMITTED/S", "AGENTS"]);
+    let mut table = Table::new(&["KEY", "RATE/S", "DEMAND/S", "ADMITTED/S", "AGENTS"]);
     for quota in quotas {
         let over = quota.wanted_per_second > quota.admitted_per_second;
         let tone = if over { Tone::Warn } else { Tone::Plain };

@@ -1,4 +1,4 @@
-//! Splits.
+//! Renders traffic splits, such as canary releases.
 
 use rampmeter_api::v1::{Split, SplitOutcomes};
 
@@ -9,7 +9,7 @@ pub(crate) fn list(splits: &[Split], eye: Eye) -> String {
         "SERVICE", "TARGET", "SHARE", "STATE", "FAILED", "SLOW", "NOTE",
     ]);
     for split in splits {
-        // The target's share beside its service's.
+        // Formats the target's rate of an outcome, followed by the service's rate for comparison.
         let compared = |count: fn(&SplitOutcomes) -> f64| {
             let [target, own] = [split.target_outcomes, split.service_outcomes].map(|outcomes| {
                 let outcomes = outcomes.filter(|outcomes| outcomes.requests > 0.0);
@@ -44,7 +44,7 @@ pub(crate) fn list(splits: &[Split], eye: Eye) -> String {
     table.render(eye.colour)
 }
 
-/// One line for each split that was just rolled back or resumed.
+/// Renders a confirmation line for each split that was just rolled back or resumed.
 pub(crate) fn changed(splits: &[Split], eye: Eye) -> String {
     let mut table = Table::plain();
     for split in splits {
@@ -53,7 +53,7 @@ pub(crate) fn changed(splits: &[Split], eye: Eye) -> String {
             false => words::percent(split.share),
         };
         table.row([format!(
-            "{} gets {share} of the split of {}",
+            "{} receives {share} of the split traffic of {}",
             split.target, split.service
         )
         .into()]);

@@ -1,4 +1,4 @@
-//! The fleet in a few lines.
+//! Renders the fleet summary for `rampctl status`.
 
 use rampmeter_api::v1::{Backend, GetFleetResponse, PopSummary, Replica};
 
@@ -9,10 +9,10 @@ use crate::{
     words,
 };
 
-/// Open backends that are named.
+/// The maximum number of open backends that the status lists by name.
 pub(crate) const NAMED: u32 = 5;
 
-/// `open` are the first open backends, at most [`NAMED`].
+/// Renders the fleet summary. `open` holds the open backends to list by name, at most [`NAMED`].
 pub(crate) fn render(fleet: &GetFleetResponse, open: &[Backend], eye: Eye) -> String {
     let mut facts = Table::plain();
     let mut fact = |name: &str, value: Word| facts.row([Word::new(name, Tone::Faint), value]);
@@ -27,7 +27,7 @@ pub(crate) fn render(fleet: &GetFleetResponse, open: &[Backend], eye: Eye) -> St
         fact("open", names(open, fleet.backends_open));
     }
     if let Some(by_hand) = by_hand(fleet) {
-        fact("by hand", by_hand);
+        fact("manual", by_hand);
     }
     fact("agents", agents(fleet));
     for replica in &fleet.replicas {
@@ -61,13 +61,13 @@ fn store(fleet: &GetFleetResponse) -> Word {
     match fleet.store_available {
         true => Word::plain(format_args!("{}, available", fleet.store)),
         false => Word::new(
-            format_args!("{}, NOT available: decisions stay as they are", fleet.store),
+            format_args!("{}, NOT available: fleet-wide decisions cannot change", fleet.store),
             Tone::Bad,
         ),
     }
 }
 
-/// Green only where all is.
+/// Returns the tone for a healthy value, which is green only if the fleet has no problems at all.
 fn well(fleet: &GetFleetResponse) -> Tone {
     match fleet.problems.is_empty() {
         true => Tone::Good,
@@ -93,7 +93,8 @@ fn backends(fleet: &GetFleetResponse) -> Word {
     Word::new(text, tone)
 }
 
-/// `payments/us-east, search/eu-west and 3 more`, of `all`.
+/// Lists the names in `some` and counts the rest of `all`, as in
+/// `payments/us-east, search/eu-west and 3 more`.
 fn names(some: &[Backend], all: u32) -> Word {
     let names: Vec<_> = some.iter().map(|backend| backend.name.as_str()).collect();
     let more = match (all as usize).saturating_sub(names.len()) {
@@ -103,7 +104,8 @@ fn names(some: &[Backend], all: u32) -> Word {
     Word::new(names.join(", ") + &more, Tone::Bad)
 }
 
-/// Overrides and drains by operators, which explain more than the breakers do; `None`: none.
+/// Summarises the operators' drains, overrides and drills, which the breaker states do not reveal.
+/// Returns `None` if there are none.
 fn by_hand(fleet: &GetFleetResponse) -> Option<Word> {
     let counts = [
         (fleet.backends_drained, "drained"),
@@ -134,7 +136,7 @@ fn describe(replica: &Replica) -> String {
     let last_report = words::wire_duration(replica.last_heard);
     let Replica { name, agents, .. } = replica;
     let plural = if *agents == 1 { "" } else { "s" };
-    format!("{name}, {agents} agent{plural}, heard {last_report} ago")
+    format!("{name}, {agents} agent{plural}, last seen {last_report} ago")
 }
 
 fn pops(pops: &[PopSummary]) -> Table {

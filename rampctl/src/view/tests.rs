@@ -1,4 +1,4 @@
-//! Every view as a snapshot, at one moment.
+//! Snapshot tests of the views, rendered at a fixed time.
 
 mod steer;
 
@@ -9,7 +9,7 @@ use rampmeter_api::v1::*;
 
 use super::{Eye, agents, backends, changes, events, explain, services, status};
 
-/// 2026-11-23 14:02:11.500 UTC.
+/// The current time in these tests, 2026-11-23 14:02:11.500 UTC, in Unix milliseconds.
 const NOW_MS: i64 = 1_795_442_531_500;
 
 pub(crate) fn at(ms_from_now: i64) -> Option<Timestamp> {
@@ -190,12 +190,12 @@ fn the_fleet_at_a_glance() {
     insta::assert_snapshot!(status::render(&fleet, &named, eye()), @r"
     version   0.1.0
     config    revision 3
-    store     redis://10.0.0.1:6379/0, NOT available: decisions stay as they are
+    store     redis://10.0.0.1:6379/0, NOT available: fleet-wide decisions cannot change
     backends  12: 3 open, 0 half-open, 2 ramping
     open      payments/us-east, payments/us-west and 1 more
-    by hand   2 drained, 1 in a drill
+    manual    2 drained, 1 in a drill
     agents    20: 19 in sync
-    replica   cp-1, 20 agents, heard 400ms ago
+    replica   cp-1, 20 agents, last seen 400ms ago
 
     POP iad1 has no agent
 
@@ -209,10 +209,10 @@ fn the_fleet_at_a_glance() {
 fn backends_are_aligned_and_their_notes_say_the_rest() {
     let text = backends::render(&[open(), half_open(), closed()], &Default::default(), eye());
     insta::assert_snapshot!(text, @r"
-    BACKEND           STATE      MODE           ADMISSION  FOR    REQ/S  FAILING  REFUSED/S  P99   NOTE
-    payments/us-east  OPEN       ENFORCE        0%         11s    1.1    100%     203        12ms  trial in 18s
-    payments/us-west  HALF_OPEN  ENFORCE        0%         900ms  0      -        0          -     trial at fra1-a; 2 trials succeeded
-    search/eu-west    CLOSED     FORCED_CLOSED  99.4%      1d 2h  512    0.1%     0          80ms  iad1 OPEN 0%; FORCED_CLOSED by ana, ends in 9m: drill �[2J
+    BACKEND           STATE      MODE           ADMISSION  FOR    REQ/S  FAILING  REJECTED/S  P99   NOTE
+    payments/us-east  OPEN       ENFORCE        0%         11s    1.1    100%     203         12ms  trial in 18s
+    payments/us-west  HALF_OPEN  ENFORCE        0%         900ms  0      -        0           -     trial at fra1-a; 2 trials succeeded
+    search/eu-west    CLOSED     FORCED_CLOSED  99.4%      1d 2h  512    0.1%     0           80ms  iad1 OPEN 0%; FORCED_CLOSED by ana, expires in 9m: drill �[2J
     ");
 }
 
@@ -230,7 +230,7 @@ fn a_drained_backend_says_who_drained_it_until_when_and_why() {
     };
     assert_eq!(
         backends::note(&drained, eye()),
-        "drained by ana, ends in 9m: CHG-7"
+        "drained by ana, expires in 9m: CHG-7"
     );
     assert_eq!(backends::admission(&drained).text(), "0%");
     let service = Service {
@@ -260,13 +260,13 @@ fn a_note_says_what_gateways_do_by_themselves() {
     };
     assert_eq!(
         backends::note(&backend, eye()),
-        "refused by 1 agent alone; 7 queued; 12/s retries"
+        "local breaker open at 1 agent; 7 queued; 12/s retries"
     );
 }
 
 #[test]
 fn nothing_to_list_is_still_a_heading() {
-    insta::assert_snapshot!(backends::render(&[], &Default::default(), eye()), @"BACKEND  STATE  MODE  ADMISSION  FOR  REQ/S  FAILING  REFUSED/S  P99  NOTE");
+    insta::assert_snapshot!(backends::render(&[], &Default::default(), eye()), @"BACKEND  STATE  MODE  ADMISSION  FOR  REQ/S  FAILING  REJECTED/S  P99  NOTE");
 }
 
 #[test]
@@ -364,27 +364,27 @@ fn an_explanation_has_every_part() {
     mode         ENFORCE
     admission    0%
     decision     1.12
-    trips        1 in a row
+    trips        1 consecutive
     note         trial in 18s
     endpoints    http://10.0.0.10:8080, http://10.0.0.11:8080
     next         one trial request is leased to an agent (in 18s)
     last change  2026-11-23 14:02:00.000 UTC by cp-1: 11 of 11 requests refused since 14:01:59
-    evidence     overload rate: score 21.3 of 16.0 needed; 11 of 11 requests bad since 2026-11-23 14:01:59.500 UTC (tolerated 5%, intolerable 90%)
-    vantage      3 of 4 active POPs vote failing, 2 needed; 95% of the agents report
-    policy       opens at 50% failures, 90% failures and overloads, 80% slower than 2s, over 10s, 5 requests at least
-                 for 30s up to 5m; 3 trials close it, 1 at a time; ramp 30s (config revision 3)
+    evidence     overload rate: score 21.3 (threshold 16.0); 11 of 11 requests failed or were slow since 2026-11-23 14:01:59.500 UTC (a rate of 5% is tolerated, 90% is not)
+    quorum       3 of 4 active POPs see the problem, 2 needed; 95% of agents are reporting
+    policy       opens at 50% failures, 90% failures and overloads, or 80% slower than 2s, over 10s with at least 5 requests
+                 stays open for 30s, backing off to 5m; closes after 3 successful trials, 1 at a time; ramps up over 30s (config revision 3)
 
     POPs
-      POP   SCORE  BAD  REQUESTS  AGENTS  VOTE     LEFT OUT
-      fra1  8.7    4    4         5       failing  fra1-a
-      sin1  0.0    0    1         1       well
+      POP   SCORE  FAILED/SLOW  REQUESTS  AGENTS  VOTE     EXCLUDED AGENT
+      fra1  8.7    4            4         5       failing  fra1-a
+      sin1  0.0    0            1         1       healthy
 
-    Suspect vantages: agents whose evidence no other confirms
-      AGENT   POP   SCORE  BAD  REQUESTS
-      iad1-c  iad1  40.0   30   30
+    Suspect agents, whose failures no other agent confirms
+      AGENT   POP   SCORE  FAILED/SLOW  REQUESTS
+      iad1-c  iad1  40.0   30           30
 
     History
-      TIME (UTC)               ABOUT             SCOPE         WHAT             SUMMARY
+      TIME (UTC)               SUBJECT           SCOPE         EVENT            SUMMARY
       2026-11-23 13:02:11.500  search/eu-west    AGENT iad1-c  SUSPECT_VANTAGE  only iad1-c sees failures
       2026-11-23 14:02:00.000  payments/us-east  FLEET         CLOSED → OPEN    11 of 11 requests refused since 14:01:59
     ");
@@ -407,7 +407,7 @@ fn a_backend_that_never_failed_is_explained_in_a_few_lines() {
 
     state      CLOSED
     since      2026-11-22 11:59:07.500 UTC, 1d 2h ago
-    mode       FORCED_CLOSED, whatever the state
+    mode       FORCED_CLOSED, regardless of the breaker state
     admission  100%
     decision   1.4
     endpoints
@@ -441,9 +441,9 @@ fn agents_show_their_errors() {
     host.file_error = "line 3: unknown key".into();
     let hosts = [("fra1-a".to_owned(), host)].into();
     insta::assert_snapshot!(agents::render(&[agent("fra1-a"), behind], &hosts, eye()), @r"
-    AGENT                        POP   VERSION  ADDRESS         REPLICA  CONNECTED  HEARD  RTT  CONFIG  SYNC  HOST    PEER      NOTE
-    fra1-a                       fra1  0.1.0    10.0.0.5:41234  cp-1     2h 3m      120ms  2ms  3       yes   edge-7  10.0.0.5  refused its host file: line 3: unknown key
-    fra1-agent-with-a-long-name  fra1  0.1.0    10.0.0.5:41234  cp-1     2h 3m      120ms  2ms  2       no    -       -         refused the config: unknown scheme; suspect vantage for search/eu-west
+    AGENT                        POP   VERSION  ADDRESS         REPLICA  CONNECTED  LAST SEEN  RTT  CONFIG  SYNC  HOST    PEER      NOTE
+    fra1-a                       fra1  0.1.0    10.0.0.5:41234  cp-1     2h 3m      120ms      2ms  3       yes   edge-7  10.0.0.5  rejected its host file: line 3: unknown key
+    fra1-agent-with-a-long-name  fra1  0.1.0    10.0.0.5:41234  cp-1     2h 3m      120ms      2ms  2       no    -       -         rejected the configuration: unknown scheme; sees unconfirmed failures of search/eu-west
     ");
 }
 
@@ -451,7 +451,7 @@ fn agents_show_their_errors() {
 fn events_are_listed_or_followed() {
     let listed = events::table([suspect(), opened()].iter(), "", eye());
     insta::assert_snapshot!(listed, @r"
-    TIME (UTC)               ABOUT             SCOPE         WHAT             SUMMARY
+    TIME (UTC)               SUBJECT           SCOPE         EVENT            SUMMARY
     2026-11-23 13:02:11.500  search/eu-west    AGENT iad1-c  SUSPECT_VANTAGE  only iad1-c sees failures
     2026-11-23 14:02:00.000  payments/us-east  FLEET         CLOSED → OPEN    11 of 11 requests refused since 14:01:59
     ");
@@ -475,7 +475,7 @@ fn in_a_narrow_terminal_the_summary_of_an_event_goes_below_it() {
     long.summary += ", in 3 of 3 POPs; the next trial is in 30 s";
     let listed = events::table([suspect(), long].iter(), "", eye);
     insta::assert_snapshot!(listed + &events::line(&suspect(), eye), @r"
-    TIME (UTC)               ABOUT             SCOPE         WHAT
+    TIME (UTC)               SUBJECT           SCOPE         EVENT
     2026-11-23 13:02:11.500  search/eu-west    AGENT iad1-c  SUSPECT_VANTAGE
         only iad1-c sees failures
     2026-11-23 14:02:00.000  payments/us-east  FLEET         CLOSED → OPEN

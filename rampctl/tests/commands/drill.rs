@@ -1,4 +1,4 @@
-//! Rehearsals from the command line: followed to their end, or ended.
+//! Tests starting, following, listing and stopping drills from the command line.
 
 use std::net::SocketAddr;
 
@@ -26,18 +26,18 @@ async fn a_drill_is_followed_to_its_report_and_succeeds_if_it_passed() {
     let (fake, _, outcome) = drill(DrillState::Passed).await;
     assert_eq!(outcome.exit_code(), 0, "{}", outcome.message());
     insta::assert_snapshot!(outcome.out, @r"
-    drill d1: pay/first is dead, until 1970-01-01 00:01:00.000 UTC at the latest; Ctrl-C ends it
+    drill d1: pay/first is unreachable, until 1970-01-01 00:01:00.000 UTC at the latest; press Ctrl-C to stop
     1970-01-01 00:00:03.000  pay                       -               UNSPECIFIED             event 3
 
     the summary
 
-    drill        d1
-    what         pay/first is dead
-    result       passed, after 1m
-    reason       game day, by ana
-    detected     after -
-    moved        no
-    callers got  0 of 0 requests served, 0 failed, 0 shed
+    drill     d1
+    fault     pay/first is unreachable
+    result    passed after 1m
+    reason    game day, by ana
+    detected  after -
+    moved     no
+    outcomes  0 of 0 requests served, 0 failed, 0 shed
     ");
     let asked = fake.asked.lock().expect("unpoisoned");
     let request = asked.drills.first().expect("it was asked");
@@ -53,8 +53,8 @@ async fn a_drill_is_followed_to_its_report_and_succeeds_if_it_passed() {
 #[tokio::test]
 async fn a_drill_that_did_not_pass_is_exit_code_6_and_says_why() {
     for (ends, why) in [
-        (DrillState::GuardTripped, "its guard ended it after 1m"),
-        (DrillState::Failed, "not well by its end"),
+        (DrillState::GuardTripped, "aborted by its safety limit after 1m"),
+        (DrillState::Failed, "the pass criteria were not met"),
         (DrillState::Stopped, "stopped after 1m"),
     ] {
         let (_, _, outcome) = drill(ends).await;
@@ -70,7 +70,7 @@ async fn ctrl_c_ends_the_drill_and_still_shows_its_report() {
     let at_once = Box::pin(std::future::ready(()));
     let outcome = until(address, &DRILL, at_once).await;
     assert_eq!(outcome.exit_code(), 6);
-    assert_eq!(outcome.notes, "ending the drill\n");
+    assert_eq!(outcome.notes, "stopping the drill\n");
     assert!(outcome.out.contains("the summary"), "{}", outcome.out);
     let asked = fake.asked.lock().expect("unpoisoned");
     assert_eq!(asked.stopped.len(), 1);
@@ -104,8 +104,8 @@ async fn drills_are_listed_shown_and_stopped() {
     let (_, address) = Fake::start().await;
     let listed = rampctl(address, &["drill", "list"]).await;
     insta::assert_snapshot!(listed.out, @r"
-    DRILL  WHAT               STATE   STARTED (UTC)            BY   REASON
-    d1     pay/first is dead  PASSED  1970-01-01 00:00:00.000  ana  game day
+    DRILL  FAULT                     STATE   STARTED (UTC)            BY   REASON
+    d1     pay/first is unreachable  PASSED  1970-01-01 00:00:00.000  ana  game day
     ");
     let unknown = rampctl(address, &["drill", "show", "d7"]).await;
     assert_eq!(unknown.exit_code(), 4);
@@ -130,16 +130,16 @@ async fn earlier_drills_are_listed_and_shown_from_events() {
     fake.asked.lock().expect("unpoisoned").ended = vec![last, earlier];
     let listed = rampctl(address, &["drill", "list", "--history"]).await;
     insta::assert_snapshot!(listed.out, @r"
-    DRILL  WHAT               STATE          STARTED (UTC)            BY   REASON
-    d1     pay/first is dead  PASSED         1970-01-01 00:00:00.000  ana  game day
-    d0     pay/first is dead  GUARD_TRIPPED  1969-12-31 23:00:00.000  ana  game day
+    DRILL  FAULT                     STATE          STARTED (UTC)            BY   REASON
+    d1     pay/first is unreachable  PASSED         1970-01-01 00:00:00.000  ana  game day
+    d0     pay/first is unreachable  GUARD_TRIPPED  1969-12-31 23:00:00.000  ana  game day
     ");
     let shown = rampctl(address, &["drill", "show", "d0"]).await;
     assert!(shown.out.starts_with("the summary"), "{}", shown.message());
     let unknown = rampctl(address, &["drill", "show", "d7"]).await;
     assert_eq!(unknown.exit_code(), 4);
     let asked = fake.asked.lock().expect("unpoisoned");
-    // Never for the events of the whole fleet.
+    // Each query must name the service, instead of fetching the events of the whole fleet.
     let services: Vec<_> = asked.events.iter().map(|e| e.service.as_str()).collect();
     assert_eq!(services, ["pay"; 3]);
 }

@@ -1,4 +1,4 @@
-//! A control plane with canned answers, in this process.
+//! An in-process fake control plane with canned responses.
 
 use std::{
     net::SocketAddr,
@@ -16,7 +16,8 @@ use tokio_stream::{Stream, wrappers::TcpListenerStream};
 use tonic::{Request, Response, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-/// The requests it got, for tests to look at.
+/// The requests that the fake control plane has received, and the settings that control its
+/// responses.
 #[derive(Default)]
 pub(crate) struct Asked {
     pub(crate) backends: Vec<ListBackendsRequest>,
@@ -31,16 +32,17 @@ pub(crate) struct Asked {
     pub(crate) dropped: Vec<DropCandidateRequest>,
     pub(crate) events: Vec<ListEventsRequest>,
     pub(crate) agents: Vec<ListAgentsRequest>,
-    /// The fleet file, if not an empty one.
+    /// The active fleet file to return, or `None` for an empty one.
     pub(crate) in_force: Option<String>,
-    /// Events tell of these drills that ended.
+    /// The finished drills to report in the list of events.
     pub(crate) ended: Vec<Drill>,
-    /// How the drill ends, once it was looked at twice; `None`: only when stopped.
+    /// The state that the drill ends in after two polls. If `None`, the drill runs until it is
+    /// stopped.
     pub(crate) drill_ends: Option<DrillState>,
     looks: u32,
-    /// Acts as a server that is no control plane and answers with empty messages.
+    /// Whether to return empty messages, like a gRPC server that is not a control plane.
     pub(crate) hollow: bool,
-    /// Fails to list backends.
+    /// Whether requests to list the backends fail.
     pub(crate) lists_no_backends: bool,
 }
 
@@ -54,7 +56,7 @@ impl Fake {
         self.asked.lock().expect("no test panicked with it")
     }
 
-    /// Serves until the test's runtime ends.
+    /// Starts the fake control plane, which serves until the test's runtime shuts down.
     pub(crate) async fn start() -> (Self, SocketAddr) {
         let fake = Self::default();
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -88,7 +90,7 @@ fn event(id: &str) -> Event {
     }
 }
 
-/// Any clock: seconds since 1970.
+/// Returns the timestamp for a Unix time in seconds.
 fn at(seconds: i64) -> Option<prost_types::Timestamp> {
     Some(prost_types::Timestamp { seconds, nanos: 0 })
 }
@@ -213,7 +215,7 @@ impl FleetService for Fake {
         }))
     }
 
-    /// Two pages.
+    /// Returns the backends in two pages, to exercise pagination.
     async fn list_backends(
         &self,
         request: Request<ListBackendsRequest>,
@@ -257,7 +259,7 @@ impl FleetService for Fake {
         }
     }
 
-    /// One backend, then the end.
+    /// Streams one backend, and then closes the stream.
     async fn watch_backends(
         &self,
         _: Request<WatchBackendsRequest>,
@@ -292,7 +294,8 @@ impl FleetService for Fake {
         }))
     }
 
-    /// One event that is also in the list, and a new one, then the end.
+    /// Streams one event that `list_events` also returns and one new event, and then closes the
+    /// stream.
     async fn watch_events(
         &self,
         _: Request<WatchEventsRequest>,
@@ -332,7 +335,8 @@ impl OperatorService for Fake {
         Ok(Response::new(response))
     }
 
-    /// Revision 6 is kept; for others it answers like an older version.
+    /// Returns revision 6 if requested. Any other request gets the active revision, as it would
+    /// from an older control plane.
     async fn get_config(&self, request: Request<GetConfigRequest>) -> Answer<GetConfigResponse> {
         if request.into_inner().revision == 6 {
             return Ok(Response::new(GetConfigResponse {

@@ -1,5 +1,5 @@
-//! Commands against a control plane in this process: their requests, their output, and their exit
-//! codes.
+//! Runs commands against an in-process fake control plane, and checks their requests, output and
+//! exit codes.
 
 mod drill;
 mod fake;
@@ -15,7 +15,7 @@ use rampctl::{Cli, Failure, Interrupt, Invocation, Io};
 use rampmeter_api::v1::{BreakerState, ListEventsRequest, Mode};
 use tokio::{io::AsyncWriteExt, net::TcpListener};
 
-/// The output of a run, and its result.
+/// The captured output and the result of a command.
 struct Outcome {
     out: String,
     notes: String,
@@ -40,7 +40,7 @@ async fn rampctl(address: SocketAddr, args: &[&str]) -> Outcome {
     until(address, args, Box::pin(std::future::pending())).await
 }
 
-/// Until Ctrl-C is pressed.
+/// Runs a command, simulating Ctrl-C when `interrupt` completes.
 async fn until(address: SocketAddr, args: &[&str], interrupt: Interrupt) -> Outcome {
     at(&format!("http://{address}"), args, interrupt).await
 }
@@ -103,11 +103,12 @@ async fn callers_that_are_refused_show_wherever_a_service_does() {
     let (_, address) = Fake::start().await;
     let services = rampctl(address, &["services"]).await;
     let row = services.out.lines().nth(1).expect("a service");
-    // Refused by backends' limits or as no region has room; and over the quota.
+    // The rejected rate includes requests over a backend's limit, requests shed for lack of
+    // capacity, and requests over the quota.
     let cells: Vec<_> = row.split_whitespace().take(3).collect();
     assert_eq!(cells, ["pay", "0", "7.0"]);
     let backends = rampctl(address, &["backends"]).await;
-    let said = "pay also refuses 2.0/s shed, as no region has room; 4.0/s over the quota";
+    let said = "pay is also rejecting 2.0/s because no region has spare capacity; 4.0/s because of its quota";
     assert!(backends.out.contains(said), "{}", backends.out);
 }
 
@@ -187,8 +188,8 @@ async fn a_server_that_does_not_answer_is_exit_code_3() {
     assert_eq!(outcome.exit_code(), 3);
     let message = outcome.message().replace(&address.to_string(), "ADDRESS");
     insta::assert_snapshot!(message, @r"
-    cannot reach a control plane at http://ADDRESS: no answer within --timeout
-    check that it runs there, or give another with --control-plane URL (or RAMPMETER_CONTROL_PLANE)
+    cannot reach a control plane at http://ADDRESS: no response within --timeout
+    check that it is running, or set another address with --control-plane URL (or RAMPMETER_CONTROL_PLANE)
     ");
 }
 
@@ -202,7 +203,7 @@ async fn nobody_there_is_exit_code_3_with_the_address_tried() {
     let message = outcome.message().replace(&address.to_string(), "ADDRESS");
     insta::assert_snapshot!(message, @r"
     cannot reach a control plane at http://ADDRESS: Connection refused (os error 111)
-    check that it runs there, or give another with --control-plane URL (or RAMPMETER_CONTROL_PLANE)
+    check that it is running, or set another address with --control-plane URL (or RAMPMETER_CONTROL_PLANE)
     ");
 }
 
@@ -244,8 +245,8 @@ async fn an_empty_answer_is_no_empty_fleet_but_exit_code_3() {
     assert_eq!((outcome.exit_code(), outcome.out.as_str()), (3, ""));
     let message = outcome.message().replace(&address.to_string(), "ADDRESS");
     insta::assert_snapshot!(message, @r"
-    cannot reach a control plane at http://ADDRESS: something else answers there: it names no version or no replica
-    check that it runs there, or give another with --control-plane URL (or RAMPMETER_CONTROL_PLANE)
+    cannot reach a control plane at http://ADDRESS: the server is not a control plane: its response has no version or no replicas
+    check that it is running, or set another address with --control-plane URL (or RAMPMETER_CONTROL_PLANE)
     ");
 }
 
@@ -256,7 +257,7 @@ async fn a_file_is_applied_or_only_checked() {
     let checked = rampctl(address, &["apply", "-f", path(&file), "--dry-run"]).await;
     insta::assert_snapshot!(checked.out, @r"
     ~ services.pay.breaker.open_duration: 30s → 2s
-    not applied (dry run): revision 7 stays in force
+    not applied (dry run): revision 7 remains active
     ");
     let applied = rampctl(
         address,
@@ -265,7 +266,7 @@ async fn a_file_is_applied_or_only_checked() {
     .await;
     insta::assert_snapshot!(applied.out, @r"
     ~ services.pay.breaker.open_duration: 30s → 2s
-    applied: revision 7 is in force
+    applied: revision 7 is active
     ");
     let asked = &fake.asked.lock().expect("unpoisoned").applied;
     assert_eq!(asked[0].yaml, "pops: {}\n");
@@ -316,7 +317,7 @@ async fn a_refused_file_is_exit_code_5_with_every_field() {
     let outcome = rampctl(address, &["apply", "-f", path(&file)]).await;
     assert_eq!(outcome.exit_code(), 5);
     insta::assert_snapshot!(outcome.message(), @r"
-    refused: the fleet file is wrong
+    rejected: the fleet file is wrong
       yaml: line 1: there are no teleporters
     ");
 }
@@ -328,7 +329,7 @@ async fn errors_name_the_file_where_rampctl_sees_them_too() {
     let outcome = rampctl(address, &["apply", "-f", path(&file)]).await;
     assert_eq!(outcome.exit_code(), 5);
     insta::assert_snapshot!(outcome.message().replace(path(&file), "FILE"), @r#"
-    refused: the file is wrong
+    rejected: the file is invalid
     FILE:2: services.pay.routes[0]: path_prefix is missing: use path_prefix or path, for example path_prefix: /
     FILE:2: services.pay.routes[0].path_perfix: unknown key: did you mean "path_prefix"?
     "#);
@@ -430,7 +431,7 @@ async fn an_earlier_revision_is_read_and_applied_again_with_a_reason() {
     }
     let outcome = rampctl(address, &["apply", "--revision", "3"]).await;
     assert_eq!(outcome.exit_code(), 5);
-    insta::assert_snapshot!(outcome.message(), @"refused: this control plane keeps no earlier revisions: it is older than rampctl");
+    insta::assert_snapshot!(outcome.message(), @"rejected: this control plane is too old to store earlier revisions");
 }
 
 #[tokio::test]
@@ -477,7 +478,7 @@ async fn files_are_checked_without_a_control_plane_in_the_words_of_their_readers
         .replace(path(&fleet), "F")
         .replace(path(&host), "H");
     for expected in [
-        "refused: the file is wrong\nF:1: services is missing",
+        "rejected: the file is invalid\nF:1: services is missing",
         "\nH:1: limits.drain_dealy: unknown key",
     ] {
         assert!(text.contains(expected), "{text}");
@@ -525,7 +526,7 @@ async fn clearing_an_absent_override_is_refused_with_exit_code_5() {
     )
     .await;
     assert_eq!(outcome.exit_code(), 5);
-    assert_eq!(outcome.message(), "refused: pay/first has no override");
+    assert_eq!(outcome.message(), "rejected: pay/first has no override");
     assert_eq!(fake.asked.lock().expect("unpoisoned").cleared.len(), 1);
 }
 
@@ -593,7 +594,7 @@ async fn a_time_without_events_is_named() {
     ];
     let outcome = rampctl(address, &range).await;
     assert_eq!((outcome.exit_code(), outcome.out.lines().count()), (0, 1));
-    insta::assert_snapshot!(outcome.notes, @"no events of pay from 1970-01-02 00:00:00.000 UTC until 1970-01-02 10:00:00.000 UTC");
+    insta::assert_snapshot!(outcome.notes, @"no events for pay from 1970-01-02 00:00:00.000 UTC until 1970-01-02 10:00:00.000 UTC");
 }
 
 #[tokio::test]

@@ -1,8 +1,10 @@
-//! Pages about commands: those in docs/ name commands of this version, and each has a manual page.
+//! Checks that the rampctl commands in `docs/` are valid, and that manual pages are generated for
+//! the commands.
 
 use clap::error::ErrorKind;
 
-/// Code on a page that begins with `rampctl`, as a shell splits it.
+/// Returns the code spans in a Markdown page that start with `rampctl`, split into words as a shell
+/// would.
 fn commands(page: &str) -> Vec<Vec<String>> {
     let spans = page.split('`').skip(1).step_by(2);
     let spans = spans.filter(|code| code.starts_with("rampctl "));
@@ -40,7 +42,7 @@ fn every_command_in_the_docs_is_one_that_rampctl_takes() {
         include_str!("../../../docs/traffic.md"),
     ] {
         for command in commands(page) {
-            // Values for the placeholders.
+            // Replace the documentation's placeholders with example values.
             let typed = command.iter().map(|word| match word.as_str() {
                 "NAME" => "payments/us-east",
                 "N" => "6",
@@ -50,7 +52,7 @@ fn every_command_in_the_docs_is_one_that_rampctl_takes() {
                 seen += 1;
                 continue;
             };
-            // A command's name alone stands for the command.
+            // The documentation may mention a command by name, without its required arguments.
             let named = command
                 .iter()
                 .skip(1)
@@ -75,7 +77,7 @@ fn every_command_has_a_manual_page() {
     assert!(page("rampctl.1").contains("rampctl\\-top(1)"));
     let approve = page("rampctl-plan-approve.1");
     assert!(
-        approve.contains("Put the plan that waits into force"),
+        approve.contains("Approve the pending failover plan"),
         "{approve}"
     );
     assert!(approve.contains("RAMPMETER_CTL_REASON"), "{approve}");

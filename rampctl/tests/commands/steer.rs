@@ -1,4 +1,4 @@
-//! Services, drains, plans and candidates from the command line.
+//! Tests the commands for services, drains, failover plans and candidate configurations.
 
 use crate::{fake::Fake, file_with, path, rampctl};
 
@@ -7,8 +7,8 @@ async fn services_are_listed_with_the_states_of_their_regions() {
     let (_, address) = Fake::start().await;
     let outcome = rampctl(address, &["services"]).await;
     insta::assert_snapshot!(outcome.out, @r"
-    SERVICE  REQ/S  REFUSED/S  REGIONS                  ROUTES
-    pay      0      7.0        first OPEN, second OPEN  path_prefix /
+    SERVICE  REQ/S  REJECTED/S  REGIONS                  ROUTES
+    pay      0      7.0         first OPEN, second OPEN  path_prefix /
     ");
 }
 
@@ -42,7 +42,7 @@ async fn a_drain_has_a_region_a_reason_an_actor_and_a_duration() {
     ];
     let outcome = rampctl(address, &args).await;
     insta::assert_snapshot!(outcome.out, @r"
-    first is drained of pay, search until 1970-01-01 00:10:00.000 UTC
+    first is drained for pay, search until 1970-01-01 00:10:00.000 UTC
     warning: pay: second takes only 20 % of its requests now
     ");
     let asked = fake.asked.lock().expect("unpoisoned");
@@ -71,7 +71,7 @@ async fn an_unknown_region_is_exit_code_4_and_a_drain_can_be_undone() {
         outcome.message()
     );
     let undone = rampctl(address, &["undrain", "first", "--reason", "done"]).await;
-    insta::assert_snapshot!(undone.out, @"first takes traffic of pay again");
+    insta::assert_snapshot!(undone.out, @"first receives traffic for pay again");
     let asked = fake.asked.lock().expect("unpoisoned");
     assert_eq!(asked.undrained.len(), 1);
 }
@@ -81,17 +81,17 @@ async fn a_plan_is_shown_with_the_command_that_approves_it() {
     let (_, address) = Fake::start().await;
     let outcome = rampctl(address, &["plan", "pay"]).await;
     insta::assert_snapshot!(outcome.out, @r"
-    in force: plan 1.7, made 1970-01-01 00:00:00.000 UTC
+    active: plan 1.7, created 1970-01-01 00:00:00.000 UTC
       plan 7
-      FROM POPS THAT PREFER  DEMAND/S  GOES TO  SHED
+      POP REGION ORDER  DEMAND/S  SENT TO  SHED
       REGION  PLANNED/S  CAPACITY/S  ADMISSION  NOTE
 
-    waits for approval: plan 1.8, made 1970-01-01 00:00:00.000 UTC
+    waiting for approval: plan 1.8, created 1970-01-01 00:00:00.000 UTC
       plan 8
-      FROM POPS THAT PREFER  DEMAND/S  GOES TO  SHED
+      POP REGION ORDER  DEMAND/S  SENT TO  SHED
       REGION  PLANNED/S  CAPACITY/S  ADMISSION  NOTE
 
-    rampctl plan approve pay --version 1.8 --reason … puts it in force
+    To approve, run: rampctl plan approve pay --version 1.8 --reason …
     ");
 }
 
@@ -107,7 +107,7 @@ async fn the_plan_that_is_approved_is_named() {
     assert_eq!(nothing.exit_code(), 5);
     assert_eq!(
         nothing.message(),
-        "refused: no plan of calm waits for approval"
+        "rejected: no plan for calm is waiting for approval"
     );
     let asked = fake.asked.lock().expect("unpoisoned");
     let revisions = asked.approved.iter().filter_map(|a| a.version);
@@ -122,13 +122,13 @@ async fn a_candidate_is_set_shown_and_dropped() {
     let set = rampctl(address, &["candidate", "set", "-f", path(&file)]).await;
     insta::assert_snapshot!(set.out, @r"
     ~ services.pay.breaker.open_duration: 30s → 2s
-    it runs beside revision 7 and acts on nothing: `rampctl candidate show` tells what it would have done
+    evaluating the candidate alongside revision 7, without affecting traffic: run `rampctl candidate show` for the results
     ");
     let checked = ["candidate", "set", "-f", path(&file), "--dry-run"];
     let checked = rampctl(address, &checked).await;
     insta::assert_snapshot!(checked.out, @r"
     ~ services.pay.breaker.open_duration: 30s → 2s
-    not set (dry run): only revision 7 runs
+    candidate not set (dry run): revision 7 remains active
     ");
     let shown = rampctl(address, &["candidate", "show"]).await;
     assert_eq!(shown.out, "there is no candidate\n");

@@ -1,4 +1,4 @@
-//! `rampctl top` and `login` as processes, in a terminal of their own.
+//! Tests `rampctl top` and `rampctl login` as real processes in a pseudo-terminal.
 
 use std::{
     fs::File,
@@ -17,7 +17,8 @@ use tokio::{sync::mpsc, time::timeout};
 
 use crate::fake::Fake;
 
-/// What terminals are sent when a program gives them back.
+/// The escape sequence that leaves the alternate screen, which shows that the terminal was
+/// restored.
 const GIVEN_BACK: &str = "\x1b[?1049l";
 
 fn command(control_plane: &str) -> Command {
@@ -27,7 +28,7 @@ fn command(control_plane: &str) -> Command {
     command
 }
 
-/// A terminal of 80x24: its own end, and that of a program.
+/// Opens an 80x24 pseudo-terminal, and returns the test's end and the program's end.
 fn terminal() -> (File, OwnedFd) {
     let own = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).expect("a terminal");
     grantpt(&own).expect("it is ours");
@@ -45,7 +46,7 @@ fn terminal() -> (File, OwnedFd) {
     (own.into(), other.expect("it can be opened").into())
 }
 
-/// What is written to a terminal, as it comes.
+/// Collects the output that a program writes to the pseudo-terminal.
 struct Shown {
     all: String,
     more: mpsc::UnboundedReceiver<Vec<u8>>,
@@ -56,7 +57,7 @@ impl Shown {
         let (sender, more) = mpsc::unbounded_channel();
         std::thread::spawn(move || {
             let mut bytes = [0; 4096];
-            // An error: nobody has the other end any more.
+            // A read error means that the program's end of the terminal has been closed.
             while let Ok(length @ 1..) = terminal.read(&mut bytes) {
                 let _ = sender.send(bytes[..length].to_vec());
             }
@@ -111,7 +112,7 @@ async fn without_a_terminal_it_names_what_to_use_instead() {
     let Output { status, stderr, .. } = output.expect("it starts");
     assert_eq!(status.code(), Some(1));
     insta::assert_snapshot!(String::from_utf8_lossy(&stderr), @r"
-    rampctl: cannot print: standard output is no terminal; `rampctl backends` prints the fleet once, `rampctl watch` what changes
+    rampctl: cannot write output: standard output is not a terminal; use `rampctl backends` for the current state, or `rampctl watch` for changes
     ");
 }
 
@@ -131,7 +132,8 @@ async fn a_pasted_token_is_read_beyond_the_length_of_a_terminals_line() {
         .expect("it starts");
     let mut shown = Shown::on(own.try_clone().expect("a copy"));
     shown.until("Token: ").await;
-    // Its body, "a viewer b 1 2", comes after 6,000 characters.
+    // The token's body, "a viewer b 1 2" in Base64, comes after 6,000 characters, so parsing fails
+    // if the input is truncated.
     writeln!(own, "rmt1.{}.YSB2aWV3ZXIgYiAxIDI.x", "a".repeat(6000)).expect("it is pasted");
     shown.until("cannot reach a control plane").await;
     child.wait().expect("it ended");

@@ -1,4 +1,5 @@
-//! A drill of a whole region: one for each service, all ended as soon as one guard trips.
+//! Implements `rampctl drill failover --all-services`, which runs one drill for each service in a
+//! region. If any drill reaches its safety limit, all of them are stopped.
 
 use rampmeter_api::v1::{Drill, DrillState, Fate, ListDrillsResponse, StartDrillRequest};
 use tokio::time::{Instant, sleep};
@@ -41,7 +42,7 @@ pub(in crate::commands) async fn whole_region(
         let tripped = drills
             .iter()
             .find(|drill| drill.state() == DrillState::GuardTripped);
-        let reason = tripped.map(|drill| format!("the guard of {} has tripped", drill.backend));
+        let reason = tripped.map(|drill| format!("the drill of {} reached its safety limit", drill.backend));
         let reason = reason.or_else(|| interrupted.is_finished().then(|| BY_CTRL_C.to_owned()));
         for drill in drills.iter_mut().filter(|drill| is_running(drill)) {
             *drill = match (&reason, latest.iter().find(|one| one.id == drill.id)) {
@@ -66,19 +67,20 @@ pub(in crate::commands) async fn whole_region(
     match all > 0 && passed == all {
         true => Ok(()),
         false => Err(Failure::NotPassed(format!(
-            "the drill did not pass: {passed} of {all} services with enough requests did"
+            "the drill did not pass: {passed} of {all} services with enough requests passed"
         ))),
     }
 }
 
-/// Starts those of the services that can move, and names the others.
+/// Starts a drill for each service that has traffic in the region and can fail over. Prints a
+/// warning for each service whose drill cannot run.
 async fn start(client: &Client, io: &mut Io<'_>, args: Failover) -> Result<Vec<Drill>, Failure> {
     let region = args.region.clone();
     let (template, mut drills, mut refusal) = (start_request(client, args)?, Vec::new(), None);
     for loss in predict(client, &region, None, None).await?.services {
         let (service, prediction) = (loss.service, loss.peak.unwrap_or_default());
         if prediction.fate() > Fate::Shed {
-            io.warn(&format!("{service} is left out: {}", prediction.summary))?;
+            io.warn(&format!("skipping {service}: {}", prediction.summary))?;
         } else if prediction.fate() != Fate::Unaffected && prediction.demand_per_second > 0.0 {
             let request = client.request(StartDrillRequest {
                 backend: format!("{service}/{region}"),
@@ -87,7 +89,7 @@ async fn start(client: &Client, io: &mut Io<'_>, args: Failover) -> Result<Vec<D
             match client.answer(client.operator().start_drill(request).await) {
                 Ok(answer) => drills.extend(answer.drill),
                 Err(failure) => io.warn(&format!(
-                    "{service} is left out: {}",
+                    "skipping {service}: {}",
                     refusal.insert(failure)
                 ))?,
             }
@@ -96,13 +98,13 @@ async fn start(client: &Client, io: &mut Io<'_>, args: Failover) -> Result<Vec<D
     if drills.is_empty() {
         return Err(refusal.unwrap_or_else(|| {
             Failure::Refused(format!(
-                "no service has traffic in {region} and another region to go to"
+                "no service has both traffic in {region} and another region to fail over to"
             ))
         }));
     }
     writeln!(
         io.notes,
-        "{region} fails for {} services; Ctrl-C ends it",
+        "injecting the fault into {region} for {} services; press Ctrl-C to stop",
         drills.len()
     )?;
     Ok(drills)

@@ -1,4 +1,5 @@
-//! The fleet at a glance: what is broken first, then everything, then what happened.
+//! Draws the main page of `rampctl top`. Problems come first, followed by the table of backends,
+//! the details of the selected backend, and recent events.
 
 use rampmeter_api::v1::Backend;
 use ratatui::{Frame, layout::Rect, style::Modifier, text::Line};
@@ -21,10 +22,11 @@ use crate::{
     wrap::cut,
 };
 
-/// Lines of the chosen backend's story: a title, two of why, one of each other answer.
+/// The height of the selected backend's details: a title, two lines for the cause, and one each for
+/// the impact and the next step.
 const STORY: usize = 5;
 
-/// Events that the highest terminal has room for.
+/// The maximum number of events to render, which is enough to fill a very tall terminal.
 const MOST_EVENTS: usize = 100;
 
 pub(super) fn board(
@@ -49,7 +51,7 @@ pub(super) fn board(
 
     let rows = fleet.rows(&screen.filter);
     let chosen = screen.position(rows.iter().map(|(one, _)| one.name.as_str()));
-    // Events get what the table leaves, and a fifth at least.
+    // Events get the space that the table does not need, and at least a fifth of the screen.
     let below = STORY + 2 + height / 5;
     let height = usize::from(area.height).saturating_sub(below).max(4);
     let place = take(&mut area, height.min(rows.len().max(1) + 1));
@@ -66,23 +68,25 @@ pub(super) fn board(
         (true, filter) => typed(filter),
         (_, "") => keys(
             screen,
-            "Tab pages  Enter explain  / find  o override  d drain  u undo  ? help  q leave",
+            "Tab pages  Enter explain  / find  o override  d drain  u undo  ? help  q quit",
             eye,
         ),
         (_, filter) => {
-            let text = format!("only \"{filter}\": Esc shows all  Enter explain  ? help  q leave");
+            let text = format!("filter \"{filter}\": Esc clear  Enter explain  ? help  q quit");
             keys(screen, &text, eye)
         }
     };
     write(frame, area, [line]);
 }
 
-/// The first problem, if it is a region's outage: "us-east is down since 16:54 UTC", and what became of its services.
+/// If the fleet's first problem is a region outage, splits it into a headline, such as "us-east is
+/// down since 16:54 UTC", and the effect on the services.
 fn region_outage(fleet: &Fleet) -> Option<(&str, &str)> {
     regions::outage_in(fleet.all.problems.first()?)?.split_once(": ")
 }
 
-/// The answer to "is anything broken?".
+/// Returns the top line of the page, which summarises the most serious problem or says that all
+/// backends are healthy.
 fn headline(fleet: &Fleet) -> Word {
     if let Some((headline, _)) = region_outage(fleet) {
         return Word::new(
@@ -96,15 +100,16 @@ fn headline(fleet: &Fleet) -> Word {
         .values()
         .map(|one| (one, fleet.condition(one)));
     let worst: Vec<_> = conditions.filter(|(_, is)| !is.is_well()).collect();
-    // Each trial makes it HALF_OPEN for a moment.
+    // A backend with an ongoing outage counts as down even while HALF_OPEN, because each trial
+    // request briefly puts it in that state.
     let is_down = |(one, is): &&(&Backend, Condition)| {
         is.rank == 0 || (is.rank == 1 && fleet.outages.contains_key(&one.name))
     };
     let open: Vec<_> = worst.iter().filter(is_down).collect();
     let (shape, text) = match (open.as_slice(), worst.as_slice()) {
-        _ if fleet.heard.is_none() => (Shape::Part, "Asking the control plane…".to_owned()),
+        _ if fleet.heard.is_none() => (Shape::Part, "Waiting for the control plane…".to_owned()),
         _ if all == 0 && fleet.all.backends > 0 => {
-            (Shape::Part, "Asking the control plane…".to_owned())
+            (Shape::Part, "Waiting for the control plane…".to_owned())
         }
         _ if all == 0 => (Shape::Part, "No backends are configured".to_owned()),
         ([(one, _)], _) => (Shape::Open, format!("{} is OPEN", one.name)),
@@ -113,20 +118,21 @@ fn headline(fleet: &Fleet) -> Word {
             (Shape::Open, text)
         }
         ([], [(one, Condition::DRILL)]) => (Shape::Hand, format!("{} is in a drill", one.name)),
-        ([], [(one, _)]) => (Shape::Part, format!("{} needs a look", one.name)),
+        ([], [(one, _)]) => (Shape::Part, format!("{} needs attention", one.name)),
         ([], [_, ..]) => {
-            let text = format!("{} of {all} backends need a look", worst.len());
+            let text = format!("{} of {all} backends need attention", worst.len());
             (Shape::Part, text)
         }
         ([], []) => {
             let all = words::count(all as u32, "backend");
-            (Shape::Closed, format!("All {all} take traffic"))
+            (Shape::Closed, format!("All {all} healthy"))
         }
     };
     Word::new(format_args!("{} {text}", shape.sign()), shape.tone())
 }
 
-/// What callers get, whether agents follow, and whether decisions can change.
+/// Returns the summary line with the request rate, the share of requests not served, the number of
+/// agents in sync, and the store's availability.
 fn figures(fleet: &Fleet) -> Vec<Word> {
     let traffic = fleet.services.values().filter_map(|one| one.traffic);
     let (mut wanted, mut lost) = (0.0, 0.0);
@@ -157,10 +163,11 @@ fn figures(fleet: &Fleet) -> Vec<Word> {
     ]
 }
 
-/// What an operator should look at besides backends.
+/// Returns at most `room` warning lines for the problems of the fleet and its agents.
 fn problems(fleet: &Fleet, room: usize) -> Vec<Vec<Word>> {
     let agents = fleet.agents.agents.iter().filter_map(condition::trouble);
-    // A narrow terminal cuts a line's end, so the cost to callers comes first.
+    // A narrow terminal truncates long lines, so put the numbers of failed and rejected requests
+    // first.
     let cost_first = |problem: &String| {
         let (backend, rest) = problem.split_once(" is ")?;
         let outage = fleet
@@ -168,7 +175,7 @@ fn problems(fleet: &Fleet, room: usize) -> Vec<Vec<Word>> {
             .get(backend)
             .filter(|outage| outage.drill_id.is_empty() && !rest.starts_with("slow"))?;
         Some(format!(
-            "{backend}: {} failed, {} refused; {}",
+            "{backend}: {} failed, {} rejected; {}",
             outage.failed_requests,
             outage.refused_requests,
             rest.split(';').next()?
@@ -186,13 +193,14 @@ fn problems(fleet: &Fleet, room: usize) -> Vec<Vec<Word>> {
     if all.len() > room {
         let more = all.len() - (room - 1);
         all.truncate(room - 1);
-        all.push(format!("{more} more: `rampctl status`, `rampctl agents`"));
+        all.push(format!("{more} more problems: see `rampctl status` and `rampctl agents`"));
     }
     let word = |text| Word::new(format_args!("▲ {text}"), Tone::Warn);
     all.into_iter().map(|text| vec![word(text)]).collect()
 }
 
-/// Why the chosen backend is as it is, who feels it, and what comes next.
+/// Returns the details of the selected backend: the cause of its state, the impact on clients, and
+/// what happens next.
 fn story(
     fleet: &Fleet,
     backend: &Backend,
@@ -213,9 +221,9 @@ fn story(
     );
     let mut lines = vec![Line::raw(title).style(Modifier::BOLD)];
     let answers = [
-        ("Why ", condition::why(backend, &fleet.outages), 2),
-        ("Hurt", condition::hurt(service, traffic), 1),
-        ("Next", condition::next(backend, eye), 1),
+        ("Cause ", condition::why(backend, &fleet.outages), 2),
+        ("Impact", condition::hurt(service, traffic), 1),
+        ("Next  ", condition::next(backend, eye), 1),
     ];
     for (name, answer, most) in answers {
         let words = [
@@ -228,7 +236,7 @@ fn story(
     lines
 }
 
-/// The newest events. Each has two lines at most.
+/// Returns the list of recent events, with at most two lines for each event.
 fn happened(fleet: &Fleet, width: u16, eye: Eye) -> Vec<Line<'static>> {
     let folded = fleet.folded_events();
     let events = folded.iter().take(MOST_EVENTS).flat_map(|event| {

@@ -1,4 +1,4 @@
-//! What covers the fleet: a form, and the help.
+//! Draws the overlays of `rampctl top`: the form for a change, and the help page.
 
 use ratatui::{
     Frame,
@@ -20,31 +20,30 @@ use crate::{
     wrap::wrap,
 };
 
-/// Columns of a form with its border.
+/// The width of a form in columns, including its border.
 const WIDTH: u16 = 76;
 
 const KEYS: [(&str, &str); 10] = [
-    ("↑ ↓ j k", "choose a backend; also PgUp, PgDn, Home, End"),
-    ("Enter e", "why it is in its state, and what happens next"),
+    ("↑ ↓ j k", "select a backend; also PgUp, PgDn, Home, End"),
+    ("Enter e", "explain the backend's state, and what happens next"),
     (
         "Tab",
-        "next page: its service's traffic, agents, events, changes by hand",
+        "next page: service traffic, agents, events, manual actions",
     ),
     (
         "/",
-        "show only backends, agents or events with these words: \"open\"",
+        "filter backends, agents or events by words, such as \"open\"",
     ),
-    ("o", "override its breaker for a while"),
-    ("d", "drain its region for a while"),
-    ("u", "undo: end its override, or its drain"),
-    ("?", "this page"),
-    ("q Esc", "back, and then leave"),
-    ("Ctrl-C", "leave at once"),
+    ("o", "temporarily override the selected backend's breaker"),
+    ("d", "temporarily drain the selected backend's region"),
+    ("u", "undo: clear the selected backend's override or drain"),
+    ("?", "show this help"),
+    ("q Esc", "go back, or quit from the main page"),
+    ("Ctrl-C", "quit immediately"),
 ];
 
-const FIGURES: &str = "  Averages of ten seconds. The graphs are of the last five minutes, since \
-                       rampctl top was started: requests, and the share of them that fails; a dot \
-                       stands for none.";
+const FIGURES: &str = "  Rates are averages over the last 10 seconds. The graphs show the request rate and the \
+     failure rate over the last 15 minutes. A dot means zero.";
 
 pub(super) fn help(frame: &mut Frame<'_>, area: Rect, eye: Eye) {
     let row = |name: String, meaning: &str, tone| {
@@ -57,13 +56,13 @@ pub(super) fn help(frame: &mut Frame<'_>, area: Rect, eye: Eye) {
     let title = |text: &str| Line::raw(text.to_owned()).style(Modifier::BOLD);
     let mut lines = vec![title("Keys")];
     lines.extend(KEYS.map(|(key, does)| row(key.to_owned(), does, Tone::Plain)));
-    lines.push(title("Signs"));
+    lines.push(title("Symbols"));
     lines.extend(Shape::ALL.map(|shape| row(shape.sign().into(), shape.meaning(), shape.tone())));
-    lines.push(title("Figures"));
+    lines.push(title("Statistics"));
     let wrapped = wrap(&[Word::plain(FIGURES)], area.width.into());
     lines.extend(wrapped.iter().map(|words| line(words, eye.colour)));
     lines.push(line(
-        &[Word::new("Any key goes back", Tone::Faint)],
+        &[Word::new("Press any key to go back", Tone::Faint)],
         eye.colour,
     ));
     write(frame, area, lines);
@@ -124,7 +123,7 @@ fn content(form: &Form, width: usize, eye: Eye) -> Vec<Line<'static>> {
             format_args!("Press y to {}; any other key goes back", form.does()),
             Tone::Warn,
         ),
-        Step::Sent => Word::new("Asking the control plane…", Tone::Faint),
+        Step::Sent => Word::new("Waiting for the control plane…", Tone::Faint),
     });
     lines
 }

@@ -1,4 +1,4 @@
-//! A report between its title and its keys.
+//! Draws a scrollable text page of `rampctl top`, with a title above it and key hints below.
 
 use ratatui::{Frame, style::Modifier};
 
@@ -36,7 +36,7 @@ pub(super) fn report(
     let height = area.height.saturating_sub(1);
     let body = take(&mut area, height.into());
     let all = report.lines(fleet, body.width.into(), eye);
-    // Fewer lines than when it was scrolled, perhaps.
+    // Clamp the scroll position, because the page may have become shorter since the user scrolled.
     let top = report.top.min(all.len().saturating_sub(1));
     let shown = all.iter().skip(top).map(|words| line(words, eye.colour));
     write(frame, body, shown);
@@ -48,7 +48,8 @@ pub(super) fn report(
     write(frame, area, [last]);
 }
 
-/// A backend with its state, or all tabs with the open one in brackets.
+/// Returns the page title: a backend's name and state, or else the list of tabs with the open one
+/// in brackets.
 fn title(fleet: &Fleet, screen: &Screen, open: &Topic) -> Vec<Word> {
     if let Topic::Backend(name) = open {
         let is = fleet.backends.get(name).map(|one| fleet.condition(one));
@@ -72,7 +73,7 @@ fn hints(report: &Report, below: usize) -> String {
     };
     let keys = match &report.topic {
         Topic::Backend(_) => "o override  d drain  u undo  Esc back",
-        _ if !report.search.is_empty() => &format!("only \"{}\": Esc shows all", report.search),
+        _ if !report.search.is_empty() => &format!("filter \"{}\": Esc clear", report.search),
         topic if topic.has_search() => "Tab next page  / find  Esc back",
         _ => "Tab next page  Esc back",
     };

@@ -1,4 +1,4 @@
-//! Backends in rows, with their figures and graphs.
+//! Draws the table of backends in `rampctl top`, with their statistics and graphs.
 
 use rampmeter_api::v1::Backend;
 use ratatui::{layout::Rect, style::Modifier, text::Line};
@@ -14,18 +14,20 @@ use crate::{
     words,
 };
 
-/// Least and most columns of each of the two graphs.
+/// The minimum and maximum width, in columns, of each of the two graphs in a row.
 const GRAPH: std::ops::RangeInclusive<usize> = 5..=30;
 
-/// From this width on, rows end with a note.
+/// The terminal width, in columns, at or above which the table has a NOTE column.
 const NOTED: usize = 140;
 
-/// Columns that a name leaves to the figures.
+/// The number of columns reserved for statistics. Long backend names are truncated to leave this
+/// much space.
 const FIGURES: usize = 48;
 
 type Row<'a> = (&'a Backend, Condition);
 
-/// Backends around the chosen one, under headings.
+/// Returns the heading and the visible rows of the table, scrolled so that the selected backend is
+/// in view.
 pub(super) fn rows(
     fleet: &Fleet,
     rows: &[Row<'_>],
@@ -44,7 +46,8 @@ pub(super) fn rows(
 
     let widest = |column: usize| table.iter().map(|row| row[column].width()).max();
     let mut widths: [usize; 6] = std::array::from_fn(|column| widest(column).unwrap_or(0) + 1);
-    // The same for all rows, also those that are not shown.
+    // Size the name column for all rows, including hidden ones, so that its width does not change
+    // while scrolling.
     let names = rows.iter().map(|(one, _)| one.name.chars().count() + 3);
     widths[0] = names.max().unwrap_or(0).max(widths[0]);
     widths[0] = widths[0].min(width.saturating_sub(FIGURES).max(12));
@@ -65,7 +68,7 @@ pub(super) fn rows(
         match backend {
             None if graph > 0 => {
                 let titles = ["REQUESTS 15m", "FAILING 15m"];
-                let short = ["REQ 15m", "BAD 15m"];
+                let short = ["REQ 15m", "ERR 15m"];
                 let titles = if graph > 11 { titles } else { short };
                 let titles = titles.map(|text| fit(&Word::new(text, Tone::Faint), graph + 1));
                 words.extend(titles);
@@ -90,7 +93,7 @@ pub(super) fn rows(
         });
     }
     if rows.is_empty() {
-        lines.push(Line::raw("  No backend fits."));
+        lines.push(Line::raw("  No backends match."));
     }
     lines
 }
@@ -107,7 +110,7 @@ fn cells(backend: &Backend, is: Condition) -> [Word; 6] {
     ]
 }
 
-/// Padded or cut to a width, with a space at the end.
+/// Pads or truncates `word` to `width` columns, including a trailing space.
 pub(super) fn fit(word: &Word, width: usize) -> Word {
     let room = width.saturating_sub(1);
     let text = match word.width() > room {
@@ -122,7 +125,8 @@ pub(super) fn fit(word: &Word, width: usize) -> Word {
     Word::new(format_args!("{text:width$}"), word.tone())
 }
 
-/// Requests, as high as the highest of them, and the share that fails, as high as all.
+/// Returns a backend's two graphs: the request rate, scaled to its peak, and the failure rate,
+/// scaled to 100 %.
 fn graphs(past: &[Highest]) -> [Word; 4] {
     let most = past.iter().flatten().map(|(requests, _)| *requests);
     let most = most.fold(0.0, f64::max);

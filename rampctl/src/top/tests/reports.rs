@@ -1,4 +1,4 @@
-//! The pages that Tab opens.
+//! Tests the pages of `rampctl top` that the Tab key opens.
 
 use super::*;
 
@@ -9,7 +9,8 @@ fn after(fleet: &Fleet, keys: &str) -> String {
     picture(fleet, &mut screen, (80, 9), eye())
 }
 
-/// A thousand agents, of which the last two are in trouble, and a refused one.
+/// Returns a fleet of 1000 agents, of which one is out of sync and one is lost, plus one rejected
+/// agent.
 fn large_fleet() -> Fleet {
     let mut fleet = fleet();
     let agent = |n| Agent {
@@ -42,7 +43,7 @@ fn tab_goes_round_with_the_service_of_the_chosen_backend() {
         };
         std::iter::from_fn(next).take(9).collect::<Vec<_>>()
     };
-    let mut all = ["auth", "Agents", "Events", "By hand"];
+    let mut all = ["auth", "Agents", "Events", "Manual actions"];
     assert_eq!(round(&fleet(), KeyCode::Tab), all);
     assert_eq!(round(&Fleet::default(), KeyCode::Tab), all[1..]);
     all.reverse();
@@ -52,14 +53,14 @@ fn tab_goes_round_with_the_service_of_the_chosen_backend() {
 #[test]
 fn refused_lost_and_out_of_sync_agents_come_first() {
     insta::assert_snapshot!(after(&large_fleet(), "\t\t"), @r"
-     Fleet   payments  [Agents]  Events   By hand                             ✓ live
-    REFUSED  ADDRESS    LAST  ATTEMPTS  WHY
-    new      192.0.2.7  -     3         its token expired
+     Fleet   payments  [Agents]  Events   Manual actions                      ✓ live
+    REJECTED  ADDRESS    LAST  ATTEMPTS  REASON
+    new       192.0.2.7  -     3         its token expired
 
-    AGENT   POP   SYNC  HEARD  CONFIG  VERSION  HOST  NOTE
-    gw-999  fra1  LOST  -      0       0.1.0    -
-    gw-998  fra1  no    -      0       0.1.0    -
-    gw-000  fra1  yes   -      0       0.1.0    -
+    AGENT   POP   SYNC  LAST SEEN  CONFIG  VERSION  HOST  NOTE
+    gw-999  fra1  LOST  -          0       0.1.0    -
+    gw-998  fra1  no    -          0       0.1.0    -
+    gw-000  fra1  yes   -          0       0.1.0    -
     498 lines below  ↑↓ scroll  Tab next page  / find  Esc back
     ");
 }
@@ -67,7 +68,7 @@ fn refused_lost_and_out_of_sync_agents_come_first() {
 #[test]
 fn a_search_finds_agents_beyond_the_page() {
     let fleet = large_fleet();
-    assert!(after(&fleet, "\t\tG").contains("500 more: / finds them."));
+    assert!(after(&fleet, "\t\tG").contains("500 more agents: press / to search."));
     let found = after(&fleet, "\t\tG/FRA1 777\n");
     assert!(
         found.contains("gw-777") && !found.contains("gw-999"),

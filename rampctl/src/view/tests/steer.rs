@@ -1,4 +1,4 @@
-//! Services, plans, drills and candidates.
+//! Snapshot tests of the views of services, failover plans, drills and candidate configurations.
 
 use rampmeter_api::v1::*;
 
@@ -167,34 +167,34 @@ fn a_service_shows_where_its_traffic_goes_and_why() {
     insta::assert_snapshot!(services::render(&service(), eye()), @r"
     us-east is OPEN; us-west takes 320 of 400 requests a second.
 
-    service      payments
-    routes       path_prefix /payments; hosts pay.example.com
-    demand       400/s (CRITICAL 40, NORMAL 300, LOW 60)
-    callers got  318/s served, 2.0/s failed, 80/s refused, 80/s of them shed, 5.0/s over the quota; SHADOW: would have moved or refused 3.0/s
-    plan         1.7: us-east is OPEN: what fits goes to us-west
-                 1.8 waits for approval: us-east is OPEN: what fits goes to us-west
+    service   payments
+    routes    path_prefix /payments; hosts pay.example.com
+    demand    400/s (CRITICAL 40, NORMAL 300, LOW 60)
+    outcomes  318/s served, 2.0/s failed, 80/s rejected, 80/s of them shed, 5.0/s over the quota; ENFORCE mode would have moved or rejected 3.0/s
+    plan      1.7: us-east is OPEN: what fits goes to us-west
+              1.8 is waiting for approval: us-east is OPEN: what fits goes to us-west
 
     Regions
       REGION   STATE   ADMISSION  REQ/S  PLANNED/S  CAPACITY/S     NOTE
       us-east  OPEN    0%         1.1    0          500 (learned)  trial in 18s
-      us-west  CLOSED  100%       0      320        400            throttled to 63%; sheds LOW wholly, NORMAL 40 %; 1 of 2 endpoints unhealthy
+      us-west  CLOSED  100%       0      320        400            throttled to 63%; shedding LOW wholly, NORMAL 40 %; 1 of 2 endpoints unhealthy
 
-    Where the plan sends it
-      FROM POPS THAT PREFER  DEMAND/S  GOES TO                                     SHED
-      us-east, us-west       400       us-east 0%, us-west 80% (room for 5% more)  20%
+    Failover plan
+      POP REGION ORDER  DEMAND/S  SENT TO                                SHED
+      us-east, us-west  400       us-east 0%, us-west 80% (headroom 5%)  20%
 
     Drains
-      REGION   BY   ENDS   REASON
-      us-east  ana  in 9m  CHG-7 (break glass)
+      REGION   BY   EXPIRES  REASON
+      us-east  ana  in 9m    CHG-7 (break glass)
 
     Quotas
-      KEY               RATE/S  WANTED/S  ADMITTED/S  AGENTS
+      KEY               RATE/S  DEMAND/S  ADMITTED/S  AGENTS
       (all)             500     620       498         8
       9e3779b97f4a7c15  5.0     1.2       1.2         2
 
     Drill
-      DRILL  WHAT                                        STATE          STARTED (UTC)            BY   REASON
-      d1     20% of payments/us-east is 2s late at fra1  GUARD_TRIPPED  2026-11-23 14:01:11.500  ana  game day
+      DRILL  FAULT                                             STATE          STARTED (UTC)            BY   REASON
+      d1     20% of payments/us-east is delayed by 2s at fra1  GUARD_TRIPPED  2026-11-23 14:01:11.500  ana  game day
     ");
 }
 
@@ -219,30 +219,30 @@ fn a_service_of_which_little_is_known_shows_that() {
 #[test]
 fn plans_show_shares_room_and_what_they_were_made_from() {
     insta::assert_snapshot!(plans::render(&service(), eye()), @r"
-    in force: plan 1.7, made 2026-11-23 14:02:00.100 UTC
+    active: plan 1.7, created 2026-11-23 14:02:00.100 UTC
       us-east is OPEN: what fits goes to us-west
-      FROM POPS THAT PREFER  DEMAND/S  GOES TO                                     SHED
-      us-east, us-west       400       us-east 0%, us-west 80% (room for 5% more)  20%
+      POP REGION ORDER  DEMAND/S  SENT TO                                SHED
+      us-east, us-west  400       us-east 0%, us-west 80% (headroom 5%)  20%
       REGION   PLANNED/S  CAPACITY/S     ADMISSION  NOTE
       us-east  0          500 (learned)  0%         drained
       us-west  320        400            100%
 
-    waits for approval: plan 1.8, made 2026-11-23 14:02:10.500 UTC
+    waiting for approval: plan 1.8, created 2026-11-23 14:02:10.500 UTC
       us-east is OPEN: what fits goes to us-west
-      FROM POPS THAT PREFER  DEMAND/S  GOES TO                                      SHED
-      us-east, us-west       400       us-east 0%, us-west 100% (room for 5% more)  -
+      POP REGION ORDER  DEMAND/S  SENT TO                                 SHED
+      us-east, us-west  400       us-east 0%, us-west 100% (headroom 5%)  -
       REGION   PLANNED/S  CAPACITY/S     ADMISSION  NOTE
       us-east  0          500 (learned)  0%         drained
       us-west  400        400            100%
 
-    rampctl plan approve payments --version 1.8 --reason … puts it in force
+    To approve, run: rampctl plan approve payments --version 1.8 --reason …
     ");
     let none = GetServiceResponse {
         plan: None,
         proposed_plan: None,
         ..service()
     };
-    insta::assert_snapshot!(plans::render(&none, eye()), @"no plan of payments is in force: its regions are tried in the order of each POP");
+    insta::assert_snapshot!(plans::render(&none, eye()), @"payments has no active failover plan: each POP tries the regions in its configured order");
 }
 
 #[test]
@@ -256,8 +256,8 @@ fn services_are_a_line_each() {
     ];
     let text = services::list(&services, &[open(), closed_west()], eye());
     insta::assert_snapshot!(text, @r"
-    SERVICE   REQ/S  REFUSED/S  REGIONS                       ROUTES
-    payments  1.1    203        us-east OPEN, us-west CLOSED  path_prefix /payments; hosts pay.example.com
+    SERVICE   REQ/S  REJECTED/S  REGIONS                       ROUTES
+    payments  1.1    203         us-east OPEN, us-west CLOSED  path_prefix /payments; hosts pay.example.com
     search    0      0
     ");
 }
@@ -267,19 +267,19 @@ fn a_drill_reports_what_it_did_and_what_users_saw() {
     let answer = GetDrillResponse {
         drill: Some(drill()),
     };
-    insta::assert_snapshot!(drills::started(&drill()), @"drill d1: 20% of payments/us-east is 2s late at fra1, until 2026-11-23 14:01:16.000 UTC at the latest; Ctrl-C ends it");
+    insta::assert_snapshot!(drills::started(&drill()), @"drill d1: 20% of payments/us-east is delayed by 2s at fra1, until 2026-11-23 14:01:16.000 UTC at the latest; press Ctrl-C to stop");
     insta::assert_snapshot!(drills::render(&answer, eye()), @r"
     The guard ended it: p99 was 2.1 s.
 
-    drill        d1
-    what         20% of payments/us-east is 2s late at fra1
-    result       its guard ended it after 4.5s
-    reason       game day, by ana
-    detected     after 310ms
-    moved        no
-    callers got  1701 of 1800 requests served (95%), 90 failed, 9 shed
-    worst p99    2.1s
-    guard        at least 50% of requests succeed, p99 at most 1s, after 3s of grace
+    drill         d1
+    fault         20% of payments/us-east is delayed by 2s at fra1
+    result        aborted by its safety limit after 4.5s
+    reason        game day, by ana
+    detected      after 310ms
+    moved         no
+    outcomes      1701 of 1800 requests served (95%), 90 failed, 9 shed
+    worst p99     2.1s
+    safety limit  success rate at least 50%, p99 at most 1s, checked after the first 3s
 
     Traffic
       REGION   BEFORE/S  AT END/S
@@ -323,14 +323,14 @@ fn a_candidate_shows_the_decisions_it_would_have_made() {
     1 of 4 backends would have been open
     set 2026-11-23 13:47:11.500 UTC, 15m ago, from ana from 10.0.0.9:51324
 
-    What differs
+    Differences from the active configuration
       ~ services.payments.breaker.failure_rate_threshold: 50% → 20%
 
-    On the same samples
+    Breaker states on the same traffic
       BACKEND           LIVE    CANDIDATE  SUMMARY
       payments/us-east  CLOSED  OPEN       would have opened 13:52–13:56
 
-    When it would have been open
+    Periods when the candidate's breakers would have been open
       BACKEND           OPENED (UTC)             CLOSED (UTC)             REASON          REJECTED  MOVED/S
       payments/us-east  2026-11-23 13:52:11.500  2026-11-23 13:56:11.500  failure rate    31000     8000
       payments/us-east  2026-11-23 14:02:07.500  still open               slow call rate  500       0
@@ -341,8 +341,8 @@ fn a_candidate_shows_the_decisions_it_would_have_made() {
 fn a_backend_that_is_metered_says_so_in_its_note_and_its_explanation() {
     let table = backends::render(&[closed_west()], &Default::default(), eye());
     insta::assert_snapshot!(table, @r"
-    BACKEND           STATE   MODE     ADMISSION  FOR  REQ/S  FAILING  REFUSED/S  P99  NOTE
-    payments/us-west  CLOSED  ENFORCE  100%       -    0      -        0          -    throttled to 63%; sheds LOW wholly, NORMAL 40 %; 1 of 2 endpoints unhealthy
+    BACKEND           STATE   MODE     ADMISSION  FOR  REQ/S  FAILING  REJECTED/S  P99  NOTE
+    payments/us-west  CLOSED  ENFORCE  100%       -    0      -        0           -    throttled to 63%; shedding LOW wholly, NORMAL 40 %; 1 of 2 endpoints unhealthy
     ");
     let answer = ExplainBackendResponse {
         summary: "payments/us-west is CLOSED.".into(),
@@ -357,14 +357,14 @@ fn a_backend_that_is_metered_says_so_in_its_note_and_its_explanation() {
     since      - UTC, - ago
     mode       ENFORCE
     admission  100%
-    throttle   it takes less than is wanted: 63% of the requests are let through
-    mix        CRITICAL 40, NORMAL 300, LOW 60 a second; shed: LOW wholly, NORMAL 40 %
-    plan       1.7 sends 320/s here; capacity 400
+    throttle   admitting 63% of requests, because demand exceeds what the backend accepts
+    demand     CRITICAL 40, NORMAL 300, LOW 60 requests/s; shedding LOW wholly, NORMAL 40 %
+    plan       version 1.7 sends 320 requests/s here; capacity 400
     decision   -
-    note       throttled to 63%; sheds LOW wholly, NORMAL 40 %; 1 of 2 endpoints unhealthy
+    note       throttled to 63%; shedding LOW wholly, NORMAL 40 %; 1 of 2 endpoints unhealthy
 
     Endpoints
-      ENDPOINT               HEALTH             PROBED BY       PROBES/S  ERROR
+      ENDPOINT               HEALTH             CHECKED BY      CHECKS/S  ERROR
       http://10.1.0.10:8080  unhealthy at sin1  fra1-a, iad1-b  0.4
       http://10.1.0.11:8080  unhealthy                          0         connection refused
     ");
